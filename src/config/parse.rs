@@ -377,6 +377,7 @@ impl SettingsParser<'_> {
                 "engine-url",
                 "kv-events-endpoint",
                 "kv-events-replay-endpoint",
+                "kv-connector-socket",
                 "engine-api-key-file",
                 "engine-ca-file",
             ];
@@ -406,6 +407,7 @@ impl SettingsParser<'_> {
             rank: None,
             events,
             replay,
+            connector_socket: self.path("kv-connector-socket")?,
             key_file,
             ca_file,
             stall: self.stall_config()?,

@@ -163,6 +163,9 @@ settings! {
         "kv-events-replay-endpoint" "ENDPOINT" default "<none: an event gap clears the worker's index entries>"
             "ZeroMQ endpoint from which vLLM or SGLang replays missed KV cache events"
             "an address such as tcp://127.0.0.1:5657 or ipc:///run/kv-replay";
+        "kv-connector-socket" "PATH" default "<none: KV blocks stay in the engine>"
+            "Unix socket on which to accept vLLM's Starling connector, which enables KV transfer and offloading; data-parallel rank N > 0 uses PATH.N"
+            "a path of at most 100 bytes in a writable directory";
         "engine-min-prefill-rate" "N" default "50"
             "Lowest expected prefill throughput in tokens per second; pending prompts extend the stall timeout at this rate"
             "an integer from 1 to 10000000";
@@ -197,7 +200,7 @@ settings! {
             "Publish KV cache events to routers; when off, routers approximate cache contents from the last 2 minutes of routing decisions"
             "on or off";
         "kv-host-size" "BYTES" default "0"
-            "Host memory per worker for KV cache offloading; 0 disables the host tier"
+            "Host memory per worker for KV cache offloading; 0 disables the host tier, except with the vLLM connector, where it selects twice the engine's cache up to 4 GiB"
             "a number of bytes (optional suffix KiB, MiB, GiB or TiB), for example 2GiB";
         "kv-disk-dir" "DIR" default "<none>"
             "Local directory for KV cache offloading; blocks persist across restarts"

@@ -1,7 +1,7 @@
 //! The [`Engine`] trait and its input and output types.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
@@ -112,6 +112,11 @@ pub trait Engine: Send {
     fn capabilities(&self) -> &Capabilities;
     /// Validates and queues a sequence.
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError>;
+    /// Queues a sequence that [`Engine::migrate_out`] removes after its first token, for
+    /// disaggregated prefill.
+    fn submit_prefill(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
+        self.submit(request)
+    }
     /// Aborts a sequence and releases its blocks. Returns false if the sequence is unknown.
     fn cancel(&mut self, id: SequenceId) -> bool;
     /// Computes one batch. Every sequence either advances, waits, or ends with a reason.
@@ -135,7 +140,8 @@ pub trait Engine: Send {
     /// Lists all cached blocks as `(parent, hash)`, parents first.
     fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)>;
     /// Returns the KV memory, or `None` if KV transfers are unsupported. Outgoing transfers read
-    /// pinned blocks from it, and incoming transfers write to reserved blocks.
+    /// pinned blocks from it, and incoming transfers write to reserved blocks. A remote engine
+    /// has none until its KV connector registers; once present, the memory does not change.
     fn memory(&self) -> Option<KvMemory> {
         None
     }
@@ -173,6 +179,11 @@ pub trait Engine: Send {
     /// caller has already pinned. Returns `None` if the sequence is unknown.
     fn pin_sequence_blocks(&mut self, _id: SequenceId, _from: usize) -> Option<Vec<BlockId>> {
         None
+    }
+    /// Returns whether to call [`Engine::migrate_out`] now. A remote engine briefly returns false
+    /// while the sequence's latest blocks are copied to [`Engine::memory`].
+    fn poll_cutover(&mut self, _id: SequenceId, _now: Instant) -> bool {
+        true
     }
     /// Removes a sequence for migration; no further deltas follow. `from` is as in
     /// [`Engine::pin_sequence_blocks`].
@@ -216,8 +227,8 @@ pub trait Engine: Send {
     fn tier_stats(&self) -> Option<OffloadStats> {
         None
     }
-    /// Returns a reader for serving offloaded blocks to other workers, or `None` if offloading is
-    /// disabled or uses a different layout than [`Engine::memory`].
+    /// Returns a reader for serving offloaded blocks to other workers, or `None` if no blocks are
+    /// stored outside [`Engine::memory`].
     fn tier_reader(&self) -> Option<TierReader> {
         None
     }

@@ -28,4 +28,4 @@ pub use interface::{
     Engine, IncomingBlocks, MigratedSequence, SequenceDelta, SequenceId, SequenceRequest,
     StepMeasurement, StepOutput, Waker,
 };
-pub use model::{CacheIsolation, LoadedModel, ModelOptions, ProgressUpdate};
+pub use model::{CacheIsolation, LoadedModel, ModelOptions, ProgressUpdate, TransferSupport};

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use starling_ids::ModelId;
 use starling_kv::layout::KvLayout;
+use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
@@ -80,6 +81,14 @@ pub trait LoadedModel: Send + Sync {
     fn compile_grammar(&self, _constraint: &StructuredOutput) -> Result<(), SubmitError> {
         Ok(())
     }
+    /// Returns which parts of a request can move between engines without changing its output.
+    fn transfer_support(&self, _spec: &GenerateSpec) -> TransferSupport {
+        TransferSupport {
+            blocks: true,
+            first_token: true,
+            migration: true,
+        }
+    }
     /// Returns the KV block layout, if known. Workers compare layouts before transferring blocks.
     fn layout(&self) -> Option<KvLayout> {
         None
@@ -89,6 +98,17 @@ pub trait LoadedModel: Send + Sync {
     fn numerics_digest(&self) -> u64 {
         0
     }
+}
+
+/// See [`LoadedModel::transfer_support`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TransferSupport {
+    /// The request can use KV blocks from another worker.
+    pub blocks: bool,
+    /// A decode worker can continue from a prefill worker's token instead of sampling its own.
+    pub first_token: bool,
+    /// The request can migrate while it is generating.
+    pub migration: bool,
 }
 
 /// How an engine isolates the prefix caches of requests with different cache salts.

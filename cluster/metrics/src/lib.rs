@@ -93,6 +93,8 @@ metrics! {
     EngineUp Gauge "starling_engine_up" "1 if the remote engine is reachable and 0 otherwise, by `engine`."
     EngineRequests Counter "starling_engine_requests_total" "Requests to the remote engine by `engine` and `outcome`."
     EngineEventsLost Counter "starling_engine_events_lost_total" "KV cache events lost from the remote engine, by `reason`."
+    KvConnectorUp Gauge "starling_kv_connector_up" "1 if the vLLM KV connector of `worker` is registered and 0 otherwise."
+    KvConnectorBlocksPinned Gauge "starling_kv_connector_blocks_pinned" "Host cache blocks in use by requests or transfers, by `worker`."
     KvTierBlocks Gauge "starling_kv_tier_blocks" "Offloaded KV blocks by `worker` and `tier`."
     KvTierLookupBlocks Counter "starling_kv_tier_lookup_blocks_total" "Blocks looked up in the offload tiers after a device cache miss, by `worker`."
     KvTierFetchedBlocks Counter "starling_kv_tier_fetched_blocks_total" "KV blocks loaded from an offload tier, by `worker` and `tier`."

@@ -16,7 +16,7 @@ use starling_engine::model_files::repo_from_snapshot;
 pub(crate) struct CheckpointSource {
     /// The resolved value of `--model`.
     path: PathBuf,
-    options: IdentityOptions,
+    pub(crate) options: IdentityOptions,
     /// The commit or digest of `path` when the tokenizer was loaded from it.
     pub(crate) loaded_id: String,
 }
@@ -49,8 +49,7 @@ impl CheckpointSource {
             .filter(|path| !self.is_same_model(path))
             .map(Path::new);
         let weights = distinct_engine_path.unwrap_or(&self.path);
-        let is_identifiable = hub_commit(weights).is_some()
-            || Checkpoint::list(weights).is_ok_and(|files| files.has_weights());
+        let is_identifiable = has_known_weights(weights);
         if !is_identifiable && self.options.revision.is_none() {
             tracing::warn!(
                 path = %weights.display(),
@@ -74,6 +73,16 @@ impl CheckpointSource {
         repo_from_snapshot(&self.path).is_some_and(|repo| repo == engine_path)
             || (resolved.is_some() && resolved == self.path.canonicalize().ok())
     }
+}
+
+/// Returns the hub commit or content digest of the weights at `path`, or `None` if there are none
+/// that this process can read. May block.
+pub(crate) fn identify_weights(path: &Path, options: &IdentityOptions) -> Option<String> {
+    has_known_weights(path).then(|| commit_or_digest(path, options, &mut |_| {}).ok())?
+}
+
+fn has_known_weights(path: &Path) -> bool {
+    hub_commit(path).is_some() || Checkpoint::list(path).is_ok_and(|files| files.has_weights())
 }
 
 fn commit_or_digest(

@@ -17,6 +17,12 @@ pub(crate) fn split_by_rank(
         workers.push(ServerOptions {
             events: server.events.as_ref().map(offset).transpose()?,
             replay: server.replay.as_ref().map(offset).transpose()?,
+            connector_socket: server.connector_socket.clone().map(|mut path| {
+                if id > 0 {
+                    path.as_mut_os_string().push(format!(".{id}"));
+                }
+                path
+            }),
             rank: (ranks.len() > 1).then_some(DataParallelRank { index, id }),
             ..server.clone()
         });

@@ -44,6 +44,13 @@ struct InflightRequest {
     _cancel: oneshot::Sender<()>,
 }
 
+/// What the KV connector adds to a request.
+pub(crate) struct ConnectorParams {
+    pub(crate) kv_transfer_params: serde_json::Value,
+    /// Length of the prefix that the server can load instead of computing it.
+    pub(crate) num_loadable_tokens: u32,
+}
+
 pub(crate) struct RemoteEngine {
     capabilities: Capabilities,
     protocol: EngineProtocol,
@@ -56,6 +63,8 @@ pub(crate) struct RemoteEngine {
     inventory: BlockInventory,
     /// Keyed by priority, then arrival order.
     waiting: BTreeMap<(i32, u64), SequenceRequest>,
+    /// Has entries only for waiting requests.
+    connector_params: HashMap<SequenceId, ConnectorParams>,
     arrival_counter: u64,
     running: BTreeMap<SequenceId, InflightRequest>,
     errors: HashMap<SequenceId, SequenceError>,
@@ -103,6 +112,7 @@ impl RemoteEngine {
             server_load: ServerLoad::default(),
             inventory: BlockInventory::default(),
             waiting: BTreeMap::new(),
+            connector_params: HashMap::new(),
             arrival_counter: 0,
             running: BTreeMap::new(),
             errors: HashMap::new(),
@@ -113,6 +123,15 @@ impl RemoteEngine {
             probe: None,
             capabilities,
         }
+    }
+
+    /// Must follow the request's `submit` before the next step.
+    pub(crate) fn set_connector_params(&mut self, id: SequenceId, params: ConnectorParams) {
+        self.connector_params.insert(id, params);
+    }
+
+    pub(crate) fn set_layout_digest(&mut self, digest: u64) {
+        self.capabilities.layout_digest = digest;
     }
 
     /// Maximum number of prompt plus output tokens.
@@ -216,12 +235,15 @@ impl RemoteEngine {
             seed: self.capabilities.card.hash_seed,
             has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
         };
-        let request = IoRequest {
+        let mut request = IoRequest {
             id: request.id,
             has_adapter: request.adapter.is_some(),
             http_request: protocol::build_request(self.protocol, request, &context)?,
             parser: protocol::response_parser(self.protocol, request, &self.codec),
         };
+        if let Some(params) = self.connector_params.get(&request.id) {
+            request.http_request.body["kv_transfer_params"] = params.kv_transfer_params.clone();
+        }
         Ok(self.io.as_ref().ok().and_then(|io| io.try_submit(request)))
     }
 
@@ -249,6 +271,7 @@ impl RemoteEngine {
     }
 
     fn fail(&mut self, id: SequenceId, error: SequenceError, output: &mut StepOutput) {
+        self.connector_params.remove(&id);
         self.errors.insert(id, error);
         output.deltas.push(SequenceDelta {
             id,
@@ -369,7 +392,9 @@ impl RemoteEngine {
             }
             match self.try_send(&request) {
                 Ok(Some(_cancel)) => {
-                    let cached = self.estimate_cached_tokens(&request);
+                    let connector = self.connector_params.remove(&id);
+                    let loadable = connector.map_or(0, |params| params.num_loadable_tokens);
+                    let cached = self.estimate_cached_tokens(&request).max(loadable);
                     let sequence = RemoteSequence::new(request, cached, now);
                     self.running
                         .insert(id, InflightRequest { sequence, _cancel });
@@ -447,6 +472,7 @@ impl Engine for RemoteEngine {
 
     fn cancel(&mut self, id: SequenceId) -> bool {
         self.errors.remove(&id);
+        self.connector_params.remove(&id);
         let count_before = self.waiting.len() + self.running.len();
         self.waiting.retain(|_, request| request.id != id);
         self.remove_sequence(id);

@@ -4,7 +4,7 @@
 //! hashes exact and lets failed requests resume elsewhere. A dedicated I/O thread runs HTTP
 //! requests, health checks and the KV event subscription, so [`Engine`] steps never block.
 //!
-//! The server owns its KV cache, so KV transfer and disaggregated prefill are unsupported. If the
+//! KV transfer and offloading need the vLLM connector; see [`kv_connector`]. If the
 //! server goes down, its requests fail, and the worker reports itself unavailable and its prefix
 //! cache empty.
 
@@ -19,6 +19,7 @@ mod engine;
 mod health;
 mod http;
 mod io_thread;
+mod kv_connector;
 mod kv_events;
 mod options;
 mod protocol;
@@ -42,20 +43,24 @@ pub use options::{DataParallelRank, EndpointError, ServerOptions, ZmqEndpoint};
 pub use protocol::EngineProtocol;
 use starling_engine::identity::KvIdentity;
 use starling_engine::{
-    CacheIsolation, Engine, LoadError, LoadedModel, ModelOptions, ProgressUpdate, model_files,
+    CacheIsolation, Engine, LoadError, LoadedModel, ModelOptions, ProgressUpdate, TransferSupport,
+    model_files,
 };
 use starling_ids::ModelId;
+use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizer::TextCodec;
 
 use self::engine::RemoteEngine;
 use self::http::HttpClient;
+use self::kv_connector::{ConnectorEngine, ConnectorSocket};
 
 /// A worker's connection to one data-parallel rank.
 struct RankConnection {
     options: ServerOptions,
     client: Arc<HttpClient>,
+    connector: Option<Arc<ConnectorSocket>>,
 }
 
 /// A model served by a remote engine. Run exactly one worker per data-parallel rank.
@@ -174,12 +179,36 @@ fn served_name(
 fn connect_ranks(server: &ServerOptions, ranks: &[u32]) -> Result<Vec<RankConnection>, String> {
     let connect = |options: ServerOptions| {
         let client = Arc::new(options.http_client()?);
-        Ok(RankConnection { options, client })
+        let connector = bind_connector(&options)?;
+        Ok(RankConnection {
+            options,
+            client,
+            connector,
+        })
     };
     data_parallel::split_by_rank(server, ranks)?
         .into_iter()
         .map(connect)
         .collect()
+}
+
+fn bind_connector(options: &ServerOptions) -> Result<Option<Arc<ConnectorSocket>>, String> {
+    let Some(path) = &options.connector_socket else {
+        return Ok(None);
+    };
+    if options.protocol != EngineProtocol::Vllm {
+        let engine = options.protocol;
+        return Err(format!(
+            "--kv-connector-socket requires vLLM, but the engine is {engine}"
+        ));
+    }
+    let socket = ConnectorSocket::bind(path).map_err(|error| {
+        format!(
+            "cannot listen on --kv-connector-socket {}: {error}; choose an unused path of at most 100 bytes in an existing directory",
+            path.display()
+        )
+    })?;
+    Ok(Some(Arc::new(socket)))
 }
 
 impl LoadedModel for RemoteModel {
@@ -205,12 +234,31 @@ impl LoadedModel for RemoteModel {
 
     fn create_worker_engine(&self, index: u16) -> Box<dyn Engine> {
         let rank = &self.ranks[usize::from(index)];
-        // The layout digest is unused because blocks are never transferred.
+        // The layout digest is set when a KV connector registers.
         let capabilities = Capabilities {
             card: self.card.clone(),
             layout_digest: 0,
             limits: self.limits.clone(),
         };
-        Box::new(RemoteEngine::start(capabilities, self, rank))
+        let engine = RemoteEngine::start(capabilities, self, rank);
+        let identity = self.source.options.clone();
+        match rank.connector.clone() {
+            Some(socket) => Box::new(ConnectorEngine::new(engine, index, socket, identity)),
+            None => Box::new(engine),
+        }
+    }
+
+    /// Only KV blocks move between servers. The state of the sampler and the grammar does not.
+    fn transfer_support(&self, spec: &GenerateSpec) -> TransferSupport {
+        let adapter = spec.adapter.as_deref();
+        let blocks = ConnectorEngine::can_share_blocks(&self.source.options, adapter);
+        let sampling = &spec.sampling;
+        let penalizes_output =
+            sampling.presence_penalty != 0.0 || sampling.frequency_penalty != 0.0;
+        TransferSupport {
+            blocks,
+            first_token: false,
+            migration: blocks && !penalizes_output && spec.structured_output.is_none(),
+        }
     }
 }

@@ -73,6 +73,8 @@ pub struct ServerOptions {
     pub events: Option<ZmqEndpoint>,
     /// Replay socket for recovering missed KV events.
     pub replay: Option<ZmqEndpoint>,
+    /// Unix socket on which to accept the vLLM KV connector. `None` disables KV transfer.
+    pub connector_socket: Option<PathBuf>,
     /// File with the API key, sent as `Authorization: Bearer KEY`. Read once and never logged.
     pub key_file: Option<PathBuf>,
     /// PEM file with the CA certificates to trust for HTTPS, instead of the system's.

@@ -89,6 +89,7 @@ pub(crate) fn server_options(protocol: EngineProtocol, url: &str) -> ServerOptio
         rank: None,
         events: None,
         replay: None,
+        connector_socket: None,
         key_file: None,
         ca_file: None,
         stall: starling_engine::stall::StallConfig::default(),

@@ -132,7 +132,7 @@ impl PrefillRequest {
             key,
             finished: false,
         };
-        task.send_to_engine(EngineCommand::Submit(Box::new(engine_request)))?;
+        task.send_to_engine(EngineCommand::SubmitPrefill(Box::new(engine_request)))?;
         Ok(Self {
             outbox,
             admission: Some(admission_rx),

@@ -44,6 +44,7 @@ pub(crate) fn is_eligible(shared: &WorkerContext, spec: &GenerateSpec, kv_blocks
     let fits_in_pool = tokens < card.context_length as usize
         && tokens / block_size.max(1) + 2 < kv_blocks as usize;
     spec.choices == 1
+        && shared.model.transfer_support(spec).blocks
         && spec.partial_outputs.is_empty()
         && valid_tokens
         && fits_in_pool
@@ -132,13 +133,23 @@ fn pull_cost_model(request: &RemoteKvRequest, source: &KvSource) -> PullCostMode
     }
 }
 
-/// Sends the first token to the client. Returns the token and whether it finished the request.
+/// Sends the first token to the client. Returns the token and whether it finished the request, or
+/// `None` if the local engine samples the first token itself.
 fn forward_first_token(
     request: &RemoteKvRequest,
     mut frame: GenerateFrame,
 ) -> Option<(TokenId, bool)> {
+    let model = &request.shared.model;
+    if !model.transfer_support(&request.spec).first_token {
+        // Forward only the cached token count. The local engine would report the transferred
+        // blocks as cached, although they were computed for this request.
+        frame.tokens.clear();
+        frame.finish = None;
+        request.outbox.try_send(RequestOutput::Frame(frame)).ok();
+        return None;
+    }
     let token = frame.tokens.first()?.id;
-    let card = request.shared.model.card();
+    let card = model.card();
     let at_length_limit = request.spec.stop.max_tokens <= 1
         || request.spec.prompt.len() + 1 >= card.context_length as usize;
     // If the source stopped at a length limit of its own rather than the request's, clear the

@@ -17,11 +17,11 @@ pub(crate) struct LoadMetrics {
     last: EngineLoad,
     tiers: OffloadStats,
     /// Whether peers can pull this worker's offloaded blocks.
-    serves_offloaded: bool,
+    pub(super) serves_offloaded: bool,
 }
 
 impl LoadMetrics {
-    pub(crate) fn new(worker: &WorkerId, serves_offloaded: bool) -> Self {
+    pub(crate) fn new(worker: &WorkerId) -> Self {
         let gauges = LoadGauges {
             worker: worker.index.to_string(),
         };
@@ -31,7 +31,7 @@ impl LoadMetrics {
             rates: StepTimeModel::default(),
             last: EngineLoad::default(),
             tiers: OffloadStats::default(),
-            serves_offloaded,
+            serves_offloaded: false,
         }
     }
 

@@ -54,7 +54,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An event from the engine thread to the worker actor.
 #[derive(Debug)]
 pub(crate) enum EngineLoopEvent {
-    /// The engine has a KV pool that transports can access. Sent before the first `Ready`.
+    /// The engine has a KV pool that transports can access. Sent at most once.
     KvPool(Box<KvPoolInfo>),
     /// The engine has started or recovered and accepts requests.
     Ready(Box<Capabilities>),
@@ -117,6 +117,7 @@ struct EngineLoop<'a> {
     admitted: u64,
     /// The availability last reported to the actor.
     reported_available: Option<bool>,
+    reported_kv_pool: bool,
 }
 
 impl<'a> EngineLoop<'a> {
@@ -129,18 +130,6 @@ impl<'a> EngineLoop<'a> {
             tracing::error!(worker = %args.worker, %error, "failed to open disk tier; continuing without it");
         }
         engine.set_waker(args.release_queue.waker());
-        let mut serves_offloaded = false;
-        if let Some(memory) = engine.memory() {
-            let pool = KvPoolInfo {
-                layout_digest: engine.capabilities().layout_digest,
-                kv_layout: args.model.layout(),
-                numerics_digest: args.model.numerics_digest(),
-                memory,
-                tier_reader: engine.tier_reader(),
-            };
-            serves_offloaded = pool.tier_reader.is_some();
-            (args.notify)(EngineLoopEvent::KvPool(Box::new(pool)));
-        }
         let publisher = KvEventPublisher::new(
             args.worker.clone(),
             args.incarnation,
@@ -152,12 +141,30 @@ impl<'a> EngineLoop<'a> {
             engine,
             requests: RequestTable::new(),
             publisher,
-            load_metrics: LoadMetrics::new(&args.worker, serves_offloaded),
+            load_metrics: LoadMetrics::new(&args.worker),
             transfer_blocks: TransferBlocks::new(args.release_queue.clone()),
             outbound: OutboundMigrations::new(args.release_queue.clone()),
             paused_at: HashMap::new(),
             admitted: 0,
             reported_available: None,
+            reported_kv_pool: false,
+        }
+    }
+
+    /// Notifies the actor once the engine has a KV pool.
+    fn report_kv_pool(&mut self) {
+        if !self.reported_kv_pool
+            && let Some(memory) = self.engine.memory()
+        {
+            self.reported_kv_pool = true;
+            self.load_metrics.serves_offloaded = true;
+            (self.args.notify)(EngineLoopEvent::KvPool(Box::new(KvPoolInfo {
+                layout_digest: self.engine.capabilities().layout_digest,
+                kv_layout: self.args.model.layout(),
+                numerics_digest: self.args.model.numerics_digest(),
+                memory,
+                tier_reader: self.engine.tier_reader(),
+            })));
         }
     }
 
@@ -179,6 +186,7 @@ impl<'a> EngineLoop<'a> {
 
     fn run(mut self, stop: &AtomicBool) -> Result<(), String> {
         self.args.watchdog.heartbeat.attach_to_current_thread();
+        self.report_kv_pool();
         // Only the first engine is reported ready at once. After a restart it must complete a step
         // first, so that an engine that hangs again never becomes routable.
         if self.args.epoch == 1 {
@@ -204,6 +212,7 @@ impl<'a> EngineLoop<'a> {
             if let Some(adapters) = output.adapters {
                 (self.args.notify)(EngineLoopEvent::Adapters(adapters));
             }
+            self.report_kv_pool();
             self.report_availability();
             self.publisher.publish(output.events);
             if !idle {
@@ -323,6 +332,10 @@ impl<'a> EngineLoop<'a> {
     fn apply(&mut self, command: EngineCommand) {
         match command {
             EngineCommand::Submit(engine_request) => self.submit(*engine_request),
+            EngineCommand::SubmitPrefill(engine_request) => self
+                .submit_with(*engine_request, |engine, request| {
+                    engine.submit_prefill(request)
+                }),
             EngineCommand::Subscribe(options, reply) => {
                 let queue = self.publisher.resume(options).or_else(|| {
                     let device = self.engine.inventory();
@@ -367,12 +380,20 @@ impl<'a> EngineLoop<'a> {
         }
     }
 
-    /// Admits either all choices of a request or none.
     fn submit(&mut self, engine_request: EngineRequest) {
+        self.submit_with(engine_request, |engine, request| engine.submit(request));
+    }
+
+    /// Admits either all choices of a request or none.
+    fn submit_with(
+        &mut self,
+        engine_request: EngineRequest,
+        submit: fn(&mut dyn Engine, SequenceRequest) -> Result<(), SubmitError>,
+    ) {
         let ids = self.register_request(&engine_request);
         let rejection = zip(ids, &engine_request.choices).find_map(|(id, input)| {
             let request = build_sequence_request(&engine_request, id, input);
-            self.engine.submit(request).err()
+            submit(&mut *self.engine, request).err()
         });
         self.finish_admission(engine_request, rejection);
     }

@@ -117,7 +117,9 @@ async fn admit(
     let spec = request.spec;
     let seed = spec.hash_seed(shared.model.card().hash_seed);
     let kv = shared.connector(&engine);
-    let allow_migration = request.supports_migration && kv.is_some();
+    let allow_migration = request.supports_migration
+        && kv.is_some()
+        && shared.model.transfer_support(&spec).migration;
     let kv_blocks = engine.limits.get().map_or(0, |limits| limits.kv_blocks);
     let remote = |kv, spec| RemoteKvRequest {
         shared: shared.clone(),

@@ -95,6 +95,15 @@ impl OutboundMigrations {
         } else {
             Vec::new()
         };
+        // The choices of a request cut over together, so one that is not ready delays them all.
+        let mut delayed_keys = Vec::new();
+        for migration in &self.migrations {
+            if let Some(id) = requests.sequence(migration.key, migration.choice)
+                && !engine.poll_cutover(id, step_end)
+            {
+                delayed_keys.push(migration.key);
+            }
+        }
         let release_queue = &self.release_queue;
         self.migrations.retain_mut(|migration| {
             // Returning `false` drops the migration and closes its channel, which notifies the task
@@ -122,7 +131,7 @@ impl OutboundMigrations {
                 // later.
                 return false;
             }
-            if cut_over {
+            if cut_over && !delayed_keys.contains(&key) {
                 let Some(exported) = engine.migrate_out(id, migration.next_block) else {
                     return false;
                 };

@@ -1,0 +1,437 @@
+//! Adds KV transfer and offloading to a remote vLLM engine.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use starling_engine::backend::{BlockId, KvMemory};
+use starling_engine::{
+    Engine, EngineError, IdentityOptions, IncomingBlocks, MigratedSequence, SequenceId,
+    SequenceRequest, StepOutput, SubmitError, Waker, delegate_engine,
+};
+use starling_ids::{BlockHash, TokenId};
+use starling_kv::events::KvEvent;
+use starling_kv::hash::HashSeed;
+use starling_kv::offload::{
+    DiskError, OffloadBlockSpec, OffloadOptions, OffloadStats, OffloadStore, TierInventory,
+    TierReader,
+};
+use starling_metrics::Metric;
+use starling_protocol::sampling::FinishReason;
+
+use super::block_manager::BlockManager;
+use super::connection::Connection;
+use super::host_cache::{BlockTable, HostCache};
+use super::listener::{ConnectorEvent, ConnectorSocket, Listener};
+use super::messages::transfer_params;
+use super::registration::Registrar;
+use crate::engine::{ConnectorParams, RemoteEngine};
+
+/// How long a new worker waits for the connector before it serves without one.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a cutover waits for the sequence's latest blocks to be saved.
+const CUTOVER_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What migration needs to know about a submitted sequence.
+struct SequenceProgress {
+    /// The prompt and the output that has been returned from [`Engine::step`].
+    tokens: Vec<TokenId>,
+    has_output: bool,
+    is_prefill_only: bool,
+    cutover_deadline: Option<Instant>,
+}
+
+pub(crate) struct ConnectorEngine {
+    inner: RemoteEngine,
+    socket: Arc<ConnectorSocket>,
+    identity: IdentityOptions,
+    tiers: OffloadOptions,
+    waker: Waker,
+    /// Started by the first step, when `tiers` and `waker` are set.
+    listener: Option<Listener>,
+    /// Set until the first registration attempt ends or times out.
+    registration_deadline: Option<Instant>,
+    connection: Option<Arc<Connection>>,
+    /// Created by the first registration and kept when the engine restarts.
+    blocks: Option<BlockManager>,
+    sequences: HashMap<SequenceId, SequenceProgress>,
+    up_gauge: metrics::Gauge,
+    pinned_gauge: metrics::Gauge,
+}
+
+impl ConnectorEngine {
+    pub(crate) fn new(
+        inner: RemoteEngine,
+        worker: u16,
+        socket: Arc<ConnectorSocket>,
+        identity: IdentityOptions,
+    ) -> Self {
+        let gauge = |metric: Metric| metrics::gauge!(metric.name(), "worker" => worker.to_string());
+        Self {
+            inner,
+            socket,
+            identity,
+            tiers: OffloadOptions::default(),
+            waker: Arc::new(|| {}),
+            listener: None,
+            registration_deadline: Some(Instant::now() + REGISTRATION_TIMEOUT),
+            connection: None,
+            blocks: None,
+            sequences: HashMap::new(),
+            up_gauge: gauge(Metric::KvConnectorUp),
+            pinned_gauge: gauge(Metric::KvConnectorBlocksPinned),
+        }
+    }
+
+    /// Returns whether the blocks of a request may leave the engine. An adapter is known only by
+    /// its name, so the operator must vouch for its weights with a revision.
+    pub(crate) fn can_share_blocks(identity: &IdentityOptions, adapter: Option<&str>) -> bool {
+        adapter.is_none() || identity.revision.is_some()
+    }
+
+    fn block_size(&self) -> usize {
+        self.capabilities().card.block_size as usize
+    }
+
+    fn cache(&self) -> Option<&HostCache> {
+        Some(&self.blocks.as_ref()?.cache)
+    }
+
+    fn cache_mut(&mut self) -> Option<&mut HostCache> {
+        Some(&mut self.blocks.as_mut()?.cache)
+    }
+
+    fn receive_events(&mut self) -> Result<Vec<ConnectorEvent>, EngineError> {
+        if let Some(listener) = &self.listener {
+            return listener.take_events();
+        }
+        let block_size = self.capabilities().card.block_size;
+        let registrar = Registrar::new(block_size, self.tiers.host_bytes, self.identity.clone());
+        let listener = Listener::start(&self.socket, registrar, self.waker.clone());
+        self.listener = Some(listener.map_err(thread_error)?);
+        Ok(Vec::new())
+    }
+
+    fn handle_event(&mut self, event: ConnectorEvent) -> Result<(), EngineError> {
+        self.registration_deadline = None;
+        match (event, &mut self.blocks) {
+            (ConnectorEvent::Connected(connection), _) => self.attach(connection)?,
+            // Restarting the worker replaces the host cache.
+            (ConnectorEvent::LayoutChanged, _) => {
+                let reason = "the engine restarted with different weights or KV cache settings";
+                return Err(EngineError::Step(reason.to_owned()));
+            }
+            (ConnectorEvent::Job(job), Some(blocks)) => blocks.add_job(job),
+            (ConnectorEvent::SequenceFinished(id), Some(blocks)) => blocks.finish_saves(id),
+            (ConnectorEvent::Disconnected, Some(blocks)) => {
+                blocks.cancel_all_jobs();
+                if self.connection.take().is_some() {
+                    tracing::warn!("KV connector disconnected; keeping the host cache");
+                }
+            }
+            (_, None) => {}
+        }
+        Ok(())
+    }
+
+    fn attach(&mut self, connection: Arc<Connection>) -> Result<(), EngineError> {
+        let host = &connection.copier.host;
+        tracing::info!(
+            ranks = connection.copier.ranks.len(),
+            block_bytes = host.block_bytes,
+            host_cache_mib = host.region.len() >> 20,
+            layout = format_args!("{:016x}", connection.layout_digest),
+            "KV connector registered"
+        );
+        if self.blocks.is_none() {
+            self.inner.set_layout_digest(connection.layout_digest);
+            let cache = HostCache::new(host.clone(), self.block_size(), self.open_disk_tier(host));
+            self.blocks = Some(BlockManager::start(cache, &self.waker).map_err(thread_error)?);
+        }
+        self.connection = Some(connection);
+        Ok(())
+    }
+
+    fn open_disk_tier(&self, host: &KvMemory) -> Option<OffloadStore> {
+        let options = OffloadOptions {
+            host_bytes: 0,
+            disk: self.tiers.disk.clone(),
+        };
+        let spec = OffloadBlockSpec {
+            block_bytes: host.block_bytes as usize,
+            block_size: self.block_size(),
+            layout_digest: self.capabilities().layout_digest,
+            seed: self.capabilities().card.hash_seed,
+        };
+        OffloadStore::open(&options, spec).unwrap_or_else(|error| {
+            tracing::error!(%error, "failed to open disk tier; continuing without it");
+            None
+        })
+    }
+
+    fn record_output(&mut self, output: &mut StepOutput) {
+        for delta in &mut output.deltas {
+            let Some(sequence) = self.sequences.get_mut(&delta.id) else {
+                continue;
+            };
+            sequence.has_output |= !delta.tokens.is_empty();
+            let tokens = delta.tokens.iter().map(|token| token.id);
+            sequence.tokens.extend(tokens);
+            let has_failed = !sequence.has_output || delta.finish == Some(FinishReason::Error);
+            if sequence.is_prefill_only && !has_failed {
+                // The sequence stays until `migrate_out` has pinned its blocks.
+                delta.finish = None;
+            } else if delta.finish.is_some() {
+                self.remove_sequence(delta.id);
+            }
+        }
+        // The disk tier reads blocks only if that is faster than prefill.
+        if let Some(disk) = self.cache().and_then(|cache| cache.disk.as_ref()) {
+            let steps = output.measurements.iter().flatten();
+            for step in steps.filter(|step| step.prefill_tokens > self.block_size() as u64) {
+                disk.record_prefill(step.prefill_tokens as usize, step.duration);
+            }
+        }
+    }
+
+    fn remove_sequence(&mut self, id: SequenceId) -> Option<SequenceProgress> {
+        if let Some(blocks) = &mut self.blocks {
+            blocks.end_sequence(id, Instant::now());
+        }
+        self.sequences.remove(&id)
+    }
+}
+
+fn thread_error(error: std::io::Error) -> EngineError {
+    EngineError::Step(format!("failed to start the KV connector: {error}"))
+}
+
+impl Engine for ConnectorEngine {
+    delegate_engine!(capabilities load take_error inventory clear_cache);
+
+    fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
+        self.inner.submit(request.clone())?;
+        let block_size = self.block_size();
+        if let (Some(connection), Some(blocks)) = (&self.connection, &mut self.blocks)
+            && Self::can_share_blocks(&self.identity, request.adapter.as_deref())
+        {
+            let num_blocks = blocks.add_sequence(&request);
+            let params = ConnectorParams {
+                kv_transfer_params: transfer_params(&connection.session, request.id, num_blocks),
+                num_loadable_tokens: u32::try_from(num_blocks * block_size).unwrap_or(u32::MAX),
+            };
+            self.inner.set_connector_params(request.id, params);
+        }
+        let progress = SequenceProgress {
+            tokens: request.prompt.to_vec(),
+            has_output: false,
+            is_prefill_only: false,
+            cutover_deadline: None,
+        };
+        self.sequences.insert(request.id, progress);
+        Ok(())
+    }
+
+    fn submit_prefill(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
+        if self.connection.is_none() {
+            let reason = "the KV connector is disconnected";
+            return Err(SubmitError::Unavailable(reason.to_owned()));
+        }
+        let id = request.id;
+        // The decode worker discards this token and samples its own.
+        request.stop.max_tokens = 1;
+        request.stop.min_tokens = 0;
+        request.structured_output = None;
+        self.submit(request)?;
+        if let Some(sequence) = self.sequences.get_mut(&id) {
+            sequence.is_prefill_only = true;
+        }
+        Ok(())
+    }
+
+    fn cancel(&mut self, id: SequenceId) -> bool {
+        self.inner.cancel(id);
+        self.remove_sequence(id).is_some()
+    }
+
+    fn step(&mut self) -> Result<StepOutput, EngineError> {
+        let now = Instant::now();
+        let mut output = self.inner.step()?;
+        self.record_output(&mut output);
+        for event in self.receive_events()? {
+            output.idle = false;
+            self.handle_event(event)?;
+        }
+        let expired = self.registration_deadline.take_if(|at| now >= *at);
+        if expired.is_some() {
+            tracing::warn!(
+                socket = %self.socket.path.display(),
+                "no KV connector has registered yet; serving without it. Check the engine's --kv-transfer-config"
+            );
+        }
+        if let Some(blocks) = &mut self.blocks {
+            output.idle &= !blocks.poll(now)?;
+            output.events.extend(blocks.cache.take_events());
+            let counts = blocks.cache.pool().counts();
+            self.pinned_gauge.set(counts.pinned + counts.filling);
+        }
+        self.up_gauge.set(f64::from(self.connection.is_some()));
+        Ok(output)
+    }
+
+    fn check_available(&self) -> Result<(), String> {
+        self.inner.check_available()?;
+        match self.registration_deadline {
+            Some(_) => Err("waiting for the KV connector to register".to_owned()),
+            None => Ok(()),
+        }
+    }
+
+    fn set_waker(&mut self, waker: Waker) {
+        self.waker = waker.clone();
+        self.inner.set_waker(waker);
+    }
+
+    fn memory(&self) -> Option<KvMemory> {
+        Some(self.cache()?.memory.clone())
+    }
+
+    fn pin_prefix(
+        &mut self,
+        hashes: &[BlockHash],
+        tokens: &[TokenId],
+        from: usize,
+    ) -> Vec<BlockId> {
+        let Some(cache) = self.cache_mut() else {
+            return Vec::new();
+        };
+        let mut block_ids = cache.pool().match_prefix(hashes, tokens);
+        block_ids.drain(..from.min(block_ids.len()));
+        cache.pin(&block_ids);
+        block_ids
+    }
+
+    fn release_blocks(&mut self, block_ids: &[BlockId]) {
+        if let Some(cache) = self.cache_mut() {
+            cache.release(block_ids);
+        }
+    }
+
+    fn reserve(&mut self, blocks: usize) -> Option<Vec<BlockId>> {
+        self.connection.as_ref()?;
+        let cache = self.cache_mut()?;
+        if blocks > cache.pool().available() as usize {
+            return None;
+        }
+        let block_ids = cache.allocate(blocks);
+        if block_ids.len() < blocks {
+            cache.release(&block_ids);
+            return None;
+        }
+        Some(block_ids)
+    }
+
+    fn commit_blocks(
+        &mut self,
+        seed: HashSeed,
+        tokens: &[TokenId],
+        first: usize,
+        block_ids: &[BlockId],
+    ) {
+        let mut table = BlockTable::new(seed, self.block_size(), tokens);
+        let Some(cache) = self.cache_mut() else {
+            return;
+        };
+        cache.pin_cached(&mut table, first);
+        if table.blocks.len() == first {
+            cache.commit(&mut table, block_ids);
+        } else {
+            cache.release(block_ids);
+        }
+        cache.release(&table.blocks);
+    }
+
+    fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockId>> {
+        // Saves can run ahead of the token stream.
+        let max_blocks = (self.sequences.get(&id)?.tokens.len() - 1) / self.block_size();
+        let blocks = self.blocks.as_mut()?;
+        let saved = blocks.saved_blocks(id).iter().take(max_blocks);
+        let block_ids: Vec<_> = saved.skip(from).copied().collect();
+        blocks.cache.pin(&block_ids);
+        Some(block_ids)
+    }
+
+    fn poll_cutover(&mut self, id: SequenceId, now: Instant) -> bool {
+        let block_size = self.block_size();
+        let (Some(sequence), Some(blocks)) = (self.sequences.get_mut(&id), &self.blocks) else {
+            return true;
+        };
+        let is_behind = sequence.has_output
+            && blocks.is_saving(id)
+            && blocks.saved_blocks(id).len() < (sequence.tokens.len() - 1) / block_size;
+        let deadline = &mut sequence.cutover_deadline;
+        if !is_behind {
+            *deadline = None;
+            return true;
+        }
+        now >= *deadline.get_or_insert(now + CUTOVER_SAVE_TIMEOUT)
+    }
+
+    /// Only full blocks migrate; the target recomputes the partial last block.
+    fn migrate_out(&mut self, id: SequenceId, from: usize) -> Option<MigratedSequence> {
+        let block_ids = self.pin_sequence_blocks(id, from)?;
+        self.inner.cancel(id);
+        let tokens = self.remove_sequence(id)?.tokens;
+        let num_saved_tokens = (from + block_ids.len()) * self.block_size();
+        Some(MigratedSequence {
+            num_computed_tokens: num_saved_tokens.min(tokens.len() - 1),
+            block_ids,
+            tokens,
+        })
+    }
+
+    fn migrate_in(
+        &mut self,
+        request: SequenceRequest,
+        incoming: IncomingBlocks,
+    ) -> Result<(), SubmitError> {
+        let first = incoming.local.len();
+        self.commit_blocks(
+            request.hash_seed,
+            &request.prompt,
+            first,
+            &incoming.received,
+        );
+        self.release_blocks(&incoming.local);
+        self.submit(request)
+    }
+
+    fn take_events(&mut self) -> Vec<KvEvent> {
+        let events = self.cache_mut().map(HostCache::take_events);
+        events.unwrap_or_default()
+    }
+
+    /// The tiers open when the engine registers, because their block size is unknown until then.
+    fn open_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError> {
+        self.tiers = options.clone();
+        Ok(())
+    }
+
+    fn tier_inventory(&self) -> Vec<TierInventory> {
+        self.cache().map(HostCache::inventory).unwrap_or_default()
+    }
+
+    fn tier_stats(&self) -> Option<OffloadStats> {
+        self.cache().map(HostCache::stats)
+    }
+
+    fn tier_reader(&self) -> Option<TierReader> {
+        self.cache()?.disk.as_ref().map(OffloadStore::reader)
+    }
+
+    fn close(&mut self, timeout: Duration) {
+        if let Some(cache) = self.cache_mut() {
+            cache.close(timeout);
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Validates the KV cache that an engine registers, maps it and allocates the host cache's memory.
+
+use std::os::fd::OwnedFd;
+
+use starling_cuda::CudaEngineMemory;
+use starling_engine::IdentityOptions;
+use starling_engine::backend::KvMemory;
+use starling_kv_transport::{EngineMemory, MAX_PAGE_BYTES, Region, SharedEngineMemory};
+use starling_protocol::model::hash_fields;
+
+use super::block_copier::{BlockCopier, RankCache, TRAILER_BYTES};
+use super::messages::{CacheDescription, MemoryHandle, PageLayout, WeightSource};
+use crate::checkpoint_identity::identify_weights;
+
+/// Without `--kv-host-size`, the host cache is twice the size of the engine's, up to this limit.
+const MAX_DEFAULT_HOST_BYTES: u64 = 4 << 30;
+const MIN_HOST_BLOCKS: u64 = 8;
+
+pub(super) struct Registrar {
+    block_size: u32,
+    /// 0 selects the default size.
+    host_bytes: u64,
+    identity: IdentityOptions,
+    /// The host cache's memory and layout digest, fixed by the first registration.
+    host: Option<(KvMemory, u64)>,
+}
+
+pub(super) enum Registration {
+    Accepted {
+        copier: BlockCopier,
+        layout_digest: u64,
+    },
+    /// The engine's blocks are incompatible with those in the host cache.
+    LayoutChanged,
+}
+
+impl Registrar {
+    pub(super) fn new(block_size: u32, host_bytes: u64, identity: IdentityOptions) -> Self {
+        Self {
+            block_size,
+            host_bytes,
+            identity,
+            host: None,
+        }
+    }
+
+    /// Blocks while weights are hashed and memory is faulted in. Errors are meant for the operator.
+    pub(super) fn register(
+        &mut self,
+        cache: CacheDescription,
+        fds: Vec<OwnedFd>,
+    ) -> Result<Registration, String> {
+        if cache.block_size != self.block_size {
+            return Err(format!(
+                "the connector's block size is {} tokens, but the node uses {}; check that --engine-url names the same server and that it serves /metrics, then restart the node",
+                cache.block_size, self.block_size
+            ));
+        }
+        let layout_digest = self.layout_digest(&cache)?;
+        let host = match &self.host {
+            Some((host, digest)) if *digest == layout_digest => host.clone(),
+            Some(_) => return Ok(Registration::LayoutChanged),
+            None => self.allocate_host_memory(&cache)?,
+        };
+        let mut fds = fds.into_iter();
+        let mut ranks = Vec::new();
+        for (index, rank) in cache.ranks.into_iter().enumerate() {
+            let memory = map_memory(&rank.memory, &mut fds, &host.region)
+                .map_err(|error| format!("cannot map the KV cache of rank {index}: {error}"))?;
+            let exceeds_memory = |page: &PageLayout| {
+                let bytes = u64::from(cache.num_blocks) * u64::from(page.size);
+                page.offset.saturating_add(bytes) > memory.size()
+            };
+            if rank.pages.iter().any(exceeds_memory) {
+                return Err(format!("the pages of rank {index} exceed its KV cache"));
+            }
+            let pages = rank.pages;
+            ranks.push(RankCache { memory, pages });
+        }
+        if self.host.is_none() {
+            // Only an optimization: otherwise the first copies fault the pages in.
+            host.region.populate().ok();
+            self.host = Some((host.clone(), layout_digest));
+        }
+        let copier = BlockCopier {
+            host,
+            ranks,
+            num_engine_blocks: cache.num_blocks,
+        };
+        Ok(Registration::Accepted {
+            copier,
+            layout_digest,
+        })
+    }
+
+    /// Digests everything that determines a block's bytes apart from its tokens. Peers and the disk
+    /// tier exchange blocks only under the same digest.
+    fn layout_digest(&self, cache: &CacheDescription) -> Result<u64, String> {
+        let weights = match &cache.weights {
+            Some(WeightSource::HubCommit(commit)) => Some(commit.clone()),
+            Some(WeightSource::Path(path)) => identify_weights(path, &self.identity),
+            None => None,
+        };
+        let revision = self.identity.revision.clone();
+        if weights.is_none() && revision.is_none() {
+            return Err("cannot identify the engine's weights; start the node with --label revision=NAME, and change NAME whenever the weights change".to_owned());
+        }
+        let mut fields = vec![
+            weights.unwrap_or_default(),
+            revision.unwrap_or_default(),
+            cache.block_size.to_string(),
+            cache.numerics.to_string(),
+        ];
+        for rank in &cache.ranks {
+            fields.push(rank.page_format.to_string());
+            fields.extend(rank.pages.iter().map(|page| page.size.to_string()));
+        }
+        Ok(hash_fields(fields) as u64)
+    }
+
+    fn allocate_host_memory(&self, cache: &CacheDescription) -> Result<KvMemory, String> {
+        let pages = cache.ranks.iter().flat_map(|rank| &rank.pages);
+        let page_bytes: u64 = pages.map(|page| u64::from(page.size)).sum();
+        let block_bytes = page_bytes + TRAILER_BYTES;
+        if page_bytes == 0 || block_bytes > u64::from(MAX_PAGE_BYTES) {
+            return Err(format!(
+                "a KV block has {page_bytes} bytes, but must have 1 to {MAX_PAGE_BYTES}; lower the engine's --block-size"
+            ));
+        }
+        let bytes = match self.host_bytes {
+            0 => (2 * u64::from(cache.num_blocks) * block_bytes).min(MAX_DEFAULT_HOST_BYTES),
+            bytes => bytes,
+        };
+        let num_blocks = bytes / block_bytes;
+        if num_blocks < MIN_HOST_BLOCKS {
+            let min_bytes = MIN_HOST_BLOCKS * block_bytes;
+            return Err(format!("--kv-host-size must be at least {min_bytes} bytes"));
+        }
+        let len = usize::try_from(num_blocks * block_bytes).unwrap_or(usize::MAX);
+        let region = Region::shared("starling-host-cache", len).map_err(|error| {
+            format!("cannot allocate {len} bytes: {error}; lower --kv-host-size")
+        })?;
+        Ok(KvMemory {
+            region,
+            block_bytes,
+        })
+    }
+}
+
+fn map_memory(
+    handle: &MemoryHandle,
+    fds: &mut impl Iterator<Item = OwnedFd>,
+    host: &Region,
+) -> Result<Box<dyn EngineMemory>, Box<dyn std::error::Error>> {
+    Ok(match handle {
+        MemoryHandle::Memfd => {
+            let fd = fds.next().ok_or("no file descriptor was received")?;
+            Box::new(SharedEngineMemory::open(fd, host)?)
+        }
+        MemoryHandle::Cuda(allocation) => Box::new(CudaEngineMemory::open(allocation, host)?),
+    })
+}

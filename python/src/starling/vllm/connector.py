@@ -1,0 +1,240 @@
+"""vLLM's connector hooks.
+
+Each worker exports its KV cache once. The scheduler registers all of them with the node and from
+then on exchanges only block numbers. If the engine is unsupported, the hooks do nothing and the
+reason is logged by both the engine and the node.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+import vllm
+from vllm.distributed.kv_transfer.kv_connector import utils as connector_utils
+from vllm.distributed.kv_transfer.kv_connector.v1 import base
+
+from . import compatibility, cuda_ipc, shared_memory
+from .client import Message, NodeClient, logger
+from .compatibility import UnsupportedEngineError
+from .scheduler import ConnectorScheduler, LoadResults
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.kv_cache_interface import KVCacheConfig
+    from vllm.v1.request import Request
+
+DEFAULT_TIMEOUT_SECONDS = 5.0
+
+
+@dataclass
+class RankExport(base.KVConnectorHandshakeMetadata):
+    """One worker's KV cache, or the reason why it cannot be shared."""
+
+    description: Message | None = None
+    # Path under /proc from which the scheduler process opens a CPU cache.
+    memfd_path: str | None = None
+    boot_id: str = ""
+    error: str | None = None
+
+
+@dataclass
+class StepMetadata(base.KVConnectorMetadata):
+    """vLLM accepts load results only from workers, so the scheduler relays them."""
+
+    loads: LoadResults | None
+
+
+class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
+    """Options in `kv_connector_extra_config`:
+
+    - `socket`: the node's `--kv-connector-socket`. Data-parallel rank N > 0 appends `.N`.
+    - `timeout_seconds`: how long to wait for a save or load before continuing without the node.
+    """
+
+    def __init__(
+        self, vllm_config: VllmConfig, role: base.KVConnectorRole, kv_cache_config: KVCacheConfig
+    ) -> None:
+        super().__init__(vllm_config, role, kv_cache_config)
+        options = vllm_config.kv_transfer_config.kv_connector_extra_config
+        self._socket = options.get("socket")
+        if not isinstance(self._socket, str):
+            raise ValueError(
+                'set "kv_connector_extra_config":{"socket":"PATH"} in --kv-transfer-config, '
+                "where PATH is the Starling node's --kv-connector-socket"
+            )
+        self._timeout_seconds = options.get("timeout_seconds", DEFAULT_TIMEOUT_SECONDS)
+        if not isinstance(self._timeout_seconds, int | float) or self._timeout_seconds <= 0:
+            raise ValueError("timeout_seconds in --kv-transfer-config must be a positive number")
+        if rank := getattr(vllm_config.parallel_config, "data_parallel_index", 0):
+            self._socket = f"{self._socket}.{rank}"
+        self._client: NodeClient | None = None
+        self._scheduler: ConnectorScheduler | None = None
+        self._export: RankExport | None = None
+        self._loads: LoadResults | None = None
+        self._is_disabled = False
+        try:
+            compatibility.check_version(vllm.__version__)
+            compatibility.check_config(vllm_config, kv_cache_config)
+        except UnsupportedEngineError as error:
+            self._disable(str(error))
+
+    def _disable(self, reason: str) -> None:
+        self._is_disabled = True
+        if self.role == base.KVConnectorRole.SCHEDULER:
+            logger.error("Starling: KV transfer and offloading are disabled: %s", reason)
+            self.shutdown()
+            self._client = NodeClient(self._socket, lambda: {"engine": {"disabled": reason}}, [])
+
+    def shutdown(self) -> None:
+        if self._client is not None:
+            self._client.stop()
+
+    # Worker hooks
+
+    def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
+        if self._is_disabled:
+            return
+        try:
+            self._export = _export_cache(self._vllm_config, self._kv_cache_config, kv_caches)
+        except Exception as error:  # An exception in a hook stops the engine.
+            self._export = RankExport(error=str(error))
+
+    def get_handshake_metadata(self) -> RankExport | None:
+        return self._export
+
+    def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
+        super().bind_connector_metadata(connector_metadata)
+        self._loads = connector_metadata.loads
+
+    def get_transfer_results(self, finished_req_ids: set[str]) -> base.KVConnectorTransferResults:
+        results = base.KVConnectorTransferResults()
+        if self._loads is not None:
+            results.finished_recving = self._loads.finished_requests
+            results.failed_recving = self._loads.failed_requests
+        return results
+
+    def get_block_ids_with_load_errors(self) -> set[int]:
+        return self._loads.invalid_blocks if self._loads is not None else set()
+
+    def _do_nothing(self, *args: Any, **kwargs: Any) -> None:
+        """The node copies whole blocks between steps, so the forward pass needs no hooks."""
+
+    start_load_kv = wait_for_layer_load = save_kv_layer = wait_for_save = _do_nothing
+
+    # Scheduler hooks
+
+    def set_xfer_handshake_metadata_pp_aware(
+        self, metadata: dict[tuple[int, int], RankExport]
+    ) -> None:
+        if self._is_disabled:
+            return
+        try:
+            self._connect(dict(sorted(metadata.items())))
+        except Exception as error:  # An exception in a hook stops the engine.
+            self._disable(str(error))
+
+    def _connect(self, exports: dict[tuple[int, int], RankExport]) -> None:
+        config = self._vllm_config
+        if len(exports) != config.parallel_config.world_size:
+            raise UnsupportedEngineError("not every worker supports the connector; see their logs")
+        for export in exports.values():
+            if export.error is not None:
+                raise UnsupportedEngineError(export.error)
+            if export.boot_id != _boot_id():
+                raise UnsupportedEngineError("all ranks of an engine must be on one machine")
+        paths = [export.memfd_path for export in exports.values()]
+        fds = [os.open(path, os.O_RDWR) for path in paths if path is not None]
+        block_size = self._kv_cache_config.kv_cache_groups[0].kv_cache_spec.block_size
+        weights = compatibility.WeightSource(config.model_config, config.load_config.load_format)
+        cache = {
+            "block_size": block_size,
+            "num_blocks": self._kv_cache_config.num_blocks,
+            "numerics": [compatibility.describe_numerics(config, vllm.__version__), list(exports)],
+            "ranks": [export.description for export in exports.values()],
+        }
+
+        def hello() -> Message:
+            return {"engine": {"cache": {**cache, "weights": weights.describe()}}}
+
+        self._client = NodeClient(self._socket, hello, fds)
+        self._scheduler = ConnectorScheduler(
+            self._client, self._kv_cache_manager, block_size, self._timeout_seconds
+        )
+
+    def on_new_request(self, request: Request) -> None:
+        if self._scheduler is not None:
+            self._scheduler.add_request(request)
+
+    def get_num_new_matched_tokens(
+        self, request: Request, num_computed_tokens: int
+    ) -> tuple[int, bool]:
+        if self._scheduler is None:
+            return 0, False
+        count = self._scheduler.count_loadable_tokens(request, num_computed_tokens)
+        return count, count > 0
+
+    def update_state_after_alloc(
+        self, request: Request, blocks: object, num_external_tokens: int
+    ) -> None:
+        if self._scheduler is not None:
+            self._scheduler.on_blocks_allocated(request, num_external_tokens)
+
+    def build_connector_meta(self, scheduler_output: object) -> StepMetadata:
+        if self._scheduler is None:
+            return StepMetadata(None)
+        loads = self._scheduler.step()
+        return StepMetadata(loads if loads.finished_requests else None)
+
+    def request_finished_all_groups(self, request: Request, block_ids: object) -> tuple[bool, None]:
+        if self._scheduler is not None:
+            self._scheduler.finish_request(request)
+        return False, None
+
+    def has_pending_push_work(self) -> bool:
+        """Keeps an idle engine stepping until the connector has released its blocks."""
+        return self._scheduler is not None and self._scheduler.holds_blocks
+
+    def reset_cache(self) -> bool:
+        self._disable("the external cache was reset, so the weights may have changed; restart vLLM")
+        return True
+
+
+def _export_cache(
+    config: VllmConfig, cache: KVCacheConfig, layers: dict[str, torch.Tensor]
+) -> RankExport:
+    layout = config.cache_config.get_resolved_kv_cache_layout().name
+    pages = compatibility.describe_pages(layout, cache)
+    if len({layer.untyped_storage().data_ptr() for layer in layers.values()}) != 1:
+        raise UnsupportedEngineError("the layers of the KV cache are not in one allocation")
+    storage = next(iter(layers.values())).untyped_storage()
+    export = RankExport(boot_id=_boot_id())
+    memory: object
+    if storage.device.type == "cpu":
+        export.memfd_path = f"/proc/{os.getpid()}/fd/{shared_memory.move_to_memfd(storage)}"
+        memory = "memfd"
+        # The CPU attention kernel, and with it the order within a page, depends on these.
+        capability = torch.backends.cpu.get_cpu_capability()
+        device = [platform.machine(), capability, torch.cpu._is_amx_tile_supported()]
+    elif storage.device.type == "cuda" and torch.version.hip is None:
+        memory = {"cuda": cuda_ipc.export_allocation(storage.data_ptr(), storage.nbytes())}
+        device = ["cuda", *torch.cuda.get_device_capability(storage.device)]
+    else:
+        raise UnsupportedEngineError("the KV cache must be on a CPU or an NVIDIA GPU")
+    backends = connector_utils.get_current_attn_backends(config)
+    page_format = {
+        "device": device,
+        "layout": layout,
+        "backends": sorted(backend.get_name() for backend in backends),
+        "layers": [[name, str(layer.dtype), *layer.shape[1:]] for name, layer in layers.items()],
+    }
+    export.description = {"memory": memory, "pages": pages, "page_format": page_format}
+    return export
+
+
+def _boot_id() -> str:
+    return Path("/proc/sys/kernel/random/boot_id").read_text()

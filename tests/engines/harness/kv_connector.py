@@ -1,0 +1,112 @@
+"""A frontend and two workers whose engines run Starling's KV connector."""
+
+import json
+import mmap
+import random
+import re
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from .client import Client, HttpError
+from .cluster import Cluster
+from .engines import Engine, Vllm
+from .node import Node
+from .process import wait_until
+
+
+class SimulatedVllm(Engine):
+    kind = "vllm"
+
+    @classmethod
+    def base_command(cls) -> list[str]:
+        return [sys.executable, str(Path(__file__).with_name("simulated_vllm.py"))]
+
+
+def connector_flags(socket: Path, timeout_seconds: float = 5) -> list[str]:
+    config = {
+        "kv_connector": "StarlingConnector",
+        "kv_connector_module_path": "starling.vllm",
+        "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {"socket": str(socket), "timeout_seconds": timeout_seconds},
+    }
+    return ["--kv-transfer-config", json.dumps(config)]
+
+
+def random_prompt(seed: int, num_tokens: int) -> list[int]:
+    return random.Random(seed).choices(range(1000, 20000), k=num_tokens)
+
+
+def prompt_tokens(engine: Client, source: str) -> float:
+    """Reads the engine's own count of prompt tokens that it computed, had cached or loaded."""
+    return engine.metric("vllm:prompt_tokens_by_source_total", source=source)
+
+
+@dataclass
+class Worker:
+    engine: Engine
+    node: Node
+
+    def wait_idle(self) -> None:
+        """Waits until neither process holds a block."""
+        for process, name in [
+            (self.engine, "vllm:kv_cache_usage_perc"),
+            (self.node, "starling_kv_connector_blocks_pinned"),
+            (self.node, "starling_transfer_leases_open"),
+        ]:
+            wait_until(lambda process=process, name=name: process.metric(name) == 0, f"no {name}")
+
+    def clear_engine_cache(self) -> None:
+        self.wait_idle()
+        self.engine.request("/reset_prefix_cache", {}).read()
+
+    def corrupt_host_cache(self, rng: random.Random) -> None:
+        """Overwrites 8 bytes in about half of the blocks."""
+        block_bytes = int(re.findall(r"block_bytes=(\d+)", self.node.log())[-1])
+        for fd in Path(f"/proc/{self.node.child.pid}/fd").iterdir():
+            # The node maps its peers' host caches too, but read-only.
+            if "host-cache" in str(fd.resolve()) and fd.lstat().st_mode & 0o200:
+                with fd.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+                    for start in range(0, len(memory), block_bytes):
+                        if rng.random() < 0.5:
+                            offset = start + rng.randrange(block_bytes - 8)
+                            memory[offset : offset + 8] = rng.randbytes(8)
+
+
+class Deployment:
+    def __init__(self, cluster: Cluster, kind: type[Engine], *engine_flags: object) -> None:
+        self.is_real = kind is Vllm
+        self.gateway = cluster.up("--role", "router,gateway")
+        self.workers = []
+        for name in "ab":
+            socket = cluster.dir / f"{name}.sock"
+            flags = [*connector_flags(socket, timeout_seconds=2), *engine_flags]
+            engine = cluster.start(kind, *flags, env={"VLLM_SERVER_DEV_MODE": "1"}, wait=False)
+            flags = ["--role", "worker", *engine.node_flags, "--kv-connector-socket", socket]
+            flags += ["--kv-disk-dir", cluster.dir / name, "--kv-disk-size", "2GiB"]
+            self.workers.append(Worker(engine, cluster.join(self.gateway, *flags, wait=False)))
+        self.wait_ready()
+
+    def wait_ready(self, *workers: Worker) -> None:
+        for worker in workers or self.workers:
+            worker.engine.wait_ready()
+            worker.node.wait_ready()
+            wait_until(lambda node=worker.node: self._is_serving(node), worker.node.name)
+            worker.wait_idle()
+
+    def restart_nodes(self, roles: tuple[str, str] = ("both", "both"), **settings: str) -> None:
+        """Kills and restarts the worker nodes. The engines keep running and reconnect."""
+        settings = {"kv_transport": "auto", **settings}
+        for worker, role in zip(self.workers, roles, strict=True):
+            for name, value in {**settings, "worker_role": role}.items():
+                worker.node.env[f"STARLING_{name.upper()}"] = value
+            worker.node.restart(wait=False)
+        self.wait_ready()
+
+    def _is_serving(self, node: Node) -> bool:
+        try:
+            self.gateway.complete([1000], node.pin, max_tokens=1)
+        except (HttpError, IndexError):
+            return False
+        return node.metric("starling_kv_connector_up") == 1

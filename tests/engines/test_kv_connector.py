@@ -1,0 +1,260 @@
+"""KV transfer and offloading through the vLLM connector, with real and simulated engines."""
+
+import functools
+import itertools
+import os
+import random
+import time
+import uuid
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from harness import Cluster, Completion, Vllm, wait_until
+from harness.kv_connector import Deployment, SimulatedVllm, Worker, prompt_tokens, random_prompt
+
+BLOCK_SIZE = 32
+# Every prompt has this prefix in full blocks. The router transfers nothing shorter.
+PREFIX_TOKENS = 256
+# Rounding depends on how a prompt is split into steps.
+LOGPROB_TOLERANCE = 2e-3
+PARAMS = {"logprobs": 1, "ignore_eos": True, "stream": True}
+
+
+@pytest.fixture(scope="module", params=[SimulatedVllm, pytest.param(Vllm, marks=pytest.mark.vllm)])
+def deployment(request: pytest.FixtureRequest) -> Iterator[Deployment]:
+    with Cluster() as cluster:
+        yield Deployment(cluster, request.param)
+
+
+@pytest.fixture
+def seeds(deployment: Deployment) -> range:
+    return range(20 if deployment.is_real else 3)
+
+
+@pytest.fixture
+def salt() -> str:
+    """Keeps a test from using the blocks of earlier tests."""
+    return uuid.uuid4().hex
+
+
+def prompt(seed: int) -> list[int]:
+    return random_prompt(seed, PREFIX_TOKENS + 1 + seed * 7 % (BLOCK_SIZE - 1))
+
+
+@functools.cache
+def reference(deployment: Deployment, seed: int, **params: Any) -> Completion:
+    """Asks one engine directly, which bypasses the connector."""
+    engine = deployment.workers[0].engine
+    return engine.complete(prompt(seed), cache_salt="reference", **PARAMS, **params)
+
+
+def logprobs(completion: Completion) -> list[float]:
+    choices = [choice for choice in completion.choices if choice.get("logprobs")]
+    return [value for choice in choices for value in choice["logprobs"]["token_logprobs"]]
+
+
+def assert_same_output(deployment: Deployment, actual: Completion, expected: Completion) -> None:
+    assert logprobs(expected)
+    assert logprobs(actual) == pytest.approx(logprobs(expected), abs=LOGPROB_TOLERANCE)
+    # The simulated engine has no text, but its log probabilities encode the token IDs.
+    assert not deployment.is_real or actual.text == expected.text
+
+
+def check_output(
+    deployment: Deployment, seed: int, salt: str, worker: Worker | None = None, **params: Any
+) -> Completion:
+    pin = worker.node.pin if worker else None
+    actual = deployment.gateway.complete(prompt(seed), pin, cache_salt=salt, **PARAMS, **params)
+    assert_same_output(deployment, actual, reference(deployment, seed, **params))
+    return actual
+
+
+def fill_cache(deployment: Deployment, seed: int, salt: str, worker: Worker) -> None:
+    deployment.gateway.complete(prompt(seed), worker.node.pin, cache_salt=salt, max_tokens=1)
+    worker.wait_idle()
+
+
+@contextmanager
+def expect_loads(worker: Worker, count: int) -> Iterator[None]:
+    """Checks by the engine's own counter that it loaded `count` prefixes."""
+    before = prompt_tokens(worker.engine, "external_kv_transfer")
+    yield
+    worker.wait_idle()
+    assert prompt_tokens(worker.engine, "external_kv_transfer") - before == count * PREFIX_TOKENS
+    # vLLM also counts the tokens of a load that fails.
+    assert worker.node.metric("starling_kv_tier_fetched_blocks_total", tier="host") >= (
+        count * PREFIX_TOKENS / BLOCK_SIZE
+    )
+
+
+def test_disaggregated_output_equals_a_single_engine(
+    deployment: Deployment, seeds: range, salt: str
+) -> None:
+    transport = "ucx" if deployment.is_real else "tcp"
+    deployment.restart_nodes(("prefill", "decode"), kv_transport=transport)
+    prefill, decode = deployment.workers
+    with expect_loads(decode, len(seeds)):
+        for seed in seeds:
+            assert check_output(deployment, seed, salt).cached_tokens == 0
+    assert decode.node.metric("starling_transfer_bytes_total", transport=transport) > 0
+    prefill.wait_idle()
+
+
+def test_disaggregation_preserves_seeded_sampling_and_penalties(
+    deployment: Deployment, salt: str
+) -> None:
+    deployment.restart_nodes(("prefill", "decode"))
+    params = {"temperature": 1, "seed": 7, "presence_penalty": 1.5, "min_tokens": 4, **PARAMS}
+    expected = deployment.workers[0].engine.complete(prompt(0), cache_salt="reference", **params)
+    with expect_loads(deployment.workers[1], 1):
+        actual = deployment.gateway.complete(prompt(0), cache_salt=salt, **params)
+    assert_same_output(deployment, actual, expected)
+
+
+def test_prefix_is_loaded_from_a_peer_then_from_host_memory_then_from_disk(
+    deployment: Deployment, seeds: range, salt: str
+) -> None:
+    deployment.restart_nodes()
+    peer, worker = deployment.workers
+
+    def check_all_prefixes_are_loaded() -> None:
+        with expect_loads(worker, len(seeds)):
+            for seed in seeds:
+                assert check_output(deployment, seed, salt, worker).cached_tokens == PREFIX_TOKENS
+
+    for seed in seeds:
+        fill_cache(deployment, seed, salt, peer)
+    check_all_prefixes_are_loaded()
+    assert worker.node.metric("starling_transfer_bytes_total") > 0
+
+    # Only the host cache still has the blocks.
+    peer.node.restart()
+    worker.engine.restart()
+    deployment.wait_ready()
+    check_all_prefixes_are_loaded()
+
+    assert worker.node.terminate() == 0
+    worker.engine.restart(wait=False)
+    worker.node.restart()
+    deployment.wait_ready()
+    check_all_prefixes_are_loaded()
+    disk_blocks = worker.node.metric("starling_kv_tier_fetched_blocks_total", tier="disk")
+    assert disk_blocks == len(seeds) * PREFIX_TOKENS / BLOCK_SIZE
+
+
+def test_blocks_are_not_shared_between_salts(deployment: Deployment, salt: str) -> None:
+    deployment.restart_nodes()
+    fill_cache(deployment, 0, salt, deployment.workers[0])
+    for worker in deployment.workers:
+        with expect_loads(worker, 0):
+            check_output(deployment, 0, salt + worker.node.name, worker)
+
+
+def test_corrupt_blocks_are_recomputed_and_replaced(deployment: Deployment, salt: str) -> None:
+    deployment.restart_nodes()
+    source, target = deployment.workers
+    fill_cache(deployment, 0, salt, source)
+    source.corrupt_host_cache(random.Random(0))
+    source.clear_engine_cache()
+    for worker in [target, source]:
+        for _ in range(2):
+            check_output(deployment, 0, salt, worker)
+            worker.clear_engine_cache()
+        assert worker.node.metric("starling_kv_tier_errors_total", tier="host") == 1
+
+
+def test_drain_migrates_streams_and_recomputes_at_most_one_block_each(
+    deployment: Deployment, salt: str
+) -> None:
+    deployment.restart_nodes()
+    source, target = deployment.workers
+    max_tokens = 96 if deployment.is_real else 600
+    with ThreadPoolExecutor(8) as pool:
+        expected = list(
+            pool.map(lambda n: reference(deployment, n, max_tokens=max_tokens), range(8))
+        )
+        # Every stream starts on the source, because the target joins later.
+        assert target.node.terminate() == 0
+        stream = functools.partial(
+            deployment.gateway.stream, cache_salt=salt, max_tokens=max_tokens, **PARAMS
+        )
+        streams = list(pool.map(stream, map(prompt, range(8))))
+    for stream in streams:
+        next(stream)
+    source.engine.freeze()
+    target.node.restart()
+    deployment.wait_ready(target)
+    source.engine.resume()
+    computed_before = prompt_tokens(target.engine, "local_compute")
+    deployment.gateway.cli("drain", source.node.worker)
+    for stream, completion in zip(streams, expected, strict=True):
+        assert_same_output(deployment, stream.finish(), completion)
+    target.wait_idle()
+    source.wait_idle()
+    assert deployment.gateway.metric("starling_gateway_migrations_total", outcome="migrated") == 8
+    recomputed = prompt_tokens(target.engine, "local_compute") - computed_before
+    print(f"8 migrations recomputed {recomputed:.0f} tokens")
+    assert 0 < recomputed <= 8 * BLOCK_SIZE
+
+
+def test_host_cache_is_dropped_when_the_engine_restarts_with_other_numerics(
+    cluster: Cluster, salt: str
+) -> None:
+    deployment = Deployment(cluster, SimulatedVllm)
+    for worker in deployment.workers:
+        fill_cache(deployment, 0, salt, worker)
+    worker.engine.env["NUMERICS"] = "bfloat16"
+    worker.engine.restart()
+    wait_until(lambda: worker.node.log().count("KV connector registered") == 2)
+    deployment.wait_ready()
+    with expect_loads(worker, 0):
+        check_output(deployment, 0, salt, worker)
+
+
+def inject_fault(fault: str, worker: Worker, rng: random.Random) -> None:
+    action, target = fault.split()
+    process = worker.engine if target == "engine" else worker.node
+    if action == "corrupt":
+        worker.corrupt_host_cache(rng)
+    elif action == "kill":
+        process.restart(wait=False)
+    else:
+        process.freeze()
+        # The longer freeze exceeds the timeouts of both the connector and a lease.
+        time.sleep(rng.choice([0.3, 2.5]))
+        process.resume()
+
+
+def test_faults_cause_no_wrong_token_crash_or_leak(deployment: Deployment) -> None:
+    deployment.restart_nodes(("prefill", "decode"))
+    rng = random.Random(int(os.environ.get("STARLING_CHAOS_SEED", 1)))
+    # Starting a real engine is slow, so it is killed less often.
+    rounds = {"kill engine": 2, "kill node": 6, "freeze engine": 4, "freeze node": 7}
+    rounds["corrupt cache"] = 6
+    faults = [name for name, n in rounds.items() for _ in range(n if deployment.is_real else 1)]
+    schedule = list(itertools.product(faults, deployment.workers))
+    rng.shuffle(schedule)
+    for index, (fault, victim) in enumerate(schedule):
+        seed = rng.randrange(3)
+        salt = uuid.uuid4().hex
+        reference(deployment, seed)
+        # With a cached prompt, the transfer starts within milliseconds of the request.
+        is_cached = rng.random() < 0.7
+        if is_cached:
+            fill_cache(deployment, seed, salt, deployment.workers[0])
+        delay = rng.uniform(0, 0.15 if is_cached else 1.0) * (1 if deployment.is_real else 0.2)
+        print(f"{index + 1}/{len(schedule)}: {fault} of {victim.node.name} after {delay:.3f} s")
+        with ThreadPoolExecutor(1) as pool:
+            response = pool.submit(check_output, deployment, seed, salt)
+            time.sleep(delay)
+            inject_fault(fault, victim, rng)
+            response.result()
+        deployment.wait_ready()
+        # A bad block would now be in a cache.
+        for worker in deployment.workers:
+            check_output(deployment, seed, salt, worker)
+            worker.wait_idle()
