@@ -185,7 +185,7 @@ class Handler(BaseHTTPRequestHandler):
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
         self.send_response(200)
         self.end_headers()
-        if self.path == "/reset_prefix_cache":
+        if self.path != "/v1/completions":
             return
         request = Request(body)
         self.engine.arrivals.put(request)
@@ -194,7 +194,7 @@ class Handler(BaseHTTPRequestHandler):
                 token = request.output.get()
                 choice = {
                     "token_ids": [token],
-                    "logprobs": {"token_logprobs": [-token]},
+                    "logprobs": {"token_logprobs": [-token / 8]},
                     "finish_reason": None if remaining else "length",
                 }
                 usage = {"prompt_tokens_details": {"cached_tokens": request.num_cached_tokens}}
