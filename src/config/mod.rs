@@ -7,6 +7,7 @@
 
 mod hub;
 mod layers;
+mod native_disagg;
 mod parse;
 pub mod settings;
 pub(crate) mod simulated_timing;
@@ -369,6 +370,11 @@ impl Config {
         {
             return invalid("bind and advertise must use the same address family (IPv4 or IPv6)");
         }
+        if let (EngineKind::Remote(_), Some(server)) = (self.engine, &self.remote_engine)
+            && let Err(text) = native_disagg::validate(server, self.worker_role)
+        {
+            return invalid(text);
+        }
         if self.planner.config.min_replicas > self.planner.config.max_replicas {
             return invalid("planner-min-replicas must not exceed planner-max-replicas");
         }
@@ -690,6 +696,38 @@ mod tests {
             error(&[("engine", "llama.cpp"), url, events, ("model", path)])
                 .contains("kv-events-endpoint")
         );
+    }
+
+    #[test]
+    fn native_disaggregation_rejects_settings_that_cannot_work() {
+        for (engine, setting, remedy) in [
+            ("llama.cpp", ("worker-role", "decode"), "requires vLLM"),
+            (
+                "vllm",
+                ("kv-connector-socket", "kv.sock"),
+                "mutually exclusive",
+            ),
+            ("sglang", ("worker-role", "both"), "--worker-role"),
+            (
+                "sglang",
+                ("worker-role", "prefill"),
+                "--native-bootstrap-address",
+            ),
+            (
+                "vllm",
+                ("native-bootstrap-address", "a:1"),
+                "only to SGLang",
+            ),
+        ] {
+            let flags = [
+                ("engine", engine),
+                ("engine-url", "http://127.0.0.1:8001"),
+                ("native-disaggregation", "main"),
+                setting,
+            ];
+            let error = parse_config(false, &flags).unwrap_err().to_string();
+            assert!(error.contains(remedy), "{error}");
+        }
     }
 
     #[test]

@@ -13,7 +13,7 @@ use starling_actors::planner::policy::AutoscalerConfig;
 use starling_actors::planner::scaling_hook::ScalingHook;
 use starling_actors::worker::config::EngineOptions;
 use starling_backend_cpu::{ActivationPrecision, KernelChoice};
-use starling_backend_remote::{EngineProtocol, ServerOptions, ServerUrl};
+use starling_backend_remote::{EngineProtocol, NativeDisaggOptions, ServerOptions, ServerUrl};
 use starling_cluster::discovery::MAX_LABEL_BYTES;
 use starling_cluster::membership::Seeds;
 use starling_engine::simulated::TimingModel;
@@ -323,6 +323,28 @@ impl SettingsParser<'_> {
         })
     }
 
+    fn native_disagg(&self) -> Result<Option<NativeDisaggOptions>> {
+        let bootstrap = self.parse_optional("native-bootstrap-address")?;
+        let lease = Duration::from_secs(self.number("native-lease-secs", 1..=3_600)?);
+        let group = self.parse_optional::<String>("native-disaggregation")?;
+        let Some(group) = group.filter(|group| group != "off") else {
+            if bootstrap.is_some() {
+                let text = "native-bootstrap-address requires --native-disaggregation".to_owned();
+                return Err(ConfigError::Invalid(text));
+            }
+            return Ok(None);
+        };
+        let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+        if !(1..=64).contains(&group.len()) || !group.bytes().all(is_valid) {
+            return Err(self.invalid("native-disaggregation"));
+        }
+        Ok(Some(NativeDisaggOptions {
+            group,
+            lease,
+            bootstrap,
+        }))
+    }
+
     fn stall_config(&self) -> Result<StallConfig> {
         Ok(StallConfig {
             timeout: Duration::from_secs(self.number("engine-stall-timeout-secs", 1..=86_400)?),
@@ -375,6 +397,7 @@ impl SettingsParser<'_> {
         let Some(protocol) = protocol else {
             let remote_settings = [
                 "engine-url",
+                "native-disaggregation",
                 "kv-events-endpoint",
                 "kv-events-replay-endpoint",
                 "kv-connector-socket",
@@ -405,6 +428,7 @@ impl SettingsParser<'_> {
             protocol,
             url,
             rank: None,
+            native_disagg: self.native_disagg()?,
             events,
             replay,
             connector_socket: self.path("kv-connector-socket")?,

@@ -166,6 +166,15 @@ settings! {
         "kv-connector-socket" "PATH" default "<none: KV blocks stay in the engine>"
             "Unix socket on which to accept vLLM's Starling connector, which enables KV transfer and offloading; data-parallel rank N > 0 uses PATH.N"
             "a path of at most 100 bytes in a writable directory";
+        "native-disaggregation" "GROUP" default "<off>"
+            "Use the engine's own KV transfer (vLLM NixlConnector, SGLang or TensorRT-LLM) between the prefill and decode workers of this group"
+            "a name of 1 to 64 letters, digits and hyphens";
+        "native-lease-secs" "N" default "30"
+            "Time allowed from requesting a native prefill until its blocks are read; never more than vLLM's kv_lease_duration"
+            "an integer from 1 to 3600";
+        "native-bootstrap-address" "HOST:PORT" default "<none>"
+            "Address at which decode servers reach this SGLang prefill server's --disaggregation-bootstrap-port"
+            "an address such as 10.0.0.5:8998";
         "engine-min-prefill-rate" "N" default "50"
             "Lowest expected prefill throughput in tokens per second; pending prompts extend the stall timeout at this rate"
             "an integer from 1 to 10000000";

@@ -35,6 +35,7 @@ mod migration_triggers;
 mod model_availability;
 mod model_download;
 mod multi_tenancy;
+mod native_disagg;
 mod node_churn;
 mod rate_limit;
 mod remote_engine;

@@ -14,6 +14,7 @@ use starling_protocol::structured_output::StructuredOutput;
 
 use crate::backend::{BlockId, KvMemory};
 use crate::error::{EngineError, SequenceError, SubmitError};
+use crate::native_disagg::NativePhase;
 
 /// Identifies a sequence within one engine. The caller assigns IDs and must not reuse them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -116,6 +117,16 @@ pub trait Engine: Send {
     /// disaggregated prefill.
     fn submit_prefill(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
         self.submit(request)
+    }
+    /// Like [`Engine::submit`], for one phase of a natively disaggregated sequence.
+    fn submit_native(
+        &mut self,
+        _request: SequenceRequest,
+        _phase: NativePhase,
+    ) -> Result<(), SubmitError> {
+        Err(SubmitError::Unavailable(
+            "native disaggregation is not supported".to_owned(),
+        ))
     }
     /// Aborts a sequence and releases its blocks. Returns false if the sequence is unknown.
     fn cancel(&mut self, id: SequenceId) -> bool;

@@ -16,6 +16,7 @@ pub mod identity;
 mod interface;
 mod model;
 pub mod model_files;
+pub mod native_disagg;
 pub mod sampling;
 pub mod scheduler;
 pub mod simulated;

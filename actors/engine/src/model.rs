@@ -12,6 +12,7 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use crate::error::SubmitError;
 use crate::identity::IdentityOptions;
 use crate::interface::Engine;
+use crate::native_disagg::NativeDisaggSupport;
 
 /// Model location and per-engine limits.
 #[derive(Debug, Clone)]
@@ -69,6 +70,10 @@ pub trait LoadedModel: Send + Sync {
     /// Returns how the engines handle a cache salt.
     fn cache_isolation(&self) -> CacheIsolation {
         CacheIsolation::Salted
+    }
+    /// Returns `None` unless the engines transfer KV blocks among themselves.
+    fn native_disagg(&self) -> Option<NativeDisaggSupport> {
+        None
     }
     /// Replaces shared resources that a hung engine may hold forever, so that other engines can
     /// run.

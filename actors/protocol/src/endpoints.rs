@@ -17,6 +17,11 @@ pub fn worker_kv(index: u16) -> EndpointName {
     endpoint_name(&format!("starling/worker-{index}/kv"))
 }
 
+/// Prefills for decode workers whose engines fetch the KV blocks themselves.
+pub fn worker_native_prefill(index: u16) -> EndpointName {
+    endpoint_name(&format!("starling/worker-{index}/native-prefill"))
+}
+
 /// Receives a control command for the workers of a node. Panics unless `command` is a valid name
 /// segment.
 pub fn worker_command(command: &'static str) -> EndpointName {

@@ -19,6 +19,12 @@ pub const KV_EVENTS_LABEL: &str = "kv-events";
 /// The worker label that holds its [`ModelVersion`].
 pub const MODEL_VERSION_LABEL: &str = "model-version";
 
+/// The worker label that holds its native disaggregation group.
+pub const NATIVE_GROUP_LABEL: &str = "native-disaggregation";
+
+/// The worker label that is present if the engine can run only the phase of the worker's role.
+pub const SINGLE_PHASE_LABEL: &str = "single-phase";
+
 /// Prefix of the router label `parts.<model>`, which holds the desired number of partitions for
 /// spreading the model's requests over router shards.
 pub const PARTITIONS_LABEL_PREFIX: &str = "parts.";

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use starling_cluster::transport::stream::RpcError;
 use starling_engine::SubmitError;
+use starling_engine::native_disagg::NativePhase;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
@@ -38,6 +39,8 @@ pub(crate) struct EngineRequest {
     pub(crate) hash_seed: HashSeed,
     /// The unfinished choices.
     pub(crate) choices: Vec<ChoiceInput>,
+    /// One per choice under native disaggregation, and otherwise empty.
+    pub(crate) native_phases: Vec<NativePhase>,
     pub(crate) sampling: SamplingParams,
     pub(crate) stop: StopParams,
     pub(crate) logprobs: Option<u8>,
@@ -70,6 +73,7 @@ impl EngineRequest {
             adapter: spec.adapter,
             hash_seed,
             choices,
+            native_phases: Vec::new(),
             sampling: spec.sampling,
             stop: spec.stop,
             logprobs: spec.logprobs,

@@ -28,6 +28,11 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     mesh.serve_op(endpoints::OP_CACHES, Arc::new(cache_stats_handler));
     serve(&admin_endpoints::set_role(mesh), workers, |worker, role| {
         let previous = worker.role();
+        if role != previous && worker.is_single_phase() {
+            return Err(RpcError::invalid(
+                "the worker's engine runs only one phase; restart both with the new role",
+            ));
+        }
         worker.set_role(role);
         Ok(previous)
     });

@@ -19,7 +19,9 @@ use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
-use starling_router::catalog::{KV_EVENTS_LABEL, MODEL_VERSION_LABEL};
+use starling_router::catalog::{
+    KV_EVENTS_LABEL, MODEL_VERSION_LABEL, NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL,
+};
 use tokio::sync::{Semaphore, watch};
 
 use super::config::{EngineOptions, WorkerConfig};
@@ -145,6 +147,13 @@ impl WorkerContext {
         *self.role.borrow()
     }
 
+    /// Returns whether the engine was started for either prefill or decode, and cannot do both.
+    pub(crate) fn is_single_phase(&self) -> bool {
+        self.model
+            .native_disagg()
+            .is_some_and(|support| support.requires_remote_prefill)
+    }
+
     /// Changes the role and publishes it to service discovery. If the new role does not decode,
     /// running requests migrate as soon as another worker can take them.
     pub fn set_role(&self, role: WorkerRole) {
@@ -242,6 +251,7 @@ impl WorkerContext {
         registry.remove(&endpoints::worker_generate(self.id.index));
         registry.remove(&endpoints::worker_events(self.id.index));
         registry.remove(&endpoints::worker_kv(self.id.index));
+        registry.remove(&endpoints::worker_native_prefill(self.id.index));
         deregister_instance(&self.mesh, &endpoints::worker_generate(self.id.index));
         // An injected hang would prevent the engine from stopping.
         if let Some(switch) = &self.faults {
@@ -264,6 +274,12 @@ impl WorkerContext {
             let version = ModelVersion::from_card(&capabilities.card);
             self.version.store(version.0, Ordering::SeqCst);
             labels.insert(MODEL_VERSION_LABEL.to_owned(), version.to_string());
+        }
+        if let Some(support) = self.model.native_disagg() {
+            labels.insert(NATIVE_GROUP_LABEL.to_owned(), support.group);
+        }
+        if self.is_single_phase() {
+            labels.insert(SINGLE_PHASE_LABEL.to_owned(), "yes".to_owned());
         }
         if self.kv_events_disabled {
             labels.insert(KV_EVENTS_LABEL.to_owned(), "off".to_owned());

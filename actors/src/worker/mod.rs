@@ -34,6 +34,7 @@ use engine_loop::{EngineArgs, EngineLoopEvent};
 use handlers::generate::GenerateHandler;
 use handlers::kv_events::KvEventsHandler;
 use handlers::kv_transfer::KvTransferHandler;
+use handlers::native_prefill::NativePrefillHandler;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::supervision::TaskOwner;
@@ -67,6 +68,10 @@ pub(crate) fn register_endpoints(shared: &Arc<WorkerContext>) {
     registry.serve(
         endpoints::worker_kv(index),
         Arc::new(KvTransferHandler(shared.clone())),
+    );
+    registry.serve(
+        endpoints::worker_native_prefill(index),
+        Arc::new(NativePrefillHandler(shared.clone())),
     );
 }
 

@@ -4,3 +4,4 @@
 pub(crate) mod fake_engine;
 pub(crate) mod harness;
 pub(crate) mod network;
+pub(crate) mod strict_engine;

@@ -106,7 +106,7 @@ async fn stream_response(
 }
 
 /// Classifies a non-200 response.
-async fn parse_error_response(response: &mut Response) -> SequenceError {
+pub(crate) async fn parse_error_response(response: &mut Response) -> SequenceError {
     let status = response.status().as_u16();
     let body = timeout(ERROR_BODY_TIMEOUT, read_body(response))
         .await

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use starling_engine::native_disagg::NativePhase;
 use starling_engine::{
     Engine, EngineError, SequenceDelta, SequenceError, SequenceId, SequenceRequest,
     StepMeasurement, StepOutput, SubmitError, Waker,
@@ -25,6 +26,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::io_thread::IoThread;
 use crate::kv_events::cached_blocks::BlockInventory;
+use crate::native_disagg::NativeDisagg;
 use crate::protocol::EngineProtocol;
 use crate::protocol::types::{RequestContext, ResponseChunk};
 use crate::sequence::RemoteSequence;
@@ -66,6 +68,7 @@ pub(crate) struct RemoteEngine {
     /// Has entries only for waiting requests.
     connector_params: HashMap<SequenceId, ConnectorParams>,
     arrival_counter: u64,
+    native: NativeDisagg,
     running: BTreeMap<SequenceId, InflightRequest>,
     errors: HashMap<SequenceId, SequenceError>,
     /// Only the cumulative token counters are kept here. `load` computes the other fields on
@@ -114,6 +117,7 @@ impl RemoteEngine {
             waiting: BTreeMap::new(),
             connector_params: HashMap::new(),
             arrival_counter: 0,
+            native: NativeDisagg::new(options),
             running: BTreeMap::new(),
             errors: HashMap::new(),
             totals: EngineLoad::default(),
@@ -228,13 +232,17 @@ impl RemoteEngine {
 
     /// Passes a request to the I/O thread and returns its cancellation handle, or `None` if the
     /// channel is full. Fails if the request cannot be encoded.
-    fn try_send(&self, request: &SequenceRequest) -> Result<Option<oneshot::Sender<()>>, String> {
+    fn try_send(
+        &mut self,
+        request: &SequenceRequest,
+    ) -> Result<Option<oneshot::Sender<()>>, String> {
         let context = RequestContext {
             model: self.server_info.model.as_deref(),
             codec: &self.codec,
             seed: self.capabilities.card.hash_seed,
             has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
         };
+        let native = self.native.take_call(request);
         let mut request = IoRequest {
             id: request.id,
             has_adapter: request.adapter.is_some(),
@@ -244,7 +252,11 @@ impl RemoteEngine {
         if let Some(params) = self.connector_params.get(&request.id) {
             request.http_request.body["kv_transfer_params"] = params.kv_transfer_params.clone();
         }
-        Ok(self.io.as_ref().ok().and_then(|io| io.try_submit(request)))
+        Ok(self
+            .io
+            .as_ref()
+            .ok()
+            .and_then(|io| io.try_submit(request, native)))
     }
 
     fn update_up_gauge(&self) {
@@ -272,6 +284,7 @@ impl RemoteEngine {
 
     fn fail(&mut self, id: SequenceId, error: SequenceError, output: &mut StepOutput) {
         self.connector_params.remove(&id);
+        self.native.waiting.remove(&id);
         self.errors.insert(id, error);
         output.deltas.push(SequenceDelta {
             id,
@@ -339,6 +352,7 @@ impl RemoteEngine {
                     sampled_tokens: num_decoding as u64,
                 })
             }
+            None if sequence.is_prefilled_remotely => None,
             None => {
                 // Assume that the server prefills prompts sequentially.
                 let previous_end = self.last_prefill_end.replace(now);
@@ -390,12 +404,14 @@ impl RemoteEngine {
                     "prefix caching disabled: llama.cpp cannot isolate tenants (see cache-group=public)"
                 );
             }
+            let has_ticket = self.native.has_ticket(id);
             match self.try_send(&request) {
                 Ok(Some(_cancel)) => {
                     let connector = self.connector_params.remove(&id);
                     let loadable = connector.map_or(0, |params| params.num_loadable_tokens);
                     let cached = self.estimate_cached_tokens(&request).max(loadable);
-                    let sequence = RemoteSequence::new(request, cached, now);
+                    let mut sequence = RemoteSequence::new(request, cached, now);
+                    sequence.is_prefilled_remotely = has_ticket;
                     self.running
                         .insert(id, InflightRequest { sequence, _cancel });
                 }
@@ -470,9 +486,21 @@ impl Engine for RemoteEngine {
         Ok(())
     }
 
+    fn submit_native(
+        &mut self,
+        request: SequenceRequest,
+        phase: NativePhase,
+    ) -> Result<(), SubmitError> {
+        let id = request.id;
+        self.submit(request)?;
+        self.native.waiting.insert(id, phase);
+        Ok(())
+    }
+
     fn cancel(&mut self, id: SequenceId) -> bool {
         self.errors.remove(&id);
         self.connector_params.remove(&id);
+        self.native.waiting.remove(&id);
         let count_before = self.waiting.len() + self.running.len();
         self.waiting.retain(|_, request| request.id != id);
         self.remove_sequence(id);

@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use crate::kv_events::{subscriber, trtllm};
+use crate::native_disagg::call::NativeCall;
 use crate::protocol::EngineProtocol;
 use crate::task_context::{EngineNotifier, EventSender, IoEvent, IoRequest, TaskContext};
 use crate::{completion_call, health, http};
@@ -19,9 +20,15 @@ use crate::{completion_call, health, http};
 const MAX_PENDING_EVENTS: usize = 4_096;
 const MAX_PENDING_REQUESTS: usize = 1_024;
 
+struct Submission {
+    request: IoRequest,
+    native: Option<Box<NativeCall>>,
+    canceled: oneshot::Receiver<()>,
+}
+
 /// Dropping this handle stops the thread and closes its connections.
 pub(crate) struct IoThread {
-    requests: Option<mpsc::Sender<(IoRequest, oneshot::Receiver<()>)>>,
+    requests: Option<mpsc::Sender<Submission>>,
     events: mpsc::Receiver<IoEvent>,
     notifier: Arc<EngineNotifier>,
     thread: Option<JoinHandle<()>>,
@@ -68,9 +75,20 @@ impl IoThread {
 
     /// Submits a request, which runs until the returned sender is dropped. Returns `None` if the
     /// channel is full or closed.
-    pub(crate) fn try_submit(&self, request: IoRequest) -> Option<oneshot::Sender<()>> {
+    pub(crate) fn try_submit(
+        &self,
+        request: IoRequest,
+        native: Option<Box<NativeCall>>,
+    ) -> Option<oneshot::Sender<()>> {
         let (cancel, canceled) = oneshot::channel();
-        self.requests.as_ref()?.try_send((request, canceled)).ok()?;
+        self.requests
+            .as_ref()?
+            .try_send(Submission {
+                request,
+                native,
+                canceled,
+            })
+            .ok()?;
         Some(cancel)
     }
 
@@ -102,7 +120,7 @@ impl Drop for IoThread {
 
 async fn serve(
     context: Arc<TaskContext>,
-    mut requests: mpsc::Receiver<(IoRequest, oneshot::Receiver<()>)>,
+    mut requests: mpsc::Receiver<Submission>,
     event_sender: EventSender,
 ) {
     let mut tasks = JoinSet::new();
@@ -120,11 +138,20 @@ async fn serve(
                 Err(_) => return,
             },
         };
-        let Some((request, canceled)) = received else {
+        let Some(Submission {
+            request,
+            native,
+            canceled,
+        }) = received
+        else {
             return;
         };
         let context = context.clone();
         let event_sender = event_sender.clone();
+        if let Some(call) = native {
+            tasks.spawn(async move { call.run(&context, request, &event_sender, canceled).await });
+            continue;
+        }
         // Cancellation drops the request future, which closes its connection.
         tasks.spawn(async move {
             tokio::select! {

@@ -21,6 +21,7 @@ mod http;
 mod io_thread;
 mod kv_connector;
 mod kv_events;
+mod native_disagg;
 mod options;
 mod protocol;
 mod sequence;
@@ -39,9 +40,13 @@ use std::sync::atomic::AtomicBool;
 use checkpoint_identity::CheckpointSource;
 pub use discovery::{DiscoveryError, ServerMetadata};
 pub use http::{ServerUrl, UrlError};
-pub use options::{DataParallelRank, EndpointError, ServerOptions, ZmqEndpoint};
+pub use options::{
+    BootstrapAddress, DataParallelRank, EndpointError, NativeDisaggOptions, ServerOptions,
+    ZmqEndpoint,
+};
 pub use protocol::EngineProtocol;
 use starling_engine::identity::KvIdentity;
+use starling_engine::native_disagg::NativeDisaggSupport;
 use starling_engine::{
     CacheIsolation, Engine, LoadError, LoadedModel, ModelOptions, ProgressUpdate, TransferSupport,
     model_files,
@@ -218,6 +223,15 @@ impl LoadedModel for RemoteModel {
 
     fn bundle(&self) -> &TokenizerBundle {
         &self.bundle
+    }
+
+    fn native_disagg(&self) -> Option<NativeDisaggSupport> {
+        let options = self.options.native_disagg.as_ref()?;
+        Some(NativeDisaggSupport {
+            group: options.group.clone(),
+            lease: options.lease,
+            requires_remote_prefill: self.options.protocol == EngineProtocol::Sglang,
+        })
     }
 
     fn cache_isolation(&self) -> CacheIsolation {

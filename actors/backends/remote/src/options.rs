@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::Duration;
 
 use starling_engine::stall::StallConfig;
 
@@ -60,6 +61,35 @@ pub struct DataParallelRank {
     pub id: u32,
 }
 
+/// The `HOST:PORT` at which decode servers reach an SGLang prefill server's bootstrap service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BootstrapAddress {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+}
+
+impl FromStr for BootstrapAddress {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match format!("tcp://{text}").parse() {
+            Ok(ZmqEndpoint::Tcp { host, port }) => Ok(Self { host, port }),
+            _ => Err("expected HOST:PORT"),
+        }
+    }
+}
+
+/// Settings for a server that transfers KV blocks to and from other servers itself.
+#[derive(Debug, Clone)]
+pub struct NativeDisaggOptions {
+    /// Names the servers that can exchange blocks.
+    pub group: String,
+    /// How long a prefill server holds blocks for a decode server.
+    pub lease: Duration,
+    /// Set for SGLang prefill servers.
+    pub bootstrap: Option<BootstrapAddress>,
+}
+
 /// Connection settings for a remote engine.
 #[derive(Debug, Clone)]
 pub struct ServerOptions {
@@ -69,6 +99,8 @@ pub struct ServerOptions {
     pub url: ServerUrl,
     /// The rank to which requests are pinned. Set per worker when the model is loaded.
     pub rank: Option<DataParallelRank>,
+    /// Enables the server's own disaggregation.
+    pub native_disagg: Option<NativeDisaggOptions>,
     /// KV event publisher. `None` disables the subscription.
     pub events: Option<ZmqEndpoint>,
     /// Replay socket for recovering missed KV events.

@@ -22,6 +22,8 @@ pub(crate) struct RemoteSequence {
     pub(crate) cached_reported: bool,
     /// Cached token count that the server has reported but that no `SequenceDelta` has carried yet.
     pending_cached_tokens: Option<u32>,
+    /// Whether another server computed the prompt.
+    pub(crate) is_prefilled_remotely: bool,
     pub(crate) sent_at: Instant,
     /// `None` until the first token arrives.
     pub(crate) last_token_at: Option<Instant>,
@@ -37,6 +39,7 @@ impl RemoteSequence {
             num_cached_tokens,
             cached_reported: false,
             pending_cached_tokens: None,
+            is_prefilled_remotely: false,
             sent_at: now,
             last_token_at: None,
             stall_timer: StallTimer::default(),
@@ -48,8 +51,11 @@ impl RemoteSequence {
         tokens.div_ceil(block_size.into())
     }
 
-    /// Prompt tokens that were not served from the server's cache.
+    /// Prompt tokens that the server has to compute.
     pub(crate) fn num_prefill_tokens(&self) -> u64 {
+        if self.is_prefilled_remotely {
+            return 0;
+        }
         (self.request.prompt.len() as u64).saturating_sub(self.num_cached_tokens.into())
     }
 

@@ -87,6 +87,7 @@ pub(crate) fn server_options(protocol: EngineProtocol, url: &str) -> ServerOptio
         protocol,
         url: url.parse().expect("valid URL"),
         rank: None,
+        native_disagg: None,
         events: None,
         replay: None,
         connector_socket: None,

@@ -52,6 +52,9 @@ pub fn plan_kv_source(
     selected: WorkerSlot,
     may_reselect: bool,
 ) -> (WorkerSlot, Option<KvSourcePlan>) {
+    if ctx.workers.has_dedicated_roles() && native::group(ctx.workers, selected).is_some() {
+        return (selected, native::plan_prefill(ctx, selected));
+    }
     // Multi-choice requests never use a KV source, and a migrating request gets its blocks from the
     // worker it is leaving.
     if ctx.request.num_choices > 1 || ctx.request.migration_source.is_some() {
@@ -84,11 +87,7 @@ fn plan_remote_prefill(
     let workers = ctx.workers;
     let role = |slot: WorkerSlot| workers.limits[slot].role;
     let blocks = ctx.request.prompt_tokens / ctx.request.block_size.max(1);
-    let has_long_prefill = |slot: WorkerSlot| {
-        let uncached = ctx.uncached_tokens(slot);
-        uncached >= MIN_TRANSFER_TOKENS && uncached >= ctx.request.prompt_tokens / 4
-    };
-    if !has_long_prefill(selected) {
+    if !has_long_prefill(ctx, selected) {
         return None;
     }
     let scorer = LatencyScorer::default();
@@ -114,7 +113,7 @@ fn plan_remote_prefill(
     let decode_workers = eligible
         .iter()
         .copied()
-        .filter(|slot| role(*slot).can_decode() && has_long_prefill(*slot));
+        .filter(|slot| role(*slot).can_decode() && has_long_prefill(ctx, *slot));
     let mut best: Option<(f64, WorkerSlot, WorkerSlot)> = None;
     for decode in decode_workers {
         let Some(decode_ms) = decode_cost_ms(decode) else {
@@ -151,6 +150,11 @@ fn plan_remote_prefill(
     is_worthwhile.then_some((decode, plan))
 }
 
+fn has_long_prefill(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
+    let uncached = ctx.uncached_tokens(slot);
+    uncached >= MIN_TRANSFER_TOKENS && uncached >= ctx.request.prompt_tokens / 4
+}
+
 /// Returns whether a worker may take part in a KV transfer for this request.
 fn can_transfer(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
     ctx.workers.health[slot] == WorkerHealth::Healthy
@@ -170,6 +174,7 @@ fn tolerates_taints(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
         .is_none_or(|labels| constraints.tolerates(labels))
 }
 
+pub(crate) mod native;
 mod peer_pull;
 #[cfg(test)]
 mod tests;

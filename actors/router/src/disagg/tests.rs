@@ -4,6 +4,7 @@ use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
 use starling_protocol::disagg::KvTransferRate;
 
 use super::*;
+use crate::catalog::{NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL};
 use crate::core::model_router::ModelRouter;
 use crate::policy::{PolicyConfig, PolicyName};
 use crate::request::SchedulingRequest;
@@ -377,4 +378,55 @@ fn rebalance_selects_each_request_once_and_records_it() {
         .expect("migration is recorded");
     assert_eq!(migration.0, worker(1));
     assert!(migration.1 > 2.0 * migration.2, "{migration:?}");
+}
+
+/// Puts a worker in a native disaggregation group. It then reports no transfer rate.
+fn set_native(router: &mut ModelRouter, index: u16, group: &str, is_single_phase: bool) {
+    let labels = [(NATIVE_GROUP_LABEL, group)]
+        .into_iter()
+        .chain(is_single_phase.then_some((SINGLE_PHASE_LABEL, "yes")))
+        .map(|(key, value)| (key.to_owned(), value.to_owned()));
+    router.set_labels(&worker(index), &std::sync::Arc::new(labels.collect()));
+    router.update_load(&worker(index), Incarnation(1), ReportedLoad::default());
+}
+
+#[test]
+fn native_workers_are_paired_only_within_their_group_and_never_pull() {
+    for (groups, is_paired) in [
+        ([Some("a"), Some("a")], true),
+        ([Some("a"), Some("b")], false),
+        ([Some("a"), None], false),
+        ([None, Some("a")], false),
+    ] {
+        let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
+        for (index, group) in (0..).zip(groups) {
+            if let Some(group) = group {
+                set_native(&mut router, index, group, false);
+            }
+        }
+        let decision = router.select_worker(&request(1_500), &[(0, 80)], Duration::ZERO);
+        let source = decision.expect("a worker is available").source;
+        assert_eq!(
+            source.map(|source| source.compute),
+            is_paired.then_some(true),
+            "{groups:?}"
+        );
+    }
+}
+
+#[test]
+fn single_phase_workers_never_run_the_other_phase() {
+    for is_single_phase in [false, true] {
+        let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
+        set_native(&mut router, 0, "a", is_single_phase);
+        set_native(&mut router, 1, "a", is_single_phase);
+        let decision = router.select_worker(&request(5), &[], Duration::ZERO);
+        assert_eq!(
+            decision.expect("a worker is available").source.is_some(),
+            is_single_phase
+        );
+        router.remove_worker(&worker(1));
+        let decision = router.select_worker(&request(5), &[], Duration::ZERO);
+        assert_eq!(decision.is_none(), is_single_phase);
+    }
 }

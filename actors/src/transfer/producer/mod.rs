@@ -119,6 +119,7 @@ impl PrefillRequest {
                 tokens: task.tokens.clone(),
                 num_output_tokens: 0,
             }],
+            native_phases: Vec::new(),
             sampling: spec.sampling.clone(),
             stop: spec.stop.clone(),
             logprobs: spec.logprobs,

@@ -380,15 +380,19 @@ impl<'a> EngineLoop<'a> {
         }
     }
 
-    fn submit(&mut self, engine_request: EngineRequest) {
-        self.submit_with(engine_request, |engine, request| engine.submit(request));
+    fn submit(&mut self, mut engine_request: EngineRequest) {
+        let mut phases = std::mem::take(&mut engine_request.native_phases).into_iter();
+        self.submit_with(engine_request, |engine, request| match phases.next() {
+            Some(phase) => engine.submit_native(request, phase),
+            None => engine.submit(request),
+        });
     }
 
     /// Admits either all choices of a request or none.
     fn submit_with(
         &mut self,
         engine_request: EngineRequest,
-        submit: fn(&mut dyn Engine, SequenceRequest) -> Result<(), SubmitError>,
+        mut submit: impl FnMut(&mut dyn Engine, SequenceRequest) -> Result<(), SubmitError>,
     ) {
         let ids = self.register_request(&engine_request);
         let rejection = zip(ids, &engine_request.choices).find_map(|(id, input)| {

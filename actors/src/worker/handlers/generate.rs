@@ -26,6 +26,7 @@ use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::{CancelGuard, EngineHandle};
 use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
 use crate::worker::context::{InFlightGuard, WorkerContext};
+use crate::worker::disagg::native::NativeDecode;
 use crate::worker::disagg::remote_prefill;
 use crate::worker::errors::{admission_error, draining, invalid, overloaded, restarting};
 use crate::worker::migration::inbound;
@@ -133,6 +134,30 @@ async fn admit(
     let admission_seq = if let Some(source) = request.migrate_from {
         let kv = kv.ok_or_else(|| RpcError::draining("this worker does not accept migrations"))?;
         defer_admission(&engine, inbound::run(remote(kv, spec), source).boxed())?
+    } else if let Some(support) = shared.model.native_disagg()
+        && let Some(source) = request.source.clone()
+    {
+        let decode = NativeDecode {
+            shared: shared.clone(),
+            engine: engine.clone(),
+            support,
+            source,
+            spec: spec.clone(),
+            context: context.clone(),
+        };
+        let (engine_request, admission) = EngineRequest::new(
+            key,
+            seed,
+            choice_inputs(&spec),
+            spec,
+            context.priority,
+            sender,
+        );
+        defer_admission(&engine, decode.run(engine_request, admission).boxed())?
+    } else if shared.is_single_phase() {
+        return Err(RpcError::unavailable(
+            "no prefill worker is available in this --native-disaggregation group",
+        ));
     } else if let Some((source, kv)) = request.source.zip(kv)
         && remote_prefill::is_eligible(shared, &spec, kv_blocks)
     {
@@ -206,7 +231,7 @@ fn encode_accepted(shared: &WorkerContext, admission_seq: u64) -> Result<Bytes, 
 }
 
 /// Returns the unfinished choices with their previous output.
-fn choice_inputs(spec: &GenerateSpec) -> Vec<ChoiceInput> {
+pub(super) fn choice_inputs(spec: &GenerateSpec) -> Vec<ChoiceInput> {
     let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
     let start = |choice| {
         let (output, unfinished) = spec.choice_progress(choice);
@@ -226,7 +251,7 @@ fn choice_inputs(spec: &GenerateSpec) -> Vec<ChoiceInput> {
 }
 
 /// Checks that this worker can serve the request, and returns its engine handle.
-fn validate_request(
+pub(super) fn validate_request(
     shared: &WorkerContext,
     request: &WorkerRequest,
 ) -> Result<Arc<EngineHandle>, RpcError> {
@@ -300,7 +325,7 @@ fn check_cache_isolation(
 }
 
 /// Returns an upper bound on a request's outputs: one per token, plus a finish frame per choice.
-fn outbox_capacity(spec: &GenerateSpec) -> usize {
+pub(super) fn outbox_capacity(spec: &GenerateSpec) -> usize {
     // The context length is no bound, because a remote engine may restart with a longer one. Unused
     // capacity is never allocated.
     let tokens = spec.stop.max_tokens as usize;

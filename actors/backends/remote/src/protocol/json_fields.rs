@@ -13,12 +13,19 @@ pub(crate) fn cache_salt(request: &SequenceRequest, seed: HashSeed) -> Option<St
     (request.hash_seed != seed).then(|| format!("{SALT_PREFIX}{:032x}", request.hash_seed.0))
 }
 
+/// Returns a salt that encodes `seed` and matches only the blocks cached in `epoch`.
+pub(crate) fn epoch_salt(seed: HashSeed, epoch: u64) -> String {
+    format!("{SALT_PREFIX}{:032x}-{epoch:x}", seed.0)
+}
+
 const SALT_PREFIX: &str = "starling-";
 
-/// Inverse of [`cache_salt`]. Returns `None` for salts set by other clients.
+/// Inverse of [`cache_salt`] and [`epoch_salt`]. Returns `None` for salts set by other clients.
 pub(crate) fn seed_from_salt(salt: &str) -> Option<HashSeed> {
     let digits = salt
-        .strip_prefix(SALT_PREFIX)
+        .strip_prefix(SALT_PREFIX)?
+        .split('-')
+        .next()
         .filter(|digits| digits.len() == 32)?;
     u128::from_str_radix(digits, 16).ok().map(HashSeed)
 }
@@ -44,12 +51,12 @@ pub(super) fn parse_token_id(value: &Value) -> Result<TokenId, String> {
     id.ok_or_else(|| format!("invalid token id {value}"))
 }
 
-pub(super) fn parse_token_ids(value: &Value) -> Result<Vec<TokenId>, String> {
+pub(crate) fn parse_token_ids(value: &Value) -> Result<Vec<TokenId>, String> {
     let list = value.as_array().ok_or("expected an array of token ids")?;
     list.iter().map(parse_token_id).collect()
 }
 
-pub(super) fn without_logprobs(ids: Vec<TokenId>) -> Vec<SampledToken> {
+pub(crate) fn without_logprobs(ids: Vec<TokenId>) -> Vec<SampledToken> {
     ids.into_iter()
         .map(SampledToken::without_logprobs)
         .collect()

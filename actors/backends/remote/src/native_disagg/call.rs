@@ -1,0 +1,329 @@
+//! Runs one sequence on a server that takes part in native disaggregation.
+//!
+//! Only the first token proves that a decode server has read its lease. If that token is late, the
+//! request is aborted and sent again without the ticket. vLLM renews the leases of queued requests
+//! with heartbeats, but those are unacknowledged and stop when the server stalls, so they do not
+//! extend the deadline.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use serde_json::Value;
+use starling_engine::native_disagg::{NativePhase, PrefillTicket, TicketCallback};
+use starling_engine::{SequenceError, SequenceRequest};
+use starling_metrics::Metric;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout_at;
+
+use super::cache_epochs::CacheEpochs;
+use super::params;
+use crate::completion_call;
+use crate::http::read_body;
+use crate::options::NativeDisaggOptions;
+use crate::protocol::json_fields::{epoch_salt, parse_count, parse_token_ids, without_logprobs};
+use crate::protocol::types::{HttpRequest, ResponseChunk, StreamEnd};
+use crate::protocol::{EngineProtocol, response_parser};
+use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
+use crate::watchdog::PROBE_ID;
+
+/// A request is sent again after its own lease, or that of a request with the same prefix, expires.
+const MAX_ATTEMPTS: usize = 3;
+/// A ticket is used only if at least `1 / LEASE_MARGIN_DIVISOR` of the lease remains, because an
+/// expiry inside the server costs cached blocks.
+const LEASE_MARGIN_DIVISOR: u32 = 5;
+
+pub(crate) struct NativeCall {
+    pub(super) phase: Option<NativePhase>,
+    pub(super) options: Arc<NativeDisaggOptions>,
+    pub(super) epochs: Arc<Mutex<CacheEpochs>>,
+    pub(super) sequence: SequenceRequest,
+}
+
+impl NativeCall {
+    /// Sends `request` with the fields of its phase. Unless canceled, always sends a final chunk.
+    pub(crate) async fn run(
+        mut self,
+        context: &TaskContext,
+        request: IoRequest,
+        sender: &EventSender,
+        canceled: oneshot::Receiver<()>,
+    ) {
+        let result = match self.phase.take() {
+            phase if context.protocol == EngineProtocol::Sglang => tokio::select! {
+                _ = canceled => return,
+                result = self.run_sglang(context, request, phase, sender) => result,
+            },
+            Some(NativePhase::Prefill(on_ticket)) => tokio::select! {
+                _ = canceled => return,
+                result = self.prefill(context, request.http_request, on_ticket, sender) => result,
+            },
+            Some(NativePhase::Decode(ticket)) => {
+                self.generate(
+                    context,
+                    request.http_request,
+                    Some(ticket),
+                    sender,
+                    canceled,
+                )
+                .await
+            }
+            None => {
+                self.generate(context, request.http_request, None, sender, canceled)
+                    .await
+            }
+        };
+        if let Err(error) = result {
+            sender
+                .send(IoEvent::Chunk(
+                    self.sequence.id,
+                    ResponseChunk::error(error),
+                ))
+                .await;
+        }
+    }
+
+    /// SGLang runs both phases at once, and the prefill server writes to the decode server's blocks.
+    /// No lease can expire during the transfer.
+    async fn run_sglang(
+        &self,
+        context: &TaskContext,
+        mut request: IoRequest,
+        phase: Option<NativePhase>,
+        sender: &EventSender,
+    ) -> Result<(), SequenceError> {
+        let params = match phase {
+            Some(NativePhase::Prefill(on_ticket)) => {
+                let address = self.options.bootstrap.as_ref();
+                let address =
+                    address.ok_or_else(|| unavailable("--native-bootstrap-address is not set"))?;
+                let params = params::bootstrap_params(address, context.options.rank);
+                on_ticket(params.to_string());
+                params
+            }
+            Some(NativePhase::Decode(ticket)) => {
+                redeem(ticket, Instant::now()).ok_or_else(|| {
+                    unavailable("the request was queued for longer than --native-lease-secs")
+                })?
+            }
+            None if request.id == PROBE_ID => params::sglang_probe_params(),
+            None => {
+                return Err(unavailable(
+                    "a disaggregated SGLang server cannot run both phases",
+                ));
+            }
+        };
+        params::merge(&mut request.http_request.body, params);
+        completion_call::run(context, request, sender).await;
+        Ok(())
+    }
+
+    async fn prefill(
+        &self,
+        context: &TaskContext,
+        mut request: HttpRequest,
+        on_ticket: TicketCallback,
+        sender: &EventSender,
+    ) -> Result<(), SequenceError> {
+        params::merge(&mut request.body, params::prefill_params(context.protocol));
+        let epoch = self.begin_request(context, &mut request, None);
+        let transport_error = |error| {
+            context.health_check_trigger.notify_one();
+            unavailable(context.describe_error(error))
+        };
+        let mut response = context
+            .client
+            .post(request.path, &request.body)
+            .await
+            .map_err(transport_error)?;
+        if response.status() != 200 {
+            return Err(completion_call::parse_error_response(&mut response).await);
+        }
+        let body = read_body(response).await.map_err(transport_error)?;
+        let response: Value = serde_json::from_slice(&body).unwrap_or_default();
+        if let Some(params) =
+            params::decode_params(context.protocol, &response).map_err(unavailable)?
+            && self.confirm_request(epoch, None)
+        {
+            on_ticket(params.to_string());
+        }
+        let ids = parse_token_ids(&response["choices"][0]["token_ids"]).unwrap_or_default();
+        let chunk = ResponseChunk {
+            tokens: without_logprobs(ids),
+            cached_tokens: parse_count(
+                &response["usage"]["prompt_tokens_details"]["cached_tokens"],
+            ),
+            end: Some(StreamEnd::Length),
+        };
+        sender.send(IoEvent::Chunk(self.sequence.id, chunk)).await;
+        Ok(())
+    }
+
+    /// Forwards the output of the first attempt that cannot have used blocks of an expired lease.
+    async fn generate(
+        &self,
+        context: &TaskContext,
+        template: HttpRequest,
+        mut ticket: Option<PrefillTicket>,
+        sender: &EventSender,
+        mut canceled: oneshot::Receiver<()>,
+    ) -> Result<(), SequenceError> {
+        let id = self.sequence.id;
+        for _ in 0..MAX_ATTEMPTS {
+            let mut http_request = template.clone();
+            let deadline = ticket
+                .take()
+                .and_then(|ticket| self.attach_ticket(ticket, &mut http_request));
+            let epoch = self.begin_request(context, &mut http_request, deadline);
+            let request = IoRequest {
+                id,
+                has_adapter: self.sequence.adapter.is_some(),
+                http_request,
+                parser: response_parser(context.protocol, &self.sequence, &context.codec),
+            };
+            let (events, chunks) = mpsc::channel(1);
+            let mut response = ChunkStream {
+                chunks,
+                call: pin!(async {
+                    let notifier = Arc::default();
+                    completion_call::run(context, request, &EventSender { events, notifier }).await;
+                    std::future::pending().await
+                }),
+            };
+            let first = match deadline {
+                // Cancellation waits for the read. Otherwise any client could invalidate cached
+                // blocks by disconnecting.
+                Some(deadline) => timeout_at(deadline.into(), response.next())
+                    .await
+                    .ok()
+                    .flatten(),
+                None => tokio::select! {
+                    biased;
+                    _ = &mut canceled => return Ok(()),
+                    first = response.next() => first,
+                },
+            };
+            let Some(first) = self.check_first_chunk(first, epoch, deadline) else {
+                continue;
+            };
+            let forward = async {
+                sender.send(IoEvent::Chunk(id, first)).await;
+                while let Some(chunk) = response.next().await {
+                    sender.send(IoEvent::Chunk(id, chunk)).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = canceled => {}
+                () = forward => {}
+            }
+            return Ok(());
+        }
+        Err(unavailable(
+            "KV leases keep expiring; raise the servers' lease and --native-lease-secs",
+        ))
+    }
+
+    /// Adds a ticket's parameters to `request` and returns its expiry, unless that is too close.
+    fn attach_ticket(&self, ticket: PrefillTicket, request: &mut HttpRequest) -> Option<Instant> {
+        let expires_at = ticket.expires_at();
+        let read_by = Instant::now() + self.options.lease / LEASE_MARGIN_DIVISOR;
+        let Some(params) = redeem(ticket, read_by) else {
+            record_recompute("expired_in_queue");
+            return None;
+        };
+        params::merge(&mut request.body, params);
+        Some(expires_at)
+    }
+
+    /// Returns an attempt's first chunk, or `None` if the request must be sent again.
+    fn check_first_chunk(
+        &self,
+        first: Option<ResponseChunk>,
+        epoch: Option<u64>,
+        deadline: Option<Instant>,
+    ) -> Option<ResponseChunk> {
+        let reason = match first.as_ref().map(|chunk| &chunk.end) {
+            None => "expired_in_engine",
+            Some(Some(StreamEnd::Error(_))) if deadline.is_none() => return first,
+            Some(Some(StreamEnd::Error(error))) => {
+                // After a broken connection the server may still read, unlike after a rejection.
+                if !matches!(error, SequenceError::Unavailable(_)) {
+                    self.confirm_request(epoch, deadline);
+                }
+                "decode_failed"
+            }
+            Some(_) if self.confirm_request(epoch, deadline) => return first,
+            Some(_) => "cache_invalidated",
+        };
+        record_recompute(reason);
+        None
+    }
+
+    /// Salts a vLLM request with the current cache epoch and returns it. TensorRT-LLM needs none:
+    /// it fetches blocks by request ID, so a late read fails instead of returning other data.
+    fn begin_request(
+        &self,
+        context: &TaskContext,
+        request: &mut HttpRequest,
+        deadline: Option<Instant>,
+    ) -> Option<u64> {
+        (context.protocol == EngineProtocol::Vllm).then(|| {
+            let mut epochs = self.epochs.lock();
+            let epoch = epochs
+                .partition(&self.sequence, Instant::now())
+                .begin_request(deadline);
+            request.body["cache_salt"] = epoch_salt(self.sequence.hash_seed, epoch).into();
+            epoch
+        })
+    }
+
+    fn confirm_request(&self, epoch: Option<u64>, deadline: Option<Instant>) -> bool {
+        epoch.is_none_or(|epoch| {
+            let mut epochs = self.epochs.lock();
+            epochs
+                .partition(&self.sequence, Instant::now())
+                .confirm_request(epoch, deadline)
+        })
+    }
+}
+
+/// Drives a completion call and yields its chunks.
+struct ChunkStream<'a, F> {
+    chunks: mpsc::Receiver<IoEvent>,
+    call: Pin<&'a mut F>,
+}
+
+impl<F: Future<Output = ()>> ChunkStream<'_, F> {
+    /// Returns the next chunk that has tokens or ends the response.
+    async fn next(&mut self) -> Option<ResponseChunk> {
+        loop {
+            let event = tokio::select! {
+                event = self.chunks.recv() => event?,
+                () = &mut self.call => return None,
+            };
+            if let IoEvent::Chunk(_, chunk) = event
+                && (!chunk.tokens.is_empty() || chunk.end.is_some())
+            {
+                return Some(chunk);
+            }
+        }
+    }
+}
+
+fn redeem(ticket: PrefillTicket, read_by: Instant) -> Option<Value> {
+    serde_json::from_str(&ticket.redeem(read_by)?).ok()
+}
+
+fn unavailable(reason: impl Into<String>) -> SequenceError {
+    SequenceError::Unavailable(reason.into())
+}
+
+fn record_recompute(reason: &'static str) {
+    tracing::warn!(
+        reason,
+        "discarding remote KV blocks; recomputing the prompt"
+    );
+    metrics::counter!(Metric::EngineNativeRecomputes.name(), "reason" => reason).increment(1);
+}

@@ -1,0 +1,55 @@
+//! Drives the servers' own disaggregation: vLLM's `kv_transfer_params`, SGLang's bootstrap rooms
+//! and TensorRT-LLM's `disaggregated_params`.
+//!
+//! [`params`] has the request fields, [`call`] enforces the leases, and [`cache_epochs`] keeps
+//! requests away from blocks that were read after their lease.
+
+mod cache_epochs;
+pub(crate) mod call;
+mod params;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use cache_epochs::CacheEpochs;
+use call::NativeCall;
+use parking_lot::Mutex;
+use starling_engine::native_disagg::NativePhase;
+use starling_engine::{SequenceId, SequenceRequest};
+
+use crate::options::{NativeDisaggOptions, ServerOptions};
+
+/// One engine's disaggregation state.
+pub(crate) struct NativeDisagg {
+    options: Option<Arc<NativeDisaggOptions>>,
+    epochs: Arc<Mutex<CacheEpochs>>,
+    /// The phases of disaggregated sequences that have not been sent to the server yet.
+    pub(crate) waiting: HashMap<SequenceId, NativePhase>,
+}
+
+impl NativeDisagg {
+    pub(crate) fn new(server: &ServerOptions) -> Self {
+        Self {
+            options: server.native_disagg.clone().map(Arc::new),
+            // The server's cache outlives this engine, but the record of suspect reads does not.
+            epochs: Arc::new(Mutex::new(CacheEpochs::new(rand::random()))),
+            waiting: HashMap::new(),
+        }
+    }
+
+    /// Whether another server has computed the prompt of this waiting sequence.
+    pub(crate) fn has_ticket(&self, id: SequenceId) -> bool {
+        matches!(self.waiting.get(&id), Some(NativePhase::Decode(_)))
+    }
+
+    /// Returns the call that runs `sequence`, or `None` if native disaggregation is off. Sequences
+    /// without a phase need one too, because they share the server's prefix cache.
+    pub(crate) fn take_call(&mut self, sequence: &SequenceRequest) -> Option<Box<NativeCall>> {
+        Some(Box::new(NativeCall {
+            phase: self.waiting.remove(&sequence.id),
+            options: self.options.clone()?,
+            epochs: self.epochs.clone(),
+            sequence: sequence.clone(),
+        }))
+    }
+}

@@ -1,0 +1,71 @@
+//! Pairs workers whose engines transfer KV blocks themselves (native disaggregation).
+//!
+//! These workers report no transfer rate, which excludes them from peer pulls, migration and
+//! pairing with other workers. The cost of the engines' own transfer is unknown and not counted.
+
+use starling_protocol::disagg::WorkerRole;
+
+use super::{DISAGG_COST_TOLERANCE, KvSourcePlan, has_long_prefill, tolerates_taints};
+use crate::catalog::{NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL};
+use crate::policy::{LatencyScorer, ScoringContext};
+use crate::workers::offloaded_hits::TierReads;
+use crate::workers::table::{WorkerHealth, WorkerSlot, WorkerTable};
+
+/// Returns a worker's native disaggregation group.
+pub(super) fn group(workers: &WorkerTable, slot: WorkerSlot) -> Option<&String> {
+    workers.labels(slot)?.get(NATIVE_GROUP_LABEL)
+}
+
+fn is_single_phase(workers: &WorkerTable, slot: WorkerSlot) -> bool {
+    workers
+        .labels(slot)
+        .is_some_and(|labels| labels.contains_key(SINGLE_PHASE_LABEL))
+}
+
+/// Removes the prefill workers that cannot decode even as a last resort.
+pub(crate) fn retain_able_to_decode(workers: &WorkerTable, slots: &mut Vec<WorkerSlot>) {
+    if workers.has_dedicated_roles() {
+        slots.retain(|slot| {
+            workers.limits[*slot].role.can_decode() || !is_single_phase(workers, *slot)
+        });
+    }
+}
+
+/// Returns the cheapest prefill worker in the group of `decode`, if one is needed or worthwhile.
+pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Option<KvSourcePlan> {
+    let workers = ctx.workers;
+    let role = |slot: WorkerSlot| workers.limits[slot].role;
+    let is_required = is_single_phase(workers, decode);
+    let is_useful =
+        ctx.request.num_choices <= 1 && role(decode).can_decode() && has_long_prefill(ctx, decode);
+    if !is_required && !is_useful {
+        return None;
+    }
+    let has_adapter = |slot: WorkerSlot| {
+        let constraints = ctx.request.constraints.zip(workers.labels(slot));
+        constraints.is_none_or(|(constraints, labels)| constraints.matches_adapter(labels))
+    };
+    let is_partner = |&slot: &WorkerSlot| {
+        role(slot).can_prefill()
+            && (role(slot) == WorkerRole::Prefill || role(decode) == WorkerRole::Decode)
+            && workers.health[slot] == WorkerHealth::Healthy
+            && group(workers, slot) == group(workers, decode)
+            && !ctx.is_excluded(slot)
+            && tolerates_taints(ctx, slot)
+            && has_adapter(slot)
+    };
+    let scorer = LatencyScorer::default();
+    let total_cost_ms = |slot| scorer.cost_terms(ctx, slot).total();
+    let (cost_ms, slot) = (0..workers.num_slots())
+        .filter(is_partner)
+        .map(|slot| (total_cost_ms(slot), slot))
+        .min_by(|a, b| a.0.total_cmp(&b.0))?;
+    let plan = KvSourcePlan {
+        slot,
+        remote_prefill: true,
+        blocks: ctx.request.prompt_tokens / ctx.request.block_size.max(1),
+        cost_ms,
+        reads: TierReads::default(),
+    };
+    (is_required || cost_ms <= total_cost_ms(decode) * DISAGG_COST_TOLERANCE).then_some(plan)
+}

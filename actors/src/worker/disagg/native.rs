@@ -1,0 +1,153 @@
+//! The decode side of native disaggregation: obtains a ticket from the prefill worker for each
+//! choice, then submits the request. The engines transfer the KV blocks themselves.
+//!
+//! A lease's age is counted from before the prefill was requested. That needs no clock agreement
+//! and holds however long either node was paused.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::try_join_all;
+use serde::{Deserialize, Serialize};
+use starling_cluster::transport::stream::{Context, OpenedStream, RpcError};
+use starling_engine::native_disagg::{NativeDisaggSupport, NativePhase, PrefillTicket};
+use starling_metrics::Metric;
+use starling_protocol::disagg::KvSource;
+use starling_protocol::endpoints;
+use starling_protocol::generate::{GenerateSpec, WorkerRequest};
+use tokio::time::timeout;
+
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::handle::{CancelGuard, EngineHandle};
+use crate::engine_handle::request::{AdmissionReceiver, EngineRequest, RequestOutput};
+use crate::worker::context::WorkerContext;
+use crate::worker::remote_kv::{send_command, wait_for_admission};
+
+/// The opening message of a native prefill stream.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PrefillRequest {
+    pub(crate) request: WorkerRequest,
+    pub(crate) choice: u32,
+    pub(crate) group: String,
+}
+
+/// The only frame of a native prefill stream, which ends when the prefill does.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct TicketFrame {
+    pub(crate) params: String,
+    pub(crate) lease: Duration,
+}
+
+/// A request whose prompt is computed by the engine of `source`.
+pub(crate) struct NativeDecode {
+    pub(crate) shared: Arc<WorkerContext>,
+    pub(crate) engine: Arc<EngineHandle>,
+    pub(crate) support: NativeDisaggSupport,
+    pub(crate) source: KvSource,
+    pub(crate) spec: GenerateSpec,
+    pub(crate) context: Context,
+}
+
+impl NativeDecode {
+    pub(crate) async fn run(self, request: EngineRequest, admission: AdmissionReceiver) {
+        let outbox = request.outbox.clone();
+        let mut cancel = CancelGuard {
+            engine: self.engine.clone(),
+            key: request.key,
+            finished: false,
+        };
+        tokio::select! {
+            biased;
+            () = outbox.closed() => {}
+            result = self.prefill_and_submit(request, admission) => match result {
+                Ok(()) => cancel.finished = true,
+                Err(error) => drop(outbox.try_send(RequestOutput::Fail(error))),
+            },
+        }
+    }
+
+    async fn prefill_and_submit(
+        &self,
+        mut request: EngineRequest,
+        admission: AdmissionReceiver,
+    ) -> Result<(), RpcError> {
+        let prefills = request
+            .choices
+            .iter()
+            .map(|input| self.request_ticket(input.choice));
+        let result = timeout(self.support.lease, try_join_all(prefills)).await;
+        let result =
+            result.unwrap_or_else(|_| Err("no response within --native-lease-secs".to_owned()));
+        let outcome = if result.is_ok() { "complete" } else { "failed" };
+        metrics::counter!(Metric::WorkerRemoteKvRequests.name(), "kind" => "native_prefill", "outcome" => outcome)
+            .increment(1);
+        let mut streams = Vec::new();
+        match result {
+            Ok(prefills) => (request.native_phases, streams) = prefills.into_iter().unzip(),
+            Err(reason) => self.handle_failure(&reason)?,
+        }
+        send_command(&self.engine, EngineCommand::Submit(Box::new(request)))?;
+        wait_for_admission(admission).await?;
+        // SGLang issues the ticket before it prefills, so the streams must stay open.
+        let prefills = streams.iter_mut().map(wait_for_end);
+        match try_join_all(prefills).await {
+            Ok(_) => Ok(()),
+            Err(reason) => self.handle_failure(&reason),
+        }
+    }
+
+    /// Fails unless the local engine can compute the prompt.
+    fn handle_failure(&self, reason: &str) -> Result<(), RpcError> {
+        let source = &self.source.worker;
+        tracing::warn!(request = %self.context.request, %source, reason, "native prefill failed");
+        if self.support.requires_remote_prefill {
+            return Err(RpcError::unavailable(format!(
+                "prefill on worker {source} failed: {reason}"
+            )));
+        }
+        Ok(())
+    }
+
+    async fn request_ticket(&self, choice: u32) -> Result<(NativePhase, OpenedStream), String> {
+        let requested_at = Instant::now();
+        let KvSource {
+            worker,
+            incarnation,
+            ..
+        } = &self.source;
+        let request = PrefillRequest {
+            request: WorkerRequest {
+                spec: self.spec.clone(),
+                worker: worker.clone(),
+                incarnation: *incarnation,
+                source: None,
+                migrate_from: None,
+                supports_migration: false,
+            },
+            choice,
+            group: self.support.group.clone(),
+        };
+        let body = rmp_serde::to_vec(&request).map_err(|error| error.to_string())?;
+        let endpoint = endpoints::worker_native_prefill(worker.index);
+        let context = self.context.clone();
+        let opening =
+            self.shared
+                .mesh
+                .open(&worker.node, *incarnation, &endpoint, context, body.into());
+        let mut stream = opening.await.map_err(|error| error.to_string())?;
+        // The lease bounds the wait for the ticket, and the request's lifetime bounds the rest.
+        stream.rx.set_inactivity_timeout(None);
+        let frame = stream.rx.recv().await.ok_or("the engine holds no blocks")?;
+        let frame = frame.map_err(|error| error.to_string())?;
+        let frame: TicketFrame =
+            rmp_serde::from_slice(&frame).map_err(|error| error.to_string())?;
+        let expires_at = requested_at + frame.lease.min(self.support.lease);
+        let ticket = PrefillTicket::new(frame.params, expires_at);
+        Ok((NativePhase::Decode(ticket), stream))
+    }
+}
+
+async fn wait_for_end(stream: &mut OpenedStream) -> Result<(), String> {
+    let end = stream.rx.recv().await.transpose();
+    end.map(drop).map_err(|error| error.to_string())
+}

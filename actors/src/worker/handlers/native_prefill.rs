@@ -1,0 +1,114 @@
+//! The native prefill endpoint: computes one choice's prompt for a decode worker and sends it the
+//! engine's ticket. Closing the stream cancels the prefill.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use starling_cluster::transport::stream::{
+    Context, IncomingStream, RpcError, StreamHandler, StreamTx,
+};
+use starling_engine::native_disagg::NativePhase;
+use tokio::sync::{mpsc, oneshot};
+
+use super::generate::{choice_inputs, outbox_capacity, validate_request};
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::handle::CancelGuard;
+use crate::engine_handle::request::{EngineRequest, RequestOutput};
+use crate::worker::context::{InFlightGuard, WorkerContext};
+use crate::worker::disagg::native::{PrefillRequest, TicketFrame};
+use crate::worker::errors::restarting;
+use crate::worker::remote_kv::{send_command, wait_for_admission};
+
+pub(crate) struct NativePrefillHandler(pub(crate) Arc<WorkerContext>);
+
+impl StreamHandler for NativePrefillHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
+        match self.0.engine_handle.get() {
+            // If the worker has stopped, dropping the task fails the stream.
+            Some(engine) => {
+                engine.tasks.spawn(serve(self.0.clone(), incoming));
+            }
+            None => incoming.acceptor.reject(restarting()),
+        }
+        std::future::ready(()).boxed()
+    }
+}
+
+async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
+    let Some((tx, _rx)) = incoming.acceptor.accept(Bytes::new()) else {
+        return;
+    };
+    let result = tokio::select! {
+        _ = tx.cancelled() => return,
+        result = prefill(&shared, &incoming.context, &incoming.body, &tx) => result,
+    };
+    match result {
+        Ok(()) => tx.end(),
+        Err(error) => tx.fail(error),
+    }
+}
+
+async fn prefill(
+    shared: &Arc<WorkerContext>,
+    context: &Context,
+    body: &[u8],
+    tx: &StreamTx,
+) -> Result<(), RpcError> {
+    let PrefillRequest {
+        request,
+        choice,
+        group,
+    } = rmp_serde::from_slice(body)
+        .map_err(|error| RpcError::invalid(format!("failed to decode prefill request: {error}")))?;
+    let support = shared
+        .model
+        .native_disagg()
+        .filter(|support| support.group == group);
+    let support = support
+        .ok_or_else(|| RpcError::invalid("the workers' --native-disaggregation groups differ"))?;
+    // Counted before validation, so that a concurrent drain either waits or rejects the request.
+    let _in_flight = InFlightGuard::new(shared);
+    let engine = validate_request(shared, &request)?;
+    let spec = request.spec;
+    let mut choices = choice_inputs(&spec);
+    choices.retain(|input| input.choice == choice);
+    if choices.is_empty() {
+        return Err(RpcError::invalid(format!(
+            "the request has no unfinished choice {choice}"
+        )));
+    }
+    let key = engine.allocate_request_id();
+    let seed = spec.hash_seed(shared.model.card().hash_seed);
+    let (sender, mut outbox) = mpsc::channel(outbox_capacity(&spec));
+    let (mut request, admission) =
+        EngineRequest::new(key, seed, choices, spec, context.priority, sender);
+    let (ticket_tx, ticket_rx) = oneshot::channel();
+    let on_ticket = Box::new(move |params| drop(ticket_tx.send(params)));
+    request.native_phases.push(NativePhase::Prefill(on_ticket));
+    send_command(&engine, EngineCommand::Submit(Box::new(request)))?;
+    let _cancel = CancelGuard {
+        engine,
+        key,
+        finished: false,
+    };
+    wait_for_admission(admission).await?;
+    if let Ok(params) = ticket_rx.await {
+        let frame = rmp_serde::to_vec(&TicketFrame {
+            params,
+            lease: support.lease,
+        })
+        .map_err(|error| RpcError::internal(format!("failed to encode ticket: {error}")))?;
+        let sent = tx.send(frame.into()).await;
+        sent.map_err(|error| RpcError::unavailable(error.to_string()))?;
+    }
+    loop {
+        match outbox.recv().await.ok_or_else(restarting)? {
+            RequestOutput::End => return Ok(()),
+            RequestOutput::Fail(error) => return Err(error),
+            // The decode engine emits the whole output, including the first token.
+            _ => {}
+        }
+    }
+}

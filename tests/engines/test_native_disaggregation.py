@@ -1,0 +1,127 @@
+"""Disaggregation between two vLLM servers through their own NixlConnector."""
+
+import json
+import random
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import pytest
+
+from harness import Cluster, Node, Vllm, free_port, wait_until
+
+pytestmark = pytest.mark.vllm
+
+LEASE_SECS = 30
+PROMPT_TOKENS = 264
+TOKENS_BY_SOURCE = "vllm:prompt_tokens_by_source_total"
+PREFILLS = "starling_worker_remote_kv_requests_total"
+RECOMPUTES = "starling_engine_native_recomputes_total"
+NIXL_CONFIG = {
+    "kv_connector": "NixlConnector",
+    "kv_role": "kv_both",
+    "kv_buffer_device": "cuda" if Vllm.custom_python else "cpu",
+    "kv_load_failure_policy": "recompute",
+    "kv_connector_extra_config": {"kv_lease_duration": LEASE_SECS},
+}
+
+
+@dataclass
+class Deployment:
+    prefill: Vllm
+    decode: Vllm
+    gateway: Node
+
+    def reference(self, prompt: list[int]) -> str:
+        """Returns a single server's output. The salt excludes transferred blocks."""
+        return self.decode.complete(prompt, cache_salt="reference").text
+
+
+def make_prompt(seed: int) -> list[int]:
+    """Repeats a random phrase, so that the continuation depends on the earlier blocks."""
+    phrase = random.Random(seed).sample(range(1000, 20000), 100)
+    return (phrase * 3)[:PROMPT_TOKENS]
+
+
+@pytest.fixture(scope="module")
+def servers(module_cluster: Cluster) -> tuple[Vllm, Vllm]:
+    def start(*flags: object) -> Vllm:
+        env = {
+            "UCX_NET_DEVICES": "lo",
+            "VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1",
+            "VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port()),
+        }
+        flags += ("--max-model-len", 320, "--kv-transfer-config", json.dumps(NIXL_CONFIG))
+        return module_cluster.vllm(*flags, env=env, wait=False)
+
+    # The prefill server has room for one prompt, so the next one overwrites released blocks.
+    pair = start("--num-gpu-blocks-override", 12), start()
+    module_cluster.wait_ready()
+    return pair
+
+
+@pytest.fixture
+def deployment(cluster: Cluster, servers: tuple[Vllm, Vllm]) -> Iterator[Deployment]:
+    prefill, decode = servers
+    flags = ("--native-disaggregation", "nixl", "--native-lease-secs", LEASE_SECS)
+    gateway = cluster.up(*decode.node_flags, *flags, "--worker-role", "decode")
+    cluster.join(gateway, *prefill.node_flags, *flags, "--worker-role", "prefill")
+    seeds = iter(range(1000, 2000))
+
+    def is_paired() -> bool:
+        gateway.complete(make_prompt(next(seeds)), max_tokens=1)
+        return gateway.metric(PREFILLS, outcome="complete") > 0
+
+    wait_until(is_paired, "the first remote prefill")
+    yield Deployment(prefill, decode, gateway)
+    assert decode.is_ready()
+
+
+def test_output_is_unchanged_and_decode_server_skips_the_prefill(deployment: Deployment) -> None:
+    decode = deployment.decode
+    loaded = decode.metric(TOKENS_BY_SOURCE, source="external_kv_transfer")
+    computed = decode.metric(TOKENS_BY_SOURCE, source="local_compute")
+    prompts = [make_prompt(seed) for seed in range(20)]
+    outputs = [deployment.gateway.complete(prompt).text for prompt in prompts]
+    loaded = decode.metric(TOKENS_BY_SOURCE, source="external_kv_transfer") - loaded
+    computed = decode.metric(TOKENS_BY_SOURCE, source="local_compute") - computed
+    print(f"the decode server loaded {loaded:.0f} prompt tokens and computed {computed:.0f}")
+    assert loaded >= len(prompts) * (PROMPT_TOKENS - 1)
+    assert computed <= len(prompts)
+    assert outputs == [deployment.reference(prompt) for prompt in prompts]
+
+
+def test_lease_that_expires_inside_the_decode_server_is_not_used(deployment: Deployment) -> None:
+    prefill, decode, gateway = deployment.prefill, deployment.decode, deployment.gateway
+    prompt = make_prompt(100)
+    expected = deployment.reference(prompt)
+    num_tickets = gateway.metric(PREFILLS, outcome="complete")
+    with ThreadPoolExecutor() as executor:
+        # Only the API server keeps running: health checks pass, but no heartbeat renews the lease.
+        decode.freeze()
+        decode.child.send_signal(signal.SIGCONT)
+        try:
+            response = executor.submit(gateway.complete, prompt)
+            wait_until(lambda: gateway.metric(PREFILLS, outcome="complete") > num_tickets)
+            # This request can run only after the lease has expired.
+            prefill.complete(make_prompt(101))
+            wait_until(lambda: prefill.metric("vllm:nixl_num_kv_expired_reqs_total"), "the expiry")
+        finally:
+            decode.resume()
+        assert response.result().text == expected
+    assert gateway.metric(RECOMPUTES, reason="expired_in_engine") == 1
+    repeated = gateway.complete(prompt)
+    assert repeated.text == expected
+    assert repeated.cached_tokens > 0
+
+
+def test_dead_prefill_server_falls_back_to_local_prefill(deployment: Deployment) -> None:
+    """Runs last, because it kills the module's prefill server."""
+    prompt = make_prompt(200)
+    expected = deployment.reference(prompt)
+    deployment.prefill.freeze()
+    stream = deployment.gateway.stream(prompt)
+    deployment.prefill.kill()
+    assert stream.finish().text == expected
+    assert deployment.gateway.metric(PREFILLS, outcome="failed") == 1
