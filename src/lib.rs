@@ -336,6 +336,7 @@
 pub mod admin;
 pub mod cli;
 pub mod config;
+mod managed_engine;
 pub mod node;
 pub mod routing;
 pub mod worker;

@@ -127,6 +127,7 @@ const IO_FREE: &[&str] = &[
     "src/admin/responses.rs",
     "src/config/layers.rs",
     "src/config/settings.rs",
+    "src/managed_engine/plan",
 ];
 
 /// Files under [`IO_FREE`] that are exempt.

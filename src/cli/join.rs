@@ -5,7 +5,7 @@ use itertools::Itertools;
 
 use super::error::CliError;
 use super::node_flags::NodeFlags;
-use super::up::run_node;
+use super::up::run;
 use crate::config::Config;
 
 const EXAMPLES: &str = "\
@@ -14,6 +14,8 @@ Examples:
       add a worker on the same machine as `starling up`
   starling join 10.0.0.5:7400 10.0.0.6:7400 --key-file KEY
       join from another machine; one reachable seed is enough
+  starling join 127.0.0.1:7400 -- vllm serve ORG/NAME --tensor-parallel-size 2
+      start and supervise vLLM; SGLang, TensorRT-LLM and llama.cpp work the same way
   starling join seeds.example.org:7400 --role router,gateway --http 0.0.0.0:8000
   starling join 127.0.0.1:7400 --role gateway
       add a gateway on a free port
@@ -40,6 +42,9 @@ pub(super) struct JoinArgs {
     /// Seed nodes, as HOST:PORT or file:PATH; added to --seeds
     #[arg(value_name = "SEED")]
     members: Vec<String>,
+    /// Engine to start and supervise, such as `vllm serve ORG/NAME`
+    #[arg(last = true, value_name = "ENGINE_COMMAND")]
+    engine_command: Vec<String>,
     #[command(flatten)]
     flags: NodeFlags<true>,
 }
@@ -55,6 +60,7 @@ impl JoinArgs {
             let seeds = self.members.into_iter().chain(flag_seeds).join(",");
             flags.push(("seeds", seeds));
         }
-        run_node(Config::load(true, self.flags.file, &flags)?).await
+        let settings = Config::layers(true, self.flags.file, &flags)?;
+        run(true, settings, self.engine_command).await
     }
 }

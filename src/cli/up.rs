@@ -4,13 +4,16 @@ use clap::Args;
 
 use super::error::CliError;
 use super::node_flags::NodeFlags;
-use crate::config::Config;
+use crate::config::{Config, MergedSettings};
+use crate::managed_engine::{EngineLaunch, ManagedEngine};
 use crate::node::shutdown_signals::ShutdownSignals;
 use crate::node::{ExitReason, Node, StartError};
 
 const EXAMPLES: &str = "\
 Examples:
   starling up
+  starling up -- vllm serve ORG/NAME
+      start and supervise vLLM; SGLang, TensorRT-LLM and llama.cpp work the same way
   starling up --http 0.0.0.0:8000 --bind 10.0.0.5:7400
       accept remote clients and nodes
   starling up --model HuggingFaceTB/SmolLM2-360M-Instruct
@@ -39,14 +42,17 @@ Exit codes: 0 graceful shutdown, 1 failure, 2 usage or configuration error.";
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct UpArgs {
+    /// Engine to start and supervise, such as `vllm serve ORG/NAME`
+    #[arg(last = true, value_name = "ENGINE_COMMAND")]
+    engine_command: Vec<String>,
     #[command(flatten)]
     flags: NodeFlags<false>,
 }
 
 impl UpArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
-        let config = Config::load(false, self.flags.file, &self.flags.values)?;
-        run_node(config).await
+        let settings = Config::layers(false, self.flags.file, &self.flags.values)?;
+        run(false, settings, self.engine_command).await
     }
 }
 
@@ -55,25 +61,75 @@ impl UpArgs {
 /// higher counter. One restart normally suffices.
 const MAX_START_ATTEMPTS: usize = 3;
 
-/// Runs a node until shutdown.
-pub(super) async fn run_node(config: Config) -> Result<(), CliError> {
+/// Runs a node until shutdown, together with its engine if `engine_command` is not empty.
+pub(super) async fn run(
+    join: bool,
+    settings: MergedSettings,
+    engine_command: Vec<String>,
+) -> Result<(), CliError> {
+    if engine_command.is_empty() {
+        let config = Config::from_layers(join, &settings)?.validate()?;
+        let mut signals = init_process(&config)?;
+        return exit_result(run_node(&config, None, &mut signals).await?);
+    }
+    let launch = EngineLaunch::prepare(engine_command, settings)
+        .await
+        .map_err(CliError::Usage)?;
+    let config = Config::from_layers(join, launch.settings())?.validate()?;
+    if !config.roles.worker {
+        return Err(CliError::Usage(
+            "the command after `--` requires the worker role; add worker to --role".to_owned(),
+        ));
+    }
+    let mut signals = init_process(&config)?;
+    let mut engine = launch.start().await.map_err(CliError::Failed)?;
+    let result = run_node(&config, Some(&mut engine), &mut signals).await;
+    if !matches!(result, Ok(ExitReason::Forced)) {
+        tokio::select! {
+            () = engine.stop() => {}
+            () = signals.recv() => return exit_result(ExitReason::Forced),
+        }
+    }
+    exit_result(result?)
+}
+
+/// Installs the logger and the signal handlers.
+fn init_process(config: &Config) -> Result<ShutdownSignals, CliError> {
     crate::node::logging::init(config.log, &config.log_level).map_err(CliError::failed)?;
-    let mut signals = ShutdownSignals::listen().map_err(CliError::failed)?;
+    ShutdownSignals::listen().map_err(CliError::failed)
+}
+
+async fn run_node(
+    config: &Config,
+    mut engine: Option<&mut ManagedEngine>,
+    signals: &mut ShutdownSignals,
+) -> Result<ExitReason, CliError> {
     for _ in 1..MAX_START_ATTEMPTS {
-        match run_once(config.clone(), &mut signals).await? {
+        match run_once(config, engine.as_deref_mut(), signals).await? {
             ExitReason::StaleIncarnation => tracing::warn!(
                 "boot counter was lost; restarting the node with a higher incarnation"
             ),
-            reason => return exit_result(reason),
+            reason => return Ok(reason),
         }
     }
-    exit_result(run_once(config, &mut signals).await?)
+    run_once(config, engine, signals).await
 }
 
-async fn run_once(config: Config, signals: &mut ShutdownSignals) -> Result<ExitReason, CliError> {
+async fn run_once(
+    config: &Config,
+    engine: Option<&mut ManagedEngine>,
+    signals: &mut ShutdownSignals,
+) -> Result<ExitReason, CliError> {
     let show_banner = !config.join;
+    let startup = async {
+        let node = Box::pin(Node::start(config.clone()));
+        match engine {
+            Some(engine) => engine.monitor_startup(node).await,
+            None => Ok(node.await),
+        }
+    };
     let node = tokio::select! {
-        node = Box::pin(Node::start(config)) => node,
+        node = startup => node.map_err(CliError::Failed)?,
         () = signals.recv() => return Err(CliError::failed("startup interrupted by a signal")),
     };
     let node = match node {

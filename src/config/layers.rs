@@ -15,6 +15,9 @@ pub enum SettingSource {
     /// The built-in default.
     #[display("default")]
     Default,
+    /// Derived from the command after `--`.
+    #[display("engine command")]
+    EngineCommand,
     /// A key of the configuration file.
     #[display("file {}", _0.display())]
     File(PathBuf),

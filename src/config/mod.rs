@@ -5,6 +5,7 @@
 //! the only module that reads environment variables. Loading a configuration opens no sockets and
 //! creates no files.
 
+mod connector_mode;
 mod hub;
 mod layers;
 mod native_disagg;
@@ -17,6 +18,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub(crate) use connector_mode::ConnectorMode;
 pub use layers::{MergedSettings, SettingSource, SettingValue};
 use starling_actors::planner::PlannerOptions;
 use starling_actors::worker::config::EngineOptions;

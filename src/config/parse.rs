@@ -41,7 +41,7 @@ impl SettingsParser<'_> {
     }
 
     /// Returns the value without surrounding whitespace; empty if the setting is unset.
-    fn text(&self, name: &str) -> &str {
+    pub(super) fn text(&self, name: &str) -> &str {
         self.value(name).map_or("", |value| value.text.trim())
     }
 
@@ -50,7 +50,7 @@ impl SettingsParser<'_> {
         self.text(name).split(',').map(str::trim)
     }
 
-    fn invalid(&self, name: &'static str) -> ConfigError {
+    pub(super) fn invalid(&self, name: &'static str) -> ConfigError {
         let value = self.value(name);
         ConfigError::Value {
             name,

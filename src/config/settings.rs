@@ -178,6 +178,9 @@ settings! {
         "engine-min-prefill-rate" "N" default "50"
             "Lowest expected prefill throughput in tokens per second; pending prompts extend the stall timeout at this rate"
             "an integer from 1 to 10000000";
+        "kv-connector" "auto|on|off" default "auto"
+            "Add Starling's KV connector to the vLLM command after `--`; auto adds it if the engine's environment has the starling Python package"
+            "auto, on or off";
     }
     "Embedded engine" {
         "threads" "N" default "0"

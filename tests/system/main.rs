@@ -25,6 +25,7 @@ mod key_rotation;
 mod kv_offload;
 mod kv_transfer;
 mod kv_transfer_faults;
+mod managed_engine;
 mod mesh_addressing;
 mod mesh_encryption;
 mod mesh_freeze;

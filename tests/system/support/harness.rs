@@ -175,7 +175,7 @@ impl Cluster {
         if !args.contains(&"--key-file") {
             full_args.extend(["--key-file", key.to_str().unwrap()]);
         }
-        if !args.contains(&"--engine") {
+        if !args.contains(&"--") && !args.contains(&"--engine") {
             full_args.extend(["--engine", "simulated"]);
         }
         let level = std::env::var_os("STARLING_TEST_LOG_LEVEL").unwrap_or_else(|| "info".into());

@@ -1,0 +1,163 @@
+//! The actor that owns one run of the engine. It fails when the engine exits, so that its
+//! supervisor restarts both.
+
+use std::io;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use rustix::process::Signal;
+use starling_cluster::supervision::FailureSignal;
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe;
+use tokio::process::Command;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::log::EngineLog;
+use super::process_group::ProcessGroup;
+
+/// Time between SIGTERM and SIGKILL at shutdown.
+pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
+/// Time between SIGTERM and SIGKILL for the subprocesses of an engine that has exited.
+const ORPHAN_GRACE: Duration = Duration::from_secs(2);
+/// How long to wait for killed processes to release their memory and ports.
+pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone)]
+pub(super) struct EngineProcess {
+    pub(super) program: String,
+    pub(super) args: Vec<String>,
+    pub(super) secrets: Vec<String>,
+    pub(super) runtime_dir: String,
+    /// While this channel is open, an exit is reported to it and the engine is not restarted.
+    pub(super) startup_failure: mpsc::Sender<String>,
+}
+
+/// The engine's top process exited. Sent at most once.
+pub(super) struct EngineExited {
+    status: String,
+}
+
+impl ractor::Message for EngineExited {}
+
+pub(super) struct RunningEngine {
+    group: ProcessGroup,
+    /// One task waits for the top process, and one reads the output until every process has closed
+    /// the pipe. Both finish when the whole engine has exited.
+    tasks: JoinSet<()>,
+    log_tail: oneshot::Receiver<String>,
+}
+
+impl Actor for EngineProcess {
+    type Msg = EngineExited;
+    type State = RunningEngine;
+    type Arguments = ();
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<EngineExited>,
+        (): (),
+    ) -> Result<RunningEngine, ActorProcessingErr> {
+        self.spawn(myself).map_err(|error| {
+            let message = format!(
+                "cannot run `{}`: {error}; check that the engine is installed and on PATH",
+                self.program
+            );
+            self.startup_failure.try_send(message.clone()).ok();
+            message.into()
+        })
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<EngineExited>,
+        EngineExited { status }: EngineExited,
+        engine: &mut RunningEngine,
+    ) -> Result<(), ActorProcessingErr> {
+        engine.terminate(ORPHAN_GRACE).await;
+        let tail = engine.log_tail.try_recv().unwrap_or_default();
+        let report =
+            format!("the engine exited before it was ready ({status}); its last output:\n{tail}");
+        if self.startup_failure.try_send(report).is_err() {
+            return Err(format!("the engine exited ({status})").into());
+        }
+        myself.stop(None);
+        Ok(())
+    }
+
+    async fn post_stop(
+        &self,
+        _myself: ActorRef<EngineExited>,
+        engine: &mut RunningEngine,
+    ) -> Result<(), ActorProcessingErr> {
+        if !engine.tasks.is_empty() {
+            tracing::info!("stopping the engine");
+            engine.terminate(SHUTDOWN_GRACE).await;
+        }
+        Ok(())
+    }
+}
+
+impl EngineProcess {
+    fn spawn(&self, myself: ActorRef<EngineExited>) -> io::Result<RunningEngine> {
+        let group = ProcessGroup::new(&self.runtime_dir)?;
+        let (reader, writer) = io::pipe()?;
+        let mut output = pipe::Receiver::from_owned_fd(reader.into())?;
+        let mut child = group.spawn(
+            Command::new(&self.program)
+                .args(&self.args)
+                .envs([("PYTHONUNBUFFERED", "1"), ("NO_COLOR", "1")])
+                .stdin(Stdio::null())
+                .stdout(writer.try_clone()?)
+                .stderr(writer),
+        )?;
+        tracing::info!(pid = child.id(), "engine process started");
+
+        let failure = FailureSignal::new(&myself);
+        let mut tasks = JoinSet::new();
+        let mut log = EngineLog::new(self.secrets.clone());
+        let (tail_sender, log_tail) = oneshot::channel();
+        tasks.spawn(failure.monitor(async move {
+            let mut buffer = vec![0; 8 << 10];
+            while let Ok(length @ 1..) = output.read(&mut buffer).await {
+                log.write(&buffer[..length], Instant::now());
+            }
+            tail_sender.send(log.finish()).ok();
+        }));
+        tasks.spawn(failure.monitor(async move {
+            let status = match child.wait().await {
+                Ok(status) => status.to_string(),
+                Err(error) => error.to_string(),
+            };
+            myself.send_message(EngineExited { status }).ok();
+        }));
+        Ok(RunningEngine {
+            group,
+            tasks,
+            log_tail,
+        })
+    }
+}
+
+impl RunningEngine {
+    /// Sends SIGTERM to every process, and SIGKILL after `grace`.
+    async fn terminate(&mut self, grace: Duration) {
+        self.group.signal(Signal::TERM);
+        if timeout(grace, self.wait()).await.is_ok() {
+            return;
+        }
+        tracing::warn!(
+            "engine processes are still running {grace:?} after SIGTERM; sending SIGKILL"
+        );
+        self.group.signal(Signal::KILL);
+        if timeout(KILL_TIMEOUT, self.wait()).await.is_err() {
+            tracing::warn!("an engine process survived SIGKILL or left its process group");
+        }
+    }
+
+    async fn wait(&mut self) {
+        while self.tasks.join_next().await.is_some() {}
+    }
+}

@@ -1,0 +1,151 @@
+//! Recognizes the engine in a command line, which may start with wrappers such as `uv run`.
+
+use itertools::Itertools;
+use starling_backend_remote::EngineProtocol;
+
+use super::flags::EngineFlags;
+
+/// Runs the interpreter of the Python script `$0`: the one in its shebang line or, if the script is
+/// a shell shim, the one in its directory.
+const RUN_SCRIPT_INTERPRETER: &str = r#"
+script=$(command -v "$0") && read -r shebang < "$script" || exit
+case $shebang in
+    '#!'*python*) exec ${shebang#??} "$@" ;;
+    *) exec "${script%/*}/python" "$@" ;;
+esac"#;
+
+/// Environment variables that an engine reads in place of a flag.
+const FLAG_VARIABLES: &[(EngineProtocol, &str, &str)] = &[
+    (EngineProtocol::Vllm, "VLLM_API_KEY", "api-key"),
+    (EngineProtocol::LlamaCpp, "LLAMA_API_KEY", "api-key"),
+    (EngineProtocol::LlamaCpp, "LLAMA_ARG_HOST", "host"),
+    (EngineProtocol::LlamaCpp, "LLAMA_ARG_PORT", "port"),
+    (
+        EngineProtocol::LlamaCpp,
+        "LLAMA_ARG_API_PREFIX",
+        "api-prefix",
+    ),
+];
+
+/// The command that follows `--`. Not `Debug`, because it may contain API keys.
+pub(crate) struct EngineCommand {
+    pub(super) argv: Vec<String>,
+    pub(super) protocol: EngineProtocol,
+    pub(super) flags: EngineFlags,
+    /// Index of the engine's program or of Python's `-m`. `None` for an unrecognized script.
+    entry_point: Option<usize>,
+}
+
+impl EngineCommand {
+    /// Parses `argv`. `engine` is the value of `--engine`, which an unrecognized command requires.
+    pub(crate) fn parse(argv: Vec<String>, engine: Option<&str>) -> Result<Self, String> {
+        let (entry_point, detected) = (0..argv.len())
+            .find_map(|index| Some((index, detect_engine(&argv[index..])?)))
+            .unzip();
+        match leading_words(&argv) {
+            ("docker" | "podman", _) => {
+                return Err("cannot supervise an engine in another container; run Starling inside that container, or start the engine separately and pass --engine-url".to_owned());
+            }
+            ("sh" | "bash", "-c" | "-lc") if detected.is_none() => {
+                return Err("cannot add flags to a quoted shell command; put the engine's command directly after `--`".to_owned());
+            }
+            _ => {}
+        }
+        let protocol = match (detected, engine) {
+            (Some(detected), Some(engine)) if engine != detected.label() => {
+                return Err(format!("--engine {engine} conflicts with the {detected} command after `--`; remove --engine"));
+            }
+            (Some(detected), _) => detected,
+            (None, engine) => engine.and_then(|name| name.parse().ok()).ok_or(
+                "the command after `--` is not `vllm serve`, `sglang serve`, `trtllm-serve` or `llama-server`; for a script that forwards its arguments to an engine, pass --engine KIND",
+            )?,
+        };
+        Ok(Self {
+            flags: EngineFlags::parse(&argv[entry_point.unwrap_or(0)..]),
+            argv,
+            protocol,
+            entry_point,
+        })
+    }
+
+    /// Returns the path of the YAML file from which the engine reads more flags.
+    pub(crate) fn config_file(&self) -> Option<&str> {
+        let supported = matches!(self.protocol, EngineProtocol::Vllm | EngineProtocol::Sglang);
+        self.flags.value(&["config"]).filter(|_| supported)
+    }
+
+    /// Adds the flags that the engine takes from its configuration file and its environment,
+    /// including assignments in an `env` wrapper.
+    pub(crate) fn add_defaults(&mut self, yaml: &str, env_var: &dyn Fn(&str) -> Option<String>) {
+        self.flags.add_yaml(yaml);
+        for (protocol, variable, flag) in FLAG_VARIABLES {
+            let prefix = format!("{variable}=");
+            let assigned = self.argv.iter().find_map(|arg| arg.strip_prefix(&prefix));
+            if *protocol == self.protocol
+                && let Some(value) = assigned.map(str::to_owned).or_else(|| env_var(variable))
+            {
+                self.flags.add_default(flag, &value);
+            }
+        }
+    }
+
+    /// Returns a command that runs the engine's Python interpreter under the same wrappers.
+    pub(crate) fn interpreter(&self) -> Option<Vec<&str>> {
+        let (wrappers, engine) = self.argv.split_at(self.entry_point?);
+        let mut argv = wrappers.iter().map(String::as_str).collect_vec();
+        if engine[0] == "-m" {
+            return Some(argv);
+        }
+        // `uvx`, `uv tool run` and `pipx run` would install a package named after the shell.
+        if argv
+            .iter()
+            .any(|arg| matches!(file_name(arg), "uvx" | "tool" | "pipx"))
+        {
+            return None;
+        }
+        argv.extend(["/bin/sh", "-c", RUN_SCRIPT_INTERPRETER, &engine[0]]);
+        Some(argv)
+    }
+
+    /// Returns the model, given as a flag or as the first positional argument.
+    pub(super) fn model(&self) -> Option<&str> {
+        let engine = &self.argv[self.entry_point?..];
+        let args = &engine[if engine[0] == "-m" { 2 } else { 1 }..];
+        let first = args.iter().map(String::as_str).find(|arg| *arg != "serve");
+        let positional = first.filter(|arg| !arg.starts_with('-'));
+        positional.or_else(|| self.flags.value(&["model", "model-path"]))
+    }
+
+    /// Returns the values that must not appear in logs, longest first.
+    pub(crate) fn secrets(&self) -> Vec<String> {
+        self.flags
+            .values(&["api-key", "admin-api-key", "hf-token", "hft"])
+            .flat_map(|value| value.split(','))
+            .filter(|secret| !secret.is_empty())
+            .sorted_by_key(|secret| std::cmp::Reverse(secret.len()))
+            .map(str::to_owned)
+            .collect()
+    }
+}
+
+/// Returns the engine whose entry point is at the start of `argv`.
+fn detect_engine(argv: &[String]) -> Option<EngineProtocol> {
+    match leading_words(argv) {
+        ("vllm", "serve") => Some(EngineProtocol::Vllm),
+        ("-m", module) if module.starts_with("vllm.") => Some(EngineProtocol::Vllm),
+        ("sglang", "serve") | ("-m", "sglang.launch_server") => Some(EngineProtocol::Sglang),
+        ("llama-server", _) => Some(EngineProtocol::LlamaCpp),
+        ("trtllm-serve", _) => Some(EngineProtocol::Trtllm),
+        _ => None,
+    }
+}
+
+/// Returns the program's file name and its first argument.
+fn leading_words(argv: &[String]) -> (&str, &str) {
+    let word = |index: usize| argv.get(index).map_or("", String::as_str);
+    (file_name(word(0)), word(1))
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit_once('/').map_or(path, |(_, name)| name)
+}

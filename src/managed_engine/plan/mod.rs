@@ -1,0 +1,277 @@
+//! Derives the engine's additional flags and the node's settings from the user's command. I/O-free.
+//!
+//! A flag or setting that the user gave is never overridden.
+
+mod command;
+mod flags;
+#[cfg(test)]
+mod tests;
+
+pub(super) use command::EngineCommand;
+use serde_json::json;
+use starling_backend_remote::EngineProtocol;
+
+use crate::config::{MergedSettings, SettingSource, SettingValue};
+
+/// Name of the file in the runtime directory that holds [`LaunchPlan::api_key`].
+pub(super) const API_KEY_FILE: &str = "api-key";
+
+/// What the machine provides for the engine.
+pub(super) struct LaunchResources<'a> {
+    /// Private directory for sockets.
+    pub(super) runtime_dir: &'a str,
+    /// The port to use if the command sets none.
+    pub(super) free_port: u16,
+    /// Whether to load Starling's KV connector.
+    pub(super) connector: bool,
+}
+
+/// How to start an engine and connect to it. Not `Debug`, because it may contain API keys.
+#[derive(Default)]
+pub(super) struct LaunchPlan {
+    /// The user's command, unchanged.
+    pub(super) argv: Vec<String>,
+    /// Arguments to append. They contain no secrets.
+    pub(super) added_args: Vec<String>,
+    /// The node's settings, completed from the command.
+    pub(super) settings: MergedSettings,
+    /// The engine's HTTP address, as `HOST:PORT`.
+    pub(super) address: String,
+    pub(super) api_key: Option<String>,
+    pub(super) warnings: Vec<&'static str>,
+}
+
+/// Returns a setting's value unless it is the default.
+pub(super) fn explicit<'a>(settings: &'a MergedSettings, name: &str) -> Option<&'a str> {
+    let value = settings.get(name)?;
+    (value.source != SettingSource::Default).then_some(&*value.text)
+}
+
+/// Whether the engine can load Starling's KV connector. vLLM has one connector, which
+/// `--kv-offloading-size` also sets.
+pub(super) fn accepts_connector(command: &EngineCommand) -> bool {
+    command.protocol == EngineProtocol::Vllm
+        && !command.flags.contains("kv-transfer-config")
+        && !command.flags.contains("kv-offloading-size")
+}
+
+impl LaunchPlan {
+    pub(super) fn new(
+        command: &EngineCommand,
+        settings: MergedSettings,
+        resources: &LaunchResources<'_>,
+    ) -> Result<Self, String> {
+        let mut plan = Self {
+            argv: command.argv.clone(),
+            settings,
+            ..Self::default()
+        };
+        plan.set_default("engine", command.protocol.label());
+        plan.configure_address(command, resources.free_port)?;
+        plan.configure_api_key(command, resources.runtime_dir);
+        plan.configure_model(command);
+        plan.configure_reporting(command);
+        plan.configure_events(command, resources.runtime_dir)?;
+        plan.configure_connector(command, resources);
+        Ok(plan)
+    }
+
+    fn configure_address(&mut self, command: &EngineCommand, free_port: u16) -> Result<(), String> {
+        let flags = &command.flags;
+        if let Some(flag) = ["uds", "headless"].iter().find(|flag| flags.contains(flag)) {
+            return Err(format!(
+                "the engine must serve HTTP on a TCP port; remove --{flag}"
+            ));
+        }
+        let host = flags.value(&["host"]).unwrap_or_else(|| {
+            self.add_flag("--host", "127.0.0.1");
+            "127.0.0.1"
+        });
+        let port = match flags.value(&["port"]).map(str::parse::<u16>) {
+            Some(Ok(port @ 1..)) => port,
+            Some(_) => {
+                return Err(
+                    "the engine's --port must be from 1 to 65535; omit it to use a free port"
+                        .to_owned(),
+                );
+            }
+            None if self.settings.contains_key("engine-url") => {
+                return Err("--engine-url is derived from the command after `--`; remove it, or also set the engine's --port".to_owned());
+            }
+            None => {
+                self.add_flag("--port", free_port);
+                free_port
+            }
+        };
+        self.address = format!("{}:{port}", connect_host(host));
+        let certificate = flags.value(&["ssl-certfile", "ssl-cert-file"]);
+        let scheme = certificate.map_or("http", |_| "https");
+        let prefix = flags.value(&["api-prefix"]).unwrap_or_default();
+        self.set_default("engine-url", format!("{scheme}://{}{prefix}", self.address));
+        Ok(())
+    }
+
+    fn configure_api_key(&mut self, command: &EngineCommand, runtime_dir: &str) {
+        if let Some(keys) = command.flags.value(&["api-key"]) {
+            let key = match (command.protocol, keys.split_once(',')) {
+                (EngineProtocol::LlamaCpp, Some((first, _))) => first,
+                _ => keys,
+            };
+            self.api_key = Some(key.to_owned());
+            self.set_default(
+                "engine-api-key-file",
+                format!("{runtime_dir}/{API_KEY_FILE}"),
+            );
+        } else if let Some(path) = command.flags.value(&["api-key-file"]) {
+            self.set_default("engine-api-key-file", path);
+        }
+    }
+
+    /// Copies the properties that engines do not report over HTTP.
+    fn configure_model(&mut self, command: &EngineCommand) {
+        let preprocessing = [
+            "tokenizer",
+            "tokenizer-path",
+            "chat-template",
+            "chat-template-file",
+        ];
+        if command.flags.value(&preprocessing).is_some() && !self.settings.contains_key("model") {
+            self.warnings.push("the engine's tokenizer and chat template flags have no effect, because gateways tokenize prompts; pass --model before `--` with a directory that has those files");
+        }
+        match (command.model(), command.flags.value(&["revision"])) {
+            (Some(model), Some(revision)) if !model.starts_with(['/', '.']) => {
+                self.set_default("model", format!("{model}@{revision}"));
+            }
+            (Some(model), _) if command.protocol == EngineProtocol::Trtllm => {
+                self.set_default("model", model);
+            }
+            _ => {}
+        }
+        let batch_size = command.flags.value(&["max-num-seqs", "max-batch-size"]);
+        if let Some(Ok(size)) = batch_size.map(str::parse::<u32>) {
+            self.set_default("max-num-seqs", size.clamp(1, 1024));
+        }
+    }
+
+    /// Enables the cached token counts and metrics that are off by default.
+    fn configure_reporting(&mut self, command: &EngineCommand) {
+        let flag = match command.protocol {
+            EngineProtocol::Vllm => "enable-prompt-tokens-details",
+            EngineProtocol::Sglang => "enable-metrics",
+            EngineProtocol::LlamaCpp => "metrics",
+            _ => return,
+        };
+        if !command.flags.contains(flag) {
+            self.added_args.push(format!("--{flag}"));
+        }
+    }
+
+    fn configure_events(
+        &mut self,
+        command: &EngineCommand,
+        runtime_dir: &str,
+    ) -> Result<(), String> {
+        // TensorRT-LLM publishes events only if an options file enables them.
+        let options_file = command.flags.value(&["extra-llm-api-options", "config"]);
+        if command.protocol == EngineProtocol::Trtllm && options_file.is_none() {
+            self.set_default("kv-events", "off");
+        }
+        if !matches!(
+            command.protocol,
+            EngineProtocol::Vllm | EngineProtocol::Sglang
+        ) || explicit(&self.settings, "kv-events") == Some("off")
+        {
+            return Ok(());
+        }
+        let has_publisher = command.flags.contains("kv-events-config");
+        match (has_publisher, self.settings.contains_key("kv-events-endpoint")) {
+            (false, false) => self.add_publisher(command, runtime_dir),
+            (false, true) => return Err("--kv-events-endpoint is derived from the command after `--`; remove it, or also set the engine's --kv-events-config".to_owned()),
+            (true, false) => self.subscribe_to_user_publisher(command),
+            (true, true) => {}
+        }
+        Ok(())
+    }
+
+    fn add_publisher(&mut self, command: &EngineCommand, runtime_dir: &str) {
+        // vLLM derives a socket per data-parallel rank from a path that contains `inproc`, and
+        // fails to start those ranks with any other path.
+        let events = format!("ipc://{runtime_dir}/inproc-events");
+        let replay = format!("ipc://{runtime_dir}/inproc-replay");
+        let mut config = json!({"publisher": "zmq", "endpoint": events, "replay_endpoint": replay});
+        if command.protocol == EngineProtocol::Vllm {
+            config["enable_kv_cache_events"] = true.into();
+        }
+        self.add_flag("--kv-events-config", config);
+        self.set_default("kv-events-endpoint", events);
+        self.set_default("kv-events-replay-endpoint", replay);
+    }
+
+    fn subscribe_to_user_publisher(&mut self, command: &EngineCommand) {
+        let config = command.flags.object("kv-events-config");
+        let enabled = match command.protocol {
+            EngineProtocol::Vllm => {
+                config["enable_kv_cache_events"] == true && config["publisher"] != "null"
+            }
+            _ => config["publisher"] == "zmq",
+        };
+        let events = config["endpoint"].as_str().unwrap_or("tcp://*:5557");
+        // The engines bind these endpoints, and connect to any other.
+        let is_bound = ["*", "::", "ipc://"]
+            .iter()
+            .any(|part| events.contains(part));
+        if !enabled || !is_bound || events.ends_with(":0") {
+            self.warnings.push("found no endpoint to subscribe to in the engine's --kv-events-config, so routers will approximate its cache; remove that flag or pass --kv-events-endpoint");
+            return;
+        }
+        self.set_default("kv-events-endpoint", events.replace('*', "127.0.0.1"));
+        if let Some(replay) = config["replay_endpoint"].as_str() {
+            self.set_default(
+                "kv-events-replay-endpoint",
+                replay.replace('*', "127.0.0.1"),
+            );
+        }
+    }
+
+    fn configure_connector(&mut self, command: &EngineCommand, resources: &LaunchResources<'_>) {
+        const SOCKET: &str = "kv-connector-socket";
+        let user_config = command.flags.object("kv-transfer-config");
+        if user_config["kv_connector"] == "StarlingConnector"
+            && let Some(socket) = user_config["kv_connector_extra_config"]["socket"].as_str()
+        {
+            self.set_default(SOCKET, socket);
+        } else if resources.connector {
+            self.set_default(SOCKET, format!("{}/connector", resources.runtime_dir));
+            let config = json!({
+                "kv_connector": "StarlingConnector",
+                "kv_connector_module_path": "starling.vllm",
+                "kv_role": "kv_both",
+                "kv_load_failure_policy": "recompute",
+                "kv_connector_extra_config": {"socket": explicit(&self.settings, SOCKET)},
+            });
+            self.add_flag("--kv-transfer-config", config);
+        }
+    }
+
+    fn add_flag(&mut self, name: &str, value: impl ToString) {
+        self.added_args.extend([name.to_owned(), value.to_string()]);
+    }
+
+    fn set_default(&mut self, name: &'static str, value: impl ToString) {
+        if explicit(&self.settings, name).is_none() {
+            let text = value.to_string();
+            let source = SettingSource::EngineCommand;
+            self.settings.insert(name, SettingValue { text, source });
+        }
+    }
+}
+
+/// Returns the URL host that reaches a local server bound to `host`.
+fn connect_host(host: &str) -> String {
+    match host.trim_matches(['[', ']']) {
+        "0.0.0.0" => "127.0.0.1".to_owned(),
+        "::" => "[::1]".to_owned(),
+        ipv6 if ipv6.contains(':') => format!("[{ipv6}]"),
+        host => host.to_owned(),
+    }
+}

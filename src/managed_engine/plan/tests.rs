@@ -1,0 +1,170 @@
+//! Tests of engine detection and launch planning.
+
+use super::*;
+
+fn parse(line: &str, engine: Option<&str>) -> Result<EngineCommand, String> {
+    EngineCommand::parse(line.split(' ').map(str::to_owned).collect(), engine)
+}
+
+fn try_plan(
+    line: &str,
+    yaml: &str,
+    settings: &[(&'static str, &str)],
+) -> Result<LaunchPlan, String> {
+    let mut command = parse(line, None)?;
+    command.add_defaults(yaml, &|_| None);
+    let settings = settings.iter().map(|&(name, text)| {
+        let text = text.to_owned();
+        let source = SettingSource::Flag;
+        (name, SettingValue { text, source })
+    });
+    let resources = LaunchResources {
+        runtime_dir: "/run/s",
+        free_port: 9000,
+        connector: accepts_connector(&command),
+    };
+    LaunchPlan::new(&command, settings.collect(), &resources)
+}
+
+fn plan(line: &str) -> LaunchPlan {
+    try_plan(line, "", &[]).unwrap()
+}
+
+#[test]
+fn engines_are_detected_behind_wrappers() {
+    for (line, engine) in [
+        ("/venv/bin/vllm serve a/b", "vllm"),
+        ("uv run --with sglang vllm serve a/b", "vllm"),
+        (
+            "env A=1 python3 -u -m vllm.entrypoints.openai.api_server",
+            "vllm",
+        ),
+        ("conda run -n vllm python -m sglang.launch_server", "sglang"),
+        ("sglang serve --model-path a/b", "sglang"),
+        ("numactl -m 0 ./llama-server -m vllm.gguf", "llama.cpp"),
+        ("trtllm-serve a/b", "trtllm"),
+    ] {
+        assert_eq!(plan(line).settings["engine"].text, engine, "{line}");
+    }
+    assert!(parse("./serve.sh", Some("vllm")).is_ok());
+    assert!(parse("vllm serve a/b", Some("sglang")).is_err());
+}
+
+#[test]
+fn added_flags_match_the_node_settings() {
+    let plan = plan("vllm serve a/b");
+    let added = flags::EngineFlags::parse(&plan.added_args);
+    let setting = |name: &str| plan.settings[name].text.as_str();
+    assert_eq!(
+        plan.added_args[..4],
+        ["--host", "127.0.0.1", "--port", "9000"]
+    );
+    assert_eq!(setting("engine-url"), "http://127.0.0.1:9000");
+    assert!(added.contains("enable-prompt-tokens-details"));
+    let events = added.object("kv-events-config");
+    assert_eq!(events["endpoint"], setting("kv-events-endpoint"));
+    assert_eq!(
+        events["replay_endpoint"],
+        setting("kv-events-replay-endpoint")
+    );
+    let connector = &added.object("kv-transfer-config")["kv_connector_extra_config"];
+    assert_eq!(connector["socket"], setting("kv-connector-socket"));
+}
+
+#[test]
+fn user_flags_are_read_in_any_spelling_and_never_overridden() {
+    let plan = plan(
+        "vllm serve a/b --host :: --port 1 --port=8001 --no-enable_prompt_tokens_details \
+         --kv_events_config.enable_kv_cache_events true --kv-events-config.endpoint=tcp://*:7000 \
+         --kv-transfer-config={} --max_num_seqs 8 --revision v1",
+    );
+    assert!(plan.added_args.is_empty());
+    assert_eq!(plan.address, "[::1]:8001");
+    assert_eq!(
+        plan.settings["kv-events-endpoint"].text,
+        "tcp://127.0.0.1:7000"
+    );
+    assert_eq!(plan.settings["max-num-seqs"].text, "8");
+    assert_eq!(plan.settings["model"].text, "a/b@v1");
+    assert!(!plan.settings.contains_key("kv-connector-socket"));
+}
+
+#[test]
+fn engine_config_file_is_not_overridden() {
+    let yaml = "host: '0.0.0.0' # public\nport: 1\napi_key:\n  - one\n  - two\n\
+                kv-events-config:\n  enable_kv_cache_events: true\nkv-offloading-size: 4\n";
+    let plan = try_plan("vllm serve --config c.yaml --port 2", yaml, &[]).unwrap();
+    assert_eq!(plan.added_args, ["--enable-prompt-tokens-details"]);
+    assert_eq!(plan.address, "127.0.0.1:2");
+    assert_eq!(plan.api_key.as_deref(), Some("one"));
+    assert_eq!(
+        plan.settings["kv-events-endpoint"].text,
+        "tcp://127.0.0.1:5557"
+    );
+}
+
+#[test]
+fn node_settings_are_not_overridden() {
+    let settings = [("max-num-seqs", "4"), ("kv-events", "off")];
+    let plan = try_plan("vllm serve a/b --max-num-seqs 8", "", &settings).unwrap();
+    assert_eq!(plan.settings["max-num-seqs"].text, "4");
+    assert!(!plan.settings.contains_key("kv-events-endpoint"));
+}
+
+#[test]
+fn disabled_publisher_is_not_subscribed_to() {
+    let plan = plan("vllm serve a/b --kv-events-config {}");
+    assert!(!plan.settings.contains_key("kv-events-endpoint"));
+    assert_eq!(plan.warnings.len(), 1);
+}
+
+#[test]
+fn ineffective_chat_template_causes_a_warning() {
+    assert!(plan("vllm serve a/b --chat-template t.jinja").warnings[0].contains("--model"));
+}
+
+#[test]
+fn trtllm_events_require_an_options_file() {
+    assert_eq!(plan("trtllm-serve a/b").settings["kv-events"].text, "off");
+    let plan = plan("trtllm-serve serve a/b --extra_llm_api_options o.yaml");
+    assert!(!plan.settings.contains_key("kv-events"));
+    assert_eq!(plan.settings["model"].text, "a/b");
+}
+
+#[test]
+fn api_key_comes_from_the_flag_or_the_environment() {
+    for line in [
+        "env VLLM_API_KEY=other vllm serve a/b --api-key one two",
+        "env VLLM_API_KEY=one vllm serve a/b",
+        "llama-server --api-key one,two",
+    ] {
+        assert_eq!(plan(line).api_key.as_deref(), Some("one"), "{line}");
+    }
+}
+
+#[test]
+fn unusable_commands_are_rejected_with_a_remedy() {
+    for (line, remedy) in [
+        ("./serve.sh", "--engine KIND"),
+        ("docker run image vllm serve a/b", "--engine-url"),
+        ("sh -c vllm", "directly after"),
+        ("vllm serve a/b --port 0", "omit it"),
+        ("vllm serve a/b --uds /s", "remove --uds"),
+    ] {
+        let error = try_plan(line, "", &[]).err().unwrap();
+        assert!(error.contains(remedy), "{error}");
+    }
+    for setting in ["engine-url", "kv-events-endpoint"] {
+        let result = try_plan("vllm serve a/b", "", &[(setting, "x")]);
+        assert!(result.err().unwrap().contains(setting));
+    }
+}
+
+#[test]
+fn interpreter_runs_under_the_same_wrappers() {
+    let module = parse("env A=1 python -m vllm.entrypoints.cli.main", None).unwrap();
+    assert_eq!(module.interpreter().unwrap(), ["env", "A=1", "python"]);
+    let script = parse("uv run vllm serve", None).unwrap();
+    assert_eq!(script.interpreter().unwrap()[..3], ["uv", "run", "/bin/sh"]);
+    assert_eq!(parse("uvx vllm serve", None).unwrap().interpreter(), None);
+}

@@ -1,0 +1,79 @@
+//! Guards for the engine's runtime directory and HTTP port.
+
+use std::fs::DirBuilder;
+use std::hash::{BuildHasher, RandomState};
+use std::net::{Ipv4Addr, TcpListener};
+use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+use crate::config::env_var;
+
+/// Longest `TMPDIR` that leaves room for socket names within the 107 bytes of a socket address.
+const MAX_PARENT_BYTES: usize = 50;
+/// Below the ephemeral range, so that no outgoing connection takes the port while the engine loads.
+const PORTS: Range<u16> = 15_000..20_000;
+
+/// A directory that only this user can access. Removed when dropped.
+pub(super) struct RuntimeDir {
+    pub(super) path: String,
+}
+
+impl RuntimeDir {
+    pub(super) fn create() -> Result<Self, String> {
+        let parent =
+            env_var("TMPDIR").filter(|dir| dir.starts_with('/') && dir.len() <= MAX_PARENT_BYTES);
+        let parent = parent.as_deref().unwrap_or("/tmp");
+        let path = format!("{parent}/starling-{:016x}", random());
+        DirBuilder::new().mode(0o700).create(&path).map_err(|error| {
+            format!("cannot create {path}: {error}; set TMPDIR to a writable directory with a short path")
+        })?;
+        Ok(Self { path })
+    }
+}
+
+impl Drop for RuntimeDir {
+    fn drop(&mut self) {
+        std::fs::remove_dir_all(&self.path).ok();
+    }
+}
+
+/// A free loopback port that no other node will choose.
+pub(super) struct PortReservation {
+    pub(super) port: u16,
+    /// An abstract socket named after the port. The port itself must stay unbound for the engine.
+    _lock: UnixDatagram,
+}
+
+impl PortReservation {
+    pub(super) fn acquire() -> Result<Self, String> {
+        let offset = random() as usize % PORTS.len();
+        let mut ports = PORTS.cycle().skip(offset).take(PORTS.len());
+        ports
+            .find_map(Self::try_acquire)
+            .ok_or_else(|| format!("no free port for the engine in {PORTS:?}"))
+    }
+
+    fn try_acquire(port: u16) -> Option<Self> {
+        let name = SocketAddr::from_abstract_name(format!("starling-engine-port-{port}")).ok()?;
+        let lock = UnixDatagram::bind_addr(&name).ok()?;
+        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?;
+        Some(Self { port, _lock: lock })
+    }
+}
+
+fn random() -> u64 {
+    RandomState::new().hash_one(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserved_port_is_not_chosen_again() {
+        let reservation = PortReservation::acquire().unwrap();
+        assert!(PortReservation::try_acquire(reservation.port).is_none());
+    }
+}

@@ -1,0 +1,84 @@
+"""`starling up -- COMMAND` with real engines."""
+
+import contextlib
+import os
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+from harness import (
+    SERVED_NAME,
+    Cluster,
+    Engine,
+    HttpError,
+    LlamaCpp,
+    Node,
+    Sglang,
+    Vllm,
+    wait_until,
+)
+
+ENGINE_KEY = "engine-secret"
+PROMPT = ", ".join(map(str, range(25)))
+
+
+def start(cluster: Cluster, engine: type[Engine]) -> Node:
+    return cluster.up("--", *engine.base_command(), "--api-key", ENGINE_KEY, env=engine.base_env())
+
+
+def engine_pids(node: Node) -> list[int]:
+    return [int(pid) for pid in re.findall(r"engine process started pid=(\d+)", node.log())]
+
+
+def session_members(node: Node) -> list[str]:
+    """Returns the live processes in the session that the harness created for the node."""
+    members = []
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            name, _, fields = stat.read_text().rpartition(")")
+            state, _, _, session, *_ = fields.split()
+            if state != "Z" and int(session) == node.child.pid:
+                members.append(name)
+    return members
+
+
+@pytest.mark.parametrize(
+    "engine",
+    [
+        pytest.param(LlamaCpp, marks=pytest.mark.llama_cpp),
+        pytest.param(Vllm, marks=pytest.mark.vllm),
+        pytest.param(Sglang, marks=pytest.mark.sglang),
+    ],
+)
+def test_one_command_serves_and_drains_on_ctrl_c(cluster: Cluster, engine: type[Engine]) -> None:
+    node = start(cluster, engine)
+    assert node.model == SERVED_NAME
+    assert node.complete(PROMPT, max_tokens=2).text
+    if engine is not LlamaCpp:
+        wait_until(lambda: node.metric("starling_index_events_total"), "KV events")
+
+    stream = node.stream(PROMPT, max_tokens=16, ignore_eos=True)
+    next(stream)
+    os.killpg(node.child.pid, signal.SIGINT)
+    assert stream.finish().usage["completion_tokens"] == 16
+    wait_until(lambda: not session_members(node), "all processes to exit")
+    assert node.child.wait() == 0
+    assert ENGINE_KEY not in node.log()
+
+
+@pytest.mark.llama_cpp
+def test_killed_engine_restarts(cluster: Cluster) -> None:
+    node = start(cluster, LlamaCpp)
+    expected = node.complete("1, 2, 3,").text
+    os.kill(engine_pids(node)[0], signal.SIGKILL)
+    wait_until(lambda: len(engine_pids(node)) == 2, "the restart")
+
+    def try_complete() -> str | None:
+        try:
+            return node.complete("1, 2, 3,").text
+        except HttpError:
+            return None
+
+    assert wait_until(try_complete, "the new engine") == expected

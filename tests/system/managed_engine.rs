@@ -1,0 +1,199 @@
+//! `starling up -- COMMAND`: startup, restart and shutdown of an engine that the node supervises.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::PathBuf;
+
+use rustix::process::{Pid, Signal, getpgid, kill_process};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::support::harness::{
+    Cluster, StartingNode, WAIT_TIMEOUT, fixed_length_request, model_path, wait_until,
+};
+
+const FAKE_VLLM: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/system/support/fake_vllm.py"
+);
+
+/// Starts a node with the fake engine. The engine's `starling` package has no connector unless
+/// [`install_connector`] ran first.
+fn launch(cluster: &Cluster, node_flags: &[&str], engine_flags: &[&str]) -> StartingNode {
+    let program = cluster.path().join("vllm");
+    symlink(FAKE_VLLM, &program).unwrap();
+    fs::create_dir_all(cluster.path().join("starling")).unwrap();
+    fs::write(cluster.path().join("starling/__init__.py"), "").unwrap();
+    let python_path = format!("PYTHONPATH={}", cluster.path().display());
+    let model = model_path();
+    let wrapper = ["--", "env", &python_path];
+    let engine = [program.to_str().unwrap(), "serve", model.to_str().unwrap()];
+    let up = ["up", "--bind", "127.0.0.1:0", "--http", "127.0.0.1:0"];
+    cluster.launch(
+        "a",
+        &up,
+        &[node_flags, &wrapper, &engine, engine_flags].concat(),
+    )
+}
+
+fn install_connector(cluster: &Cluster) {
+    fs::create_dir_all(cluster.path().join("starling/vllm")).unwrap();
+}
+
+fn read_log(cluster: &Cluster) -> String {
+    fs::read_to_string(cluster.path().join("a.log")).unwrap()
+}
+
+/// What the fake engine recorded at its latest start.
+#[derive(Deserialize)]
+struct EngineRun {
+    /// The top process and its subprocess.
+    pids: [i32; 2],
+    kv_events_config: Value,
+    kv_transfer_config: Value,
+}
+
+impl EngineRun {
+    fn read(cluster: &Cluster) -> Self {
+        serde_json::from_slice(&fs::read(cluster.path().join("engine.json")).unwrap()).unwrap()
+    }
+
+    fn runtime_dir(&self) -> PathBuf {
+        let endpoint = self.kv_events_config["endpoint"].as_str().unwrap();
+        PathBuf::from(endpoint.strip_prefix("ipc://").unwrap()).with_file_name("")
+    }
+
+    async fn wait_for_exit(&self) {
+        // A zombie has no executable.
+        let has_exited = |pid: &i32| fs::read_link(format!("/proc/{pid}/exe")).is_err();
+        wait_until("the engine's processes exit", WAIT_TIMEOUT, async || {
+            self.pids.iter().all(has_exited)
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn node_drains_before_it_stops_the_engine() {
+    let cluster = Cluster::new().await;
+    let mut node = launch(&cluster, &[], &[]).ready().await;
+    let engine = EngineRun::read(&cluster);
+    assert_ne!(
+        getpgid(Pid::from_raw(engine.pids[0])).unwrap(),
+        getpgid(Pid::from_raw(node.pid.cast_signed())).unwrap(),
+        "a terminal's Ctrl-C must not reach the engine"
+    );
+    let hold = cluster.path().join("hold");
+    fs::write(&hold, "").unwrap();
+    let mut stream = node
+        .stream(&fixed_length_request(&node.model, "Hi", 8))
+        .await;
+    stream.first_text().await;
+    node.signal("INT").await;
+    wait_until("the drain starts", WAIT_TIMEOUT, async || {
+        read_log(&cluster).contains("shutting down gracefully")
+    })
+    .await;
+    fs::remove_file(hold).unwrap();
+
+    assert_eq!(stream.read_to_end().await.finish_reason.unwrap(), "length");
+    let status = tokio::time::timeout(WAIT_TIMEOUT, node.child.wait()).await;
+    assert!(status.unwrap().unwrap().success());
+    let log = read_log(&cluster);
+    assert!(log.find("node stopped").unwrap() < log.find("received SIGTERM").unwrap());
+    engine.wait_for_exit().await;
+    assert!(!engine.runtime_dir().exists());
+}
+
+#[tokio::test]
+async fn crashed_engine_restarts_without_orphans() {
+    let cluster = Cluster::new().await;
+    let node = launch(&cluster, &[], &["--subprocess-ignores-sigterm"])
+        .ready()
+        .await;
+    let engine = EngineRun::read(&cluster);
+    kill_process(Pid::from_raw(engine.pids[0]).unwrap(), Signal::KILL).unwrap();
+    engine.wait_for_exit().await;
+    let request = fixed_length_request(&node.model, "Hi", 2);
+    wait_until("the new engine serves", WAIT_TIMEOUT, async || {
+        node.chat(&request).await.0 == 200
+    })
+    .await;
+    let restarts = node.metric("starling_actor_restarts_total", "engine-process");
+    assert_eq!(restarts.await, 1.0);
+    assert!(engine.runtime_dir().exists());
+}
+
+#[tokio::test]
+async fn killed_node_leaves_no_processes_or_files() {
+    let cluster = Cluster::new().await;
+    let node = launch(&cluster, &[], &["--subprocess-ignores-sigterm"])
+        .ready()
+        .await;
+    let engine = EngineRun::read(&cluster);
+    node.signal("KILL").await;
+    engine.wait_for_exit().await;
+    assert!(!engine.runtime_dir().exists());
+}
+
+#[tokio::test]
+async fn api_key_is_used_and_kept_private() {
+    let cluster = Cluster::new().await;
+    let node = launch(&cluster, &[], &["--api-key=hunter2"]).ready().await;
+    let (status, body) = node.chat(&fixed_length_request(&node.model, "Hi", 2)).await;
+    assert_eq!(status, 200, "{body}");
+    let log = read_log(&cluster);
+    assert!(log.contains("--api-key=[redacted]") && !log.contains("hunter2"));
+    let dir = EngineRun::read(&cluster).runtime_dir().metadata().unwrap();
+    assert_eq!(dir.permissions().mode() & 0o777, 0o700);
+}
+
+#[tokio::test]
+async fn early_exit_fails_startup_with_the_log_tail() {
+    let cluster = Cluster::new().await;
+    let node = launch(&cluster, &["--log-level", "error"], &["--fail"]);
+    let (code, log) = node.try_ready().await.unwrap_err();
+    assert_eq!(code, Some(1));
+    assert!(log.contains("exit status: 1") && log.contains("CUDA out of memory"));
+    EngineRun::read(&cluster).wait_for_exit().await;
+}
+
+#[tokio::test]
+async fn connector_is_added_if_installed_and_not_disabled() {
+    for (installed, mode, added) in [
+        (true, "auto", true),
+        (true, "off", false),
+        (false, "auto", false),
+    ] {
+        let cluster = Cluster::new().await;
+        if installed {
+            install_connector(&cluster);
+        }
+        let node = launch(&cluster, &["--kv-connector", mode], &["--fail"]);
+        node.try_ready().await.unwrap_err();
+        assert_eq!(
+            EngineRun::read(&cluster).kv_transfer_config.is_object(),
+            added
+        );
+        assert_eq!(read_log(&cluster).contains("pip install"), !installed);
+    }
+}
+
+#[tokio::test]
+async fn launch_errors_name_their_cause() {
+    let cluster = Cluster::new().await;
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    for (command, cause) in [
+        (
+            "up -- /missing/llama-server",
+            "cannot run `/missing/llama-server`",
+        ),
+        (&format!("up -- llama-server --port {port}"), "is in use"),
+        ("join a:1 --role router -- llama-server", "worker role"),
+    ] {
+        let output = cluster.run(&command.split(' ').collect::<Vec<_>>()).await;
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(cause), "{error}");
+    }
+}

@@ -1,0 +1,70 @@
+#!/usr/bin/env python3
+"""A fake `vllm serve` with a subprocess, controlled through files in $HOME.
+
+Each start writes its process IDs and arguments to `engine.json`. While `hold` exists, responses
+pause after their first token.
+"""
+
+import argparse
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+parser = argparse.ArgumentParser()
+parser.add_argument("subcommand")
+parser.add_argument("model")
+parser.add_argument("--host")
+parser.add_argument("--port", type=int)
+parser.add_argument("--api-key")
+parser.add_argument("--kv-events-config", type=json.loads)
+parser.add_argument("--kv-transfer-config", type=json.loads)
+parser.add_argument("--fail", action="store_true")
+parser.add_argument("--subprocess-ignores-sigterm", action="store_true")
+args, _ = parser.parse_known_args()
+
+
+class Handler(BaseHTTPRequestHandler):
+    def authorize(self) -> bool:
+        allowed = not args.api_key or self.headers["Authorization"] == f"Bearer {args.api_key}"
+        self.send_response(200 if allowed else 401)
+        self.end_headers()
+        return allowed
+
+    def do_GET(self) -> None:
+        if self.authorize() and self.path == "/v1/models":
+            model = {"id": "fake", "root": args.model, "owned_by": "vllm", "max_model_len": 4096}
+            self.wfile.write(json.dumps({"data": [model]}).encode())
+
+    def do_POST(self) -> None:
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if not self.authorize():
+            return
+        for remaining in reversed(range(request["max_tokens"])):
+            choice = {"token_ids": [100], "finish_reason": None if remaining else "length"}
+            self.wfile.write(f"data: {json.dumps({'choices': [choice]})}\n\n".encode())
+            while (Path.home() / "hold").exists():
+                time.sleep(0.01)
+        self.wfile.write(b"data: [DONE]\n\n")
+
+
+def exit_on_sigterm(*_: object) -> None:
+    os.write(1, b"received SIGTERM\n")
+    os._exit(0)
+
+
+print("arguments:", sys.argv)
+if args.subprocess_ignores_sigterm:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+core = subprocess.Popen(["sleep", "600"])
+signal.signal(signal.SIGTERM, exit_on_sigterm)
+record = Path.home() / "engine.tmp"
+record.write_text(json.dumps({"pids": [os.getpid(), core.pid], **vars(args)}))
+record.rename(record.with_suffix(".json"))
+if args.fail:
+    sys.exit("CUDA out of memory")
+ThreadingHTTPServer((args.host, args.port), Handler).serve_forever()
