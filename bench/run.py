@@ -13,6 +13,8 @@ from harness import PEERS_TARGET, RELEASE, ROOT
 
 # Binaries that are built in workspaces of their own under bench/peers.
 PEER_CRATES = {"dynamo-index"}
+# Lives with the engine tests because it uses their harness.
+CONNECTOR_BENCHMARK = ROOT / "tests/engines/benchmark_kv_connector.py"
 
 
 class Benchmark(NamedTuple):
@@ -66,6 +68,11 @@ GROUPS = {
             "selection against Dynamo", "peers.compare_selection", "microbench", "dynamo-index"
         ),
         "compare-transfer": script("KV transfer against UCX, NIXL and Mooncake", "peers.compare_transfer", "transfer"),
+        "vllm-connector": Benchmark(
+            "vLLM KV connector against recomputation and NixlConnector",
+            ["env", f"STARLING_TEST_BINARY={RELEASE / 'starling'}", sys.executable, str(CONNECTOR_BENCHMARK)],
+            ("starling",),
+        ),
         "llama-cpp": script("llama.cpp throughput or greedy outputs", "peers.llama_cpp"),
     },
     "Tools": {

@@ -1,0 +1,163 @@
+"""The connector's timeouts and compatibility checks, which do not need vLLM."""
+
+import json
+import os
+import socket
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from starling.vllm import compatibility
+from starling.vllm.client import MAX_UNSENT_BYTES, Session
+from starling.vllm.compatibility import UnsupportedEngineError
+from starling.vllm.scheduler import RELEASE_DELAY_SECONDS, ConnectorScheduler, LoadResults
+
+BLOCK_SIZE = 4
+TIMEOUT = 5.0
+
+
+class Fixture:
+    """A scheduler with one 13-token request. Also stands in for its client and vLLM's cache."""
+
+    def __init__(self) -> None:
+        engine_socket, self.node_socket = socket.socketpair()
+        self.node_socket.setblocking(False)
+        self.session = Session(engine_socket)
+        self.block_pool = self
+        self.held: list[int] = []
+        self.now = 0.0
+        stand_in: Any = self
+        self.scheduler = ConnectorScheduler(
+            stand_in, stand_in, BLOCK_SIZE, TIMEOUT, lambda: self.now
+        )
+        self.request: Any = SimpleNamespace(
+            request_id="a",
+            kv_transfer_params={
+                "starling": {"session": self.session.id, "sequence": 1, "blocks": 3}
+            },
+            all_token_ids=list(range(13)),
+            num_tokens=13,
+            num_prompt_tokens=13,
+            num_computed_tokens=0,
+            num_in_flight_tokens=0,
+        )
+
+    def get_blocks(self, request_id: str) -> Any:
+        return SimpleNamespace(blocks=[[SimpleNamespace(block_id=n) for n in range(10, 20)]])
+
+    def touch(self, blocks: Iterable[Any]) -> None:
+        self.held += [block.block_id for block in blocks]
+
+    def free_blocks(self, blocks: Iterable[Any]) -> None:
+        for block in blocks:
+            self.held.remove(block.block_id)
+
+    def start_load(self) -> Any:
+        """Loads two blocks after one that is cached locally."""
+        self.scheduler.add_request(self.request)
+        assert self.scheduler.count_loadable_tokens(self.request, BLOCK_SIZE) == 2 * BLOCK_SIZE
+        self.scheduler.on_blocks_allocated(self.request, 2 * BLOCK_SIZE)
+        self.request.num_computed_tokens = 3 * BLOCK_SIZE
+        return json.loads(self.node_socket.recv(4096))
+
+    def start_save(self, num_in_flight_tokens: int) -> Any:
+        self.scheduler.add_request(self.request)
+        self.scheduler.on_blocks_allocated(self.request, 0)
+        self.request.num_computed_tokens = 13
+        self.request.num_in_flight_tokens = num_in_flight_tokens
+        self.scheduler.step()
+        return json.loads(self.node_socket.recv(4096))
+
+    def step_after(self, seconds: float) -> LoadResults:
+        self.now += seconds
+        return self.scheduler.step()
+
+
+@pytest.fixture
+def fixture() -> Iterator[Fixture]:
+    fixture = Fixture()
+    yield fixture
+    fixture.session.close()
+    fixture.node_socket.close()
+
+
+def test_timed_out_load_keeps_its_blocks_until_the_node_disconnects(fixture: Fixture) -> None:
+    fixture.start_load()
+    assert fixture.step_after(TIMEOUT) == LoadResults({"a"}, {"a"}, set())
+    assert fixture.step_after(1000) == LoadResults()
+    assert fixture.held == [11, 12]
+    fixture.session.close()
+    fixture.step_after(RELEASE_DELAY_SECONDS)
+    assert not fixture.held and not fixture.scheduler.holds_blocks
+
+
+def test_timed_out_save_is_revoked_and_releases_its_blocks(fixture: Fixture) -> None:
+    fixture.start_save(0)
+    assert fixture.held == [10, 11, 12]
+    fixture.step_after(TIMEOUT)
+    assert not fixture.held
+    assert fixture.node_socket.recv(1) == b""
+
+
+def test_blocks_of_a_step_in_flight_are_not_saved(fixture: Fixture) -> None:
+    assert fixture.start_save(num_in_flight_tokens=6)["block_ids"] == [10]
+
+
+def test_request_aborted_during_a_load_saves_nothing(fixture: Fixture) -> None:
+    fixture.start_load()
+    fixture.scheduler.finish_request(fixture.request)
+    assert json.loads(fixture.node_socket.recv(4096))["type"] == "finish"
+
+
+def test_partial_load_invalidates_the_rest_and_is_not_offered_again(fixture: Fixture) -> None:
+    job = fixture.start_load()["job"]
+    fixture.session.replies.append({"job": job, "num_loaded": 1})
+    assert fixture.step_after(TIMEOUT) == LoadResults({"a"}, set(), {12})
+    assert not fixture.held
+    assert fixture.scheduler.count_loadable_tokens(fixture.request, 0) == 0
+
+
+@pytest.mark.parametrize(
+    "params", [None, {"starling": 1}, {"starling": {"session": "0", "sequence": 1, "blocks": 3}}]
+)
+def test_requests_of_other_clients_are_ignored(fixture: Fixture, params: object) -> None:
+    fixture.request.kv_transfer_params = params
+    fixture.scheduler.add_request(fixture.request)
+    assert fixture.scheduler.count_loadable_tokens(fixture.request, 0) == 0
+
+
+def test_node_that_stops_reading_does_not_block_the_engine(fixture: Fixture) -> None:
+    for _ in range(3):
+        fixture.session.send({"padding": "x" * MAX_UNSENT_BYTES})
+    assert fixture.session.aborted
+
+
+@pytest.mark.parametrize("version", ["0.31.1", "0.320.0", "dev"])
+def test_unsupported_version_names_the_supported_one(version: str) -> None:
+    with pytest.raises(UnsupportedEngineError, match=r"install vLLM 0\.32\.x"):
+        compatibility.check_version(version)
+
+
+def test_pages_follow_the_cache_layout() -> None:
+    tensor = SimpleNamespace(offset=0, layers=["a", "b"], layer_stride=80, block_stride=8)
+    cache: Any = SimpleNamespace(kv_cache_tensors=[tensor])
+    pages = [{"offset": 0, "size": 8}, {"offset": 80, "size": 8}]
+    assert compatibility.describe_pages("LBNHC", cache) == pages
+    assert compatibility.describe_pages("BLHNC", cache) == pages[:1]
+    with pytest.raises(UnsupportedEngineError, match="VLLM_KV_CACHE_LAYOUT"):
+        compatibility.describe_pages("LHBNC", cache)
+
+
+def test_replaced_or_random_weights_are_unidentified(tmp_path: Path) -> None:
+    weights = tmp_path / "model.safetensors"
+    weights.write_text("old")
+    os.utime(weights, (0, 0))
+    model: Any = SimpleNamespace(model=str(tmp_path), revision=None, model_weights="")
+    assert compatibility.WeightSource(model, "dummy").describe() is None
+    source = compatibility.WeightSource(model, "auto")
+    assert source.describe() == {"path": str(tmp_path)}
+    weights.write_text("new")
+    assert source.describe() is None
