@@ -28,10 +28,11 @@ class Fixture:
         self.session = Session(engine_socket)
         self.block_pool = self
         self.held: list[int] = []
+        self.num_gpu_blocks = 20
         self.now = 0.0
         stand_in: Any = self
         self.scheduler = ConnectorScheduler(
-            stand_in, stand_in, BLOCK_SIZE, TIMEOUT, lambda: self.now
+            stand_in, stand_in, BLOCK_SIZE, TIMEOUT - 1, lambda: self.now
         )
         self.request: Any = SimpleNamespace(
             request_id="a",
@@ -89,9 +90,18 @@ def test_timed_out_load_keeps_its_blocks_until_the_node_disconnects(fixture: Fix
     assert fixture.step_after(TIMEOUT) == LoadResults({"a"}, {"a"}, set())
     assert fixture.step_after(1000) == LoadResults()
     assert fixture.held == [11, 12]
+    assert not fixture.scheduler.needs_step
     fixture.session.close()
+    fixture.scheduler.step()
+    assert fixture.held and fixture.scheduler.needs_step
     fixture.step_after(RELEASE_DELAY_SECONDS)
-    assert not fixture.held and not fixture.scheduler.holds_blocks
+    assert not fixture.held and not fixture.scheduler.needs_step
+
+
+def test_load_leaves_room_to_recompute_the_prompt(fixture: Fixture) -> None:
+    fixture.num_gpu_blocks = 6
+    fixture.scheduler.add_request(fixture.request)
+    assert fixture.scheduler.count_loadable_tokens(fixture.request, 0) == BLOCK_SIZE
 
 
 def test_timed_out_save_is_revoked_and_releases_its_blocks(fixture: Fixture) -> None:

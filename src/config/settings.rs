@@ -212,7 +212,7 @@ settings! {
             "Publish KV cache events to routers; when off, routers approximate cache contents from the last 2 minutes of routing decisions"
             "on or off";
         "kv-host-size" "BYTES" default "0"
-            "Host memory per worker for KV cache offloading; 0 disables the host tier, except with the vLLM connector, where it selects twice the engine's cache up to 4 GiB"
+            "Host memory per worker for KV cache offloading; 0 disables the host tier, except with the vLLM connector, where it selects twice the engine's cache, up to 1/16 of memory per rank"
             "a number of bytes (optional suffix KiB, MiB, GiB or TiB), for example 2GiB";
         "kv-disk-dir" "DIR" default "<none>"
             "Local directory for KV cache offloading; blocks persist across restarts"

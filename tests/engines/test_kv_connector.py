@@ -14,7 +14,14 @@ from typing import Any
 import pytest
 
 from harness import Cluster, Completion, Vllm, wait_until
-from harness.kv_connector import Deployment, SimulatedVllm, Worker, prompt_tokens, random_prompt
+from harness.kv_connector import (
+    Deployment,
+    SimulatedVllm,
+    Worker,
+    connector_flags,
+    prompt_tokens,
+    random_prompt,
+)
 
 BLOCK_SIZE = 32
 # Every prompt has this prefix in full blocks. The router transfers nothing shorter.
@@ -27,7 +34,7 @@ PARAMS = {"logprobs": 1, "ignore_eos": True, "stream": True}
 @pytest.fixture(scope="module", params=[SimulatedVllm, pytest.param(Vllm, marks=pytest.mark.vllm)])
 def deployment(request: pytest.FixtureRequest) -> Iterator[Deployment]:
     with Cluster() as cluster:
-        yield Deployment(cluster, request.param)
+        yield Deployment(cluster, request.param, disk=True)
 
 
 @pytest.fixture
@@ -131,16 +138,16 @@ def test_prefix_is_loaded_from_a_peer_then_from_host_memory_then_from_disk(
     check_all_prefixes_are_loaded()
     assert worker.node.metric("starling_transfer_bytes_total") > 0
 
-    # Only the host cache still has the blocks.
-    peer.node.restart()
+    assert peer.node.terminate() == 0
     worker.engine.restart()
-    deployment.wait_ready()
+    deployment.wait_ready(worker)
     check_all_prefixes_are_loaded()
+    assert worker.node.metric("starling_kv_tier_fetched_blocks_total", tier="disk") == 0
 
     assert worker.node.terminate() == 0
     worker.engine.restart(wait=False)
     worker.node.restart()
-    deployment.wait_ready()
+    deployment.wait_ready(worker)
     check_all_prefixes_are_loaded()
     disk_blocks = worker.node.metric("starling_kv_tier_fetched_blocks_total", tier="disk")
     assert disk_blocks == len(seeds) * PREFIX_TOKENS / BLOCK_SIZE
@@ -204,7 +211,7 @@ def test_drain_migrates_streams_and_recomputes_at_most_one_block_each(
 def test_host_cache_is_dropped_when_the_engine_restarts_with_other_numerics(
     cluster: Cluster, salt: str
 ) -> None:
-    deployment = Deployment(cluster, SimulatedVllm)
+    deployment = Deployment(cluster, SimulatedVllm, disk=True)
     for worker in deployment.workers:
         fill_cache(deployment, 0, salt, worker)
     worker.engine.env["NUMERICS"] = "bfloat16"
@@ -213,6 +220,21 @@ def test_host_cache_is_dropped_when_the_engine_restarts_with_other_numerics(
     deployment.wait_ready()
     with expect_loads(worker, 0):
         check_output(deployment, 0, salt, worker)
+
+
+@pytest.mark.vllm
+def test_tensor_parallel_engine_loads_every_rank(cluster: Cluster) -> None:
+    # The test model has three KV heads.
+    socket = cluster.dir / "kv.sock"
+    flags = ["--tensor-parallel-size", 3, *connector_flags(socket)]
+    engine = cluster.vllm(*flags, env={"VLLM_SERVER_DEV_MODE": "1"})
+    worker = Worker(engine, cluster.up(*engine.node_flags, "--kv-connector-socket", socket))
+    expected = worker.node.complete(prompt(1), **PARAMS)
+    worker.clear_engine_cache()
+    with expect_loads(worker, 1):
+        actual = worker.node.complete(prompt(1), **PARAMS)
+    assert logprobs(actual) == pytest.approx(logprobs(expected), abs=LOGPROB_TOLERANCE)
+    assert actual.text == expected.text
 
 
 def inject_fault(fault: str, worker: Worker, rng: random.Random) -> None:

@@ -30,7 +30,7 @@ pub use manager::MAX_WRITE_QUEUE_BYTES;
 pub use reader::{BlockReadStream, TierReader};
 use serde::{Deserialize, Serialize};
 use starling_ids::{BlockHash, TokenId};
-pub use store::OffloadStore;
+pub use store::{OffloadStore, TierWriter};
 
 use crate::hash::HashSeed;
 use crate::tier::Tier;

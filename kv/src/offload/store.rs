@@ -226,14 +226,13 @@ impl OffloadStore {
         deadline: Duration,
         block: impl FnOnce() -> Option<OffloadedBlock>,
     ) -> bool {
-        let has_capacity = self.shared.wait_for_write_capacity(deadline);
-        if has_capacity
-            && self.should_offload(hash)
-            && let Some(block) = block()
-        {
-            self.offload(block);
-        }
-        has_capacity
+        let timeout = deadline.saturating_sub(self.now());
+        self.writer().offload(hash, timeout, block)
+    }
+
+    /// Returns a write handle for use on other threads.
+    pub fn writer(&self) -> TierWriter {
+        TierWriter(Arc::clone(&self.shared))
     }
 
     /// Drains the KV events emitted since the last call.
@@ -317,6 +316,32 @@ impl Drop for OffloadStore {
             // Unlock explicitly, because an exiting thread may briefly keep the lock file open.
             disk.unlock();
         }
+    }
+}
+
+/// A thread-safe write handle to an engine's offload tiers.
+#[derive(Debug, Clone)]
+pub struct TierWriter(Arc<SharedStore>);
+
+impl TierWriter {
+    /// Waits for write queue capacity, then offloads the result of `block` unless the tiers already
+    /// have `hash`. Returns `false` on timeout.
+    pub fn offload(
+        &self,
+        hash: BlockHash,
+        timeout: Duration,
+        block: impl FnOnce() -> Option<OffloadedBlock>,
+    ) -> bool {
+        let shared = &self.0;
+        if !shared.wait_for_write_capacity(shared.now() + timeout) {
+            return false;
+        }
+        let is_needed = shared.lock().manager.should_offload(hash, shared.now());
+        if is_needed && let Some(block) = block() {
+            shared.lock().manager.offload(Arc::new(block), shared.now());
+            shared.write_ready.notify_one();
+        }
+        true
     }
 }
 

@@ -75,7 +75,9 @@ class Worker:
 
 
 class Deployment:
-    def __init__(self, cluster: Cluster, kind: type[Engine], *engine_flags: object) -> None:
+    def __init__(
+        self, cluster: Cluster, kind: type[Engine], *engine_flags: object, disk: bool = False
+    ) -> None:
         self.is_real = kind is Vllm
         self.gateway = cluster.up("--role", "router,gateway")
         self.workers = []
@@ -84,7 +86,8 @@ class Deployment:
             flags = [*connector_flags(socket, timeout_seconds=2), *engine_flags]
             engine = cluster.start(kind, *flags, env={"VLLM_SERVER_DEV_MODE": "1"}, wait=False)
             flags = ["--role", "worker", *engine.node_flags, "--kv-connector-socket", socket]
-            flags += ["--kv-disk-dir", cluster.dir / name, "--kv-disk-size", "2GiB"]
+            if disk:
+                flags += ["--kv-disk-dir", cluster.dir / name, "--kv-disk-size", "2GiB"]
             self.workers.append(Worker(engine, cluster.join(self.gateway, *flags, wait=False)))
         self.wait_ready()
 

@@ -65,6 +65,7 @@ class Engine:
 
     def __init__(self, options: Any) -> None:
         self.block_pool = self
+        self.num_gpu_blocks = NUM_BLOCKS
         self.blocks = [Block(index) for index in range(NUM_BLOCKS)]
         self.requests: dict[str, Request] = {}
         self.arrivals: queue.Queue[Request] = queue.Queue()
@@ -119,6 +120,8 @@ class Engine:
 
     def _schedule(self, request: Request) -> None:
         num_external = self.connector.count_loadable_tokens(request, 0)
+        if num_external is None:
+            return
         self._allocate(request, num_external)
         self.connector.on_blocks_allocated(request, num_external)
         if num_external:

@@ -40,11 +40,14 @@ def check_config(config: VllmConfig, cache: KVCacheConfig) -> None:
     if config.weight_transfer_config is not None:
         raise UnsupportedEngineError("--weight-transfer-config changes the weights at run time")
     specs = [group.kv_cache_spec for group in cache.kv_cache_groups]
-    kinds = {
-        type(layer_spec).__name__
-        for spec in specs
-        for layer_spec in getattr(spec, "kv_cache_specs", {"": spec}).values()
-    }
+    layers = [
+        layer for spec in specs for layer in getattr(spec, "kv_cache_specs", {"": spec}).values()
+    ]
+    if any(getattr(layer, "non_causal", False) for layer in layers):
+        raise UnsupportedEngineError(
+            "the model's attention is not causal, so prefixes cannot be reused"
+        )
+    kinds = {type(layer).__name__ for layer in layers}
     if len(specs) != 1 or not kinds <= SUPPORTED_CACHE_SPECS:
         raise UnsupportedEngineError(
             f"the KV cache must be one full-attention group, but has {len(specs)} of "

@@ -172,11 +172,11 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
 
     def get_num_new_matched_tokens(
         self, request: Request, num_computed_tokens: int
-    ) -> tuple[int, bool]:
+    ) -> tuple[int | None, bool]:
         if self._scheduler is None:
             return 0, False
         count = self._scheduler.count_loadable_tokens(request, num_computed_tokens)
-        return count, count > 0
+        return count, bool(count)
 
     def update_state_after_alloc(
         self, request: Request, blocks: object, num_external_tokens: int
@@ -197,7 +197,11 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
 
     def has_pending_push_work(self) -> bool:
         """Keeps an idle engine stepping until the connector has released its blocks."""
-        return self._scheduler is not None and self._scheduler.holds_blocks
+        return self._scheduler is not None and self._scheduler.needs_step
+
+    def has_pending_block_frees(self) -> bool:
+        """Makes the engine wait for a save instead of preempting a request."""
+        return self._scheduler is not None and self._scheduler.will_free_blocks
 
     def reset_cache(self) -> bool:
         self._disable("the external cache was reset, so the weights may have changed; restart vLLM")

@@ -12,6 +12,7 @@ node stops responding, the session is aborted and requests recompute their promp
 from __future__ import annotations
 
 import itertools
+import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 MAX_JOBS = 1024
+# Added to the timeout for every pending block, so that a busy node does not look frozen.
+SECONDS_PER_BLOCK = 0.01
 # A killed node's socket can close slightly before the GPU driver has stopped its copies.
 RELEASE_DELAY_SECONDS = 1.0
 
@@ -86,8 +89,14 @@ class ConnectorScheduler:
         self._abandoned_loads: list[_Job] = []
 
     @property
-    def holds_blocks(self) -> bool:
-        return bool(self._jobs or self._abandoned_loads)
+    def needs_step(self) -> bool:
+        """Whether a later step will release blocks. A frozen node must not keep the engine busy."""
+        return bool(self._jobs) or any(job.session.closed for job in self._abandoned_loads)
+
+    @property
+    def will_free_blocks(self) -> bool:
+        """Whether a pending save holds the last reference to a block."""
+        return any(job.blocks[-1].ref_cnt == 1 for job in self._jobs.values())
 
     def add_request(self, request: Request) -> None:
         """Tracks a request if it came from the node. Any client can set `kv_transfer_params`."""
@@ -101,12 +110,21 @@ class ConnectorScheduler:
                 state = _RequestState(request, session, sequence, count)
                 self._requests[request.request_id] = state
 
-    def count_loadable_tokens(self, request: Request, num_local_tokens: int) -> int:
+    def count_loadable_tokens(self, request: Request, num_local_tokens: int) -> int | None:
+        """Returns None if the request should wait for other loads to finish."""
         state = self._requests.get(request.request_id)
         if state is None or not self._can_submit(state):
             return 0
         state.num_local_blocks = num_local_tokens // self._block_size
-        return max(state.num_offered_blocks - state.num_local_blocks, 0) * self._block_size
+        # Abandoned loads keep their blocks, so leave enough room to recompute the prompt elsewhere.
+        # The margin covers the prompt's partial block and vLLM's null block.
+        pool_size: int = self._manager.block_pool.num_gpu_blocks
+        room: int = pool_size - request.num_tokens // self._block_size - 2
+        count = max(min(state.num_offered_blocks - state.num_local_blocks, room), 0)
+        loading = sum(len(job.blocks) for job in self._jobs.values() if job.waiting_request)
+        if count and loading and count + loading > min(room, pool_size // 2):
+            return None
+        return count * self._block_size
 
     def on_blocks_allocated(self, request: Request, num_external_tokens: int) -> None:
         state = self._requests.get(request.request_id)
@@ -161,7 +179,8 @@ class ConnectorScheduler:
         self._manager.block_pool.touch(blocks)
         job_id = next(self._job_ids)
         waiting_request = request_id if message["type"] == "load" else None
-        deadline = self._clock() + self._timeout_seconds
+        backlog = len(blocks) + sum(len(job.blocks) for job in self._jobs.values())
+        deadline = self._clock() + self._timeout_seconds + backlog * SECONDS_PER_BLOCK
         self._jobs[job_id] = _Job(state.session, blocks, waiting_request, deadline)
         block_ids = [block.block_id for block in blocks]
         message.update(job=job_id, sequence=state.sequence, first_block=first, block_ids=block_ids)
@@ -190,14 +209,14 @@ class ConnectorScheduler:
             else:
                 results.finished_requests.add(job.waiting_request)
                 results.failed_requests.add(job.waiting_request)
-                job.deadline = now + RELEASE_DELAY_SECONDS
+                job.deadline = math.inf
                 self._abandoned_loads.append(job)
 
     def _release_abandoned_loads(self, now: float) -> None:
         remaining = []
         for job in self._abandoned_loads:
-            if not job.session.closed:
-                job.deadline = now + RELEASE_DELAY_SECONDS
+            if job.session.closed:
+                job.deadline = min(job.deadline, now + RELEASE_DELAY_SECONDS)
             if now < job.deadline:
                 remaining.append(job)
             else:

@@ -6,7 +6,7 @@
 
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::BlockHash;
-use starling_kv_transport::{Direction, EngineMemory, Page, TransferError};
+use starling_kv_transport::{Direction, EngineMemory, Page, TransferError, page_checksum};
 
 use super::messages::PageLayout;
 
@@ -83,7 +83,7 @@ pub(super) fn block_offset(host: &KvMemory, block_id: BlockId) -> u64 {
 }
 
 /// Returns whether a host block holds the unmodified data of the block with `hash`.
-pub(super) fn is_intact(host: &KvMemory, block_id: BlockId, hash: BlockHash) -> bool {
+fn is_intact(host: &KvMemory, block_id: BlockId, hash: BlockHash) -> bool {
     let mut stored: Trailer = [0; _];
     compute_trailer(host, block_id, hash).is_some_and(|(offset, expected)| {
         host.region.read(offset, &mut stored).is_some() && stored == expected
@@ -95,8 +95,24 @@ fn compute_trailer(host: &KvMemory, block_id: BlockId, hash: BlockHash) -> Optio
     let start = block_offset(host, block_id);
     let page_bytes = host.block_bytes - TRAILER_BYTES;
     let checksum = host.region.checksum(start, page_bytes)?;
+    Some((start + page_bytes, encode_trailer(hash, checksum)))
+}
+
+/// Copies a host block, or returns `None` unless it holds the data of the block with `hash`.
+pub(super) fn read_verified(
+    host: &KvMemory,
+    block_id: BlockId,
+    hash: BlockHash,
+) -> Option<Vec<u8>> {
+    let mut bytes = vec![0; host.block_bytes as usize];
+    host.region.read(block_offset(host, block_id), &mut bytes)?;
+    let (pages, trailer): (_, &Trailer) = bytes.split_last_chunk()?;
+    (*trailer == encode_trailer(hash, page_checksum(pages))).then_some(bytes)
+}
+
+fn encode_trailer(hash: BlockHash, checksum: u64) -> Trailer {
     let mut trailer: Trailer = [0; _];
     trailer[..16].copy_from_slice(&hash.0.to_le_bytes());
     trailer[16..24].copy_from_slice(&checksum.to_le_bytes());
-    Some((start + page_bytes, trailer))
+    trailer
 }

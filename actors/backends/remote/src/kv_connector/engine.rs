@@ -146,7 +146,8 @@ impl ConnectorEngine {
         if self.blocks.is_none() {
             self.inner.set_layout_digest(connection.layout_digest);
             let cache = HostCache::new(host.clone(), self.block_size(), self.open_disk_tier(host));
-            self.blocks = Some(BlockManager::start(cache, &self.waker).map_err(thread_error)?);
+            let blocks = cache.and_then(|cache| BlockManager::start(cache, &self.waker));
+            self.blocks = Some(blocks.map_err(thread_error)?);
         }
         self.connection = Some(connection);
         Ok(())

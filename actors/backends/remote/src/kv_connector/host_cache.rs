@@ -1,4 +1,4 @@
-//! The prefix cache in host memory, which evicts to the disk tier.
+//! The prefix cache in host memory, backed by the disk tier.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -8,12 +8,10 @@ use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::{BlockHasher, HashSeed};
 use starling_kv::index::Tier;
-use starling_kv::offload::{
-    AlignedBuffer, OffloadStats, OffloadStore, OffloadedBlock, TierInventory, TierUsage,
-};
+use starling_kv::offload::{OffloadStats, OffloadStore, TierInventory, TierUsage};
 use starling_kv::pool::{BlockKey, BlockPool, CommitOutcome};
 
-use super::block_copier::{block_offset, is_intact};
+use super::disk_writer::{DiskWriter, PendingWrite};
 
 /// Load bandwidth assumed until the first measurement, in bytes per second.
 const DEFAULT_BANDWIDTH: f64 = 4e9;
@@ -63,26 +61,35 @@ impl BlockTable {
 pub(super) struct HostCache {
     pub(super) memory: KvMemory,
     pub(super) disk: Option<OffloadStore>,
+    disk_writer: Option<DiskWriter>,
     pool: BlockPool,
     usage: TierUsage,
 }
 
 impl HostCache {
-    pub(super) fn new(memory: KvMemory, block_size: usize, disk: Option<OffloadStore>) -> Self {
+    pub(super) fn new(
+        memory: KvMemory,
+        block_size: usize,
+        disk: Option<OffloadStore>,
+    ) -> std::io::Result<Self> {
         let max_blocks = memory.region.len() as u64 / memory.block_bytes;
-        let mut pool = BlockPool::new(u32::try_from(max_blocks).unwrap_or(u32::MAX), block_size);
-        pool.track_evictions();
+        let pool = BlockPool::new(u32::try_from(max_blocks).unwrap_or(u32::MAX), block_size);
+        let start_writer = |disk: &OffloadStore| {
+            DiskWriter::start(memory.clone(), disk.writer(), max_blocks as usize)
+        };
+        let disk_writer = disk.as_ref().map(start_writer).transpose()?;
         let usage = TierUsage {
             max_blocks,
             bytes_per_second: DEFAULT_BANDWIDTH,
             ..TierUsage::default()
         };
-        Self {
+        Ok(Self {
             memory,
             disk,
+            disk_writer,
             pool,
             usage,
-        }
+        })
     }
 
     pub(super) fn pool(&self) -> &BlockPool {
@@ -111,24 +118,12 @@ impl HostCache {
         }
     }
 
-    /// Allocates up to `count` blocks and offloads those that it evicts.
+    /// Allocates up to `count` blocks, evicting unpinned ones if necessary.
     pub(super) fn allocate(&mut self, count: usize) -> Vec<BlockId> {
+        let num_free = self.pool.counts().free as usize;
         let block_ids: Vec<_> = (0..count).map_while(|_| self.pool.allocate()).collect();
         self.usage.dropped += (count - block_ids.len()) as u64;
-        for evicted in self.pool.take_evicted() {
-            self.usage.evicted += 1;
-            if let Some(disk) = &self.disk
-                && disk.should_offload(evicted.hash)
-                && let Some(bytes) = self.read_verified(evicted.block_id, evicted.hash)
-            {
-                disk.offload(OffloadedBlock {
-                    hash: evicted.hash,
-                    parent: evicted.parent,
-                    tokens: evicted.tokens,
-                    bytes,
-                });
-            }
-        }
+        self.usage.evicted += block_ids.len().saturating_sub(num_free) as u64;
         block_ids
     }
 
@@ -140,6 +135,7 @@ impl HostCache {
             match key.map(|key| self.pool.commit(*block_id, key)) {
                 Some(CommitOutcome::Stored) => {
                     self.usage.stored += 1;
+                    self.write_to_disk(*block_id, table.hashes()[table.blocks.len()]);
                     table.blocks.push(*block_id);
                 }
                 Some(CommitOutcome::Shared(existing)) => table.blocks.push(existing),
@@ -218,33 +214,26 @@ impl HostCache {
         tiers
     }
 
-    /// Writes the cached blocks to disk, parents first, for at most `timeout`.
+    /// Finishes the pending disk writes, for at most `timeout`.
     pub(super) fn close(&mut self, timeout: Duration) {
-        let Some(disk) = self.disk.take() else { return };
-        let deadline = disk.now() + timeout;
-        let disk_capacity = disk.stats().disk.max_blocks as usize;
-        for (parent, hash) in self.pool.inventory().into_iter().take(disk_capacity) {
-            let read_block = || {
-                let block_id = self.pool.find_by_hash(hash)?;
-                Some(OffloadedBlock {
-                    hash,
-                    parent,
-                    tokens: self.pool.content(block_id)?.1.into(),
-                    bytes: self.read_verified(block_id, hash)?,
-                })
-            };
-            if !disk.offload_blocking(hash, deadline, read_block) {
-                break;
-            }
+        if let (Some(disk), Some(writer)) = (self.disk.take(), self.disk_writer.take()) {
+            let deadline = disk.now() + timeout;
+            writer.finish(timeout);
+            let remaining = deadline.saturating_sub(disk.now());
+            disk.close(remaining);
         }
-        let remaining = deadline.saturating_sub(disk.now());
-        disk.close(remaining);
     }
 
-    fn read_verified(&self, block_id: BlockId, hash: BlockHash) -> Option<AlignedBuffer> {
-        let mut bytes = vec![0; self.memory.block_bytes as usize];
-        let offset = block_offset(&self.memory, block_id);
-        self.memory.region.read(offset, &mut bytes)?;
-        is_intact(&self.memory, block_id, hash).then(|| bytes.into())
+    fn write_to_disk(&self, block_id: BlockId, hash: BlockHash) {
+        if let Some(writer) = &self.disk_writer
+            && let Some((parent, tokens)) = self.pool.content(block_id)
+        {
+            writer.queue(PendingWrite {
+                block_id,
+                hash,
+                parent,
+                tokens: tokens.into(),
+            });
+        }
     }
 }

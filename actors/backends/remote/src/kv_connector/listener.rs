@@ -141,6 +141,7 @@ impl ListenerThread {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
                 Err(error) => {
                     tracing::debug!(%error, "failed to accept a KV connector");
+                    #[allow(clippy::disallowed_methods, reason = "this is not a runtime thread")]
                     std::thread::sleep(STOP_CHECK_INTERVAL);
                     continue;
                 }

@@ -12,6 +12,7 @@ mod block_copier;
 mod block_manager;
 mod connection;
 mod copy_thread;
+mod disk_writer;
 mod engine;
 mod host_cache;
 mod listener;

@@ -12,8 +12,6 @@ use super::block_copier::{BlockCopier, RankCache, TRAILER_BYTES};
 use super::messages::{CacheDescription, MemoryHandle, PageLayout, WeightSource};
 use crate::checkpoint_identity::identify_weights;
 
-/// Without `--kv-host-size`, the host cache is twice the size of the engine's, up to this limit.
-const MAX_DEFAULT_HOST_BYTES: u64 = 4 << 30;
 const MIN_HOST_BLOCKS: u64 = 8;
 
 pub(super) struct Registrar {
@@ -128,13 +126,19 @@ impl Registrar {
             ));
         }
         let bytes = match self.host_bytes {
-            0 => (2 * u64::from(cache.num_blocks) * block_bytes).min(MAX_DEFAULT_HOST_BYTES),
+            0 => default_host_bytes(u64::from(cache.num_blocks) * block_bytes, cache.ranks.len()),
             bytes => bytes,
         };
         let num_blocks = bytes / block_bytes;
         if num_blocks < MIN_HOST_BLOCKS {
             let min_bytes = MIN_HOST_BLOCKS * block_bytes;
             return Err(format!("--kv-host-size must be at least {min_bytes} bytes"));
+        }
+        if num_blocks < cache.num_blocks.into() {
+            tracing::warn!(
+                "the host cache is smaller than the engine's KV cache, so transfers fall back to recomputing under load; set --kv-host-size to at least {}MiB",
+                (u64::from(cache.num_blocks) * block_bytes).div_ceil(1 << 20)
+            );
         }
         let len = usize::try_from(num_blocks * block_bytes).unwrap_or(usize::MAX);
         let region = Region::shared("starling-host-cache", len).map_err(|error| {
@@ -145,6 +149,26 @@ impl Registrar {
             block_bytes,
         })
     }
+}
+
+/// Returns twice the engine's cache size, limited so that the ranks of an 8-GPU machine together use
+/// at most half of its memory.
+fn default_host_bytes(engine_bytes: u64, num_ranks: usize) -> u64 {
+    (2 * engine_bytes).min(memory_limit() / 16 * num_ranks.min(8) as u64)
+}
+
+/// Returns the memory of the machine or the container in bytes, or 0 if it is unknown.
+fn memory_limit() -> u64 {
+    let first_number = |path: &str| -> Option<u64> {
+        let text = std::fs::read_to_string(path).ok()?;
+        text.split_whitespace().find_map(|word| word.parse().ok())
+    };
+    let limits = [
+        first_number("/proc/meminfo").map(|total_kib| total_kib << 10),
+        first_number("/sys/fs/cgroup/memory.max"),
+        first_number("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
+    ];
+    limits.into_iter().flatten().min().unwrap_or(0)
 }
 
 fn map_memory(

@@ -1,0 +1,68 @@
+//! Writes new blocks of the host cache to the disk tier in the background.
+//!
+//! Writing on eviction instead would stall the engine thread and arrive in bursts larger than the
+//! disk's write queue. Queued blocks are not pinned: one that has been overwritten in the meantime
+//! fails verification and is skipped.
+
+use std::io;
+use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
+use std::time::Duration;
+
+use starling_engine::backend::{BlockId, KvMemory};
+use starling_ids::{BlockHash, TokenId};
+use starling_kv::offload::{OffloadedBlock, TierWriter};
+
+use super::block_copier::read_verified;
+
+/// How long to wait for a slow disk before discarding the backlog.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct PendingWrite {
+    pub(super) block_id: BlockId,
+    pub(super) hash: BlockHash,
+    pub(super) parent: Option<BlockHash>,
+    pub(super) tokens: Box<[TokenId]>,
+}
+
+pub(super) struct DiskWriter {
+    writes: SyncSender<PendingWrite>,
+    /// Disconnects when the thread exits.
+    exited: Receiver<()>,
+}
+
+impl DiskWriter {
+    pub(super) fn start(host: KvMemory, tier: TierWriter, capacity: usize) -> io::Result<Self> {
+        let (writes, queue) = sync_channel::<PendingWrite>(capacity);
+        let (exit_guard, exited) = channel();
+        let run = move || {
+            let _exit_guard = exit_guard;
+            for write in &queue {
+                let read_block = || {
+                    Some(OffloadedBlock {
+                        bytes: read_verified(&host, write.block_id, write.hash)?.into(),
+                        hash: write.hash,
+                        parent: write.parent,
+                        tokens: write.tokens,
+                    })
+                };
+                if !tier.offload(write.hash, WRITE_TIMEOUT, read_block) {
+                    queue.try_iter().for_each(drop);
+                }
+            }
+        };
+        let builder = std::thread::Builder::new().name("kv-offload".to_owned());
+        builder.spawn(run)?;
+        Ok(Self { writes, exited })
+    }
+
+    /// Skips the block if the queue is full.
+    pub(super) fn queue(&self, write: PendingWrite) {
+        self.writes.try_send(write).ok();
+    }
+
+    /// Waits until the disk tier has accepted the queued blocks.
+    pub(super) fn finish(self, timeout: Duration) {
+        drop(self.writes);
+        self.exited.recv_timeout(timeout).ok();
+    }
+}
