@@ -18,6 +18,7 @@ mod cli;
 mod client_isolation;
 mod cluster_join;
 mod dashboard;
+mod engine_discovery;
 mod engine_faults;
 mod failover;
 mod http_connections;

@@ -175,7 +175,8 @@ impl Cluster {
         if !args.contains(&"--key-file") {
             full_args.extend(["--key-file", key.to_str().unwrap()]);
         }
-        if !args.contains(&"--") && !args.contains(&"--engine") {
+        let selects_engine = |arg: &&str| matches!(*arg, "--" | "--engine" | "--engine-url");
+        if !args.iter().any(selects_engine) {
             full_args.extend(["--engine", "simulated"]);
         }
         let level = std::env::var_os("STARLING_TEST_LOG_LEVEL").unwrap_or_else(|| "info".into());
@@ -265,6 +266,10 @@ pub(crate) struct StartingNode {
 }
 
 impl StartingNode {
+    pub(crate) fn log_tail(&self) -> String {
+        log_tail(&self.log)
+    }
+
     /// Waits for readiness. If the process exits first, returns its exit code and log tail.
     pub(crate) async fn try_ready(mut self) -> Result<Node, (Option<i32>, String)> {
         let mut output = String::new();
