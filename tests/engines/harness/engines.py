@@ -98,6 +98,8 @@ class Vllm(Engine):
         if not cls.custom_python:
             env["LD_PRELOAD"] = str(installed(cls.kind, "lib/libiomp5.so"))
             env["VLLM_CPU_OMP_THREADS_BIND"] = "nobind"
+            # Otherwise the first request for log probabilities compiles a kernel.
+            env["TORCHDYNAMO_DISABLE"] = "1"
         return env
 
     def event_flags(self) -> list[str]:

@@ -1,9 +1,9 @@
 //! Handles that connect workers to the transfer agent. They remain valid across agent restarts.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use ractor::RpcReplyPort;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::{ActorUnavailable, Handle};
@@ -23,6 +23,10 @@ use crate::transfer::lease::producer::LeaseRequest;
 /// Assumed bandwidth before the first transfer, in bytes per second: about 10 Gbit/s.
 const DEFAULT_BANDWIDTH: f64 = 1e9;
 
+/// How long a measurement below the default applies. A low estimate prevents the transfers that
+/// would correct it, so one stall must not last.
+const LOW_BANDWIDTH_TTL: Duration = Duration::from_secs(30);
+
 /// Maximum concurrent leases (one per inbound or outbound transfer) per KV pool, including those
 /// whose open or close message is still in the agent's mailbox.
 const MAX_LEASES: usize = 4_096;
@@ -32,12 +36,33 @@ const MAX_CONCURRENT_ONBOARDS: usize = 8;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+struct BandwidthSample {
+    bytes_per_second: f64,
+    measured_at: Instant,
+}
+
+impl BandwidthSample {
+    fn new(bytes_per_second: f64) -> Self {
+        Self {
+            bytes_per_second,
+            measured_at: Instant::now(),
+        }
+    }
+
+    fn estimate(&self, now: Instant) -> f64 {
+        if now < self.measured_at + LOW_BANDWIDTH_TTL {
+            self.bytes_per_second
+        } else {
+            self.bytes_per_second.max(DEFAULT_BANDWIDTH)
+        }
+    }
+}
+
 /// The agent's configuration and address.
 pub(crate) struct TransferAgentHandle {
     pub(super) mesh: Mesh,
     pub(super) transports: TransportPreference,
-    /// Most recently measured bandwidth in bytes per second, as `f64` bits.
-    bandwidth: AtomicU64,
+    bandwidth: Mutex<BandwidthSample>,
     handle: Handle<AgentMsg>,
 }
 
@@ -46,7 +71,7 @@ impl TransferAgentHandle {
         Arc::new(Self {
             mesh: mesh.clone(),
             transports,
-            bandwidth: AtomicU64::new(DEFAULT_BANDWIDTH.to_bits()),
+            bandwidth: Mutex::new(BandwidthSample::new(DEFAULT_BANDWIDTH)),
             handle: Handle::new(),
         })
     }
@@ -57,7 +82,7 @@ impl TransferAgentHandle {
 
     /// Records a bandwidth measurement in bytes per second.
     pub(crate) fn record_bandwidth(&self, bandwidth: f64) {
-        self.bandwidth.store(bandwidth.to_bits(), Ordering::Relaxed);
+        *self.bandwidth.lock() = BandwidthSample::new(bandwidth);
     }
 
     /// Returns a session to a peer's KV pool.
@@ -113,7 +138,7 @@ impl KvConnector {
 
     /// Returns the expected speed of transfers into this pool.
     pub(crate) fn link_estimate(&self) -> KvTransferRate {
-        let bandwidth = f64::from_bits(self.agent.bandwidth.load(Ordering::Relaxed));
+        let bandwidth = self.agent.bandwidth.lock().estimate(Instant::now());
         KvTransferRate {
             block_bytes: self.pool.memory.block_bytes,
             bytes_per_ms: bandwidth / 1e3,
@@ -158,5 +183,20 @@ impl KvConnector {
     fn lease_permit(&self) -> Result<OwnedSemaphorePermit, RpcError> {
         let permit = self.lease_permits.clone().try_acquire_owned();
         permit.map_err(|_| RpcError::overloaded("too many open KV transfer leases"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_slow_transfer_does_not_disable_transfers_for_good() {
+        let sample = BandwidthSample::new(1.0);
+        assert_eq!(sample.estimate(sample.measured_at), 1.0);
+        assert_eq!(
+            sample.estimate(sample.measured_at + LOW_BANDWIDTH_TTL),
+            DEFAULT_BANDWIDTH
+        );
     }
 }

@@ -242,6 +242,7 @@ impl Engine for ConnectorEngine {
         // The decode worker discards this token and samples its own.
         request.stop.max_tokens = 1;
         request.stop.min_tokens = 0;
+        request.logprobs = None;
         request.structured_output = None;
         self.submit(request)?;
         if let Some(sequence) = self.sequences.get_mut(&id) {
