@@ -48,6 +48,7 @@ def make_prompt(seed: int) -> list[int]:
 def servers(module_cluster: Cluster) -> tuple[Vllm, Vllm]:
     def start(*flags: object) -> Vllm:
         env = {
+            "UCX_TLS": "all" if Vllm.custom_python else "tcp,sm,self",
             "UCX_NET_DEVICES": "lo",
             "VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1",
             "VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port()),

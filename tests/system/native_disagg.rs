@@ -11,7 +11,7 @@ use crate::support::strict_engine::{HeldBlocks, StrictEngine};
 
 const RECOMPUTES: &str = "starling_engine_native_recomputes_total";
 /// What the servers generate from the KV data of a prompt that ends in token 9: tokens 66 and 65.
-const EXPECTED_TEXT: &str = "BA";
+const EXPECTED_TEXT: &str = "cb";
 
 struct Fixture {
     cluster: Cluster,
@@ -219,7 +219,7 @@ async fn trtllm_gets_only_known_fields_and_reports_its_cache() {
     let last = fixture.decode.state().requests.pop().unwrap();
     assert_eq!(
         last["response_format"],
-        json!({"type": "regex", "regex": "(BA)"})
+        json!({"type": "regex", "regex": "(cb)"})
     );
     for (field, value) in [("logprobs", json!(1)), ("cache_salt", json!("a"))] {
         let (status, response) = fixture.send(json!({field: value})).await;

@@ -96,6 +96,7 @@ class Vllm(Engine):
     def base_env(cls) -> dict[str, str]:
         env = {**super().base_env(), "VLLM_NO_USAGE_STATS": "1"}
         if not cls.custom_python:
+            env["PYTHONPATH"] += f":{ROOT / 'tests/engines/environments/vllm_site'}"
             env["LD_PRELOAD"] = str(installed(cls.kind, "lib/libiomp5.so"))
             env["VLLM_CPU_OMP_THREADS_BIND"] = "nobind"
             # Otherwise the first request for log probabilities compiles a kernel.
