@@ -134,6 +134,7 @@ const IO_FREE: &[&str] = &[
 const IO_FREE_EXCEPTIONS: &[&str] = &[
     // Owns the ZeroMQ sockets.
     "actors/backends/remote/src/kv_events/subscriber.rs",
+    // Polls for events over HTTP.
     "actors/backends/remote/src/kv_events/trtllm.rs",
     // These two do the file I/O and run the threads for KV cache offloading.
     "kv/src/offload/disk.rs",
