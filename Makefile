@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs every test. `make help` lists the other targets.
-.PHONY: up test chaos valgrind miri model bench lint fmt doc docs-reference ci help
+.PHONY: up test test-engines record-engines chaos valgrind miri model bench lint fmt doc docs-reference ci help
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -9,6 +9,12 @@ up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed 
 
 test:           ## run all tests, including the OpenAI SDK test
 	@scripts/test.sh $(ARGS)
+
+test-engines:   ## install pinned vLLM, SGLang and llama.cpp, and test against them; ARGS="-m vllm" is passed to pytest
+	@scripts/test_engines.sh $(ARGS)
+
+record-engines: ## record the vLLM and SGLang traffic that `make test` replays
+	@scripts/test_engines.sh --record -k test_conformance -m "vllm or sglang"
 
 chaos:          ## kill, terminate and freeze nodes under streaming load: 3 seeds, 75 s each
 	for seed in 1 2 3; do STARLING_CHAOS_SEED=$$seed STARLING_CHAOS_SECONDS=75 \

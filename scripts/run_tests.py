@@ -37,7 +37,7 @@ class Prerequisite(NamedTuple):
 
     @property
     def tests(self):
-        return " | ".join(self.filters)
+        return " | ".join(self.filters) or "none()"
 
 
 def output(*command, env=None):
@@ -124,6 +124,7 @@ def prerequisites(binary):
         Prerequisite("IPv6", probe_ipv6, ["test(dual_stack_socket_supports_ipv4)"]),
         Prerequisite("hub", probe_hub, system_tests("model_download::fetch_for_remote_engine")),
         Prerequisite("model", fetch_model, model_tests),
+        Prerequisite("llama.cpp", lambda: output("scripts/install_engine.sh", "llama.cpp"), []),
     ]
 
 
@@ -166,7 +167,9 @@ def main(binary, *nextest_arguments):
             skips = expected if prerequisite.name in OPTIONAL_IN_CI else unexpected
             skips += [f"{test} (needs {prerequisite.name})" for test in list_tests("-E", prerequisite.tests)]
     if "model" in missing:
-        unexpected.append("tests/e2e/openai_sdk.py (needs model)")
+        unexpected += ["tests/e2e/openai_sdk.py (needs model)", "tests/engines (needs model)"]
+    if "llama.cpp" in missing:
+        unexpected.append("tests/engines -m llama_cpp (needs llama.cpp)")
     for test in list_tests("--run-ignored", "only"):
         reason = IGNORED.get(test.split()[-1].split("::")[-1])
         (expected if reason else unexpected).append(f"{test} ({reason or 'ignored'})")
@@ -182,6 +185,8 @@ def main(binary, *nextest_arguments):
         status = subprocess.call([python, "-m", "pytest", "--quiet", "python/tests"])
         if status == 0 and "model" not in missing:
             status = subprocess.call([python, "tests/e2e/openai_sdk.py", binary, os.environ["STARLING_TEST_MODEL"]])
+            markers = "not vllm and not sglang" + (" and not llama_cpp" if "llama.cpp" in missing else "")
+            status = status or subprocess.call([python, "-m", "pytest", "--quiet", "tests/engines", "-m", markers])
     for test in expected + unexpected:
         print(f"SKIPPED {test}")
     print("FAILED" if status else "PASSED", *(f"(skipped tests that need {name})" for name in missing))

@@ -13,6 +13,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--record", action="store_true", help="rewrite recordings/ from real engines")
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Drops each conformance test for the backends that its `backends` marker omits."""
+
+    def applies(item: pytest.Function) -> bool:
+        marker = item.get_closest_marker("backends")
+        if marker is None:
+            return True
+        return str(item.callspec.params["backend"]).removesuffix("-replay") in marker.args[0]
+
+    items[:] = filter(applies, items)
+
+
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
     with Cluster() as cluster:
