@@ -55,6 +55,8 @@ def session_members(node: Node) -> list[str]:
 def test_one_command_serves_and_drains_on_ctrl_c(cluster: Cluster, engine: type[Engine]) -> None:
     node = start(cluster, engine)
     assert node.model == SERVED_NAME
+    if engine is Vllm:
+        wait_until(lambda: node.metric("starling_kv_connector_up"), "the KV connector")
     assert node.complete(PROMPT, max_tokens=2).text
     if engine is not LlamaCpp:
         wait_until(lambda: node.metric("starling_index_events_total"), "KV events")
