@@ -8,6 +8,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -269,6 +270,19 @@ where
         let served = ServedEndpoint::register(&self.mesh, &self.name, self.max_in_flight, handler)?;
         served.publish(self.labels.clone())?;
         Ok(served)
+    }
+}
+
+impl Endpoint<Bytes, Bytes> {
+    /// Like [`Self::serve_stream`], for proxies: the handler receives and yields encoded
+    /// MessagePack values, so clients may use any message types.
+    pub fn serve_raw<F, Fut, S>(&self, handler: F) -> Result<ServedEndpoint, ServeError>
+    where
+        F: Fn(Bytes) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<S, RpcError>> + Send + 'static,
+        S: Stream<Item = Result<Bytes, RpcError>> + Send + 'static,
+    {
+        self.register(handlers::raw_streaming(handler))
     }
 }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::discovery::Snapshot;
@@ -25,7 +26,7 @@ use tokio::time::Instant;
 use crate::call_context::outgoing_context;
 use crate::client::balancer::{InFlight, LoadBalancer};
 use crate::client::picker::{Candidate, Picker, filter_callable};
-use crate::client::response_stream::{Duplex, ResponseStream, from_receiver};
+use crate::client::response_stream::{Duplex, ResponseStream, from_frames};
 use crate::codec::{decode, encode};
 use crate::discovery::instances::{self, InstanceId, InstanceView};
 use crate::error::{CallError, DirectoryError, RequestError};
@@ -217,7 +218,15 @@ where
 
     /// Starts a server-streaming call. Resolves once an instance accepts the request.
     pub async fn stream(&self, request: &Req) -> Result<ResponseStream<Resp>, CallError> {
-        let body = encode(request)?;
+        let frames = self.stream_raw(encode(request)?).await?;
+        Ok(ResponseStream::new(
+            frames.map(|frame| Ok(decode(&frame?)?)),
+        ))
+    }
+
+    /// Like [`Self::stream`], for proxies: the request and the responses are encoded MessagePack
+    /// values.
+    pub async fn stream_raw(&self, body: Bytes) -> Result<ResponseStream<Bytes>, CallError> {
         let idle_timeout = self.idle_timeout;
         self.call_with_retries(body, |opened: OpenedStream, in_flight| async move {
             let OpenedStream { reply, tx, mut rx } = opened;
@@ -225,12 +234,12 @@ where
             if !reply.is_empty() {
                 // The endpoint is unary and sent its only response in the frame that accepted the
                 // stream.
-                return Ok(ResponseStream::once(decode(&reply)?));
+                return Ok(ResponseStream::once(reply));
             }
             if idle_timeout.is_some() {
                 rx.set_inactivity_timeout(idle_timeout);
             }
-            Ok(from_receiver(Receiver::new(rx), in_flight))
+            Ok(from_frames(rx, in_flight))
         })
         .await
     }

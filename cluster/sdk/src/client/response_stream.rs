@@ -3,10 +3,12 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use starling_cluster::transport::stream::StreamRx;
 
 use crate::client::balancer::InFlight;
 use crate::discovery::instances::InstanceId;
@@ -71,6 +73,15 @@ where
             Some((response, (receiver, guard)))
         });
     ResponseStream::new(responses)
+}
+
+/// Like [`from_receiver`], without decoding.
+pub(crate) fn from_frames(rx: StreamRx, guard: InFlight) -> ResponseStream<Bytes> {
+    let frames = futures::stream::unfold((rx, guard), |(mut rx, guard)| async move {
+        let frame = rx.recv().await?.map_err(CallError::from);
+        Some((frame, (rx, guard)))
+    });
+    ResponseStream::new(frames)
 }
 
 /// The client side of a bidirectional streaming call.

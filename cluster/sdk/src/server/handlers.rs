@@ -179,15 +179,27 @@ where
     Fut: Future<Output = Result<S, RpcError>> + Send + 'static,
     S: Stream<Item = Result<Resp, RpcError>> + Send + 'static,
 {
+    raw_streaming(move |body| {
+        let accepted = decode_request(&body).map(&handler);
+        async move {
+            let responses = accepted?.await?;
+            Ok(responses.map(|response| encode_reply(&response?)))
+        }
+    })
+}
+
+/// Like [`streaming`], for a handler of encoded messages.
+pub(crate) fn raw_streaming<F, Fut, S>(handler: F) -> Arc<HandlerFn>
+where
+    F: Fn(Bytes) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<S, RpcError>> + Send + 'static,
+    S: Stream<Item = Result<Bytes, RpcError>> + Send + 'static,
+{
     let handler = Arc::new(handler);
     Arc::new(move |admitted: AdmittedRequest| {
         let handler = handler.clone();
         async move {
-            let responses = match decode_request(&admitted.body) {
-                Ok(request) => with_deadline(admitted.accept_deadline, handler(request)).await,
-                Err(error) => Err(error),
-            };
-            match responses {
+            match with_deadline(admitted.accept_deadline, handler(admitted.body)).await {
                 Ok(responses) => {
                     if let Some((tx, _rx)) = admitted.acceptor.accept(Bytes::new()) {
                         forward_responses(Box::pin(responses), tx).await;
@@ -200,8 +212,8 @@ where
     })
 }
 
-async fn forward_responses<Resp: Serialize>(
-    mut responses: impl Stream<Item = Result<Resp, RpcError>> + Unpin,
+async fn forward_responses(
+    mut responses: impl Stream<Item = Result<Bytes, RpcError>> + Unpin,
     tx: StreamTx,
 ) {
     loop {
@@ -211,7 +223,7 @@ async fn forward_responses<Resp: Serialize>(
             next = responses.next() => next,
         };
         let Some(next) = next else { return tx.end() };
-        let frame = match next.and_then(|value| encode_reply(&value)) {
+        let frame = match next {
             Ok(frame) => frame,
             Err(error) => return tx.fail(error),
         };
