@@ -82,6 +82,9 @@ pub enum SequenceError {
     /// The engine rejected the request as invalid.
     #[error("{0}")]
     Rejected(String),
+    /// The engine failed on this request, and another worker must not continue it.
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// An engine-level failure. A failed step restarts the worker actor.

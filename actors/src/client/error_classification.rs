@@ -136,6 +136,9 @@ pub(super) fn to_generate_error(worker: &WorkerId, error: StreamError) -> Genera
         StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::DeadlineExceeded => {
             GenerateError::Deadline
         }
+        StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::Internal => {
+            GenerateError::Internal(format!("worker {worker}: {}", rpc_error.message))
+        }
         other => GenerateError::WorkerLost {
             worker: worker.clone(),
             reason: other.to_string(),

@@ -325,10 +325,7 @@ async fn sequence_error_fails_request_instead_of_truncating() {
         .complete(spec(vec![1, 2, ERROR_TOKEN], 5))
         .await
         .expect_err("failed");
-    assert!(
-        matches!(error, GenerateError::WorkerLost { .. }),
-        "{error:?}"
-    );
+    assert!(matches!(error, GenerateError::Internal(_)), "{error:?}");
     assert_eq!(
         harness
             .complete(spec(prompt(1, 20), 3))

@@ -503,6 +503,7 @@ impl<'a> EngineLoop<'a> {
 fn to_rpc_error(error: &SequenceError) -> RpcError {
     let kind = match error {
         SequenceError::Unavailable(_) => RpcErrorKind::Unavailable,
+        SequenceError::Failed(_) => RpcErrorKind::Internal,
         SequenceError::Busy(_) => RpcErrorKind::Overloaded,
         SequenceError::Rejected(_) => RpcErrorKind::Invalid,
     };
