@@ -15,6 +15,7 @@
 //!
 //! The gateway adds its own supervisor alongside these.
 
+mod dynamic_workers;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use dynamic_workers::{DynamicWorker, DynamicWorkers};
 use futures::FutureExt;
 use starling_cluster::discovery::{Lifecycle, Snapshot};
 use starling_cluster::mesh::Mesh;
@@ -100,6 +102,7 @@ pub struct Node {
     mesh: Mesh,
     client: ClusterClient,
     workers: Vec<Arc<WorkerContext>>,
+    dynamic_workers: DynamicWorkers,
     shard: Option<Arc<ShardHandle>>,
     supervisors: Vec<SupervisorHandle>,
 }
@@ -121,12 +124,14 @@ impl Node {
             mesh: mesh.clone(),
             client: ClusterClient::new(catalog_cache.clone(), index.clone()),
             workers: Vec::new(),
+            dynamic_workers: DynamicWorkers::new(mesh),
             shard: None,
             supervisors: Vec::new(),
         };
         if let Some(worker_config) = &options.worker {
             node.start_workers(worker_config, &options).await?;
         }
+        node.dynamic_workers.set_configured(&node.workers);
         if let Some(index) = index {
             let config = ShardConfig {
                 policy: options.policy,
@@ -144,6 +149,11 @@ impl Node {
     /// Returns this node's inference client.
     pub fn client(&self) -> &ClusterClient {
         &self.client
+    }
+
+    /// Returns a handle that adds workers to this node.
+    pub fn dynamic_workers(&self) -> &DynamicWorkers {
+        &self.dynamic_workers
     }
 
     /// Waits until this node's service discovery snapshot lists all of its workers as serving.
@@ -166,7 +176,8 @@ impl Node {
     /// Stops admitting requests and drains the workers. Returns whether they finished within
     /// `timeout`.
     pub async fn drain(&self, timeout: Duration) -> bool {
-        for worker in &self.workers {
+        let workers = self.dynamic_workers.close();
+        for worker in &workers {
             worker.drain();
         }
         if let Some(shard) = &self.shard {
@@ -174,7 +185,7 @@ impl Node {
             shard.drain();
         }
         let all_drained =
-            futures::future::join_all(self.workers.iter().map(|worker| worker.wait_drained()));
+            futures::future::join_all(workers.iter().map(|worker| worker.wait_drained()));
         tokio::time::timeout(timeout, all_drained).await.is_ok()
     }
 

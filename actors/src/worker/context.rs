@@ -73,7 +73,7 @@ pub struct WorkerContext {
     pub(crate) in_flight: watch::Sender<usize>,
     pub(crate) lifecycle: watch::Sender<Lifecycle>,
     /// Number of times the actor has started in this process.
-    pub(super) epoch: AtomicU64,
+    pub(crate) epoch: AtomicU64,
     pub(super) stall_timeout: Duration,
     /// Bounds the memory held by abandoned engine threads.
     pub(super) engine_permits: Arc<Semaphore>,

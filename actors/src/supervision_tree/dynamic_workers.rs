@@ -1,0 +1,171 @@
+//! Workers that are added to and removed from a running node. They neither transfer nor offload KV
+//! blocks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
+use starling_cluster::discovery::Lifecycle;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::supervision::{Handle, Restart, SupervisorHandle, child};
+use starling_cluster::transport::stream::RpcError;
+use starling_ids::ModelId;
+use starling_kv::offload::OffloadOptions;
+use starling_kv_transport::TransportPreference;
+
+use crate::catalog::model_cards;
+use crate::transfer::TransferAgentHandle;
+use crate::worker::admin::register_admin_ops;
+use crate::worker::config::{EngineOptions, WorkerConfig};
+use crate::worker::context::WorkerContext;
+use crate::worker::{Worker, register_endpoints};
+
+/// Limit on a node's running workers, including the configured ones.
+const MAX_WORKERS: usize = 128;
+
+/// Starts workers on a running node. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct DynamicWorkers {
+    mesh: Mesh,
+    table: Arc<Mutex<WorkerTable>>,
+}
+
+#[derive(Debug, Default)]
+struct WorkerTable {
+    /// Includes the configured workers.
+    running: Vec<Arc<WorkerContext>>,
+    /// The model and last epoch of each vacant index. The model's next worker reuses the index, so
+    /// routers see a restart, and a crash loop adds no metric series.
+    stopped: BTreeMap<u16, (ModelId, u64)>,
+    draining: bool,
+}
+
+impl WorkerTable {
+    /// Returns a vacant index and its last epoch.
+    fn allocate(&mut self, model: &ModelId) -> Result<(u16, u64), RpcError> {
+        if self.draining {
+            return Err(RpcError::draining("the node is shutting down"));
+        }
+        let full = || RpcError::overloaded("the node has too many workers; join another node");
+        if self.running.len() >= MAX_WORKERS {
+            return Err(full());
+        }
+        let previous = self.stopped.iter().find(|(_, (name, _))| name == model);
+        if let Some((&index, &(_, epoch))) = previous {
+            self.stopped.remove(&index);
+            return Ok((index, epoch));
+        }
+        let index = u16::try_from(self.running.len() + self.stopped.len());
+        Ok((index.map_err(|_| full())?, 0))
+    }
+}
+
+impl DynamicWorkers {
+    pub(super) fn new(mesh: &Mesh) -> Self {
+        Self {
+            mesh: mesh.clone(),
+            table: Arc::default(),
+        }
+    }
+
+    /// Reserves the indexes of the workers that start with the node.
+    pub(super) fn set_configured(&self, workers: &[Arc<WorkerContext>]) {
+        self.table.lock().running = workers.to_vec();
+    }
+
+    /// Rejects further workers and returns all running ones.
+    pub(super) fn close(&self) -> Vec<Arc<WorkerContext>> {
+        let mut table = self.table.lock();
+        table.draining = true;
+        table.running.clone()
+    }
+
+    /// Starts one worker under `supervisor`.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down or has too many workers, or if the actor does not start.
+    pub async fn start(
+        &self,
+        supervisor: &SupervisorHandle,
+        config: &WorkerConfig,
+        options: EngineOptions,
+    ) -> Result<DynamicWorker, RpcError> {
+        let context = self.insert(config, options)?;
+        register_endpoints(&context);
+        let worker = DynamicWorker {
+            context: context.clone(),
+            supervisor: supervisor.clone(),
+            workers: self.clone(),
+        };
+        let name = context.id.index.to_string();
+        let factory = move || (Worker, context.clone());
+        let spec = child(name, "worker", Restart::Permanent, &Handle::new(), factory);
+        let started = supervisor.add(spec).await;
+        started.map_err(|error| RpcError::unavailable(error.to_string()))?;
+        Ok(worker)
+    }
+
+    fn insert(
+        &self,
+        config: &WorkerConfig,
+        options: EngineOptions,
+    ) -> Result<Arc<WorkerContext>, RpcError> {
+        let mesh = &self.mesh;
+        let bundle = model_cards::publish_blob(mesh, config.model.bundle()).ok_or_else(|| {
+            RpcError::internal("failed to publish the tokenizer; see the node's log")
+        })?;
+        // No actor runs behind this handle: an engine without KV memory never uses the agent.
+        let agent = TransferAgentHandle::new(mesh, TransportPreference::default());
+        let tiers = OffloadOptions::default();
+        let mut table = self.table.lock();
+        let (index, epoch) = table.allocate(&config.model.card().id)?;
+        let context = WorkerContext::new(mesh, index, config, bundle, &agent, tiers, options);
+        context.epoch.store(epoch, Ordering::Relaxed);
+        table.running.push(context.clone());
+        register_admin_ops(mesh, &table.running);
+        Ok(context)
+    }
+
+    fn remove(&self, context: &WorkerContext) {
+        let model = context.model.card().id.clone();
+        let epoch = context.epoch.load(Ordering::Relaxed);
+        let mut table = self.table.lock();
+        table.running.retain(|other| other.id != context.id);
+        table.stopped.insert(context.id.index, (model, epoch));
+        register_admin_ops(&self.mesh, &table.running);
+    }
+}
+
+/// A running worker. Dropping it deregisters the worker; [`Self::stop`] also stops its actor.
+#[derive(Debug)]
+pub struct DynamicWorker {
+    context: Arc<WorkerContext>,
+    supervisor: SupervisorHandle,
+    workers: DynamicWorkers,
+}
+
+impl DynamicWorker {
+    /// Stops admitting requests and waits, without a timeout, for the running ones.
+    pub async fn drain(&self) {
+        self.context.drain();
+        if *self.context.lifecycle.borrow() < Lifecycle::Drained {
+            self.context.wait_drained().await;
+        }
+    }
+
+    /// Stops the worker. Open streams end with an error.
+    pub async fn stop(self) {
+        let id = &self.context.id;
+        if let Err(error) = self.supervisor.remove(&id.index.to_string()).await {
+            tracing::warn!(worker = %id, %error, "worker failed to stop cleanly");
+        }
+    }
+}
+
+impl Drop for DynamicWorker {
+    fn drop(&mut self) {
+        self.context.close();
+        self.workers.remove(&self.context);
+    }
+}
