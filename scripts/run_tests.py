@@ -168,6 +168,7 @@ def main(binary, *nextest_arguments):
             skips += [f"{test} (needs {prerequisite.name})" for test in list_tests("-E", prerequisite.tests)]
     if "model" in missing:
         unexpected += ["tests/e2e/openai_sdk.py (needs model)", "tests/engines (needs model)"]
+        unexpected.append("python/tests *real_model* (needs model)")
     if "llama.cpp" in missing:
         unexpected.append("tests/engines -m llama_cpp (needs llama.cpp)")
     for test in list_tests("--run-ignored", "only"):
@@ -182,7 +183,8 @@ def main(binary, *nextest_arguments):
     if status == 0 and not nextest_arguments:
         python = subprocess.check_output(["scripts/venv.sh"], text=True).strip()
         os.environ["STARLING_TEST_BINARY"] = binary
-        status = subprocess.call([python, "-m", "pytest", "--quiet", "python/tests"])
+        deselect = ["-k", "not real_model"] if "model" in missing else []
+        status = subprocess.call([python, "-m", "pytest", "--quiet", *deselect, "python/tests"])
         if status == 0 and "model" not in missing:
             status = subprocess.call([python, "tests/e2e/openai_sdk.py", binary, os.environ["STARLING_TEST_MODEL"]])
             markers = "not vllm and not sglang" + (" and not llama_cpp" if "llama.cpp" in missing else "")

@@ -338,6 +338,7 @@ pub mod cli;
 pub mod config;
 mod managed_engine;
 pub mod node;
+mod python;
 pub mod routing;
 pub mod worker;
 

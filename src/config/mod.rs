@@ -211,6 +211,8 @@ pub struct Config {
     pub stream_buffer_size: usize,
     /// Data directory. `None` lets [`crate::node::data_dir`] choose one.
     pub data_dir: Option<PathBuf>,
+    /// Socket for Python workers. Defaults to `python.sock` in the data directory.
+    pub python_socket: Option<PathBuf>,
     /// Cluster key file. Defaults to `cluster.key` in the data directory of `starling up`.
     pub key_file: Option<PathBuf>,
     /// Routing policy.
@@ -325,6 +327,7 @@ impl Config {
             stream_idle_timeout_secs: parser.number("stream-idle-timeout-secs", 1..=86_400)?,
             stream_buffer_size: narrow(parser.bytes("stream-buffer-size", 0..=1 << 40)?),
             data_dir: parser.path("data-dir")?,
+            python_socket: parser.path("python-socket")?,
             key_file: parser.path("key-file")?,
             policy: parser.policy()?,
             session_header: parser.session_header()?,

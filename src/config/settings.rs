@@ -86,6 +86,9 @@ settings! {
         "data-dir" "DIR" default "<XDG_DATA_HOME/starling>" join "<XDG_DATA_HOME/starling/nodes/NAME>"
             "Directory for persistent state: the boot counter, the cluster key and node.json"
             "a writable directory";
+        "python-socket" "PATH" default "<python.sock in the data directory>"
+            "Unix socket for Python workers and clients that run as the node's user"
+            "a path of at most 107 bytes";
         "drain-timeout-secs" "SECS" default "30"
             "Grace period for in-flight requests after Ctrl-C or SIGTERM"
             "an integer from 0 to 86400";

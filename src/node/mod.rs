@@ -92,6 +92,9 @@ pub enum StartError {
     /// The directory for offloading KV blocks to disk could not be created.
     #[error("kv-disk-dir: {0}: {1}")]
     Disk(PathBuf, std::io::Error),
+    /// The socket for Python workers could not be opened.
+    #[error("python-socket: {0}")]
+    PythonSocket(std::io::Error),
     /// The HTTP server failed to start.
     #[error("HTTP: {0}")]
     Http(String),
@@ -141,7 +144,11 @@ impl Node {
         let model = timed_step("model", loading).await?;
         let model_name = model.as_ref().map(|model| model.card().id.to_string());
         let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
-        match Box::pin(Self::start_services(&config, &mesh, model, &metrics)).await {
+        match Box::pin(Self::start_services(
+            &config, &data_dir, &mesh, model, &metrics,
+        ))
+        .await
+        {
             Ok((actors, http)) => {
                 let summary = startup_summary(&config, &data_dir, &mesh, model_name, http.as_ref());
                 data_dir.write_node_file(&node_file(&summary, &data_dir))?;
@@ -229,6 +236,7 @@ impl Node {
 
     async fn start_services(
         config: &Config,
+        data_dir: &DataDir,
         mesh: &Mesh,
         model: Option<Arc<dyn LoadedModel>>,
         metrics: &PrometheusHandle,
@@ -260,6 +268,9 @@ impl Node {
         };
         let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;
         admin::serve(mesh, actors.client().clone());
+        crate::python::start(config, &data_dir.dir, mesh, actors.dynamic_workers())
+            .await
+            .map_err(StartError::PythonSocket)?;
         let ready = Arc::new(AtomicBool::new(false));
         let http = start_http(config, mesh, &actors, metrics, ready.clone()).await?;
         tokio::select! {

@@ -55,7 +55,7 @@ use starling_ids::ModelId;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
-use tokenizer::TextCodec;
+pub use tokenizer::TextCodec;
 
 use self::engine::RemoteEngine;
 use self::http::HttpClient;

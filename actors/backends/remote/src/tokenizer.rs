@@ -9,7 +9,8 @@ use tokenizers::Tokenizer;
 pub(crate) const TOKENIZER_PROBE: &str =
     "The quick brown fox: 1234 + naïve café, déjà vu! fn main() {}\n\tüber";
 
-pub(crate) struct TextCodec {
+/// Converts between text and token IDs.
+pub struct TextCodec {
     tokenizer: Tokenizer,
     pub(crate) eos_ids: Vec<TokenId>,
     pub(crate) vocab_size: u32,
@@ -20,7 +21,8 @@ pub(crate) struct TextCodec {
 }
 
 impl TextCodec {
-    pub(crate) fn new(
+    /// Loads the tokenizer of `bundle`, or describes why it is malformed.
+    pub fn new(
         bundle: &TokenizerBundle,
         eos_ids: &[TokenId],
         vocab_size: u32,
@@ -44,7 +46,7 @@ impl TextCodec {
     }
 
     /// Encodes `text` without adding special tokens.
-    pub(crate) fn encode(&self, text: &str) -> Result<Vec<TokenId>, String> {
+    pub fn encode(&self, text: &str) -> Result<Vec<TokenId>, String> {
         let encoding = self
             .tokenizer
             .encode_fast(text, false)
@@ -53,7 +55,7 @@ impl TextCodec {
     }
 
     /// Decodes `tokens`, keeping special tokens except a leading BOS, which the server adds again.
-    pub(crate) fn decode(&self, tokens: &[TokenId]) -> Result<String, String> {
+    pub fn decode(&self, tokens: &[TokenId]) -> Result<String, String> {
         let tokens = match (tokens.first(), self.bos) {
             (Some(first), Some(bos)) if *first == bos => &tokens[1..],
             _ => tokens,
@@ -64,7 +66,7 @@ impl TextCodec {
     }
 
     /// Whether separately encoded chunks decode back to their concatenation.
-    pub(crate) fn supports_chunked_encoding(&self) -> bool {
+    pub fn supports_chunked_encoding(&self) -> bool {
         let pieces = ["Hello", " wor", "ld", ",\n", "  x", "yz", " ", "é"];
         let tokens: Result<Vec<Vec<TokenId>>, String> =
             pieces.iter().map(|piece| self.encode(piece)).collect();

@@ -42,6 +42,16 @@ const NOMINAL_BYTES_PER_TOKEN: usize = 4_096;
 /// Smallest pool that fits a conversation.
 const MIN_BLOCKS: usize = 64;
 
+/// Returns the built-in byte-level tokenizer, which needs no files.
+pub fn byte_level_metadata() -> ModelMetadata {
+    ModelMetadata {
+        bundle: tokenizer::byte_level(),
+        eos_ids: vec![tokenizer::END],
+        vocab_size: tokenizer::VOCAB_SIZE,
+        context_length: CONTEXT_LENGTH,
+    }
+}
+
 /// Tokenizer, text generator and timing model shared by the simulated engines of a process.
 #[derive(Debug, Clone)]
 pub struct SimulatedModel {
@@ -74,12 +84,7 @@ impl SimulatedModel {
             .map_err(|error| LoadError::Options(error.to_string()))?;
         let metadata = match &options.path {
             Some(path) => read_metadata(path)?,
-            None => ModelMetadata {
-                bundle: tokenizer::byte_level(),
-                eos_ids: vec![tokenizer::END],
-                vocab_size: tokenizer::VOCAB_SIZE,
-                context_length: CONTEXT_LENGTH,
-            },
+            None => byte_level_metadata(),
         };
         let malformed = |reason| LoadError::Malformed {
             path: options.path.clone().unwrap_or_default(),

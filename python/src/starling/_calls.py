@@ -1,0 +1,78 @@
+"""Runs a handler's generator for one inbound call."""
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, closing
+from typing import cast
+
+import msgspec
+
+from starling._client import inbound_context
+from starling._handlers import Handler
+from starling._types import CallError, Context, InvalidRequest
+from starling._wire import END, ERROR, MESSAGE, Connection, encode
+
+logger = logging.getLogger("starling")
+
+_MAX_ERROR_CHARS = 1024
+
+
+async def serve_call(handler: Handler, connection: Connection) -> None:
+    """Streams the responses, and cancels the generator if the socket closes first."""
+    with closing(connection):
+        try:
+            context = await connection.receive()
+            payload = await connection.receive()
+        except CallError:
+            return
+        inbound_context.set(msgspec.msgpack.decode(context, type=Context | None))
+        tasks = [
+            asyncio.create_task(_respond(handler, payload, connection)),
+            # The node sends nothing after the request, so a readable socket is a closed one.
+            asyncio.create_task(connection.wait_readable()),
+        ]
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+
+async def _respond(handler: Handler, payload: bytes, connection: Connection) -> None:
+    try:
+        async with aclosing(_create_generator(handler, payload)) as responses:
+            async for response in responses:
+                if not await connection.send(MESSAGE, encode(response)):
+                    # Take the imminent cancellation here, not in the generator's `finally`.
+                    await asyncio.Future()
+                await asyncio.sleep(0)  # A generator that never awaits must not starve the others.
+    except Exception as exception:
+        error = _report(handler, exception)
+        message = error.message[:_MAX_ERROR_CHARS].encode(errors="replace").decode()
+        await connection.send(ERROR, encode({"kind": error.kind, "message": message}))
+    else:
+        await connection.send(END)
+
+
+def _create_generator(handler: Handler, payload: bytes) -> AsyncGenerator[object, None]:
+    try:
+        request = handler.decode(payload)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(str(error)) from None
+    return cast(AsyncGenerator[object, None], handler(request))
+
+
+def _report(handler: Handler, exception: Exception) -> CallError:
+    """Logs an unexpected exception, and returns the error for the caller."""
+    if isinstance(exception, InvalidRequest):
+        return CallError("Invalid", str(exception))
+    logger.error("%s raised an exception", handler.name, exc_info=exception)
+    summary = f"{handler.name} raised {type(exception).__name__}"
+    if handler.model_options is not None:
+        # HTTP clients are untrusted, and the exception's text may contain secrets.
+        return CallError("Internal", f"{summary}; see the log of the Python process")
+    if isinstance(exception, CallError):
+        return exception
+    return CallError("Internal", f"{summary}: {exception}")

@@ -1,0 +1,318 @@
+//! An [`Engine`] that runs one Python generator per sequence.
+//!
+//! A step polls each generator's stream once and never blocks. The engine enforces the token limit
+//! and the stop tokens, whatever the generator yields.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{self, Poll, Wake};
+
+use bytes::Bytes;
+use futures::StreamExt;
+use serde::{Deserialize, Serialize};
+use starling_backend_remote::TextCodec;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_engine::{
+    Engine, EngineError, SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepOutput,
+    SubmitError, Waker,
+};
+use starling_ids::{BlockHash, TokenId};
+use starling_kv::events::KvEvent;
+use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
+use starling_protocol::load::EngineLoad;
+use starling_protocol::model::Capabilities;
+use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
+
+use super::handler::{PythonHandler, Responses};
+use super::wire::{decode, encode};
+use crate::worker::TextModel;
+
+pub(super) const ENGINE_NAME: &str = "python";
+
+/// How yielded text becomes tokens.
+pub(super) enum TextEncoding {
+    /// One token per byte, even for text that spells a special token.
+    Bytes,
+    Tokenizer,
+    /// The tokenizer would alter text that is encoded in chunks.
+    Unsupported,
+}
+
+/// The immutable state of a model's engines.
+pub(super) struct EngineContext {
+    pub(super) capabilities: Capabilities,
+    pub(super) codec: TextCodec,
+    pub(super) text_encoding: TextEncoding,
+    pub(super) handler: PythonHandler,
+    /// Drives the sockets that the engine thread polls.
+    pub(super) runtime: tokio::runtime::Handle,
+}
+
+/// The argument of the generator: `starling.GenerateRequest`.
+#[derive(Serialize)]
+struct GenerateRequest<'a> {
+    prompt: String,
+    token_ids: &'a [TokenId],
+    max_tokens: u32,
+    min_tokens: u32,
+    ignore_eos: bool,
+    sampling: &'a SamplingParams,
+    cache_salt: String,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Chunk {
+    Text(String),
+    Tokens(Vec<TokenId>),
+}
+
+impl EngineContext {
+    fn validate(&self, request: &SequenceRequest) -> Result<(), SubmitError> {
+        let prompt = request.prompt.len();
+        let context = self.capabilities.card.context_length as usize;
+        if prompt >= context {
+            return Err(SubmitError::TooLong { prompt, context });
+        }
+        let unsupported = [
+            ("logprobs", request.logprobs.is_some()),
+            (STRUCTURED_OUTPUT_PARAM, request.structured_output.is_some()),
+            // A generator would start over and repeat the output that the client already has.
+            ("partial_outputs", request.resumed_tokens > 0),
+        ];
+        match unsupported.into_iter().find(|(_, is_set)| *is_set) {
+            Some((param, _)) => Err(SubmitError::Unsupported {
+                param,
+                engine: ENGINE_NAME,
+            }),
+            None => self.check_vocabulary(&request.prompt),
+        }
+    }
+
+    fn check_vocabulary(&self, tokens: &[TokenId]) -> Result<(), SubmitError> {
+        let vocab = self.capabilities.card.vocab_size;
+        let unknown = tokens.iter().find(|id| **id >= vocab);
+        unknown.map_or(Ok(()), |&id| Err(SubmitError::UnknownToken { id, vocab }))
+    }
+
+    fn create_sequence(&self, request: SequenceRequest) -> Result<Sequence, RpcError> {
+        let card = &self.capabilities.card;
+        let mut stop = request.stop;
+        let remaining_context = card.context_length - request.prompt.len() as u32;
+        stop.max_tokens = stop.max_tokens.min(remaining_context);
+        if !stop.ignore_eos {
+            stop.token_ids.extend(&card.eos_ids);
+        }
+        let prompt = self.codec.decode(&request.prompt);
+        let body = encode(&GenerateRequest {
+            prompt: prompt.map_err(RpcError::internal)?,
+            token_ids: &request.prompt,
+            max_tokens: stop.max_tokens,
+            min_tokens: stop.min_tokens,
+            ignore_eos: stop.ignore_eos,
+            sampling: &request.sampling,
+            cache_salt: format!("{:x}", request.hash_seed.0),
+        })?;
+        Ok(Sequence {
+            responses: self.handler.call(None, body),
+            stop,
+            num_output_tokens: 0,
+        })
+    }
+
+    fn tokenize(&self, chunk: &[u8]) -> Result<Vec<TokenId>, String> {
+        let chunk = decode(chunk).map_err(|_| "a model must yield str or a list of token IDs")?;
+        let tokens = match (chunk, &self.text_encoding) {
+            (Chunk::Tokens(tokens), _) => tokens,
+            (Chunk::Text(text), TextEncoding::Bytes) => {
+                text.bytes().map(TextModel::token).collect()
+            }
+            (Chunk::Text(text), TextEncoding::Tokenizer) => self.codec.encode(&text)?,
+            (Chunk::Text(_), TextEncoding::Unsupported) => {
+                return Err("this tokenizer cannot encode text in chunks; yield token IDs".into());
+            }
+        };
+        let checked = self.check_vocabulary(&tokens);
+        checked.map(|()| tokens).map_err(|error| error.to_string())
+    }
+}
+
+struct Sequence {
+    responses: Responses,
+    /// The stop tokens include EOS, unless the request ignores it.
+    stop: StopParams,
+    num_output_tokens: u32,
+}
+
+impl Sequence {
+    /// Appends the tokens of one stream item to `output`. Returns the finish reason, if any.
+    fn advance(
+        &mut self,
+        item: Option<Result<Bytes, RpcError>>,
+        context: &EngineContext,
+        output: &mut Vec<SampledToken>,
+    ) -> Result<Option<FinishReason>, SequenceError> {
+        let Some(chunk) = item.transpose().map_err(|error| self.classify(error))? else {
+            // `FinishReason::Stop` must follow a stop token, which the gateway then omits.
+            let eos = context.capabilities.card.eos_ids.first().copied();
+            output.extend(eos.map(SampledToken::without_logprobs));
+            return Ok(Some(FinishReason::Stop));
+        };
+        for id in context.tokenize(&chunk).map_err(SequenceError::Failed)? {
+            output.push(SampledToken::without_logprobs(id));
+            self.num_output_tokens += 1;
+            if self.num_output_tokens > self.stop.min_tokens && self.stop.token_ids.contains(&id) {
+                return Ok(Some(FinishReason::Stop));
+            }
+            if self.num_output_tokens >= self.stop.max_tokens {
+                return Ok(Some(FinishReason::Length));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Allows failover only before the first token.
+    fn classify(&self, error: RpcError) -> SequenceError {
+        match error.kind {
+            RpcErrorKind::Invalid => SequenceError::Rejected(error.message),
+            RpcErrorKind::Unavailable if self.num_output_tokens == 0 => {
+                SequenceError::Unavailable(error.message)
+            }
+            _ => SequenceError::Failed(error.message),
+        }
+    }
+}
+
+/// Wakes the engine thread at most once per step, so that wakeups cannot fill its command queue.
+#[derive(Default)]
+struct StepWaker {
+    waker: Option<Waker>,
+    woken: AtomicBool,
+}
+
+impl Wake for StepWaker {
+    fn wake(self: Arc<Self>) {
+        if let Some(waker) = &self.waker
+            && !self.woken.swap(true, Ordering::SeqCst)
+        {
+            waker();
+        }
+    }
+}
+
+pub(super) struct PythonEngine {
+    context: Arc<EngineContext>,
+    /// In arrival order. Only the first `max_num_seqs` are polled, so the rest have not started.
+    sequences: BTreeMap<SequenceId, Sequence>,
+    errors: HashMap<SequenceId, SequenceError>,
+    tokens_generated: u64,
+    waker: Arc<StepWaker>,
+}
+
+impl PythonEngine {
+    pub(super) fn new(context: Arc<EngineContext>) -> Self {
+        Self {
+            context,
+            sequences: BTreeMap::new(),
+            errors: HashMap::new(),
+            tokens_generated: 0,
+            waker: Arc::default(),
+        }
+    }
+}
+
+impl Engine for PythonEngine {
+    fn capabilities(&self) -> &Capabilities {
+        &self.context.capabilities
+    }
+
+    fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
+        self.context.validate(&request)?;
+        let waiting = self.load().waiting as usize;
+        let limit = self.capabilities().limits.max_waiting as usize;
+        if waiting >= limit {
+            return Err(SubmitError::QueueFull { waiting, limit });
+        }
+        let id = request.id;
+        let sequence = self.context.create_sequence(request);
+        let sequence = sequence.map_err(|error| SubmitError::Unavailable(error.message))?;
+        self.sequences.insert(id, sequence);
+        Ok(())
+    }
+
+    fn cancel(&mut self, id: SequenceId) -> bool {
+        self.errors.remove(&id);
+        self.sequences.remove(&id).is_some()
+    }
+
+    fn step(&mut self) -> Result<StepOutput, EngineError> {
+        let _runtime = self.context.runtime.enter();
+        self.waker.woken.store(false, Ordering::SeqCst);
+        let waker = self.waker.clone().into();
+        let mut cx = task::Context::from_waker(&waker);
+        let mut output = StepOutput {
+            idle: true,
+            measurements: Some(Vec::new()),
+            ..StepOutput::default()
+        };
+        let num_running = self.load().running as usize;
+        for (&id, sequence) in self.sequences.iter_mut().take(num_running) {
+            let Poll::Ready(item) = sequence.responses.poll_next_unpin(&mut cx) else {
+                continue;
+            };
+            output.idle = false;
+            let mut tokens = Vec::new();
+            let advanced = sequence.advance(item, &self.context, &mut tokens);
+            let finish = advanced.unwrap_or_else(|error| {
+                self.errors.insert(id, error);
+                Some(FinishReason::Error)
+            });
+            self.tokens_generated += tokens.len() as u64;
+            if !tokens.is_empty() || finish.is_some() {
+                output.deltas.push(SequenceDelta {
+                    id,
+                    tokens,
+                    cached_tokens: None,
+                    finish,
+                });
+            }
+        }
+        for delta in output.deltas.iter().filter(|delta| delta.finish.is_some()) {
+            self.sequences.remove(&delta.id);
+        }
+        Ok(output)
+    }
+
+    fn load(&self) -> EngineLoad {
+        let limits = &self.capabilities().limits;
+        let total = self.sequences.len() as u32;
+        let running = total.min(limits.max_num_seqs);
+        EngineLoad {
+            running,
+            waiting: total - running,
+            blocks_total: limits.kv_blocks,
+            tokens_generated: self.tokens_generated,
+            ..EngineLoad::default()
+        }
+    }
+
+    fn set_waker(&mut self, waker: Waker) {
+        self.waker = Arc::new(StepWaker {
+            waker: Some(waker),
+            woken: AtomicBool::new(false),
+        });
+    }
+
+    fn take_error(&mut self, id: SequenceId) -> Option<SequenceError> {
+        self.errors.remove(&id)
+    }
+
+    fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
+        Vec::new()
+    }
+
+    fn clear_cache(&mut self) -> Vec<KvEvent> {
+        Vec::new()
+    }
+}

@@ -1,0 +1,143 @@
+//! The actor that owns the Python socket and one task per connection.
+
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_actors::supervision_tree::DynamicWorkers;
+use starling_cluster::supervision::{Handle, Restart, RestartPolicy, TaskOwner, child};
+use starling_sdk::Mesh;
+use tokio::net::{UnixListener, UnixStream};
+
+use super::endpoints::EndpointTable;
+use super::session::SessionContext;
+use crate::config::Config;
+
+/// Name of the socket in the data directory.
+const DEFAULT_SOCKET: &str = "python.sock";
+/// Limit on registrations plus calls from Python.
+const MAX_CONNECTIONS: usize = 4_096;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Listens until the node leaves the cluster. A node that cannot bind the default path, which may
+/// be too long for a socket, runs without Python workers.
+pub(crate) async fn start(
+    config: &Config,
+    data_dir: &Path,
+    mesh: &Mesh,
+    workers: &DynamicWorkers,
+) -> io::Result<()> {
+    let configured = config.python_socket.clone();
+    let path = configured.unwrap_or_else(|| data_dir.join(DEFAULT_SOCKET));
+    let socket = match SocketFile::bind(&path).await {
+        Ok(socket) => Arc::new(socket),
+        Err(error) if config.python_socket.is_none() => {
+            tracing::warn!(path = %path.display(), %error, "Python workers cannot connect; pass --python-socket PATH");
+            return Ok(());
+        }
+        Err(error) => return Err(io::Error::other(format!("{}: {error}", path.display()))),
+    };
+    let supervisor = mesh
+        .supervisor()
+        .child_supervisor("python", RestartPolicy::without_escalation())
+        .await
+        .map_err(io::Error::other)?;
+    let context = Arc::new(SessionContext {
+        config: config.clone(),
+        endpoints: EndpointTable::new(mesh),
+        outbound_calls: mesh.extension(),
+        workers: workers.clone(),
+        supervisor: supervisor.clone(),
+    });
+    let factory = move || (PythonListener(socket.clone()), context.clone());
+    let handle = Handle::new();
+    let spec = child(
+        "socket",
+        "python-socket",
+        Restart::Permanent,
+        &handle,
+        factory,
+    );
+    supervisor.add(spec).await.map_err(io::Error::other)
+}
+
+/// A listening socket. Dropping it removes its file.
+struct SocketFile {
+    listener: UnixListener,
+    path: PathBuf,
+}
+
+impl SocketFile {
+    /// Replaces the socket of a dead process, but neither a live socket nor another kind of file.
+    async fn bind(path: &Path) -> io::Result<Self> {
+        if fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket())
+            && let Err(error) = UnixStream::connect(path).await
+            && error.kind() == ErrorKind::ConnectionRefused
+        {
+            fs::remove_file(path)?;
+        }
+        let socket = Self {
+            listener: UnixListener::bind(path)?,
+            path: path.to_owned(),
+        };
+        fs::set_permissions(path, Permissions::from_mode(0o600))?;
+        Ok(socket)
+    }
+
+    async fn accept_loop(self: Arc<Self>, context: Arc<SessionContext>) {
+        let connections = TaskOwner::isolated(MAX_CONNECTIONS);
+        let uid = rustix::process::geteuid().as_raw();
+        loop {
+            match self.listener.accept().await {
+                // The file mode does not stop a process that connected before the mode was set.
+                Ok((socket, _)) if !socket.peer_cred().is_ok_and(|peer| peer.uid() == uid) => {
+                    tracing::warn!("rejected a Python connection; run it as the node's user");
+                }
+                Ok((socket, _)) => {
+                    if !connections.spawner().spawn(context.clone().serve(socket)) {
+                        tracing::warn!(limit = MAX_CONNECTIONS, "too many Python connections");
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a Python connection");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+}
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        // The next start replaces a file that is left behind.
+        fs::remove_file(&self.path).ok();
+    }
+}
+
+/// Not `()`, which is serializable: `ractor_cluster` would advertise the actor, and peers would
+/// mistake it for the control actor.
+enum NoMessage {}
+
+impl ractor::Message for NoMessage {}
+
+struct PythonListener(Arc<SocketFile>);
+
+impl Actor for PythonListener {
+    type Msg = NoMessage;
+    type State = TaskOwner;
+    type Arguments = Arc<SessionContext>;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<NoMessage>,
+        context: Arc<SessionContext>,
+    ) -> Result<TaskOwner, ActorProcessingErr> {
+        let task = TaskOwner::new(1, &myself);
+        task.spawner().spawn(self.0.clone().accept_loop(context));
+        Ok(task)
+    }
+}

@@ -1,0 +1,16 @@
+//! Serves endpoints and models for Python processes, which connect to the node's Unix socket.
+//!
+//! A connection either makes one call or registers one handler, which stays registered until the
+//! connection closes. For each request to a handler, the node passes the process one end of a new
+//! socket pair. Every call thus has its own socket: the kernel's buffer provides backpressure, and
+//! closing the socket cancels the call.
+
+mod endpoints;
+mod engine;
+mod handler;
+mod listener;
+mod model;
+mod session;
+mod wire;
+
+pub(crate) use listener::start;

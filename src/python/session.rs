@@ -1,0 +1,189 @@
+//! Serves one connection from a Python process: a call, or a handler's registration.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use starling_actors::supervision_tree::DynamicWorkers;
+use starling_actors::worker::config::{EngineOptions, WorkerConfig};
+use starling_cluster::mesh::{Extension, Mesh};
+use starling_cluster::supervision::SupervisorHandle;
+use starling_cluster::transport::stream::RpcError;
+use starling_protocol::disagg::WorkerRole;
+use tokio::io::AsyncReadExt;
+use tokio::net::UnixStream;
+use tokio::net::unix::ReadHalf;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::endpoints::EndpointTable;
+use super::engine::ENGINE_NAME;
+use super::handler::{CallQueue, PythonHandler};
+use super::model::PythonModel;
+use super::wire::{Call, Frame, Hello, ServeEndpoint, ServeModel, VERSION, decode};
+use crate::config::Config;
+
+/// Time allowed for reading each opening message and for writing an error.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Time for a lost model's requests to deliver their errors before its worker stops.
+const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+/// Delays the node's shutdown until calls from Python finish. Each call holds a receiver.
+#[derive(Default)]
+pub(super) struct OutboundCalls(watch::Sender<()>);
+
+impl Extension for OutboundCalls {
+    fn before_leave<'a>(&'a self, _mesh: &'a Mesh, limit: Duration) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if timeout(limit, self.0.closed()).await.is_err() {
+                tracing::warn!("drain timed out with calls from Python in flight");
+            }
+        })
+    }
+}
+
+/// State shared by all connections.
+pub(super) struct SessionContext {
+    pub(super) config: Config,
+    pub(super) endpoints: Arc<EndpointTable>,
+    pub(super) outbound_calls: Arc<OutboundCalls>,
+    pub(super) workers: DynamicWorkers,
+    pub(super) supervisor: SupervisorHandle,
+}
+
+impl SessionContext {
+    pub(super) async fn serve(self: Arc<Self>, mut socket: UnixStream) {
+        let result = match read_hello(&mut socket).await {
+            Ok(Hello::Call(call)) => Box::pin(self.relay_call(call, &mut socket)).await,
+            Ok(Hello::ServeEndpoint(spec)) => self.serve_endpoint(spec, &mut socket).await,
+            Ok(Hello::ServeModel(spec)) => Box::pin(self.serve_model(spec, &mut socket)).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = result {
+            // If the write fails, the process still sees the socket close without an `End` frame.
+            drop(timeout(IO_TIMEOUT, Frame::Error(error).write(&mut socket)).await);
+        }
+    }
+
+    async fn relay_call(&self, call: Call, socket: &mut UnixStream) -> Result<(), RpcError> {
+        let _in_flight = self.outbound_calls.0.subscribe();
+        let request = read_message(socket).await?;
+        let time_limit = Duration::from_millis(call.timeout_ms.into()) + IO_TIMEOUT;
+        let (mut reader, mut writer) = socket.split();
+        let relay = async {
+            let mut responses = self.endpoints.call(call, request).await?;
+            while let Some(response) = responses.next().await {
+                Frame::Message(response?).write(&mut writer).await?;
+            }
+            Frame::End.write(&mut writer).await
+        };
+        tokio::select! {
+            // A caller that stopped reading may have half a frame, so no error can follow.
+            result = timeout(time_limit, relay) => result.unwrap_or(Ok(())),
+            _closed = reader.read_u8() => Ok(()),
+        }
+    }
+
+    async fn serve_endpoint(
+        &self,
+        spec: ServeEndpoint,
+        socket: &mut UnixStream,
+    ) -> Result<(), RpcError> {
+        let name = spec.name.clone();
+        let (handler, calls) = PythonHandler::new();
+        // `handler` stays alive so that the call queue remains open during the drain.
+        let replica = self.endpoints.register(spec, handler.clone())?;
+        self.run_handler(&name, socket, calls, replica.drain())
+            .await;
+        Ok(())
+    }
+
+    async fn serve_model(&self, spec: ServeModel, socket: &mut UnixStream) -> Result<(), RpcError> {
+        let name = spec.name.clone();
+        let (handler, calls) = PythonHandler::new();
+        let config = WorkerConfig {
+            model: Arc::new(PythonModel::load(spec, handler, &self.config).await?),
+            engine: ENGINE_NAME.to_owned(),
+            count: 1,
+            role: WorkerRole::Both,
+        };
+        let options = EngineOptions {
+            kv_events_disabled: true,
+            ..EngineOptions::default()
+        };
+        let starting = self.workers.start(&self.supervisor, &config, options);
+        let worker = starting.await?;
+        self.run_handler(&name, socket, calls, worker.drain()).await;
+        timeout(FAILURE_GRACE_PERIOD, worker.drain()).await.ok();
+        worker.stop().await;
+        Ok(())
+    }
+
+    /// Confirms a registration and forwards calls until the process is lost or has drained. The
+    /// process bounds its own drain by disconnecting.
+    async fn run_handler(
+        &self,
+        name: &str,
+        socket: &mut UnixStream,
+        calls: CallQueue,
+        drain: impl Future<Output = ()>,
+    ) {
+        tracing::info!(name, "Python handler registered");
+        let (mut reader, mut writer) = socket.split();
+        let forward = async {
+            Frame::End.write(&mut writer).await?;
+            calls.forward(writer.as_ref()).await
+        };
+        let monitor = async {
+            self.read_heartbeats(&mut reader).await?;
+            tokio::select! {
+                () = drain => Ok(()),
+                result = self.read_heartbeats(&mut reader) => result,
+            }
+        };
+        let result = tokio::select! {
+            result = forward => result,
+            result = monitor => result,
+        };
+        match result {
+            Ok(()) => tracing::info!(name, "Python handler drained"),
+            Err(error) => tracing::warn!(name, reason = error.message, "Python handler lost"),
+        }
+    }
+
+    /// Returns when the process asks to drain.
+    async fn read_heartbeats(&self, reader: &mut ReadHalf<'_>) -> Result<(), RpcError> {
+        let limit = self.config.engine_options.stall.timeout;
+        let stalled = |_| {
+            RpcError::unavailable(format!(
+                "no heartbeat within --engine-stall-timeout-secs ({limit:?}); move blocking code off the event loop"
+            ))
+        };
+        loop {
+            let frame = timeout(limit, Frame::read(reader)).await;
+            if let Frame::End = frame.map_err(stalled)?? {
+                return Ok(());
+            }
+        }
+    }
+}
+
+async fn read_hello(socket: &mut UnixStream) -> Result<Hello, RpcError> {
+    let version: u32 = decode(&read_message(socket).await?)?;
+    if version != VERSION {
+        return Err(RpcError::invalid(format!(
+            "the starling-mesh package uses protocol {version}, but the node uses {VERSION}; install both from one release"
+        )));
+    }
+    decode(&read_message(socket).await?)
+}
+
+async fn read_message(socket: &mut UnixStream) -> Result<Bytes, RpcError> {
+    let frame = timeout(IO_TIMEOUT, Frame::read(socket)).await;
+    match frame.map_err(|_| RpcError::unavailable("timed out reading the request"))?? {
+        Frame::Message(payload) => Ok(payload),
+        _ => Err(RpcError::invalid("expected a message frame")),
+    }
+}
