@@ -6,8 +6,6 @@ import pytest
 
 from harness import Cluster
 
-LOG_TAIL_LINES = 60
-
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--record", action="store_true", help="rewrite recordings/ from real engines")
@@ -45,6 +43,5 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     if report.failed:
         for cluster in Cluster.active:
             for process in cluster.processes:
-                lines = process.log_file.read_text(errors="replace").splitlines()
-                report.sections.append((process.log_file.name, "\n".join(lines[-LOG_TAIL_LINES:])))
+                report.sections.append((process.log_file.name, process.log_tail()))
     return report

@@ -34,7 +34,12 @@ REMOTE = {"vllm", "sglang", "llama.cpp", "openai"}
 ALL = IN_PROCESS | REMOTE
 REAL_MODEL = ALL - {"simulated"}
 KV_EVENTS = IN_PROCESS | {"vllm", "sglang"}
-SERVERS = {"vllm": Vllm, "sglang": Sglang, "llama.cpp": LlamaCpp, "openai": LlamaCpp}
+SERVERS: dict[str, type[Engine]] = {
+    "vllm": Vllm,
+    "sglang": Sglang,
+    "llama.cpp": LlamaCpp,
+    "openai": LlamaCpp,
+}
 
 # The model continues these prompts with a wide margin, so rounding does not change the output.
 COUNT = "1, 2, 3, 4,"

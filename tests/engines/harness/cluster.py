@@ -38,9 +38,12 @@ class Cluster:
         self.active.append(self)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: object, *_: object) -> None:
         self.active.remove(self)
         for process in reversed(self.processes):
+            # A fixture that fails unwinds before pytest can add the logs to its report.
+            if error_type:
+                print(f"{process.log_file.name}:\n{process.log_tail()}")
             process.close()
         shutil.rmtree(self.dir)
 

@@ -15,6 +15,7 @@ T = TypeVar("T")
 START_TIMEOUT_S = 900
 WAIT_TIMEOUT_S = 120
 PORT_RANGE_SIZE = 8
+LOG_TAIL_LINES = 60
 
 _port_locks: list[socket.socket] = []
 
@@ -76,6 +77,9 @@ class Process:
     def log(self) -> str:
         """Returns the output since the latest start."""
         return self.log_file.read_bytes()[self._log_offset :].decode(errors="replace")
+
+    def log_tail(self) -> str:
+        return "\n".join(self.log_file.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:])
 
     def is_running(self) -> bool:
         return self.child.poll() is None

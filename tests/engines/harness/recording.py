@@ -80,7 +80,7 @@ class _Server(ThreadingHTTPServer, Client, ABC):
         self._file = RECORDINGS / f"{kind}.jsonl"
         self._lock = threading.Lock()
         self._exchanges: list[Exchange] = []
-        self._events = zmq.Context.instance().socket(socket_type)
+        self._events: zmq.Socket[bytes] = zmq.Context.instance().socket(socket_type)
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
     @abstractmethod
