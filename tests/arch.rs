@@ -85,6 +85,7 @@ const RUNTIME_CRATES: &[&str] = &[
 /// simulated and tested deterministically.
 const IO_FREE: &[&str] = &[
     "actors/backends/remote/src/kv_events",
+    "actors/backends/remote/src/native_disagg/cache_epochs.rs",
     "actors/backends/remote/src/protocol",
     "actors/backends/remote/src/sequence.rs",
     "actors/backends/remote/src/server_metrics.rs",
