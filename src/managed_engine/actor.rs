@@ -2,15 +2,15 @@
 //! supervisor restarts both.
 
 use std::io;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use starling_cluster::supervision::FailureSignal;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -48,6 +48,8 @@ pub(super) struct RunningEngine {
     /// the pipe. Both finish when the whole engine has exited.
     tasks: JoinSet<()>,
     log_tail: oneshot::Receiver<String>,
+    /// Requests SIGTERM for the top process. Closes when that process has exited.
+    stop: mpsc::Sender<()>,
 }
 
 impl Actor for EngineProcess {
@@ -105,7 +107,7 @@ impl EngineProcess {
         let group = ProcessGroup::new(&self.runtime_dir)?;
         let (reader, writer) = io::pipe()?;
         let mut output = pipe::Receiver::from_owned_fd(reader.into())?;
-        let mut child = group.spawn(
+        let child = group.spawn(
             Command::new(&self.program)
                 .args(&self.args)
                 .envs([("PYTHONUNBUFFERED", "1"), ("NO_COLOR", "1")])
@@ -126,8 +128,9 @@ impl EngineProcess {
             }
             tail_sender.send(log.finish()).ok();
         }));
+        let (stop, stop_requested) = mpsc::channel(1);
         tasks.spawn(failure.monitor(async move {
-            let status = match child.wait().await {
+            let status = match wait_for_exit(child, stop_requested).await {
                 Ok(status) => status.to_string(),
                 Err(error) => error.to_string(),
             };
@@ -137,15 +140,34 @@ impl EngineProcess {
             group,
             tasks,
             log_tail,
+            stop,
         })
     }
+}
+
+/// Waits for `child`, and sends it SIGTERM on request.
+async fn wait_for_exit(mut child: Child, mut stop: mpsc::Receiver<()>) -> io::Result<ExitStatus> {
+    tokio::select! {
+        status = child.wait() => return status,
+        _ = stop.recv() => {}
+    }
+    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+        kill_process(pid, Signal::TERM)?;
+    }
+    child.wait().await
 }
 
 impl RunningEngine {
     /// Sends SIGTERM to every process, and SIGKILL after `grace`.
     async fn terminate(&mut self, grace: Duration) {
-        self.group.signal(Signal::TERM);
-        if timeout(grace, self.wait()).await.is_ok() {
+        let graceful = async {
+            // Stop the top process first: SGLang treats a subprocess that exits earlier as a crash.
+            self.stop.try_send(()).ok();
+            self.stop.closed().await;
+            self.group.signal(Signal::TERM);
+            self.wait().await;
+        };
+        if timeout(grace, graceful).await.is_ok() {
             return;
         }
         tracing::warn!(

@@ -67,6 +67,7 @@ def test_one_command_serves_and_drains_on_ctrl_c(cluster: Cluster, engine: type[
     assert stream.finish().usage["completion_tokens"] == 16
     wait_until(lambda: not session_members(node), "all processes to exit")
     assert node.child.wait() == 0
+    assert "crashed" not in node.log()
     assert ENGINE_KEY not in node.log()
 
 
