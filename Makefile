@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs every test. `make help` lists the other targets.
-.PHONY: up test test-engines record-engines chaos valgrind miri model bench lint fmt doc docs-reference ci help
+.PHONY: up test test-engines record-engines test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -15,6 +15,9 @@ test-engines:   ## install pinned vLLM, SGLang and llama.cpp, and test against t
 
 record-engines: ## record the vLLM and SGLang traffic that `make test` replays
 	@scripts/test_engines.sh --record -k test_conformance -m "vllm or sglang"
+
+test-gpu:       ## run the CUDA and KV connector tests on an NVIDIA GPU; see docs/gpu.md
+	@scripts/test_gpu.sh $(ARGS)
 
 chaos:          ## kill, terminate and freeze nodes under streaming load: 3 seeds, 75 s each
 	for seed in 1 2 3; do STARLING_CHAOS_SEED=$$seed STARLING_CHAOS_SECONDS=75 \

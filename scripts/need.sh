@@ -32,7 +32,6 @@ for prerequisite in "$@"; do
         ;;
     cc) need 'command -v cc' build-essential 'a C compiler' ;;
     nextest) cargo nextest --version >/dev/null 2>&1 || cargo install cargo-nextest --locked ;;
-    c++) need 'command -v c++' g++ 'a C++ compiler' ;;
     chromium) need 'command -v chromium-headless-shell' chromium-headless-shell 'headless Chromium' ;;
     ip) need 'command -v ip' iproute2 'the ip command' ;;
     kill) need 'env kill -l' procps 'the kill command' ;;

@@ -79,7 +79,7 @@ impl CudaEngineMemory {
             };
             status.result()
         });
-        // Enqueued copies cannot be canceled, so this wait has no deadline and also follows a failure.
+        // Enqueued copies cannot be canceled, so wait without a deadline, even after a failure.
         // SAFETY: `stream_guard` keeps the stream alive.
         let completed = unsafe { result::stream::synchronize(stream) };
         enqueued.and(completed).operation("copy KV pages")

@@ -7,8 +7,8 @@
 //! Copies use the GPU's copy engines. A gather kernel would need fewer driver calls, but kernels of
 //! different processes are time-sliced, so it would stall the engine's forward pass.
 //!
-//! The driver is loaded at run time, so the crate builds without CUDA. **The crate is tested against
-//! a stub driver and has never run on a GPU**; see `docs/gpu.md`.
+//! The driver is loaded at run time, so the crate builds without CUDA. **The crate is tested
+//! against a stub driver and has never run on a GPU**; see `docs/gpu.md`.
 
 mod device;
 mod engine_memory;

@@ -1,7 +1,7 @@
 //! Reference counting for driver resources that a process may hold only once.
 //!
-//! Resources are created and destroyed under one lock. With a map of `Weak` pointers, a thread could
-//! create a resource again while another thread is still destroying it, which the driver rejects.
+//! Resources are created and destroyed under one lock. With a map of `Weak` pointers, a thread
+//! could create a resource again while another is still destroying it, which the driver rejects.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
