@@ -110,17 +110,22 @@ def prerequisites(binary):
             "supervision::hung_external_server",
         ),
     ]
-    ucx_tests = ["package(starling-kv-transport) & test(/^tests::ucx/)", "binary(loopback) & !test(missing_library)"]
+    ucx_tests = [
+        "package(starling-kv-transport) & test(/^tests::ucx/)",
+        "package(starling-cuda) & test(over_ucx)",
+        "binary(loopback) & !test(missing_library)",
+        *system_tests("kv_transfer_faults::ucx_"),
+    ]
     browser_tests = system_tests("dashboard::dashboard_renders", "dashboard::dashboard_requires_login")
     namespace_tests = [
         "binary(system) & test(/^mesh_/) & !test(node_behind_port_forward)",
         *system_tests("key_rotation::key_rotation_leaks_no_names", "kv_transfer_faults::partition_kill_or_freeze"),
+        *system_tests("kv_transfer_faults::ucx_"),
     ]
     return [
         Prerequisite("UCX", probe_ucx, ucx_tests, "ucx"),
         Prerequisite("Chromium", probe_chromium, browser_tests, "chromium"),
         Prerequisite("network namespaces", probe_namespaces, namespace_tests, "ip"),
-        Prerequisite("C++ compiler", lambda: output("c++", "--version"), ["test(kernels_match_host_copy)"], "c++"),
         Prerequisite("IPv6", probe_ipv6, ["test(dual_stack_socket_supports_ipv4)"]),
         Prerequisite("hub", probe_hub, system_tests("model_download::fetch_for_remote_engine")),
         Prerequisite("model", fetch_model, model_tests),

@@ -195,6 +195,8 @@ pub struct Config {
     pub kv_transport: Option<TransportKind>,
     /// Path to a UCX library that overrides the system one.
     pub ucx_lib: Option<PathBuf>,
+    /// Transports that UCX may use, in `UCX_TLS` syntax.
+    pub ucx_tls: Option<String>,
     /// Maximum sequences per batch, 1 to 1024. `None` uses the engine's default.
     pub max_num_seqs: Option<u32>,
     /// Maximum queued sequences per worker, 1 to 65,536.
@@ -319,6 +321,7 @@ impl Config {
             kv_disk_size: parser.bytes("kv-disk-size", 1 << 20..=1 << 50)?,
             kv_transport: parser.transport()?,
             ucx_lib: parser.path("ucx-lib")?,
+            ucx_tls: parser.parse_optional("ucx-tls")?,
             max_num_seqs,
             max_num_waiting_seqs: narrow(parser.number("max-num-waiting-seqs", 1..=65_536)?),
             max_num_batched_tokens,

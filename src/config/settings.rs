@@ -229,6 +229,9 @@ settings! {
         "ucx-lib" "FILE" default "<the system library>"
             "Path to libucp.so.0; the other UCX libraries must be in the same directory"
             "a path to libucp.so.0";
+        "ucx-tls" "LIST" default "<all but tcp and cma>"
+            "Transports that UCX may use; replaces UCX_TLS. UCX is unauthenticated, so enable tcp only on a trusted network"
+            "a list in UCX_TLS syntax, for example rc,sm or tcp";
     }
     "Routing" {
         "policy" "POLICY" default "starling"

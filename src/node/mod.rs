@@ -249,6 +249,7 @@ impl Node {
         });
         let ucx = UcxConfig {
             library: config.ucx_lib.clone(),
+            transports: config.ucx_tls.clone(),
             ..UcxConfig::default()
         };
         let options = NodeOptions {

@@ -78,6 +78,7 @@ struct Fixture {
     topology: Topology,
     gateway: Node,
     workers: [Node; 2],
+    worker_args: &'static [&'static str],
     /// A separate single-node cluster that produces the expected outputs.
     reference: Node,
     request_count: u64,
@@ -103,7 +104,12 @@ fn env_number(name: &str, default: u64) -> u64 {
         .unwrap_or(default)
 }
 
-async fn start_worker(topology: &Topology, worker_index: usize, gateway: &Node) -> Node {
+async fn start_worker(
+    topology: &Topology,
+    worker_index: usize,
+    gateway: &Node,
+    extra_args: &[&str],
+) -> Node {
     let (name, role) = WORKERS[worker_index];
     let args = ["--role", "worker", "--worker-role", role];
     topology
@@ -111,25 +117,26 @@ async fn start_worker(topology: &Topology, worker_index: usize, gateway: &Node) 
             worker_index + 1,
             name,
             Some(gateway),
-            &[&args[..], &SLOW_PREFILL_ARGS].concat(),
+            &[&args[..], &SLOW_PREFILL_ARGS, extra_args].concat(),
         )
         .await
 }
 
 impl Fixture {
-    async fn new(topology: Topology) -> Self {
+    async fn new(topology: Topology, worker_args: &'static [&'static str]) -> Self {
         let gateway = topology
             .start(0, "gateway", None, &["--role", "router,gateway"])
             .await;
         let workers = [
-            start_worker(&topology, 0, &gateway).await,
-            start_worker(&topology, 1, &gateway).await,
+            start_worker(&topology, 0, &gateway, worker_args).await,
+            start_worker(&topology, 1, &gateway, worker_args).await,
         ];
         let reference = topology.cluster().up("reference", &SLOW_PREFILL_ARGS).await;
         let mut fixture = Self {
             topology,
             gateway,
             workers,
+            worker_args,
             reference,
             request_count: 0,
             baseline_latency: Duration::from_secs(1),
@@ -214,7 +221,7 @@ impl Fixture {
             (Fault::Kill, topology) => {
                 self.workers[worker_index].child.wait().await.unwrap();
                 self.workers[worker_index] =
-                    start_worker(topology, worker_index, &self.gateway).await;
+                    start_worker(topology, worker_index, &self.gateway, self.worker_args).await;
             }
             (Fault::Freeze, _) => self.workers[worker_index].signal("CONT").await,
             (Fault::Partition, Topology::Namespaces(namespaces)) => namespaces.heal(),
@@ -291,8 +298,7 @@ impl Fixture {
 }
 
 /// Injects one fault per run, cycling through both workers and all `kinds`.
-async fn run_fault_schedule(topology: Topology, kinds: &[Fault], default_runs: u64) {
-    let mut fixture = Fixture::new(topology).await;
+async fn run_fault_schedule(mut fixture: Fixture, kinds: &[Fault], default_runs: u64) {
     let runs = env_number("STARLING_TRANSFER_FAULTS", default_runs);
     let first_seed = env_number("STARLING_TRANSFER_SEED", 1);
     let mut slowest = [Duration::ZERO; 2];
@@ -338,16 +344,24 @@ async fn run_fault_schedule(topology: Topology, kinds: &[Fault], default_runs: u
 #[tokio::test(flavor = "multi_thread")]
 async fn kill_or_freeze_during_transfer_leaks_nothing() {
     let topology = Topology::Loopback(Cluster::new().await);
-    run_fault_schedule(topology, &[Fault::Kill, Fault::Freeze], 4).await;
+    let fixture = Fixture::new(topology, &[]).await;
+    run_fault_schedule(fixture, &[Fault::Kill, Fault::Freeze], 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn partition_kill_or_freeze_during_transfer_leaks_nothing() {
     let namespaces = NetworkCluster::new(3).await;
     run_fault_schedule(
-        Topology::Namespaces(namespaces),
+        Fixture::new(Topology::Namespaces(namespaces), &[]).await,
         &[Fault::Partition, Fault::Freeze, Fault::Kill],
         6,
     )
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ucx_between_hosts_survives_killed_peers() {
+    let topology = Topology::Namespaces(NetworkCluster::new(3).await);
+    let fixture = Fixture::new(topology, &["--kv-transport", "ucx", "--ucx-tls", "tcp"]).await;
+    run_fault_schedule(fixture, &[Fault::Kill], 2).await;
 }

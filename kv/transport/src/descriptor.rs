@@ -34,8 +34,6 @@ pub enum TransportKind {
     Ucx,
     /// TCP sockets.
     Tcp,
-    /// Device memory.
-    Cuda,
     /// A transport added by a newer version.
     #[serde(other)]
     Unknown,
@@ -49,7 +47,6 @@ impl TransportKind {
             Self::Shm => "shm",
             Self::Ucx => "ucx",
             Self::Tcp => "tcp",
-            Self::Cuda => "cuda",
             Self::Unknown => "unknown",
         }
     }

@@ -162,8 +162,18 @@ impl Fabric {
         let id = self.host.register(region)?;
         self.transports
             .iter()
-            .try_for_each(|transport| transport.register(id, region))?;
+            .try_for_each(|transport| transport.register(id, region))
+            .inspect_err(|_| self.deregister(id))?;
         Ok(id)
+    }
+
+    /// Rejects new transfers of a region and releases it. Running transfers keep the memory mapped,
+    /// but may fail. Unpinning a large region can block for seconds.
+    pub fn deregister(&self, id: RegionId) {
+        self.host.deregister(id);
+        for transport in &self.transports {
+            transport.deregister(id);
+        }
     }
 
     /// Builds the descriptor that a peer needs to access `region`.

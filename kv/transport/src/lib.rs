@@ -79,6 +79,9 @@ pub trait Transport: fmt::Debug + Send + Sync {
         Ok(())
     }
 
+    /// Releases what [`Transport::register`] acquired.
+    fn deregister(&self, _id: RegionId) {}
+
     /// Returns the address for `region`, or `None` if this transport cannot serve it.
     fn address(&self, region: RegionId) -> Option<String>;
 

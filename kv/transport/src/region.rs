@@ -282,8 +282,8 @@ impl Region {
         Some(())
     }
 
-    /// Returns the [`page_checksum`] of a range without copying it, or `None` if the range is out of
-    /// bounds or cannot be [locked](Region::lock).
+    /// Returns the [`page_checksum`] of a range without copying it, or `None` if the range is out
+    /// of bounds or cannot be [locked](Region::lock).
     pub fn checksum(&self, offset: u64, len: u64) -> Option<u64> {
         let range = offset..offset.checked_add(len)?;
         let guard = self.lock(vec![range.clone()], Vec::new()).ok()?;

@@ -41,6 +41,8 @@ struct OneSidedAccess {
     /// released.
     push: Option<(RegionGuard, Request)>,
     grant: GrantGuard,
+    /// Keeps the memory mapped if the region is deregistered during the transfer.
+    _region: Region,
 }
 
 impl OneSidedAccess {
@@ -154,7 +156,7 @@ impl Connection {
             match request.op {
                 Op::OpenWorker => self.open_worker(&request, &mut worker)?,
                 Op::MessagePull | Op::MessagePush => {
-                    self.transfer_messages(&request, worker.as_deref())?
+                    self.transfer_messages(&request, &mut worker)?
                 }
                 Op::Pull => self.pull(&request)?,
                 Op::Push => self.push(&request)?,
@@ -269,9 +271,9 @@ impl Connection {
     fn transfer_messages(
         &self,
         request: &Request,
-        worker: Option<&dyn PeerWorker>,
+        worker_slot: &mut Option<Box<dyn PeerWorker>>,
     ) -> Result<(), TransferError> {
-        let worker = worker.ok_or(PeerRejection::Malformed)?;
+        let worker = worker_slot.as_deref().ok_or(PeerRejection::Malformed)?;
         let (region, grant) = match self.authorize(request) {
             Ok(authorized) => authorized,
             Err(reason) => return self.reject(reason),
@@ -296,14 +298,23 @@ impl Connection {
         } else {
             worker.send(&transfer)
         };
-        let outcome = result.and_then(|()| check_lease());
-        drop(grant);
-        match &outcome {
-            Ok(()) | Err(TransferError::Checksum { .. } | TransferError::Rejected(_)) => {
-                self.respond(outcome.as_ref().copied(), 0)
+        let Err(error) = result.and_then(|()| check_lease()) else {
+            drop(grant);
+            return self.respond(Ok(()), 0);
+        };
+        let reported = match error {
+            TransferError::Checksum { .. } | TransferError::Rejected(_) => {
+                self.respond(Err(&error), 0)
             }
-            Err(error) => Err(error.clone()),
+            _ => Err(error),
+        };
+        if !is_push {
+            // Pending sends read the pages until the worker is destroyed, so the grant must outlive
+            // the worker.
+            *worker_slot = None;
         }
+        drop(grant);
+        reported
     }
 
     /// Write-locks the pages of a push. Overlapping pages are a protocol violation and close the
@@ -335,7 +346,11 @@ impl Connection {
             _ => None,
         };
         let lease_ms = remaining_lease_ms(&grant);
-        *one_sided = Some(OneSidedAccess { push, grant });
+        *one_sided = Some(OneSidedAccess {
+            push,
+            grant,
+            _region: region,
+        });
         self.respond(Ok(()), lease_ms)
     }
 
@@ -391,9 +406,13 @@ impl Connection {
                 Err(error) => return Err(error),
             }
         }
+        // The lease may have expired while the last segment was being received.
+        let outcome = grant
+            .check_valid(Instant::now())
+            .map_err(TransferError::from);
         drop(guard);
         drop(grant);
-        self.respond(Ok(()), 0)
+        self.respond(outcome.as_ref().copied(), 0)
     }
 
     fn map(&self, request: &Request) -> Result<(), TransferError> {

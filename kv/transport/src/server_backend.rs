@@ -44,7 +44,7 @@ pub(crate) trait PeerWorker {
         wait: &ServerWaitContext<'_>,
     ) -> Result<(), TransferError>;
 
-    /// Sends the pages, which are no longer read after this returns.
+    /// Sends the pages. After an error, they may still be read until the worker is dropped.
     fn send(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError>;
 
     /// Starts receiving into the pages that `guard` has write-locked.

@@ -1,11 +1,11 @@
 //! State of one KV transfer server (a *host*): its registered memory regions, the grants that let
 //! peers access them, and the shutdown signal.
 //!
-//! Peers refer to regions by index, so regions stay registered for the host's lifetime. The
+//! Region IDs are never reused, so a stale descriptor or grant cannot reach a newer region. The
 //! in-process transport finds its peers in a process-wide host registry.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -35,7 +35,8 @@ pub(crate) struct Host {
     pub(crate) connect_token: GrantToken,
     pub(crate) grants: Arc<GrantTable>,
     pub(crate) shutdown: ShutdownSignal,
-    regions: RwLock<Vec<Region>>,
+    regions: RwLock<HashMap<RegionId, Region>>,
+    next_region: AtomicU32,
     probe: Region,
 }
 
@@ -128,6 +129,7 @@ impl Host {
             grants,
             shutdown,
             regions: RwLock::default(),
+            next_region: AtomicU32::new(0),
             probe,
         });
         let mut hosts = HOSTS.lock();
@@ -147,15 +149,21 @@ impl Host {
         if regions.len() >= MAX_REGIONS {
             return Err(PeerRejection::Busy.into());
         }
-        regions.push(region.clone());
-        Ok(RegionId(regions.len() as u32 - 1))
+        let id = RegionId(self.next_region.fetch_add(1, Ordering::Relaxed));
+        regions.insert(id, region.clone());
+        Ok(id)
+    }
+
+    pub(crate) fn deregister(&self, id: RegionId) {
+        // Unmapping is slow, so the region is dropped after the lock is released.
+        let _region = self.regions.write().remove(&id);
     }
 
     pub(crate) fn region(&self, id: RegionId) -> Option<Region> {
         if id == PROBE_REGION {
             return Some(self.probe.clone());
         }
-        self.regions.read().get(id.0 as usize).cloned()
+        self.regions.read().get(&id).cloned()
     }
 
     /// Checks a request against its grant and the region's bounds. All transports go through this

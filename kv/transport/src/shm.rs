@@ -62,6 +62,10 @@ impl Transport for ShmTransport {
         Ok(())
     }
 
+    fn deregister(&self, id: RegionId) {
+        self.shared_regions.lock().retain(|shared| *shared != id);
+    }
+
     fn address(&self, region: RegionId) -> Option<String> {
         let is_shared = self.shared_regions.lock().contains(&region);
         is_shared.then(|| self.socket_name.clone())

@@ -102,8 +102,8 @@ impl Context {
     /// Registers host memory for remote access.
     ///
     /// # Safety
-    /// The `len` bytes at `start` must stay mapped until the registration and all workers reachable
-    /// by peers are dropped.
+    /// The `len` bytes at `start` must stay mapped until the registration is dropped and no peer
+    /// has an operation on them in progress.
     pub unsafe fn register(
         self: &Arc<Self>,
         start: *mut u8,

@@ -3,28 +3,40 @@
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use ractor::{ActorRef, RpcReplyPort};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskSpawner;
 use starling_kv_transport::{
-    Fabric, FabricConfig, GrantToken, HostId, Region, RegionDescriptor, RegionId, Session,
-    TransferError, TransportKind, TransportPreference,
+    Fabric, FabricConfig, GrantToken, HostId, RegionDescriptor, RegionId, Session, TransferError,
+    TransportKind, TransportPreference,
 };
 
+use super::connector::KvConnector;
 use super::message::{AgentMsg, OpenProducer};
 
 /// Size at which the session cache is cleared. Transfers in progress keep their sessions.
 const MAX_SESSIONS: usize = 1_024;
 
+/// How long an unused session stays cached. A shared-memory session maps the peer's whole pool, and
+/// so keeps the pool allocated after its worker has stopped.
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+
+struct CachedSession {
+    session: Arc<Session>,
+    last_used: Instant,
+}
+
 pub(super) struct DataPlane {
     pub(super) fabric: Arc<Fabric>,
-    regions: Vec<(Region, RegionId)>,
+    /// Registered pools. A connector lives as long as its worker or any of its leases.
+    regions: Vec<(Weak<KvConnector>, RegionId)>,
     /// Peers' read requests that are waiting for a local pool to be registered. Bounded by the
     /// semaphore permit that each holds.
     deferred: Vec<OpenProducer>,
-    sessions: HashMap<(HostId, RegionId), Arc<Session>>,
+    sessions: HashMap<(HostId, RegionId), CachedSession>,
 }
 
 impl DataPlane {
@@ -41,8 +53,11 @@ impl DataPlane {
     }
 
     /// Returns the ID of a local KV pool, or `None` if the pool is not registered yet.
-    pub(super) fn region_id(&self, region: &Region) -> Option<RegionId> {
-        let entry = self.regions.iter().find(|(known, _)| known.ptr_eq(region));
+    pub(super) fn region_id(&self, kv: &Arc<KvConnector>) -> Option<RegionId> {
+        let entry = self
+            .regions
+            .iter()
+            .find(|(known, _)| known.as_ptr() == Arc::as_ptr(kv));
         entry.map(|(_, id)| *id)
     }
 
@@ -54,19 +69,19 @@ impl DataPlane {
         tasks: &TaskSpawner,
         agent: ActorRef<AgentMsg>,
     ) {
-        let region = open.region().clone();
+        let kv = open.kv.clone();
         let in_progress = self
             .deferred
             .iter()
-            .any(|other| other.region().ptr_eq(&region));
+            .any(|other| Arc::ptr_eq(&other.kv, &kv));
         let fabric = self.fabric.clone();
         let register = async move {
-            let pool = region.clone();
+            let pool = kv.pool.memory.region.clone();
             let result = tokio::task::spawn_blocking(move || fabric.register(&pool))
                 .await
                 .unwrap_or_else(|error| Err(TransferError::Local(error.to_string())));
             agent
-                .send_message(AgentMsg::PoolRegistered { region, result })
+                .send_message(AgentMsg::PoolRegistered { kv, result })
                 .ok();
         };
         // If the task limit prevents spawning, `open` is dropped with its reply port, so its caller
@@ -80,27 +95,28 @@ impl DataPlane {
     /// requests.
     pub(super) fn finish_registration(
         &mut self,
-        region: &Region,
+        kv: &Arc<KvConnector>,
         id: Option<RegionId>,
     ) -> Vec<OpenProducer> {
-        self.regions.extend(id.map(|id| (region.clone(), id)));
+        self.regions.extend(id.map(|id| (Arc::downgrade(kv), id)));
         self.deferred
-            .extract_if(.., |open| open.region().ptr_eq(region))
+            .extract_if(.., |open| Arc::ptr_eq(&open.kv, kv))
             .collect()
     }
 
     /// Replies with a cached session, or connects on a blocking thread and reports the new session
     /// to `agent`.
     pub(super) fn connect(
-        &self,
+        &mut self,
         peer: RegionDescriptor,
         reply: RpcReplyPort<Result<Arc<Session>, TransferError>>,
         tasks: &TaskSpawner,
         agent: ActorRef<AgentMsg>,
     ) {
         let region = peer.region;
-        if let Some(session) = self.sessions.get(&(peer.host, region)) {
-            reply.send(Ok(session.clone())).ok();
+        if let Some(cached) = self.sessions.get_mut(&(peer.host, region)) {
+            cached.last_used = Instant::now();
+            reply.send(Ok(cached.session.clone())).ok();
             return;
         }
         let fabric = self.fabric.clone();
@@ -124,7 +140,24 @@ impl DataPlane {
         if self.sessions.len() >= MAX_SESSIONS {
             self.sessions.clear();
         }
-        self.sessions.insert((session.peer(), region), session);
+        let key = (session.peer(), region);
+        let last_used = Instant::now();
+        self.sessions
+            .insert(key, CachedSession { session, last_used });
+    }
+
+    /// Releases expired grants, idle sessions and the pools of stopped workers.
+    pub(super) fn sweep(&mut self, now: Instant) {
+        self.fabric.grants().remove_expired(now);
+        self.sessions
+            .retain(|_, cached| now < cached.last_used + SESSION_IDLE_TIMEOUT);
+        for (_, id) in self
+            .regions
+            .extract_if(.., |(kv, _)| kv.strong_count() == 0)
+        {
+            let fabric = self.fabric.clone();
+            tokio::task::spawn_blocking(move || fabric.deregister(id));
+        }
     }
 
     pub(super) fn evict_session(&mut self, host: HostId, region: RegionId) {
@@ -165,4 +198,31 @@ fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric,
         Err(_) => {}
     }
     Ok(fabric)
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_kv_transport::PROBE_REGION;
+
+    use super::*;
+
+    #[test]
+    fn idle_sessions_are_closed() {
+        let mut config = FabricConfig::new(HostId(rand::random()), GrantToken(rand::random()));
+        config.transports = vec![TransportKind::Mem];
+        let fabric = Arc::new(Fabric::start(config).unwrap());
+        let peer = fabric.describe(PROBE_REGION, 0).unwrap();
+        let session = Arc::new(fabric.connect_fastest(&peer).unwrap());
+        let mut data_plane = DataPlane {
+            fabric,
+            regions: Vec::new(),
+            deferred: Vec::new(),
+            sessions: HashMap::new(),
+        };
+        data_plane.cache_session(peer.region, session.clone());
+        data_plane.sweep(Instant::now());
+        assert_eq!(Arc::strong_count(&session), 2);
+        data_plane.sweep(Instant::now() + SESSION_IDLE_TIMEOUT);
+        assert_eq!(Arc::strong_count(&session), 1);
+    }
 }

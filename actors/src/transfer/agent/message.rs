@@ -16,7 +16,7 @@ use starling_cluster::transport::stream::RpcError;
 use starling_ids::AttemptId;
 use starling_kv::layout::KvLayout;
 use starling_kv_transport::{
-    GrantToken, HostId, Region, RegionDescriptor, RegionId, Session, TransferError,
+    GrantToken, HostId, RegionDescriptor, RegionId, Session, TransferError,
 };
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -45,7 +45,7 @@ pub(crate) enum AgentMsg {
     /// Reports that registering a local pool with the transports has finished, so the leases
     /// waiting for it can be opened.
     PoolRegistered {
-        region: Region,
+        kv: Arc<KvConnector>,
         result: Result<RegionId, TransferError>,
     },
     /// Updates a producer lease.
@@ -94,12 +94,6 @@ pub(crate) struct OpenProducer {
     pub(super) request: Box<LeaseRequest>,
     pub(super) permit: OwnedSemaphorePermit,
     pub(super) reply: RpcReplyPort<Result<ProducerLease, RpcError>>,
-}
-
-impl OpenProducer {
-    pub(super) fn region(&self) -> &Region {
-        &self.kv.pool.memory.region
-    }
 }
 
 /// An operation on a producer lease. On failure the reply port is dropped.

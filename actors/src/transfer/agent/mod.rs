@@ -98,8 +98,7 @@ impl AgentState {
             table.sweep(now);
             table.len() > 0
         });
-        let grants = self.data_plane.fabric.grants();
-        grants.remove_expired(Instant::now());
+        self.data_plane.sweep(Instant::now());
     }
 }
 
@@ -135,15 +134,15 @@ impl Actor for TransferAgent {
         // Failed replies leak nothing: a reply that opens a lease holds a guard, which closes the
         // lease when dropped.
         match message {
-            AgentMsg::OpenProducer(open) => match state.data_plane.region_id(open.region()) {
+            AgentMsg::OpenProducer(open) => match state.data_plane.region_id(&open.kv) {
                 Some(id) => state.open_producer(now, open, Ok(id)),
                 None => state
                     .data_plane
                     .start_registration(open, &state.tasks.spawner(), myself),
             },
-            AgentMsg::PoolRegistered { region, result } => {
+            AgentMsg::PoolRegistered { kv, result } => {
                 let id = result.as_ref().ok().copied();
-                for open in state.data_plane.finish_registration(&region, id) {
+                for open in state.data_plane.finish_registration(&kv, id) {
                     state.open_producer(now, open, result.clone());
                 }
             }

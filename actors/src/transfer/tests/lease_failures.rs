@@ -1,6 +1,7 @@
 //! Failures of KV transfer leases, which pin a worker's blocks while a peer reads them: expiry,
 //! stale attempts, disconnects and restarts.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
@@ -33,7 +34,7 @@ use crate::transfer::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, 
 /// invalid ones.
 struct TestConsumer<'a> {
     harness: &'a TestNode,
-    kv: std::sync::Arc<KvConnector>,
+    kv: Arc<KvConnector>,
     request: RequestId,
     spec: GenerateSpec,
 }
@@ -348,7 +349,7 @@ async fn layout_mismatch_is_rejected_and_worker_keeps_serving() {
 }
 
 /// Reserves four blocks and opens a consumer lease on them.
-async fn open_consumer(kv: &std::sync::Arc<KvConnector>) -> impl Future<Output = impl Sized> {
+async fn open_consumer(kv: &Arc<KvConnector>) -> impl Future<Output = impl Sized> {
     let reserved = kv
         .engine
         .reserve_blocks(Vec::new(), Default::default(), 4)
@@ -429,5 +430,43 @@ async fn agent_restart_releases_blocks_and_ignores_stale_guards() {
     assert_eq!(lease_counts(&harness), (1, 1));
     drop((producer, consumer));
     wait_until_released(&harness).await;
+    harness.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_restart_drops_the_connector() {
+    let harness = TestNode::with_model("pool-restart", simulated_model(), 1).await;
+    let peer = TestConsumer::new(&harness, "pool").await;
+    let lease = peer.kv.open_producer_lease(peer.lease_request(1)).await;
+    let connector = Arc::downgrade(&peer.kv);
+    drop((lease.unwrap(), peer));
+
+    let actors = harness.mesh.actor_registry();
+    assert!(actors.inject_panic("workers/0").await);
+    eventually("the connector is dropped", || connector.strong_count() == 0).await;
+    harness.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dropping_the_connector_unmaps_its_pool() {
+    let harness = TestNode::with_model("pool-unmap", simulated_model(), 1).await;
+    let peer = TestConsumer::new(&harness, "pool").await;
+    let mut pool = peer.kv.pool.clone();
+    pool.memory.region = starling_kv_transport::Region::shared("dropped-pool", 4096).unwrap();
+    let kv = Arc::new(KvConnector::new(
+        peer.kv.peer_id.clone(),
+        pool,
+        peer.kv.engine.clone(),
+        peer.kv.agent.clone(),
+    ));
+    let is_mapped = || {
+        let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
+        maps.contains("memfd:dropped-pool")
+    };
+    // The first lease registers the pool.
+    drop(kv.open_producer_lease(peer.lease_request(1)).await.unwrap());
+    assert!(is_mapped());
+    drop(kv);
+    eventually("the pool is unmapped", || !is_mapped()).await;
     harness.shutdown().await;
 }

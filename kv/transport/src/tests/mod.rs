@@ -8,6 +8,7 @@ mod grants;
 mod memory;
 mod peer_process;
 mod protocol;
+mod server;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -579,10 +580,10 @@ fn check_locked_pages(case: TransportCase) {
 }
 
 macro_rules! suite {
-    ($($name:ident = $kind:ident, $one_sided:literal);*) => {$(
+    ($($name:ident = $kind:ident, $ucx_transports:expr, $one_sided:literal);*) => {$(
         mod $name {
             use super::*;
-            const CASE: TransportCase = TransportCase { kind: TransportKind::$kind, ucx_transports: None, one_sided: $one_sided };
+            const CASE: TransportCase = TransportCase { kind: TransportKind::$kind, ucx_transports: $ucx_transports, one_sided: $one_sided };
 
             #[test]
             fn pull_and_push_round_trip() {
@@ -639,19 +640,64 @@ macro_rules! suite {
     )*};
 }
 
-suite!(tcp = Tcp, false; shm = Shm, false; ucx = Ucx, false; ucx_one_sided = Ucx, true);
+suite!(
+    tcp = Tcp, None, false;
+    shm = Shm, None, false;
+    ucx = Ucx, None, false;
+    ucx_one_sided = Ucx, None, true;
+    // `one_sided` makes the peer count as another machine.
+    ucx_over_tcp = Ucx, Some("tcp"), true
+);
 
-/// UCX over TCP is off by default because a peer reset aborts the process, but works between
-/// healthy peers.
+/// UCX aborts only if a reset hits a send, so one reset proves little.
 #[test]
-fn ucx_over_tcp_round_trips() {
-    for one_sided in [false, true] {
-        check_round_trip(TransportCase {
-            kind: TransportKind::Ucx,
-            ucx_transports: Some("tcp"),
-            one_sided,
-        });
+fn ucx_over_tcp_survives_repeated_connection_resets() {
+    let mut fixture = Fixture::new(TransportCase {
+        kind: TransportKind::Ucx,
+        ucx_transports: Some("tcp"),
+        one_sided: true,
+    });
+    fixture
+        .peer
+        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    for _ in 0..50 {
+        let mut batch = long_batch(
+            &fixture.local,
+            &fixture.peer.descriptor,
+            Direction::Pull,
+            token(1),
+        );
+        batch.pages.truncate(64);
+        // The first page fails verification, so the client closes its socket with data unread.
+        let transfer = fixture
+            .session
+            .submit(batch.with_checksums(Checksums::Pages(vec![0; 64])));
+        assert_eq!(transfer.wait(), Err(TransferError::Checksum { page: 0 }));
     }
+    fixture.assert_pull_succeeds();
+    fixture.peer.wait_until_released(&[1]);
+}
+
+#[test]
+fn ucx_and_shm_release_deregistered_regions() {
+    let case = TransportCase {
+        kind: TransportKind::Ucx,
+        ucx_transports: None,
+        one_sided: false,
+    };
+    let fabric = fabric_for(1, case);
+    for index in 0..=MAX_REGIONS as u32 {
+        let id = fabric
+            .register(&Region::shared("deregistered", 4096).unwrap())
+            .unwrap();
+        assert_eq!(id, RegionId(index), "IDs are not reused");
+        fabric.deregister(id);
+        assert_eq!(
+            fabric.describe(id, 0),
+            Err(PeerRejection::UnknownRegion.into())
+        );
+    }
+    assert!(!server::is_mapped("deregistered"));
 }
 
 fn in_process_pair() -> (Fabric, Fabric, Region, RegionDescriptor) {

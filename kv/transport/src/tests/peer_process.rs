@@ -223,10 +223,7 @@ fn child_command(test: &str, case: TransportCase) -> Command {
         "--ignored",
         "--nocapture",
     ]);
-    command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
     if case.kind == TransportKind::Ucx {
         command.env(UCX_TRANSPORTS_ENV, case.ucx_transports.unwrap_or_default());
     }

@@ -1,5 +1,4 @@
-//! Transfers pages (byte ranges of KV memory) as UCX active messages between processes on one
-//! machine.
+//! Transfers pages (byte ranges of KV memory) as UCX active messages, over shared memory or TCP.
 //!
 //! Without hardware support, UCX emulates RMA with messages, and verification needs a second pass
 //! over the data. Explicit messages let the receiver copy and hash from UCX's buffer in one pass.

@@ -166,8 +166,9 @@ impl TransportClient for UcxClient {
             .find(|(id, ..)| *id == batch.remote)
             .ok_or(PeerRejection::UnknownRegion)?;
         // Declared before `connection`, so that after an error pending operations end before their
-        // pages are unlocked.
+        // pages are unlocked or deregistered.
         let mut guard;
+        let registration = self.backend.registration(&batch.local);
         let is_open = |connection: &UcxConnection| !is_closed(connection.socket.as_fd());
         let connection = match self.connection.take().filter(is_open) {
             Some(connection) => connection,
@@ -199,7 +200,6 @@ impl TransportClient for UcxClient {
             Ok(control) => control,
             Err(error) => return Err(self.handle_rejection(connection, error)),
         };
-        let registration = self.backend.registration(&batch.local);
         let transfer = RmaTransfer {
             batch,
             progress,

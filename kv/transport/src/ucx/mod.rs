@@ -1,18 +1,22 @@
-//! UCX transport: one-sided RMA between machines, and active messages within one machine.
+//! UCX transport: one-sided RMA over RDMA networks, and active messages over shared memory and TCP.
 //!
 //! A TCP control connection carries a message before and after each batch of copies. These let the
 //! memory's owner authorize the batch and track that the memory is in use. The connection also
 //! detects peer failure, which UCX alone reports late or never. Each connection has its own UCX
 //! worker on both sides, and a failed endpoint is never reused.
 //!
+//! # UCX over TCP
+//!
+//! UCX aborts the process if a peer resets a TCP connection during an emulated RMA read (seen in
+//! 1.13 and 1.22) or a zero-copy send (seen in 1.13). Buffered active messages survive a reset, so
+//! enabling TCP turns off both RMA and zero-copy sends.
+//!
 //! # Security
 //!
 //! UCX has no authentication. A remote key exposes its whole memory region, so keys are sent only
 //! in the `RegionDescriptor`, over an authenticated connection. A process that can reach a worker
 //! can write anywhere in that worker's process. UCX over TCP is therefore disabled unless
-//! [`UcxConfig::transports`] enables it: any machine on the network could connect, and UCX 1.13 and
-//! 1.22 abort the owner's process if a peer resets the connection mid-read. The `tcp` transport has
-//! neither problem.
+//! [`UcxConfig::transports`] enables it, because any machine on the network could connect.
 
 mod active_message;
 mod address;
@@ -65,7 +69,8 @@ pub struct UcxConfig {
     /// UCX transports in `UCX_TLS` syntax; the environment variable is ignored. `None` enables all
     /// but TCP and CMA.
     pub transports: Option<String>,
-    /// Uses one-sided operations for same-machine peers too. Useful with hardware support.
+    /// Uses one-sided operations for same-machine peers too. Useful with hardware support. Ignored
+    /// if `transports` enables TCP.
     pub one_sided: bool,
 }
 
@@ -78,6 +83,7 @@ pub struct UcxTransport {
     /// This machine's kernel boot ID. Peers with the same ID are local and use active messages.
     /// Empty if one-sided mode is forced.
     boot_id: String,
+    tcp_enabled: bool,
 }
 
 /// UCX context and memory registrations shared by all sessions.
@@ -108,13 +114,31 @@ fn classify_error(error: UcxError) -> TransferError {
 
 /// UCX options, without the `UCX_` prefix. Shared-memory transports need `MM_ERROR_HANDLING` to
 /// accept endpoints with peer error handling.
-fn options(config: &UcxConfig) -> [(&'static str, &str); 3] {
+fn options(config: &UcxConfig) -> Vec<(&'static str, &str)> {
     let transports = config.transports.as_deref().unwrap_or(DEFAULT_TRANSPORTS);
-    [
+    let mut options = vec![
         ("TLS", transports),
         ("MM_ERROR_HANDLING", "y"),
         ("MM_SEG_SIZE", SHM_SEGMENT_BYTES),
-    ]
+    ];
+    if enables_tcp(transports) {
+        // See "UCX over TCP" in the module docs.
+        options.push(("ZCOPY_THRESH", "inf"));
+    }
+    options
+}
+
+/// Whether a `UCX_TLS` value lets UCX send data over TCP. A leading `^` makes the value a deny
+/// list, and a backslash turns off alias expansion for a name.
+fn enables_tcp(transports: &str) -> bool {
+    let lists_tcp = |list: &str| {
+        list.split(',')
+            .any(|name| matches!(name, "tcp" | "\\tcp" | "all"))
+    };
+    match transports.strip_prefix('^') {
+        Some(denied) => !lists_tcp(denied),
+        None => lists_tcp(transports),
+    }
 }
 
 impl UcxTransport {
@@ -141,6 +165,7 @@ impl UcxTransport {
             }),
             control,
             boot_id,
+            tcp_enabled: config.transports.as_deref().is_some_and(enables_tcp),
         };
         if let Some(probe) = host.region(PROBE_REGION) {
             ucx.register(PROBE_REGION, &probe)?;
@@ -185,7 +210,7 @@ impl Transport for UcxTransport {
 
     fn register(&self, id: RegionId, region: &Region) -> Result<(), TransferError> {
         // SAFETY: `RegisteredRegion` keeps the mapping alive until it is deregistered, and every
-        // worker holds the backend that owns both.
+        // transfer holds the region until its operations complete or its worker is destroyed.
         let memory = unsafe { self.backend.context.register(region.base(), region.len()) }
             .map_err(local_error)?;
         self.backend.regions.lock().push(RegisteredRegion {
@@ -194,6 +219,14 @@ impl Transport for UcxTransport {
             region: region.clone(),
         });
         Ok(())
+    }
+
+    fn deregister(&self, id: RegionId) {
+        let mut regions = self.backend.regions.lock();
+        let removed = regions.extract_if(.., |entry| entry.id == id).next();
+        // Unpinning is slow, so release the lock first.
+        drop(regions);
+        drop(removed);
     }
 
     fn address(&self, region: RegionId) -> Option<String> {
@@ -218,7 +251,8 @@ impl Transport for UcxTransport {
         let backend = Arc::clone(&self.backend);
         let control = ucx_address.control;
         let connect_token = peer.connect_token;
-        let use_messages = !self.boot_id.is_empty() && peer.boot_id == self.boot_id;
+        let use_messages =
+            self.tcp_enabled || (!self.boot_id.is_empty() && peer.boot_id == self.boot_id);
         Session::start(TransportKind::Ucx, peer.host, move || {
             UcxClient::new(backend, control, connect_token, windows, use_messages)
         })

@@ -1,4 +1,4 @@
-//! Property tests for RMA planning and UCX address parsing.
+//! Tests for RMA planning and for parsing UCX addresses and transport lists.
 
 use proptest::prelude::*;
 
@@ -9,6 +9,16 @@ use crate::batch::Page;
 fn window() -> impl Strategy<Value = RmaWindow> {
     (any::<u64>(), prop::collection::vec(any::<u8>(), 1..60))
         .prop_map(|(base, key)| RmaWindow { base, key })
+}
+
+#[test]
+fn tcp_is_detected_in_allow_and_deny_lists() {
+    for transports in ["tcp", "rc,tcp", "\\tcp", "all", "^cma"] {
+        assert!(super::enables_tcp(transports), "{transports}");
+    }
+    for transports in [super::DEFAULT_TRANSPORTS, "rc,sm", "^cma,tcp"] {
+        assert!(!super::enables_tcp(transports), "{transports}");
+    }
 }
 
 proptest! {

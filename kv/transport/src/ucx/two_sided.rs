@@ -34,12 +34,24 @@ impl TwoSidedTransfer<'_> {
         let outcome = match self.begin() {
             Err(error) => Err(TwoSidedError::Setup(error)),
             Ok(()) => match self.batch.direction {
-                Direction::Pull => self.pull().map_err(TwoSidedError::InFlight),
+                Direction::Pull => self
+                    .pull()
+                    .map_err(|error| TwoSidedError::InFlight(self.root_cause(error))),
                 Direction::Push => self.push().map_err(TwoSidedError::InFlight),
             },
         };
         self.connection.receiver.close();
         outcome
+    }
+
+    /// A server that rejects a running pull also closes its endpoint, which the client may notice
+    /// before the rejection.
+    fn root_cause(&self, error: TransferError) -> TransferError {
+        let socket = &self.connection.socket;
+        if error == TransferError::PeerDisconnected && is_readable(socket.as_fd()) {
+            return read_response(socket, self.progress).err().unwrap_or(error);
+        }
+        error
     }
 
     /// Prepares the receiver for a pull, then waits for the server to authorize the batch.
