@@ -1,5 +1,5 @@
 //! The actor that owns one run of the engine. It fails when the engine exits, so that its
-//! supervisor restarts both.
+//! supervisor restarts the actor and the engine.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
@@ -35,7 +35,7 @@ pub(super) struct EngineProcess {
     pub(super) startup_failure: mpsc::Sender<String>,
 }
 
-/// The engine's top process exited. Sent at most once.
+/// The engine's main process exited. Sent at most once.
 pub(super) struct EngineExited {
     status: String,
 }
@@ -44,11 +44,11 @@ impl ractor::Message for EngineExited {}
 
 pub(super) struct RunningEngine {
     group: ProcessGroup,
-    /// One task waits for the top process, and one reads the output until every process has closed
+    /// One task waits for the main process, and one reads the output until every process has closed
     /// the pipe. Both finish when the whole engine has exited.
     tasks: JoinSet<()>,
     log_tail: oneshot::Receiver<String>,
-    /// Requests SIGTERM for the top process. Closes when that process has exited.
+    /// Requests SIGTERM for the main process. Closes when that process has exited.
     stop: mpsc::Sender<()>,
 }
 
@@ -161,7 +161,7 @@ impl RunningEngine {
     /// Sends SIGTERM to every process, and SIGKILL after `grace`.
     async fn terminate(&mut self, grace: Duration) {
         let graceful = async {
-            // Stop the top process first: SGLang treats a subprocess that exits earlier as a crash.
+            // Stop the main process first: SGLang treats an earlier subprocess exit as a crash.
             self.stop.try_send(()).ok();
             self.stop.closed().await;
             self.group.signal(Signal::TERM);

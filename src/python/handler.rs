@@ -68,7 +68,7 @@ impl PythonHandler {
 }
 
 impl CallQueue {
-    /// Passes each socket to the process at the other end of `connection`, until that fails.
+    /// Sends each call's socket to the Python process with `SCM_RIGHTS`, until a send fails.
     pub(super) async fn forward(mut self, connection: &UnixStream) -> Result<(), RpcError> {
         while let Some(socket) = self.0.recv().await {
             let send = connection.async_io(Interest::WRITABLE, || send_fd(connection, &socket));

@@ -118,8 +118,8 @@ impl Drop for SocketFile {
     }
 }
 
-/// Not `()`, which is serializable: `ractor_cluster` would advertise the actor, and peers would
-/// mistake it for the control actor.
+/// A non-serializable message type. With `()`, `ractor_cluster` would advertise the actor, and
+/// peers would mistake it for the control actor.
 enum NoMessage {}
 
 impl ractor::Message for NoMessage {}

@@ -27,7 +27,7 @@ use crate::config::Config;
 /// Time allowed for reading each opening message and for writing an error.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time for a lost model's requests to deliver their errors before its worker stops.
+/// Time for requests to deliver their errors after a model's process disconnects or stalls.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Delays the node's shutdown until calls from Python finish. Each call holds a receiver.
@@ -80,7 +80,7 @@ impl SessionContext {
             Frame::End.write(&mut writer).await
         };
         tokio::select! {
-            // A caller that stopped reading may have half a frame, so no error can follow.
+            // The timeout can interrupt a frame mid-write, so close without an error frame.
             result = timeout(time_limit, relay) => result.unwrap_or(Ok(())),
             _closed = reader.read_u8() => Ok(()),
         }
@@ -122,7 +122,7 @@ impl SessionContext {
     }
 
     /// Confirms a registration and forwards calls until the process is lost or has drained. The
-    /// process bounds its own drain by disconnecting.
+    /// process enforces the drain timeout by disconnecting.
     async fn run_handler(
         &self,
         name: &str,
@@ -153,7 +153,7 @@ impl SessionContext {
         }
     }
 
-    /// Returns when the process asks to drain.
+    /// Reads heartbeats until the process requests a drain. Fails on a timeout or a disconnect.
     async fn read_heartbeats(&self, reader: &mut ReadHalf<'_>) -> Result<(), RpcError> {
         let limit = self.config.engine_options.stall.timeout;
         let stalled = |_| {

@@ -15,7 +15,7 @@ pub struct NativeDisaggSupport {
     pub requires_remote_prefill: bool,
 }
 
-/// The right to read one prefill's KV blocks once. Deliberately not `Clone`: after the first read,
+/// Single-use transfer parameters for one prefill's KV blocks. Not `Clone`: after the first read,
 /// the prefill server reuses the blocks for other prompts.
 #[derive(derive_more::Debug)]
 pub struct PrefillTicket {

@@ -58,7 +58,7 @@ pub struct WorkerContext {
     /// Offload tiers. Each worker has its own disk directory.
     pub(super) tiers: OffloadOptions,
     pub(super) kv_events_disabled: bool,
-    /// Available LoRA adapters. Held while publishing them, so that updates stay in order.
+    /// Available LoRA adapters. The lock is held while publishing, to keep updates in order.
     adapters: RwLock<LoraAdapters>,
     /// Fault injection; `None` unless the engine is simulated.
     pub(super) faults: Option<FaultSwitch>,

@@ -29,7 +29,7 @@ async def serve_call(handler: Handler, connection: Connection) -> None:
         inbound_context.set(msgspec.msgpack.decode(context, type=Context | None))
         tasks = [
             asyncio.create_task(_respond(handler, payload, connection)),
-            # The node sends nothing after the request, so a readable socket is a closed one.
+            # The node sends nothing after the request, so readability means EOF.
             asyncio.create_task(connection.wait_readable()),
         ]
         try:
@@ -45,7 +45,8 @@ async def _respond(handler: Handler, payload: bytes, connection: Connection) -> 
         async with aclosing(_create_generator(handler, payload)) as responses:
             async for response in responses:
                 if not await connection.send(MESSAGE, encode(response)):
-                    # Take the imminent cancellation here, not in the generator's `finally`.
+                    # The socket closed. Wait for `serve_call` to cancel this task, so that the
+                    # cancellation does not interrupt the generator's `finally` blocks.
                     await asyncio.Future()
                 await asyncio.sleep(0)  # A generator that never awaits must not starve the others.
     except Exception as exception:

@@ -11,7 +11,7 @@ from msgspec import msgpack
 from starling._types import CallError, Context
 from starling._wire import Connection, StrPath, default_socket
 
-# The node enforces the timeout. After this many more seconds, the node itself counts as hung.
+# The node enforces the timeout. The client waits this many extra seconds in case the node hangs.
 _TIMEOUT_GRACE = 5.0
 
 inbound_context: ContextVar[Context | None] = ContextVar("inbound_context", default=None)
@@ -36,7 +36,7 @@ async def call(
     Args:
         timeout: Seconds allowed for the whole call.
         wait_for_ready: Wait for an instance to appear instead of failing.
-        socket: The node's socket. Inside a handler, defaults to the one that it is served on.
+        socket: The node's socket. Inside a handler, defaults to the handler's socket.
 
     Raises:
         CallError: The call failed. A broken stream never ends normally.

@@ -62,7 +62,7 @@ def model(
     revision: str | None = None,
     max_concurrency: int = 256,
 ) -> Callable[[ModelFunction], Handler]:
-    """Declares a model of the OpenAI API. The function yields text or lists of token IDs.
+    """Declares a model for the OpenAI API. The function yields text or lists of token IDs.
 
     Args:
         tokenizer: A Hugging Face model ID, directory or GGUF file, which also supplies the chat
@@ -74,7 +74,7 @@ def model(
     if context_length is not None and not 2 <= context_length <= 1 << 24:
         raise ValueError("context_length must be between 2 and 16,777,216")
     if tokenizer is not None:
-        # The node has another working directory.
+        # Send an absolute path, because the node's working directory may differ.
         is_local = os.path.exists(tokenizer)
         tokenizer = os.path.abspath(tokenizer) if is_local else os.fspath(tokenizer)
     options: dict[str, object] = {

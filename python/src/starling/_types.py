@@ -53,7 +53,7 @@ class GenerateRequest(msgspec.Struct):
     """One choice of a chat or completion request."""
 
     prompt: str
-    """The completion prompt, or the output of the chat template."""
+    """The completion prompt, or the output of the chat template, without a leading BOS token."""
     token_ids: list[int]
     max_tokens: int
     min_tokens: int

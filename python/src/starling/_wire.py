@@ -81,7 +81,7 @@ class Connection:
             await self.send(MESSAGE, encode(message))
 
     async def receive(self) -> bytes:
-        """Returns a message, or no bytes for an end frame. Raises `CallError` otherwise."""
+        """Returns the payload, which is empty for `END`. Raises `CallError` on `ERROR` or EOF."""
         kind, length = _HEADER.unpack(await self._read(_HEADER.size))
         payload = await self._read(length)
         if kind == ERROR:

@@ -16,7 +16,7 @@ use crate::config::{MergedSettings, SettingSource, SettingValue};
 /// Name of the file in the runtime directory that holds [`LaunchPlan::api_key`].
 pub(super) const API_KEY_FILE: &str = "api-key";
 
-/// What the machine provides for the engine.
+/// Local resources reserved for the engine.
 pub(super) struct LaunchResources<'a> {
     /// Private directory for sockets.
     pub(super) runtime_dir: &'a str,
@@ -47,8 +47,8 @@ pub(super) fn explicit<'a>(settings: &'a MergedSettings, name: &str) -> Option<&
     (value.source != SettingSource::Default).then_some(&*value.text)
 }
 
-/// Whether the engine can load Starling's KV connector. vLLM has one connector, which
-/// `--kv-offloading-size` also sets.
+/// Whether the engine can load Starling's KV connector. vLLM accepts one connector, and
+/// `--kv-offloading-size` already selects one.
 pub(super) fn accepts_connector(command: &EngineCommand) -> bool {
     command.protocol == EngineProtocol::Vllm
         && !command.flags.contains("kv-transfer-config")

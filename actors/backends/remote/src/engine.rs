@@ -129,7 +129,7 @@ impl RemoteEngine {
         }
     }
 
-    /// Must follow the request's `submit` before the next step.
+    /// Attaches connector parameters to a request. Call after `submit` and before the next step.
     pub(crate) fn set_connector_params(&mut self, id: SequenceId, params: ConnectorParams) {
         self.connector_params.insert(id, params);
     }

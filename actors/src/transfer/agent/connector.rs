@@ -23,8 +23,8 @@ use crate::transfer::lease::producer::LeaseRequest;
 /// Assumed bandwidth before the first transfer, in bytes per second: about 10 Gbit/s.
 const DEFAULT_BANDWIDTH: f64 = 1e9;
 
-/// How long a measurement below the default applies. A low estimate prevents the transfers that
-/// would correct it, so one stall must not last.
+/// TTL of a bandwidth measurement below the default. A low estimate must expire, because it
+/// prevents the transfers that would correct it.
 const LOW_BANDWIDTH_TTL: Duration = Duration::from_secs(30);
 
 /// Maximum concurrent leases (one per inbound or outbound transfer) per KV pool, including those

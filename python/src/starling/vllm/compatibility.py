@@ -1,4 +1,4 @@
-"""Decides whether an engine's KV blocks can be shared, and describes what determines them."""
+"""Checks that an engine's KV blocks can be shared, and collects the layout digest's inputs."""
 
 from __future__ import annotations
 

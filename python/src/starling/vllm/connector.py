@@ -122,7 +122,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         return self._loads.invalid_blocks if self._loads is not None else set()
 
     def _do_nothing(self, *args: Any, **kwargs: Any) -> None:
-        """The node copies whole blocks between steps, so the forward pass needs no hooks."""
+        """The node copies whole blocks asynchronously, so the forward pass needs no hooks."""
 
     start_load_kv = wait_for_layer_load = save_kv_layer = wait_for_save = _do_nothing
 

@@ -95,7 +95,7 @@ class ConnectorScheduler:
 
     @property
     def will_free_blocks(self) -> bool:
-        """Whether a pending save holds the last reference to a block."""
+        """Whether a pending job holds the only reference to its last block."""
         return any(job.blocks[-1].ref_cnt == 1 for job in self._jobs.values())
 
     def add_request(self, request: Request) -> None:

@@ -2,7 +2,7 @@
 //!
 //! A host block is the concatenation of every rank's pages, followed by a trailer with the block's
 //! hash and the XXH3 checksum of the pages. Transports and the disk tier treat the trailer as data,
-//! so a load verifies the bytes against what the computing engine produced.
+//! so a load verifies the bytes end to end.
 
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::BlockHash;

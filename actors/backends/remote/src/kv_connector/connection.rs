@@ -18,7 +18,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::block_copier::BlockCopier;
 use super::messages::{JobRequest, NodeMessage};
 
-/// Limit on unfinished jobs, which bounds all queues of the connector. The engine's is lower.
+/// Limit on unfinished jobs, which bounds all queues of the connector. The Python side's
+/// `MAX_JOBS` is lower.
 const MAX_JOBS: usize = 4_096;
 
 pub(super) struct Connection {
@@ -68,7 +69,7 @@ pub(super) enum JobKind {
     Load,
 }
 
-/// Permission to access some of the engine's blocks. Dropping it returns them to the engine.
+/// A save or load of engine blocks. Dropping the job sends `Done`, so the engine releases them.
 pub(super) struct Job {
     pub(super) kind: JobKind,
     pub(super) request: JobRequest,

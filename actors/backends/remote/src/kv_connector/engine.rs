@@ -83,8 +83,8 @@ impl ConnectorEngine {
         }
     }
 
-    /// Returns whether the blocks of a request may leave the engine. An adapter is known only by
-    /// its name, so the operator must vouch for its weights with a revision.
+    /// Returns whether the blocks of a request may leave the engine. A LoRA adapter's digest may
+    /// cover only its path, so sharing its blocks requires a `revision` label.
     pub(crate) fn can_share_blocks(identity: &IdentityOptions, adapter: Option<&str>) -> bool {
         adapter.is_none() || identity.revision.is_some()
     }

@@ -128,7 +128,7 @@ struct ListenerThread {
 enum SessionError {
     /// The connection ended, and the engine will reconnect if it is still running.
     Io(io::Error),
-    /// The operator must act.
+    /// A configuration or protocol error, which is logged and sent to the engine.
     Rejected(String),
 }
 

@@ -1,6 +1,6 @@
 //! Runs one sequence on a server that takes part in native disaggregation.
 //!
-//! Only the first token proves that a decode server has read its lease. If that token is late, the
+//! Only the first token proves that a decode server has read the blocks. If that token is late, the
 //! request is aborted and sent again without the ticket. vLLM renews the leases of queued requests
 //! with heartbeats, but those are unacknowledged and stop when the server stalls, so they do not
 //! extend the deadline.
@@ -31,7 +31,7 @@ use crate::watchdog::PROBE_ID;
 /// A request is sent again after its own lease, or that of a request with the same prefix, expires.
 const MAX_ATTEMPTS: usize = 3;
 /// A ticket is used only if at least `1 / LEASE_MARGIN_DIVISOR` of the lease remains, because an
-/// expiry inside the server costs cached blocks.
+/// expiry inside the server invalidates a cache partition.
 const LEASE_MARGIN_DIVISOR: u32 = 5;
 
 pub(crate) struct NativeCall {

@@ -1,8 +1,8 @@
 //! Drives the servers' own disaggregation: vLLM's `kv_transfer_params`, SGLang's bootstrap rooms
 //! and TensorRT-LLM's `disaggregated_params`.
 //!
-//! [`params`] has the request fields, [`call`] enforces the leases, and [`cache_epochs`] keeps
-//! requests away from blocks that were read after their lease.
+//! [`params`] has the request fields, [`call`] enforces the leases, and [`cache_epochs`]
+//! invalidates blocks that may have been read after their lease expired.
 
 mod cache_epochs;
 pub(crate) mod call;
@@ -31,7 +31,7 @@ impl NativeDisagg {
     pub(crate) fn new(server: &ServerOptions) -> Self {
         Self {
             options: server.native_disagg.clone().map(Arc::new),
-            // The server's cache outlives this engine, but the record of suspect reads does not.
+            // Use a random epoch: a worker restart loses the epochs but not the server's cache.
             epochs: Arc::new(Mutex::new(CacheEpochs::new(rand::random()))),
             waiting: HashMap::new(),
         }

@@ -61,7 +61,7 @@ pub(super) fn decode_params(
     Ok(Some(json!({"kv_transfer_params": params})))
 }
 
-/// Returns the fields with which SGLang's prefill and decode requests meet in a new room.
+/// Returns the fields that pair SGLang's prefill and decode requests by a new `bootstrap_room`.
 pub(super) fn bootstrap_params(
     address: &BootstrapAddress,
     rank: Option<DataParallelRank>,
