@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness import Cluster, HttpError, Node, Sglang, Vllm, model_dir, wait_until
+from harness.client import API_KEY
 
 RANK = 8
 PROMPT = "Once upon a time"
@@ -93,7 +94,7 @@ def deployment(request: pytest.FixtureRequest) -> Iterator[Deployment]:
             engine = cluster.vllm(*flags, env={"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1"})
         else:
             flags += ["--lora-backend", "torch_native", "--lora-target-modules", "q_proj", "v_proj"]
-            engine = cluster.sglang(*flags)
+            engine = cluster.sglang(*flags, "--admin-api-key", API_KEY)
         deployment = Deployment(engine, cluster.up(*engine.node_flags), cluster.dir)
         deployment.load("law", seed=1)
         yield deployment

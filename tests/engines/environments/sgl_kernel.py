@@ -58,5 +58,14 @@ class _Operators:
         raise AttributeError(name)
 
 
+def _without_pinning(factory: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
+    return lambda *args, pin_memory=False, **kwargs: factory(*args, **kwargs)
+
+
 sys.meta_path.append(_SubmoduleImporter())
 torch.ops.sgl_kernel = _Operators()
+
+# SGLang's LoRA layers always pin host memory, which requires an accelerator.
+torch.Tensor.pin_memory = lambda tensor: tensor
+torch.tensor = _without_pinning(torch.tensor)
+torch.zeros = _without_pinning(torch.zeros)
