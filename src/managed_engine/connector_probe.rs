@@ -1,4 +1,4 @@
-//! Checks that the engine's Python interpreter can find Starling's KV connector.
+//! Checks that the engine's environment can run Starling's KV connector.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -7,18 +7,43 @@ use tokio::process::Command;
 
 use super::plan::EngineCommand;
 
-/// Exits with 3 if the module is missing. Importing the module would load vLLM, which is slow.
-const PROBE: &str = "from importlib.util import find_spec; \
-    raise SystemExit(0 if find_spec('starling') and find_spec('starling.vllm') else 3)";
+/// Reports an obstacle through its exit code. Does not import vLLM, which is slow.
+const PROBE: &str = "
+import os, sys
+from importlib import metadata, util
+if not (util.find_spec('starling') and util.find_spec('starling.vllm')):
+    sys.exit(3)
+from starling.vllm.compatibility import UnsupportedEngineError, check_version
+try:
+    check_version(metadata.version('vllm'))
+except UnsupportedEngineError:
+    sys.exit(4)
+except metadata.PackageNotFoundError:
+    pass
+for name in ('PYTORCH_CUDA_ALLOC_CONF', 'PYTORCH_ALLOC_CONF'):
+    if 'expandable_segments:True' in os.environ.get(name, ''):
+        sys.exit(5)
+";
 /// Allows for wrappers such as `uv run`, which first update the environment.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Returns a warning with the remedy unless the connector is installed.
+/// Returns a warning with the remedy unless the connector is installed and usable.
 pub(super) async fn check(command: &EngineCommand) -> Result<(), &'static str> {
+    if !command.reports_block_size() {
+        return Err(
+            "starting vLLM without KV transfer and offloading: --disable-log-stats hides its block size; remove that flag, or pass --kv-connector off",
+        );
+    }
     match run_probe(command).await {
         Some(0) => Ok(()),
         Some(3) => Err(
             "starting vLLM without KV transfer and offloading: its environment lacks the `starling` Python package; run `pip install ./python` from Starling's source tree in that environment, or pass --kv-connector off",
+        ),
+        Some(4) => Err(
+            "starting vLLM without KV transfer and offloading: the connector does not support this vLLM version; install the one in docs/engines/vllm-connector.md, or pass --kv-connector off",
+        ),
+        Some(5) => Err(
+            "starting vLLM without KV transfer and offloading: KV connectors do not work with expandable_segments:True; remove it from PYTORCH_CUDA_ALLOC_CONF and PYTORCH_ALLOC_CONF, or pass --kv-connector off",
         ),
         _ => Err(
             "starting vLLM without KV transfer and offloading: cannot run its Python interpreter to look for the `starling` package; pass --kv-connector on if the package is installed",

@@ -20,6 +20,15 @@ const FAKE_VLLM: &str = concat!(
 /// Starts a node with the fake engine. The engine's `starling` package has no connector unless
 /// [`install_connector`] ran first.
 fn launch(cluster: &Cluster, node_flags: &[&str], engine_flags: &[&str]) -> StartingNode {
+    launch_with_env(cluster, node_flags, &[], engine_flags)
+}
+
+fn launch_with_env(
+    cluster: &Cluster,
+    node_flags: &[&str],
+    env: &[&str],
+    engine_flags: &[&str],
+) -> StartingNode {
     let program = cluster.path().join("vllm");
     symlink(FAKE_VLLM, &program).unwrap();
     fs::create_dir_all(cluster.path().join("starling")).unwrap();
@@ -32,12 +41,20 @@ fn launch(cluster: &Cluster, node_flags: &[&str], engine_flags: &[&str]) -> Star
     cluster.launch(
         "a",
         &up,
-        &[node_flags, &wrapper, &engine, engine_flags].concat(),
+        &[node_flags, &wrapper, env, &engine, engine_flags].concat(),
     )
 }
 
-fn install_connector(cluster: &Cluster) {
-    fs::create_dir_all(cluster.path().join("starling/vllm")).unwrap();
+fn install_connector(cluster: &Cluster, vllm_version: &str) {
+    let write = |dir: &str, name: &str, text: &str| {
+        let dir = cluster.path().join(dir);
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join(name), text).unwrap();
+    };
+    let module = include_str!("../../python/src/starling/vllm/compatibility.py");
+    write("starling/vllm", "compatibility.py", module);
+    let metadata = format!("Name: vllm\nVersion: {vllm_version}\n");
+    write("vllm-0.dist-info", "METADATA", &metadata);
 }
 
 fn read_log(cluster: &Cluster) -> String {
@@ -167,7 +184,7 @@ async fn connector_is_added_if_installed_and_not_disabled() {
     ] {
         let cluster = Cluster::new().await;
         if installed {
-            install_connector(&cluster);
+            install_connector(&cluster, "0.32.0");
         }
         let node = launch(&cluster, &["--kv-connector", mode], &["--fail"]);
         node.try_ready().await.unwrap_err();
@@ -176,6 +193,36 @@ async fn connector_is_added_if_installed_and_not_disabled() {
             added
         );
         assert_eq!(read_log(&cluster).contains("pip install"), !installed);
+    }
+}
+
+#[tokio::test]
+async fn connector_is_skipped_if_the_engine_cannot_use_it() {
+    for (version, allocator, flags, warning) in [
+        ("0.1.0", "", "--fail", "this vLLM version"),
+        (
+            "0.32.0",
+            "expandable_segments:True",
+            "--fail",
+            "do not work with expandable_segments",
+        ),
+        (
+            "0.32.0",
+            "",
+            "--fail --disable-log-stats",
+            "hides its block size",
+        ),
+    ] {
+        let cluster = Cluster::new().await;
+        install_connector(&cluster, version);
+        let env = format!("PYTORCH_CUDA_ALLOC_CONF={allocator}");
+        let node = launch_with_env(&cluster, &[], &[&env], &Vec::from_iter(flags.split(' ')));
+        node.try_ready().await.unwrap_err();
+        let log = read_log(&cluster);
+        assert!(
+            log.contains(warning) && !log.contains("StarlingConnector"),
+            "{log}"
+        );
     }
 }
 

@@ -107,6 +107,12 @@ impl EngineCommand {
         Some(argv)
     }
 
+    /// Whether vLLM publishes the metrics that contain its block size.
+    pub(crate) fn reports_block_size(&self) -> bool {
+        const FLAG: &str = "disable-log-stats";
+        !self.flags.contains(FLAG) || matches!(self.flags.value(&[FLAG]), Some("false" | "False"))
+    }
+
     /// Returns the model, given as a flag or as the first positional argument.
     pub(super) fn model(&self) -> Option<&str> {
         let engine = &self.argv[self.entry_point?..];

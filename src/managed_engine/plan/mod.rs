@@ -8,13 +8,15 @@ mod flags;
 mod tests;
 
 pub(super) use command::EngineCommand;
-use serde_json::json;
+use serde_json::{Value, json};
 use starling_backend_remote::EngineProtocol;
 
 use crate::config::{MergedSettings, SettingSource, SettingValue};
 
 /// Name of the file in the runtime directory that holds [`LaunchPlan::api_key`].
 pub(super) const API_KEY_FILE: &str = "api-key";
+/// Default `kv_lease_duration` of vLLM's NIXL connector.
+const DEFAULT_NIXL_LEASE_SECS: u64 = 30;
 
 /// Local resources reserved for the engine.
 pub(super) struct LaunchResources<'a> {
@@ -73,6 +75,7 @@ impl LaunchPlan {
         plan.configure_reporting(command);
         plan.configure_events(command, resources.runtime_dir)?;
         plan.configure_connector(command, resources);
+        plan.configure_lease(command)?;
         Ok(plan)
     }
 
@@ -137,6 +140,9 @@ impl LaunchPlan {
         ];
         if command.flags.value(&preprocessing).is_some() && !self.settings.contains_key("model") {
             self.warnings.push("the engine's tokenizer and chat template flags have no effect, because gateways tokenize prompts; pass --model before `--` with a directory that has those files");
+        }
+        if command.flags.values(&["served-model-name"]).count() > 1 {
+            self.warnings.push("gateways serve the model under one name, so the aliases in the engine's --served-model-name have no effect; clients must use the name in /v1/models");
         }
         match (command.model(), command.flags.value(&["revision"])) {
             (Some(model), Some(revision)) if !model.starts_with(['/', '.']) => {
@@ -253,6 +259,26 @@ impl LaunchPlan {
         }
     }
 
+    /// Keeps the node's lease within vLLM's, after which a read returns another prompt's blocks.
+    fn configure_lease(&mut self, command: &EngineCommand) -> Result<(), String> {
+        const LEASE: &str = "native-lease-secs";
+        let config = command.flags.object("kv-transfer-config");
+        let default =
+            (config["kv_connector"] == "NixlConnector").then_some(DEFAULT_NIXL_LEASE_SECS);
+        let Some(limit) = shortest_lease_secs(&config).or(default) else {
+            return Ok(());
+        };
+        if let Some(Ok(lease)) = explicit(&self.settings, LEASE).map(str::parse::<u64>)
+            && lease > limit
+        {
+            return Err(format!(
+                "--{LEASE} {lease} exceeds the engine's kv_lease_duration of {limit}; remove --{LEASE}, or raise kv_lease_duration in --kv-transfer-config"
+            ));
+        }
+        self.set_default(LEASE, limit.min(3_600));
+        Ok(())
+    }
+
     fn add_flag(&mut self, name: &str, value: impl ToString) {
         self.added_args.extend([name.to_owned(), value.to_string()]);
     }
@@ -263,6 +289,19 @@ impl LaunchPlan {
             let source = SettingSource::EngineCommand;
             self.settings.insert(name, SettingValue { text, source });
         }
+    }
+}
+
+/// Finds `kv_lease_duration` at any depth, which covers dotted flags and `MultiConnector`.
+fn shortest_lease_secs(config: &Value) -> Option<u64> {
+    let field_lease = |(name, value): (&String, &Value)| match value.as_f64() {
+        Some(secs) if name.ends_with("kv_lease_duration") => Some(secs as u64),
+        _ => shortest_lease_secs(value),
+    };
+    match config {
+        Value::Object(fields) => fields.iter().filter_map(field_lease).min(),
+        Value::Array(items) => items.iter().filter_map(shortest_lease_secs).min(),
+        _ => None,
     }
 }
 

@@ -168,3 +168,32 @@ fn interpreter_runs_under_the_same_wrappers() {
     assert_eq!(script.interpreter().unwrap()[..3], ["uv", "run", "/bin/sh"]);
     assert_eq!(parse("uvx vllm serve", None).unwrap().interpreter(), None);
 }
+
+#[test]
+fn native_lease_follows_the_engine_and_cannot_exceed_it() {
+    const LEASE: &str = "native-lease-secs";
+    for (config, secs) in [
+        (
+            r#"={"kv_connector_extra_config":{"kv_lease_duration":10}}"#,
+            "10",
+        ),
+        (".kv_connector_extra_config.kv_lease_duration 120", "120"),
+        (".kv_connector NixlConnector", "30"),
+    ] {
+        let line = format!("vllm serve a/b --kv-transfer-config{config}");
+        assert_eq!(plan(&line).settings[LEASE].text, secs);
+        assert!(try_plan(&line, "", &[(LEASE, secs)]).is_ok());
+        let error = try_plan(&line, "", &[(LEASE, "121")]).err().unwrap();
+        assert!(error.contains("raise kv_lease_duration"), "{error}");
+    }
+}
+
+#[test]
+fn model_aliases_cause_a_warning() {
+    assert!(
+        plan("vllm serve a/b --served-model-name a")
+            .warnings
+            .is_empty()
+    );
+    assert!(plan("vllm serve a/b --served-model-name a b").warnings[0].contains("aliases"));
+}
