@@ -18,7 +18,9 @@ use crate::task_context::TaskContext;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Space for one worker's adapters in its node's service discovery record.
-const MAX_ADVERTISED_BYTES: usize = 16 << 10;
+const MAX_WORKER_BYTES: usize = 16 << 10;
+/// Space for the adapters of all data-parallel ranks: a third of the record.
+const MAX_NODE_BYTES: usize = 64 << 10;
 /// Encoded size of an adapter's label, excluding the name.
 const LABEL_OVERHEAD_BYTES: usize = 28;
 
@@ -50,14 +52,16 @@ impl AdapterTracker {
             return None;
         }
         let previous = self.clone();
-        let hashing = tokio::task::spawn_blocking(move || previous.with_listing(paths));
+        let num_ranks = context.expected.ranks.len();
+        let hashing = tokio::task::spawn_blocking(move || previous.with_listing(paths, num_ranks));
         *self = hashing.await.ok()?;
         Some(self.adapters.clone())
     }
 
     /// Applies a listing. Blocks while new adapters are hashed. Known adapters keep their digest,
     /// because overwriting the files does not change the weights that the server has loaded.
-    fn with_listing(self, paths: AdapterPaths) -> Self {
+    fn with_listing(self, paths: AdapterPaths, num_ranks: usize) -> Self {
+        let max_bytes = MAX_WORKER_BYTES.min(MAX_NODE_BYTES / num_ranks);
         let previous_paths = self.paths.unwrap_or_default();
         let mut adapters = self.adapters;
         adapters.retain(|name, _| paths.get(name) == previous_paths.get(name));
@@ -72,7 +76,7 @@ impl AdapterTracker {
                 continue;
             }
             total_bytes += label_bytes(name);
-            if total_bytes > MAX_ADVERTISED_BYTES {
+            if total_bytes > max_bytes {
                 tracing::warn!(
                     listed = paths.len(),
                     advertised = adapters.len(),
@@ -129,14 +133,14 @@ mod tests {
         let write = |name, text| std::fs::write(folder.path().join(name), text).unwrap();
         let listing = || [("law".to_owned(), folder.path().display().to_string())].into();
         write("adapter_model.safetensors", "old");
-        let mut tracker = AdapterTracker::default().with_listing(listing());
+        let mut tracker = AdapterTracker::default().with_listing(listing(), 1);
         for file in ["adapter_model.safetensors", "adapter_config.json"] {
             let loaded = tracker.adapters.clone();
             write(file, "new");
-            tracker = tracker.with_listing(listing());
+            tracker = tracker.with_listing(listing(), 1);
             assert_eq!(tracker.adapters, loaded);
-            let unloaded = tracker.with_listing(AdapterPaths::new());
-            tracker = unloaded.with_listing(listing());
+            let unloaded = tracker.with_listing(AdapterPaths::new(), 1);
+            tracker = unloaded.with_listing(listing(), 1);
             assert_ne!(tracker.adapters, loaded, "{file}");
         }
     }
@@ -144,10 +148,17 @@ mod tests {
     #[test]
     fn excess_adapters_do_not_displace_advertised_ones() {
         let mut paths = AdapterPaths::from([("law".to_owned(), String::new())]);
-        let tracker = AdapterTracker::default().with_listing(paths.clone());
+        let tracker = AdapterTracker::default().with_listing(paths.clone(), 1);
         paths.extend((0..1_000).map(|index| (format!("{index:0100}"), String::new())));
-        let adapters = tracker.with_listing(paths).adapters;
+        let adapters = tracker.with_listing(paths, 1).adapters;
         assert_eq!(adapters.len(), 128);
         assert!(adapters.contains_key("law"));
+    }
+
+    #[test]
+    fn ranks_share_the_node_budget() {
+        let paths = (0..1_000).map(|index| (format!("{index:0100}"), String::new()));
+        let tracker = AdapterTracker::default().with_listing(paths.collect(), 64);
+        assert_eq!(tracker.adapters.len(), 8);
     }
 }

@@ -19,6 +19,8 @@ pub(crate) struct CheckpointSource {
     pub(crate) options: IdentityOptions,
     /// The commit or digest of `path` when the tokenizer was loaded from it.
     pub(crate) loaded_id: String,
+    /// Whether `path` was then the snapshot of `main` in the Hugging Face cache.
+    was_main: bool,
 }
 
 impl CheckpointSource {
@@ -31,6 +33,7 @@ impl CheckpointSource {
         Ok(Self {
             loaded_id: commit_or_digest(path, options, progress)?,
             path: path.to_owned(),
+            was_main: is_main_snapshot(path) == Some(true),
             options: options.clone(),
         })
     }
@@ -43,6 +46,14 @@ impl CheckpointSource {
     pub(crate) fn identify(&self, engine_path: Option<&str>) -> Result<String, LoadError> {
         if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded_id {
             let reason = "the model files changed; restart both the engine and this worker";
+            return Err(LoadError::malformed(&self.path, reason));
+        }
+        // An engine that was given a repository name resolves `main` again when it restarts.
+        if self.was_main
+            && engine_path == repo_from_snapshot(&self.path).as_deref()
+            && is_main_snapshot(&self.path) == Some(false)
+        {
+            let reason = "the model's main branch moved; restart both the engine and this worker";
             return Err(LoadError::malformed(&self.path, reason));
         }
         let distinct_engine_path = engine_path
@@ -102,6 +113,12 @@ fn commit_or_digest(
     }
 }
 
+/// Returns whether the cached `main` ref names `snapshot`, or `None` if there is no such ref.
+fn is_main_snapshot(snapshot: &Path) -> Option<bool> {
+    let commit = std::fs::read_to_string(snapshot.parent()?.with_file_name("refs/main")).ok()?;
+    Some(snapshot.file_name()? == commit.trim())
+}
+
 fn hub_commit(path: &Path) -> Option<String> {
     let commit = path.file_name()?.to_str()?;
     Some(format!("{}@{commit}", repo_from_snapshot(path)?))
@@ -146,5 +163,21 @@ mod tests {
             assert_eq!(first, copy);
             assert_ne!(first, retrained);
         }
+    }
+
+    #[test]
+    fn moved_main_branch_is_detected() {
+        let root = tempfile::tempdir().unwrap();
+        let snapshot = root.path().join(SNAPSHOT);
+        let refs = root.path().join("cache/models--org--name/refs");
+        std::fs::create_dir_all(&refs).unwrap();
+        std::fs::write(refs.join("main"), "abc").unwrap();
+        let source =
+            CheckpointSource::load(&snapshot, &IdentityOptions::default(), &mut |_| {}).unwrap();
+        assert!(source.identify(Some("org/name")).is_ok());
+        std::fs::write(refs.join("main"), "def").unwrap();
+        assert!(source.identify(Some("org/name")).is_err());
+        // A worker that starts on an older commit is pinned to it.
+        assert_eq!(identify(&snapshot, Some("org/name")), "org/name@abc");
     }
 }

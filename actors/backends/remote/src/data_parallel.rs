@@ -1,7 +1,7 @@
 //! Derives the connection settings of each data-parallel rank of a server.
 //!
 //! Ranks share the HTTP API but have separate KV caches, so each is a worker with its own event
-//! sockets. The configured endpoints are those of the server's first rank.
+//! sockets. The configured endpoints are those of global rank 0, even if another server runs it.
 
 use crate::options::{DataParallelRank, ServerOptions, ZmqEndpoint};
 use crate::protocol::EngineProtocol;
@@ -13,7 +13,7 @@ pub(crate) fn split_by_rank(
 ) -> Result<Vec<ServerOptions>, String> {
     let mut workers = Vec::new();
     for (index, id) in (0..).zip(ranks.iter().copied()) {
-        let offset = |endpoint| offset_endpoint(server.protocol, endpoint, index);
+        let offset = |endpoint| offset_endpoint(server.protocol, endpoint, id);
         workers.push(ServerOptions {
             events: server.events.as_ref().map(offset).transpose()?,
             replay: server.replay.as_ref().map(offset).transpose()?,
@@ -42,23 +42,23 @@ pub(crate) fn split_by_rank(
     Ok(workers)
 }
 
-/// Applies the engine's rule for deriving a rank's endpoint from that of the first rank.
+/// Applies the engine's rule for deriving a rank's endpoint from that of rank 0.
 fn offset_endpoint(
     protocol: EngineProtocol,
     first: &ZmqEndpoint,
-    index: u16,
+    rank: u32,
 ) -> Result<ZmqEndpoint, String> {
     match first {
-        _ if index == 0 => Ok(first.clone()),
+        _ if rank == 0 => Ok(first.clone()),
         ZmqEndpoint::Tcp { host, port } => Ok(ZmqEndpoint::Tcp {
             host: host.clone(),
-            port: port.checked_add(index).ok_or_else(|| {
-                format!("{first} leaves no port for data-parallel rank {index}; use a lower port")
+            port: u16::try_from(rank.saturating_add(u32::from(*port))).map_err(|_| {
+                format!("{first} leaves no port for data-parallel rank {rank}; use a lower port")
             })?,
         }),
         // vLLM adds the suffix to any endpoint that contains `inproc`, and rejects other paths.
         ZmqEndpoint::Ipc(path) if protocol == EngineProtocol::Sglang || path.contains("inproc") => {
-            Ok(ZmqEndpoint::Ipc(format!("{path}_dp{index}")))
+            Ok(ZmqEndpoint::Ipc(format!("{path}_dp{rank}")))
         }
         ZmqEndpoint::Ipc(_) => Err(format!(
             "{protocol} cannot use {first} with data parallelism; pass tcp:// addresses to \
@@ -87,11 +87,11 @@ mod tests {
     }
 
     #[test]
-    fn each_rank_has_its_own_event_sockets() {
+    fn event_sockets_are_offset_by_the_global_rank() {
         let worker = second_rank(Sglang, "tcp://a:5557", "ipc:///replay").unwrap();
         assert_eq!(worker.rank, Some(DataParallelRank { index: 1, id: 5 }));
-        assert_eq!(worker.events.unwrap().to_string(), "tcp://a:5558");
-        assert_eq!(worker.replay.unwrap().to_string(), "ipc:///replay_dp1");
+        assert_eq!(worker.events.unwrap().to_string(), "tcp://a:5562");
+        assert_eq!(worker.replay.unwrap().to_string(), "ipc:///replay_dp5");
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::http::HttpClient;
+use crate::http::{HttpClient, HttpError};
 use crate::options::ServerOptions;
 use crate::protocol::EngineProtocol;
 use crate::protocol::json_fields::{array_items, parse_count};
@@ -211,7 +211,15 @@ async fn get_metrics(client: &HttpClient) -> Result<String, DiscoveryError> {
 
 async fn get(client: &HttpClient, path: &str) -> Result<(u16, Vec<u8>), DiscoveryError> {
     let response = client.get(path, REQUEST_TIMEOUT).await;
-    response.map_err(|error| DiscoveryError::NotReady(format!("{path}: {error}")))
+    response.map_err(|error| transport_error(path, &error))
+}
+
+fn transport_error(path: &str, error: &HttpError) -> DiscoveryError {
+    let reason = format!("{path}: {error}");
+    match error {
+        HttpError::Certificate(_) => DiscoveryError::Misconfigured(reason),
+        _ => DiscoveryError::NotReady(reason),
+    }
 }
 
 fn status_error(path: &str, status: u16) -> DiscoveryError {
@@ -361,5 +369,11 @@ mod tests {
         ] {
             assert!(result.unwrap_err().contains("restart this node"));
         }
+    }
+
+    #[test]
+    fn invalid_certificate_is_fatal() {
+        let error = transport_error("/", &HttpError::Certificate(String::new()));
+        assert!(matches!(error, DiscoveryError::Misconfigured(_)));
     }
 }

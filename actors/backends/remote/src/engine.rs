@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_engine::native_disagg::NativePhase;
 use starling_engine::{
@@ -20,7 +20,7 @@ use starling_kv::hash::block_hashes;
 use starling_kv::offload::TierInventory;
 use starling_metrics::Metric;
 use starling_protocol::load::EngineLoad;
-use starling_protocol::model::Capabilities;
+use starling_protocol::model::{Capabilities, LoraAdapters};
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 use tokio::sync::{Notify, oneshot};
 
@@ -63,6 +63,7 @@ pub(crate) struct RemoteEngine {
     server_info: ServerInfo,
     server_load: ServerLoad,
     inventory: BlockInventory,
+    adapters: LoraAdapters,
     /// Keyed by priority, then arrival order.
     waiting: BTreeMap<(i32, u64), SequenceRequest>,
     /// Has entries only for waiting requests.
@@ -114,6 +115,7 @@ impl RemoteEngine {
             server_info: ServerInfo::default(),
             server_load: ServerLoad::default(),
             inventory: BlockInventory::default(),
+            adapters: LoraAdapters::new(),
             waiting: BTreeMap::new(),
             connector_params: HashMap::new(),
             arrival_counter: 0,
@@ -155,7 +157,7 @@ impl RemoteEngine {
                 }
                 output.events.extend(events);
             }
-            IoEvent::Adapters(adapters) => output.adapters = Some(adapters),
+            IoEvent::Adapters(adapters) => self.update_adapters(adapters, output),
             IoEvent::Load(load) => {
                 if load.progress != self.server_load.progress {
                     self.watchdog.record_activity();
@@ -181,6 +183,26 @@ impl RemoteEngine {
                 self.unavailable_reason = Some(reason);
             }
         }
+    }
+
+    /// Fails the requests whose adapter was replaced or unloaded. The server selects adapters by
+    /// name, so it could run them on other weights than their block hashes stand for.
+    fn update_adapters(&mut self, adapters: LoraAdapters, output: &mut StepOutput) {
+        let has_changed = |name: &String| adapters.get(name) != self.adapters.get(name);
+        let running = self.running.values().map(|entry| &entry.sequence.request);
+        let stale: Vec<_> = running
+            .chain(self.waiting.values())
+            .filter(|request| request.adapter.as_ref().is_some_and(has_changed))
+            .map(|request| request.id)
+            .collect();
+        for id in stale {
+            self.cancel(id);
+            // `Busy` fails over without counting toward the worker's circuit breaker.
+            let reason = "the LoRA adapter was replaced or unloaded";
+            self.fail(id, SequenceError::Busy(reason.to_owned()), output);
+        }
+        self.adapters.clone_from(&adapters);
+        output.adapters = Some(adapters);
     }
 
     fn check_for_stall(&mut self, now: Instant, output: &mut StepOutput) {
@@ -242,7 +264,9 @@ impl RemoteEngine {
             seed: self.capabilities.card.hash_seed,
             has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
         };
-        let native = self.native.take_call(request);
+        let native = self
+            .native
+            .take_call(request, || estimate_queue_delay(&self.running));
         let mut request = IoRequest {
             id: request.id,
             has_adapter: request.adapter.is_some(),
@@ -436,6 +460,14 @@ impl RemoteEngine {
         let cached = self.inventory.cached_prefix_len(&hashes) * block_size;
         u32::try_from(cached.min(max_cached)).unwrap_or(u32::MAX)
     }
+}
+
+/// Estimates the server's queueing delay as the longest current wait for a first token.
+fn estimate_queue_delay(running: &BTreeMap<SequenceId, InflightRequest>) -> Duration {
+    let sequences = running.values().map(|entry| &entry.sequence);
+    let pending = sequences.filter(|sequence| sequence.last_token_at.is_none());
+    let oldest = pending.map(|sequence| sequence.sent_at).min();
+    oldest.map_or(Duration::ZERO, |sent_at| sent_at.elapsed())
 }
 
 impl Engine for RemoteEngine {

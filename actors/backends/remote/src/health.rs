@@ -123,7 +123,9 @@ async fn check_health(context: &TaskContext, is_up: bool) -> Result<(), HealthEr
         Ok((status, _)) => Err(HealthError::Transient(format!(
             "{path} returned status {status}"
         ))),
-        Err(error @ HttpError::Connect(_)) => Err(HealthError::Unavailable(error.to_string())),
+        Err(error @ (HttpError::Connect(_) | HttpError::Certificate(_))) => {
+            Err(HealthError::Unavailable(error.to_string()))
+        }
         Err(error) => Err(HealthError::Transient(error.to_string())),
     }
 }

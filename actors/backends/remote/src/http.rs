@@ -91,6 +91,8 @@ pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<Certificate>, String> {
 pub(crate) enum HttpError {
     #[error("failed to connect: {0}")]
     Connect(String),
+    #[error("{0}; check --engine-ca-file, and that the certificate names the host in --engine-url")]
+    Certificate(String),
     #[error("connection broken: {0}")]
     Broken(String),
     #[error("request timed out after {} s", .0.as_secs())]
@@ -110,7 +112,7 @@ impl From<reqwest::Error> for HttpError {
         if !error.is_connect() {
             Self::Broken(cause)
         } else if cause.contains("certificate") {
-            Self::Connect(format!("{cause}; check --engine-ca-file"))
+            Self::Certificate(cause)
         } else {
             Self::Connect(cause)
         }
@@ -264,7 +266,7 @@ mod tests {
     use std::sync::Arc;
 
     use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-    use tokio::net::{TcpListener, TcpStream};
+    use tokio::net::{TcpListener, TcpSocket, TcpStream};
     use tokio_rustls::TlsAcceptor;
     use tokio_rustls::rustls::ServerConfig;
     use tokio_rustls::rustls::pki_types::PrivateKeyDer;
@@ -379,6 +381,7 @@ mod tests {
         assert_eq!(get_trusting(&identity.cert).await, Ok((200, Vec::new())));
         let error = get_trusting(&generate().cert).await.unwrap_err();
         assert!(error.to_string().contains("--engine-ca-file"), "{error}");
+        assert!(matches!(error, HttpError::Certificate(_)));
     }
 
     #[test]
@@ -396,7 +399,11 @@ mod tests {
             drop(respond(&listener, "").await);
         });
         assert!(matches!(result, Err(HttpError::Broken(_))), "{result:?}");
-        drop(listener);
+        // A bound socket that does not listen keeps other tests off the port.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let url = format!("http://{}", socket.local_addr().unwrap());
+        let client = HttpClient::new(url.parse().unwrap(), None, None).unwrap();
         assert!(matches!(
             client.get("/path", TIMEOUT).await,
             Err(HttpError::Connect(_))

@@ -476,6 +476,27 @@ fn unloaded_adapter_is_not_a_worker_failure() {
 }
 
 #[test]
+fn running_and_queued_requests_fail_when_their_adapter_changes() {
+    let server = FakeEngine::start();
+    server.set_fault(InjectedFault::Hang(0));
+    server.set_adapters(&[("kept", "org/a"), ("swapped", "org/b"), ("gone", "org/c")]);
+    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    fixture.step_until("adapters are listed", |fixture| fixture.adapters.len() == 3);
+    for (id, name) in (0..).zip(["kept", "swapped", "gone"].repeat(2)) {
+        fixture.submit(SequenceRequest {
+            adapter: Some(name.to_owned()),
+            ..request(id, &prompt(5))
+        });
+    }
+    fixture.step_until("the batch is full", |_| server.active_requests() == 4);
+    server.set_adapters(&[("kept", "org/a"), ("swapped", "org/new")]);
+    fixture.step_until("adapters change", |fixture| fixture.adapters.len() == 2);
+    let failed: BTreeSet<_> = fixture.errors.keys().map(|id| id.0).collect();
+    assert_eq!(failed, BTreeSet::from([1, 2, 4, 5]));
+    fixture.step_until("requests are aborted", |_| server.active_requests() == 2);
+}
+
+#[test]
 fn connections_are_reused() {
     for protocol in [EngineProtocol::Vllm, EngineProtocol::Sglang] {
         let server = FakeEngine::start();

@@ -7,7 +7,7 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -30,8 +30,8 @@ use crate::watchdog::PROBE_ID;
 
 /// A request is sent again after its own lease, or that of a request with the same prefix, expires.
 const MAX_ATTEMPTS: usize = 3;
-/// A ticket is used only if at least `1 / LEASE_MARGIN_DIVISOR` of the lease remains, because an
-/// expiry inside the server invalidates a cache partition.
+/// A ticket is used only if at least `1 / LEASE_MARGIN_DIVISOR` of the lease remains after the
+/// server's queueing delay, because an expiry inside the server invalidates a cache partition.
 const LEASE_MARGIN_DIVISOR: u32 = 5;
 
 pub(crate) struct NativeCall {
@@ -39,6 +39,8 @@ pub(crate) struct NativeCall {
     pub(super) options: Arc<NativeDisaggOptions>,
     pub(super) epochs: Arc<Mutex<CacheEpochs>>,
     pub(super) sequence: SequenceRequest,
+    /// How long the request is expected to wait inside the server.
+    pub(super) queue_delay: Duration,
 }
 
 impl NativeCall {
@@ -228,7 +230,7 @@ impl NativeCall {
     /// Adds a ticket's parameters to `request` and returns its expiry, unless that is too close.
     fn attach_ticket(&self, ticket: PrefillTicket, request: &mut HttpRequest) -> Option<Instant> {
         let expires_at = ticket.expires_at();
-        let read_by = Instant::now() + self.options.lease / LEASE_MARGIN_DIVISOR;
+        let read_by = Instant::now() + self.queue_delay + self.options.lease / LEASE_MARGIN_DIVISOR;
         let Some(params) = redeem(ticket, read_by) else {
             record_recompute("expired_in_queue");
             return None;
@@ -326,4 +328,34 @@ fn record_recompute(reason: &'static str) {
         "discarding remote KV blocks; recomputing the prompt"
     );
     metrics::counter!(Metric::EngineNativeRecomputes.name(), "reason" => reason).increment(1);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::request;
+
+    #[test]
+    fn ticket_that_would_expire_in_the_server_queue_is_not_sent() {
+        let lease = Duration::from_secs(1_000);
+        for (delay_secs, is_sent) in [(500, true), (900, false)] {
+            let call = NativeCall {
+                phase: None,
+                options: Arc::new(NativeDisaggOptions {
+                    group: "main".to_owned(),
+                    lease,
+                    bootstrap: None,
+                }),
+                epochs: Arc::new(Mutex::new(CacheEpochs::new(0))),
+                sequence: request(1, &[1]),
+                queue_delay: Duration::from_secs(delay_secs),
+            };
+            let ticket = PrefillTicket::new("{}".to_owned(), Instant::now() + lease);
+            let mut request = HttpRequest {
+                path: "/",
+                body: serde_json::json!({}),
+            };
+            assert_eq!(call.attach_ticket(ticket, &mut request).is_some(), is_sent);
+        }
+    }
 }

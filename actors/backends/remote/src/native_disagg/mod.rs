@@ -10,6 +10,7 @@ mod params;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cache_epochs::CacheEpochs;
 use call::NativeCall;
@@ -44,12 +45,17 @@ impl NativeDisagg {
 
     /// Returns the call that runs `sequence`, or `None` if native disaggregation is off. Sequences
     /// without a phase need one too, because they share the server's prefix cache.
-    pub(crate) fn take_call(&mut self, sequence: &SequenceRequest) -> Option<Box<NativeCall>> {
+    pub(crate) fn take_call(
+        &mut self,
+        sequence: &SequenceRequest,
+        queue_delay: impl FnOnce() -> Duration,
+    ) -> Option<Box<NativeCall>> {
         Some(Box::new(NativeCall {
             phase: self.waiting.remove(&sequence.id),
             options: self.options.clone()?,
             epochs: self.epochs.clone(),
             sequence: sequence.clone(),
+            queue_delay: queue_delay(),
         }))
     }
 }
