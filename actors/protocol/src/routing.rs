@@ -52,6 +52,9 @@ pub struct RouteRequest {
 /// Error `param` marking an overload rejection that applies only to the request's tenant.
 pub const TENANT_PARAM: &str = "tenant";
 
+/// Error `param` marking a failure that a decode worker relays from its prefill worker.
+pub const PREFILL_WORKER_PARAM: &str = "prefill_worker";
+
 /// Error `param` marking a rejection because no worker satisfies the routing constraints.
 pub const CONSTRAINTS_PARAM: &str = "routing_constraints";
 

@@ -10,6 +10,8 @@ pub(super) struct Attempt {
     pub(super) worker: WorkerId,
     pub(super) incarnation: Incarnation,
     pub(super) id: AttemptId,
+    /// The worker that supplies the prompt's KV blocks.
+    pub(super) source: Option<WorkerId>,
     /// Prefix blocks that the router expected in the worker's cache.
     pub(super) hit_blocks: u32,
     /// Prompt tokens that the worker has cached according to its KV events.

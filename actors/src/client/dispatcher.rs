@@ -318,6 +318,7 @@ impl RequestDispatcher {
             worker: routed.worker,
             incarnation: routed.incarnation,
             id,
+            source: routed.source.map(|source| source.worker),
             hit_blocks: routed.hit_blocks,
             predicted_cached_tokens,
             reservation: Some(reservation),

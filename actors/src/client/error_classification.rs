@@ -3,7 +3,7 @@
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamError};
 use starling_ids::WorkerId;
 use starling_protocol::generate::GenerateError;
-use starling_protocol::routing::TENANT_PARAM;
+use starling_protocol::routing::{PREFILL_WORKER_PARAM, TENANT_PARAM};
 
 const DEFAULT_RETRY_AFTER_MS: u64 = 1_000;
 
@@ -112,8 +112,13 @@ impl AttemptHistory {
     }
 }
 
+/// Returns whether a decode worker relayed `error` from its prefill worker.
+pub(super) fn is_prefill_failure(error: &StreamError) -> bool {
+    matches!(error, StreamError::Failed(error) if error.param.as_deref() == Some(PREFILL_WORKER_PARAM))
+}
+
 /// Returns whether `error` counts toward the worker's circuit breaker. Stale discovery, overload,
-/// draining and client errors do not.
+/// draining, client errors and failures of another worker do not.
 pub(super) fn is_worker_failure(error: &StreamError) -> bool {
     match error {
         StreamError::Connect { .. }
@@ -123,6 +128,7 @@ pub(super) fn is_worker_failure(error: &StreamError) -> bool {
         StreamError::Rejected(RpcError { kind, .. })
         | StreamError::Failed(RpcError { kind, .. }) => {
             matches!(kind, RpcErrorKind::Internal | RpcErrorKind::Unavailable)
+                && !is_prefill_failure(error)
         }
         StreamError::UnknownNode(_) | StreamError::Down { .. } | StreamError::Stale { .. } => false,
         StreamError::Cancelled | StreamError::TooLarge { .. } => false,
@@ -284,5 +290,14 @@ mod tests {
             history.into_error(),
             GenerateError::Unavailable("n/0: stream broken: gone".to_owned())
         );
+    }
+
+    #[test]
+    fn prefill_failure_does_not_count_against_the_decode_worker() {
+        let error = RpcError {
+            param: Some(PREFILL_WORKER_PARAM.to_owned()),
+            ..RpcError::unavailable("down")
+        };
+        assert!(!is_worker_failure(&StreamError::Failed(error)));
     }
 }

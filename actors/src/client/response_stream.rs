@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::attempt::Attempt;
 use super::cached_tokens::CachedTokens;
 use super::dispatcher::RequestDispatcher;
-use super::error_classification::{is_worker_failure, to_generate_error};
+use super::error_classification::{is_prefill_failure, is_worker_failure, to_generate_error};
 use super::migration::{MigrationState, count_migration};
 use super::routing::ReservationGuard;
 use crate::rate_limit::limiter::QuotaCharge;
@@ -224,7 +224,10 @@ impl ResponseReader {
             self.switch_to(attempt);
             return Ok(());
         }
-        let worker = &self.attempt.worker;
+        let worker = match &self.attempt.source {
+            Some(source) if is_prefill_failure(&error) => source,
+            _ => &self.attempt.worker,
+        };
         let attempt = self.dispatcher.fail_over(worker, &error).await;
         self.switch_to(attempt.ok_or_else(|| to_generate_error(worker, error))?);
         Ok(())

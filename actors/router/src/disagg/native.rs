@@ -45,12 +45,17 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
         let constraints = ctx.request.constraints.zip(workers.labels(slot));
         constraints.is_none_or(|(constraints, labels)| constraints.matches_adapter(labels))
     };
+    // A worker that has failed this request is the last resort.
+    let has_failed = |slot| {
+        let mut failed = ctx.request.failed.iter();
+        failed.any(|worker| workers.slot(worker) == Some(slot))
+    };
     let is_partner = |&slot: &WorkerSlot| {
         role(slot).can_prefill()
             && (role(slot) == WorkerRole::Prefill || role(decode) == WorkerRole::Decode)
             && workers.health[slot] == WorkerHealth::Healthy
             && group(workers, slot) == group(workers, decode)
-            && !ctx.is_excluded(slot)
+            && (!ctx.is_excluded(slot) || (is_required && has_failed(slot)))
             && tolerates_taints(ctx, slot)
             && has_adapter(slot)
     };
@@ -59,7 +64,11 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
     let (cost_ms, slot) = (0..workers.num_slots())
         .filter(is_partner)
         .map(|slot| (total_cost_ms(slot), slot))
-        .min_by(|a, b| a.0.total_cmp(&b.0))?;
+        .min_by(|a, b| {
+            has_failed(a.1)
+                .cmp(&has_failed(b.1))
+                .then(a.0.total_cmp(&b.0))
+        })?;
     let plan = KvSourcePlan {
         slot,
         remote_prefill: true,

@@ -430,3 +430,22 @@ fn single_phase_workers_never_run_the_other_phase() {
         assert_eq!(decision.is_none(), is_single_phase);
     }
 }
+
+#[test]
+fn failed_native_prefill_worker_is_the_last_resort() {
+    let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Prefill, WorkerRole::Decode]);
+    for index in 0..3 {
+        set_native(&mut router, index, "a", true);
+    }
+    let failed = [worker(0)];
+    let retry = SchedulingRequest {
+        failed: &failed,
+        exclude: &failed,
+        ..request(5)
+    };
+    for expected in [worker(1), worker(0)] {
+        let decision = router.select_worker(&retry, &[], Duration::ZERO).unwrap();
+        assert_eq!(decision.source.unwrap().worker, expected);
+        router.remove_worker(&expected);
+    }
+}

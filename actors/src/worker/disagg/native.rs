@@ -9,12 +9,15 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
-use starling_cluster::transport::stream::{Context, OpenedStream, RpcError};
+use starling_cluster::transport::stream::{
+    Context, OpenedStream, RpcError, RpcErrorKind, StreamError,
+};
 use starling_engine::native_disagg::{NativeDisaggSupport, NativePhase, PrefillTicket};
 use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateSpec, WorkerRequest};
+use starling_protocol::routing::PREFILL_WORKER_PARAM;
 use tokio::time::timeout;
 
 use crate::engine_handle::command::EngineCommand;
@@ -76,15 +79,18 @@ impl NativeDecode {
             .iter()
             .map(|input| self.request_ticket(input.choice));
         let result = timeout(self.support.lease, try_join_all(prefills)).await;
-        let result =
-            result.unwrap_or_else(|_| Err("no response within --native-lease-secs".to_owned()));
+        let result = result.unwrap_or_else(|_| {
+            Err(RpcError::unavailable(
+                "no response within --native-lease-secs",
+            ))
+        });
         let outcome = if result.is_ok() { "complete" } else { "failed" };
         metrics::counter!(Metric::WorkerRemoteKvRequests.name(), "kind" => "native_prefill", "outcome" => outcome)
             .increment(1);
         let mut streams = Vec::new();
         match result {
             Ok(prefills) => (request.native_phases, streams) = prefills.into_iter().unzip(),
-            Err(reason) => self.handle_failure(&reason)?,
+            Err(error) => self.handle_failure(error)?,
         }
         send_command(&self.engine, EngineCommand::Submit(Box::new(request)))?;
         wait_for_admission(admission).await?;
@@ -92,23 +98,21 @@ impl NativeDecode {
         let prefills = streams.iter_mut().map(wait_for_end);
         match try_join_all(prefills).await {
             Ok(_) => Ok(()),
-            Err(reason) => self.handle_failure(&reason),
+            Err(error) => self.handle_failure(error),
         }
     }
 
     /// Fails unless the local engine can compute the prompt.
-    fn handle_failure(&self, reason: &str) -> Result<(), RpcError> {
+    fn handle_failure(&self, error: RpcError) -> Result<(), RpcError> {
         let source = &self.source.worker;
-        tracing::warn!(request = %self.context.request, %source, reason, "native prefill failed");
+        tracing::warn!(request = %self.context.request, %source, %error, "native prefill failed");
         if self.support.requires_remote_prefill {
-            return Err(RpcError::unavailable(format!(
-                "prefill on worker {source} failed: {reason}"
-            )));
+            return Err(relay_error(error));
         }
         Ok(())
     }
 
-    async fn request_ticket(&self, choice: u32) -> Result<(NativePhase, OpenedStream), String> {
+    async fn request_ticket(&self, choice: u32) -> Result<(NativePhase, OpenedStream), RpcError> {
         let requested_at = Instant::now();
         let KvSource {
             worker,
@@ -127,27 +131,68 @@ impl NativeDecode {
             choice,
             group: self.support.group.clone(),
         };
-        let body = rmp_serde::to_vec(&request).map_err(|error| error.to_string())?;
+        let body =
+            rmp_serde::to_vec(&request).map_err(|error| RpcError::internal(error.to_string()))?;
         let endpoint = endpoints::worker_native_prefill(worker.index);
         let context = self.context.clone();
         let opening =
             self.shared
                 .mesh
                 .open(&worker.node, *incarnation, &endpoint, context, body.into());
-        let mut stream = opening.await.map_err(|error| error.to_string())?;
+        let mut stream = opening.await.map_err(to_rpc_error)?;
         // The lease bounds the wait for the ticket, and the request's lifetime bounds the rest.
         stream.rx.set_inactivity_timeout(None);
-        let frame = stream.rx.recv().await.ok_or("the engine holds no blocks")?;
-        let frame = frame.map_err(|error| error.to_string())?;
+        let frame = stream.rx.recv().await;
+        let frame = frame.ok_or_else(|| RpcError::unavailable("the engine holds no blocks"))?;
+        let frame = frame.map_err(to_rpc_error)?;
         let frame: TicketFrame =
-            rmp_serde::from_slice(&frame).map_err(|error| error.to_string())?;
+            rmp_serde::from_slice(&frame).map_err(|error| RpcError::internal(error.to_string()))?;
         let expires_at = requested_at + frame.lease.min(self.support.lease);
         let ticket = PrefillTicket::new(frame.params, expires_at);
         Ok((NativePhase::Decode(ticket), stream))
     }
 }
 
-async fn wait_for_end(stream: &mut OpenedStream) -> Result<(), String> {
+async fn wait_for_end(stream: &mut OpenedStream) -> Result<(), RpcError> {
     let end = stream.rx.recv().await.transpose();
-    end.map(drop).map_err(|error| error.to_string())
+    end.map(drop).map_err(to_rpc_error)
+}
+
+fn to_rpc_error(error: StreamError) -> RpcError {
+    match error {
+        StreamError::Rejected(error) | StreamError::Failed(error) => error,
+        other => RpcError::unavailable(other.to_string()),
+    }
+}
+
+/// Converts a prefill worker's error so that the client does not attribute it to this worker.
+fn relay_error(error: RpcError) -> RpcError {
+    let kind = match error.kind {
+        RpcErrorKind::Invalid => return error,
+        RpcErrorKind::Overloaded | RpcErrorKind::Draining => error.kind,
+        _ => RpcErrorKind::Unavailable,
+    };
+    RpcError {
+        kind,
+        message: format!("remote prefill failed: {}", error.message),
+        param: Some(PREFILL_WORKER_PARAM.to_owned()),
+        ..error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefill_rejections_keep_their_kind() {
+        for (kind, param) in [
+            (RpcErrorKind::Invalid, None),
+            (RpcErrorKind::Overloaded, Some(PREFILL_WORKER_PARAM)),
+            (RpcErrorKind::Draining, Some(PREFILL_WORKER_PARAM)),
+        ] {
+            let error = relay_error(to_rpc_error(StreamError::Failed(RpcError::new(kind, "no"))));
+            assert_eq!((error.kind, error.param.as_deref()), (kind, param));
+        }
+    }
 }

@@ -60,14 +60,16 @@ async fn prefill(
         request,
         choice,
         group,
-    } = rmp_serde::from_slice(body)
-        .map_err(|error| RpcError::invalid(format!("failed to decode prefill request: {error}")))?;
+    } = rmp_serde::from_slice(body).map_err(|error| {
+        RpcError::internal(format!("failed to decode prefill request: {error}"))
+    })?;
     let support = shared
         .model
         .native_disagg()
         .filter(|support| support.group == group);
-    let support = support
-        .ok_or_else(|| RpcError::invalid("the workers' --native-disaggregation groups differ"))?;
+    let support = support.ok_or_else(|| {
+        RpcError::unavailable("the workers' --native-disaggregation groups differ")
+    })?;
     // Counted before validation, so that a concurrent drain either waits or rejects the request.
     let _in_flight = InFlightGuard::new(shared);
     let engine = validate_request(shared, &request)?;
