@@ -32,6 +32,7 @@ class Deployment:
     prefill: Vllm
     decode: Vllm
     gateway: Node
+    prefill_node: Node
 
     def reference(self, prompt: list[int]) -> str:
         """Returns a single server's output. The salt excludes transferred blocks."""
@@ -67,7 +68,7 @@ def deployment(cluster: Cluster, servers: tuple[Vllm, Vllm]) -> Iterator[Deploym
     prefill, decode = servers
     flags = ("--native-disaggregation", "nixl", "--native-lease-secs", LEASE_SECS)
     gateway = cluster.up(*decode.node_flags, *flags, "--worker-role", "decode")
-    cluster.join(gateway, *prefill.node_flags, *flags, "--worker-role", "prefill")
+    prefill_node = cluster.join(gateway, *prefill.node_flags, *flags, "--worker-role", "prefill")
     seeds = iter(range(1000, 2000))
 
     def is_paired() -> bool:
@@ -75,7 +76,7 @@ def deployment(cluster: Cluster, servers: tuple[Vllm, Vllm]) -> Iterator[Deploym
         return gateway.metric(PREFILLS, outcome="complete") > 0
 
     wait_until(is_paired, "the first remote prefill")
-    yield Deployment(prefill, decode, gateway)
+    yield Deployment(prefill, decode, gateway, prefill_node)
     assert decode.is_ready()
 
 
@@ -123,6 +124,10 @@ def test_dead_prefill_server_falls_back_to_local_prefill(deployment: Deployment)
     expected = deployment.reference(prompt)
     deployment.prefill.freeze()
     stream = deployment.gateway.stream(prompt)
+    wait_until(
+        lambda: deployment.prefill_node.metric("starling_worker_sequences_running"),
+        "the prefill to start",
+    )
     deployment.prefill.kill()
     assert stream.finish().text == expected
     assert deployment.gateway.metric(PREFILLS, outcome="failed") == 1

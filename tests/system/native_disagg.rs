@@ -162,6 +162,8 @@ async fn sglang_gets_a_room_per_choice_and_fails_with_its_prefill_server() {
         fixture.send(json!({})).await.0 == 200
     })
     .await;
+    // A new prompt separates this request from the attempts above.
+    fixture.num_prompts.set(1);
     fixture.assert_correct(json!({"n": 3})).await;
     let requests = fixture.decode.state().requests.clone();
     assert!(
@@ -169,7 +171,8 @@ async fn sglang_gets_a_room_per_choice_and_fails_with_its_prefill_server() {
             .iter()
             .all(|body| body["bootstrap_host"] == "gpu-1" && body["bootstrap_port"] == 8_998)
     );
-    assert_eq!(requests.len(), 4);
+    let choices = requests.iter().filter(|body| body["input_ids"][0] == 1);
+    assert_eq!(choices.count(), 3);
 
     let key = fixture.cluster.key_path().display().to_string();
     let switch = [
