@@ -8,7 +8,7 @@ use starling_cluster::transport::stream::RpcError;
 use starling_engine::model_files::{ModelMetadata, read_metadata};
 use starling_engine::simulated::byte_level_metadata;
 use starling_engine::{Engine, KvIdentity, LoadedModel};
-use starling_hub::{DownloadScope, Hub};
+use starling_hub::{DownloadScope, Hub, HubError};
 use starling_ids::ModelId;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
@@ -88,7 +88,13 @@ async fn fetch_tokenizer(source: &str, config: &Config) -> Result<PathBuf, RpcEr
         (ModelSource::Hub(model), Some(options)) => Hub::new(options.clone())
             .snapshot_download(&model, DownloadScope::Metadata, &mut |_| {})
             .await
-            .map_err(tokenizer_error),
+            .map_err(|error| match error {
+                // The Python process retries these.
+                HubError::Unreachable { .. } | HubError::UnexpectedResponse { .. } => {
+                    RpcError::unavailable(error.to_string())
+                }
+                error => tokenizer_error(error),
+            }),
         (ModelSource::Hub(_), None) => Err(tokenizer_error(
             "the node has no cache directory; start it with --download-dir DIR",
         )),

@@ -27,8 +27,9 @@ async def serve_call(handler: Handler, connection: Connection) -> None:
         except CallError:
             return
         inbound_context.set(msgspec.msgpack.decode(context, type=Context | None))
+        canceled = asyncio.Event()
         tasks = [
-            asyncio.create_task(_respond(handler, payload, connection)),
+            asyncio.create_task(_respond(handler, payload, connection, canceled)),
             # The node sends nothing after the request, so readability means EOF.
             asyncio.create_task(connection.wait_readable()),
         ]
@@ -37,20 +38,28 @@ async def serve_call(handler: Handler, connection: Connection) -> None:
         finally:
             for task in tasks:
                 task.cancel()
+            canceled.set()
             await asyncio.wait(tasks)
 
 
-async def _respond(handler: Handler, payload: bytes, connection: Connection) -> None:
+async def _respond(
+    handler: Handler, payload: bytes, connection: Connection, canceled: asyncio.Event
+) -> None:
     try:
         async with aclosing(_create_generator(handler, payload)) as responses:
             async for response in responses:
                 if not await connection.send(MESSAGE, encode(response)):
                     # The socket closed. Wait for `serve_call` to cancel this task, so that the
                     # cancellation does not interrupt the generator's `finally` blocks.
-                    await asyncio.Future()
+                    await canceled.wait()
+                if canceled.is_set():
+                    return  # The generator suppressed its cancellation.
                 await asyncio.sleep(0)  # A generator that never awaits must not starve the others.
-    except Exception as exception:
-        error = _report(handler, exception)
+    except (Exception, asyncio.CancelledError) as exception:
+        # A handler can also raise `CancelledError` by awaiting a canceled task.
+        if isinstance(exception, asyncio.CancelledError) and canceled.is_set():
+            raise
+        error = _to_call_error(handler, exception)
         message = error.message[:_MAX_ERROR_CHARS].encode(errors="replace").decode()
         await connection.send(ERROR, encode({"kind": error.kind, "message": message}))
     else:
@@ -65,7 +74,7 @@ def _create_generator(handler: Handler, payload: bytes) -> AsyncGenerator[object
     return cast(AsyncGenerator[object, None], handler(request))
 
 
-def _report(handler: Handler, exception: Exception) -> CallError:
+def _to_call_error(handler: Handler, exception: BaseException) -> CallError:
     """Logs an unexpected exception, and returns the error for the caller."""
     if isinstance(exception, InvalidRequest):
         return CallError("Invalid", str(exception))

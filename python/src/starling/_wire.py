@@ -45,7 +45,10 @@ class Connection:
 
     @classmethod
     def open(cls, path: StrPath) -> "Connection":
-        sock = socket.socket(socket.AF_UNIX)
+        try:
+            sock = socket.socket(socket.AF_UNIX)
+        except OSError as error:
+            raise CallError("Unavailable", f"cannot create a socket: {error}") from None
         connection = cls(sock)
         try:
             # A non-blocking Unix socket connects or fails at once.

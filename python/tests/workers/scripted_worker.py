@@ -5,6 +5,7 @@ Files in the working directory report progress and release held requests.
 """
 
 import asyncio
+import contextlib
 import itertools
 import json
 import os
@@ -35,6 +36,13 @@ async def run(request: Any) -> AsyncIterator[Any]:
             case "raise":
                 yield "partial"
                 raise KeyError("secret")
+            case "ignore cancellation":
+                yield "held"
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.Future()
+                yield "unread"
+            case "raise cancellation":
+                raise asyncio.CancelledError
             case "reject":
                 raise starling.InvalidRequest("try another prompt")
             case "wrong type":
@@ -52,7 +60,7 @@ async def run(request: Any) -> AsyncIterator[Any]:
             case _:
                 yield command
     finally:
-        if command in ("hold", "flood"):
+        if command in ("hold", "flood", "ignore cancellation"):
             await asyncio.sleep(0.01)
             Path(f"closed-{os.getpid()}").touch()
 

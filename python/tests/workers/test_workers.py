@@ -106,6 +106,19 @@ def test_disconnect_runs_finally(node: Node, open_stream: OpenStream) -> None:
     wait_until((node.home / f"closed-{worker.pid}").exists)
 
 
+def test_generator_that_ignores_cancellation_is_closed(node: Node) -> None:
+    worker = node.start_worker()
+    stream = hold(node.call("ignore cancellation"))
+    del stream
+    wait_until((node.home / f"closed-{worker.pid}").exists)
+
+
+def test_cancellation_raised_by_a_generator_is_reported(node: Node) -> None:
+    node.start_worker()
+    with pytest.raises(CallError, match="raised CancelledError"):
+        next(node.call("raise cancellation"))
+
+
 def test_call_times_out(node: Node) -> None:
     node.start_worker()
     with pytest.raises(CallError, match="DeadlineExceeded"):
