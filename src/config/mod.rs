@@ -363,7 +363,7 @@ impl Config {
         }
         if let (EngineKind::Remote(protocol), Some(server)) = (self.engine, &self.remote_engine)
             && server.events.is_some()
-            && !protocol.supports_kv_events()
+            && !protocol.supports_zmq_kv_events()
         {
             return invalid(&format!(
                 "kv-events-endpoint is not supported: engine {protocol} does not publish KV events over ZeroMQ"

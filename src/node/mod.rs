@@ -497,6 +497,7 @@ fn startup_summary(
         roles: config.roles,
         model,
         workers: config.workers,
+        has_remote_engine: config.remote_engine.is_some(),
         executable: std::env::args()
             .next()
             .unwrap_or_else(|| "starling".to_owned()),

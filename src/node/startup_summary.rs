@@ -21,6 +21,8 @@ pub struct StartupSummary {
     pub model: Option<String>,
     /// Number of workers.
     pub workers: u16,
+    /// Whether the workers forward requests to an inference server.
+    pub has_remote_engine: bool,
     /// `argv[0]`, used in suggested commands.
     pub executable: String,
     /// Display path of the cluster key file.
@@ -75,8 +77,13 @@ impl StartupSummary {
             lines.push(self.curl_example(&base));
             lines.push(format!("  {} chat", self.executable));
         }
+        let engine = if self.has_remote_engine {
+            " -- ENGINE_COMMAND"
+        } else {
+            ""
+        };
         lines.push(format!(
-            "\nAdd a worker:\n  {} join {}{key}\n",
+            "\nAdd a worker:\n  {} join {}{key}{engine}\n",
             self.executable, self.address
         ));
         lines.join("\n")
@@ -138,6 +145,7 @@ mod tests {
             },
             model: model.map(str::to_owned),
             workers: 2,
+            has_remote_engine: false,
             executable: "target/release/starling".into(),
             key_file: "/k".into(),
             key_is_default: false,

@@ -28,11 +28,11 @@ const MAX_WORKERS: usize = 128;
 #[derive(Debug, Clone)]
 pub struct DynamicWorkers {
     mesh: Mesh,
-    table: Arc<Mutex<WorkerTable>>,
+    table: Arc<Mutex<WorkerSlots>>,
 }
 
 #[derive(Debug, Default)]
-struct WorkerTable {
+struct WorkerSlots {
     /// Includes the configured workers.
     running: Vec<Arc<WorkerContext>>,
     /// The model and last epoch of each vacant index. The model's next worker reuses the index, so
@@ -41,7 +41,7 @@ struct WorkerTable {
     draining: bool,
 }
 
-impl WorkerTable {
+impl WorkerSlots {
     /// Returns a vacant index and its last epoch.
     fn allocate(&mut self, model: &ModelId) -> Result<(u16, u64), RpcError> {
         if self.draining {

@@ -1,4 +1,4 @@
-//! Copies pages between an engine's GPU memory and the host pool.
+//! Copies pages between an engine's GPU memory and the host cache.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Access to an inference engine's KV cache in NVIDIA GPU memory.
 //!
 //! The engine exports its cache as a [`CudaAllocation`]. [`CudaEngineMemory`] maps the allocation
-//! through CUDA IPC and copies pages to and from the node's page-locked host pool, which the
+//! through CUDA IPC and copies pages to and from the node's page-locked host cache, which the
 //! transports and offload tiers work on.
 //!
 //! Copies use the GPU's copy engines. A gather kernel would need fewer driver calls, but kernels of

@@ -1,4 +1,4 @@
-//! Page-locks the host pool so that GPUs can access it by DMA.
+//! Page-locks the host cache so that GPUs can access it by DMA.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ impl PinnedRegion {
             // SAFETY: the returned value keeps the region mapped until it is unregistered.
             unsafe { sys::cuMemHostRegister_v2(region.base().cast(), region.len(), flags) }
                 .result()
-                .operation("page-lock the host pool")?;
+                .operation("page-lock the host cache")?;
             Ok(Self {
                 context: Arc::clone(context),
                 region: region.clone(),
@@ -47,7 +47,7 @@ impl Drop for PinnedRegion {
         let unregister =
             |()| unsafe { sys::cuMemHostUnregister(self.region.base().cast()) }.result();
         if let Err(error) = self.context.bind_to_thread().and_then(unregister) {
-            tracing::warn!(code = ?error.0, "failed to unregister the host pool from CUDA");
+            tracing::warn!(code = ?error.0, "failed to unregister the host cache from CUDA");
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Copies between an inference engine's KV cache, which lives in another process, and the node's
-//! host pool.
+//! host cache.
 
 use std::fmt;
 use std::os::fd::OwnedFd;
@@ -10,21 +10,21 @@ use crate::error::TransferError;
 use crate::range_lock::RangeSet;
 use crate::region::{Region, RegionGuard, page_range};
 
-/// One allocation of an engine's KV cache, bound to the node's host pool.
+/// One allocation of an engine's KV cache, bound to the node's host cache.
 pub trait EngineMemory: fmt::Debug + Send + Sync {
     /// Size of the allocation in bytes.
     fn size(&self) -> u64;
 
     /// Copies any number of pages, blocking until done. [`Page::local`] is an offset in the host
     /// pool and [`Page::remote`] an offset in the allocation; [`Direction::Pull`] copies from the
-    /// engine to the host pool.
+    /// engine to the host cache.
     ///
     /// The engine must have finished writing the pages and must leave them alone during the call.
     /// Nothing is written after the call returns, even with an error.
     fn copy(&self, direction: Direction, pages: &[Page]) -> Result<(), TransferError>;
 }
 
-/// Validates the pages of an [`EngineMemory::copy`] and locks their ranges in the host pool. Fails
+/// Validates the pages of an [`EngineMemory::copy`] and locks their ranges in the host cache. Fails
 /// if a page is out of bounds on either side or if two destinations overlap.
 pub fn lock_host_pages(
     host: &Region,
@@ -73,7 +73,7 @@ impl EngineMemory for SharedEngineMemory {
     }
 
     fn copy(&self, direction: Direction, pages: &[Page]) -> Result<(), TransferError> {
-        // Both directions lock the host pool first, so concurrent copies cannot deadlock.
+        // Both directions lock the host cache first, so concurrent copies cannot deadlock.
         let _host_guard = lock_host_pages(&self.host, self.size(), direction, pages)?;
         let ranges = pages.iter().map(|page| page_range(page.remote, page.len));
         let _engine_guard = match direction {

@@ -23,7 +23,7 @@ fn is_single_phase(workers: &WorkerTable, slot: WorkerSlot) -> bool {
 }
 
 /// Removes the prefill workers that cannot decode even as a last resort.
-pub(crate) fn retain_able_to_decode(workers: &WorkerTable, slots: &mut Vec<WorkerSlot>) {
+pub(crate) fn retain_decode_capable(workers: &WorkerTable, slots: &mut Vec<WorkerSlot>) {
     if workers.has_dedicated_roles() {
         slots.retain(|slot| {
             workers.limits[*slot].role.can_decode() || !is_single_phase(workers, *slot)

@@ -125,7 +125,7 @@ fn page(local: usize, remote: usize, len: u32) -> Page {
     }
 }
 
-/// Pages that are sequential in the host pool and `stride` pages apart in the engine.
+/// Pages that are sequential in the host cache and `stride` pages apart in the engine.
 fn strided_pages(stride: usize) -> Vec<Page> {
     (0..SIZE)
         .step_by(PAGE_BYTES)

@@ -51,7 +51,7 @@ class _RequestState:
     sequence: int
     # Length of the prefix that the node can load. Reset on first use: vLLM would otherwise retry a
     # failing load forever.
-    num_offered_blocks: int
+    num_loadable_blocks: int
     num_local_blocks: int = 0
     num_saved_blocks: int = 0
     # False while a load is pending, when `num_computed_tokens` includes blocks that are not loaded.
@@ -120,7 +120,7 @@ class ConnectorScheduler:
         # The margin covers the prompt's partial block and vLLM's null block.
         pool_size: int = self._manager.block_pool.num_gpu_blocks
         room: int = pool_size - request.num_tokens // self._block_size - 2
-        count = max(min(state.num_offered_blocks - state.num_local_blocks, room), 0)
+        count = max(min(state.num_loadable_blocks - state.num_local_blocks, room), 0)
         loading = sum(len(job.blocks) for job in self._jobs.values() if job.waiting_request)
         if count and loading and count + loading > min(room, pool_size // 2):
             return None
@@ -130,7 +130,7 @@ class ConnectorScheduler:
         state = self._requests.get(request.request_id)
         if state is None:
             return
-        state.num_offered_blocks = 0
+        state.num_loadable_blocks = 0
         state.has_started = num_external_tokens == 0
         if num_external_tokens > 0:
             first = state.num_local_blocks

@@ -31,7 +31,7 @@ impl EngineProtocol {
     }
 
     /// Whether such a server can publish its KV events over ZeroMQ.
-    pub const fn supports_kv_events(self) -> bool {
+    pub const fn supports_zmq_kv_events(self) -> bool {
         matches!(self, Self::Vllm | Self::Sglang)
     }
 }

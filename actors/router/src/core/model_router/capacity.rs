@@ -6,7 +6,7 @@ use starling_ids::WorkerId;
 use starling_kv::index::{CacheOwner, Overlap};
 
 use super::ModelRouter;
-use crate::disagg::native::retain_able_to_decode;
+use crate::disagg::native::retain_decode_capable;
 use crate::policy::ScoringContext;
 use crate::request::{ReservationId, SchedulingRequest};
 use crate::workers::offloaded_hits::OffloadedHits;
@@ -65,7 +65,7 @@ impl ModelRouter {
         self.eligible.clear();
         self.eligible.extend(self.workers.occupied_slots());
         self.policy.apply_hard_filters(&ctx, &mut self.eligible);
-        retain_able_to_decode(&self.workers, &mut self.eligible);
+        retain_decode_capable(&self.workers, &mut self.eligible);
         !self.eligible.is_empty()
     }
 

@@ -327,7 +327,7 @@ impl ModelRouter {
                 &mut self.eligible,
             );
             self.policy.apply_hard_filters(&ctx, &mut self.eligible);
-            disagg::native::retain_able_to_decode(&self.workers, &mut self.eligible);
+            disagg::native::retain_decode_capable(&self.workers, &mut self.eligible);
             if !self.eligible.is_empty() {
                 break;
             }
