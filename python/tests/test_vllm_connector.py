@@ -37,7 +37,12 @@ class Fixture:
         self.request: Any = SimpleNamespace(
             request_id="a",
             kv_transfer_params={
-                "starling": {"session": self.session.id, "sequence": 1, "blocks": 3}
+                "starling": {
+                    "session": self.session.id,
+                    "sequence": 1,
+                    "blocks": 3,
+                    "prefill_only": False,
+                }
             },
             all_token_ids=list(range(13)),
             num_tokens=13,

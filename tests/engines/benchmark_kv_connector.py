@@ -16,6 +16,9 @@ from harness.kv_connector import Deployment, prompt_tokens, random_prompt
 
 # Rounds cycle through these lengths, which leave 3 to 31 tokens in the last block.
 PROMPT_LENGTHS = [979, 995, 1023, 1003, 987, 1007, 999]
+# vLLM's processes busy-wait for a second after their last step.
+SETTLE_SECONDS = 1.1
+TTFT_METRIC = "vllm:time_to_first_token_seconds_sum"
 NIXL_CONFIG = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cpu"}
 
 
@@ -27,32 +30,51 @@ def start_nixl(cluster: Cluster) -> Vllm:
 
 
 def ttft_ms(client: Client, prompt: list[int], headers: Any = None, **params: Any) -> float:
+    time.sleep(SETTLE_SECONDS)
     started = time.perf_counter()
     client.complete(prompt, headers, max_tokens=1, **params)
     return 1e3 * (time.perf_counter() - started)
 
 
-def compare_ttft(deployment: Deployment, nixl: list[Vllm], rounds: int) -> None:
+def measure_starling(deployment: Deployment, prompt: list[int]) -> dict[str, float]:
     gateway = deployment.gateway
     source, target = deployment.workers
+    gateway.cli("role", source.node.worker, "both")
+    times = {"recompute": ttft_ms(gateway, prompt, source.node.pin)}
+    for name in ["peer pull", "host tier"]:
+        target.clear_engine_cache()
+        times[name] = ttft_ms(gateway, prompt, target.node.pin)
+    times["engine's own cache"] = ttft_ms(gateway, prompt, target.node.pin)
+    # As for NIXL, the prefill engine has the prompt cached, so that the handoff dominates.
+    gateway.cli("role", source.node.worker, "prefill")
+    gateway.complete(prompt, source.node.pin, max_tokens=1, cache_salt="disaggregated")
+    computed = prompt_tokens(target.engine, "local_compute")
+    prefill_seconds = source.engine.metric(TTFT_METRIC)
+    times["disaggregated"] = ttft_ms(gateway, prompt, cache_salt="disaggregated")
+    assert prompt_tokens(target.engine, "local_compute") == computed + 1
+    prefill_seconds = source.engine.metric(TTFT_METRIC) - prefill_seconds
+    times["disaggregated, after prefill"] = times["disaggregated"] - 1e3 * prefill_seconds
+    return times
+
+
+def measure_nixl(prefill: Vllm, decode: Vllm, prompt: list[int]) -> dict[str, float]:
+    """Calls the engines directly, without the proxy that a deployment would add."""
+    prefill.complete(prompt, max_tokens=1)
+    time.sleep(SETTLE_SECONDS)
+    started = time.perf_counter()
+    lease = prefill.complete(prompt, max_tokens=1, kv_transfer_params={"do_remote_decode": True})
+    prefilled = time.perf_counter()
+    decode.complete(prompt, max_tokens=1, kv_transfer_params=lease.chunks[0]["kv_transfer_params"])
+    ended = time.perf_counter()
+    return {"NIXL": 1e3 * (ended - started), "NIXL, after prefill": 1e3 * (ended - prefilled)}
+
+
+def compare_ttft(deployment: Deployment, nixl: list[Vllm], rounds: int) -> None:
     samples = defaultdict(list)
     # Round 0 opens the connections and is discarded.
     for index in range(rounds + 1):
         prompt = random_prompt(index, PROMPT_LENGTHS[index % len(PROMPT_LENGTHS)])
-        times = {"recompute": ttft_ms(gateway, prompt, source.node.pin)}
-        source.wait_idle()
-        for name in ["peer pull", "host tier"]:
-            target.clear_engine_cache()
-            times[name] = ttft_ms(gateway, prompt, target.node.pin)
-        times["engine's own cache"] = ttft_ms(gateway, prompt, target.node.pin)
-        nixl[0].complete(prompt, max_tokens=1)
-        started = time.perf_counter()
-        lease = nixl[0].complete(
-            prompt, max_tokens=1, kv_transfer_params={"do_remote_decode": True}
-        )
-        params = lease.chunks[0]["kv_transfer_params"]
-        times["NIXL, decode request"] = ttft_ms(nixl[1], prompt, kv_transfer_params=params)
-        times["NIXL, both requests"] = 1e3 * (time.perf_counter() - started)
+        times = measure_starling(deployment, prompt) | measure_nixl(*nixl, prompt)
         print(len(prompt), "tokens:", {name: round(ms) for name, ms in times.items()}, flush=True)
         for name, ms in times.items():
             samples[name].append(ms)
@@ -60,9 +82,10 @@ def compare_ttft(deployment: Deployment, nixl: list[Vllm], rounds: int) -> None:
     medians = {name: median(values[1:]) for name, values in samples.items()}
     for name, ms in medians.items():
         ratios = [
-            f"{ms / medians[base]:.3f}x {base}" for base in ["recompute", "NIXL, decode request"]
+            f"{ms / medians[base]:.3f}x {base}"
+            for base in ["recompute", "NIXL", "NIXL, after prefill"]
         ]
-        print(f"{name:22} {ms:7.0f} ms ", *ratios, sep="  ")
+        print(f"{name:28} {ms:7.0f} ms ", *ratios, sep="  ")
 
 
 def batch_seconds(gateway: Client, pin: dict[str, str], salt: str) -> float:

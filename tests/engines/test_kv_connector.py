@@ -86,16 +86,19 @@ def fill_cache(deployment: Deployment, seed: int, salt: str, worker: Worker) -> 
 
 
 @contextmanager
-def expect_loads(worker: Worker, count: int) -> Iterator[None]:
-    """Checks by the engine's own counter that it loaded `count` prefixes."""
-    before = prompt_tokens(worker.engine, "external_kv_transfer")
+def expect_loads(worker: Worker, num_tokens: int) -> Iterator[None]:
+    """Checks the engine's own count of loaded tokens."""
+
+    def loaded_blocks() -> float:
+        return worker.node.metric("starling_kv_tier_fetched_blocks_total", tier="host")
+
+    blocks_before = loaded_blocks()
+    tokens_before = prompt_tokens(worker.engine, "external_kv_transfer")
     yield
     worker.wait_idle()
-    assert prompt_tokens(worker.engine, "external_kv_transfer") - before == count * PREFIX_TOKENS
+    assert prompt_tokens(worker.engine, "external_kv_transfer") - tokens_before == num_tokens
     # vLLM also counts the tokens of a load that fails.
-    assert worker.node.metric("starling_kv_tier_fetched_blocks_total", tier="host") >= (
-        count * PREFIX_TOKENS / BLOCK_SIZE
-    )
+    assert (loaded_blocks() - blocks_before) * BLOCK_SIZE >= num_tokens
 
 
 def test_disaggregated_output_equals_a_single_engine(
@@ -104,11 +107,32 @@ def test_disaggregated_output_equals_a_single_engine(
     transport = "ucx" if deployment.is_real else "tcp"
     deployment.restart_nodes(("prefill", "decode"), kv_transport=transport)
     prefill, decode = deployment.workers
-    with expect_loads(decode, len(seeds)):
+    with expect_loads(decode, sum(len(prompt(seed)) - 1 for seed in seeds)):
         for seed in seeds:
             assert check_output(deployment, seed, salt).cached_tokens == 0
     assert decode.node.metric("starling_transfer_bytes_total", transport=transport) > 0
     prefill.wait_idle()
+
+
+@pytest.mark.parametrize("partial_tokens", [0, BLOCK_SIZE - 2])
+def test_next_turn_reuses_a_block_that_prefill_began_and_decode_completed(
+    deployment: Deployment, salt: str, partial_tokens: int
+) -> None:
+    deployment.restart_nodes(("prefill", "decode"))
+    prefill, decode = deployment.workers
+    first_turn = random_prompt(0, PREFIX_TOKENS + partial_tokens)
+    params = {**PARAMS, "max_tokens": BLOCK_SIZE - partial_tokens + 2}
+    expected = prefill.engine.complete(first_turn, return_token_ids=True, **params)
+    with expect_loads(decode, len(first_turn) - 1):
+        actual = deployment.gateway.complete(first_turn, cache_salt=salt, **params)
+    assert_same_output(deployment, actual, expected)
+
+    next_turn = first_turn + [token for choice in expected.choices for token in choice["token_ids"]]
+    assert prefill.node.terminate() == 0
+    decode.clear_engine_cache()
+    with expect_loads(decode, PREFIX_TOKENS + BLOCK_SIZE):
+        actual = deployment.gateway.complete(next_turn, cache_salt=salt, **PARAMS)
+    assert_same_output(deployment, actual, prefill.engine.complete(next_turn, **PARAMS))
 
 
 def test_disaggregation_preserves_seeded_sampling_and_penalties(
@@ -117,7 +141,7 @@ def test_disaggregation_preserves_seeded_sampling_and_penalties(
     deployment.restart_nodes(("prefill", "decode"))
     params = {"temperature": 1, "seed": 7, "presence_penalty": 1.5, "min_tokens": 4, **PARAMS}
     expected = deployment.workers[0].engine.complete(prompt(0), cache_salt="reference", **params)
-    with expect_loads(deployment.workers[1], 1):
+    with expect_loads(deployment.workers[1], PREFIX_TOKENS):
         actual = deployment.gateway.complete(prompt(0), cache_salt=salt, **params)
     assert_same_output(deployment, actual, expected)
 
@@ -129,7 +153,7 @@ def test_prefix_is_loaded_from_a_peer_then_from_host_memory_then_from_disk(
     peer, worker = deployment.workers
 
     def check_all_prefixes_are_loaded() -> None:
-        with expect_loads(worker, len(seeds)):
+        with expect_loads(worker, len(seeds) * PREFIX_TOKENS):
             for seed in seeds:
                 assert check_output(deployment, seed, salt, worker).cached_tokens == PREFIX_TOKENS
 
@@ -231,7 +255,7 @@ def test_tensor_parallel_engine_loads_every_rank(cluster: Cluster) -> None:
     worker = Worker(engine, cluster.up(*engine.node_flags, "--kv-connector-socket", socket))
     expected = worker.node.complete(prompt(1), **PARAMS)
     worker.clear_engine_cache()
-    with expect_loads(worker, 1):
+    with expect_loads(worker, PREFIX_TOKENS):
         actual = worker.node.complete(prompt(1), **PARAMS)
     assert logprobs(actual) == pytest.approx(logprobs(expected), abs=LOGPROB_TOLERANCE)
     assert actual.text == expected.text

@@ -111,7 +111,8 @@ class Engine:
                 self.free_blocks(request.blocks)
                 request.blocks = []
             valid = [block.block_id not in loads.invalid_blocks for block in request.blocks]
-            request.num_computed_tokens = sum(itertools.takewhile(bool, valid)) * BLOCK_SIZE
+            num_valid = sum(itertools.takewhile(bool, valid)) * BLOCK_SIZE
+            request.num_computed_tokens = min(request.num_computed_tokens, num_valid)
         for request in list(self.requests.values()):
             if not request.is_loading and not request.is_running:
                 self._schedule(request)

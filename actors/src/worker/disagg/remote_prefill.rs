@@ -174,9 +174,15 @@ async fn submit_to_engine(
         Some((token, _)) => prompt.iter().copied().chain([token]).collect(),
         None => prompt.clone(),
     };
-    let cutover = pulled
-        .cutover
-        .filter(|(migrated, _)| !finished && first_token.is_some() && **migrated == *tokens);
+    let samples_locally = !request
+        .shared
+        .model
+        .transfer_support(&request.spec)
+        .first_token;
+    let cutover = pulled.cutover.filter(|(migrated, _)| match first_token {
+        Some(_) => !finished && **migrated == *tokens,
+        None => samples_locally && migrated.starts_with(&tokens),
+    });
     let choice = ChoiceInput {
         choice: 0,
         tokens,

@@ -52,6 +52,8 @@ class _RequestState:
     # Length of the prefix that the node can load. Reset on first use: vLLM would otherwise retry a
     # failing load forever.
     num_loadable_blocks: int
+    # Whether to also save the prompt's partial block, for a decode worker.
+    is_prefill_only: bool
     num_local_blocks: int = 0
     num_saved_blocks: int = 0
     # False while a load is pending, when `num_computed_tokens` includes blocks that are not loaded.
@@ -102,13 +104,10 @@ class ConnectorScheduler:
         """Tracks a request if it came from the node. Any client can set `kv_transfer_params`."""
         session = self._client.session
         match request.kv_transfer_params:
-            case {
-                "starling": {"session": session_id, "sequence": int(sequence), "blocks": int(count)}
-            } if session is not None and session_id == session.id:
-                # The last token is always computed, to produce logits.
-                count = min(count, (request.num_tokens - 1) // self._block_size)
-                state = _RequestState(request, session, sequence, count)
-                self._requests[request.request_id] = state
+            case {"starling": dict(params)} if session and params.get("session") == session.id:
+                self._requests[request.request_id] = _RequestState(
+                    request, session, params["sequence"], params["blocks"], params["prefill_only"]
+                )
 
     def count_loadable_tokens(self, request: Request, num_local_tokens: int) -> int | None:
         """Returns None if the request should wait for other loads to finish."""
@@ -120,11 +119,16 @@ class ConnectorScheduler:
         # The margin covers the prompt's partial block and vLLM's null block.
         pool_size: int = self._manager.block_pool.num_gpu_blocks
         room: int = pool_size - request.num_tokens // self._block_size - 2
-        count = max(min(state.num_loadable_blocks - state.num_local_blocks, room), 0)
+        count = min(state.num_loadable_blocks - state.num_local_blocks, room)
+        # The last token is always computed, to produce logits.
+        num_tokens: int = min(count * self._block_size, request.num_tokens - 1 - num_local_tokens)
+        # Less than a block is not worth the extra steps of a load.
+        if num_tokens < self._block_size:
+            return 0
         loading = sum(len(job.blocks) for job in self._jobs.values() if job.waiting_request)
-        if count and loading and count + loading > min(room, pool_size // 2):
+        if loading and count + loading > min(room, pool_size // 2):
             return None
-        return count * self._block_size
+        return num_tokens
 
     def on_blocks_allocated(self, request: Request, num_external_tokens: int) -> None:
         state = self._requests.get(request.request_id)
@@ -134,7 +138,7 @@ class ConnectorScheduler:
         state.has_started = num_external_tokens == 0
         if num_external_tokens > 0:
             first = state.num_local_blocks
-            end = first + num_external_tokens // self._block_size
+            end = first + math.ceil(num_external_tokens / self._block_size)
             self._submit(state, {"type": "load"}, first, end)
 
     def finish_request(self, request: Request) -> None:
@@ -164,12 +168,15 @@ class ConnectorScheduler:
         request = state.request
         # vLLM counts tokens as computed when it schedules them, including speculative ones.
         num_written = request.num_computed_tokens - request.num_in_flight_tokens
-        end = min(num_written, request.num_tokens - 1) // self._block_size
+        num_to_save = min(num_written, request.num_tokens - 1)
+        if not (state.is_prefill_only and num_to_save == request.num_prompt_tokens):
+            num_to_save -= num_to_save % self._block_size
+        end = math.ceil(num_to_save / self._block_size)
         first = state.num_saved_blocks
         if end <= first or not state.has_started or not self._can_submit(state):
             return
         output_start = max(first * self._block_size, request.num_prompt_tokens)
-        output = request.all_token_ids[output_start : end * self._block_size]
+        output = request.all_token_ids[output_start:num_to_save]
         self._submit(state, {"type": "save", "output_tokens": output}, first, end)
         state.num_saved_blocks = end
 

@@ -91,7 +91,7 @@ impl BlockManager {
         let block_size = self.cache.pool().block_size();
         let mut table = BlockTable::new(request.hash_seed, block_size, &request.prompt);
         // The last token is always computed, to produce logits.
-        let max_blocks = request.prompt.len().saturating_sub(1) / block_size;
+        let max_blocks = request.prompt.len().saturating_sub(1).div_ceil(block_size);
         self.cache.pin_cached(&mut table, max_blocks);
         let num_cached = table.blocks.len();
         let disk_plan = self.cache.disk.as_ref().and_then(|disk| {
@@ -131,9 +131,12 @@ impl BlockManager {
     }
 
     /// Returns the host blocks that hold a prefix of the sequence.
-    pub(super) fn saved_blocks(&self, id: SequenceId) -> &[BlockId] {
-        let sequence = self.sequences.get(&id);
-        sequence.map_or(&[], |sequence| &sequence.table.blocks)
+    pub(super) fn saved_blocks(&self, id: SequenceId, include_partial: bool) -> &[BlockId] {
+        match self.sequences.get(&id) {
+            Some(sequence) if include_partial => &sequence.table.blocks,
+            Some(sequence) => sequence.table.full_blocks(),
+            None => &[],
+        }
     }
 
     /// Returns whether [`Self::saved_blocks`] may still grow.
@@ -145,7 +148,6 @@ impl BlockManager {
     pub(super) fn add_job(&mut self, job: Job) {
         let id = SequenceId(job.request.sequence);
         if let Some(mut sequence) = self.sequences.remove(&id) {
-            sequence.table.append_tokens(&job.request.output_tokens);
             sequence.jobs.push_back(job);
             self.start_next_job(id, &mut sequence);
             self.sequences.insert(id, sequence);
@@ -184,6 +186,8 @@ impl BlockManager {
         while !sequence.is_copying
             && let Some(job) = sequence.jobs.pop_front()
         {
+            let padded_block = sequence.table.append_output(&job.request.output_tokens);
+            self.cache.release(&padded_block);
             let end = job.range().end;
             if end > sequence.table.hashes().len() {
                 tracing::warn!("the KV connector requested blocks beyond the end of a sequence");

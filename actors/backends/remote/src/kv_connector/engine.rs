@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use serde_json::json;
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::{
     Engine, EngineError, IdentityOptions, IncomingBlocks, MigratedSequence, SequenceId,
@@ -23,7 +24,7 @@ use super::block_manager::BlockManager;
 use super::connection::Connection;
 use super::host_cache::{BlockTable, HostCache};
 use super::listener::{ConnectorEvent, ConnectorSocket, Listener};
-use super::messages::transfer_params;
+use super::messages::RequestParams;
 use super::registration::Registrar;
 use crate::engine::{ConnectorParams, RemoteEngine};
 
@@ -39,6 +40,18 @@ struct SequenceProgress {
     has_output: bool,
     is_prefill_only: bool,
     cutover_deadline: Option<Instant>,
+}
+
+impl SequenceProgress {
+    /// Number of blocks to send to another worker. The last token has no KV data yet.
+    fn num_transfer_blocks(&self, block_size: usize) -> usize {
+        let num_computed = self.tokens.len() - 1;
+        if self.is_prefill_only {
+            num_computed.div_ceil(block_size)
+        } else {
+            num_computed / block_size
+        }
+    }
 }
 
 pub(crate) struct ConnectorEngine {
@@ -195,6 +208,40 @@ impl ConnectorEngine {
         }
     }
 
+    fn add_sequence(
+        &mut self,
+        request: SequenceRequest,
+        is_prefill_only: bool,
+    ) -> Result<(), SubmitError> {
+        self.inner.submit(request.clone())?;
+        let block_size = self.block_size();
+        if let (Some(connection), Some(blocks)) = (&self.connection, &mut self.blocks)
+            && Self::can_share_blocks(&self.identity, request.adapter.as_deref())
+        {
+            let num_blocks = blocks.add_sequence(&request);
+            let request_params = RequestParams {
+                session: &connection.session,
+                sequence: request.id.0,
+                blocks: num_blocks,
+                prefill_only: is_prefill_only,
+            };
+            let num_tokens = (num_blocks * block_size).min(request.prompt.len() - 1);
+            let params = ConnectorParams {
+                kv_transfer_params: json!({"starling": request_params}),
+                num_loadable_tokens: u32::try_from(num_tokens).unwrap_or(u32::MAX),
+            };
+            self.inner.set_connector_params(request.id, params);
+        }
+        let progress = SequenceProgress {
+            tokens: request.prompt.to_vec(),
+            has_output: false,
+            is_prefill_only,
+            cutover_deadline: None,
+        };
+        self.sequences.insert(request.id, progress);
+        Ok(())
+    }
+
     fn remove_sequence(&mut self, id: SequenceId) -> Option<SequenceProgress> {
         if let Some(blocks) = &mut self.blocks {
             blocks.end_sequence(id, Instant::now());
@@ -211,26 +258,7 @@ impl Engine for ConnectorEngine {
     delegate_engine!(capabilities load take_error inventory clear_cache);
 
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
-        self.inner.submit(request.clone())?;
-        let block_size = self.block_size();
-        if let (Some(connection), Some(blocks)) = (&self.connection, &mut self.blocks)
-            && Self::can_share_blocks(&self.identity, request.adapter.as_deref())
-        {
-            let num_blocks = blocks.add_sequence(&request);
-            let params = ConnectorParams {
-                kv_transfer_params: transfer_params(&connection.session, request.id, num_blocks),
-                num_loadable_tokens: u32::try_from(num_blocks * block_size).unwrap_or(u32::MAX),
-            };
-            self.inner.set_connector_params(request.id, params);
-        }
-        let progress = SequenceProgress {
-            tokens: request.prompt.to_vec(),
-            has_output: false,
-            is_prefill_only: false,
-            cutover_deadline: None,
-        };
-        self.sequences.insert(request.id, progress);
-        Ok(())
+        self.add_sequence(request, false)
     }
 
     fn submit_prefill(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
@@ -238,17 +266,12 @@ impl Engine for ConnectorEngine {
             let reason = "the KV connector is disconnected";
             return Err(SubmitError::Unavailable(reason.to_owned()));
         }
-        let id = request.id;
         // The decode worker discards this token and samples its own.
         request.stop.max_tokens = 1;
         request.stop.min_tokens = 0;
         request.logprobs = None;
         request.structured_output = None;
-        self.submit(request)?;
-        if let Some(sequence) = self.sequences.get_mut(&id) {
-            sequence.is_prefill_only = true;
-        }
-        Ok(())
+        self.add_sequence(request, true)
     }
 
     fn cancel(&mut self, id: SequenceId) -> bool {
@@ -354,11 +377,12 @@ impl Engine for ConnectorEngine {
     }
 
     fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockId>> {
+        let sequence = self.sequences.get(&id)?;
         // Saves can run ahead of the token stream.
-        let max_blocks = (self.sequences.get(&id)?.tokens.len() - 1) / self.block_size();
+        let max_blocks = sequence.num_transfer_blocks(self.block_size());
         let blocks = self.blocks.as_mut()?;
-        let saved = blocks.saved_blocks(id).iter().take(max_blocks);
-        let block_ids: Vec<_> = saved.skip(from).copied().collect();
+        let saved = blocks.saved_blocks(id, sequence.is_prefill_only);
+        let block_ids: Vec<_> = saved.iter().take(max_blocks).skip(from).copied().collect();
         blocks.cache.pin(&block_ids);
         Some(block_ids)
     }
@@ -368,9 +392,10 @@ impl Engine for ConnectorEngine {
         let (Some(sequence), Some(blocks)) = (self.sequences.get_mut(&id), &self.blocks) else {
             return true;
         };
+        let num_saved = blocks.saved_blocks(id, sequence.is_prefill_only).len();
         let is_behind = sequence.has_output
             && blocks.is_saving(id)
-            && blocks.saved_blocks(id).len() < (sequence.tokens.len() - 1) / block_size;
+            && num_saved < sequence.num_transfer_blocks(block_size);
         let deadline = &mut sequence.cutover_deadline;
         if !is_behind {
             *deadline = None;
@@ -379,7 +404,7 @@ impl Engine for ConnectorEngine {
         now >= *deadline.get_or_insert(now + CUTOVER_SAVE_TIMEOUT)
     }
 
-    /// Only full blocks migrate; the target recomputes the partial last block.
+    /// A running sequence takes only its full blocks along; the target recomputes the rest.
     fn migrate_out(&mut self, id: SequenceId, from: usize) -> Option<MigratedSequence> {
         let block_ids = self.pin_sequence_blocks(id, from)?;
         self.inner.cancel(id);

@@ -18,31 +18,62 @@ const DEFAULT_BANDWIDTH: f64 = 4e9;
 /// Weight of a new measurement in the moving average of the load bandwidth.
 const BANDWIDTH_SMOOTHING: f64 = 0.25;
 
+/// Outside every vocabulary.
+const PADDING_TOKEN: TokenId = TokenId::MAX;
+
 /// A token sequence and the host blocks that hold a prefix of it.
+///
+/// A partial last block is padded, so that it has a hash and can be cached like any other. Prefill
+/// workers save that block, which leaves a decode worker only one token to compute.
 pub(super) struct BlockTable {
     tokens: Vec<TokenId>,
     hasher: BlockHasher,
+    /// The length and hasher without the padding. `None` once output has replaced the padding.
+    unpadded: Option<(usize, BlockHasher)>,
     /// Pinned until the owner of the table releases them.
     pub(super) blocks: Vec<BlockId>,
 }
 
 impl BlockTable {
-    pub(super) fn new(seed: HashSeed, block_size: usize, tokens: &[TokenId]) -> Self {
-        let mut table = Self {
-            tokens: Vec::new(),
-            hasher: BlockHasher::new(seed, block_size),
+    pub(super) fn new(seed: HashSeed, block_size: usize, prompt: &[TokenId]) -> Self {
+        let mut hasher = BlockHasher::new(seed, block_size);
+        hasher.extend(prompt);
+        let unpadded = Some((prompt.len(), hasher.clone()));
+        let mut tokens = prompt.to_vec();
+        tokens.resize(prompt.len().next_multiple_of(block_size), PADDING_TOKEN);
+        hasher.extend(&tokens);
+        Self {
+            tokens,
+            hasher,
+            unpadded,
             blocks: Vec::new(),
-        };
-        table.append_tokens(tokens);
-        table
+        }
     }
 
-    pub(super) fn append_tokens(&mut self, tokens: &[TokenId]) {
-        self.tokens.extend(tokens);
+    /// Returns the padded block if the table held it. The caller must release it.
+    pub(super) fn append_output(&mut self, output: &[TokenId]) -> Vec<BlockId> {
+        if output.is_empty() {
+            return Vec::new();
+        }
+        let padded_block = self.blocks.split_off(self.full_blocks().len());
+        if let Some((len, hasher)) = self.unpadded.take() {
+            self.tokens.truncate(len);
+            self.hasher = hasher;
+        }
+        self.tokens.extend(output);
         self.hasher.extend(&self.tokens);
+        padded_block
     }
 
-    /// One hash per full block of tokens.
+    /// Returns `blocks` without the padded block.
+    pub(super) fn full_blocks(&self) -> &[BlockId] {
+        match &self.unpadded {
+            Some((_, hasher)) => &self.blocks[..self.blocks.len().min(hasher.hashes().len())],
+            None => &self.blocks,
+        }
+    }
+
+    /// One hash per block of tokens, including a padded one.
     pub(super) fn hashes(&self) -> &[BlockHash] {
         self.hasher.hashes()
     }

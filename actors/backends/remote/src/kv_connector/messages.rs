@@ -6,9 +6,8 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use starling_cuda::CudaAllocation;
-use starling_engine::SequenceId;
 use starling_ids::TokenId;
 
 pub(super) const PROTOCOL_VERSION: u8 = 1;
@@ -76,7 +75,7 @@ pub(super) struct PageLayout {
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum EngineMessage {
-    /// Copy full blocks out of the engine. A sequence's saves are contiguous from block 0.
+    /// Copy blocks out of the engine. A sequence's saves are contiguous from block 0.
     Save(JobRequest),
     /// Copy blocks into the engine.
     Load(JobRequest),
@@ -111,7 +110,13 @@ pub(super) enum NodeMessage<'a> {
     },
 }
 
-/// Returns the `kv_transfer_params` of a request whose first `blocks` blocks can be loaded.
-pub(super) fn transfer_params(session: &str, sequence: SequenceId, blocks: usize) -> Value {
-    json!({"starling": {"session": session, "sequence": sequence.0, "blocks": blocks}})
+/// Sent to the connector in a request's `kv_transfer_params.starling`.
+#[derive(Debug, Serialize)]
+pub(super) struct RequestParams<'a> {
+    pub(super) session: &'a str,
+    pub(super) sequence: u64,
+    /// Number of leading blocks that can be loaded. The last may be the prompt's partial block.
+    pub(super) blocks: usize,
+    /// Whether to also save the prompt's partial block, for a decode worker.
+    pub(super) prefill_only: bool,
 }

@@ -13,12 +13,13 @@ use std::time::{Duration, Instant};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use serde_json::{Value, json};
 use starling_engine::{IdentityOptions, SequenceId, Waker};
+use starling_kv::hash::HashSeed;
 
 use super::ConnectorSocket;
 use super::block_copier::block_offset;
 use super::block_manager::BlockManager;
 use super::connection::{Connection, Job, JobKind};
-use super::host_cache::HostCache;
+use super::host_cache::{BlockTable, HostCache};
 use super::messages::JobRequest;
 use super::registration::{Registrar, Registration};
 
@@ -155,6 +156,23 @@ fn load_restores_every_page_of_every_rank() {
     for (source, target) in [(2, 4), (0, 7), (1, 5)] {
         assert_eq!(fixture.engine_block(target), fixture.engine_block(source));
     }
+}
+
+#[test]
+fn partial_block_matches_only_the_same_prompt_and_is_replaced_by_output() {
+    let mut fixture = Fixture::new();
+    let cache = &mut fixture.manager.cache;
+    let table = |tokens: &[u32]| BlockTable::new(HashSeed(1), BLOCK_SIZE as usize, tokens);
+    let mut saved = table(&[1, 2, 3]);
+    let block_ids = cache.allocate(2);
+    cache.commit(&mut saved, &block_ids);
+    for (tokens, hits) in [(&[1, 2, 3][..], 2), (&[1, 2, 4], 1), (&[1, 2, 3, 4], 1)] {
+        let mut other = table(tokens);
+        cache.pin_cached(&mut other, 2);
+        assert_eq!(other.blocks, block_ids[..hits]);
+    }
+    assert_eq!(saved.append_output(&[4]), block_ids[1..]);
+    assert_eq!(saved.hashes(), table(&[1, 2, 3, 4]).hashes());
 }
 
 #[test]
