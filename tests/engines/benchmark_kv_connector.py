@@ -89,12 +89,13 @@ def compare_ttft(deployment: Deployment, nixl: list[Vllm], rounds: int) -> None:
 
 
 def batch_seconds(gateway: Client, pin: dict[str, str], salt: str) -> float:
-    """Runs 8 concurrent requests with 96 uncached prompt tokens and 48 output tokens each."""
+    """Runs 8 concurrent requests with 48 uncached prompt tokens and 18 output tokens each."""
 
     def complete(seed: int) -> None:
-        prompt = random_prompt(seed, 96)
-        gateway.complete(prompt, pin, max_tokens=48, ignore_eos=True, cache_salt=salt)
+        prompt = random_prompt(seed, 48)
+        gateway.complete(prompt, pin, max_tokens=18, ignore_eos=True, cache_salt=salt)
 
+    time.sleep(SETTLE_SECONDS)
     started = time.perf_counter()
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(complete, range(8)))
@@ -103,7 +104,7 @@ def batch_seconds(gateway: Client, pin: dict[str, str], salt: str) -> float:
 
 def compare_throughput(cluster: Cluster, deployment: Deployment, plain: Vllm, rounds: int) -> None:
     gateway = deployment.gateway
-    nodes = [cluster.join(gateway, *plain.node_flags), deployment.workers[0].node]
+    nodes = [cluster.join(gateway, *plain.node_flags), deployment.workers[1].node]
     deployment.wait_ready()
     ratios = []
     for index in range(rounds + 1):
@@ -127,7 +128,7 @@ def main() -> None:
         compare_ttft(deployment, nixl, rounds)
         for engine in nixl:
             engine.close()
-        compare_throughput(cluster, deployment, plain, rounds)
+        compare_throughput(cluster, deployment, plain, 3 * rounds)
 
 
 if __name__ == "__main__":
