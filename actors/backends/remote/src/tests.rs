@@ -444,6 +444,7 @@ fn server_failures_map_to_typed_errors() {
             SequenceError::Rejected(_) => 0,
             SequenceError::Busy(_) => 1,
             SequenceError::Unavailable(_) => 2,
+            SequenceError::Failed(_) => 3,
         };
         assert!(
             error.to_string().contains(text) && found == kind,
