@@ -8,7 +8,7 @@ import json
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from statistics import median
+from statistics import mean, median, stdev
 from typing import Any
 
 from harness import Client, Cluster, Vllm, free_port
@@ -19,7 +19,13 @@ PROMPT_LENGTHS = [979, 995, 1023, 1003, 987, 1007, 999]
 # vLLM's processes busy-wait for a second after their last step.
 SETTLE_SECONDS = 1.1
 TTFT_METRIC = "vllm:time_to_first_token_seconds_sum"
-NIXL_CONFIG = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cpu"}
+NIXL_CONFIG = {
+    "kv_connector": "NixlConnector",
+    "kv_role": "kv_both",
+    "kv_buffer_device": "cpu",
+    # Additional NIXL threads would only compete with the engines for cores.
+    "kv_connector_extra_config": {"num_threads": 0},
+}
 
 
 def start_nixl(cluster: Cluster) -> Vllm:
@@ -69,12 +75,21 @@ def measure_nixl(prefill: Vllm, decode: Vllm, prompt: list[int]) -> dict[str, fl
     return {"NIXL": 1e3 * (ended - started), "NIXL, after prefill": 1e3 * (ended - prefilled)}
 
 
-def compare_ttft(deployment: Deployment, nixl: list[Vllm], rounds: int) -> None:
+def compare_ttft(cluster: Cluster, rounds: int) -> None:
+    nixl = [start_nixl(cluster), start_nixl(cluster)]
+    deployment = Deployment(cluster, Vllm)
+    cluster.wait_ready()
     samples = defaultdict(list)
     # Round 0 opens the connections and is discarded.
     for index in range(rounds + 1):
         prompt = random_prompt(index, PROMPT_LENGTHS[index % len(PROMPT_LENGTHS)])
-        times = measure_starling(deployment, prompt) | measure_nixl(*nixl, prompt)
+        # NIXL's progress thread uses a core even when idle.
+        for engine in nixl:
+            engine.freeze()
+        times = measure_starling(deployment, prompt)
+        for engine in nixl:
+            engine.resume()
+        times |= measure_nixl(*nixl, prompt)
         print(len(prompt), "tokens:", {name: round(ms) for name, ms in times.items()}, flush=True)
         for name, ms in times.items():
             samples[name].append(ms)
@@ -102,33 +117,32 @@ def batch_seconds(gateway: Client, pin: dict[str, str], salt: str) -> float:
     return time.perf_counter() - started
 
 
-def compare_throughput(cluster: Cluster, deployment: Deployment, plain: Vllm, rounds: int) -> None:
+def compare_throughput(cluster: Cluster, rounds: int) -> None:
+    """Uses two engines of each kind, because identical engines differ by a few percent."""
+    engines = [cluster.vllm(wait=False) for _ in range(2)]
+    deployment = Deployment(cluster, Vllm)
     gateway = deployment.gateway
-    nodes = [cluster.join(gateway, *plain.node_flags), deployment.workers[1].node]
+    plain = [cluster.join(gateway, *engine.node_flags) for engine in engines]
     deployment.wait_ready()
+    nodes = [plain[0], *(worker.node for worker in deployment.workers), plain[1]]
     ratios = []
     for index in range(rounds + 1):
-        order = nodes if index % 2 else nodes[::-1]
-        seconds = {node: batch_seconds(gateway, node.pin, f"{node.name}{index}") for node in order}
-        ratios.append(seconds[nodes[0]] / seconds[nodes[1]])
-        print(f"throughput with / without the connector: {ratios[-1]:.3f}", flush=True)
-    print(f"median without the first round: {median(ratios[1:]):.3f}")
+        seconds = [batch_seconds(gateway, node.pin, f"{node.name}{index}") for node in nodes]
+        ratios.append((seconds[0] + seconds[3]) / (seconds[1] + seconds[2]))
+        print("without, with, with, without:", *(f"{s:.2f} s" for s in seconds), flush=True)
+    error = stdev(ratios[1:]) / rounds**0.5
+    print(f"throughput with / without: {mean(ratios[1:]):.3f}, standard error {error:.3f}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("measurement", choices=["ttft", "throughput"])
     parser.add_argument("--rounds", type=int, default=len(PROMPT_LENGTHS))
-    rounds = parser.parse_args().rounds
+    arguments = parser.parse_args()
+    compare = compare_ttft if arguments.measurement == "ttft" else compare_throughput
+    print("starting four vLLM servers", flush=True)
     with Cluster() as cluster:
-        print("starting five vLLM servers", flush=True)
-        nixl = [start_nixl(cluster), start_nixl(cluster)]
-        plain = cluster.vllm(wait=False)
-        deployment = Deployment(cluster, Vllm)
-        cluster.wait_ready()
-        compare_ttft(deployment, nixl, rounds)
-        for engine in nixl:
-            engine.close()
-        compare_throughput(cluster, deployment, plain, 3 * rounds)
+        compare(cluster, arguments.rounds)
 
 
 if __name__ == "__main__":
