@@ -173,6 +173,7 @@ def test_replaced_or_random_weights_are_unidentified(tmp_path: Path) -> None:
     model: Any = SimpleNamespace(model=str(tmp_path), revision=None, model_weights="")
     assert compatibility.WeightSource(model, "dummy").describe() is None
     source = compatibility.WeightSource(model, "auto")
+    (tmp_path / "README.md").write_text("Other files may change.")
     assert source.describe() == {"path": str(tmp_path)}
     weights.write_text("new")
     assert source.describe() is None

@@ -59,8 +59,11 @@ fn describe() {
             MetricKind::Gauge => {
                 metrics::describe_gauge!(metric.name(), metric.help());
                 // A gauge is exported only once it is set. Start at 0, because alerts and tests
-                // expect every gauge to be present on an idle node.
-                metrics::gauge!(metric.name()).set(0.0);
+                // expect every gauge to be present on an idle node. For an `_up` gauge, 0 would
+                // report an outage.
+                if !matches!(metric, Metric::EngineUp | Metric::KvConnectorUp) {
+                    metrics::gauge!(metric.name()).set(0.0);
+                }
             }
         }
     }

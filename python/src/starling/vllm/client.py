@@ -89,7 +89,7 @@ class NodeClient:
         self._path = path
         self._hello = hello
         self._fds = fds
-        self._last_warning = ""
+        self._last_logged = ""
         self._stopped = threading.Event()
         threading.Thread(target=self._run, name="starling-connector", daemon=True).start()
 
@@ -105,10 +105,12 @@ class NodeClient:
             try:
                 rejection = self._run_session()
             except (OSError, ValueError) as error:
-                self._warn(f"cannot reach the node at {self._path} (retrying): {error}")
+                # The node creates the socket only after the engine has started.
+                level = logging.INFO if isinstance(error, FileNotFoundError) else logging.WARNING
+                self._log_once(level, f"waiting for the node at {self._path}: {error}")
                 continue
             if rejection is not None:
-                self._warn(f"the node rejected this engine: {rejection}")
+                self._log_once(logging.WARNING, f"the node rejected this engine: {rejection}")
                 delay = REJECTED_RETRY_SECONDS
 
     def _run_session(self) -> str | None:
@@ -130,12 +132,12 @@ class NodeClient:
                         rejection = str(message["reason"])
                     elif message["type"] == "registered":
                         logger.info("Starling: registered the KV cache at %s", self._path)
-                        self._last_warning = ""
+                        self._last_logged = ""
                     else:
                         session.replies.append(message)
         return rejection
 
-    def _warn(self, text: str) -> None:
-        if text != self._last_warning:
-            logger.warning("Starling: %s", text)
-        self._last_warning = text
+    def _log_once(self, level: int, text: str) -> None:
+        if text != self._last_logged:
+            logger.log(level, "Starling: %s", text)
+        self._last_logged = text

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
 # The connector depends on scheduler internals that vLLM changes between minor releases.
 SUPPORTED_VLLM_SERIES = "0.32"
+WEIGHT_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".gguf"}
 SUPPORTED_CACHE_SPECS = {"FullAttentionSpec", "MLAAttentionSpec"}
 
 
@@ -123,7 +124,7 @@ class WeightSource:
         root = Path(self._name)
         try:
             paths = root.iterdir() if root.is_dir() else [root]
-            stats = {path: path.stat() for path in paths if path.is_file()}
+            stats = {path: path.stat() for path in paths if path.suffix in WEIGHT_SUFFIXES}
         except OSError:
             return {}
         return {path: (stat.st_size, stat.st_mtime_ns) for path, stat in stats.items()}

@@ -93,6 +93,7 @@ impl BlockManager {
         // The last token is always computed, to produce logits.
         let max_blocks = request.prompt.len().saturating_sub(1).div_ceil(block_size);
         self.cache.pin_cached(&mut table, max_blocks);
+        self.cache.num_lookups += max_blocks as u64;
         let num_cached = table.blocks.len();
         let disk_plan = self.cache.disk.as_ref().and_then(|disk| {
             disk.record_access(table.hashes());

@@ -95,6 +95,8 @@ pub(super) struct HostCache {
     disk_writer: Option<DiskWriter>,
     pool: BlockPool,
     usage: TierUsage,
+    /// Total number of prompt blocks looked up, the denominator of both tiers' hit rates.
+    pub(super) num_lookups: u64,
 }
 
 impl HostCache {
@@ -120,6 +122,7 @@ impl HostCache {
             disk_writer,
             pool,
             usage,
+            num_lookups: 0,
         })
     }
 
@@ -210,6 +213,7 @@ impl HostCache {
         let disk_stats = self.disk.as_ref().map(OffloadStore::stats);
         OffloadStats {
             block_bytes,
+            lookups: self.num_lookups,
             host: TierUsage {
                 blocks: u64::from(counts.ready + counts.pinned),
                 block_ms: 1e3 * block_bytes as f64 / self.usage.bytes_per_second,

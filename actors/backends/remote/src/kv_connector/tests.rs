@@ -153,6 +153,8 @@ fn load_restores_every_page_of_every_rank() {
     let mut fixture = Fixture::new();
     fixture.run(JobKind::Save, 1, [2, 0, 1]);
     fixture.run(JobKind::Load, 2, [4, 7, 5]);
+    let stats = fixture.manager.cache.stats();
+    assert_eq!((stats.host.fetched, stats.lookups), (3, 6));
     for (source, target) in [(2, 4), (0, 7), (1, 5)] {
         assert_eq!(fixture.engine_block(target), fixture.engine_block(source));
     }
