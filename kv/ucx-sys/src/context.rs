@@ -6,6 +6,7 @@ use std::ptr;
 use std::sync::Arc;
 
 use crate::bindings::*;
+use crate::exit_barrier::ExitGuard;
 use crate::library::{Library, UcxError};
 
 pub(crate) const UCS_ERR_INVALID_PARAM: ucs_status_t = -5;
@@ -15,6 +16,7 @@ pub(crate) const UCS_ERR_INVALID_PARAM: ucs_status_t = -5;
 pub struct Context {
     pub(crate) library: Arc<Library>,
     pub(crate) raw: ucp_context_h,
+    _exit_guard: ExitGuard,
 }
 
 // SAFETY: the context uses `mt_workers_shared`, and `open` verified that UCX locks internally.
@@ -81,6 +83,7 @@ impl Context {
         let context = Self {
             library: Arc::clone(library),
             raw,
+            _exit_guard: ExitGuard::new(),
         };
         // SAFETY: all-zero is a valid value for this C struct.
         let mut attr: ucp_context_attr_t = unsafe { zeroed() };

@@ -19,6 +19,7 @@
 mod bindings;
 mod context;
 mod endpoint;
+mod exit_barrier;
 mod library;
 mod worker;
 
