@@ -1,6 +1,6 @@
 """TTFT with loaded KV blocks against recomputation and NixlConnector, and the connector's overhead.
 
-Run through `bench/run.py vllm-connector` after `scripts/install_engine.sh vllm`.
+Run through `bench/run.py vllm-connector ttft|throughput` after `scripts/install_engine.sh vllm`.
 """
 
 import argparse
