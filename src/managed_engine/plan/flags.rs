@@ -84,7 +84,7 @@ impl EngineFlags {
         flags.flat_map(|flag| &flag.values)
     }
 
-    /// Returns the fields of a flag that takes a JSON object. Invalid JSON has no fields.
+    /// Parses a flag whose value is a JSON object. Invalid JSON is treated as an empty object.
     pub(super) fn object(&self, name: &str) -> Value {
         let mut object = Map::new();
         for flag in self.0.iter().filter(|flag| flag.name == name) {

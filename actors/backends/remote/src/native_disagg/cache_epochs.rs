@@ -57,7 +57,7 @@ impl CacheEpochs {
 #[derive(Clone)]
 pub(super) struct CachePartition {
     epoch: u64,
-    /// When the lease of each unconfirmed read expires.
+    /// Lease expiry times of the NIXL reads that are not yet known to have completed.
     read_deadlines: Vec<Instant>,
 }
 
