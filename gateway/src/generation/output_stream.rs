@@ -14,6 +14,7 @@ use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEA
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::batch::BatchDispatcher;
+use super::encoder::ApiAdapter;
 use super::read_ahead::BufferBudget;
 use crate::BackendRequest;
 use crate::admission::AdmissionPermit;
@@ -54,6 +55,8 @@ pub(crate) struct RequestMeta<'a> {
     pub(crate) routing: &'a RoutingHeaders,
     /// Maximum concurrent sequences over all workers of the selected model version.
     pub(crate) capacity: u32,
+    /// Set if the request was translated from another API.
+    pub(crate) api_adapter: Option<&'a dyn ApiAdapter>,
 }
 
 pub(crate) struct OutputStreamParams<'a> {

@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use hyper::header::HeaderValue;
 use starling_protocol::generate::GenerateSpec;
 
+use super::encoder::{CompletionEncoder, ResponseEncoder};
 use super::output_stream::{FailedRequest, OutputStream, OutputStreamParams, RequestMeta};
 use super::sse;
 use crate::admission::AdmissionPermit;
@@ -66,6 +67,7 @@ pub(crate) async fn respond(
         decoder: postprocess.decoder.clone(),
         tool_call_id_seed: rand::random(),
     };
+    let api_adapter = meta.api_adapter;
     let stream_params = OutputStreamParams {
         app,
         meta,
@@ -82,43 +84,41 @@ pub(crate) async fn respond(
         .flat_map(|text| std::iter::repeat_n(text, choices))
         .collect();
     let mut stream = OutputStream::start(permit, stream_params, job.specs).await?;
-    match job.params.response_mode {
-        ResponseMode::Stream { include_usage } => {
-            let writer = ResponseWriter::new(metadata, stream.num_choices(), include_usage);
-            stream.release_body();
-            let options = sse::SseOptions {
-                include_usage,
-                keep_alive: app.config.limits.sse_keep_alive,
-                echo,
-            };
-            Ok(sse::respond(stream, writer, options))
-        }
-        ResponseMode::Unary => respond_unary(app, stream, metadata, echo).await,
+    let mode = job.params.response_mode;
+    let include_usage = matches!(mode, ResponseMode::Stream { include_usage } if include_usage);
+    let encoder = match api_adapter {
+        Some(adapter) => adapter.encoder(metadata),
+        None => Box::new(CompletionEncoder {
+            writer: ResponseWriter::new(metadata, stream.num_choices(), include_usage),
+            include_usage,
+            echo,
+        }),
+    };
+    if mode == ResponseMode::Unary {
+        return respond_unary(app, stream, encoder).await;
     }
+    stream.release_body();
+    let keep_alive = app.config.limits.sse_keep_alive;
+    Ok(sse::respond(stream, encoder, keep_alive))
 }
 
 async fn respond_unary(
     app: &AppState,
     mut stream: OutputStream,
-    metadata: ResponseMetadata,
-    echo: Vec<String>,
+    mut encoder: Box<dyn ResponseEncoder>,
 ) -> Result<Response, FailedRequest> {
-    let writer = ResponseWriter::new(metadata, stream.num_choices(), false);
     let output = stream.collect().await;
     let usage = stream.usage();
     let decision_records = stream.decision_records(MAX_HEADER_CANDIDATES);
     let permit = stream.into_permit();
-    let mut output = match output {
+    let output = match output {
         Ok(output) => output,
         Err(error) => return Err(FailedRequest { error, permit }),
     };
     let estimated_bytes = permit.memory_bytes();
     let serialize = move || {
-        for (choice, prompt) in output.outputs.iter_mut().zip(echo) {
-            choice.text.insert_str(0, &prompt);
-        }
         let mut out = BytesMut::with_capacity(estimated_bytes);
-        writer.write_response(&mut out, &output, &usage);
+        encoder.write_response(&mut out, output, &usage);
         out.freeze()
     };
     let cost = estimated_bytes / SERIALIZE_SPEEDUP;

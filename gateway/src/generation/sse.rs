@@ -1,8 +1,7 @@
 //! Streams a response as server-sent events (SSE).
 //!
-//! All ready deltas are coalesced into one write without waiting for more. The stream ends with
-//! `[DONE]` or a single error event, and the HTTP body is well formed in both cases. Idle streams
-//! get keep-alive comments.
+//! All ready deltas are coalesced into one write without waiting for more. The HTTP body is well
+//! formed even if generation fails. Idle streams get keep-alive comments.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -17,11 +16,11 @@ use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use starling_protocol::decision::MAX_RECORDED_CANDIDATES;
 use tokio::time::{Instant, Sleep};
 
+use super::encoder::ResponseEncoder;
 use super::output_stream::OutputStream;
 use crate::error::RequestError;
 use crate::http::routing_headers::DECISION_RECORD_HEADER;
 use crate::metrics::StatusClass;
-use crate::openai::response::ResponseWriter;
 use crate::postprocess::ChoiceDelta;
 use crate::state::response_buffer;
 
@@ -31,8 +30,7 @@ const MAX_WRITE_BYTES: usize = 32 * 1024;
 /// A streaming response body. Dropping it cancels generation and releases the admission permit.
 pub(crate) struct SseBody {
     stream: OutputStream,
-    writer: ResponseWriter,
-    include_usage: bool,
+    encoder: Box<dyn ResponseEncoder>,
     delta: ChoiceDelta,
     buffer: BytesMut,
     keep_alive: Duration,
@@ -41,39 +39,25 @@ pub(crate) struct SseBody {
     ended: bool,
 }
 
-pub(crate) struct SseOptions {
-    pub(crate) include_usage: bool,
-    pub(crate) keep_alive: Duration,
-    /// The prompt text to prepend to each choice; empty without `echo`.
-    pub(crate) echo: Vec<String>,
-}
-
 /// Builds the response once a worker has accepted the request.
 pub(crate) fn respond(
     stream: OutputStream,
-    writer: ResponseWriter,
-    options: SseOptions,
+    encoder: Box<dyn ResponseEncoder>,
+    keep_alive: Duration,
 ) -> Response {
     let now = Instant::now();
     let mut body = SseBody {
         stream,
-        writer,
-        include_usage: options.include_usage,
+        encoder,
         delta: ChoiceDelta::default(),
         buffer: response_buffer(),
-        keep_alive: options.keep_alive,
-        keep_alive_timer: Box::pin(tokio::time::sleep_until(now + options.keep_alive)),
+        keep_alive,
+        keep_alive_timer: Box::pin(tokio::time::sleep_until(now + keep_alive)),
         last_write: now,
         ended: false,
     };
-    for (choice, text) in options.echo.into_iter().enumerate() {
-        let delta = ChoiceDelta {
-            text,
-            ..ChoiceDelta::default()
-        };
-        body.writer
-            .write_delta(&mut body.buffer, choice as u32, &delta);
-    }
+    let usage = body.stream.usage();
+    body.encoder.write_start(&mut body.buffer, &usage);
     let mut response = Response::new(Body::new(body));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
@@ -90,8 +74,9 @@ impl SseBody {
             match self.stream.poll_delta(cx, &mut self.delta) {
                 Poll::Pending => return false,
                 Poll::Ready(Ok(Some(choice))) => {
-                    self.writer
-                        .write_delta(&mut self.buffer, choice, &self.delta)
+                    let usage = || self.stream.usage();
+                    self.encoder
+                        .write_delta(&mut self.buffer, choice, &self.delta, &usage);
                 }
                 Poll::Ready(Ok(None)) => {
                     self.finish();
@@ -107,12 +92,9 @@ impl SseBody {
     }
 
     fn finish(&mut self) {
-        if self.include_usage {
-            self.writer
-                .write_usage_chunk(&mut self.buffer, &self.stream.usage());
-        }
         self.write_decision_records();
-        self.buffer.extend_from_slice(b"data: [DONE]\n\n");
+        let usage = self.stream.usage();
+        self.encoder.write_end(&mut self.buffer, &usage);
         self.stream.finish(StatusClass::Ok);
     }
 
@@ -130,9 +112,9 @@ impl SseBody {
         let api_error = error.to_api_error();
         tracing::warn!(code = api_error.code, message = %api_error.message, "response stream failed");
         self.write_decision_records();
-        self.buffer.extend_from_slice(b"data: ");
-        api_error.write_json(&mut self.buffer);
-        self.buffer.extend_from_slice(b"\n\n");
+        let usage = self.stream.usage();
+        self.encoder
+            .write_error(&mut self.buffer, &api_error, &usage);
         self.stream
             .finish(StatusClass::from_status(api_error.status.as_u16()));
     }

@@ -113,6 +113,8 @@ pub struct ChoiceOutput {
     pub logprobs: Vec<LogprobEntry>,
     /// `None` until the choice has finished.
     pub finish_reason: Option<ChoiceFinishReason>,
+    /// The stop string that ended the choice, if any.
+    pub stop_reason: Option<String>,
 }
 
 /// The accumulated deltas of a response.
@@ -150,6 +152,7 @@ impl AggregatedOutput {
         }
         output.logprobs.append(&mut delta.logprobs);
         output.finish_reason = output.finish_reason.or(delta.finish_reason);
+        output.stop_reason = output.stop_reason.take().or(delta.stop_reason.take());
     }
 }
 

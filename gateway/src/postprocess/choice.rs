@@ -194,5 +194,6 @@ impl ChoiceDecoder {
     fn set_finished(&mut self, finish_reason: ChoiceFinishReason, out: &mut ChoiceDelta) {
         self.finish_reason = Some(self.parser.finish(finish_reason, out));
         out.finish_reason = self.finish_reason;
+        out.stop_reason = self.stop_matcher.take_match();
     }
 }

@@ -47,6 +47,8 @@ pub struct ChoiceDelta {
     pub logprobs: Vec<LogprobEntry>,
     /// Set in the last delta of the choice.
     pub finish_reason: Option<ChoiceFinishReason>,
+    /// The stop string that ended the choice, if any. Set together with `finish_reason`.
+    pub stop_reason: Option<String>,
 }
 
 impl ChoiceDelta {
@@ -57,6 +59,7 @@ impl ChoiceDelta {
         self.tool_calls.clear();
         self.logprobs.clear();
         self.finish_reason = None;
+        self.stop_reason = None;
     }
 
     /// Whether there is nothing to send to the client.

@@ -3,6 +3,7 @@
 //! The match that ends first wins, and the longer match breaks ties. This rule never retracts
 //! emitted text and is independent of chunk boundaries. Partial matches are buffered.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Matching state of one choice. Buffers at most the length of the longest stop string.
@@ -10,6 +11,7 @@ use std::sync::Arc;
 pub struct StopMatcher {
     stops: Arc<[String]>,
     pending: String,
+    matched: Option<String>,
 }
 
 impl StopMatcher {
@@ -18,6 +20,7 @@ impl StopMatcher {
         Self {
             stops,
             pending: String::new(),
+            matched: None,
         }
     }
 
@@ -28,8 +31,9 @@ impl StopMatcher {
             return false;
         }
         self.pending.push_str(chunk);
-        if let Some(start) = self.find_match() {
-            out.push_str(&self.pending[..start]);
+        if let Some(span) = self.find_match() {
+            out.push_str(&self.pending[..span.start]);
+            self.matched = Some(self.pending[span].to_owned());
             self.pending.clear();
             return true;
         }
@@ -45,14 +49,19 @@ impl StopMatcher {
         self.pending.clear();
     }
 
-    /// Returns the start of the match that ends first.
-    fn find_match(&self) -> Option<usize> {
+    /// Takes the stop string that matched, if any.
+    pub fn take_match(&mut self) -> Option<String> {
+        self.matched.take()
+    }
+
+    /// Returns the match that ends first.
+    fn find_match(&self) -> Option<Range<usize>> {
         let match_span = |stop: &String| {
             let start = self.pending.find(stop.as_str())?;
             Some((start + stop.len(), start))
         };
-        let (_end, start) = self.stops.iter().filter_map(match_span).min()?;
-        Some(start)
+        let (end, start) = self.stops.iter().filter_map(match_span).min()?;
+        Some(start..end)
     }
 
     /// Returns the start of the longest suffix that is a prefix of a stop string.

@@ -22,6 +22,7 @@ use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
 use crate::admission::AdmissionPermit;
 use crate::auth::identity::{RequestIdentity, header_priority};
 use crate::error::{ADAPTER_HEADER, RequestError};
+use crate::generation::encoder::ApiAdapter;
 use crate::generation::output_stream::{FailedRequest, RequestMeta};
 use crate::generation::response::{PreprocessedRequest, respond};
 use crate::http::routing_headers::RoutingHeaders;
@@ -54,7 +55,10 @@ pub(crate) trait ApiRequest: ParsedRequest + Send + 'static {
 
 /// An admitted request, independent of any model version.
 struct AdmittedRequest<R> {
+    /// The JSON that `R` is parsed from. For a request of another API, this is its translation to
+    /// Chat Completions.
     body: Bytes,
+    api_adapter: Option<Box<dyn ApiAdapter>>,
     /// Consumed by the first attempt. Later attempts parse `body` again.
     parsed: Option<R>,
     identity: RequestIdentity,
@@ -108,6 +112,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         };
         Ok(Self {
             body,
+            api_adapter: None,
             parsed: Some(parsed),
             identity,
             cache_salt,
@@ -139,6 +144,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 identity: &self.identity,
                 routing: &self.routing,
                 capacity: served_model.capacity,
+                api_adapter: self.api_adapter.as_deref(),
             };
             let result = match job {
                 Ok(job) => respond(app, meta, permit, job).await,
