@@ -193,12 +193,14 @@ async fn requests_migrate_off_a_slow_worker() {
     // The router migrates requests off a worker that is 2x slower than another. A 20x slowdown
     // exceeds that even if a busy machine also slows the other worker.
     fixture.run_cli(&["fault", "one/0", "slow=20"]).await;
-    wait_until("two requests migrate", WAIT_TIMEOUT, async || {
-        fixture.migration_count().await >= 2.0
+    // The router leaves a worker its last request, and the slow worker may have only two.
+    wait_until("all but one request migrate", WAIT_TIMEOUT, async || {
+        fixture.migration_count().await > 0.0
+            && fixture.running_sequences(&fixture.workers[0]).await <= 1.0
     })
     .await;
     assert!(
-        rebalance_count().await >= 2.0,
+        rebalance_count().await > 0.0,
         "the router should have triggered the migrations"
     );
     fixture.run_cli(&["fault", "one/0", "none"]).await;

@@ -55,6 +55,10 @@ async fn gauges_return_to_zero_after_finished_canceled_and_rejected_requests() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn memory_is_flat_over_two_thousand_short_requests() {
+    const REQUESTS_PER_ROUND: u32 = 1_000;
+    const MAX_ROUNDS: u32 = 15;
+    /// Over two consecutive rounds.
+    const MAX_GROWTH_KIB: u64 = 3 << 10;
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &["--kv-cache-memory-mib", "32"]).await;
     let load = async |from: u32, count: u32| {
@@ -70,15 +74,17 @@ async fn memory_is_flat_over_two_thousand_short_requests() {
             );
         }
     };
-    // Warm up caches, pools and thread stacks.
-    load(0, 600).await;
-    let before = node.resident_kib();
-    load(600, 2_000).await;
-    let after = node.resident_kib();
-    eprintln!("resident: {before} KiB, then {after} KiB");
-    assert!(
-        after < before + 6 * 1024 + before / 50,
-        "grew from {before} to {after} KiB"
-    );
-    wait_until_idle(&node).await;
+    // Caches fill and the allocator maps huge pages at unpredictable times, so any one round may
+    // grow. A leak grows in every round.
+    let mut resident_kib = Vec::new();
+    for round in 0..MAX_ROUNDS {
+        load(round * REQUESTS_PER_ROUND, REQUESTS_PER_ROUND).await;
+        resident_kib.push(node.resident_kib());
+        if let [.., before, _, after] = resident_kib[..]
+            && after < before + MAX_GROWTH_KIB
+        {
+            return wait_until_idle(&node).await;
+        }
+    }
+    panic!("resident memory keeps growing: {resident_kib:?} KiB");
 }
