@@ -77,6 +77,7 @@ impl TestModel {
             bundle_digest: bundle.digest(),
             eos_ids: Vec::new(),
             hash_seed: HashSeed::new(parts),
+            processing: Default::default(),
         };
         Self {
             step_time: Duration::ZERO,
@@ -258,6 +259,7 @@ impl Engine for TestEngine {
                 tokens: vec![token],
                 cached_tokens: first.then_some(running.cached),
                 finish,
+                pass_through: None,
             });
         }
         let finished: Vec<_> = output
@@ -557,6 +559,7 @@ pub(crate) fn spec(prompt: Vec<TokenId>, max_tokens: u32) -> GenerateSpec {
         partial_outputs: Vec::new(),
         structured_output: None,
         version: None,
+        pass_through: None,
     }
 }
 
@@ -566,7 +569,7 @@ pub(crate) fn prompt(seed: TokenId, len: u32) -> Vec<TokenId> {
 }
 
 pub(crate) async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(Duration::from_secs(20), future).await {
+    match tokio::time::timeout(Duration::from_secs(20), Box::pin(future)).await {
         Ok(value) => value,
         Err(_) => panic!("timed out waiting for: {description}"),
     }

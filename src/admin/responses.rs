@@ -72,6 +72,8 @@ pub struct InstanceRow {
     pub version: Option<String>,
     /// Why a live, serving worker is excluded from routing.
     pub excluded: Option<String>,
+    /// The processing mode of a routable model version: `gateway`, `auto`, `engine` or `pooling`.
+    pub processing: Option<String>,
 }
 
 /// All retained routing decisions for one request.
@@ -240,6 +242,11 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
         let reason = rejection.map_or("model card not fetched yet", |(_, reason)| reason);
         Some(reason.to_owned())
     };
+    let modes: BTreeMap<String, &str> = catalog
+        .models
+        .iter()
+        .map(|(key, model)| (key.version.to_string(), model.card.processing.into()))
+        .collect();
     let mut rows = Vec::new();
     for view in &snapshot.nodes {
         for instance in &view.record.instances {
@@ -255,6 +262,8 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
             {
                 labels.insert(REVISION_LABEL.to_owned(), revision.clone());
             }
+            let version = labels.remove(MODEL_VERSION_LABEL);
+            let mode = version.as_ref().and_then(|version| modes.get(version));
             rows.push(InstanceRow {
                 endpoint: instance.endpoint.to_string(),
                 node: view.record.node.to_string(),
@@ -263,7 +272,8 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
                 lifecycle: instance.lifecycle.label().to_owned(),
                 node_state: view.state.label().to_owned(),
                 model: instance.model.as_ref().map(ToString::to_string),
-                version: labels.remove(MODEL_VERSION_LABEL),
+                version,
+                processing: mode.map(ToString::to_string),
                 labels,
                 capacity: instance.capacity,
                 routable: routable.to_owned(),
@@ -377,6 +387,7 @@ mod tests {
             bundle_digest: String::new(),
             eos_ids: Vec::new(),
             hash_seed: HashSeed(0),
+            processing: Default::default(),
         };
         let limits = EngineLimits {
             max_num_seqs: 16,

@@ -17,6 +17,10 @@ to `serving` instances on live nodes, and to suspect nodes only as a last resort
 Workers of one model with different weights, templates or context lengths are
 different versions, which share traffic in proportion to capacity.
 
+Processing shows which component renders prompts and parses output: the gateway,
+the engine, or either one per request (auto). A pooling model serves only
+embeddings or reranking.
+
 Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
 /// List the instances of the cluster: workers, routers, gateways and registered services.
@@ -43,6 +47,7 @@ impl InstancesArgs {
             "capacity",
             "model",
             "version",
+            "processing",
             "labels",
         ];
         let mut out = table::with_columns(&columns);
@@ -58,6 +63,7 @@ impl InstancesArgs {
                 table::or_dash(row.capacity),
                 table::or_dash(row.model),
                 table::or_dash(row.version),
+                table::or_dash(row.processing),
                 table::labels(&row.labels),
             ]);
         }

@@ -20,6 +20,7 @@ use starling_engine::simulated::TimingModel;
 use starling_engine::stall::StallConfig;
 use starling_gateway::{Limits, RequestLimits};
 use starling_kv_transport::TransportKind;
+use starling_protocol::pass_through::ProcessingMode;
 use starling_router::policy::{PolicyConfig, PolicyError, Table};
 use starling_router::queue::{QueueConfig, QueueOrder};
 use starling_router::sharding::partitioning::PartitionConfig;
@@ -382,12 +383,26 @@ impl SettingsParser<'_> {
         }
     }
 
+    fn processing(&self, engine: EngineKind) -> Result<ProcessingMode> {
+        let is_remote = matches!(engine, EngineKind::Remote(_) | EngineKind::Auto);
+        match self.text("processing") {
+            "auto" => Ok(ProcessingMode::Auto),
+            "gateway" => Ok(ProcessingMode::Gateway),
+            "engine" if is_remote => Ok(ProcessingMode::Engine),
+            "engine" => Err(ConfigError::Invalid(
+                "--processing engine requires a remote engine; pass --engine-url".to_owned(),
+            )),
+            _ => Err(self.invalid("processing")),
+        }
+    }
+
     /// Parses the connection options of a remote engine. Returns `None` for in-process engines.
     pub(super) fn remote_engine(&self, engine: EngineKind) -> Result<Option<ServerOptions>> {
         let url = self.parse_optional("engine-url")?;
         let events = self.parse_optional("kv-events-endpoint")?;
         let replay = self.parse_optional("kv-events-replay-endpoint")?;
         let key_file = self.path("engine-api-key-file")?;
+        let processing = self.processing(engine)?;
         let protocol = match engine {
             EngineKind::Remote(protocol) => Some(protocol),
             // Discovery replaces the generic protocol if it recognizes the server.
@@ -435,6 +450,7 @@ impl SettingsParser<'_> {
             key_file,
             ca_file,
             stall: self.stall_config()?,
+            processing,
         }))
     }
 

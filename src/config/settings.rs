@@ -154,6 +154,9 @@ settings! {
         "engine-url" "URL" default "<none>"
             "Base URL of the vLLM, SGLang, llama.cpp or OpenAI-compatible server"
             "an HTTP or HTTPS address such as http://127.0.0.1:8001 (no query or credentials)";
+        "processing" "MODE" default "auto"
+            "Which component renders prompts and parses output for a remote engine; auto uses the engine only where the gateway cannot"
+            "auto, gateway or engine";
         "engine-api-key-file" "FILE" default "<none>"
             "File containing the bearer token for the remote engine"
             "a path to a file with one key";

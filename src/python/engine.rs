@@ -275,6 +275,7 @@ impl Engine for PythonEngine {
                     tokens,
                     cached_tokens: None,
                     finish,
+                    pass_through: None,
                 });
             }
         }

@@ -139,6 +139,7 @@ fn build_capabilities(
             block_size: BLOCK_SIZE,
             bundle_digest,
             eos_ids: metadata.eos_ids.clone(),
+            processing: Default::default(),
         },
         layout_digest: 0,
         limits: EngineLimits {

@@ -9,6 +9,7 @@ use starling_kv::hash::HashSeed;
 use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierInventory, TierReader};
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::{Capabilities, LoraAdapters};
+use starling_protocol::pass_through::{PassThroughOutput, PassThroughRequest};
 use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
 
@@ -45,9 +46,19 @@ pub struct SequenceRequest {
     pub priority: i32,
     /// Constraint on the output. Completing it finishes the sequence with [`FinishReason::Stop`].
     pub structured_output: Option<StructuredOutput>,
+    /// Set if a remote server renders and parses the request. `prompt` is then empty.
+    pub pass_through: Option<Arc<PassThroughRequest>>,
 }
 
 impl SequenceRequest {
+    /// Returns the prompt length, which is an estimate for a pass-through request.
+    pub fn num_prompt_tokens(&self) -> usize {
+        match &self.pass_through {
+            Some(request) => request.estimated_prompt_tokens as usize,
+            None => self.prompt.len(),
+        }
+    }
+
     /// Splits `prompt` into the original prompt and the resumed output.
     pub(crate) fn split_resumed(&self) -> (&[TokenId], &[TokenId]) {
         let resumed = self.resumed_tokens as usize;
@@ -68,6 +79,8 @@ pub struct SequenceDelta {
     pub cached_tokens: Option<u32>,
     /// Finish reason, set only on the last delta.
     pub finish: Option<FinishReason>,
+    /// Replaces `tokens` for a pass-through request.
+    pub pass_through: Option<Box<PassThroughOutput>>,
 }
 
 /// Size and duration of one step of a remote server such as vLLM, estimated from token arrival

@@ -47,6 +47,9 @@ pub struct RoutingConstraints {
     /// Maximum percentage of the model's concurrent sequences that the tenant may hold. The request
     /// queues while the tenant is at this cap.
     pub tenant_slots_percent: Option<u8>,
+    /// Whether the engine tokenizes the prompt. The request's block hashes then match no KV event,
+    /// and its blocks cannot be transferred.
+    pub pass_through: bool,
 }
 
 impl RoutingConstraints {

@@ -1,5 +1,6 @@
 //! Generation requests, streamed output frames, migration events and errors.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -9,6 +10,7 @@ use thiserror::Error;
 
 use crate::disagg::KvSource;
 use crate::model::ModelVersion;
+use crate::pass_through::{PassThroughOutput, PassThroughRequest};
 use crate::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 use crate::structured_output::StructuredOutput;
 
@@ -46,6 +48,9 @@ pub struct GenerateSpec {
     /// The model version that the prompt was tokenized for; workers of other versions reject the
     /// request. With `None`, the client selects a version.
     pub version: Option<ModelVersion>,
+    /// Set if the engine renders and parses the request. `prompt` is then only a routing key, which
+    /// workers do not receive, and of the sampling parameters only the seed applies.
+    pub pass_through: Option<Arc<PassThroughRequest>>,
 }
 
 /// Error `param` for a rejected structured output constraint. The gateway maps it to the API field
@@ -67,6 +72,14 @@ impl GenerateSpec {
         model_seed
             .scoped(self.adapter_digest.as_deref(), None)
             .scoped(self.adapter.as_deref(), self.cache_salt.as_deref())
+    }
+
+    /// Returns the prompt length, which is an estimate for a pass-through request.
+    pub fn num_prompt_tokens(&self) -> usize {
+        match &self.pass_through {
+            Some(request) => request.estimated_prompt_tokens as usize,
+            None => self.prompt.len(),
+        }
     }
 
     /// Returns the tokens already generated for `choice` and whether it needs more.
@@ -170,6 +183,23 @@ pub struct GenerateFrame {
     pub cached_tokens: Option<u32>,
     /// Set on the choice's last frame. `Cancelled` and `Error` are sent as stream errors instead.
     pub finish: Option<FinishReason>,
+    /// Replaces `tokens` for a pass-through request.
+    pub pass_through: Option<Box<PassThroughOutput>>,
+}
+
+impl GenerateFrame {
+    /// Returns whether the frame carries tokens or pass-through output.
+    pub fn has_output(&self) -> bool {
+        !self.tokens.is_empty() || self.pass_through.is_some()
+    }
+
+    /// Returns the change in the number of output tokens; see [`PassThroughOutput::new_tokens`].
+    pub fn num_new_tokens(&self) -> i32 {
+        match &self.pass_through {
+            Some(output) => output.new_tokens,
+            None => i32::try_from(self.tokens.len()).unwrap_or(i32::MAX),
+        }
+    }
 }
 
 /// Why a generation request failed. The gateway maps each variant to an HTTP status.
@@ -279,6 +309,7 @@ mod tests {
                 tokens,
                 cached_tokens: Some(5),
                 finish: None,
+                pass_through: None,
             };
             let bytes = rmp_serde::to_vec(&frame).expect("encodes");
             assert_eq!(

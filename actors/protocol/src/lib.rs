@@ -24,6 +24,7 @@ pub mod endpoints;
 pub mod generate;
 pub mod load;
 pub mod model;
+pub mod pass_through;
 pub mod rate_limit;
 pub mod routing;
 pub mod sampling;

@@ -9,6 +9,8 @@ use starling_ids::{ModelId, TokenId};
 use starling_kv::hash::HashSeed;
 use twox_hash::XxHash3_128;
 
+use crate::pass_through::ProcessingMode;
+
 /// The LoRA adapters of an engine: each name with a digest that identifies its weights.
 pub type LoraAdapters = BTreeMap<String, String>;
 
@@ -34,6 +36,8 @@ pub struct ModelCard {
     pub eos_ids: Vec<TokenId>,
     /// Base seed for block hashes. Each request mixes in its adapter and cache salt.
     pub hash_seed: HashSeed,
+    /// Which component renders prompts and parses output.
+    pub processing: ProcessingMode,
 }
 
 /// Capacity limits of one engine.
@@ -84,6 +88,7 @@ impl ModelVersion {
             bundle_digest,
             eos_ids,
             hash_seed,
+            processing,
         } = card;
         let numbers = [context_length, vocab_size, block_size]
             .into_iter()
@@ -96,6 +101,7 @@ impl ModelVersion {
             bundle_digest.as_bytes(),
             &hash_seed.0.to_le_bytes(),
             &numbers,
+            &[*processing as u8],
         ]);
         Self((digest >> 80) as u64)
     }

@@ -45,6 +45,12 @@ pub struct SchedulingRequest<'a> {
 }
 
 impl SchedulingRequest<'_> {
+    /// See [`RoutingConstraints::pass_through`].
+    pub fn is_pass_through(&self) -> bool {
+        self.constraints
+            .is_some_and(|constraints| constraints.pass_through)
+    }
+
     /// Returns the tokens to prefill without cache hits. A migrating request brings its KV blocks,
     /// so only its last token is computed.
     pub fn max_prefill_tokens(&self) -> u32 {

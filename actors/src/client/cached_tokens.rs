@@ -61,6 +61,7 @@ mod tests {
                 tokens: Vec::new(),
                 cached_tokens: reports[index],
                 finish: (index == 2).then_some(FinishReason::Length),
+                pass_through: None,
             };
             cached.apply(&mut frame, 96);
             frame.cached_tokens

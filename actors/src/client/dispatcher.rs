@@ -159,7 +159,10 @@ impl RequestDispatcher {
         worker: &WorkerId,
         error: &StreamError,
     ) -> Option<Attempt> {
-        if !can_fail_over(error) {
+        // Pass-through output has no token IDs to resume from.
+        let would_restart =
+            self.spec.pass_through.is_some() && !self.spec.partial_outputs.is_empty();
+        if would_restart || !can_fail_over(error) {
             return None;
         }
         self.failovers_without_progress += 1;
@@ -329,7 +332,7 @@ impl RequestDispatcher {
     /// Converts the router's prefix match to tokens. Returns `None` without a match, or if the
     /// worker publishes no KV events: an approximate match may have been evicted.
     fn predict_cached_tokens(&self, routed: &RouteReply) -> Option<u32> {
-        if routed.hit_blocks == 0 {
+        if routed.hit_blocks == 0 || self.spec.pass_through.is_some() {
             return None;
         }
         let catalog = self.client.catalog_cache.catalog();

@@ -43,6 +43,11 @@ pub(super) async fn generate(
     let charge = charged.map_err(|_| GenerateError::Deadline)??;
     let route_builder = RouteRequestBuilder::new(&call.spec, &card);
     let route_request = route_builder.build(&call);
+    let is_pass_through = call.spec.pass_through.is_some();
+    if is_pass_through {
+        // The routing key is not made of tokens, so it must never reach an engine.
+        call.spec.prompt = Vec::new();
+    }
     // The sub-requests of an API request (several prompts or `n > 1`) share a request ID. Make it
     // unique, because workers identify migrations and KV transfers by it.
     let id = RequestId(call.request.0 ^ (u128::from(call.part.index) << 96));
@@ -61,7 +66,12 @@ pub(super) async fn generate(
     );
     dispatcher.trace = call.trace;
     let attempt = dispatcher.dispatch().await?;
-    Ok(GenerateStream::new(attempt, dispatcher, charge))
+    let stream = GenerateStream::new(attempt, dispatcher, charge);
+    if is_pass_through {
+        // Only the engine can validate the request, and its rejection must precede HTTP 200.
+        return stream.wait_for_output().await;
+    }
+    Ok(stream)
 }
 
 /// Selects the model version that the request specifies, or else one whose context length fits the

@@ -32,9 +32,10 @@ pub(super) enum MigrationState {
 }
 
 impl MigrationState {
-    /// Starts searching for a target unless a migration is already in progress.
+    /// Starts searching for a target unless a migration is already in progress. Pass-through
+    /// requests never migrate.
     pub(super) fn start(&mut self, dispatcher: &mut RequestDispatcher, attempt: &Attempt) {
-        if !matches!(self, Self::Idle) {
+        if !matches!(self, Self::Idle) || dispatcher.spec.pass_through.is_some() {
             return;
         }
         let source = MigrationSource {

@@ -50,6 +50,13 @@ impl Stream for GenerateStream {
 }
 
 impl GenerateStream {
+    /// Waits for the first frame without consuming it.
+    pub(super) async fn wait_for_output(mut self) -> Result<Self, GenerateError> {
+        let first = self.frames.next().await.transpose()?;
+        self.frames = stream::iter(first.map(Ok)).chain(self.frames).boxed();
+        Ok(self)
+    }
+
     /// Streams the output of `attempt`, charging it to the tenant's rate limit if there is one.
     pub(super) fn new(
         attempt: Attempt,
@@ -266,7 +273,7 @@ impl ResponseReader {
 
     /// Updates the outcome and reports an attempt's first token to the router.
     fn record_progress(&mut self, frame: &GenerateFrame) {
-        if frame.tokens.is_empty() {
+        if !frame.has_output() {
             return;
         }
         let previous = self.pause.last_token.replace(Instant::now());
@@ -287,7 +294,10 @@ impl ResponseReader {
             let failures = &self.dispatcher.client.failures;
             failures.record_success(&self.attempt.worker, self.attempt.incarnation);
         }
-        self.outcome.output_tokens += u32::try_from(frame.tokens.len()).unwrap_or(u32::MAX);
+        self.outcome.output_tokens = self
+            .outcome
+            .output_tokens
+            .saturating_add_signed(frame.num_new_tokens());
     }
 
     /// Reports the outcome and releases the reservation.

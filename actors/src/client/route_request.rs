@@ -50,6 +50,7 @@ impl RouteRequestBuilder {
             weight: call.weight,
             constraints: RoutingConstraints {
                 explain: call.trace.is_some(),
+                pass_through: spec.pass_through.is_some(),
                 adapter: spec.adapter.clone(),
                 adapter_digest: spec.adapter_digest.clone(),
                 ..call.constraints.clone()

@@ -8,6 +8,7 @@ use starling_engine::native_disagg::NativePhase;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
+use starling_protocol::pass_through::PassThroughRequest;
 use starling_protocol::sampling::{SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
 use tokio::sync::{mpsc, oneshot};
@@ -46,6 +47,7 @@ pub(crate) struct EngineRequest {
     pub(crate) logprobs: Option<u8>,
     pub(crate) structured_output: Option<StructuredOutput>,
     pub(crate) priority: i32,
+    pub(crate) pass_through: Option<Arc<PassThroughRequest>>,
     /// Output channel, sized for the request's maximum output so that the engine thread never
     /// blocks.
     pub(crate) outbox: mpsc::Sender<RequestOutput>,
@@ -79,6 +81,7 @@ impl EngineRequest {
             logprobs: spec.logprobs,
             structured_output: spec.structured_output,
             priority,
+            pass_through: spec.pass_through,
             outbox,
             admission,
         };

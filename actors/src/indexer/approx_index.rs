@@ -1,5 +1,5 @@
 //! Estimates the cache contents of a worker that publishes no KV events from the prompts routed to
-//! it.
+//! it. Pass-through prompts, whose tokens only the engine knows, are estimated on every worker.
 //!
 //! The estimate is an LRU set with a TTL, bounded by the worker's block pool. As in an engine's
 //! prefix cache, a prompt's last blocks are evicted first.

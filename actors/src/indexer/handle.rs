@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use starling_ids::{BlockHash, Incarnation, WorkerId};
 use starling_kv::index::{CacheOwner, IndexLimits, Overlap, PrefixIndex};
 use starling_protocol::load::LoadReport;
+use starling_router::request::SchedulingRequest;
 use tokio::sync::watch;
 
 use super::message::{IndexerMsg, IndexerSender};
@@ -50,7 +51,7 @@ pub(super) struct PublishedStatus {
     pub(super) synced: bool,
     /// Whether the worker's cache is estimated from routing decisions instead of KV events.
     pub(super) approximate: bool,
-    /// When the next estimated block may expire, if `approximate` is set. A lower bound.
+    /// When the next estimated block may expire. A lower bound.
     pub(super) next_expiry: Option<Duration>,
 }
 
@@ -206,7 +207,7 @@ impl IndexHandle {
         })
     }
 
-    /// Reports a routed prompt to the indexer if the worker publishes no KV events.
+    /// Reports a routed prompt to the indexer if no KV events will describe it.
     ///
     /// The update is asynchronous and is dropped if the indexer is overloaded or restarting, which
     /// can only cost a cache hit. Until it is applied, the router predicts hits from its in-flight
@@ -215,11 +216,12 @@ impl IndexHandle {
         &self,
         worker: &WorkerId,
         incarnation: Incarnation,
-        chain: &[BlockHash],
+        request: &SchedulingRequest<'_>,
         max_blocks: u32,
     ) {
-        let is_approximate = |status: &PublishedStatus| status.approximate;
-        if !chain.is_empty()
+        let is_approximate =
+            |status: &PublishedStatus| status.approximate || request.is_pass_through();
+        if !request.hashes.is_empty()
             && self
                 .statuses
                 .borrow()
@@ -229,14 +231,13 @@ impl IndexHandle {
             self.send(IndexerMsg::PromptRouted {
                 worker: worker.clone(),
                 incarnation,
-                hashes: chain.to_vec(),
+                hashes: request.hashes.to_vec(),
                 capacity_blocks: max_blocks,
             });
         }
     }
 
-    /// Makes the indexer remove expired blocks from its cache estimates for workers that publish no
-    /// KV events.
+    /// Makes the indexer remove expired blocks from its cache estimates.
     pub(crate) fn expire_approximate(&self) {
         let now = self.now();
         let has_expired = |status: &PublishedStatus| status.next_expiry.is_some_and(|at| at <= now);

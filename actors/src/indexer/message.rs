@@ -37,7 +37,7 @@ pub(crate) enum IndexerMsg {
         token: SubscriptionToken,
         reason: String,
     },
-    /// Add a routed prompt to the approximate index of a worker that publishes no KV events.
+    /// Add a routed prompt to a worker's approximate index.
     PromptRouted {
         worker: WorkerId,
         incarnation: Incarnation,

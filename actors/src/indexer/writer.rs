@@ -24,6 +24,12 @@ use super::approx_index::ApproxIndex;
 use super::handle::{IndexHandle, PublishedStatus};
 use super::message::SubscriptionToken;
 
+/// Holds the estimated blocks, apart from the blocks that KV events and digests describe.
+const APPROXIMATE_CACHE: CacheId = CacheId {
+    rank: 1,
+    tier: Tier::Device,
+};
+
 /// Why an event could not be applied. Every error except `StaleSubscription` requires
 /// resubscribing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -55,7 +61,7 @@ struct TrackedWorker {
     replay_requested: bool,
     /// Blocks of a partially received bucket.
     bucket_blocks: Vec<BlockHash>,
-    /// Cache contents estimated from routed prompts. Set only if the worker publishes no KV events.
+    /// Cache contents estimated from routed prompts. `None` until a prompt is recorded.
     approx_index: Option<ApproxIndex>,
 }
 
@@ -98,7 +104,7 @@ impl IndexWriter {
             epoch: 0,
             replay_requested: false,
             bucket_blocks: Vec::new(),
-            approx_index: approximate.then(ApproxIndex::default),
+            approx_index: None,
         };
         self.workers.insert(worker.clone(), tracked);
         let status = PublishedStatus {
@@ -206,14 +212,16 @@ impl IndexWriter {
             return Ok(());
         }
         let blocks = std::mem::take(&mut tracked.snapshot_parts);
-        if let Some(approx_index) = &mut tracked.approx_index {
-            // The engine may have restarted with an empty cache.
-            *approx_index = ApproxIndex::default();
-        }
+        let had_estimate = tracked.approx_index.take().is_some();
         let mut cursor = EventCursor::new(tracked.incarnation);
         cursor.finish_resync(part.incarnation, part.seq)?;
         tracked.cursor = Some(cursor);
         tracked.epoch = part.epoch;
+        if had_estimate {
+            // The engine may have restarted with an empty cache.
+            self.apply_approximate(worker, part.incarnation, &KvEvent::Cleared);
+            self.publish(worker, |status| status.next_expiry = None);
+        }
         let index = &self.handle.index;
         index.reset(worker, part.incarnation, &blocks[Tier::Device as usize])?;
         for tier in [Tier::Host, Tier::Disk] {
@@ -316,7 +324,7 @@ impl IndexWriter {
         Ok(())
     }
 
-    /// Adds a routed prompt to the worker's approximate index, if it has one.
+    /// Adds a routed prompt to the worker's approximate index.
     pub(super) fn record_routed_prompt(
         &mut self,
         worker: &WorkerId,
@@ -329,9 +337,10 @@ impl IndexWriter {
             .workers
             .get_mut(worker)
             .filter(|tracked| tracked.incarnation == incarnation);
-        let Some(approx_index) = tracked.and_then(|tracked| tracked.approx_index.as_mut()) else {
+        let Some(tracked) = tracked else {
             return;
         };
+        let approx_index = tracked.approx_index.get_or_insert_default();
         let mut removed = approx_index.expire(now);
         removed.extend(approx_index.insert(&chain, max_blocks as usize, now));
         let next_expiry = approx_index.next_expiry();
@@ -364,7 +373,8 @@ impl IndexWriter {
 
     /// Applies a synthesized event. A failure means that the worker has been removed.
     fn apply_approximate(&self, worker: &WorkerId, incarnation: Incarnation, event: &KvEvent) {
-        if let Err(error) = self.handle.index.apply(worker, incarnation, event) {
+        let index = &self.handle.index;
+        if let Err(error) = index.apply_to_cache(worker, incarnation, APPROXIMATE_CACHE, event) {
             tracing::debug!(%worker, %error, "failed to update approximate KV index");
         }
     }

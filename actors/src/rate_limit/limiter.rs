@@ -63,6 +63,8 @@ pub(crate) struct QuotaCharge {
     tenant: String,
     per_minute: u64,
     prompt: u64,
+    /// Whether `prompt` is an estimate, which the engine's count replaces.
+    is_prompt_estimated: bool,
     /// Output tokens charged so far.
     reserved: u64,
     /// Output tokens so far; `None` until a worker accepts the request.
@@ -89,8 +91,14 @@ impl QuotaCharge {
                         tokens: Vec::new(),
                         cached_tokens: None,
                         finish: Some(FinishReason::Length),
+                        pass_through: None,
                     }),
                 };
+                if matches!(item, Err(GenerateError::Invalid { .. })) && charge.is_prompt_estimated
+                {
+                    // A request that the engine rejects is refunded like one that no worker accepts.
+                    charge.generated.take_if(|generated| *generated == 0);
+                }
                 if let Ok(frame) = &item
                     && !charge.record(frame).await
                 {
@@ -106,12 +114,31 @@ impl QuotaCharge {
         metered.boxed()
     }
 
+    /// Replaces the estimated prompt length with the engine's count.
+    fn settle_prompt(&mut self, actual: u64) {
+        let estimate = std::mem::replace(&mut self.prompt, actual);
+        let now = self.limiter.now();
+        let mut quota = self.limiter.quota.lock();
+        if actual > estimate {
+            quota.charge_output(&self.tenant, actual - estimate, now);
+        } else {
+            quota.refund(&self.tenant, estimate - actual, now);
+        }
+    }
+
     /// Charges the tokens beyond the reservation. Returns whether generation may continue.
     async fn record(&mut self, frame: &GenerateFrame) -> bool {
         if frame.finish.is_some() {
             self.unfinished.retain(|choice| *choice != frame.choice);
         }
-        let generated = self.generated.unwrap_or(0) + frame.tokens.len() as u64;
+        if let Some(output) = &frame.pass_through
+            && let Some(actual) = output.prompt_tokens
+            && std::mem::take(&mut self.is_prompt_estimated)
+        {
+            self.settle_prompt(actual.into());
+        }
+        let previous = self.generated.unwrap_or(0);
+        let generated = previous.saturating_add_signed(frame.num_new_tokens().into());
         self.generated = Some(generated);
         let excess = generated.saturating_sub(self.reserved);
         if excess == 0 {
@@ -146,6 +173,8 @@ impl Drop for QuotaCharge {
         let now = self.limiter.now();
         let mut quota = self.limiter.quota.lock();
         match self.generated {
+            // A pooling request must not lower the tenant's mean output length.
+            Some(0) if self.reserved == 0 => {}
             Some(generated) => quota.settle(&self.tenant, self.reserved, generated, now),
             None => quota.refund(&self.tenant, self.prompt + self.reserved, now),
         }
@@ -190,7 +219,7 @@ impl RateLimiter {
         let prompt = if part.prompt_charged {
             0
         } else {
-            spec.prompt.len() as u64
+            spec.num_prompt_tokens() as u64
         };
         let limit = OutputLimit {
             tokens: u64::from(spec.stop.max_tokens),
@@ -242,6 +271,7 @@ impl RateLimiter {
             tenant: tenant.to_owned(),
             per_minute,
             prompt,
+            is_prompt_estimated: spec.pass_through.is_some() && !part.prompt_charged,
             reserved,
             generated: None,
             unfinished: (0..spec.choices).collect(),

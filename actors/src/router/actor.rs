@@ -15,6 +15,7 @@ use starling_router::core::decision::RoutingDecision;
 use starling_router::core::dispatch::CacheIndex;
 use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouterCore};
 use starling_router::explain::regret::RegretStats;
+use starling_router::request::SchedulingRequest;
 use starling_router::sharding::partitioning::WINDOW;
 
 use super::MIGRATE_FRAME;
@@ -302,8 +303,13 @@ impl CacheIndex for IndexHandle {
         Self::resolve_owner(self, owner)
     }
 
-    fn record_dispatch(&self, decision: &RoutingDecision, chain: &[BlockHash], max_blocks: u32) {
-        self.record_routed_prompt(&decision.worker, decision.incarnation, chain, max_blocks);
+    fn record_dispatch(
+        &self,
+        decision: &RoutingDecision,
+        request: &SchedulingRequest<'_>,
+        max_blocks: u32,
+    ) {
+        self.record_routed_prompt(&decision.worker, decision.incarnation, request, max_blocks);
     }
 }
 

@@ -141,6 +141,7 @@ impl<O> RequestTable<O> {
             tokens: delta.tokens,
             cached_tokens: delta.cached_tokens,
             finish: delta.finish,
+            pass_through: delta.pass_through,
         };
         DeltaOutcome::Frame { key, frame, last }
     }
@@ -162,6 +163,7 @@ mod tests {
             tokens: Vec::new(),
             cached_tokens: None,
             finish,
+            pass_through: None,
         }
     }
 

@@ -75,6 +75,7 @@ pub fn build_spec(
         logprobs: params.logprobs,
         cache_salt: params.cache_salt.clone(),
         structured_output: params.constraint().cloned(),
+        pass_through: None,
     })
 }
 

@@ -110,6 +110,7 @@ impl EmbeddedModel {
             block_size: to_u32(KV_BLOCK_SIZE),
             bundle_digest,
             eos_ids: parsed.eos_ids,
+            processing: Default::default(),
         };
         tracing::info!(model = %card.id, kernels = kernels.name, threads = pool.num_threads(), "model loaded");
         let pool = ReplaceablePool::new(pool);

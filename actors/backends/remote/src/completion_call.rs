@@ -12,6 +12,8 @@ use starling_metrics::Metric;
 use tokio::time::timeout;
 
 use crate::http::{HttpError, read_body};
+use crate::pass_through::document;
+use crate::pass_through::request::classify_response;
 use crate::protocol::json_fields::{classify_error, error_message};
 use crate::protocol::pin_rank;
 use crate::protocol::types::{HttpRequest, ResponseChunk, StreamEnd};
@@ -32,9 +34,10 @@ pub(crate) async fn run(
         pin_rank(context.protocol, &mut request.http_request, rank.index);
     }
     let HttpRequest { path, body } = &request.http_request;
-    let mut response = context.client.post(path, body).await;
+    let client_fields = request.pass_through.as_ref().map(|request| &*request.body);
+    let mut response = context.client.post_merged(path, body, client_fields).await;
     let result = match &mut response {
-        Ok(response) => stream_response(response, request, sender).await,
+        Ok(response) => stream_response(context, response, request, sender).await,
         Err(error) => Err(error.clone()),
     };
     let final_chunk = result.unwrap_or_else(|error| {
@@ -60,6 +63,7 @@ fn unavailable(reason: impl Into<String>) -> ResponseChunk {
 
 /// Forwards intermediate chunks to the engine and returns the final chunk.
 async fn stream_response(
+    context: &TaskContext,
     response: &mut Response,
     mut request: IoRequest,
     sender: &EventSender,
@@ -68,6 +72,17 @@ async fn stream_response(
         // Try another worker without counting a failure against this one.
         let reason = "the server has unloaded the LoRA adapter".to_owned();
         return Ok(ResponseChunk::error(SequenceError::Busy(reason)));
+    }
+    if let Some(pass_through) = &request.pass_through {
+        let status = response.status().as_u16();
+        if status != 200 {
+            let reason = parse_error_response(response).await.to_string();
+            let error = classify_response(context.protocol, pass_through, status, reason);
+            return Ok(ResponseChunk::error(error));
+        }
+        if !pass_through.api.is_generation() {
+            return document::relay(response, request.id, sender).await;
+        }
     }
     if response.status() != 200 {
         return Ok(ResponseChunk::error(parse_error_response(response).await));

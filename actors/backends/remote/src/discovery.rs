@@ -47,6 +47,8 @@ pub struct ServerMetadata {
     /// The server's 1 to 64 data-parallel ranks, in ascending order. They start above 0 if other
     /// servers run the lower ranks.
     pub ranks: Vec<u32>,
+    /// Whether the server is known to compute embeddings or scores instead of generating text.
+    pub is_pooling: bool,
 }
 
 impl ServerMetadata {
@@ -94,17 +96,22 @@ impl ServerMetadata {
             context_length: positive(&model["max_model_len"]),
             block_size: MIN_BLOCK_SIZE,
             ranks: vec![0],
+            is_pooling: false,
         };
         match metadata.protocol {
             EngineProtocol::Vllm => {
                 let metrics = get_metrics(client).await?;
                 metadata.block_size = routing_block_size(server_metrics::vllm_block_size(&metrics));
                 metadata.ranks = server_metrics::vllm_ranks(&metrics);
+                // vLLM registers only the POST routes that its model supports.
+                metadata.is_pooling = get(client, "/pooling").await?.0 == 405
+                    && get(client, "/v1/completions").await?.0 == 404;
             }
             EngineProtocol::Sglang => {
                 let model = get_sglang_info(client, "model_info").await?;
                 let server = get_sglang_info(client, "server_info").await?;
                 metadata.model_path = text(&model["model_path"]);
+                metadata.is_pooling = model["is_generation"] == false;
                 metadata.block_size = routing_block_size(positive(&server["page_size"]));
                 let count = positive(&server["dp_size"]).max(positive(&server["attn_dp_size"]));
                 metadata.ranks = (0..count.unwrap_or(1).min(MAX_RANKS + 1)).collect();
@@ -136,6 +143,8 @@ impl ServerMetadata {
                 "block size changed from {} to {}",
                 self.block_size, current.block_size
             )
+        } else if self.is_pooling != current.is_pooling {
+            "task changed between generation and pooling".to_owned()
         } else if self.ranks != current.ranks {
             format!(
                 "data-parallel ranks changed from {:?} to {:?}",
@@ -274,6 +283,7 @@ mod tests {
             context_length: Some(2_048),
             block_size: 16,
             ranks: vec![0],
+            is_pooling: false,
         }
     }
 

@@ -27,6 +27,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::io_thread::IoThread;
 use crate::kv_events::cached_blocks::BlockInventory;
 use crate::native_disagg::NativeDisagg;
+use crate::pass_through::stream_parser::StreamParser;
 use crate::protocol::EngineProtocol;
 use crate::protocol::types::{RequestContext, ResponseChunk};
 use crate::sequence::RemoteSequence;
@@ -34,7 +35,7 @@ use crate::server_metrics::ServerLoad;
 use crate::task_context::{IoEvent, IoRequest, ServerInfo, TaskContext};
 use crate::tokenizer::TextCodec;
 use crate::watchdog::{PROBE_ID, ServerWatchdog, WatchdogAction};
-use crate::{RankConnection, RemoteModel, protocol};
+use crate::{RankConnection, RemoteModel, pass_through, protocol};
 
 /// Output tokens of the probe request that checks whether a stalled server has recovered: enough to
 /// exercise both prefill and decode.
@@ -80,8 +81,8 @@ pub(crate) struct RemoteEngine {
     /// Whether a request with a cache salt (tenant isolation) has been sent to the server.
     has_salted_prompts: Arc<AtomicBool>,
     watchdog: ServerWatchdog,
-    /// Cancels the latest probe request when dropped.
-    probe: Option<oneshot::Sender<()>>,
+    /// Cancels the latest probe requests when dropped.
+    probes: Vec<oneshot::Sender<()>>,
 }
 
 impl RemoteEngine {
@@ -126,7 +127,7 @@ impl RemoteEngine {
             last_prefill_end: None,
             has_salted_prompts: model.has_salted_prompts.clone(),
             watchdog: ServerWatchdog::new(options.stall),
-            probe: None,
+            probes: Vec::new(),
             capabilities,
         }
     }
@@ -230,7 +231,7 @@ impl RemoteEngine {
     /// watchdog retries a probe that fails or is not sent.
     fn send_probe(&mut self) {
         self.update_up_gauge();
-        let request = SequenceRequest {
+        let mut request = SequenceRequest {
             id: PROBE_ID,
             prompt: self.codec.encode("1, 2, 3,").unwrap_or_default().into(),
             resumed_tokens: 0,
@@ -246,10 +247,21 @@ impl RemoteEngine {
             logprobs: None,
             priority: 0,
             structured_output: None,
+            pass_through: None,
         };
-        if let Ok(cancel) = self.try_send(&request) {
-            self.probe = cancel;
-        }
+        let mode = self.capabilities.card.processing;
+        let payloads = if mode.has_tokenizer() {
+            vec![None]
+        } else {
+            pass_through::request::build_probes(mode)
+                .map(Some)
+                .collect()
+        };
+        let send = |payload| {
+            request.pass_through = payload;
+            self.try_send(&request).ok()?
+        };
+        self.probes = payloads.into_iter().filter_map(send).collect();
     }
 
     /// Passes a request to the I/O thread and returns its cancellation handle, or `None` if the
@@ -264,6 +276,22 @@ impl RemoteEngine {
             seed: self.capabilities.card.hash_seed,
             has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
         };
+        if let Some(payload) = &request.pass_through {
+            let request = IoRequest {
+                id: request.id,
+                has_adapter: request.adapter.is_some(),
+                http_request: pass_through::request::build_request(
+                    self.protocol,
+                    request,
+                    payload,
+                    &context,
+                )?,
+                parser: Box::<StreamParser>::default(),
+                pass_through: Some(payload.clone()),
+            };
+            let io = self.io.as_ref().ok();
+            return Ok(io.and_then(|io| io.try_submit(request, None)));
+        }
         let native = self
             .native
             .take_call(request, || estimate_queue_delay(&self.running));
@@ -272,6 +300,7 @@ impl RemoteEngine {
             has_adapter: request.adapter.is_some(),
             http_request: protocol::build_request(self.protocol, request, &context)?,
             parser: protocol::response_parser(self.protocol, request, &self.codec),
+            pass_through: None,
         };
         if let Some(params) = self.connector_params.get(&request.id) {
             request.http_request.body["kv_transfer_params"] = params.kv_transfer_params.clone();
@@ -315,6 +344,7 @@ impl RemoteEngine {
             tokens: Vec::new(),
             cached_tokens: None,
             finish: Some(FinishReason::Error),
+            pass_through: None,
         });
     }
 
@@ -325,7 +355,9 @@ impl RemoteEngine {
         now: Instant,
         output: &mut StepOutput,
     ) {
-        if self.watchdog.record_chunk(id, &chunk) {
+        let inflight = self.running.get(&id);
+        let runs_model = inflight.is_none_or(|inflight| inflight.sequence.runs_model());
+        if runs_model && self.watchdog.record_chunk(id, &chunk) {
             tracing::info!(engine = %self.protocol, "probe request completed; the server has recovered");
             self.update_up_gauge();
         }
@@ -341,9 +373,13 @@ impl RemoteEngine {
                 return self.fail(id, error, output);
             }
         };
-        self.totals.tokens_generated += delta.tokens.len() as u64;
-        if !delta.tokens.is_empty() {
-            let step = self.estimate_step_time(id, delta.tokens.len(), now);
+        let num_tokens = match &delta.pass_through {
+            Some(output) => usize::try_from(output.new_tokens).unwrap_or(0),
+            None => delta.tokens.len(),
+        };
+        self.totals.tokens_generated += num_tokens as u64;
+        if num_tokens > 0 {
+            let step = self.estimate_step_time(id, num_tokens, now);
             output.measurements.get_or_insert_default().extend(step);
         }
         if delta.finish.is_some() {
@@ -383,7 +419,8 @@ impl RemoteEngine {
                 let prefill_start = previous_end
                     .unwrap_or(sequence.sent_at)
                     .max(sequence.sent_at);
-                let is_cache_hit_known = sequence.cached_reported || self.inventory.len() > 0;
+                let is_cache_hit_known = sequence.cached_reported
+                    || (self.inventory.len() > 0 && sequence.request.pass_through.is_none());
                 is_cache_hit_known.then_some(StepMeasurement {
                     duration: now.saturating_duration_since(prefill_start),
                     prefill_tokens: sequence.num_prefill_tokens().max(1),
@@ -480,7 +517,7 @@ impl Engine for RemoteEngine {
         let prompt = request.prompt.len();
         let context = self.max_context();
         let vocab = self.codec.vocab_size;
-        if prompt == 0 {
+        if prompt == 0 && request.pass_through.is_none() {
             return Err(SubmitError::EmptyPrompt);
         }
         if prompt >= context {
@@ -587,7 +624,7 @@ impl Engine for RemoteEngine {
         let queued_tokens: u64 = self
             .waiting
             .values()
-            .map(|request| request.prompt.len() as u64)
+            .map(|request| request.num_prompt_tokens() as u64)
             .sum();
         EngineLoad {
             running: to_u32(num_inflight.max(server_requests).saturating_sub(queued)),

@@ -141,6 +141,9 @@ async fn fetch_server_info(context: &TaskContext) -> Result<ServerInfo, String> 
         context_length: metadata.context_length,
         checkpoint: identify_checkpoint(context, metadata.model_path).await?,
     };
+    if !context.options.processing.has_tokenizer() {
+        return Ok(server_info);
+    }
     match tokenize_on_server(context, server_info.model.as_deref()).await {
         Some(server_tokens) if server_tokens != context.codec.encode(TOKENIZER_PROBE)? => {
             Err("the server's tokenizer differs from that of --model; check that both use the same model".to_owned())

@@ -10,7 +10,8 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
-use reqwest::header::{AUTHORIZATION, HeaderValue};
+use bytes::Bytes;
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use reqwest::redirect::Policy;
 use reqwest::{Certificate, Client, ClientBuilder, RequestBuilder, Response, Url};
 use serde_json::Value;
@@ -210,9 +211,30 @@ impl HttpClient {
 
     /// Sends a POST request and returns once the response headers arrive.
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Response, HttpError> {
+        self.post_merged(path, body, None).await
+    }
+
+    /// Like [`Self::post`], but appends the members of the serialized object `extra` without parsing
+    /// it. Neither object may be empty.
+    pub(crate) async fn post_merged(
+        &self,
+        path: &str,
+        body: &Value,
+        extra: Option<&[u8]>,
+    ) -> Result<Response, HttpError> {
+        let mut json = serde_json::to_vec(body).expect("a JSON value serializes");
+        if let Some([b'{', members @ ..]) = extra {
+            json.pop();
+            json.push(b',');
+            json.extend_from_slice(members);
+        }
+        let json = Bytes::from(json);
         let url = format!("{}{path}", self.base_url);
         let build = |client: &Client| {
-            let request = client.post(&url).json(body);
+            let request = client
+                .post(&url)
+                .header(CONTENT_TYPE, "application/json")
+                .body(json.clone());
             match self.rank {
                 Some(rank) => request.header("x-data-parallel-rank", rank),
                 None => request,

@@ -23,6 +23,7 @@ mod kv_connector;
 mod kv_events;
 mod native_disagg;
 mod options;
+mod pass_through;
 mod protocol;
 mod sequence;
 mod server_metrics;
@@ -154,6 +155,7 @@ impl RemoteModel {
                 block_size: reported.block_size,
                 bundle_digest,
                 eos_ids: metadata.eos_ids,
+                processing: Default::default(),
             },
             bundle: metadata.bundle,
             limits: options.limits(blocks),
@@ -265,7 +267,8 @@ impl LoadedModel for RemoteModel {
     /// Only KV blocks move between servers. The state of the sampler and the grammar does not.
     fn transfer_support(&self, spec: &GenerateSpec) -> TransferSupport {
         let adapter = spec.adapter.as_deref();
-        let blocks = ConnectorEngine::can_share_blocks(&self.source.options, adapter);
+        let blocks = spec.pass_through.is_none()
+            && ConnectorEngine::can_share_blocks(&self.source.options, adapter);
         let sampling = &spec.sampling;
         let penalizes_output =
             sampling.presence_penalty != 0.0 || sampling.frequency_penalty != 0.0;

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use starling_engine::stall::StallConfig;
+use starling_protocol::pass_through::ProcessingMode;
 
 use crate::http::{HttpClient, ServerUrl, read_api_key, read_ca_file};
 use crate::protocol::EngineProtocol;
@@ -113,6 +114,8 @@ pub struct ServerOptions {
     pub ca_file: Option<PathBuf>,
     /// Stall detection thresholds.
     pub stall: StallConfig,
+    /// Which component renders prompts and parses output.
+    pub processing: ProcessingMode,
 }
 
 impl ServerOptions {

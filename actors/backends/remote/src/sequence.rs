@@ -15,6 +15,8 @@ use crate::tokenizer::TextCodec;
 #[derive(Debug)]
 pub(crate) struct RemoteSequence {
     pub(crate) request: SequenceRequest,
+    /// For a pass-through request, an estimate until the server reports its usage.
+    pub(crate) num_prompt_tokens: u64,
     pub(crate) num_output_tokens: u32,
     /// Cached prompt tokens, as reported by the server or estimated from KV events.
     pub(crate) num_cached_tokens: u32,
@@ -34,6 +36,7 @@ pub(crate) struct RemoteSequence {
 impl RemoteSequence {
     pub(crate) fn new(request: SequenceRequest, num_cached_tokens: u32, now: Instant) -> Self {
         Self {
+            num_prompt_tokens: request.num_prompt_tokens() as u64,
             request,
             num_output_tokens: 0,
             num_cached_tokens,
@@ -47,7 +50,7 @@ impl RemoteSequence {
     }
 
     pub(crate) fn num_blocks(&self, block_size: u32) -> u64 {
-        let tokens = self.request.prompt.len() as u64 + u64::from(self.num_output_tokens);
+        let tokens = self.num_prompt_tokens + u64::from(self.num_output_tokens);
         tokens.div_ceil(block_size.into())
     }
 
@@ -56,7 +59,8 @@ impl RemoteSequence {
         if self.is_prefilled_remotely {
             return 0;
         }
-        (self.request.prompt.len() as u64).saturating_sub(self.num_cached_tokens.into())
+        self.num_prompt_tokens
+            .saturating_sub(self.num_cached_tokens.into())
     }
 
     /// Validates a response chunk and converts it to a delta. Returns `None` if the chunk has
@@ -67,6 +71,9 @@ impl RemoteSequence {
         codec: &TextCodec,
     ) -> Result<Option<SequenceDelta>, SequenceError> {
         self.stall_timer.reset();
+        if self.request.pass_through.is_some() {
+            return self.apply_pass_through(chunk);
+        }
         let mut tokens = chunk.tokens;
         let vocab = codec.vocab_size;
         if let Some(invalid) = tokens.iter().find(|token| token.id >= vocab) {
@@ -115,6 +122,48 @@ impl RemoteSequence {
             tokens,
             cached_tokens: self.pending_cached_tokens.take(),
             finish,
+            pass_through: None,
+        }))
+    }
+
+    /// Whether a response shows that the model is running. The HTTP frontend of a hung server can
+    /// still tokenize.
+    pub(crate) fn runs_model(&self) -> bool {
+        let pass_through = self.request.pass_through.as_ref();
+        pass_through.is_none_or(|request| !request.api.is_tokenization())
+    }
+
+    /// Converts a chunk of a pass-through response, for which the server enforces all limits.
+    fn apply_pass_through(
+        &mut self,
+        chunk: ResponseChunk,
+    ) -> Result<Option<SequenceDelta>, SequenceError> {
+        let finish = match chunk.end {
+            None => None,
+            Some(StreamEnd::Length) => Some(FinishReason::Length),
+            Some(StreamEnd::Stop { .. }) => Some(FinishReason::Stop),
+            Some(StreamEnd::Error(error)) => return Err(error),
+        };
+        let Some(output) = chunk.pass_through else {
+            return Ok(None);
+        };
+        self.num_prompt_tokens = output
+            .prompt_tokens
+            .map_or(self.num_prompt_tokens, u64::from);
+        self.num_output_tokens = self
+            .num_output_tokens
+            .saturating_add_signed(output.new_tokens);
+        self.num_cached_tokens = chunk.cached_tokens.unwrap_or(0);
+        if !output.document.is_empty() {
+            // The prefill is complete, although no token will arrive.
+            self.last_token_at = Some(self.sent_at);
+        }
+        Ok(Some(SequenceDelta {
+            id: self.request.id,
+            tokens: Vec::new(),
+            cached_tokens: chunk.cached_tokens,
+            finish,
+            pass_through: Some(output),
         }))
     }
 

@@ -7,6 +7,7 @@ use starling_engine::{SequenceId, Waker};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
 use starling_protocol::model::LoraAdapters;
+use starling_protocol::pass_through::PassThroughRequest;
 use tokio::sync::{Notify, mpsc};
 
 use crate::checkpoint_identity::CheckpointSource;
@@ -47,6 +48,8 @@ pub(crate) struct IoRequest {
     pub(crate) has_adapter: bool,
     pub(crate) http_request: HttpRequest,
     pub(crate) parser: Box<dyn ResponseParser>,
+    /// Holds the client's fields, which are sent along with those of `http_request`.
+    pub(crate) pass_through: Option<Arc<PassThroughRequest>>,
 }
 
 pub(crate) struct TaskContext {

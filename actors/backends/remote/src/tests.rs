@@ -63,6 +63,7 @@ pub(crate) fn request(id: u64, prompt: &[TokenId]) -> SequenceRequest {
         logprobs: None,
         priority: 0,
         structured_output: None,
+        pass_through: None,
     }
 }
 
@@ -94,6 +95,7 @@ pub(crate) fn server_options(protocol: EngineProtocol, url: &str) -> ServerOptio
         key_file: None,
         ca_file: None,
         stall: starling_engine::stall::StallConfig::default(),
+        processing: Default::default(),
     }
 }
 

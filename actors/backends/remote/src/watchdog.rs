@@ -109,7 +109,7 @@ impl ServerWatchdog {
         let pending = sequences
             .iter()
             .filter(|sequence| sequence.last_token_at.is_none())
-            .map(|sequence| sequence.request.prompt.len() as u64);
+            .map(|sequence| sequence.num_prompt_tokens);
         let backlog = pending.clone().sum::<u64>();
         // Any finished prefill shows that the server is alive, so the server-wide timeout allows
         // only for the longest prompt. The per-request timeouts below allow for the whole backlog,
@@ -137,7 +137,9 @@ impl ServerWatchdog {
         }
         let mut expired = Vec::new();
         for sequence in sequences {
-            let timeout = if sequence.last_token_at.is_none() {
+            // A server's tool parser may send nothing until a call is complete.
+            let may_buffer = sequence.request.pass_through.is_some();
+            let timeout = if sequence.last_token_at.is_none() || may_buffer {
                 FIRST_TOKEN_TIMEOUT
             } else {
                 NEXT_TOKEN_TIMEOUT

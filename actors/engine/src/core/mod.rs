@@ -159,6 +159,7 @@ impl<B: Backend> CoreEngine<B> {
                 tokens: token.into_iter().collect(),
                 cached_tokens: update.cached_tokens,
                 finish: update.finish,
+                pass_through: None,
             };
             deltas.push((update.arrival, delta));
         }

@@ -67,6 +67,7 @@ fn engine(backend: DenseBackend) -> CoreEngine<DenseBackend> {
         bundle_digest: String::new(),
         eos_ids: vec![40],
         hash_seed: HashSeed(1),
+        processing: Default::default(),
     };
     let limits = EngineLimits {
         max_num_seqs: 4,
@@ -101,6 +102,7 @@ fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
         logprobs: None,
         priority: 0,
         structured_output: None,
+        pass_through: None,
     }
 }
 

@@ -285,6 +285,7 @@ mod tests {
             logprobs: None,
             priority: 0,
             structured_output: None,
+            pass_through: None,
         }
     }
 

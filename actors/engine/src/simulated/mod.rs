@@ -117,6 +117,7 @@ impl SimulatedModel {
             block_size: BLOCK_SIZE,
             bundle_digest,
             eos_ids: metadata.eos_ids,
+            processing: Default::default(),
         };
         Ok(Self {
             grammars: Arc::new(GrammarCache::new(&metadata.bundle, &card)),

@@ -53,6 +53,7 @@ fn request(model: &SimulatedModel, id: u64, prompt: &[TokenId]) -> SequenceReque
         logprobs: None,
         priority: 0,
         structured_output: None,
+        pass_through: None,
     }
 }
 

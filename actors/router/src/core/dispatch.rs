@@ -54,7 +54,12 @@ pub trait CacheIndex {
     /// Returns the worker that owns a cache, or `None` if the worker has left.
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId>;
     /// Records that a prompt was routed to a worker with a KV pool of `max_blocks`.
-    fn record_dispatch(&self, decision: &RoutingDecision, chain: &[BlockHash], max_blocks: u32);
+    fn record_dispatch(
+        &self,
+        decision: &RoutingDecision,
+        request: &SchedulingRequest<'_>,
+        max_blocks: u32,
+    );
 }
 
 /// Selects and reserves a worker. Returns `None` if all workers are excluded or saturated.
@@ -76,7 +81,7 @@ pub fn select_worker(
         .workers()
         .slot(&decision.worker)
         .map_or(0, |slot| router.workers().limits[slot].kv_blocks);
-    caches.record_dispatch(&decision, request.hashes, max_blocks);
+    caches.record_dispatch(&decision, &request, max_blocks);
     Some(decision)
 }
 

@@ -52,6 +52,9 @@ pub fn plan_kv_source(
     selected: WorkerSlot,
     may_reselect: bool,
 ) -> (WorkerSlot, Option<KvSourcePlan>) {
+    if ctx.request.is_pass_through() {
+        return (selected, None);
+    }
     if ctx.workers.has_dedicated_roles() && native::group(ctx.workers, selected).is_some() {
         return (selected, native::plan_prefill(ctx, selected));
     }

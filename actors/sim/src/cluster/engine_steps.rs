@@ -35,6 +35,7 @@ impl SimCluster<'_> {
             logprobs: None,
             priority: 0,
             structured_output: None,
+            pass_through: None,
         };
         // A rejected request never completes and counts as failed.
         if let Ok(seq) = self.workers[worker].submit(sequence) {

@@ -11,6 +11,7 @@ use starling_router::core::decision::RoutingDecision;
 use starling_router::core::dispatch::CacheIndex;
 use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouteInput, RouterCore};
 use starling_router::policy::PolicyError;
+use starling_router::request::SchedulingRequest;
 
 use super::{Event, RouterState, SimCluster, WORKER_INCARNATION};
 
@@ -34,7 +35,7 @@ impl CacheIndex for IndexLookup<'_> {
 
     /// Does nothing: all simulated workers publish KV events, so cache contents need not be
     /// inferred from routing decisions.
-    fn record_dispatch(&self, _: &RoutingDecision, _: &[BlockHash], _: u32) {}
+    fn record_dispatch(&self, _: &RoutingDecision, _: &SchedulingRequest<'_>, _: u32) {}
 }
 
 impl SimCluster<'_> {

@@ -20,6 +20,7 @@ fn capabilities(model: &str, block_size: u32) -> Capabilities {
             bundle_digest: "d".to_owned(),
             eos_ids: vec![0],
             hash_seed: HashSeed(1),
+            processing: Default::default(),
         },
         layout_digest: 1,
         limits: EngineLimits {

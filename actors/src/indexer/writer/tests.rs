@@ -691,13 +691,18 @@ fn approximate_index_tracks_routed_prompts() {
         0,
         "a snapshot resets the estimate"
     );
-    // Workers that publish KV events have no approximate index.
+}
+
+#[test]
+fn estimated_blocks_stay_out_of_the_exact_cache() {
     let (mut writer, token) = connected_writer();
     writer
         .apply_snapshot(&worker(), token, part(0, &[]))
         .expect("current token");
-    writer.record_routed_prompt(&worker(), INCARNATION, chain(1, 4), 6);
-    assert_eq!(writer.handle.num_entries(), 0);
+    writer.record_routed_prompt(&worker(), INCARNATION, vec![BlockHash(1)], 6);
+    assert_eq!(hits(&writer, &[1]), Some(1));
+    let index = &writer.handle.index;
+    assert_eq!(index.cached_blocks(&worker(), CacheId::default(), None), []);
 }
 
 #[test]

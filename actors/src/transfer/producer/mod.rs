@@ -127,6 +127,7 @@ impl PrefillRequest {
             priority: task.request.priority,
             outbox: sender,
             admission,
+            pass_through: None,
         };
         let cancel = CancelGuard {
             engine: task.kv.engine.clone(),

@@ -532,5 +532,6 @@ fn build_sequence_request(
         logprobs: engine_request.logprobs,
         priority: engine_request.priority,
         structured_output: engine_request.structured_output.clone(),
+        pass_through: engine_request.pass_through.clone(),
     }
 }

@@ -18,6 +18,7 @@ use starling_engine::CacheIsolation;
 use starling_ids::TokenId;
 use starling_metrics::Metric;
 use starling_protocol::generate::{AdmissionAck, GenerateSpec, WorkerRequest};
+use starling_protocol::pass_through::{DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
@@ -328,7 +329,11 @@ fn check_cache_isolation(
 pub(super) fn outbox_capacity(spec: &GenerateSpec) -> usize {
     // The context length is no bound, because a remote engine may restart with a longer one. Unused
     // capacity is never allocated.
-    let tokens = spec.stop.max_tokens as usize;
+    let mut tokens = spec.stop.max_tokens as usize;
+    if spec.pass_through.is_some() {
+        // An engine may split a token into reasoning, content, a function name and arguments.
+        tokens = 4 * tokens + MAX_DOCUMENT_BYTES / DOCUMENT_CHUNK_BYTES;
+    }
     // The extra slots cover migration and end-of-stream messages.
     spec.choices as usize * (tokens + 2) + 3
 }

@@ -47,7 +47,7 @@ impl CacheIndex for IndexLookup {
         self.0.resolve_owner(owner).map(|(worker, ..)| worker)
     }
 
-    fn record_dispatch(&self, _: &RoutingDecision, _: &[BlockHash], _: u32) {}
+    fn record_dispatch(&self, _: &RoutingDecision, _: &SchedulingRequest<'_>, _: u32) {}
 }
 
 /// Returns samples of the dispatch time per request, in nanoseconds.

@@ -79,6 +79,7 @@ pub(super) fn request(
         logprobs: Some(2),
         priority: 0,
         structured_output: None,
+        pass_through: None,
     }
 }
 

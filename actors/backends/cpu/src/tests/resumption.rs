@@ -35,6 +35,7 @@ fn generate(
         logprobs: None,
         priority: 0,
         structured_output: None,
+        pass_through: None,
     };
     engine.submit(request).unwrap();
     let mut tokens = Vec::new();

@@ -258,6 +258,10 @@ impl Engine for ConnectorEngine {
     delegate_engine!(capabilities load take_error inventory clear_cache);
 
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
+        if request.pass_through.is_some() {
+            // The tokens are unknown and the blocks may depend on media, so none are saved or loaded.
+            return self.inner.submit(request);
+        }
         self.add_sequence(request, false)
     }
 
@@ -275,8 +279,8 @@ impl Engine for ConnectorEngine {
     }
 
     fn cancel(&mut self, id: SequenceId) -> bool {
-        self.inner.cancel(id);
-        self.remove_sequence(id).is_some()
+        let was_running = self.inner.cancel(id);
+        self.remove_sequence(id).is_some() || was_running
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {

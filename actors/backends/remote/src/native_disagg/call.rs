@@ -157,6 +157,7 @@ impl NativeCall {
                 &response["usage"]["prompt_tokens_details"]["cached_tokens"],
             ),
             end: Some(StreamEnd::Length),
+            pass_through: None,
         };
         sender.send(IoEvent::Chunk(self.sequence.id, chunk)).await;
         Ok(())
@@ -183,6 +184,7 @@ impl NativeCall {
                 has_adapter: self.sequence.adapter.is_some(),
                 http_request,
                 parser: response_parser(context.protocol, &self.sequence, &context.codec),
+                pass_through: None,
             };
             let (events, chunks) = mpsc::channel(1);
             let mut response = ChunkStream {

@@ -91,7 +91,7 @@ pub(crate) fn error_message(value: &Value) -> Option<String> {
 }
 
 /// Classifies an error event by status code. Returns `None` for other events.
-pub(super) fn parse_error_event(value: &Value) -> Option<SequenceError> {
+pub(crate) fn parse_error_event(value: &Value) -> Option<SequenceError> {
     let error = value.get("error").filter(|error| !error.is_null())?;
     let reason = error_message(value).unwrap_or_else(|| "unknown server error".to_owned());
     let code = error["code"].as_u64().or_else(|| value["code"].as_u64());

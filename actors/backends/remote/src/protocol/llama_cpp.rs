@@ -141,6 +141,7 @@ impl ResponseParser for LlamaCppParser {
                 tokens,
                 cached_tokens,
                 end: Some(end),
+                pass_through: None,
             });
         }
         let has_no_text = data["content"].as_str().is_none_or(str::is_empty);
@@ -153,6 +154,7 @@ impl ResponseParser for LlamaCppParser {
             tokens,
             cached_tokens,
             end: None,
+            pass_through: None,
         })
     }
 }

@@ -76,6 +76,7 @@ impl ResponseParser for OpenAiParser {
             tokens,
             cached_tokens,
             end,
+            pass_through: None,
         })
     }
 }

@@ -165,6 +165,7 @@ impl ResponseParser for SglangParser {
             tokens,
             cached_tokens,
             end,
+            pass_through: None,
         })
     }
 }

@@ -95,6 +95,7 @@ impl ResponseParser for TrtllmParser {
             tokens: without_logprobs(ids),
             cached_tokens,
             end,
+            pass_through: None,
         })
     }
 }

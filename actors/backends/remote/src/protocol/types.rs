@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use starling_engine::SequenceError;
 use starling_kv::hash::HashSeed;
+use starling_protocol::pass_through::PassThroughOutput;
 use starling_protocol::sampling::SampledToken;
 
 use crate::tokenizer::TextCodec;
@@ -38,6 +39,8 @@ pub(crate) struct ResponseChunk {
     pub(crate) cached_tokens: Option<u32>,
     /// Set on the final chunk.
     pub(crate) end: Option<StreamEnd>,
+    /// Replaces `tokens` for a pass-through request.
+    pub(crate) pass_through: Option<Box<PassThroughOutput>>,
 }
 
 impl ResponseChunk {

@@ -108,6 +108,7 @@ impl ResponseParser for VllmParser {
             tokens: sampled,
             cached_tokens: None,
             end: Some(end),
+            pass_through: None,
         });
         Ok(ResponseChunk::default())
     }

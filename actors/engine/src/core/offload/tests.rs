@@ -127,6 +127,7 @@ fn engine(kv_blocks: u32, options: &OffloadOptions) -> CoreEngine<VerifyingBacke
         bundle_digest: String::new(),
         eos_ids: vec![],
         hash_seed: HashSeed(1),
+        processing: Default::default(),
     };
     let limits = EngineLimits {
         max_num_seqs: 64,
@@ -181,6 +182,7 @@ fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
         logprobs: None,
         priority: 0,
         structured_output: None,
+        pass_through: None,
     }
 }
 

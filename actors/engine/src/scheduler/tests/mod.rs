@@ -31,6 +31,7 @@ fn capabilities(limits: EngineLimits) -> Capabilities {
         bundle_digest: String::new(),
         eos_ids: vec![EOS],
         hash_seed: HashSeed(1),
+        processing: Default::default(),
     };
     Capabilities {
         card,
@@ -65,6 +66,7 @@ fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
         logprobs: None,
         priority: 0,
         structured_output: None,
+        pass_through: None,
     }
 }
 

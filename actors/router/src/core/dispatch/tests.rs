@@ -101,7 +101,7 @@ impl CacheIndex for TestIndex {
         self.index.resolve_owner(owner).map(|(worker, ..)| worker)
     }
 
-    fn record_dispatch(&self, _: &RoutingDecision, _: &[BlockHash], _: u32) {}
+    fn record_dispatch(&self, _: &RoutingDecision, _: &SchedulingRequest<'_>, _: u32) {}
 }
 
 /// A queue and two workers that prefill at 1 ms per token in steps of 512 tokens.

@@ -88,6 +88,7 @@ impl Runner {
             logprobs: None,
             priority: 0,
             structured_output: self.structured_output.clone(),
+            pass_through: None,
         })?;
         Ok(())
     }

@@ -56,6 +56,7 @@ fn generate(
         logprobs: None,
         priority: 0,
         structured_output: None,
+        pass_through: None,
     })?;
     let mut tokens = Vec::new();
     loop {

@@ -1,0 +1,132 @@
+//! Completes a pass-through request for one server, and classifies the server's error responses.
+
+use std::sync::Arc;
+
+use serde_json::json;
+use starling_engine::{SequenceError, SequenceRequest};
+use starling_protocol::pass_through::{
+    EngineApi, NAMED_TOOL_CHOICE, PassThroughRequest, ProcessingMode,
+};
+
+use crate::protocol::EngineProtocol;
+use crate::protocol::json_fields::{cache_salt, classify_error};
+use crate::protocol::types::{HttpRequest, RequestContext};
+
+/// Returns the fields that the worker adds to the client's. Fails if the server would silently
+/// ignore part of the request.
+pub(crate) fn build_request(
+    protocol: EngineProtocol,
+    sequence: &SequenceRequest,
+    request: &PassThroughRequest,
+    context: &RequestContext<'_>,
+) -> Result<HttpRequest, String> {
+    if let Some(name) = find_unsupported(protocol, request) {
+        return Err(format!(
+            "`{name}` is not supported by the {protocol} engine"
+        ));
+    }
+    let mut body = json!({"model": context.model});
+    match &sequence.adapter {
+        Some(adapter) if protocol == EngineProtocol::Sglang => body["lora_path"] = json!(adapter),
+        Some(adapter) => body["model"] = json!(adapter),
+        None => {}
+    }
+    if request.api.is_generation() {
+        body["stream"] = json!(true);
+        body["stream_options"] = json!({"include_usage": true});
+        if matches!(protocol, EngineProtocol::Vllm | EngineProtocol::Sglang) {
+            // A canceled request never receives the final usage, but must still be charged.
+            body["stream_options"]["continuous_usage_stats"] = json!(true);
+        }
+        body["seed"] = json!(sequence.sampling.seed & (u64::MAX >> 1));
+    }
+    if protocol == EngineProtocol::LlamaCpp {
+        body["cache_prompt"] = json!(!context.has_salted_prompts);
+    } else if let Some(salt) = cache_salt(sequence, context.seed) {
+        body["cache_salt"] = json!(salt);
+        if protocol == EngineProtocol::Sglang {
+            body["extra_key"] = json!(salt);
+        }
+    }
+    let path = request.api.path();
+    Ok(HttpRequest { path, body })
+}
+
+/// Returns the endpoint or the first field that the server does not implement as vLLM does.
+fn find_unsupported(protocol: EngineProtocol, request: &PassThroughRequest) -> Option<&str> {
+    use EngineProtocol::{LlamaCpp, Sglang, Trtllm, Vllm};
+    if request.api.is_tokenization() && !matches!(protocol, Vllm | Sglang) {
+        return Some(request.api.path());
+    }
+    let is_supported = |field: &str| match field {
+        "chat_template_kwargs" => true,
+        NAMED_TOOL_CHOICE | "dimensions" => protocol != LlamaCpp,
+        "top_k" | "min_p" | "ignore_eos" => matches!(protocol, Vllm | Sglang | Trtllm | LlamaCpp),
+        "repetition_penalty" | "min_tokens" | "stop_token_ids" | "skip_special_tokens" => {
+            matches!(protocol, Vllm | Sglang | Trtllm)
+        }
+        "continue_final_message" => matches!(protocol, Vllm | Sglang),
+        "add_special_tokens" if request.api.is_tokenization() => true,
+        // SGLang has no such field, but continuing a message implies it.
+        "add_generation_prompt" if protocol == Sglang => {
+            let mut fields = request.extensions.iter();
+            fields.any(|other| other == "continue_final_message")
+        }
+        _ => protocol == Vllm,
+    };
+    let mut fields = request.extensions.iter().map(String::as_str);
+    fields.find(|field| !is_supported(field))
+}
+
+/// Classifies an error response such that no client can open a worker's circuit breaker.
+pub(crate) fn classify_response(
+    protocol: EngineProtocol,
+    request: &PassThroughRequest,
+    status: u16,
+    reason: String,
+) -> SequenceError {
+    match status {
+        404 | 405 | 501 => SequenceError::Rejected(format!(
+            "the engine does not serve {} for this model ({reason})",
+            request.api.path()
+        )),
+        // These concern the worker's API key and the server's load, not the request.
+        401 | 403 | 408 | 429 => classify_error(Some(status.into()), reason),
+        400..=499 => SequenceError::Rejected(reason),
+        // Servers also report unusable media with this status, and llama.cpp reports template
+        // errors. `Busy` fails over without counting a failure.
+        500 if request.has_media || protocol == EngineProtocol::LlamaCpp => {
+            SequenceError::Busy(reason)
+        }
+        _ => classify_error(Some(status.into()), reason),
+    }
+}
+
+/// Returns a minimal request for each API that a model without a tokenizer may serve. A stalled
+/// server has recovered once it completes any of them.
+pub(crate) fn build_probes(mode: ProcessingMode) -> impl Iterator<Item = Arc<PassThroughRequest>> {
+    const PROBES: [(EngineApi, &str); 4] = [
+        (
+            EngineApi::Chat,
+            r#"{"messages":[{"role":"user","content":"Hi"}],"max_tokens":4}"#,
+        ),
+        (
+            EngineApi::Completions,
+            r#"{"prompt":"1, 2, 3,","max_tokens":4}"#,
+        ),
+        (EngineApi::Embeddings, r#"{"input":"a"}"#),
+        (EngineApi::Rerank, r#"{"query":"a","documents":["b"]}"#),
+    ];
+    PROBES
+        .into_iter()
+        .filter(move |(api, _)| mode != ProcessingMode::Pooling || !api.is_generation())
+        .map(|(api, body)| {
+            Arc::new(PassThroughRequest {
+                api,
+                body: body.into(),
+                extensions: Vec::new(),
+                estimated_prompt_tokens: 0,
+                has_media: false,
+            })
+        })
+}

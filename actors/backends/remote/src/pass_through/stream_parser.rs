@@ -1,0 +1,177 @@
+//! Parses a streamed chat or text completion with one choice.
+
+use serde::Deserialize;
+use serde_json::Value;
+use starling_protocol::pass_through::{
+    PassThroughOutput, TextLogprob, TextLogprobs, ToolCallChunk,
+};
+
+use crate::protocol::json_fields::{array_items, parse_count, parse_error_event};
+use crate::protocol::types::{ResponseChunk, ResponseParser, StreamEnd};
+
+/// Holds back the finish reason until the trailing usage event has arrived. Events without output,
+/// such as the initial role, yield nothing, so that the request can still be retried after them.
+#[derive(Debug, Default)]
+pub(crate) struct StreamParser {
+    /// The server's latest count, plus one for each later event with output.
+    output_tokens: u32,
+    /// The part of `output_tokens` that earlier chunks account for.
+    forwarded_tokens: u32,
+    prompt_tokens: Option<u32>,
+    cached_tokens: Option<u32>,
+    reasoning_tokens: Option<u32>,
+    /// The server's index and ID of each tool call.
+    tool_calls: Vec<(Option<i64>, Option<String>)>,
+    stop_string: Option<String>,
+    end: Option<StreamEnd>,
+}
+
+impl ResponseParser for StreamParser {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+        if let Some(error) = parse_error_event(data) {
+            return Ok(ResponseChunk::error(error));
+        }
+        let choice = &data["choices"][0];
+        let delta = &choice["delta"];
+        let mut output = PassThroughOutput {
+            text: first_text([&delta["content"], &choice["text"]]).unwrap_or_default(),
+            reasoning: first_text([&delta["reasoning"], &delta["reasoning_content"]])
+                .unwrap_or_default(),
+            logprobs: parse_logprobs(&choice["logprobs"])
+                .ok_or("the server sent malformed logprobs")?,
+            ..PassThroughOutput::default()
+        };
+        for call in array_items(&delta["tool_calls"]) {
+            output.tool_calls.extend(self.parse_tool_call(call)?);
+        }
+        let has_output = output != PassThroughOutput::default();
+        self.output_tokens = self.output_tokens.saturating_add(has_output.into());
+        self.record_usage(&data["usage"]);
+        if let Some(reason) = first_text([&choice["finish_reason"]]) {
+            self.end = Some(parse_finish_reason(&reason)?);
+            self.stop_string = first_text([&choice["stop_reason"], &choice["matched_stop"]]);
+        }
+        Ok(
+            if has_output || self.output_tokens > self.forwarded_tokens {
+                self.attach_usage(output)
+            } else {
+                ResponseChunk::default()
+            },
+        )
+    }
+
+    fn finish(&mut self) -> ResponseChunk {
+        if self.end.is_none() {
+            return ResponseChunk::default();
+        }
+        let output = PassThroughOutput {
+            stop_string: self.stop_string.take(),
+            reasoning_tokens: self.reasoning_tokens.unwrap_or(0),
+            ..PassThroughOutput::default()
+        };
+        ResponseChunk {
+            cached_tokens: self.cached_tokens,
+            end: self.end.take(),
+            ..self.attach_usage(output)
+        }
+    }
+}
+
+impl StreamParser {
+    fn record_usage(&mut self, usage: &Value) {
+        self.output_tokens = parse_count(&usage["completion_tokens"]).unwrap_or(self.output_tokens);
+        self.prompt_tokens = parse_count(&usage["prompt_tokens"]).or(self.prompt_tokens);
+        self.cached_tokens =
+            parse_count(&usage["prompt_tokens_details"]["cached_tokens"]).or(self.cached_tokens);
+        self.reasoning_tokens =
+            parse_count(&usage["completion_tokens_details"]["reasoning_tokens"])
+                .or(parse_count(&usage["reasoning_tokens"]))
+                .or(self.reasoning_tokens);
+    }
+
+    fn attach_usage(&mut self, mut output: PassThroughOutput) -> ResponseChunk {
+        let previous = std::mem::replace(&mut self.forwarded_tokens, self.output_tokens);
+        output.new_tokens = self.output_tokens.wrapping_sub(previous).cast_signed();
+        output.prompt_tokens = self.prompt_tokens;
+        ResponseChunk {
+            pass_through: Some(Box::new(output)),
+            ..ResponseChunk::default()
+        }
+    }
+
+    /// Renumbers a tool call update. Some servers repeat a call's name in every update, and some
+    /// give all calls the same index, so only a new index or a new ID starts a call.
+    fn parse_tool_call(&mut self, call: &Value) -> Result<Option<ToolCallChunk>, String> {
+        let server_index = call["index"].as_i64();
+        let name = first_text([&call["function"]["name"]]);
+        let id = first_text([&call["id"]]).filter(|_| name.is_some());
+        let arguments = first_text([&call["function"]["arguments"]]);
+        let known = self.tool_calls.iter().rposition(|(index, known_id)| {
+            *index == server_index && (id.is_none() || id == *known_id)
+        });
+        if let Some(index) = known {
+            return Ok(arguments.map(|arguments| ToolCallChunk {
+                index: index as u32,
+                id: None,
+                name: None,
+                arguments,
+            }));
+        }
+        match (&name, &arguments) {
+            (None, None) => return Ok(None),
+            (None, Some(_)) => return Err("the server sent a tool call without a name".to_owned()),
+            (Some(_), _) => self.tool_calls.push((server_index, id.clone())),
+        }
+        Ok(Some(ToolCallChunk {
+            index: self.tool_calls.len() as u32 - 1,
+            id,
+            name,
+            arguments: arguments.unwrap_or_default(),
+        }))
+    }
+}
+
+/// Returns the first value that is a non-empty string.
+fn first_text<const N: usize>(values: [&Value; N]) -> Option<String> {
+    let mut texts = values.into_iter().filter_map(Value::as_str);
+    texts.find(|text| !text.is_empty()).map(str::to_owned)
+}
+
+fn parse_finish_reason(reason: &str) -> Result<StreamEnd, String> {
+    match reason {
+        "stop" | "tool_calls" => Ok(StreamEnd::Stop {
+            has_stop_token: true,
+        }),
+        "length" | "repetition" | "content_filter" => Ok(StreamEnd::Length),
+        other => Err(format!("unexpected finish_reason {other:?}")),
+    }
+}
+
+/// Parses the chat or the text completion format. Returns `None` if an entry is malformed.
+fn parse_logprobs(logprobs: &Value) -> Option<Vec<TextLogprobs>> {
+    let chat_token = |entry: &Value| TextLogprob::deserialize(entry).ok();
+    let chat_entries = array_items(&logprobs["content"]).iter().map(|entry| {
+        let top = array_items(&entry["top_logprobs"]).iter().map(chat_token);
+        Some(TextLogprobs {
+            sampled: chat_token(entry)?,
+            top: top.collect::<Option<_>>()?,
+        })
+    });
+    let text_token = |token: &str, logprob: &Value| TextLogprob {
+        token: token.to_owned(),
+        logprob: logprob.as_f64().map(|value| value as f32),
+        bytes: None,
+    };
+    let tokens = array_items(&logprobs["tokens"]).iter().enumerate();
+    let text_entries = tokens.map(|(index, token)| {
+        let top = logprobs["top_logprobs"][index]
+            .as_object()
+            .into_iter()
+            .flatten();
+        Some(TextLogprobs {
+            sampled: text_token(token.as_str()?, &logprobs["token_logprobs"][index]),
+            top: top.map(|(token, value)| text_token(token, value)).collect(),
+        })
+    });
+    chat_entries.chain(text_entries).collect()
+}

@@ -1,0 +1,166 @@
+//! Pass-through requests, which a remote engine renders, tokenizes and parses itself.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// Which component renders a model's prompts and parses its output.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
+pub enum ProcessingMode {
+    /// The gateway, for every request.
+    #[default]
+    Gateway,
+    /// The gateway if it can, and otherwise the engine.
+    Auto,
+    /// The engine, for every request.
+    Engine,
+    /// The engine, whose model computes embeddings or scores and generates no text.
+    Pooling,
+}
+
+impl ProcessingMode {
+    /// Whether gateways and workers load the model's tokenizer.
+    pub fn has_tokenizer(self) -> bool {
+        matches!(self, Self::Gateway | Self::Auto)
+    }
+}
+
+/// An endpoint of an engine's HTTP API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EngineApi {
+    /// Chat completions.
+    Chat,
+    /// Text completions.
+    Completions,
+    /// Embeddings of one or more inputs.
+    Embeddings,
+    /// Relevance scores of documents for a query.
+    Rerank,
+    /// Text or messages to token IDs.
+    Tokenize,
+    /// Token IDs to text.
+    Detokenize,
+}
+
+impl EngineApi {
+    /// Returns the URL path, which is the same on engines and gateways.
+    pub fn path(self) -> &'static str {
+        match self {
+            Self::Chat => "/v1/chat/completions",
+            Self::Completions => "/v1/completions",
+            Self::Embeddings => "/v1/embeddings",
+            Self::Rerank => "/v1/rerank",
+            Self::Tokenize => "/tokenize",
+            Self::Detokenize => "/detokenize",
+        }
+    }
+
+    /// Whether the response is a stream of generated text, as opposed to one JSON document.
+    pub fn is_generation(self) -> bool {
+        matches!(self, Self::Chat | Self::Completions)
+    }
+
+    /// Whether the engine responds without running the model.
+    pub fn is_tokenization(self) -> bool {
+        matches!(self, Self::Tokenize | Self::Detokenize)
+    }
+}
+
+/// The entry of [`PassThroughRequest::extensions`] for a `tool_choice` that names a function.
+pub const NAMED_TOOL_CHOICE: &str = "tool_choice.function";
+
+/// A request in the format of the engine's API, with one prompt.
+#[derive(derive_more::Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PassThroughRequest {
+    /// The endpoint to call.
+    pub api: EngineApi,
+    /// A non-empty JSON object. The worker adds the model, seed, cache salt and stream options.
+    #[debug(skip)]
+    pub body: Bytes,
+    /// The fields of `body` that not every engine implements. Engines ignore unknown fields, so the
+    /// worker must reject those that its engine lacks.
+    pub extensions: Vec<String>,
+    /// Stands in for the prompt length until the engine reports its usage.
+    pub estimated_prompt_tokens: u32,
+    /// Whether the engine has to fetch or decode images, audio or video.
+    pub has_media: bool,
+}
+
+/// Maximum size of a response that is one JSON document.
+pub const MAX_DOCUMENT_BYTES: usize = 256 << 20;
+/// Maximum size of [`PassThroughOutput::document`].
+pub const DOCUMENT_CHUNK_BYTES: usize = 256 << 10;
+
+/// The next part of an engine's response.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct PassThroughOutput {
+    /// New content.
+    pub text: String,
+    /// New reasoning.
+    pub reasoning: String,
+    /// Tool call updates in output order.
+    pub tool_calls: Vec<ToolCallChunk>,
+    /// Log-probabilities of the new tokens, if requested.
+    pub logprobs: Vec<TextLogprobs>,
+    /// The matched stop string, on the last output.
+    pub stop_string: Option<String>,
+    /// The next bytes of the response, unless [`EngineApi::is_generation`].
+    pub document: Bytes,
+    /// Change in the number of output tokens. Negative if the engine's final usage corrects an
+    /// estimate.
+    pub new_tokens: i32,
+    /// The prompt length, once the engine has reported it.
+    pub prompt_tokens: Option<u32>,
+    /// The output tokens spent on reasoning, on the last output.
+    pub reasoning_tokens: u32,
+}
+
+impl PassThroughOutput {
+    /// Estimates the memory that the output occupies.
+    pub fn size_bytes(&self) -> usize {
+        const LOGPROB_BYTES: usize = 96;
+        let arguments = self.tool_calls.iter().map(|call| call.arguments.len());
+        let logprobs = self.logprobs.iter().map(|entry| 1 + entry.top.len());
+        size_of::<Self>()
+            + self.text.len()
+            + self.reasoning.len()
+            + self.document.len()
+            + arguments.sum::<usize>()
+            + logprobs.sum::<usize>() * LOGPROB_BYTES
+    }
+}
+
+/// An incremental update to a tool call.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ToolCallChunk {
+    /// Index of the call. Calls are numbered consecutively from 0.
+    pub index: u32,
+    /// The engine's ID for the call, in its first update.
+    pub id: Option<String>,
+    /// The function name, in exactly the first update.
+    pub name: Option<String>,
+    /// The next fragment of the arguments.
+    pub arguments: String,
+}
+
+/// The log-probabilities at one position, with tokens given as text instead of IDs.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct TextLogprobs {
+    /// The token at this position.
+    pub sampled: TextLogprob,
+    /// The most likely tokens.
+    pub top: Vec<TextLogprob>,
+}
+
+/// A token and its log-probability, as in the Chat Completions API.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct TextLogprob {
+    /// The token's text.
+    pub token: String,
+    /// `None` for the first token of an echoed prompt.
+    pub logprob: Option<f32>,
+    /// The token's bytes, if the engine reports them.
+    pub bytes: Option<Vec<u8>>,
+}
