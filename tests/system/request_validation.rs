@@ -38,8 +38,8 @@ fn invalid_chat_requests(model: &str) -> Vec<(&'static str, Value, &'static str)
             "messages",
         ),
         (
-            "an unknown role",
-            message(json!({"role": "boss", "content": "x"})),
+            "an empty role",
+            message(json!({"role": "", "content": "x"})),
             "messages",
         ),
         (

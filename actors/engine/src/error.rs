@@ -13,7 +13,9 @@ pub enum SubmitError {
     #[error("prompt is empty")]
     EmptyPrompt,
     /// The prompt and one output token exceed the context length.
-    #[error("prompt has {prompt} tokens, but the context length is {context} including the output")]
+    #[error(
+        "prompt is too long: {prompt} tokens, but the context length is {context} including the output"
+    )]
     TooLong {
         /// Tokens in the prompt.
         prompt: usize,

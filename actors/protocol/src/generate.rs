@@ -227,7 +227,7 @@ pub enum GenerateError {
         param: Option<String>,
     },
     /// The prompt and output exceed the model's context length.
-    #[error("this model's context length is {context} tokens; the prompt has {prompt}")]
+    #[error("prompt is too long: {prompt} tokens, but the context length is {context}")]
     ContextLength {
         /// Tokens in the prompt.
         prompt: usize,

@@ -48,6 +48,7 @@ metrics! {
     GatewayTtftSeconds Histogram "starling_gateway_ttft_seconds" "Time to first token (TTFT), measured from request arrival."
     GatewayItlSeconds Histogram "starling_gateway_itl_seconds" "Inter-token latency (ITL)."
     GatewayCancelled Counter "starling_gateway_cancelled_total" "Requests cancelled by a client disconnect."
+    GatewayIgnoredFields Counter "starling_gateway_ignored_fields_total" "Request fields that were accepted and ignored, by well-known `field` or `other`."
     GatewayRetries Counter "starling_gateway_retries_total" "Requests retried on another worker before the first token."
     GatewayRetriesDenied Counter "starling_gateway_retries_denied_total" "Retries skipped because the retry budget was exhausted."
     GatewayFailovers Counter "starling_gateway_failovers_total" "Request failovers after a worker failure, by `outcome`."

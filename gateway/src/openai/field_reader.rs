@@ -1,10 +1,11 @@
 //! Reads and validates a JSON object field by field.
 //!
 //! Each getter consumes its field and returns `None` if the field is absent or `null`. Leftover
-//! fields are rejected by name.
+//! fields are ignored and counted.
 
 use serde_json::{Map, Value};
 
+use super::field_policy;
 use super::json_parser::{JsonNode, ParsedBody, ValueBudget};
 use crate::openai::validate::{MAX_NAME_BYTES, ValidationError, invalid_value};
 
@@ -176,16 +177,29 @@ impl FieldReader {
         FieldReader::new(&self.field_path(field), value).map(Some)
     }
 
-    /// Rejects any unread field. `unsupported` maps known but unsupported fields to hints.
+    /// Returns the unread fields that are not null.
+    pub fn unread(&self) -> impl Iterator<Item = (&String, &Value)> {
+        self.map.iter().filter(|(_, value)| !value.is_null())
+    }
+
+    /// Ignores and counts the unread fields, but rejects those in `unsupported`, which maps names
+    /// to hints.
     pub fn finish(self, unsupported: &[(&str, &'static str)]) -> Result<(), ValidationError> {
-        let Some((field, _)) = self.map.iter().find(|(_, value)| !value.is_null()) else {
-            return Ok(());
-        };
-        let param = format!("{}{field:.100}", self.path);
-        match unsupported.iter().find(|(name, _)| name == field) {
-            Some((_, hint)) => Err(ValidationError::Unsupported { param, hint }),
-            None => Err(ValidationError::Unknown(param)),
+        for (field, _) in self.unread() {
+            if let Some((_, hint)) = unsupported.iter().find(|(name, _)| name == field) {
+                let param = self.field_path(field);
+                return Err(ValidationError::Unsupported { param, hint });
+            }
+            field_policy::count_ignored(field);
         }
+        Ok(())
+    }
+
+    /// Applies the [`field_policy`] to the unread top-level fields of a request.
+    pub fn finish_request(self) -> Result<(), ValidationError> {
+        self.unread()
+            .try_for_each(|(field, value)| field_policy::check_ignorable(field, value))?;
+        self.finish(&[])
     }
 }
 
@@ -310,8 +324,8 @@ mod tests {
     }
 
     #[test]
-    fn null_is_absent_and_unread_fields_are_rejected() {
-        let mut reader = fields(json!({"a": null, "b": 1, "c": null, "old": 2}));
+    fn null_is_absent_and_only_unsupported_fields_are_rejected() {
+        let mut reader = fields(json!({"a": null, "b": 1, "c": 3, "old": 2}));
         assert_eq!(reader.string("a"), Ok(None));
         assert_eq!(reader.integer("b", 0, 1), Ok(Some(1)));
         let error = reader

@@ -6,8 +6,6 @@ use super::field_reader::{FieldReader, type_error};
 use super::json_parser::ValueBudget;
 use crate::openai::validate::{ValidationError, invalid_value};
 
-const ROLES: [&str; 5] = ["system", "developer", "user", "assistant", "tool"];
-
 /// Validates `messages`. Each returned object has `role`, `content` (string or null) and, if
 /// present, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`.
 pub fn parse_messages(
@@ -34,21 +32,26 @@ pub fn parse_messages(
 
 fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value, ValidationError> {
     let mut fields = FieldReader::new(param, item)?;
-    let role = fields.required("role", FieldReader::string)?;
-    if !ROLES.contains(&role.as_str()) {
-        return Err(fields.invalid("role", format!("must be one of {}", ROLES.join(", "))));
-    }
+    // Templates define roles of their own, such as Llama's `ipython`.
+    let role = fields.required("role", FieldReader::bounded_string)?;
     let content = parse_content(&mut fields)?;
     let tool_calls = parse_tool_calls(&mut fields, budget)?;
     if tool_calls.is_some() && role != "assistant" {
         return Err(fields.invalid("tool_calls", "is only allowed in assistant messages"));
     }
     let reasoning = fields.string("reasoning_content")?;
-    // An assistant message has no content if it only calls tools or was cut off while reasoning.
-    let may_lack_content = role == "assistant" && (tool_calls.is_some() || reasoning.is_some());
-    if content.is_none() && !may_lack_content {
-        return Err(ValidationError::Missing(fields.field_path("content")));
-    }
+    let reasoning = match fields.take("reasoning") {
+        Some(Value::String(text)) if !text.is_empty() => Some(text),
+        _ => reasoning,
+    };
+    let content = match content.or(fields.string("refusal")?) {
+        None if role != "assistant" && role != "tool" => {
+            return Err(ValidationError::Missing(fields.field_path("content")));
+        }
+        // Templates expect null content only next to tool calls or reasoning.
+        None if tool_calls.is_none() && reasoning.is_none() => Some(String::new()),
+        content => content,
+    };
     let mut normalized = Map::new();
     normalized.insert("role".into(), role.into());
     normalized.insert("content".into(), content.map_or(Value::Null, Value::String));
@@ -64,17 +67,10 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
     if let Some(reasoning) = reasoning {
         normalized.insert("reasoning_content".into(), reasoning.into());
     }
-    // Clients send response messages back verbatim, including an empty `annotations`.
-    if !fields.list("annotations")?.unwrap_or_default().is_empty() {
-        return Err(ValidationError::Unsupported {
-            param: fields.field_path("annotations"),
-            hint: "",
-        });
-    }
     fields.finish(&[
-        ("refusal", ""),
-        ("audio", ""),
-        ("function_call", ": use tool_calls"),
+        ("audio", ": send the transcript as `content`"),
+        ("function_call", ": use `tool_calls`"),
+        ("tools", ": use the top-level `tools`"),
     ])?;
     Ok(Value::Object(normalized))
 }
@@ -206,7 +202,7 @@ mod tests {
         let cases = [
             (json!([{"content": "a"}]), "messages[0].role"),
             (
-                json!([{"role": "user", "content": "a"}, {"role": "tool_use", "content": "a"}]),
+                json!([{"role": "user", "content": "a"}, {"role": "", "content": "a"}]),
                 "messages[1].role",
             ),
             (json!([{"role": "user"}]), "messages[0].content"),
@@ -219,8 +215,8 @@ mod tests {
                 "messages[0].content[0].type",
             ),
             (
-                json!([{"role": "user", "content": "a", "mood": "x"}]),
-                "messages[0].mood",
+                json!([{"role": "user", "content": "a", "function_call": {}}]),
+                "messages[0].function_call",
             ),
             (
                 json!([{"role": "user", "content": "a", "tool_calls": [{}]}]),

@@ -1,5 +1,6 @@
 //! OpenAI API request validation and response serialization.
 
+pub mod field_policy;
 pub mod field_reader;
 pub mod generate_spec;
 pub mod json_parser;
@@ -8,5 +9,6 @@ pub mod messages;
 pub mod request;
 pub mod response;
 pub mod structured_output;
+pub mod template_params;
 pub mod tools;
 pub mod validate;

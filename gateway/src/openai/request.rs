@@ -1,6 +1,6 @@
-//! Parses chat and text completion requests. Unsupported fields are rejected by name.
+//! Parses chat and text completion requests.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use starling_ids::TokenId;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::structured_output::StructuredOutput;
@@ -9,14 +9,16 @@ use super::field_reader::{FieldReader, parse_integer, parse_number, type_error};
 use super::json_parser::{JsonNode, ValueBudget, heap_bytes};
 use super::structured_output;
 use super::structured_output::StructuredOutputParam;
+use super::template_params::{parse_prompt_end, parse_template_kwargs};
 use crate::RequestLimits;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use crate::openai::tools::ToolParams;
 use crate::openai::validate::{
     MAX_CHOICES, MAX_LOGIT_BIAS_ENTRIES, MAX_STOP_BYTES, MAX_STOP_STRINGS, MAX_STOP_TOKENS,
-    MAX_TOP_LOGPROBS, UNSUPPORTED_FIELDS, ValidationError, invalid_value,
+    MAX_TOP_LOGPROBS, ValidationError, invalid_value,
 };
 use crate::openai::{messages, tools};
+use crate::preprocess::PromptEnd;
 
 /// Upper bound on token counts, larger than any model's context.
 const MAX_TOKEN_LIMIT: i64 = 100_000_000;
@@ -90,8 +92,10 @@ pub struct ChatRequest {
     pub messages: Vec<Value>,
     /// Tool definitions and tool choice.
     pub tools: ToolParams,
-    /// The `chat_template_kwargs` object, or null.
+    /// An object of extra template variables, or null.
     pub template_kwargs: Value,
+    /// How the rendered prompt ends.
+    pub prompt_end: PromptEnd,
     /// Sampling, stopping and streaming parameters.
     pub params: CommonParams,
 }
@@ -180,19 +184,20 @@ impl ParsedRequest for ChatRequest {
         let token_limit = parse_token_limit(&mut fields, "max_completion_tokens")?.or(token_limit);
         let logprobs_enabled = fields.boolean("logprobs")?.unwrap_or(false);
         let top_logprobs = fields.integer("top_logprobs", 0, MAX_TOP_LOGPROBS as i64)?;
-        if top_logprobs.is_some() && !logprobs_enabled {
+        if top_logprobs.is_some_and(|count| count > 0) && !logprobs_enabled {
             return Err(invalid_value("top_logprobs", "needs `logprobs` to be true"));
         }
         let logprobs = logprobs_enabled.then_some(top_logprobs.unwrap_or(0) as u8);
-        check_default_only_fields(&mut fields)?;
         let tools = tools::parse_tools(&mut fields, limits.max_tools)?;
         let template_kwargs = parse_template_kwargs(&mut fields)?;
+        let prompt_end = parse_prompt_end(&mut fields)?;
         let params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
-        fields.finish(UNSUPPORTED_FIELDS)?;
+        fields.finish_request()?;
         Ok(Self {
             messages,
             tools,
             template_kwargs,
+            prompt_end,
             params,
         })
     }
@@ -232,7 +237,7 @@ impl ParsedRequest for CompletionRequest {
                 format!("results in more than {max} choices over all prompts (--max-choices)");
             return Err(invalid_value("n", rule));
         }
-        fields.finish(UNSUPPORTED_FIELDS)?;
+        fields.finish_request()?;
         Ok(Self {
             prompts,
             echo,
@@ -260,57 +265,12 @@ fn parse_token_limit(
     }))
 }
 
-/// Parses `chat_template_kwargs`, which must not override variables set by the server.
-fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, ValidationError> {
-    const FIELD: &str = "chat_template_kwargs";
-    let reserved = [
-        "messages",
-        "tools",
-        "documents",
-        "add_generation_prompt",
-        "bos_token",
-        "eos_token",
-        "unix_s_now",
-    ];
-    match fields.take(FIELD) {
-        None => Ok(Value::Null),
-        Some(Value::Object(map)) => match map.keys().find(|key| reserved.contains(&key.as_str())) {
-            None => Ok(Value::Object(map)),
-            Some(key) => Err(invalid_value(
-                format!("{FIELD}.{key}"),
-                "is set by the server",
-            )),
-        },
-        Some(other) => Err(type_error(FIELD, "an object", &other)),
-    }
-}
-
-/// Accepts unsupported chat fields only with values that have no effect.
-fn check_default_only_fields(fields: &mut FieldReader) -> Result<(), ValidationError> {
-    let mut allow_only = |field: &str, is_default: fn(&Value) -> bool| {
-        if fields.take(field).is_none_or(|value| is_default(&value)) {
-            return Ok(());
-        }
-        let known = UNSUPPORTED_FIELDS.iter().find(|(name, _)| *name == field);
-        Err(ValidationError::Unsupported {
-            param: field.into(),
-            hint: known.map_or("", |(_, hint)| hint),
-        })
-    };
-    allow_only("functions", |value| *value == json!([]))?;
-    allow_only("function_call", |value| value == "none")?;
-    allow_only("modalities", |value| *value == json!(["text"]))?;
-    allow_only("store", |value| value == false)?;
-    allow_only("service_tier", |tier| tier == "auto" || tier == "default")
-}
-
 fn parse_common_params(
     fields: &mut FieldReader,
     model: String,
     max_tokens: Option<TokenLimit>,
     logprobs: Option<u8>,
 ) -> Result<CommonParams, ValidationError> {
-    check_metadata_fields(fields)?;
     let best_of = fields.integer("best_of", 1, i64::from(MAX_CHOICES))?;
     let choices = fields.integer("n", 1, i64::from(MAX_CHOICES))?.unwrap_or(1);
     if best_of.is_some_and(|count| count != choices) {
@@ -358,18 +318,6 @@ fn parse_common_params(
     })
 }
 
-/// Type-checks fields that are accepted but ignored. That includes `prompt_cache_key`, because
-/// prefix caching is automatic.
-fn check_metadata_fields(fields: &mut FieldReader) -> Result<(), ValidationError> {
-    for field in ["user", "safety_identifier", "prompt_cache_key"] {
-        fields.string(field)?;
-    }
-    match fields.take("metadata") {
-        None | Some(Value::Object(_)) => Ok(()),
-        Some(other) => Err(type_error("metadata", "an object", &other)),
-    }
-}
-
 fn parse_response_mode(fields: &mut FieldReader) -> Result<ResponseMode, ValidationError> {
     let stream = fields.boolean("stream")?.unwrap_or(false);
     let Some(mut options) = fields.object("stream_options")? else {
@@ -385,13 +333,6 @@ fn parse_response_mode(fields: &mut FieldReader) -> Result<ResponseMode, Validat
         return Err(invalid_value("stream_options", "needs `stream` to be true"));
     }
     let include_usage = options.boolean("include_usage")?.unwrap_or(false);
-    // Obfuscation, which pads chunks to hide token lengths from eavesdroppers, is not implemented.
-    if options.boolean("include_obfuscation")? == Some(true) {
-        return Err(ValidationError::Unsupported {
-            param: "stream_options.include_obfuscation".into(),
-            hint: " unless it is false",
-        });
-    }
     options.finish(&[("continuous_usage_stats", "")])?;
     Ok(ResponseMode::Stream { include_usage })
 }

@@ -231,7 +231,6 @@ mod tests {
                 tool(json!({"name": "f", "strict": "yes"})),
                 "tools[0].function.strict",
             ),
-            (tool(json!({"name": "f", "x": 1})), "tools[0].function.x"),
             (with_choice(json!("always")), "tool_choice"),
             (with_choice(json!({"type": "allowed_tools"})), "tool_choice"),
             (

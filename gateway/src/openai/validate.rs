@@ -17,34 +17,6 @@ pub const MAX_TOP_LOGPROBS: u64 = 20;
 /// Maximum length of a name, ID or salt.
 pub const MAX_NAME_BYTES: usize = 256;
 
-const CHAT_ONLY_HINT: &str = " on this endpoint; use /v1/chat/completions";
-
-/// Known but unsupported fields, each with a hint that is appended to the error message.
-pub const UNSUPPORTED_FIELDS: &[(&str, &str)] = &[
-    ("tools", CHAT_ONLY_HINT),
-    ("tool_choice", CHAT_ONLY_HINT),
-    ("parallel_tool_calls", CHAT_ONLY_HINT),
-    ("functions", ": use `tools`"),
-    ("function_call", ": use `tool_choice`"),
-    ("modalities", " unless it is [\"text\"]"),
-    ("audio", ""),
-    ("prediction", ""),
-    ("reasoning_effort", ""),
-    ("verbosity", ""),
-    ("web_search_options", ""),
-    ("store", " unless it is false"),
-    ("service_tier", " unless it is \"auto\" or \"default\""),
-    ("suffix", ""),
-    ("chat_template", ""),
-    ("chat_template_kwargs", CHAT_ONLY_HINT),
-    ("add_generation_prompt", ""),
-    ("continue_final_message", ""),
-    ("include_stop_str_in_output", ""),
-    ("prompt_logprobs", ""),
-    ("use_beam_search", ""),
-    ("length_penalty", ""),
-];
-
 /// An invalid request body or field.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ValidationError {
@@ -95,12 +67,9 @@ pub enum ValidationError {
         /// Message suffix that suggests an alternative; may be empty.
         hint: &'static str,
     },
-    /// An unrecognized field.
-    #[error("unknown field `{0}`")]
-    Unknown(String),
     /// The prompt plus the requested output exceeds the context length.
     #[error(
-        "this model's context length is {context} tokens; the prompt has {prompt} and `{param}` requests {max_tokens}"
+        "prompt is too long: {prompt} tokens + {max_tokens} for `{param}` > {context} maximum. This model's maximum context length is {context} tokens; shorten the prompt or lower `{param}`"
     )]
     MaxTokensTooLarge {
         /// The field that sets the output limit.
@@ -112,8 +81,9 @@ pub enum ValidationError {
         /// The model's context length.
         context: usize,
     },
-    /// The prompt alone fills the context.
-    #[error("this model's context length is {context} tokens; the prompt has {prompt}")]
+    /// The prompt alone fills the context. Clients such as LiteLLM and LangChain detect an overflow
+    /// by the phrases "prompt is too long" and "maximum context length is".
+    #[error("prompt is too long: {prompt} tokens > {} maximum. This model's maximum context length is {context} tokens, including the output; shorten `{param}`", .context.saturating_sub(1))]
     PromptTooLong {
         /// The field that holds the prompt.
         param: &'static str,
@@ -142,7 +112,6 @@ impl ValidationError {
             Self::Type { .. } => "invalid_type",
             Self::Value { .. } => "invalid_value",
             Self::Unsupported { .. } => "unsupported_parameter",
-            Self::Unknown(_) => "unknown_parameter",
             Self::MaxTokensTooLarge { .. } | Self::PromptTooLong { .. } => {
                 "context_length_exceeded"
             }
@@ -153,7 +122,7 @@ impl ValidationError {
     pub fn param(&self) -> Option<&str> {
         match self {
             Self::Json { param, .. } | Self::TooManyValues { param, .. } => param.as_deref(),
-            Self::Missing(param) | Self::Unknown(param) => Some(param),
+            Self::Missing(param) => Some(param),
             Self::Type { param, .. }
             | Self::Value { param, .. }
             | Self::Unsupported { param, .. } => Some(param),

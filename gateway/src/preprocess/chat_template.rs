@@ -14,7 +14,7 @@ use minijinja::{Environment, Error, ErrorKind, State, Value, context};
 use serde_json::json;
 
 use super::python_compat::{JsonStyle, json_dumps, python_str, strftime};
-use super::{Conversation, PromptError};
+use super::{Conversation, PromptEnd, PromptError};
 use crate::Limits;
 
 const TEMPLATE_NAME: &str = "chat";
@@ -121,8 +121,7 @@ impl ChatTemplate {
         self.supports_developer_role
     }
 
-    /// Renders a conversation with the generation prompt. `unix_s` is the time that `strftime_now`
-    /// formats, in UTC.
+    /// Renders a conversation. `unix_s` is the time that `strftime_now` formats, in UTC.
     pub fn render(&self, conversation: &Conversation, unix_s: i64) -> Result<String, PromptError> {
         let template = self.environment.get_template(TEMPLATE_NAME);
         let template = template.map_err(PromptError::invalid_template)?;
@@ -130,14 +129,15 @@ impl ChatTemplate {
             messages,
             tools,
             template_kwargs,
+            end,
         } = conversation;
         let context = context! {
             messages => Value::from(Serde(messages)),
-            add_generation_prompt => true,
+            add_generation_prompt => *end == PromptEnd::GenerationPrompt,
             bos_token => self.bos_token.as_deref().unwrap_or(""),
             eos_token => self.eos_token.as_deref().unwrap_or(""),
             tools => if tools.is_empty() { Value::from(()) } else { Value::from(Serde(tools)) },
-            documents => (),
+            documents => Value::from(Serde(&template_kwargs["documents"])),
             unix_s_now => unix_s,
             ..if template_kwargs.is_null() { Value::from(Serde(json!({}))) } else { Value::from(Serde(template_kwargs)) }
         };
@@ -148,7 +148,8 @@ impl ChatTemplate {
         template
             .render_captured_to(context, &mut output)
             .map_err(|error| self.to_prompt_error(&error))?;
-        String::from_utf8(output.bytes).map_err(|error| PromptError::Rejected(error.to_string()))
+        let rendered = String::from_utf8(output.bytes);
+        end.cut(rendered.map_err(|error| PromptError::Rejected(error.to_string()))?)
     }
 
     /// Whether any rendering has exceeded the [`TemplateLimits`].

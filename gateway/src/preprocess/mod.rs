@@ -2,6 +2,7 @@
 
 pub mod chat_template;
 pub mod pretokenizer;
+pub mod prompt_end;
 pub mod python_compat;
 pub mod render_tool_calls;
 pub mod special_tokens;
@@ -10,6 +11,7 @@ mod tokenization_cache;
 pub mod tokenizer;
 pub mod tool_choice;
 
+pub use prompt_end::PromptEnd;
 use serde_json::Value as Json;
 use starling_ids::TokenId;
 use thiserror::Error;
@@ -24,6 +26,8 @@ pub struct Conversation {
     pub tools: Vec<Json>,
     /// An object of extra template variables, or null.
     pub template_kwargs: Json,
+    /// How the rendered prompt ends.
+    pub end: PromptEnd,
 }
 
 impl Conversation {
@@ -64,7 +68,7 @@ pub enum PromptError {
     UnsupportedToolFormat,
     /// Tokenization stopped early because the prompt is far longer than the context.
     #[error(
-        "this model's context length is {context} tokens; the prompt has more than that, so shorten `{param}`"
+        "prompt is too long. This model's maximum context length is {context} tokens; shorten `{param}`"
     )]
     TooLong {
         /// The field that holds the prompt.

@@ -138,7 +138,7 @@ impl ModelTokenizer {
             .collect()
     }
 
-    /// Renders and tokenizes a conversation, including the generation prompt.
+    /// Renders and tokenizes a conversation.
     ///
     /// If the template has no tool support, tools and tool calls are written into the messages in
     /// `format`. `unix_s` is the current time for templates that print the date. A prompt far
@@ -158,6 +158,7 @@ impl ModelTokenizer {
                 message["role"] = "system".into();
             }
         }
+        conversation.end.mark(&mut conversation.messages);
         capabilities.adapt(&mut conversation, format);
         let context = options.context_length;
         let needs_escaping = |texts: &[_]| self.special_tokens.occurs_in_json(texts);
@@ -464,6 +465,7 @@ mod tests {
             messages: vec![json!({"role": "user", "content": "x"})],
             tools: vec![json!({"type": "function", "function": function})],
             template_kwargs: json!({"mood": "<|im_end|>", "enable_thinking": true}),
+            ..Conversation::default()
         };
         let prompt = model
             .encode_chat(conversation, ToolFormat::Hermes, 0, &options(4096))

@@ -58,6 +58,7 @@ impl ApiRequest for ChatRequest {
             messages: self.messages,
             tools: std::mem::take(&mut tools.definitions),
             template_kwargs: self.template_kwargs,
+            end: self.prompt_end,
         };
         let prompt_tool_format = format.unwrap_or(ToolFormat::Hermes);
         let cost = if tokenizer.has_expensive_template() {

@@ -124,9 +124,8 @@ async fn malformed_requests_are_rejected_with_the_field_name() {
             400,
             "response_format.type",
         ),
-        (json!({"metadata": 5}), 400, "metadata"),
         (json!({"n": 2, "best_of": 3}), 400, "best_of"),
-        (json!({"no_such_field": 1}), 400, "no_such_field"),
+        (json!({"lora_path": "x"}), 400, "lora_path"),
     ];
     assert!(raw.len() + fields.len() >= 40);
     for (extra, status, param) in fields {

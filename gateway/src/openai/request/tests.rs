@@ -174,12 +174,11 @@ fn unsupported_fields_are_rejected_by_name() {
         ("functions", json!([{"name": "f"}])),
         ("modalities", json!(["text", "audio"])),
         ("audio", json!({})),
-        ("prediction", json!({})),
-        ("reasoning_effort", json!("low")),
         ("web_search_options", json!({})),
-        ("store", json!(true)),
-        ("service_tier", json!("flex")),
-        ("echo", json!(true)),
+        ("use_beam_search", json!(true)),
+        ("regex", json!("a+")),
+        ("kv_transfer_params", json!({})),
+        ("chat_template", json!("x")),
     ];
     for (field, value) in fields {
         let error = chat(json!({ field: value })).expect_err(field);
@@ -196,6 +195,43 @@ fn unsupported_fields_are_rejected_by_name() {
             .param(),
         Some("stream_options")
     );
-    let unknown = chat(json!({"stream": true, "stream_options": {"x": 1}})).expect_err("unknown");
-    assert_eq!(unknown.param(), Some("stream_options.x"));
+}
+
+#[test]
+fn unknown_fields_hints_and_neutral_values_change_nothing() {
+    let part = json!({"type": "text", "text": "hi", "cache_control": {"type": "ephemeral"}});
+    let request = chat(json!({
+        "messages": [{"role": "user", "content": [part], "parsed": {}, "annotations": [1]}],
+        "x": 1, "store": true, "service_tier": "flex", "verbosity": "low", "prediction": {},
+        "use_beam_search": false, "n_probs": 0.0, "functions": [], "top_logprobs": 0,
+        "add_generation_prompt": true, "echo": false, "bad_words": [], "typical_p": 1,
+    }));
+    assert_eq!(request, chat(json!({})));
+}
+
+#[test]
+fn reasoning_effort_sets_template_variables() {
+    let kwargs = |extra| chat(extra).expect("valid").template_kwargs;
+    assert_eq!(
+        kwargs(json!({"reasoning_effort": "none"})),
+        json!({"enable_thinking": false, "reasoning_effort": "none"})
+    );
+    let explicit = json!({"enable_thinking": false});
+    assert_eq!(
+        kwargs(json!({"reasoning_effort": "low", "chat_template_kwargs": explicit})),
+        json!({"enable_thinking": false, "reasoning_effort": "low"})
+    );
+}
+
+#[test]
+fn history_accepts_reasoning_refusals_and_null_content() {
+    let request = chat(json!({"messages": [
+        {"role": "assistant", "content": "a", "reasoning": "b"},
+        {"role": "assistant", "content": null, "refusal": "no"},
+        {"role": "assistant", "content": null},
+    ]}));
+    let messages = request.expect("valid").messages;
+    assert_eq!(messages[0]["reasoning_content"], "b");
+    assert_eq!(messages[1]["content"], "no");
+    assert_eq!(messages[2]["content"], "");
 }

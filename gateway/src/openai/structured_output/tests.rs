@@ -111,10 +111,6 @@ fn errors_name_the_field_path() {
             "response_format.type",
         ),
         (
-            json!({"response_format": {"type": "json_object", "x": 1}}),
-            "response_format.x",
-        ),
-        (
             json!({"response_format": {"type": "json_schema"}}),
             "response_format.json_schema",
         ),

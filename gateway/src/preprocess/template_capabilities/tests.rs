@@ -31,6 +31,7 @@ fn conversation() -> Conversation {
         messages,
         tools,
         template_kwargs: Json::Null,
+        ..Conversation::default()
     }
 }
 

@@ -1,0 +1,71 @@
+//! Parses the chat request fields that become chat template variables.
+
+use serde_json::{Map, Value};
+
+use super::field_reader::{FieldReader, type_error};
+use super::validate::{ValidationError, invalid_value};
+use crate::preprocess::PromptEnd;
+
+const KWARGS_FIELD: &str = "chat_template_kwargs";
+const RESERVED_VARIABLES: [&str; 6] = [
+    "messages",
+    "tools",
+    "add_generation_prompt",
+    "bos_token",
+    "eos_token",
+    "unix_s_now",
+];
+const REASONING_EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
+
+/// Merges `chat_template_kwargs`, `documents` and `reasoning_effort` as vLLM does. Returns null if
+/// there are no variables.
+pub fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, ValidationError> {
+    let mut kwargs = match fields.take(KWARGS_FIELD) {
+        None => Map::new(),
+        Some(Value::Object(map)) => map,
+        Some(other) => return Err(type_error(KWARGS_FIELD, "an object", &other)),
+    };
+    if let Some(key) = RESERVED_VARIABLES
+        .iter()
+        .find(|key| kwargs.contains_key(**key))
+    {
+        let param = format!("{KWARGS_FIELD}.{key}");
+        return Err(invalid_value(param, "is set by the server"));
+    }
+    if let Some(documents) = fields.list("documents")? {
+        kwargs.insert("documents".into(), documents.into());
+    }
+    // The switch that SGLang and DeepSeek's API use.
+    if let Some(thinking) = fields.take("thinking") {
+        let enabled = thinking != false && thinking["type"] != "disabled";
+        kwargs.entry("enable_thinking").or_insert(enabled.into());
+    }
+    if let Some(effort) = fields.string("reasoning_effort")? {
+        if !REASONING_EFFORTS.contains(&effort.as_str()) {
+            let rule = format!("must be one of {}", REASONING_EFFORTS.join(", "));
+            return Err(invalid_value("reasoning_effort", rule));
+        }
+        let enabled = effort != "none";
+        kwargs.entry("enable_thinking").or_insert(enabled.into());
+        kwargs.insert("reasoning_effort".into(), effort.into());
+    }
+    Ok(if kwargs.is_empty() {
+        Value::Null
+    } else {
+        kwargs.into()
+    })
+}
+
+/// Parses `add_generation_prompt` and `continue_final_message`.
+pub fn parse_prompt_end(fields: &mut FieldReader) -> Result<PromptEnd, ValidationError> {
+    let continues = fields.boolean("continue_final_message")?.unwrap_or(false);
+    match (continues, fields.boolean("add_generation_prompt")?) {
+        (true, Some(true)) => {
+            let rule = "needs `add_generation_prompt` to be false";
+            Err(invalid_value("continue_final_message", rule))
+        }
+        (true, _) => Ok(PromptEnd::OpenMessage),
+        (false, Some(false)) => Ok(PromptEnd::ClosedMessage),
+        (false, _) => Ok(PromptEnd::GenerationPrompt),
+    }
+}
