@@ -8,6 +8,7 @@ use hyper::header::HeaderName;
 use serde::{Deserialize, Serialize};
 
 use crate::Limits;
+use crate::auth::allowlist::{AllowedHost, AllowedOrigin};
 use crate::auth::api_keys;
 use crate::auth::api_keys::ApiKeys;
 use crate::limits::{ConfigError, check_range};
@@ -34,6 +35,11 @@ pub struct GatewayConfig {
     #[serde(skip_serializing)]
     #[debug("{}", api_keys.load().len())]
     pub api_keys: ApiKeys,
+    /// Web origins that may call the gateway, in addition to loopback origins.
+    pub allowed_origins: Vec<AllowedOrigin>,
+    /// Accepted `Host` names, in addition to `localhost` and IP addresses. If empty, only a
+    /// loopback listener without API keys checks `Host`.
+    pub allowed_hosts: Vec<AllowedHost>,
     /// Lowercase name of the session affinity header.
     pub session_header: String,
     /// Extracts tool calls from the output.
@@ -89,6 +95,8 @@ impl Default for GatewayConfig {
             max_stream_buffer_bytes: 64 << 20,
             drain_timeout_ms: 30_000,
             api_keys: ApiKeys::default(),
+            allowed_origins: Vec::new(),
+            allowed_hosts: Vec::new(),
             session_header: "x-session-id".to_owned(),
             tool_parser: ParserChoice::Auto,
             reasoning_parser: ParserChoice::Auto,

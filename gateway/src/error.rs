@@ -55,6 +55,10 @@ pub(crate) enum HttpError {
     },
     #[error("viewing the cluster requires an API key with the scope \"view\"")]
     MissingViewScope,
+    #[error("the origin {0:?} is not allowed; add it to --allowed-origins")]
+    OriginNotAllowed(String),
+    #[error("the host {0:?} is not allowed; add its name to --allowed-hosts")]
+    HostNotAllowed(String),
     #[error("the header {name} {rule}")]
     InvalidHeader { name: String, rule: String },
     /// The concurrency, connection or memory quota is exceeded.
@@ -171,6 +175,8 @@ fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
         HttpError::Forbidden { .. } | HttpError::MissingViewScope => {
             (StatusCode::FORBIDDEN, "missing_scope")
         }
+        HttpError::OriginNotAllowed(_) => (StatusCode::FORBIDDEN, "origin_not_allowed"),
+        HttpError::HostNotAllowed(_) => (StatusCode::FORBIDDEN, "host_not_allowed"),
         HttpError::InvalidHeader { .. } => (StatusCode::BAD_REQUEST, "invalid_header"),
         HttpError::Quota(error) => match error {
             QuotaError::Exhausted(_) => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),

@@ -29,6 +29,7 @@ mod tenant_capacity;
 mod tests;
 mod ui;
 
+pub use auth::allowlist::{AllowedHost, AllowedOrigin};
 pub use auth::api_keys::ApiKeys;
 pub use auth::identity::{ApiKey, Caller, RequestIdentity, Scope};
 pub use backend::{Backend, BackendRequest, GenerationStream, InspectionQuery, Readiness};

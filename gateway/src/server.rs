@@ -14,16 +14,17 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Router, middleware};
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{CONTENT_TYPE, ORIGIN};
 use hyper::{Method, Request, StatusCode, Uri};
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
+use tower::{Layer as _, ServiceExt as _};
 
 use crate::admission::AdmissionController;
 use crate::error::HttpError;
 use crate::http::connection::Connections;
-use crate::http::{connection, json_response};
+use crate::http::{connection, json_response, origin_policy};
 use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
@@ -187,7 +188,7 @@ pub(crate) fn router(app: Arc<AppState>) -> Router {
 }
 
 /// Health, metrics and UI routes only, for a node that does not serve the inference API.
-fn admin_router(app: Arc<AppState>) -> Router {
+pub(crate) fn admin_router(app: Arc<AppState>) -> Router {
     with_admin(Router::new(), app)
 }
 
@@ -199,16 +200,31 @@ fn with_admin(routes: Router<Arc<AppState>>, app: Arc<AppState>) -> Router {
         .merge(ui::routes())
         .fallback(unknown_route)
         .method_not_allowed_fallback(method_not_allowed)
-        .layer(middleware::from_fn(attach_request_context))
+        .layer(middleware::from_fn_with_state(app.clone(), handle_request))
         .with_state(app)
 }
 
-/// Attaches the request ID and trace context, and sets `x-request-id` on the response.
-async fn attach_request_context(mut request: Request<Body>, next: Next) -> Response {
+/// Attaches the request ID and trace context, applies the origin policy, and sets `x-request-id` on
+/// the response.
+async fn handle_request(
+    State(app): State<Arc<AppState>>,
+    mut request: Request<Body>,
+    next: Next,
+) -> Response {
     let context = RequestContext::from_headers(request.headers());
     let request_id = context.response_header.clone();
     request.extensions_mut().insert(context);
-    let mut response = next.run(request).await;
+    let mut response = match origin_policy::check(&app.config, &request) {
+        Err(error) => {
+            json_response::reject(&error.into(), app.admission.begin_request(Route::Unknown))
+        }
+        Ok(()) if request.headers().contains_key(ORIGIN) => {
+            let cors = origin_policy::cors_layer().layer(next);
+            // Boxing keeps the future small for clients other than browsers.
+            Box::pin(cors.oneshot(request)).await.into_response()
+        }
+        Ok(()) => next.run(request).await,
+    };
     response.headers_mut().insert(REQUEST_ID_HEADER, request_id);
     response
 }

@@ -28,7 +28,7 @@ use starling_engine::simulated::TimingModel;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
 use starling_gateway::postprocess::tool_parsers::ToolFormat;
-use starling_gateway::{Limits, ParserChoice};
+use starling_gateway::{AllowedHost, AllowedOrigin, Limits, ParserChoice};
 use starling_hub::{HubModel, HubOptions};
 use starling_ids::{ModelId, NodeId};
 use starling_kv_transport::TransportKind;
@@ -217,6 +217,10 @@ pub struct Config {
     pub python_socket: Option<PathBuf>,
     /// Cluster key file. Defaults to `cluster.key` in the data directory of `starling up`.
     pub key_file: Option<PathBuf>,
+    /// Web origins that may call the HTTP API, in addition to loopback origins.
+    pub allowed_origins: Vec<AllowedOrigin>,
+    /// Accepted `Host` names, in addition to `localhost` and IP addresses.
+    pub allowed_hosts: Vec<AllowedHost>,
     /// Routing policy.
     pub policy: PolicyConfig,
     /// Lowercase name of the session affinity header.
@@ -332,6 +336,8 @@ impl Config {
             data_dir: parser.path("data-dir")?,
             python_socket: parser.path("python-socket")?,
             key_file: parser.path("key-file")?,
+            allowed_origins: parser.list("allowed-origins")?,
+            allowed_hosts: parser.list("allowed-hosts")?,
             policy: parser.policy()?,
             session_header: parser.session_header()?,
             tool_call_parser: parser.parse_or_default("tool-call-parser")?,
@@ -795,6 +801,11 @@ mod tests {
             ("label", "=north"),
             ("label", "zone=north,rack"),
             ("session-header", "x session"),
+            ("allowed-origins", "app.example"),
+            ("allowed-origins", "https://app.example/chat"),
+            ("allowed-origins", "https://*.example"),
+            ("allowed-origins", "null"),
+            ("allowed-hosts", "llm.example:8000"),
             ("planner", "on"),
             ("planner-ttft-ms", "0"),
             ("planner-max-replicas", "70000"),

@@ -72,6 +72,14 @@ impl SettingsParser<'_> {
         Ok(self.parse_optional(name)?.unwrap_or_default())
     }
 
+    /// Parses a comma-separated list, which is empty if the setting is unset.
+    pub(super) fn list<T: TryFrom<String>>(&self, name: &'static str) -> Result<Vec<T>> {
+        self.items(name)
+            .filter(|item| !item.is_empty())
+            .map(|item| T::try_from(item.to_owned()).map_err(|_| self.invalid(name)))
+            .collect()
+    }
+
     /// Parses a required integer within `range`.
     pub(super) fn number(&self, name: &'static str, range: RangeInclusive<u64>) -> Result<u64> {
         self.parse_optional(name)?

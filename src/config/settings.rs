@@ -300,6 +300,12 @@ settings! {
         "http" "ADDR" default "127.0.0.1:8000" join "<a free port on 127.0.0.1 for gateways, otherwise none>"
             "HTTP listen address; serves /health, /live and /metrics, and the OpenAI API on gateways"
             "an address with a port, for example 0.0.0.0:8000, or none";
+        "allowed-origins" "LIST" default "<none>"
+            "Web origins that may call the HTTP API (CORS), in addition to loopback origins"
+            "comma-separated origins such as https://chat.example.com, or *";
+        "allowed-hosts" "LIST" default "<none>"
+            "Accepted Host names, in addition to localhost and IP addresses. If unset, only a loopback listener without API keys checks Host"
+            "comma-separated host names without ports, or *";
         "api-keys-file" "FILE" default "<none: authentication is disabled>"
             "File of API keys, one per line with its tenant, scopes and rate limit; reloaded on change and on SIGHUP"
             "a path to a file with at least one key of 8 to 512 visible ASCII characters";

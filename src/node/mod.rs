@@ -434,6 +434,8 @@ async fn start_http(
             ..config.limits
         },
         api_keys: api_keys.into(),
+        allowed_origins: config.allowed_origins.clone(),
+        allowed_hosts: config.allowed_hosts.clone(),
         session_header: config.session_header.clone(),
         tool_parser: config.tool_call_parser,
         reasoning_parser: config.reasoning_parser,

@@ -166,7 +166,7 @@ impl LoadGenerator {
         };
         sender.ready().await?;
         let request = Request::post("/v1/chat/completions")
-            .header(HOST, "gateway")
+            .header(HOST, "localhost")
             .header(CONTENT_TYPE, "application/json")
             .body(Full::new(body))?;
         let response = sender.send_request(request).await?;

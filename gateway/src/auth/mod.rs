@@ -1,4 +1,5 @@
 //! API key authentication and tenant identity.
 
+pub(crate) mod allowlist;
 pub(crate) mod api_keys;
 pub(crate) mod identity;

@@ -2,5 +2,6 @@
 
 pub(crate) mod connection;
 pub(crate) mod json_response;
+pub(crate) mod origin_policy;
 pub(crate) mod rate_limit_headers;
 pub(crate) mod routing_headers;

@@ -96,7 +96,7 @@ async fn idle_connections_are_closed() {
         "PRI * HT",
         "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         "POST /v1/chat/compl",
-        "GET /health HTTP/1.1\r\nhost: x\r\n\r\n",
+        "GET /health HTTP/1.1\r\nhost: localhost\r\n\r\n",
     ] {
         let mut stream = connect_and_send(&server, sent.as_bytes()).await;
         let closed = async {
@@ -118,7 +118,7 @@ async fn oversize_body_is_rejected_before_100_continue() {
     let server = TestServer::new(&cluster, GatewayConfig::default()).await;
     let head = |length: usize| {
         format!(
-            "POST /v1/chat/completions HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\n\
+            "POST /v1/chat/completions HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
              connection: close\r\nexpect: 100-continue\r\ncontent-length: {length}\r\n\r\n"
         )
     };

@@ -224,7 +224,7 @@ impl TestServer {
             .await
             .expect("failed to connect");
         let head = format!(
-            "POST {path} HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
+            "POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
             body.len()
         );
         stream
@@ -238,7 +238,7 @@ impl TestServer {
         let mut stream = TcpStream::connect(self.address)
             .await
             .expect("failed to connect");
-        let head = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
+        let head = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
         stream
             .write_all(head.as_bytes())
             .await

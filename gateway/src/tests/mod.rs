@@ -3,6 +3,7 @@
 mod adapters;
 mod api;
 mod batches;
+mod browsers;
 mod cancel;
 mod connections;
 mod drain;

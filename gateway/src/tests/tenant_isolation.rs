@@ -55,7 +55,7 @@ fn config(tenants: &[&str], limits: Limits) -> GatewayConfig {
 }
 
 fn request(tenant: &str, body: impl Into<Body>) -> Request<Body> {
-    let request = Request::post("http://gateway/v1/chat/completions");
+    let request = Request::post("http://localhost/v1/chat/completions");
     request
         .header("authorization", format!("Bearer {tenant}"))
         .body(body.into())
@@ -74,7 +74,7 @@ fn unfinished_body(bytes: usize) -> Body {
 }
 
 async fn write_request(socket: &mut TcpStream, tenant: &str, length: usize, body: &str) {
-    let head = "POST /v1/chat/completions HTTP/1.1\r\nhost: x";
+    let head = "POST /v1/chat/completions HTTP/1.1\r\nhost: localhost";
     let text = format!(
         "{head}\r\nauthorization: Bearer {tenant}\r\ncontent-length: {length}\r\n\r\n{body}"
     );
@@ -367,7 +367,7 @@ async fn unauthenticated_connections_are_evicted_before_authenticated_ones() {
         "",
         "POST /v1",
         "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
-        "GET /live HTTP/1.1\r\nhost: x\r\n\r\n",
+        "GET /live HTTP/1.1\r\nhost: localhost\r\n\r\n",
     ] {
         write_request(&mut authenticated, QUIET, body.len(), &body).await;
         assert!(
