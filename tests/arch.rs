@@ -115,6 +115,7 @@ const IO_FREE: &[&str] = &[
     "gateway/src/openai",
     "gateway/src/postprocess",
     "gateway/src/preprocess",
+    "gateway/src/translate",
     "kv/src",
     "kv/transport/src/batch.rs",
     "kv/transport/src/descriptor.rs",

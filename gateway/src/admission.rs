@@ -39,6 +39,8 @@ pub(crate) struct AdmissionPermit {
     memory_bytes: usize,
     /// Size of the retained request body, accounted in addition to `memory_bytes`.
     body_bytes: usize,
+    /// Accounted in addition to both, until the permit is dropped.
+    retained_bytes: usize,
     outcome: Option<StatusClass>,
     arrived_at: Instant,
 }
@@ -73,6 +75,7 @@ impl AdmissionController {
             memory: None,
             memory_bytes: 0,
             body_bytes: 0,
+            retained_bytes: 0,
             outcome: None,
             arrived_at: Instant::now(),
         }
@@ -139,7 +142,7 @@ impl AdmissionPermit {
         if let Some(memory) = &mut self.memory {
             // After rounding, most updates leave the reservation unchanged and skip the quota's
             // lock.
-            let total = bytes + self.body_bytes;
+            let total = bytes + self.body_bytes + self.retained_bytes;
             memory.resize(total - total % MEMORY_CHARGE_UNIT_BYTES)?;
         }
         self.memory_bytes = bytes;
@@ -150,6 +153,11 @@ impl AdmissionPermit {
     /// that later [`Self::set_memory`] calls set.
     pub(crate) fn retain_body(&mut self, bytes: usize) {
         self.body_bytes = bytes;
+    }
+
+    /// Like [`Self::retain_body`], for memory that is held until the response ends.
+    pub(crate) fn retain_until_drop(&mut self, bytes: usize) {
+        self.retained_bytes = bytes;
     }
 
     /// Size of the retained request body.

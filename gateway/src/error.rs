@@ -46,7 +46,9 @@ pub(crate) enum HttpError {
         /// Truncated to 200 characters.
         path: String,
     },
-    #[error("a valid API key is needed: send it as `Authorization: Bearer KEY`")]
+    #[error(
+        "a valid API key is needed: send it as `Authorization: Bearer KEY` or `x-api-key: KEY`"
+    )]
     Unauthorized,
     #[error("the header {header} needs an API key with the scope {scope:?}")]
     Forbidden {
@@ -66,6 +68,14 @@ pub(crate) enum HttpError {
     Quota(#[from] QuotaError),
     #[error("this gateway is shutting down")]
     Draining,
+    /// Holds the field that refers to the response or item.
+    #[error(
+        "`{0}` was not found: the response was not stored, has expired, or was deleted, evicted or \
+         lost with its gateway; send the whole conversation in `input`"
+    )]
+    NotStored(String),
+    #[error("the gateway that stores the response is unreachable ({0}); retry later")]
+    StoreUnreachable(String),
 }
 
 /// Any error that fails a request.
@@ -140,6 +150,7 @@ impl RequestError {
     fn param(&self) -> Option<&str> {
         match self {
             Self::Validation(error) => error.param(),
+            Self::Http(HttpError::NotStored(param)) => Some(param),
             Self::Prompt(
                 PromptError::NoTemplate | PromptError::Rejected(_) | PromptError::TemplateLimit(_),
             ) => Some("messages"),
@@ -183,6 +194,11 @@ fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
             QuotaError::TenantShare(_) => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
             QuotaError::TooLarge(_) => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
         },
+        HttpError::NotStored(param) if param == "previous_response_id" => {
+            (StatusCode::BAD_REQUEST, "previous_response_not_found")
+        }
+        HttpError::NotStored(_) => (StatusCode::NOT_FOUND, "not_found"),
+        HttpError::StoreUnreachable(_) => (StatusCode::SERVICE_UNAVAILABLE, "store_unreachable"),
         HttpError::Draining => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
     }
 }
@@ -217,7 +233,7 @@ fn map_generate_error(error: &GenerateError) -> (StatusCode, &'static str) {
 
 impl ApiError {
     /// Returns the envelope's `type` field.
-    fn error_type(&self) -> &'static str {
+    pub(crate) fn error_type(&self) -> &'static str {
         match self.status {
             StatusCode::UNAUTHORIZED => "authentication_error",
             StatusCode::FORBIDDEN => "permission_error",
@@ -243,6 +259,7 @@ impl ApiError {
         out.extend_from_slice(b"}}");
     }
 
+    /// Builds the response. The error is attached as an extension, so that other APIs can reword it.
     pub(crate) fn to_response(&self) -> Response {
         let mut body = BytesMut::with_capacity(256);
         self.write_json(&mut body);
@@ -252,6 +269,7 @@ impl ApiError {
             let seconds = delay.as_millis().div_ceil(1_000).max(1) as u64;
             response.headers_mut().insert(RETRY_AFTER, seconds.into());
         }
+        response.extensions_mut().insert(self.clone());
         response
     }
 }

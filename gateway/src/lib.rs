@@ -3,9 +3,11 @@
 //! A request passes through these modules in order: `http` accepts the connection, `routes`
 //! authenticates and admits the request, [`openai`] validates it, [`preprocess`] tokenizes it,
 //! `generation` runs it on the [`Backend`], and [`postprocess`] turns the output tokens into text.
+//! `responses` and `anthropic` translate other APIs to and from Chat Completions.
 //! The gateway accesses the cluster only through [`Backend`].
 #![forbid(unsafe_code)]
 
+mod anthropic;
 mod auth;
 pub mod backend;
 pub mod config;
@@ -14,7 +16,10 @@ mod http;
 pub mod openai;
 pub mod postprocess;
 pub mod preprocess;
+pub mod response_store;
+mod responses;
 mod routes;
+mod translate;
 
 mod admission;
 mod error;

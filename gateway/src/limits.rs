@@ -23,6 +23,10 @@ pub struct Limits {
     pub max_body_size: usize,
     /// Bytes that all requests in flight may hold in bodies, prompts and buffered responses.
     pub request_memory: usize,
+    /// Bytes of responses stored for the Responses API; 0 disables the store.
+    pub response_store_size: usize,
+    /// Time for which a response is stored.
+    pub response_store_ttl: Duration,
     /// Caps one tenant's requests, connections and memory at this percentage of what other tenants
     /// are not using. Ignored with a single tenant.
     pub tenant_share_percent: usize,
@@ -74,6 +78,8 @@ impl Default for Limits {
             max_header_size: 16 << 10,
             max_body_size: 8 << 20,
             request_memory: 256 << 20,
+            response_store_size: 256 << 20,
+            response_store_ttl: Duration::from_secs(24 * 3_600),
             tenant_share_percent: 50,
             tenant_slots_percent: 90,
             tokenizer_threads: 0,

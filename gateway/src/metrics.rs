@@ -17,6 +17,10 @@ pub(crate) enum Route {
     Chat,
     Completions,
     Models,
+    Responses,
+    StoredResponses,
+    Messages,
+    CountTokens,
     Ui,
     /// An unmatched path or method.
     Unknown,

@@ -16,6 +16,7 @@ use axum::routing::{get, post};
 use axum::{Router, middleware};
 use hyper::header::{CONTENT_TYPE, ORIGIN};
 use hyper::{Method, Request, StatusCode, Uri};
+use starling_metrics::Metric;
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -28,17 +29,19 @@ use crate::http::{connection, json_response, origin_policy};
 use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
-use crate::routes::{dispatch, models};
+use crate::routes::{dispatch, messages, models, responses};
 use crate::state::tokenizer_pool::TokenizerPool;
 use crate::state::tokenizer_registry::TokenizerRegistry;
 use crate::state::{AppState, REQUEST_ID_HEADER, RequestContext};
 use crate::tenant_capacity::{Quota, Resource};
-use crate::{Backend, ConfigError, GatewayConfig, Readiness, ui};
+use crate::{Backend, ConfigError, GatewayConfig, Readiness, anthropic, ui};
 
 /// Time for idle connections to close after the drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check for new models and load their tokenizers.
 const PRELOAD_INTERVAL: Duration = Duration::from_millis(500);
+/// How often to free expired responses.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A gateway startup error.
 #[derive(Debug, Error)]
@@ -115,6 +118,7 @@ impl Gateway {
             () = shutdown => {}
             () = connections.accept(&listener) => {}
             () = preload_tokenizers(&app) => {}
+            () = expire_responses(&app) => {}
         }
         app.admission.drain();
         let drained = async {
@@ -152,6 +156,17 @@ async fn preload_tokenizers(app: &AppState) {
     }
 }
 
+async fn expire_responses(app: &AppState) {
+    let Some(store) = app.backend.response_store() else {
+        return std::future::pending().await;
+    };
+    loop {
+        let bytes = store.remove_expired(Instant::now());
+        metrics::gauge!(Metric::GatewayResponseStoreBytes.name()).set(bytes as f64);
+        tokio::time::sleep(EXPIRY_INTERVAL).await;
+    }
+}
+
 pub(crate) fn build_state(
     config: GatewayConfig,
     backend: Arc<dyn Backend>,
@@ -177,6 +192,17 @@ pub(crate) fn build_state(
 
 pub(crate) fn router(app: Arc<AppState>) -> Router {
     let api = Router::new()
+        .route("/v1/responses", post(responses::create))
+        .route(
+            "/v1/responses/{id}",
+            get(responses::retrieve).delete(responses::delete),
+        )
+        .route(
+            "/v1/responses/{id}/input_items",
+            get(responses::input_items),
+        )
+        .route("/v1/messages", post(messages::create))
+        .route("/v1/messages/count_tokens", post(messages::count_tokens))
         .route("/v1/chat/completions", post(dispatch::serve::<ChatRequest>))
         .route(
             "/v1/completions",
@@ -212,6 +238,7 @@ async fn handle_request(
     next: Next,
 ) -> Response {
     let context = RequestContext::from_headers(request.headers());
+    let is_anthropic = anthropic::error::is_anthropic_request(&request);
     let request_id = context.response_header.clone();
     request.extensions_mut().insert(context);
     let mut response = match origin_policy::check(&app.config, &request) {
@@ -225,6 +252,9 @@ async fn handle_request(
         }
         Ok(()) => next.run(request).await,
     };
+    if is_anthropic {
+        anthropic::error::adapt_response(&mut response, &request_id);
+    }
     response.headers_mut().insert(REQUEST_ID_HEADER, request_id);
     response
 }

@@ -224,6 +224,10 @@ impl SettingsParser<'_> {
             max_requests: narrow(self.number("max-concurrent-requests", 1..=1_000_000)?),
             max_connections: narrow(self.number("max-connections", 1..=1_000_000)?),
             request_memory: narrow(self.bytes("request-memory", 1 << 20..=1 << 40)?),
+            response_store_size: narrow(self.bytes("response-store-size", 0..=1 << 40)?),
+            response_store_ttl: Duration::from_secs(
+                self.number("response-store-ttl-secs", 1..=2_592_000)?,
+            ),
             tenant_share_percent: narrow(self.number("tenant-share-percent", 1..=100)?),
             tenant_slots_percent: narrow(self.number("tenant-slots-percent", 1..=100)?),
             tokenizer_threads: narrow(self.number("tokenizer-threads", 0..=1_024)?),

@@ -332,6 +332,12 @@ settings! {
         "stream-buffer-size" "BYTES" default "64MiB"
             "Total memory for output buffered for slow clients"
             "a number of bytes up to 1TiB (optional suffix KiB, MiB, GiB or TiB)";
+        "response-store-size" "BYTES" default "256MiB"
+            "Memory for conversations stored by /v1/responses; 0 disables storage"
+            "a number of bytes up to 1TiB (optional suffix KiB, MiB, GiB or TiB)";
+        "response-store-ttl-secs" "SECS" default "86400"
+            "Time for which /v1/responses stores a response"
+            "an integer from 1 to 2592000";
         "tenant-share-percent" "PERCENT" default "50"
             "Share of requests, connections, memory and tokenizer threads that one of several tenants may use"
             "an integer from 1 to 100";

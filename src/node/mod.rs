@@ -15,6 +15,7 @@ pub mod logging;
 pub(crate) mod model_loader;
 pub(crate) mod open_file_limit;
 pub mod prometheus;
+mod response_store;
 pub mod shutdown_signals;
 pub mod startup_summary;
 
@@ -410,6 +411,7 @@ async fn start_http(
     let backend_mesh = starling_cluster::mesh::Mesh::clone(mesh);
     let backend: Arc<dyn Backend> = if serve_api {
         Arc::new(ClusterBackend {
+            response_store: response_store::serve(mesh, &config.limits),
             client,
             mesh: backend_mesh,
         })

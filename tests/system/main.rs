@@ -43,6 +43,7 @@ mod rate_limit;
 mod remote_engine;
 mod request_validation;
 mod resource_leaks;
+mod response_store;
 mod rollout;
 mod single_node;
 mod supervision;

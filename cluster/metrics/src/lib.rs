@@ -45,6 +45,8 @@ metrics! {
     GatewayRequests Counter "starling_gateway_requests_total" "HTTP requests by `route` and status `class`."
     GatewayRequestsInFlight Gauge "starling_gateway_requests_in_flight" "HTTP requests whose response has not completed."
     GatewayPermitsInUse Gauge "starling_gateway_permits_in_use" "Admission permits in use."
+    GatewayResponseStoreBytes Gauge "starling_gateway_response_store_bytes" "Memory used by responses stored for the Responses API."
+    GatewayResponseStoreEvictions Counter "starling_gateway_response_store_evictions_total" "Stored responses evicted before they expired."
     GatewayTtftSeconds Histogram "starling_gateway_ttft_seconds" "Time to first token (TTFT), measured from request arrival."
     GatewayItlSeconds Histogram "starling_gateway_itl_seconds" "Inter-token latency (ITL)."
     GatewayCancelled Counter "starling_gateway_cancelled_total" "Requests cancelled by a client disconnect."

@@ -28,6 +28,11 @@ pub(crate) trait ResponseEncoder: Send {
 
     /// Writes the events that end a failed stream.
     fn write_error(&mut self, out: &mut BytesMut, error: &ApiError, usage: &Usage);
+
+    /// How many copies of a streamed delta to charge to the request's memory.
+    fn output_copies(&self) -> usize {
+        0
+    }
 }
 
 /// The response side of an API whose requests are translated to Chat Completions.

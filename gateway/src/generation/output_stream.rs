@@ -174,6 +174,18 @@ impl OutputStream {
         self.permit.release_body();
     }
 
+    /// Charges `copies` of `delta` to the request's memory.
+    pub(crate) fn retain(
+        &mut self,
+        delta: &ChoiceDelta,
+        copies: usize,
+    ) -> Result<(), RequestError> {
+        if copies > 0 {
+            self.permit.add_memory(copies * buffered_bytes(delta))?;
+        }
+        Ok(())
+    }
+
     /// Total choices over all prompts.
     pub(crate) fn num_choices(&self) -> usize {
         self.prompts.len() * self.choices_per_prompt as usize

@@ -74,6 +74,11 @@ impl SseBody {
             match self.stream.poll_delta(cx, &mut self.delta) {
                 Poll::Pending => return false,
                 Poll::Ready(Ok(Some(choice))) => {
+                    let copies = self.encoder.output_copies();
+                    if let Err(error) = self.stream.retain(&self.delta, copies) {
+                        self.fail(&error);
+                        return true;
+                    }
                     let usage = || self.stream.usage();
                     self.encoder
                         .write_delta(&mut self.buffer, choice, &self.delta, &usage);

@@ -65,6 +65,21 @@ impl FieldReader {
         }
     }
 
+    /// Returns the path of this object.
+    pub fn path(&self) -> &str {
+        self.path.trim_end_matches('.')
+    }
+
+    /// Returns a field without consuming it; null if it is absent.
+    pub fn peek(&self, field: &str) -> &Value {
+        self.map.get(field).unwrap_or(&Value::Null)
+    }
+
+    /// Returns the fields that have not been read.
+    pub fn into_unread(self) -> Map<String, Value> {
+        self.map
+    }
+
     /// Returns the dotted path of `field`.
     pub fn field_path(&self, field: &str) -> String {
         format!("{}{field}", self.path)

@@ -33,6 +33,7 @@ pub fn build_spec(
     }
     let max_tokens = match params.max_tokens {
         None => u32::try_from(remaining_context).unwrap_or(u32::MAX),
+        Some(limit) if limit.clamp => limit.tokens.min(remaining_context as u32),
         Some(limit) if limit.tokens as usize > remaining_context => {
             return Err(ValidationError::MaxTokensTooLarge {
                 param: limit.param,

@@ -30,6 +30,8 @@ pub struct TokenLimit {
     pub tokens: u32,
     /// `max_tokens` or `max_completion_tokens`.
     pub param: &'static str,
+    /// Lower the limit to the remaining context instead of rejecting the request.
+    pub clamp: bool,
 }
 
 /// Whether a response is streamed.
@@ -262,6 +264,7 @@ fn parse_token_limit(
     Ok(tokens.map(|tokens| TokenLimit {
         tokens: tokens as u32,
         param,
+        clamp: false,
     }))
 }
 

@@ -42,6 +42,18 @@ pub struct ResponseMetadata {
     pub tool_call_id_seed: u64,
 }
 
+impl ResponseMetadata {
+    /// Returns nine alphanumeric characters, the only ID format that Mistral's templates accept.
+    pub(crate) fn call_id(&self, choice: u32, call: u32) -> String {
+        const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+        let offset = (u64::from(choice) << 16) + u64::from(call);
+        let number = self.tool_call_id_seed.wrapping_add(offset);
+        (0..9)
+            .map(|exponent| char::from(DIGITS[(number / 62u64.pow(exponent) % 62) as usize]))
+            .collect()
+    }
+}
+
 /// Serializes one response, as a JSON document or as SSE chunks.
 #[derive(Debug)]
 pub struct ResponseWriter {
@@ -112,7 +124,7 @@ impl ResponseWriter {
         }
         for call in &delta.tool_calls {
             if let Some(name) = &call.name {
-                let id = self.call_id(choice, call.index);
+                let id = self.metadata.call_id(choice, call.index);
                 self.write_content_chunk(out, choice, entries.take(), |out| {
                     write_call_delta(out, call.index, Some((&id, name)), "")
                 });
@@ -177,7 +189,7 @@ impl ResponseWriter {
                     out.extend_from_slice(b",\"tool_calls\":[");
                     let calls = (0..).zip(&output.tool_calls);
                     write_comma_separated(out, calls, |out, (number, call)| {
-                        let id = self.call_id(index as u32, number);
+                        let id = self.metadata.call_id(index as u32, number);
                         write_call(out, &id, &call.name, &call.arguments);
                     });
                     out.extend_from_slice(b"]");
@@ -227,16 +239,6 @@ impl ResponseWriter {
                 None => out.extend_from_slice(b"null"),
             }
         });
-    }
-
-    /// Returns nine alphanumeric characters, the only ID format that Mistral's templates accept.
-    fn call_id(&self, choice: u32, call: u32) -> String {
-        const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-        let offset = (u64::from(choice) << 16) + u64::from(call);
-        let number = self.metadata.tool_call_id_seed.wrapping_add(offset);
-        (0..9)
-            .map(|exponent| char::from(DIGITS[(number / 62u64.pow(exponent) % 62) as usize]))
-            .collect()
     }
 
     fn write_text(&self, out: &mut BytesMut, text: &str) {

@@ -20,7 +20,7 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
 
 use crate::admission::AdmissionPermit;
-use crate::auth::identity::{RequestIdentity, header_priority};
+use crate::auth::identity::{Caller, RequestIdentity, header_priority};
 use crate::error::{ADAPTER_HEADER, RequestError};
 use crate::generation::encoder::ApiAdapter;
 use crate::generation::output_stream::{FailedRequest, RequestMeta};
@@ -53,6 +53,15 @@ pub(crate) trait ApiRequest: ParsedRequest + Send + 'static {
     ) -> impl Future<Output = Result<PreprocessedRequest, RequestError>> + Send;
 }
 
+/// An authenticated request whose body has been read but not parsed.
+pub(super) struct ReceivedRequest {
+    pub(super) caller: Caller,
+    pub(super) routing: RoutingHeaders,
+    pub(super) body: Bytes,
+    pub(super) api_adapter: Option<Box<dyn ApiAdapter>>,
+    priority: Option<i32>,
+}
+
 /// An admitted request, independent of any model version.
 struct AdmittedRequest<R> {
     /// The JSON that `R` is parsed from. For a request of another API, this is its translation to
@@ -77,30 +86,68 @@ pub(crate) async fn serve<R: ApiRequest>(
 ) -> Response {
     let mut permit = app.admission.begin_request(R::ROUTE);
     let arrived_at = permit.arrived_at();
-    let admission = AdmittedRequest::<R>::admit(&app, &mut permit, request);
-    let mut admitted = match app.with_timeout(arrived_at, admission).await {
-        Ok(admitted) => admitted,
-        Err(error) => return json_response::reject(&error, permit),
-    };
-    let mut response = admitted.try_versions(&app, &context, permit).await;
-    if let Some(status) = app.backend.rate_limit_status(&admitted.identity) {
-        rate_limit_headers::insert(response.headers_mut(), status);
+    let receiving = ReceivedRequest::receive(&app, &mut permit, request);
+    match app.with_timeout(arrived_at, receiving).await {
+        Ok(received) => received.generate::<R>(&app, &context, permit).await,
+        Err(error) => json_response::reject(&error, permit),
     }
-    response
 }
 
-impl<R: ApiRequest> AdmittedRequest<R> {
-    async fn admit(
+impl ReceivedRequest {
+    pub(super) async fn receive(
         app: &AppState,
         permit: &mut AdmissionPermit,
         request: Request<Body>,
     ) -> Result<Self, RequestError> {
         let caller = app.authenticate(request.headers())?;
         let priority = header_priority(request.headers())?;
-        let mut routing = app.parse_routing_headers(request.headers(), &caller)?;
+        let routing = app.parse_routing_headers(request.headers(), &caller)?;
         app.admit(permit, &caller, &request)?;
         let body = Bytes::from(app.read_body(permit, request).await?);
         permit.retain_body(body.len());
+        Ok(Self {
+            caller,
+            routing,
+            body,
+            api_adapter: None,
+            priority,
+        })
+    }
+
+    /// Parses the body as an `R` and responds to it.
+    pub(super) async fn generate<R: ApiRequest>(
+        self,
+        app: &AppState,
+        context: &RequestContext,
+        mut permit: AdmissionPermit,
+    ) -> Response {
+        let arrived_at = permit.arrived_at();
+        let admission = AdmittedRequest::<R>::admit(app, &mut permit, self);
+        let mut admitted = match app.with_timeout(arrived_at, admission).await {
+            Ok(admitted) => admitted,
+            Err(error) => return json_response::reject(&error, permit),
+        };
+        let mut response = admitted.try_versions(app, context, permit).await;
+        if let Some(status) = app.backend.rate_limit_status(&admitted.identity) {
+            rate_limit_headers::insert(response.headers_mut(), status);
+        }
+        response
+    }
+}
+
+impl<R: ApiRequest> AdmittedRequest<R> {
+    async fn admit(
+        app: &AppState,
+        permit: &mut AdmissionPermit,
+        received: ReceivedRequest,
+    ) -> Result<Self, RequestError> {
+        let ReceivedRequest {
+            caller,
+            mut routing,
+            body,
+            api_adapter,
+            priority,
+        } = received;
         let mut parsed: R = parse(app, permit, body.clone()).await?;
         let params = parsed.params_mut();
         let identity = caller.request_identity(priority, params.priority)?;
@@ -112,7 +159,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         };
         Ok(Self {
             body,
-            api_adapter: None,
+            api_adapter,
             parsed: Some(parsed),
             identity,
             cache_salt,
@@ -207,13 +254,16 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             None => parse(app, permit, self.body.clone()).await?,
         };
         request.params_mut().cache_salt.clone_from(&self.cache_salt);
+        if let Some(limit) = &mut request.params_mut().max_tokens {
+            limit.clamp = self.api_adapter.is_some();
+        }
         request.preprocess(app, permit, card).await
     }
 }
 
 /// Resolves a request's `model` field to a base model. If the field names a LoRA adapter, selects
 /// the adapter in `routing`.
-async fn resolve_model(
+pub(super) async fn resolve_model(
     app: &AppState,
     name: &str,
     routing: &mut RoutingHeaders,
@@ -231,7 +281,7 @@ async fn resolve_model(
     Ok(parent)
 }
 
-async fn parse<R: ApiRequest>(
+pub(super) async fn parse<R: ApiRequest>(
     app: &AppState,
     permit: &mut AdmissionPermit,
     body: Bytes,

@@ -1,6 +1,9 @@
-//! Handlers for the OpenAI-compatible endpoints.
+//! Handlers for the API endpoints.
 
 pub(crate) mod chat;
 pub(crate) mod completions;
 pub(crate) mod dispatch;
+pub(crate) mod messages;
 pub(crate) mod models;
+pub(crate) mod responses;
+mod translated;

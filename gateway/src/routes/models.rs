@@ -8,8 +8,10 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use bytes::BytesMut;
 use hyper::HeaderMap;
+use serde_json::{Value, json};
 use starling_protocol::model::ModelCard;
 
+use crate::anthropic;
 use crate::error::RequestError;
 use crate::http::json_response;
 use crate::metrics::Route;
@@ -29,8 +31,6 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
     if let Err(error) = app.authenticate(&headers) {
         return json_response::reject(&error.into(), permit);
     }
-    let mut out = response_buffer();
-    out.extend_from_slice(b"{\"object\":\"list\",\"data\":[");
     // A model may be served in several versions. List it once, with the longest context length
     // among them.
     let mut models = app.backend.models();
@@ -46,6 +46,18 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
             adapter,
         })
     });
+    if headers.contains_key(anthropic::VERSION_HEADER) {
+        let data: Vec<_> = entries.map(|entry| anthropic_model(&entry)).collect();
+        let list = json!({
+            "first_id": data.first().map(|model| &model["id"]),
+            "last_id": data.last().map(|model| &model["id"]),
+            "has_more": false,
+            "data": data,
+        });
+        return json_response::ok(list.to_string().into(), permit);
+    }
+    let mut out = response_buffer();
+    out.extend_from_slice(b"{\"object\":\"list\",\"data\":[");
     write_comma_separated(&mut out, entries, |out, entry| write_model(out, &entry));
     out.extend_from_slice(b"]}");
     json_response::ok(out.freeze(), permit)
@@ -64,6 +76,9 @@ pub(crate) async fn retrieve(
         return json_response::reject(&error.into(), permit);
     }
     match find_model(&app, name) {
+        Ok(entry) if headers.contains_key(anthropic::VERSION_HEADER) => {
+            json_response::ok(anthropic_model(&entry).to_string().into(), permit)
+        }
         Ok(entry) => {
             let mut out = response_buffer();
             write_model(&mut out, &entry);
@@ -83,6 +98,18 @@ fn find_model(app: &AppState, name: String) -> Result<ModelEntry, RequestError> 
             card: app.model_card(&name)?,
             adapter: None,
         },
+    })
+}
+
+fn anthropic_model(ModelEntry { card, adapter }: &ModelEntry) -> Value {
+    let id = adapter.as_deref().unwrap_or(card.id.as_str());
+    json!({
+        "type": "model",
+        "id": id,
+        "display_name": id,
+        "created_at": "1970-01-01T00:00:00Z",
+        "lifecycle": "active",
+        "max_input_tokens": card.context_length,
     })
 }
 

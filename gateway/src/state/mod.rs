@@ -119,7 +119,7 @@ pub(crate) fn unix_time_secs() -> u64 {
 }
 
 impl AppState {
-    /// Resolves the bearer token to a caller. Without configured keys, every request is anonymous.
+    /// Resolves the API key to a caller. Without configured keys, every request is anonymous.
     pub(crate) fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, HttpError> {
         let keys = self.config.api_keys.load();
         if keys.is_empty() {
@@ -129,6 +129,7 @@ impl AppState {
             .get(AUTHORIZATION)
             .map(HeaderValue::as_bytes)
             .and_then(bearer_token)
+            .or_else(|| headers.get("x-api-key").map(HeaderValue::as_bytes))
             .unwrap_or(b"");
         // Compare every key in full to avoid a timing side channel.
         let mut matched = None;

@@ -83,6 +83,17 @@ impl TestResponse {
             .collect()
     }
 
+    /// Parses SSE events that are named after their `type`.
+    pub(super) fn named_events(&self) -> Vec<Value> {
+        let parse = |event: &str| {
+            let (name, data) = event.split_once("\ndata: ").expect(event);
+            let data: Value = serde_json::from_str(data).expect(event);
+            assert_eq!(name.strip_prefix("event: "), data["type"].as_str());
+            data
+        };
+        self.text().split_terminator("\n\n").map(parse).collect()
+    }
+
     /// The text of each choice of a chat stream, and its finish reasons.
     pub(super) fn streamed_choices(&self, choices: usize) -> Vec<(String, Vec<String>)> {
         let mut outputs = vec![(String::new(), Vec::new()); choices];
@@ -169,7 +180,7 @@ impl TestGateway {
     }
 }
 
-fn with_fields(mut body: Value, extra: Value) -> String {
+pub(super) fn with_fields(mut body: Value, extra: Value) -> String {
     for (key, value) in extra.as_object().expect("an object") {
         body[key] = value.clone();
     }

@@ -1,6 +1,7 @@
 //! HTTP-level tests against a mock backend.
 
 mod adapters;
+mod anthropic;
 mod api;
 mod batches;
 mod browsers;
@@ -12,6 +13,7 @@ mod malformed;
 mod metrics;
 mod model_versions;
 mod request_body;
+mod responses;
 mod routing_headers;
 mod streaming;
 mod tenant_isolation;

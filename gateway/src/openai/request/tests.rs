@@ -35,6 +35,7 @@ fn parses_every_supported_field() {
     let expected = CommonParams {
         model: "m".into(),
         max_tokens: Some(TokenLimit {
+            clamp: false,
             tokens: 7,
             param: "max_completion_tokens",
         }),
@@ -93,6 +94,7 @@ fn token_limit_is_positive_and_max_completion_tokens_takes_precedence() {
     assert_eq!(
         both.params.max_tokens,
         Some(TokenLimit {
+            clamp: false,
             tokens: 9,
             param: "max_completion_tokens"
         })

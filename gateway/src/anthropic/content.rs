@@ -1,0 +1,136 @@
+//! Translates the system prompt, messages and content blocks of a Messages request.
+
+use serde_json::{Value, json};
+
+use crate::openai::field_reader::FieldReader;
+use crate::translate::chat_builder::{ChatBuilder, Role, text_part};
+use crate::translate::{Result, take_objects, take_parts};
+
+/// Claude Code starts its system prompt with this line. The line varies between requests, so it
+/// would defeat prefix caching.
+const BILLING_PREFIX: &str = "x-anthropic-billing-header:";
+
+pub(super) fn translate_conversation(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result {
+    for mut block in take_parts(fields, "system")?.unwrap_or_default() {
+        block.take("type");
+        let mut text = block.required("text", FieldReader::string)?;
+        if text.starts_with(BILLING_PREFIX) {
+            text.drain(..text.find('\n').map_or(text.len(), |end| end + 1));
+        }
+        chat.add_part(Role::System, text_part(text), "system");
+        block.finish(&[])?;
+    }
+    let messages = take_objects(fields, "messages")?;
+    if messages.is_empty() {
+        return Err(fields.invalid("messages", "must contain at least one message"));
+    }
+    for mut message in messages {
+        let role = match message.required("role", FieldReader::string)?.as_str() {
+            "user" => Role::User,
+            "assistant" => Role::Assistant,
+            "system" => Role::System,
+            _ => return Err(message.invalid("role", "must be one of user, assistant, system")),
+        };
+        for block in message.required("content", take_parts)? {
+            translate_block(block, role, message.path(), chat)?;
+        }
+        message.finish(&[])?;
+    }
+    Ok(())
+}
+
+fn translate_block(
+    mut block: FieldReader,
+    role: Role,
+    source: &str,
+    chat: &mut ChatBuilder,
+) -> Result {
+    let kind = block.required("type", FieldReader::string)?;
+    match (role, kind.as_str()) {
+        (Role::Assistant, "thinking") => {
+            block.take("signature");
+            chat.add_reasoning(block.required("thinking", FieldReader::string)?, source);
+        }
+        (Role::Assistant, "redacted_thinking") => {}
+        (Role::Assistant, "tool_use") => {
+            let id = block.required("id", FieldReader::bounded_string)?;
+            let name = block.required("name", FieldReader::bounded_string)?;
+            let input = block.required("input", FieldReader::object)?.into_unread();
+            let function = json!({"name": name, "arguments": Value::Object(input).to_string()});
+            chat.add_tool_call(&id, function, source);
+        }
+        (Role::User, "tool_result") => {
+            let id = block.required("tool_use_id", FieldReader::bounded_string)?;
+            let mut parts = Vec::new();
+            // Chat templates have no error flag.
+            if block.boolean("is_error")? == Some(true) {
+                parts.push(text_part("Error:".into()));
+            }
+            translate_nested_content(&mut block, &mut parts)?;
+            chat.add_tool_result(id, parts, source);
+        }
+        _ => {
+            let mut parts = Vec::new();
+            translate_content(&kind, &mut block, &mut parts)?;
+            for part in parts {
+                chat.add_part(role, part, source);
+            }
+        }
+    }
+    block.finish(&[])
+}
+
+/// Appends the content parts of a block that holds text or media.
+fn translate_content(kind: &str, block: &mut FieldReader, parts: &mut Vec<Value>) -> Result {
+    match kind {
+        "text" => parts.push(text_part(block.required("text", FieldReader::string)?)),
+        "tool_reference" => {
+            parts.push(text_part(block.required("tool_name", FieldReader::string)?))
+        }
+        "image" => {
+            let url = image_url(block.required("source", FieldReader::object)?)?;
+            parts.push(json!({"type": "image_url", "image_url": {"url": url}}));
+        }
+        "search_result" => {
+            parts.extend(block.string("title")?.map(text_part));
+            parts.extend(block.string("source")?.map(text_part));
+            translate_nested_content(block, parts)?;
+        }
+        "document" => {
+            parts.extend(block.string("title")?.map(text_part));
+            parts.extend(block.string("context")?.map(text_part));
+            let mut source = block.required("source", FieldReader::object)?;
+            match source.required("type", FieldReader::string)?.as_str() {
+                "text" => parts.push(text_part(source.required("data", FieldReader::string)?)),
+                "content" => translate_nested_content(&mut source, parts)?,
+                _ => return Err(source.invalid("type", "must be \"text\" or \"content\"")),
+            }
+        }
+        _ => {
+            let rule = format!("\"{kind:.64}\" is not supported here; send text or an image");
+            return Err(block.invalid("type", rule));
+        }
+    }
+    Ok(())
+}
+
+fn translate_nested_content(parent: &mut FieldReader, parts: &mut Vec<Value>) -> Result {
+    for mut block in take_parts(parent, "content")?.unwrap_or_default() {
+        let kind = block.required("type", FieldReader::string)?;
+        translate_content(&kind, &mut block, parts)?;
+        block.finish(&[])?;
+    }
+    Ok(())
+}
+
+fn image_url(mut source: FieldReader) -> Result<String> {
+    match source.required("type", FieldReader::string)?.as_str() {
+        "url" => source.required("url", FieldReader::string),
+        "base64" => {
+            let media_type = source.required("media_type", FieldReader::bounded_string)?;
+            let data = source.required("data", FieldReader::string)?;
+            Ok(format!("data:{media_type};base64,{data}"))
+        }
+        _ => Err(source.invalid("type", "must be \"base64\" or \"url\"")),
+    }
+}

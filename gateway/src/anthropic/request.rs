@@ -1,0 +1,114 @@
+//! Translates a Messages request to Chat Completions.
+
+use serde_json::json;
+
+use super::content;
+use super::encoder::MessagesAdapter;
+use crate::RequestLimits;
+use crate::openai::field_reader::FieldReader;
+use crate::openai::json_parser::ValueBudget;
+use crate::translate::chat_builder::ChatBuilder;
+use crate::translate::{Result, Translation, reject_field, take_objects};
+
+pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translation> {
+    let mut fields = FieldReader::parse(body, &ValueBudget::new(limits.max_json_values))?;
+    for field in ["mcp_servers", "container"] {
+        reject_field(&mut fields, field, "; run tools in the client")?;
+    }
+    // Chat Completions has these fields too, with other values.
+    fields.take("service_tier");
+    fields.take("metadata");
+    let mut chat = ChatBuilder::default();
+    content::translate_conversation(&mut fields, &mut chat)?;
+    if chat.ends_with_assistant_text() {
+        chat.set("continue_final_message", true, "messages");
+        chat.set("add_generation_prompt", false, "messages");
+    }
+    let max_tokens = fields.peek("max_tokens").as_u64();
+    chat.set_from("stop", &mut fields, "stop_sequences");
+    for tool in take_objects(&mut fields, "tools")? {
+        translate_tool(tool, &mut chat)?;
+    }
+    if let Some(choice) = fields.object("tool_choice")? {
+        translate_tool_choice(choice, &mut chat)?;
+    }
+    translate_thinking(&mut fields, &mut chat)?;
+    translate_output_config(&mut fields, &mut chat)?;
+    let (body, paths) = chat.finish(fields)?;
+    Ok(Translation {
+        body,
+        paths,
+        adapter: Box::new(MessagesAdapter { max_tokens }),
+        adapter_bytes: 0,
+    })
+}
+
+fn translate_tool(mut tool: FieldReader, chat: &mut ChatBuilder) -> Result {
+    if tool.string("type")?.is_some_and(|kind| kind != "custom") {
+        let rule = "must be \"custom\": this server has no built-in tools";
+        return Err(tool.invalid("type", rule));
+    }
+    let function = json!({
+        "name": tool.take("name"),
+        "description": tool.take("description"),
+        "parameters": tool.take("input_schema"),
+        "strict": tool.take("strict"),
+    });
+    let path = chat.add_tool(function, tool.path());
+    chat.paths
+        .insert(path + ".parameters", tool.field_path("input_schema"));
+    tool.finish(&[])
+}
+
+fn translate_tool_choice(mut choice: FieldReader, chat: &mut ChatBuilder) -> Result {
+    let translated = match choice.required("type", FieldReader::string)?.as_str() {
+        mode @ ("auto" | "none") => mode.into(),
+        "any" => "required".into(),
+        "tool" => json!({"type": "function", "function": {"name": choice.take("name")}}),
+        _ => return Err(choice.invalid("type", "must be one of auto, any, tool, none")),
+    };
+    chat.set_tool_choice(translated);
+    if choice.boolean("disable_parallel_tool_use")? == Some(true) {
+        chat.set("parallel_tool_calls", false, "tool_choice");
+    }
+    choice.finish(&[])
+}
+
+fn translate_thinking(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result {
+    const KWARGS: &str = "chat_template_kwargs";
+    let Some(mut thinking) = fields.object("thinking")? else {
+        return Ok(());
+    };
+    let enabled = match thinking.required("type", FieldReader::string)?.as_str() {
+        "enabled" | "adaptive" | "between_tools" => true,
+        "disabled" => false,
+        _ => return Err(thinking.invalid("type", "must be one of enabled, adaptive, disabled")),
+    };
+    let kwargs = fields.object(KWARGS)?.map(FieldReader::into_unread);
+    let mut kwargs = kwargs.unwrap_or_default();
+    // Qwen, GLM and Gemma templates read the first name; DeepSeek, Kimi and Granite the second.
+    for name in ["enable_thinking", "thinking"] {
+        kwargs.entry(name).or_insert(enabled.into());
+    }
+    chat.set(KWARGS, kwargs, KWARGS);
+    thinking.finish(&[])
+}
+
+fn translate_output_config(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result {
+    // `output_format` is the beta name of `output_config.format`.
+    let mut format = fields.object("output_format")?;
+    if let Some(mut config) = fields.object("output_config")? {
+        chat.set_from("reasoning_effort", &mut config, "effort");
+        format = config.object("format")?.or(format);
+        config.finish(&[])?;
+    }
+    let Some(mut format) = format else {
+        return Ok(());
+    };
+    if format.required("type", FieldReader::string)? != "json_schema" {
+        return Err(format.invalid("type", "must be \"json_schema\""));
+    }
+    let json_schema = json!({"name": "output", "schema": format.take("schema"), "strict": true});
+    chat.set_json_schema(json_schema, format.path());
+    format.finish(&[])
+}

@@ -1,0 +1,215 @@
+//! Translates a Responses request to Chat Completions.
+//!
+//! Translation takes two steps, between which the caller fetches the stored items that the request
+//! refers to.
+
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use serde_json::{Value, json};
+
+use super::encoder::{ResponseContext, ResponseTarget};
+use super::input::translate_item;
+use super::tools::ToolTable;
+use crate::RequestLimits;
+use crate::openai::field_reader::{FieldReader, type_error};
+use crate::openai::json_parser::{ValueBudget, heap_bytes};
+use crate::openai::validate::{ValidationError, invalid_value};
+use crate::response_store::ItemLog;
+use crate::translate::chat_builder::{ChatBuilder, Role, text_part};
+use crate::translate::object_writer::to_json;
+use crate::translate::{Result, Translation, reject_field};
+
+pub(crate) const PREVIOUS_RESPONSE_ID: &str = "previous_response_id";
+
+const UNSUPPORTED_FIELDS: [(&str, &str); 5] = [
+    ("background", "; use `stream`"),
+    ("conversation", "; use `previous_response_id`"),
+    ("prompt", "; use `instructions`"),
+    ("messages", " on this endpoint; use `input`"),
+    ("moderation", ""),
+];
+
+/// A reference to a previous response or to one item.
+pub(crate) struct Reference {
+    /// The request field that holds the reference.
+    pub(crate) param: String,
+    pub(crate) id: String,
+    /// The referenced items in JSON Lines format, once fetched.
+    pub(crate) items: Vec<u8>,
+}
+
+enum Input {
+    Item { index: usize, item: Value },
+    Reference(Reference),
+}
+
+/// A parsed request whose references may still be unresolved.
+pub(crate) struct ResponsesRequest {
+    pub(crate) store: bool,
+    pub(crate) heap_bytes: usize,
+    fields: FieldReader,
+    inputs: Vec<Input>,
+    /// Shared by the body and the stored items.
+    budget: ValueBudget,
+}
+
+impl ResponsesRequest {
+    pub(crate) fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self> {
+        let budget = ValueBudget::new(limits.max_json_values);
+        let root = Value::Object(FieldReader::parse(body, &budget)?.into_unread());
+        let heap_bytes = heap_bytes(&root);
+        let mut fields = FieldReader::new("", root)?;
+        for (field, hint) in UNSUPPORTED_FIELDS {
+            reject_field(&mut fields, field, hint)?;
+        }
+        let reference = |param, id: &str| {
+            Input::Reference(Reference {
+                param,
+                id: id.to_owned(),
+                items: Vec::new(),
+            })
+        };
+        let mut inputs = Vec::new();
+        if let Some(id) = fields.peek(PREVIOUS_RESPONSE_ID).as_str() {
+            inputs.push(reference(PREVIOUS_RESPONSE_ID.to_owned(), id));
+        }
+        let items = match fields.take("input") {
+            None if inputs.is_empty() => return Err(ValidationError::Missing("input".into())),
+            None => Vec::new(),
+            Some(Value::String(text)) => vec![json!({"role": "user", "content": text})],
+            Some(Value::Array(items)) => items,
+            Some(other) => return Err(type_error("input", "a string or a list", &other)),
+        };
+        let max = limits.max_messages;
+        if items.len() > max {
+            let rule = format!("may contain at most {max} items (--max-messages)");
+            return Err(invalid_value("input", rule));
+        }
+        for (index, item) in items.into_iter().enumerate() {
+            let is_untyped = item["type"].is_null() && item["role"].is_null();
+            inputs.push(match item["id"].as_str() {
+                Some(id) if is_untyped || item["type"] == "item_reference" => {
+                    reference(format!("input[{index}]"), id)
+                }
+                _ => Input::Item { index, item },
+            });
+        }
+        Ok(Self {
+            store: fields.boolean("store")?.unwrap_or(true),
+            heap_bytes,
+            fields,
+            inputs,
+            budget,
+        })
+    }
+
+    pub(crate) fn references_mut(&mut self) -> Vec<&mut Reference> {
+        let references = self.inputs.iter_mut().filter_map(|input| match input {
+            Input::Reference(reference) => Some(reference),
+            Input::Item { .. } => None,
+        });
+        references.collect()
+    }
+
+    pub(crate) fn translate(self, target: ResponseTarget) -> Result<Translation> {
+        let mut fields = self.fields;
+        let echoed_fields = echoed_fields(&fields);
+        let reasoning_as_summary = fields.peek("reasoning")["summary"].is_string();
+        let mut chat = ChatBuilder::default();
+        chat.paths.insert("messages", "input");
+        let mut tools = ToolTable::default();
+        tools.add_all(&mut fields, &mut chat)?;
+        if let Some(text) = fields.string("instructions")? {
+            chat.add_part(Role::System, text_part(text), "instructions");
+        }
+        let mut input_items = ItemLog::default();
+        let mut add_item = |path: &str, item: Value| {
+            if target.store.is_some() {
+                input_items.push(&to_json(&item));
+            }
+            translate_item(FieldReader::new(path, item)?, &mut tools, &mut chat)
+        };
+        for input in self.inputs {
+            match input {
+                Input::Item { index, item } => add_item(&format!("input[{index}]"), item)?,
+                Input::Reference(Reference { param, items, .. }) => {
+                    for line in String::from_utf8_lossy(&items).lines() {
+                        let item = self.budget.parse_nested(&param, line)?;
+                        add_item(&param, item.unwrap_or_default())?;
+                    }
+                }
+            }
+        }
+        if let Some(choice) = fields.take("tool_choice") {
+            chat.set_tool_choice(tools.translate_choice(choice)?);
+        }
+        translate_params(&mut fields, &mut chat)?;
+        let (body, paths) = chat.finish(fields)?;
+        let context = ResponseContext {
+            target,
+            echoed_fields,
+            input_items,
+            tools,
+            reasoning_as_summary,
+        };
+        Ok(Translation {
+            body,
+            paths,
+            adapter_bytes: context.memory_bytes(),
+            adapter: Box::new(Arc::new(context)),
+        })
+    }
+}
+
+/// Serializes the request fields that the response object repeats.
+fn echoed_fields(fields: &FieldReader) -> Vec<(&'static str, BytesMut)> {
+    let defaults = [
+        ("instructions", "null"),
+        ("max_output_tokens", "null"),
+        ("metadata", "{}"),
+        ("parallel_tool_calls", "true"),
+        (PREVIOUS_RESPONSE_ID, "null"),
+        ("prompt_cache_key", "null"),
+        ("reasoning", "null"),
+        ("temperature", "null"),
+        ("text", r#"{"format":{"type":"text"}}"#),
+        ("tool_choice", r#""auto""#),
+        ("tools", "[]"),
+        ("top_logprobs", "0"),
+        ("top_p", "null"),
+        ("user", "null"),
+    ];
+    let echo = |(field, default): (&'static str, &str)| match fields.peek(field) {
+        Value::Null => (field, default.into()),
+        value => (field, to_json(value)),
+    };
+    defaults.map(echo).into()
+}
+
+fn translate_params(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result {
+    fields.string(PREVIOUS_RESPONSE_ID)?;
+    fields.object("metadata")?;
+    chat.set_from("max_tokens", fields, "max_output_tokens");
+    if let Some(mut reasoning) = fields.object("reasoning")? {
+        chat.set_from("reasoning_effort", &mut reasoning, "effort");
+        reasoning.string("summary")?;
+        reasoning.finish(&[])?;
+    }
+    let include = fields.list("include")?.unwrap_or_default();
+    if include.contains(&json!("message.output_text.logprobs")) {
+        chat.set("logprobs", true, "include");
+    } else {
+        fields.take("top_logprobs");
+    }
+    let Some(mut text) = fields.object("text")? else {
+        return Ok(());
+    };
+    if let Some(mut format) = text.object("format")? {
+        match format.required("type", FieldReader::string)?.as_str() {
+            "json_schema" => chat.set_json_schema(format.into_unread().into(), "text.format"),
+            kind => chat.set("response_format", json!({"type": kind}), "text.format"),
+        }
+    }
+    text.finish(&[])
+}

@@ -1,0 +1,85 @@
+//! `POST /v1/messages` and `POST /v1/messages/count_tokens`.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::Response;
+use bytes::Bytes;
+use hyper::Request;
+use serde_json::json;
+
+use super::dispatch::{self, ApiRequest, ReceivedRequest};
+use super::translated;
+use crate::admission::AdmissionPermit;
+use crate::anthropic;
+use crate::error::RequestError;
+use crate::http::json_response;
+use crate::metrics::Route;
+use crate::openai::request::ChatRequest;
+use crate::state::{AppState, RequestContext};
+use crate::translate::Translation;
+
+pub(crate) async fn create(
+    State(app): State<Arc<AppState>>,
+    Extension(context): Extension<RequestContext>,
+    request: Request<Body>,
+) -> Response {
+    let mut permit = app.admission.begin_request(Route::Messages);
+    let result = app
+        .with_timeout(permit.arrived_at(), translate(&app, &mut permit, request))
+        .await;
+    match result {
+        Ok((received, translation)) => {
+            translated::generate(&app, &context, permit, received, translation).await
+        }
+        Err(error) => json_response::reject(&error, permit),
+    }
+}
+
+pub(crate) async fn count_tokens(app: State<Arc<AppState>>, request: Request<Body>) -> Response {
+    let mut permit = app.admission.begin_request(Route::CountTokens);
+    let arrived_at = permit.arrived_at();
+    let translating = translate(&app, &mut permit, request);
+    let (mut received, translation) = match app.with_timeout(arrived_at, translating).await {
+        Ok(translated) => translated,
+        Err(error) => return json_response::reject(&error, permit),
+    };
+    received.body = translation.body;
+    let counting = count(&app, &mut permit, received);
+    let response = match app.with_timeout(arrived_at, counting).await {
+        Ok(document) => json_response::ok(document, permit),
+        Err(error) => json_response::reject(&error, permit),
+    };
+    translated::with_client_field_names(response, &translation.paths)
+}
+
+async fn translate(
+    app: &AppState,
+    permit: &mut AdmissionPermit,
+    request: Request<Body>,
+) -> Result<(ReceivedRequest, Translation), RequestError> {
+    let received = ReceivedRequest::receive(app, permit, request).await?;
+    let limits = app.config.limits.request;
+    let body = received.body.clone();
+    let bytes = body.len();
+    let job = move || anthropic::request::translate(&body, &limits);
+    Ok((received, app.pool.run(permit.tenant(), bytes, job).await??))
+}
+
+async fn count(
+    app: &AppState,
+    permit: &mut AdmissionPermit,
+    mut received: ReceivedRequest,
+) -> Result<Bytes, RequestError> {
+    let mut request: ChatRequest = dispatch::parse(app, permit, received.body).await?;
+    let params = &mut request.params;
+    params.cache_salt = received.caller.cache_salt(params.cache_salt.as_deref());
+    params.max_tokens = None;
+    let model = dispatch::resolve_model(app, &params.model, &mut received.routing).await?;
+    let card = app.model_card(model.as_str())?;
+    let job = request.preprocess(app, permit, card).await?;
+    let tokens: usize = job.specs.iter().map(|spec| spec.prompt.len()).sum();
+    Ok(json!({"input_tokens": tokens}).to_string().into())
+}
