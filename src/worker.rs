@@ -57,6 +57,7 @@ impl TextModel {
         let id = ModelId::new(name).map_err(|error| LoadError::Options(error.to_string()))?;
         let base = SimulatedModel::load(&ModelOptions {
             path: None,
+            overrides: Default::default(),
             served_name: Some(id),
             kv_bytes: KV_CACHE_BYTES,
             max_num_seqs: MAX_NUM_SEQS,

@@ -57,10 +57,7 @@ impl TestModel {
         let bundle = TokenizerBundle {
             tokenizer_json: "x".repeat(200_000),
             chat_template: None,
-            bos_token: None,
-            eos_token: None,
-            add_bos: false,
-            sampling_defaults: Default::default(),
+            ..Default::default()
         };
         let parts = SeedParts {
             model: "test",

@@ -165,6 +165,12 @@ pub struct Config {
     pub http: Option<SocketAddr>,
     /// Model to load. Always set for embedded workers.
     pub model: Option<ModelSource>,
+    /// Replaces the model's tokenizer.
+    pub tokenizer: Option<ModelSource>,
+    /// Jinja source that replaces the model's chat templates.
+    pub chat_template: Option<String>,
+    /// Limits the model's context length, in tokens.
+    pub max_model_len: Option<u32>,
     /// Hugging Face Hub options. `None` if no cache directory can be determined.
     pub hub: Option<HubOptions>,
     /// Model name exposed by the API. `None` derives it from the model.
@@ -304,8 +310,11 @@ impl Config {
             advertise: parser.advertise()?,
             http: parser.http()?.unwrap_or(gateway_http),
             model: parser
-                .model()?
+                .model("model")?
                 .or_else(|| embedded.then(|| ModelSource::resolve(DEFAULT_MODEL))),
+            tokenizer: parser.model("tokenizer")?,
+            chat_template: parser.chat_template()?,
+            max_model_len: parser.max_model_len()?,
             hub: hub::resolve_options(
                 parser.hub_endpoint()?,
                 parser.path("download-dir")?,
@@ -402,7 +411,8 @@ impl Config {
             return invalid("--fault requires --engine simulated");
         }
         if self.roles.worker && self.engine != EngineKind::Simulated {
-            self.check_model()?;
+            self.check_source("model", self.model.as_ref())?;
+            self.check_source("tokenizer", self.tokenizer.as_ref())?;
         }
         Ok(self)
     }
@@ -421,15 +431,15 @@ impl Config {
         )
     }
 
-    fn check_model(&self) -> Result<(), ConfigError> {
+    fn check_source(&self, name: &str, source: Option<&ModelSource>) -> Result<(), ConfigError> {
         let invalid = |text: String| Err(ConfigError::Invalid(text));
-        match &self.model {
+        match source {
             Some(ModelSource::Path(path)) if !path.exists() => invalid(format!(
-                "model: {} does not exist; expected a .gguf file, a directory or a Hugging Face model ID (ORG/NAME)",
+                "{name}: {} does not exist; expected a file, a directory or a Hugging Face model ID (ORG/NAME)",
                 path.display()
             )),
             Some(ModelSource::Hub(model)) if self.hub.is_none() => invalid(format!(
-                "model: no cache directory for {model}; set HOME or HF_HOME, or pass --download-dir DIR"
+                "{name}: no cache directory for {model}; set HOME or HF_HOME, or pass --download-dir DIR"
             )),
             _ => Ok(()),
         }

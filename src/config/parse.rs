@@ -148,10 +148,29 @@ impl SettingsParser<'_> {
         }
     }
 
-    pub(super) fn model(&self) -> Result<Option<ModelSource>> {
-        match self.value("model") {
-            Some(value) if value.text.trim().is_empty() => Err(self.invalid("model")),
+    pub(super) fn model(&self, name: &'static str) -> Result<Option<ModelSource>> {
+        match self.value(name) {
+            Some(value) if value.text.trim().is_empty() => Err(self.invalid(name)),
             value => Ok(value.map(|value| ModelSource::resolve(&value.text))),
+        }
+    }
+
+    /// Returns the source of `--chat-template`, which is a file or the template itself.
+    pub(super) fn chat_template(&self) -> Result<Option<String>> {
+        let read = |text: &String| match std::fs::read_to_string(text) {
+            Ok(source) => Ok(source),
+            Err(_) if text.contains("{{") || text.contains("{%") => Ok(text.clone()),
+            Err(_) => Err(self.invalid("chat-template")),
+        };
+        self.value("chat-template")
+            .map(|value| read(&value.text))
+            .transpose()
+    }
+
+    pub(super) fn max_model_len(&self) -> Result<Option<u32>> {
+        match self.parse_optional("max-model-len")? {
+            Some(length) if !(2..=1 << 24).contains(&length) => Err(self.invalid("max-model-len")),
+            length => Ok(length),
         }
     }
 

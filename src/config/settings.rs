@@ -120,6 +120,15 @@ settings! {
         "served-model-name" "NAME" default "<the remote engine's name, else derived from --model>"
             "Model name exposed by the API"
             "1 to 256 bytes, no control characters, no leading or trailing spaces";
+        "tokenizer" "TOKENIZER" default "<the model's>"
+            "Tokenizer that replaces the model's on this worker: a tokenizer.json, tiktoken, Tekken, SentencePiece or GGUF file, a directory or a Hugging Face ID"
+            "a path to a file or a directory, or ORG/NAME or ORG/NAME@REVISION on the hub";
+        "chat-template" "FILE|TEMPLATE" default "<the model's>"
+            "Jinja chat template that replaces the model's on this worker"
+            "a path to a readable file, or a template in one line";
+        "max-model-len" "N" default "<the remote engine's, else the model's>"
+            "Maximum prompt plus output tokens on this worker; cannot exceed the engine's limit"
+            "an integer from 2 to 16777216";
         "hub-endpoint" "URL" default "<HF_ENDPOINT, else https://huggingface.co>"
             "URL of the Hugging Face Hub or a mirror; set HF_TOKEN for private models"
             "an address such as https://huggingface.co";

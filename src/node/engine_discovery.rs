@@ -52,7 +52,8 @@ pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadat
             .model_path
             .as_ref()
             .or(metadata.served_name.as_ref());
-        config.model = Some(locate_model(reported.map_or("", String::as_str))?);
+        let located = locate_model(reported.map_or("", String::as_str));
+        config.model = Some(located.or_else(|error| config.tokenizer.clone().ok_or(error))?);
     }
     // Some constraints depend on the engine kind.
     config

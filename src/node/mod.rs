@@ -78,6 +78,9 @@ pub enum StartError {
     /// The model failed to load.
     #[error("model: {0}")]
     Model(#[from] LoadError),
+    /// The chat template does not compile, or cannot render any conversation.
+    #[error("model: {0}; pass --chat-template FILE with a working template")]
+    ChatTemplate(starling_gateway::preprocess::PromptError),
     /// The model download failed.
     #[error("model: {0}")]
     Hub(#[from] HubError),

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use starling_backend_cpu::{CpuOptions, EmbeddedModel};
 use starling_backend_remote::{RemoteModel, ServerMetadata};
+use starling_engine::model_files::ModelOverrides;
 use starling_engine::simulated::SimulatedModel;
 use starling_engine::{IdentityOptions, LoadError, LoadedModel, ModelOptions, ProgressUpdate};
+use starling_gateway::preprocess::chat_template::ChatTemplate;
 use starling_hub::{DownloadScope, Hub};
 use starling_protocol::constraints::REVISION_LABEL;
 
@@ -54,6 +56,26 @@ pub(crate) async fn resolve_path(
     Ok(Some(download.await?))
 }
 
+/// Collects the settings that replace parts of the model, downloading `--tokenizer` if necessary.
+async fn resolve_overrides(config: &Config) -> Result<ModelOverrides, StartError> {
+    let tokenizer = match (&config.tokenizer, &config.hub) {
+        (Some(ModelSource::Path(path)), _) => Some(path.clone()),
+        (Some(ModelSource::Hub(repo)), Some(options)) => {
+            let hub = Hub::new(options.clone());
+            Some(
+                hub.snapshot_download(repo, DownloadScope::Metadata, &mut |_| {})
+                    .await?,
+            )
+        }
+        _ => None,
+    };
+    Ok(ModelOverrides {
+        tokenizer,
+        chat_template: config.chat_template.clone(),
+        max_model_len: config.max_model_len,
+    })
+}
+
 pub(crate) fn display_name(config: &Config) -> String {
     let name = match &config.model {
         Some(ModelSource::Hub(model)) => Some(model.to_string()),
@@ -70,6 +92,14 @@ pub(crate) async fn load(
     data_dir: &Path,
 ) -> Result<Option<Arc<dyn LoadedModel>>, StartError> {
     if !config.roles.worker {
+        if config.tokenizer.is_some()
+            || config.chat_template.is_some()
+            || config.max_model_len.is_some()
+        {
+            tracing::warn!(
+                "--tokenizer, --chat-template and --max-model-len have no effect on a node without workers; set them on the model's workers"
+            );
+        }
         return Ok(None);
     }
     let is_model_detected = config.remote_engine.is_some() && config.model.is_none();
@@ -97,6 +127,7 @@ async fn load_files(
     let (max_num_seqs, max_num_batched_tokens) = config.batch_limits();
     let options = ModelOptions {
         path,
+        overrides: resolve_overrides(config).await?,
         served_name: config.served_model_name.clone(),
         kv_bytes: config.kv_cache_bytes,
         max_num_seqs,
@@ -130,5 +161,6 @@ async fn load_files(
     };
     let loaded = tokio::task::spawn_blocking(load).await;
     let model = loaded.map_err(|error| StartError::Aborted(error.to_string()))??;
+    ChatTemplate::validate(model.bundle()).map_err(StartError::ChatTemplate)?;
     Ok(model)
 }

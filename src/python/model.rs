@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use starling_backend_remote::TextCodec;
 use starling_cluster::transport::stream::RpcError;
-use starling_engine::model_files::{ModelMetadata, read_metadata};
+use starling_engine::model_files::{ModelMetadata, ModelOverrides, read_metadata};
 use starling_engine::simulated::byte_level_metadata;
 use starling_engine::{Engine, KvIdentity, LoadedModel};
+use starling_gateway::preprocess::chat_template::ChatTemplate;
 use starling_hub::{DownloadScope, Hub, HubError};
 use starling_ids::ModelId;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
@@ -43,7 +44,7 @@ impl PythonModel {
         };
         let max_waiting = config.max_num_waiting_seqs;
         let load = move || {
-            let metadata = load_metadata(path)?;
+            let metadata = load_metadata(path, spec.context_length)?;
             let codec = TextCodec::new(&metadata.bundle, &metadata.eos_ids, metadata.vocab_size)
                 .map_err(tokenizer_error)?;
             let text_encoding = match spec.tokenizer {
@@ -101,9 +102,18 @@ async fn fetch_tokenizer(source: &str, config: &Config) -> Result<PathBuf, RpcEr
     }
 }
 
-fn load_metadata(path: Option<PathBuf>) -> Result<ModelMetadata, RpcError> {
+fn load_metadata(
+    path: Option<PathBuf>,
+    max_model_len: Option<u32>,
+) -> Result<ModelMetadata, RpcError> {
     if let Some(path) = path {
-        return read_metadata(&path).map_err(tokenizer_error);
+        let overrides = ModelOverrides {
+            max_model_len,
+            ..Default::default()
+        };
+        let metadata = read_metadata(&path, &overrides).map_err(tokenizer_error)?;
+        ChatTemplate::validate(&metadata.bundle).map_err(tokenizer_error)?;
+        return Ok(metadata);
     }
     let mut metadata = byte_level_metadata();
     metadata.bundle.chat_template = Some(JSON_CHAT_TEMPLATE.to_owned());

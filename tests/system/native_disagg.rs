@@ -26,6 +26,7 @@ struct Fixture {
 fn write_model(cluster: &Cluster) -> String {
     let options = ModelOptions {
         path: None,
+        overrides: Default::default(),
         served_name: None,
         kv_bytes: 1 << 20,
         max_num_seqs: 1,

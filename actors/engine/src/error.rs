@@ -119,6 +119,16 @@ pub enum LoadError {
         /// Description of the problem.
         reason: String,
     },
+    /// The tokenizer is missing or in an unsupported format.
+    #[error(
+        "{path}: cannot load the tokenizer: {reason}; pass --tokenizer with a directory or Hugging Face ID that has a supported tokenizer.json"
+    )]
+    Tokenizer {
+        /// The tokenizer file, or the directory that lacks one.
+        path: PathBuf,
+        /// Description of the problem.
+        reason: String,
+    },
     /// The model architecture is unsupported.
     #[error("{path}: architecture {architecture:?} is not supported; supported: llama")]
     Architecture {
@@ -138,6 +148,14 @@ impl LoadError {
         Self::Malformed {
             path: path.to_owned(),
             reason: reason.into(),
+        }
+    }
+
+    /// Returns a `map_err` adapter that builds a [`LoadError::Tokenizer`] for `path`.
+    pub fn tokenizer(path: &Path) -> impl FnOnce(String) -> Self {
+        move |reason| Self::Tokenizer {
+            path: path.to_owned(),
+            reason,
         }
     }
 

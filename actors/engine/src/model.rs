@@ -12,6 +12,7 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use crate::error::SubmitError;
 use crate::identity::IdentityOptions;
 use crate::interface::Engine;
+use crate::model_files::ModelOverrides;
 use crate::native_disagg::NativeDisaggSupport;
 
 /// Model location and per-engine limits.
@@ -19,6 +20,8 @@ use crate::native_disagg::NativeDisaggSupport;
 pub struct ModelOptions {
     /// A GGUF file or a Hugging Face directory. `None` is allowed only for the simulated engine.
     pub path: Option<PathBuf>,
+    /// Replacements for the tokenizer, chat template and context length in `path`.
+    pub overrides: ModelOverrides,
     /// Served model name. `None` derives it from the path.
     pub served_name: Option<ModelId>,
     /// KV cache size per engine in bytes.

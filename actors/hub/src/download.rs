@@ -59,8 +59,10 @@ pub(super) async fn download_file(
         fs::rename(&partial, &blob).map_err(io_error(&blob))?;
     }
     let link = fetch.snapshot().join(file);
-    fs::create_dir_all(fetch.snapshot()).map_err(io_error(&link))?;
-    match std::os::unix::fs::symlink(Path::new("../../blobs").join(&remote.digest), &link) {
+    fs::create_dir_all(link.with_file_name("")).map_err(io_error(&link))?;
+    let to_snapshot = "../".repeat(file.matches('/').count());
+    let target = format!("{to_snapshot}../../blobs/{}", remote.digest);
+    match std::os::unix::fs::symlink(target, &link) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(io_error(&link)(error)),
         _ => Ok(()),
     }

@@ -22,17 +22,31 @@ use thiserror::Error;
 pub use self::cache::{FileStatus, HubModel, HubModelError, RepoCache};
 use self::client::{HubClient, RemoteFile};
 
-/// Configuration and tokenizer files, in download order.
-const METADATA_FILES: [&str; 5] = [
-    "config.json",
-    "generation_config.json",
-    "tokenizer_config.json",
-    "chat_template.jinja",
-    "tokenizer.json",
+/// Configuration and tokenizer files, in download order. Only the first existing file of each
+/// group is downloaded.
+const METADATA_FILES: [&[&str]; 4] = [
+    CONFIG_FILES,
+    &["generation_config.json"],
+    &["tokenizer_config.json"],
+    TOKENIZER_FILES,
 ];
-/// A cached snapshot counts as complete even if this optional file was never looked up. Whichever
-/// tool downloaded `tokenizer_config.json` is assumed to have fetched it too if it exists.
-const TEMPLATE_FILE: &str = "chat_template.jinja";
+const CONFIG_FILES: &[&str] = &["config.json", "params.json"];
+const TOKENIZER_FILES: &[&str] = &[
+    "tokenizer.json",
+    "tekken.json",
+    "tiktoken.model",
+    "tokenizer.model",
+    "spiece.model",
+];
+/// A cached snapshot counts as complete even if these optional files were never looked up.
+/// Whichever tool downloaded the tokenizer is assumed to have fetched them too if they exist.
+const COMPANION_FILES: [&str; 5] = [
+    "chat_template.jinja",
+    "chat_template.json",
+    "additional_chat_templates/tool_use.jinja",
+    "special_tokens_map.json",
+    "added_tokens.json",
+];
 /// Lists the shards of a sharded checkpoint.
 const INDEX_FILE: &str = "model.safetensors.index.json";
 /// Weights of an unsharded checkpoint.
@@ -108,7 +122,7 @@ pub enum HubError {
         /// Requested model.
         model: HubModel,
         /// Name of the missing file.
-        file: &'static str,
+        file: String,
         /// Explains which formats are supported.
         hint: &'static str,
     },
@@ -243,22 +257,30 @@ impl Hub {
             commit,
         };
         download::write_atomic(&repo_cache.ref_path(model.revision()), &fetch.commit)?;
-        fetch.download_files(&METADATA_FILES, &mut |_| {}).await?;
-        fetch.require_file(
-            "config.json",
-            "the model must be in Hugging Face transformers format",
-        )?;
-        fetch.require_file("tokenizer.json", "only fast tokenizers are supported")?;
+        fetch.download_files(&COMPANION_FILES, &mut |_| {}).await?;
+        for group in METADATA_FILES {
+            fetch.download_first(group).await?;
+        }
+        // A tokenizer repository has no configuration, and a model's tokenizer may be elsewhere.
+        if scope == DownloadScope::Full || !has_any(repo_cache, &fetch.commit, TOKENIZER_FILES) {
+            fetch.require_file(
+                "config.json",
+                "the model must be in Hugging Face transformers format",
+            )?;
+        }
         if scope == DownloadScope::Full {
             fetch.download_files(&[INDEX_FILE], &mut |_| {}).await?;
             let files = weight_files(&fetch.snapshot())?;
             let files: Vec<_> = files.iter().map(String::as_str).collect();
             fetch.download_files(&files, on_progress).await?;
-            if !fetch.snapshot().join(INDEX_FILE).exists() {
-                fetch.require_file(
-                    WEIGHTS_FILE,
-                    "weights must be safetensors; for a GGUF file, pass its local path",
-                )?;
+            for file in files {
+                let hint = match file {
+                    WEIGHTS_FILE => {
+                        "weights must be safetensors; for a GGUF file, pass its local path"
+                    }
+                    _ => "the checkpoint is incomplete, so choose another revision",
+                };
+                fetch.require_file(file, hint)?;
             }
         }
         Ok(fetch.snapshot())
@@ -311,12 +333,27 @@ impl SnapshotDownload<'_> {
         Ok(())
     }
 
-    fn require_file(&self, file: &'static str, hint: &'static str) -> Result<(), HubError> {
+    /// Downloads the first of `alternatives` that exists, if any.
+    async fn download_first(&self, alternatives: &[&str]) -> Result<(), HubError> {
+        for file in alternatives {
+            self.download_files(&[file], &mut |_| {}).await?;
+            if self.snapshot().join(file).exists() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn require_file(&self, file: &str, hint: &'static str) -> Result<(), HubError> {
         if self.snapshot().join(file).exists() {
             return Ok(());
         }
         let model = self.client.model.clone();
-        Err(HubError::MissingFile { model, file, hint })
+        Err(HubError::MissingFile {
+            model,
+            file: file.to_owned(),
+            hint,
+        })
     }
 }
 
@@ -339,19 +376,31 @@ fn snapshot_status(repo_cache: &RepoCache, commit: &str, scope: DownloadScope) -
             .iter()
             .all(|file| has_status(file, FileStatus::Cached))
     };
-    if !has_status("config.json", FileStatus::Cached)
-        || !has_status("tokenizer.json", FileStatus::Cached)
-        || (scope == DownloadScope::Full && !has_weights())
-    {
-        return SnapshotStatus::Incomplete;
-    }
-    let is_resolved =
-        |file: &&str| **file == *TEMPLATE_FILE || !has_status(file, FileStatus::Unknown);
-    if METADATA_FILES.iter().all(is_resolved) {
+    let has_config = has_status("config.json", FileStatus::Cached);
+    let has_tokenizer = has_any(repo_cache, commit, TOKENIZER_FILES);
+    let has_required_files = match scope {
+        DownloadScope::Metadata => has_config || has_tokenizer,
+        DownloadScope::Full => has_config && has_weights(),
+    };
+    let is_resolved = |group: &[&str]| {
+        let preferred = group
+            .iter()
+            .find(|file| !has_status(file, FileStatus::Absent));
+        preferred.is_none_or(|file| has_status(file, FileStatus::Cached))
+    };
+    if has_required_files && METADATA_FILES.into_iter().all(is_resolved) {
         SnapshotStatus::Complete
-    } else {
+    } else if has_required_files && has_tokenizer && has_any(repo_cache, commit, CONFIG_FILES) {
         SnapshotStatus::Usable
+    } else {
+        SnapshotStatus::Incomplete
     }
+}
+
+fn has_any(repo_cache: &RepoCache, commit: &str, files: &[&str]) -> bool {
+    files
+        .iter()
+        .any(|file| repo_cache.file_status(commit, file) == FileStatus::Cached)
 }
 
 /// Returns the shards listed in the index, or the single weight file if there is no index.

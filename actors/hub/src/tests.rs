@@ -399,6 +399,49 @@ async fn downloads_shards_listed_in_index() {
 }
 
 #[tokio::test]
+async fn missing_shard_fails_every_download() {
+    let mut repo = mock_repo();
+    let index = r#"{"weight_map": {"a": "m-1.safetensors", "b": "m-2.safetensors"}}"#;
+    repo.files.insert(INDEX_FILE.to_owned(), index.into());
+    repo.files.insert("m-1.safetensors".to_owned(), vec![1; 10]);
+    let server = MockHub::new(repo).await;
+    for _ in 0..2 {
+        let error = server.get(DownloadScope::Full).await.unwrap_err();
+        assert!(
+            error.to_string().contains("has no m-2.safetensors"),
+            "{error}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn downloads_the_preferred_tokenizer_and_its_companions() {
+    let names = [
+        "tekken.json",
+        "tokenizer.model",
+        "chat_template.json",
+        "tool_use.jinja",
+    ];
+    let server = MockHub::new(MockRepo {
+        files: names.map(|name| (name.to_owned(), name.into())).into(),
+        ..MockRepo::default()
+    })
+    .await;
+    let snapshot = server.get(DownloadScope::Metadata).await.unwrap();
+    for file in [
+        "tekken.json",
+        "chat_template.json",
+        "additional_chat_templates/tool_use.jinja",
+    ] {
+        assert!(snapshot.join(file).exists(), "{file}");
+    }
+    assert!(!snapshot.join("tokenizer.model").exists());
+    server.take_requests();
+    server.get(DownloadScope::Metadata).await.unwrap();
+    assert_eq!(server.take_requests(), [""; 0]);
+}
+
+#[tokio::test]
 async fn concurrent_downloads_fetch_weights_once() {
     let server = MockHub::new(mock_repo()).await;
     let (one, two) = tokio::join!(
@@ -453,11 +496,7 @@ async fn http_errors_have_actionable_messages() {
 
 #[tokio::test]
 async fn missing_required_file_is_reported() {
-    for (file, expected) in [
-        (WEIGHTS_FILE, "GGUF"),
-        ("tokenizer.json", "fast tokenizers"),
-        ("config.json", "config.json"),
-    ] {
+    for (file, expected) in [(WEIGHTS_FILE, "GGUF"), ("config.json", "config.json")] {
         let mut repo = mock_repo();
         repo.files.remove(file);
         let error = MockHub::new(repo)

@@ -4,24 +4,24 @@
 //! `strftime_now` and a `tojson` that matches `json.dumps`. Templates can access only their
 //! arguments.
 
+mod jinja2;
+mod message_format;
+mod python_methods;
+
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use itertools::Itertools;
-use minijinja::syntax::SyntaxConfig;
-use minijinja::value::{Kwargs, Serde};
-use minijinja::{Environment, Error, ErrorKind, State, Value, context};
+use minijinja::value::Serde;
+use minijinja::{Environment, Error, ErrorKind, Value, context};
 use serde_json::json;
+use starling_protocol::tokenizer::TokenizerBundle;
 
-use super::python_compat::{JsonStyle, json_dumps, python_str, strftime};
+use self::message_format::MessageFormat;
 use super::{Conversation, PromptEnd, PromptError};
 use crate::Limits;
 
-const TEMPLATE_NAME: &str = "chat";
-
-/// Widest indentation that `tojson` writes. MiniJinja's instruction budget cannot bound this,
-/// because it is charged only after a filter has allocated its result.
-const MAX_INDENT: usize = 16;
+const DEFAULT_TEMPLATE: &str = "default";
+const TOOL_TEMPLATE: &str = "tool_use";
 
 /// Bounds on one rendering.
 #[derive(Debug, Clone, Copy)]
@@ -66,13 +66,20 @@ impl io::Write for BoundedOutput {
     }
 }
 
-/// A compiled chat template.
+/// One template of an environment.
+#[derive(Debug)]
+struct NamedTemplate {
+    name: &'static str,
+    format: MessageFormat,
+}
+
+/// A model's compiled chat templates.
 #[derive(Debug)]
 pub struct ChatTemplate {
     environment: Environment<'static>,
-    bos_token: Option<String>,
-    eos_token: Option<String>,
-    supports_developer_role: bool,
+    default: NamedTemplate,
+    /// Replaces `default` for conversations with tools.
+    tool_use: Option<NamedTemplate>,
     max_output_bytes: usize,
     has_hit_limit: AtomicBool,
 }
@@ -85,45 +92,121 @@ impl ChatTemplate {
         eos_token: Option<&str>,
         limits: TemplateLimits,
     ) -> Result<Self, PromptError> {
-        let mut environment = Environment::new();
-        environment.set_fuel(Some(limits.fuel));
-        // Debug mode copies the conversation into every error.
-        environment.set_debug(false);
-        let syntax = SyntaxConfig::builder()
-            .trim_blocks(true)
-            .lstrip_blocks(true)
-            .build();
-        environment.set_syntax(syntax.map_err(PromptError::invalid_template)?);
-        environment
-            .set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
-        environment.set_formatter(|out, _state, value| match value.as_str() {
-            Some(text) => Ok(out.write_str(text)?),
-            None => Ok(out.write_str(&python_str(value))?),
-        });
-        environment.add_filter("tojson", tojson);
-        environment.add_function("raise_exception", raise_exception);
-        environment.add_function("strftime_now", strftime_now);
-        environment
-            .add_template_owned(TEMPLATE_NAME, without_generation_tags(source))
-            .map_err(PromptError::invalid_template)?;
-        Ok(Self {
-            environment,
+        let bundle = TokenizerBundle {
             bos_token: bos_token.map(str::to_owned),
             eos_token: eos_token.map(str::to_owned),
-            supports_developer_role: source.contains("developer"),
-            max_output_bytes: limits.output_bytes,
-            has_hit_limit: AtomicBool::new(false),
-        })
+            ..TokenizerBundle::default()
+        };
+        Self::compile(source, &bundle, limits)
     }
 
-    /// Whether the template mentions the `developer` role.
-    pub fn supports_developer_role(&self) -> bool {
-        self.supports_developer_role
+    /// Compiles a model's templates, if it has any.
+    pub fn from_bundle(
+        bundle: &TokenizerBundle,
+        limits: TemplateLimits,
+    ) -> Result<Option<Self>, PromptError> {
+        let source = bundle.chat_template.as_ref();
+        source
+            .map(|source| Self::compile(source, bundle, limits))
+            .transpose()
+    }
+
+    /// Checks that a model's templates compile and accept a simple conversation. A model without a
+    /// template passes.
+    pub fn validate(bundle: &TokenizerBundle) -> Result<(), PromptError> {
+        let Some(template) = Self::from_bundle(bundle, TemplateLimits::default())? else {
+            return Ok(());
+        };
+        let render = |roles: &[&str]| {
+            let messages = roles
+                .iter()
+                .map(|role| json!({"role": role, "content": "Hello"}));
+            let conversation = Conversation {
+                messages: messages.collect(),
+                ..Conversation::default()
+            };
+            template.render(&conversation, 0)
+        };
+        match render(&["system", "user"]).or_else(|_| render(&["user"])) {
+            Err(PromptError::Rejected(reason)) => Err(PromptError::invalid_template(reason)),
+            // Each gateway has its own limits.
+            _ => Ok(()),
+        }
+    }
+
+    fn compile(
+        source: &str,
+        bundle: &TokenizerBundle,
+        limits: TemplateLimits,
+    ) -> Result<Self, PromptError> {
+        let mut environment = jinja2::environment().map_err(PromptError::invalid_template)?;
+        environment.set_fuel(Some(limits.fuel));
+        for (name, text) in bundle.token_variables() {
+            environment.add_global(name.to_owned(), text);
+        }
+        let mut compiled = Self {
+            environment,
+            default: NamedTemplate {
+                name: DEFAULT_TEMPLATE,
+                format: MessageFormat::default(),
+            },
+            tool_use: None,
+            max_output_bytes: limits.output_bytes,
+            has_hit_limit: AtomicBool::new(false),
+        };
+        compiled.default = compiled.add_template(DEFAULT_TEMPLATE, source)?;
+        if let Some(source) = &bundle.tool_chat_template {
+            compiled.tool_use = Some(compiled.add_template(TOOL_TEMPLATE, source)?);
+        }
+        Ok(compiled)
+    }
+
+    fn add_template(
+        &mut self,
+        name: &'static str,
+        source: &str,
+    ) -> Result<NamedTemplate, PromptError> {
+        self.environment
+            .add_template_owned(name, jinja2::translate(source))
+            .map_err(PromptError::invalid_template)?;
+        let format = MessageFormat::detect(source, |format, messages| {
+            let probe = Conversation {
+                messages,
+                ..Conversation::default()
+            };
+            self.render_named(name, format, &probe, 0).ok()
+        });
+        Ok(NamedTemplate { name, format })
+    }
+
+    fn select(&self, conversation: &Conversation) -> &NamedTemplate {
+        match &self.tool_use {
+            Some(template) if !conversation.tools.is_empty() => template,
+            _ => &self.default,
+        }
+    }
+
+    /// Converts `developer` messages to a form that the template renders.
+    pub fn adapt_roles(&self, conversation: &mut Conversation) {
+        self.select(conversation)
+            .format
+            .adapt_roles(&mut conversation.messages);
     }
 
     /// Renders a conversation. `unix_s` is the time that `strftime_now` formats, in UTC.
     pub fn render(&self, conversation: &Conversation, unix_s: i64) -> Result<String, PromptError> {
-        let template = self.environment.get_template(TEMPLATE_NAME);
+        let template = self.select(conversation);
+        self.render_named(template.name, &template.format, conversation, unix_s)
+    }
+
+    fn render_named(
+        &self,
+        name: &str,
+        format: &MessageFormat,
+        conversation: &Conversation,
+        unix_s: i64,
+    ) -> Result<String, PromptError> {
+        let template = self.environment.get_template(name);
         let template = template.map_err(PromptError::invalid_template)?;
         let Conversation {
             messages,
@@ -132,10 +215,8 @@ impl ChatTemplate {
             end,
         } = conversation;
         let context = context! {
-            messages => Value::from(Serde(messages)),
+            messages => Value::from_iter(messages.iter().map(|message| format.to_value(message))),
             add_generation_prompt => *end == PromptEnd::GenerationPrompt,
-            bos_token => self.bos_token.as_deref().unwrap_or(""),
-            eos_token => self.eos_token.as_deref().unwrap_or(""),
             tools => if tools.is_empty() { Value::from(()) } else { Value::from(Serde(tools)) },
             documents => Value::from(Serde(&template_kwargs["documents"])),
             unix_s_now => unix_s,
@@ -174,58 +255,6 @@ fn error_message(error: &Error) -> String {
         || error.kind().to_string(),
         |detail| format!("{detail:.1000}"),
     )
-}
-
-fn raise_exception(message: String) -> Result<Value, Error> {
-    Err(Error::new(ErrorKind::InvalidOperation, message))
-}
-
-fn strftime_now(state: &State, format: String) -> String {
-    let now = state
-        .lookup("unix_s_now")
-        .and_then(|value| i64::try_from(value).ok());
-    strftime(now.unwrap_or(0), &format)
-}
-
-fn tojson(value: Value, indent: Option<usize>, kwargs: Kwargs) -> Result<Value, Error> {
-    let indent = kwargs.get::<Option<usize>>("indent")?.or(indent);
-    let style = JsonStyle {
-        indent: indent.map(|indent| indent.min(MAX_INDENT)),
-        sort_keys: kwargs.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
-        ensure_ascii: kwargs.get::<Option<bool>>("ensure_ascii")?.unwrap_or(false),
-        separators: kwargs
-            .get::<Option<Vec<String>>>("separators")?
-            .and_then(|pair| pair.into_iter().next_tuple()),
-    };
-    kwargs.assert_all_used()?;
-    Ok(Value::from_safe_string(json_dumps(&value, &style)))
-}
-
-/// Replaces the training-only `{% generation %}` blocks with `{% if true %}`.
-fn without_generation_tags(source: &str) -> String {
-    if !source.contains("generation") {
-        return source.to_owned();
-    }
-    let mut out = String::with_capacity(source.len());
-    let mut rest = source;
-    while let Some(start) = rest.find("{%") {
-        let Some(len) = rest[start..].find("%}") else {
-            break;
-        };
-        let tag = &rest[start + 2..start + len];
-        let inner = tag.trim_matches(['-', '+', ' ', '\n', '\t']);
-        let replacement = match inner {
-            "generation" => tag.replace(inner, "if true"),
-            "endgeneration" => tag.replace(inner, "endif"),
-            _ => tag.to_owned(),
-        };
-        out.push_str(&rest[..start + 2]);
-        out.push_str(&replacement);
-        out.push_str("%}");
-        rest = &rest[start + len + 2..];
-    }
-    out.push_str(rest);
-    out
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@ use itertools::Itertools;
 use minijinja::Value;
 use minijinja::value::ValueKind;
 
+use super::special_tokens::is_placeholder;
+
 /// Options of Hugging Face's `tojson` filter.
 #[derive(Debug, Clone, Default)]
 pub struct JsonStyle {
@@ -28,7 +30,7 @@ impl JsonStyle {
     fn write(&self, value: &Value, level: usize, out: &mut String) {
         match value.kind() {
             ValueKind::None | ValueKind::Undefined => out.push_str("null"),
-            ValueKind::Bool | ValueKind::Number => out.push_str(&value.to_string().to_lowercase()),
+            ValueKind::Bool | ValueKind::Number => out.push_str(&python_str(value).to_lowercase()),
             ValueKind::Map => {
                 let mut keys: Vec<Value> =
                     value.try_iter().map(Iterator::collect).unwrap_or_default();
@@ -98,7 +100,9 @@ impl JsonStyle {
                 '\t' => out.push_str("\\t"),
                 '\u{8}' => out.push_str("\\b"),
                 '\u{c}' => out.push_str("\\f"),
-                c if u32::from(c) < 0x20 || (self.ensure_ascii && !c.is_ascii()) => {
+                c if u32::from(c) < 0x20
+                    || (self.ensure_ascii && c > '~' && !is_placeholder(c)) =>
+                {
                     for unit in c.encode_utf16(&mut [0; 2]) {
                         out.push_str(&format!("\\u{unit:04x}"));
                     }
@@ -113,12 +117,28 @@ impl JsonStyle {
 /// Python's `str(value)`, which uses `repr` inside lists and dicts.
 pub fn python_str(value: &Value) -> String {
     match value.kind() {
-        ValueKind::Undefined => String::new(),
-        ValueKind::None => "None".into(),
-        ValueKind::Bool => if value.is_true() { "True" } else { "False" }.into(),
-        ValueKind::Map | ValueKind::Seq => repr(value),
+        ValueKind::Number if !value.is_integer() => float_repr(value),
+        ValueKind::Map | ValueKind::Seq | ValueKind::Iterable => repr(value),
         _ => value.to_string(),
     }
+}
+
+/// Rust's `Debug` switches to exponents where Python does, but writes `1e-5` for `1e-05`.
+fn float_repr(value: &Value) -> String {
+    let text = format!("{value:?}");
+    match text
+        .split_once('e')
+        .map(|(mantissa, exponent)| (mantissa, exponent.parse::<i32>()))
+    {
+        Some((mantissa, Ok(exponent))) => format!("{mantissa}e{exponent:+03}"),
+        _ => text,
+    }
+}
+
+/// Python's `str.isprintable`. `escape_debug` uses the same definition, except for the first
+/// character of a string.
+fn is_printable(c: char) -> bool {
+    matches!(c, ' '..='~') || c.is_alphanumeric() || format!(" {c}").escape_debug().count() == 2
 }
 
 fn repr(value: &Value) -> String {
@@ -139,7 +159,12 @@ fn repr(value: &Value) -> String {
                     '\r' => out.push_str("\\r"),
                     '\t' => out.push_str("\\t"),
                     c if c == quote => out.extend(['\\', c]),
-                    c => out.push(c),
+                    c if is_printable(c) || is_placeholder(c) => out.push(c),
+                    c => out.push_str(&match u32::from(c) {
+                        code @ ..=0xff => format!("\\x{code:02x}"),
+                        code @ ..=0xffff => format!("\\u{code:04x}"),
+                        code => format!("\\U{code:08x}"),
+                    }),
                 }
             }
             out.push(quote);
@@ -152,7 +177,13 @@ fn repr(value: &Value) -> String {
             };
             format!("{{{}}}", items().map(pair).join(", "))
         }
-        ValueKind::Seq => format!("[{}]", items().map(|item| repr(&item)).join(", ")),
+        ValueKind::Seq if value.is_tuple() => {
+            let comma = if value.len() == Some(1) { "," } else { "" };
+            format!("({}{comma})", items().map(|item| repr(&item)).join(", "))
+        }
+        ValueKind::Seq | ValueKind::Iterable => {
+            format!("[{}]", items().map(|item| repr(&item)).join(", "))
+        }
         _ => python_str(value),
     }
 }
@@ -214,7 +245,15 @@ pub fn strftime(unix_s: i64, format: &str) -> String {
             Some('p') => out.push_str(if hour < 12 { "AM" } else { "PM" }),
             Some('F') => out.push_str(&format!("{year}-{month:02}-{day:02}")),
             Some('j') => out.push_str(&format!("{:03}", days - days_from_civil(year, 1, 1) + 1)),
-            Some('Z') => out.push_str("UTC"),
+            Some('e') => out.push_str(&format!("{day:2}")),
+            Some('T') => out.push_str(&strftime(unix_s, "%H:%M:%S")),
+            Some('-') => {
+                let padded = strftime(unix_s, &format!("%{}", chars.next().unwrap_or('%')));
+                let number = padded.trim().parse::<u32>();
+                out.push_str(&number.map_or(padded, |number| number.to_string()));
+            }
+            // `transformers` formats a time without a zone.
+            Some('Z' | 'z') => {}
             Some('%') => out.push('%'),
             Some(other) => out.extend(['%', other]),
             None => out.push('%'),
@@ -260,6 +299,7 @@ mod tests {
             strftime(leap_day, "%A %B %y %I:%M:%S %p %j %F %q %%"),
             "Thursday February 24 01:05:09 PM 060 2024-02-29 %q %"
         );
+        assert_eq!(strftime(0, "%-d|%e|%-H|%T%Z"), "1| 1|0|00:00:00");
         assert_eq!(strftime(-1, "%F %H"), "1969-12-31 23");
         for days in (-200_000..200_000).step_by(97) {
             let (year, month, day) = civil_from_days(days);

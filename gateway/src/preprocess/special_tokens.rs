@@ -17,6 +17,11 @@ use super::PromptError;
 /// Unicode Supplementary Private Use Area-A.
 const PLACEHOLDER_RANGE: std::ops::Range<u32> = 0xF_0000..0xF_FFFE;
 
+/// Whether `c` may stand for an escaped special token, which a template must not rewrite.
+pub(super) fn is_placeholder(c: char) -> bool {
+    PLACEHOLDER_RANGE.contains(&u32::from(c))
+}
+
 /// An entry of the tokenizer's `added_tokens`.
 #[derive(Debug, Clone)]
 pub struct AddedToken {
@@ -147,8 +152,7 @@ impl TokenEscaper {
         for value in texts.iter_mut().flat_map(|values| values.iter_mut()) {
             for_each_string(value, &mut |text| {
                 matcher.collect(text, &mut found_tokens);
-                let is_placeholder = |c: &char| PLACEHOLDER_RANGE.contains(&u32::from(*c));
-                used.extend(text.chars().filter(is_placeholder));
+                used.extend(text.chars().filter(|c| is_placeholder(*c)));
             });
         }
         let mut free = PLACEHOLDER_RANGE

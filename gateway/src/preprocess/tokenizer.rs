@@ -75,11 +75,11 @@ impl ModelTokenizer {
             id.ok_or_else(|| format!("BOS token {text:?} is not in the vocabulary"))
         });
         let bos = bos.transpose().map_err(PromptError::invalid_tokenizer)?;
-        let compile = |source: &String| {
-            ChatTemplate::new(source, bos_token, bundle.eos_token.as_deref(), limits)
-        };
-        let source = bundle.chat_template.as_ref();
-        let template = source.map(compile).transpose()?;
+        let source = bundle
+            .tool_chat_template
+            .as_ref()
+            .or(bundle.chat_template.as_ref());
+        let template = ChatTemplate::from_bundle(bundle, limits)?;
         Ok(Self {
             capabilities: template
                 .as_ref()
@@ -153,11 +153,7 @@ impl ModelTokenizer {
         let (Some(template), Some(capabilities)) = (&self.template, self.capabilities) else {
             return Err(PromptError::NoTemplate);
         };
-        for message in &mut conversation.messages {
-            if !template.supports_developer_role() && message["role"] == "developer" {
-                message["role"] = "system".into();
-            }
-        }
+        template.adapt_roles(&mut conversation);
         conversation.end.mark(&mut conversation.messages);
         capabilities.adapt(&mut conversation, format);
         let context = options.context_length;

@@ -72,6 +72,7 @@ impl LaunchPlan {
         plan.configure_address(command, resources.free_port)?;
         plan.configure_api_key(command, resources.runtime_dir);
         plan.configure_model(command);
+        plan.configure_preprocessing(command);
         plan.configure_reporting(command);
         plan.configure_events(command, resources.runtime_dir)?;
         plan.configure_connector(command, resources);
@@ -130,17 +131,34 @@ impl LaunchPlan {
         }
     }
 
+    /// Copies the engine's tokenizer and chat template, because gateways build the prompts.
+    fn configure_preprocessing(&mut self, command: &EngineCommand) {
+        let flags = &command.flags;
+        if let Some(tokenizer) = flags.value(&["tokenizer", "tokenizer-path"]) {
+            match flags.value(&["tokenizer-revision"]) {
+                Some(revision) if !tokenizer.starts_with(['/', '.']) => {
+                    self.set_default("tokenizer", format!("{tokenizer}@{revision}"))
+                }
+                _ => self.set_default("tokenizer", tokenizer),
+            }
+        }
+        let Some(template) = flags.value(&["chat-template", "chat-template-file"]) else {
+            return;
+        };
+        // SGLang and llama.cpp also accept the names of built-in formats, and SGLang a JSON file.
+        let is_jinja = command.protocol == EngineProtocol::Vllm
+            || flags.contains("chat-template-file")
+            || template.ends_with(".jinja")
+            || template.contains('{');
+        if is_jinja {
+            self.set_default("chat-template", template);
+        } else if !self.settings.contains_key("chat-template") {
+            self.warnings.push("the engine's --chat-template is not a Jinja template, so gateways cannot apply it; pass --chat-template FILE before `--`");
+        }
+    }
+
     /// Copies the properties that engines do not report over HTTP.
     fn configure_model(&mut self, command: &EngineCommand) {
-        let preprocessing = [
-            "tokenizer",
-            "tokenizer-path",
-            "chat-template",
-            "chat-template-file",
-        ];
-        if command.flags.value(&preprocessing).is_some() && !self.settings.contains_key("model") {
-            self.warnings.push("the engine's tokenizer and chat template flags have no effect, because gateways tokenize prompts; pass --model before `--` with a directory that has those files");
-        }
         if command.flags.values(&["served-model-name"]).count() > 1 {
             self.warnings.push("gateways serve the model under one name, so the aliases in the engine's --served-model-name have no effect; clients must use the name in /v1/models");
         }

@@ -119,8 +119,15 @@ fn disabled_publisher_is_not_subscribed_to() {
 }
 
 #[test]
-fn ineffective_chat_template_causes_a_warning() {
-    assert!(plan("vllm serve a/b --chat-template t.jinja").warnings[0].contains("--model"));
+fn tokenizer_and_jinja_template_are_copied_from_the_command() {
+    let settings = plan("vllm serve a/b --chat-template t.jinja --tokenizer c/d").settings;
+    assert_eq!(explicit(&settings, "chat-template"), Some("t.jinja"));
+    assert_eq!(explicit(&settings, "tokenizer"), Some("c/d"));
+}
+
+#[test]
+fn built_in_chat_template_causes_a_warning() {
+    assert!(plan("llama-server -m a.gguf --chat-template chatml").warnings[0].contains("Jinja"));
 }
 
 #[test]

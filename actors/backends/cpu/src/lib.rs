@@ -70,7 +70,7 @@ impl EmbeddedModel {
         let mut report = |stage, fraction| progress(ProgressUpdate { stage, fraction });
         report("reading", 0.0);
         let files = Checkpoint::list(&path)?;
-        let parsed = open(&path)?;
+        let parsed = open(&path, &options.overrides)?;
         let checkpoint = files.digest(
             options.identity.digest_cache.as_deref(),
             SystemTime::now(),
@@ -90,7 +90,7 @@ impl EmbeddedModel {
             .served_name
             .clone()
             .map_or_else(|| default_model_name(&path), Ok)?;
-        let bundle_digest = parsed.bundle.digest();
+        let bundle_digest = parsed.metadata.bundle.digest();
         let numerics = format!("embedded {NUMERICS_VERSION} {:?}", cpu.activations);
         let identity = KvIdentity {
             model: &id,
@@ -105,12 +105,12 @@ impl EmbeddedModel {
             id,
             architecture: "llama".to_owned(),
             checkpoint,
-            context_length: to_u32(parsed.config.context_length),
+            context_length: parsed.metadata.context_length,
             vocab_size: to_u32(parsed.config.vocab_size),
             block_size: to_u32(KV_BLOCK_SIZE),
             bundle_digest,
-            eos_ids: parsed.eos_ids,
             processing: Default::default(),
+            eos_ids: parsed.metadata.eos_ids,
         };
         tracing::info!(model = %card.id, kernels = kernels.name, threads = pool.num_threads(), "model loaded");
         let pool = ReplaceablePool::new(pool);
@@ -122,11 +122,11 @@ impl EmbeddedModel {
             activations: cpu.activations,
         });
         report("checking", 1.0);
-        let grammar_cache = Arc::new(GrammarCache::new(&parsed.bundle, &card));
+        let grammar_cache = Arc::new(GrammarCache::new(&parsed.metadata.bundle, &card));
         Ok(Self {
             model,
             card,
-            bundle: parsed.bundle,
+            bundle: parsed.metadata.bundle,
             grammar_cache,
             options: options.clone(),
         })

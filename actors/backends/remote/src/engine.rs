@@ -56,6 +56,8 @@ pub(crate) struct ConnectorParams {
 
 pub(crate) struct RemoteEngine {
     capabilities: Capabilities,
+    /// Caps the context length that the server reports.
+    max_model_len: u32,
     protocol: EngineProtocol,
     codec: Arc<TextCodec>,
     io: Result<IoThread, String>,
@@ -128,6 +130,7 @@ impl RemoteEngine {
             has_salted_prompts: model.has_salted_prompts.clone(),
             watchdog: ServerWatchdog::new(options.stall),
             probes: Vec::new(),
+            max_model_len: model.max_model_len.unwrap_or(u32::MAX),
             capabilities,
         }
     }
@@ -170,7 +173,8 @@ impl RemoteEngine {
             }
             IoEvent::Available(server_info) => {
                 let card = &mut self.capabilities.card;
-                card.context_length = server_info.context_length.unwrap_or(card.context_length);
+                let reported = server_info.context_length.unwrap_or(card.context_length);
+                card.context_length = reported.min(self.max_model_len);
                 card.checkpoint.clone_from(&server_info.checkpoint);
                 self.server_info = server_info;
                 self.unavailable_reason = None;

@@ -47,6 +47,7 @@ pub use options::{
 };
 pub use protocol::EngineProtocol;
 use starling_engine::identity::KvIdentity;
+use starling_engine::model_files::ModelOverrides;
 use starling_engine::native_disagg::NativeDisaggSupport;
 use starling_engine::{
     CacheIsolation, Engine, LoadError, LoadedModel, ModelOptions, ProgressUpdate, TransferSupport,
@@ -76,6 +77,8 @@ pub struct RemoteModel {
     card: ModelCard,
     bundle: TokenizerBundle,
     limits: EngineLimits,
+    /// Caps the context length that the server reports.
+    max_model_len: Option<u32>,
     /// Indexed by worker.
     ranks: Vec<RankConnection>,
     /// What the server reported at startup, without its model name if that is overridden.
@@ -108,10 +111,14 @@ impl RemoteModel {
                 server.protocol
             )));
         };
-        let metadata = model_files::read_metadata(path)?;
+        let overrides = ModelOverrides {
+            max_model_len: context_limit(options.overrides.max_model_len, reported.context_length),
+            ..options.overrides.clone()
+        };
+        let metadata = model_files::read_metadata(path, &overrides)?;
         let id = served_name(options, reported, path)?;
         let codec = TextCodec::new(&metadata.bundle, &metadata.eos_ids, metadata.vocab_size)
-            .map_err(|reason| LoadError::malformed(path, reason))?;
+            .map_err(LoadError::tokenizer(path))?;
         if server.protocol == EngineProtocol::OpenAi && !codec.supports_chunked_encoding() {
             return Err(LoadError::Options(format!(
                 "{}: --engine openai requires a tokenizer that round-trips text encoded in separate chunks",
@@ -139,7 +146,7 @@ impl RemoteModel {
         if options.served_name.is_some() {
             expected.served_name = None;
         }
-        let context_length = reported.context_length.unwrap_or(metadata.context_length);
+        let context_length = metadata.context_length;
         // Until the server reports its capacity, assume that every sequence fits at full length.
         let blocks = context_length
             .div_ceil(reported.block_size)
@@ -159,6 +166,7 @@ impl RemoteModel {
             },
             bundle: metadata.bundle,
             limits: options.limits(blocks),
+            max_model_len: options.overrides.max_model_len,
             ranks,
             expected,
             codec: Arc::new(codec),
@@ -167,6 +175,17 @@ impl RemoteModel {
             has_salted_prompts: Arc::default(),
         })
     }
+}
+
+/// Returns the smaller of `--max-model-len` and the server's context length.
+fn context_limit(configured: Option<u32>, reported: Option<u32>) -> Option<u32> {
+    if reported.is_some() && configured > reported {
+        tracing::warn!(
+            context_length = reported,
+            "--max-model-len exceeds the engine's context length, which applies instead"
+        );
+    }
+    configured.into_iter().chain(reported).min()
 }
 
 /// Returns `--served-model-name`, or else the server's name for the model.

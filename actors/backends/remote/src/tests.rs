@@ -31,6 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn options(path: Option<PathBuf>) -> ModelOptions {
     ModelOptions {
         path,
+        overrides: Default::default(),
         served_name: Some("ours".parse().expect("valid model name")),
         kv_bytes: 1 << 20,
         max_num_seqs: 4,

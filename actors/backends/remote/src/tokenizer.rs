@@ -27,10 +27,10 @@ impl TextCodec {
         eos_ids: &[TokenId],
         vocab_size: u32,
     ) -> Result<Self, String> {
-        let tokenizer: Tokenizer = bundle
+        let tokenizer = bundle
             .tokenizer_json
-            .parse()
-            .map_err(|error| format!("failed to load tokenizer: {error}"))?;
+            .parse::<Tokenizer>()
+            .map_err(|error| error.to_string())?;
         let bos = bundle
             .bos_token
             .as_deref()

@@ -1,140 +1,74 @@
-//! Reads the configuration, tokenizer and chat template of a Hugging Face model directory.
+//! Reads the configuration of a Hugging Face model directory.
 
-use std::fs;
 use std::path::Path;
 
-use itertools::Itertools;
 use serde_json::Value;
 use starling_ids::TokenId;
 use starling_protocol::sampling::SamplingDefaults;
-use starling_protocol::tokenizer::TokenizerBundle;
 
-use super::ModelMetadata;
+use super::json_file::read_optional_json;
 use crate::error::LoadError;
 
-fn read(path: &Path) -> Result<String, LoadError> {
-    fs::read_to_string(path).map_err(LoadError::io(path))
+/// JSON pointers to the language model's settings, which multimodal models nest.
+const TEXT_SECTIONS: [&str; 5] = [
+    "/text_config",
+    "/llm_config",
+    "/language_config",
+    "/thinker_config/text_config",
+    "",
+];
+const CONTEXT_LENGTH_KEYS: [&str; 6] = [
+    "max_position_embeddings",
+    "n_positions",
+    "max_seq_len",
+    "seq_length",
+    "max_sequence_length",
+    "model_max_length",
+];
+
+/// The architecture-independent part of a model's configuration. A file may omit any value that
+/// equals its architecture's default.
+#[derive(Debug, Default)]
+pub(super) struct ModelConfig {
+    pub(super) vocab_size: Option<u32>,
+    pub(super) context_length: Option<u32>,
+    pub(super) eos_ids: Vec<TokenId>,
+    pub(super) sampling_defaults: SamplingDefaults,
 }
 
-/// Reads and parses a JSON file.
-pub fn read_json(path: &Path) -> Result<Value, LoadError> {
-    serde_json::from_str(&read(path)?)
-        .map_err(|error| LoadError::malformed(path, format!("not JSON: {error}")))
-}
-
-/// Reads a JSON file, or returns `Null` if it does not exist.
-pub fn read_optional_json(path: &Path) -> Result<Value, LoadError> {
-    if path.exists() {
-        read_json(path)
-    } else {
-        Ok(Value::Null)
-    }
-}
-
-/// Reads the metadata of a model directory, which need not contain weights.
-pub(super) fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
-    let config_path = path.join("config.json");
-    let json = read_json(&config_path)?;
-    // Multimodal models nest these keys under `text_config`.
-    let read_u32 = |key: &str| {
-        let value = json[key]
-            .as_u64()
-            .or_else(|| json["text_config"][key].as_u64());
-        let value = value.and_then(|value| u32::try_from(value).ok());
-        value.ok_or_else(|| {
-            LoadError::malformed(
-                &config_path,
-                format!("{key} is missing or not an unsigned integer"),
-            )
-        })
+/// Reads `config.json`, or Mistral's `params.json`, and `generation_config.json`.
+pub(super) fn read_config(dir: &Path) -> Result<ModelConfig, LoadError> {
+    let config = match read_optional_json(&dir.join("config.json"))? {
+        Value::Null => read_optional_json(&dir.join("params.json"))?,
+        config => config,
     };
-    let vocab_size = read_u32("vocab_size")?;
-    let context_length = read_u32("max_position_embeddings")?;
-    let generation = read_optional_json(&path.join("generation_config.json"))?;
-    let bundle = read_bundle(path, &generation)?;
-    let mut eos_ids = eos_ids(&json, &generation);
-    if eos_ids.is_empty() {
-        eos_ids = self::eos_ids(&json["text_config"], &Value::Null);
-    }
-    Ok(ModelMetadata {
-        bundle,
-        eos_ids,
-        vocab_size,
-        context_length,
-    })
-}
-
-/// Reads a special token from `tokenizer_config.json`, where it is either a string or an object
-/// with a `content` field.
-fn token_text(value: &Value) -> Option<String> {
-    value
-        .as_str()
-        .or(value["content"].as_str())
-        .map(str::to_owned)
-}
-
-/// Reads the tokenizer and chat template in `path`. `generation` is the parsed
-/// `generation_config.json`.
-pub fn read_bundle(path: &Path, generation: &Value) -> Result<TokenizerBundle, LoadError> {
-    let tokenizer_path = path.join("tokenizer.json");
-    let tokenizer_json = read(&tokenizer_path)?;
-    let parsed: Value = serde_json::from_str(&tokenizer_json)
-        .map_err(|error| LoadError::malformed(&tokenizer_path, format!("not JSON: {error}")))?;
-    let settings = read_optional_json(&path.join("tokenizer_config.json"))?;
-    let template_path = path.join("chat_template.jinja");
-    let chat_template = if template_path.exists() {
-        Some(read(&template_path)?)
-    } else {
-        chat_template(&settings["chat_template"])
-    };
-    let bos_token = token_text(&settings["bos_token"]);
-    // Without `add_bos_token`, infer the setting from the post-processor.
-    let prepends_bos = || {
-        bos_token
-            .as_ref()
-            .is_some_and(|bos| prepends_token(&parsed["post_processor"], bos))
-    };
-    let add_bos = settings["add_bos_token"]
-        .as_bool()
-        .unwrap_or_else(prepends_bos);
-    Ok(TokenizerBundle {
-        tokenizer_json,
-        chat_template,
-        bos_token,
-        eos_token: token_text(&settings["eos_token"]),
-        add_bos,
-        sampling_defaults: SamplingDefaults::from_generation_config(generation),
-    })
-}
-
-/// Returns the only chat template, or the one named `default` if there are several.
-fn chat_template(value: &Value) -> Option<String> {
-    if let Some(text) = value.as_str() {
-        return Some(text.to_owned());
-    }
-    let named = value
-        .as_array()?
-        .iter()
-        .find(|entry| entry["name"] == "default")?;
-    named["template"].as_str().map(str::to_owned)
-}
-
-/// Returns whether a post-processor, or one nested in it, prepends `token` to a single input.
-fn prepends_token(processor: &Value, token: &str) -> bool {
-    let direct = processor["single"][0]["SpecialToken"]["id"] == token;
-    let nested = processor["processors"].as_array();
-    direct || nested.is_some_and(|parts| parts.iter().any(|part| prepends_token(part, token)))
-}
-
-/// Returns the union of `eos_token_id` in both files. Each value is an ID or a list of IDs.
-pub fn eos_ids(config: &Value, generation: &Value) -> Vec<TokenId> {
-    [config, generation]
+    let generation = read_optional_json(&dir.join("generation_config.json"))?;
+    let sections = || TEXT_SECTIONS.iter().filter_map(|path| config.pointer(path));
+    let number = |key: &str| sections().find_map(|section| as_u32(&section[key]));
+    let mut eos_ids: Vec<_> = [&config, &generation]
         .into_iter()
-        .flat_map(|file| match &file["eos_token_id"] {
-            Value::Array(ids) => ids.as_slice(),
-            id => std::slice::from_ref(id),
-        })
-        .filter_map(|id| TokenId::try_from(id.as_u64()?).ok())
-        .unique()
-        .collect()
+        .flat_map(read_eos_ids)
+        .collect();
+    if eos_ids.is_empty() {
+        eos_ids.extend(sections().flat_map(read_eos_ids));
+    }
+    Ok(ModelConfig {
+        vocab_size: number("vocab_size"),
+        context_length: CONTEXT_LENGTH_KEYS.into_iter().find_map(number),
+        eos_ids,
+        sampling_defaults: SamplingDefaults::from_generation_config(&generation),
+    })
+}
+
+/// Reads `eos_token_id`, which is an ID or a list of IDs.
+fn read_eos_ids(section: &Value) -> impl Iterator<Item = TokenId> {
+    let ids = match &section["eos_token_id"] {
+        Value::Array(ids) => ids.as_slice(),
+        id => std::slice::from_ref(id),
+    };
+    ids.iter().filter_map(as_u32)
+}
+
+fn as_u32(value: &Value) -> Option<u32> {
+    value.as_u64()?.try_into().ok()
 }

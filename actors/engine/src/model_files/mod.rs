@@ -2,18 +2,23 @@
 //! loading weights.
 
 pub mod gguf;
-pub mod gguf_tokenizer;
-pub mod huggingface;
+mod huggingface;
+pub mod json_file;
 pub mod tensor_type;
+#[cfg(test)]
+mod tests;
+mod tokenizer;
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use gguf::Gguf;
-use gguf_tokenizer::GgufTokenizer;
+use huggingface::ModelConfig;
+use itertools::Itertools;
 use memmap2::Mmap;
 use starling_ids::{ModelId, TokenId};
 use starling_protocol::tokenizer::TokenizerBundle;
+use tokenizer::LoadedTokenizer;
 
 use crate::error::LoadError;
 
@@ -38,24 +43,105 @@ pub struct ModelMetadata {
     pub context_length: u32,
 }
 
-/// Reads the metadata of a model of any architecture.
-pub fn read_metadata(path: &Path) -> Result<ModelMetadata, LoadError> {
-    if path.is_dir() {
-        return huggingface::read_metadata(path);
+/// Settings that take precedence over a model's files.
+#[derive(Debug, Clone, Default)]
+pub struct ModelOverrides {
+    /// A tokenizer file, a GGUF file, or a directory with a tokenizer.
+    pub tokenizer: Option<PathBuf>,
+    /// Jinja source that replaces all of the model's chat templates.
+    pub chat_template: Option<String>,
+    /// Maximum sequence length in tokens.
+    pub max_model_len: Option<u32>,
+}
+
+impl ModelMetadata {
+    /// Applies the chat template and the context length of `overrides`.
+    #[must_use]
+    pub(crate) fn with_overrides(mut self, overrides: &ModelOverrides) -> Self {
+        if let Some(source) = &overrides.chat_template {
+            self.bundle.chat_template = Some(source.clone());
+            self.bundle.tool_chat_template = None;
+        }
+        self.context_length = overrides.max_model_len.unwrap_or(self.context_length);
+        self
     }
-    let malformed = |reason| LoadError::malformed(path, reason);
-    let file = Gguf::parse(&map_file(path)?).map_err(malformed)?;
-    let tokenizer = GgufTokenizer::build(&file).map_err(malformed)?;
-    let key = format!("{}.context_length", file.architecture());
-    let context = file
-        .unsigned(&key)
-        .ok_or_else(|| malformed(format!("metadata {key:?} is missing")))?;
-    Ok(ModelMetadata {
-        bundle: tokenizer.bundle,
-        eos_ids: tokenizer.eos_ids,
-        vocab_size: u32::try_from(tokenizer.vocab_size).unwrap_or(u32::MAX),
-        context_length: u32::try_from(context).unwrap_or(u32::MAX),
-    })
+}
+
+/// Reads the metadata of a model of any architecture.
+///
+/// # Errors
+/// Returns [`LoadError::Tokenizer`] if the tokenizer is missing or unsupported, and
+/// [`LoadError::Options`] if the context length is unknown.
+pub fn read_metadata(path: &Path, overrides: &ModelOverrides) -> Result<ModelMetadata, LoadError> {
+    let custom = overrides.tokenizer.as_deref();
+    let (config, tokenizer) = if path.is_dir() {
+        let config = huggingface::read_config(path)?;
+        (config, read_tokenizer(custom.unwrap_or(path), path)?)
+    } else {
+        read_gguf(path, custom)?
+    };
+    let context_length = config
+        .context_length
+        .or(overrides.max_model_len)
+        .ok_or_else(|| {
+            LoadError::Options(format!(
+                "{}: the model's configuration has no context length; pass --max-model-len",
+                path.display()
+            ))
+        })?;
+    let metadata = ModelMetadata {
+        bundle: TokenizerBundle {
+            sampling_defaults: config.sampling_defaults,
+            ..tokenizer.bundle
+        },
+        eos_ids: config
+            .eos_ids
+            .into_iter()
+            .chain(tokenizer.eos_ids)
+            .unique()
+            .collect(),
+        vocab_size: config.vocab_size.unwrap_or(tokenizer.vocab_size),
+        context_length,
+    };
+    Ok(metadata.with_overrides(overrides))
+}
+
+fn read_tokenizer(path: &Path, model: &Path) -> Result<LoadedTokenizer, LoadError> {
+    if path.is_file()
+        && path
+            .extension()
+            .is_some_and(|extension| extension == "gguf")
+    {
+        read_gguf(path, None).map(|(_, tokenizer)| tokenizer)
+    } else {
+        tokenizer::load(path, model)
+    }
+}
+
+fn read_gguf(
+    path: &Path,
+    custom_tokenizer: Option<&Path>,
+) -> Result<(ModelConfig, LoadedTokenizer), LoadError> {
+    let file =
+        Gguf::parse(&map_file(path)?).map_err(|reason| LoadError::malformed(path, reason))?;
+    let tokenizer = match custom_tokenizer {
+        Some(custom) => {
+            let mut custom = read_tokenizer(custom, path)?;
+            tokenizer::gguf::complete_bundle(&file, &mut custom.bundle);
+            custom
+        }
+        None => tokenizer::gguf::convert(&file).map_err(LoadError::tokenizer(path))?,
+    };
+    let context_length = file.unsigned(&format!("{}.context_length", file.architecture()));
+    let config = ModelConfig {
+        vocab_size: file
+            .texts("tokenizer.ggml.tokens")
+            .map(|tokens| tokens.len() as u32),
+        context_length: context_length.and_then(|length| length.try_into().ok()),
+        eos_ids: tokenizer::gguf::declared_eos_ids(&file).collect(),
+        ..ModelConfig::default()
+    };
+    Ok((config, tokenizer))
 }
 
 /// Derives a model name: the Hub repository, or the file stem without its quantization suffix.
@@ -98,16 +184,4 @@ pub fn repo_from_snapshot(snapshot: &Path) -> Option<String> {
         .to_str()?
         .strip_prefix("models--")?;
     Some(name.replacen("--", "/", 1))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn repo_is_derived_from_snapshot_path() {
-        let snapshot = Path::new("cache/models--org--name/snapshots/0123");
-        assert_eq!(repo_from_snapshot(snapshot).as_deref(), Some("org/name"));
-        assert_eq!(repo_from_snapshot(Path::new("cache")), None);
-    }
 }

@@ -256,6 +256,7 @@ mod tests {
     fn faulty_engine() -> (FaultyEngine, FaultSwitch, SimulatedModel) {
         let served_name = Some(ModelId::new("faulty").expect("valid model name"));
         let options = ModelOptions {
+            overrides: Default::default(),
             served_name,
             ..super::super::tests::options()
         };

@@ -82,9 +82,10 @@ impl SimulatedModel {
         let timing = timing
             .validated()
             .map_err(|error| LoadError::Options(error.to_string()))?;
-        let metadata = match &options.path {
-            Some(path) => read_metadata(path)?,
-            None => byte_level_metadata(),
+        let overrides = &options.overrides;
+        let metadata = match options.path.as_ref().or(overrides.tokenizer.as_ref()) {
+            Some(path) => read_metadata(path, overrides)?,
+            None => byte_level_metadata().with_overrides(overrides),
         };
         let malformed = |reason| LoadError::Malformed {
             path: options.path.clone().unwrap_or_default(),

@@ -14,6 +14,7 @@ use crate::interface::{SequenceId, SequenceRequest};
 pub(crate) fn options() -> ModelOptions {
     ModelOptions {
         path: None,
+        overrides: Default::default(),
         served_name: None,
         kv_bytes: 8 << 20,
         max_num_seqs: 8,

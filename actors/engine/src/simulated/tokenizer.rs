@@ -46,10 +46,8 @@ pub(super) fn byte_level() -> TokenizerBundle {
     TokenizerBundle {
         tokenizer_json: tokenizer.to_string(),
         chat_template: Some(CHAT_TEMPLATE.to_owned()),
-        bos_token: None,
         eos_token: Some(END_TEXT.to_owned()),
-        add_bos: false,
-        sampling_defaults: Default::default(),
+        ..Default::default()
     }
 }
 

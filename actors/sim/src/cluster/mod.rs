@@ -404,6 +404,7 @@ fn build_catalog(config: &SimConfig, card: &ModelCard, workers: &[SimWorker]) ->
 fn model_options(config: &SimConfig) -> ModelOptions {
     ModelOptions {
         path: None,
+        overrides: Default::default(),
         served_name: None,
         kv_bytes: 0,
         max_num_seqs: config.max_num_seqs,

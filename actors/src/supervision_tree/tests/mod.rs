@@ -227,6 +227,7 @@ async fn next_ranked_router_replaces_departed_router() {
 fn simulated_model() -> Arc<dyn LoadedModel> {
     let options = ModelOptions {
         path: None,
+        overrides: Default::default(),
         served_name: Some(ModelId::new("test").expect("name")),
         kv_bytes: 64 << 20,
         max_num_seqs: 16,

@@ -351,6 +351,7 @@ async fn layout_conversion_preserves_real_model_output() {
         .expect("test model not found; run `make model`");
     let options = ModelOptions {
         path: Some(path),
+        overrides: Default::default(),
         served_name: None,
         kv_bytes: 128 << 20,
         max_num_seqs: 8,

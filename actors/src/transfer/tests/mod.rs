@@ -25,6 +25,7 @@ mod structured_output;
 fn simulated_model() -> Arc<dyn LoadedModel> {
     let options = ModelOptions {
         path: None,
+        overrides: Default::default(),
         served_name: None,
         kv_bytes: 64 << 20,
         max_num_seqs: 8,

@@ -32,6 +32,7 @@ const DISK_BYTES: u64 = 4_096 * 512;
 fn small_model() -> Arc<dyn LoadedModel> {
     let options = ModelOptions {
         path: None,
+        overrides: Default::default(),
         served_name: None,
         kv_bytes: 0,
         max_num_seqs: 4,

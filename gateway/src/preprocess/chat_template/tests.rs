@@ -117,3 +117,78 @@ fn golden_renderings_equal_the_reference() {
         }
     }
 }
+
+#[test]
+fn validation_rejects_only_templates_that_can_never_render() {
+    let validate = |source: &str| {
+        ChatTemplate::validate(&TokenizerBundle {
+            chat_template: Some(source.into()),
+            ..Default::default()
+        })
+    };
+    for broken in ["{% if %}", "{{ messages | unknown }}", "{{ a.b.c }}"] {
+        assert!(
+            matches!(validate(broken), Err(PromptError::Model { .. })),
+            "{broken}"
+        );
+    }
+    assert_eq!(
+        validate("{{ raise_exception('no') if messages[0].role == 'system' }}"),
+        Ok(())
+    );
+    assert_eq!(ChatTemplate::validate(&TokenizerBundle::default()), Ok(()));
+}
+
+#[test]
+fn tools_select_the_tool_use_template() {
+    let bundle = TokenizerBundle {
+        chat_template: Some("plain".into()),
+        tool_chat_template: Some("tools{{ pad_token }}".into()),
+        special_tokens: [("pad_token".into(), "<pad>".into())].into(),
+        ..Default::default()
+    };
+    let template = ChatTemplate::from_bundle(&bundle, Default::default())
+        .unwrap()
+        .unwrap();
+    let mut conversation = conversation(&[]);
+    assert_eq!(template.render(&conversation, NOW).unwrap(), "plain");
+    conversation.tools.push(json!({}));
+    assert_eq!(template.render(&conversation, NOW).unwrap(), "tools<pad>");
+}
+
+#[test]
+fn developer_message_is_merged_if_the_template_would_drop_it() {
+    let source = "{% for m in messages if loop_all or m == messages[0] or m.role == 'user' %}\
+        {{ m.role }}:{{ m.content }};{% endfor %}";
+    for (loop_all, expected) in [
+        ("true", "system:s;user:u;system:d;"),
+        ("false", "system:s\n\nd;user:u;"),
+    ] {
+        let source = source.replace("loop_all", loop_all);
+        let template = ChatTemplate::new(&source, None, None, Default::default()).unwrap();
+        let messages =
+            ["system", "user", "developer"].map(|role| json!({"role": role, "content": role[..1]}));
+        let mut conversation = conversation(&messages);
+        template.adapt_roles(&mut conversation);
+        assert_eq!(template.render(&conversation, NOW).unwrap(), expected);
+    }
+}
+
+#[test]
+fn reasoning_is_passed_under_the_name_that_the_template_reads() {
+    let messages = [json!({"role": "assistant", "content": "a", "reasoning_content": "r"})];
+    for field in ["reasoning_content", "reasoning", "thinking"] {
+        assert_eq!(
+            render(&format!("{{{{ messages[0].{field} }}}}"), &messages).unwrap(),
+            "r"
+        );
+    }
+}
+
+#[test]
+fn tool_call_keeps_its_content_if_the_template_rejects_content_with_reasoning() {
+    let source = "{% for m in messages %}{{ raise_exception('both') if m.content and m.thinking }}\
+        {{ m.content or m.thinking }}{% endfor %}";
+    let messages = ["a", ""].map(|content| json!({"role": "assistant", "content": content, "reasoning_content": "r", "tool_calls": []}));
+    assert_eq!(render(source, &messages).unwrap(), "ar");
+}

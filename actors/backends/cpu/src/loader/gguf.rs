@@ -5,9 +5,8 @@ use std::path::Path;
 use memmap2::Mmap;
 use starling_engine::LoadError;
 use starling_engine::model_files::gguf::Gguf;
-use starling_engine::model_files::gguf_tokenizer::GgufTokenizer;
-use starling_engine::model_files::map_file;
 use starling_engine::model_files::tensor_type::TensorType;
+use starling_engine::model_files::{ModelOverrides, map_file, read_metadata};
 
 use super::ParsedCheckpoint;
 use crate::llama_config::{LlamaConfig, RopeScaling, compute_inv_freq};
@@ -20,7 +19,7 @@ struct GgufModel {
     header: Gguf,
 }
 
-pub(super) fn open(path: &Path) -> Result<ParsedCheckpoint, LoadError> {
+pub(super) fn open(path: &Path, overrides: &ModelOverrides) -> Result<ParsedCheckpoint, LoadError> {
     let malformed = |reason| LoadError::malformed(path, reason);
     let map = map_file(path)?;
     let header = Gguf::parse(&map).map_err(malformed)?;
@@ -30,12 +29,13 @@ pub(super) fn open(path: &Path) -> Result<ParsedCheckpoint, LoadError> {
             architecture: header.architecture().to_owned(),
         });
     }
-    let tokenizer = GgufTokenizer::build(&header).map_err(malformed)?;
+    let metadata = read_metadata(path, overrides)?;
     let model = GgufModel { map, header };
     Ok(ParsedCheckpoint {
-        config: model.config(tokenizer.vocab_size).map_err(malformed)?,
-        bundle: tokenizer.bundle,
-        eos_ids: tokenizer.eos_ids,
+        config: model
+            .config(metadata.vocab_size as usize)
+            .map_err(malformed)?,
+        metadata,
         tensors: Box::new(model),
     })
 }

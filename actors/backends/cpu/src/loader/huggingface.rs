@@ -11,11 +11,9 @@ use memmap2::Mmap;
 use safetensors::{Dtype, SafeTensors};
 use serde_json::Value;
 use starling_engine::LoadError;
-use starling_engine::model_files::huggingface::{
-    eos_ids, read_bundle, read_json, read_optional_json,
-};
-use starling_engine::model_files::map_file;
+use starling_engine::model_files::json_file::read_json;
 use starling_engine::model_files::tensor_type::TensorType;
+use starling_engine::model_files::{ModelOverrides, map_file, read_metadata};
 
 use super::ParsedCheckpoint;
 use crate::llama_config::{LlamaConfig, RopeScaling, compute_inv_freq};
@@ -53,7 +51,7 @@ pub(super) fn read_config(path: &Path) -> Result<(Value, LlamaConfig), LoadError
     Ok((json, config))
 }
 
-pub(super) fn open(path: &Path) -> Result<ParsedCheckpoint, LoadError> {
+pub(super) fn open(path: &Path, overrides: &ModelOverrides) -> Result<ParsedCheckpoint, LoadError> {
     let (json, config) = read_config(path)?;
     let mut tensors = HfTensors {
         files: Vec::new(),
@@ -64,11 +62,9 @@ pub(super) fn open(path: &Path) -> Result<ParsedCheckpoint, LoadError> {
     for shard in shard_paths(path)? {
         tensors.add_shard(&shard)?;
     }
-    let generation = read_optional_json(&path.join("generation_config.json"))?;
     Ok(ParsedCheckpoint {
         config,
-        bundle: read_bundle(path, &generation)?,
-        eos_ids: eos_ids(&json, &generation),
+        metadata: read_metadata(path, overrides)?,
         tensors: Box::new(tensors),
     })
 }

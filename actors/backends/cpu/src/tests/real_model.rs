@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 use starling_engine::backend::{Backend, Batch, BatchItem};
-use starling_engine::model_files::gguf::Gguf;
-use starling_engine::model_files::gguf_tokenizer::GgufTokenizer;
+use starling_engine::model_files::{ModelOverrides, read_metadata};
 use starling_engine::{Engine, LoadedModel, ModelOptions, SequenceId, SequenceRequest};
 use starling_hub::RepoCache;
 use starling_ids::TokenId;
@@ -41,6 +40,7 @@ pub(super) fn model(threads: usize) -> EmbeddedModel {
 fn model_with(threads: usize, activations: ActivationPrecision) -> EmbeddedModel {
     let options = ModelOptions {
         path: Some(model_path()),
+        overrides: Default::default(),
         served_name: None,
         kv_bytes: 128 << 20,
         max_num_seqs: 32,
@@ -149,7 +149,13 @@ fn hf_and_gguf_tokenizers_match_llama_cpp() {
     let model = model(1);
     let tokenizer: Tokenizer = model.bundle().tokenizer_json.parse().unwrap();
     let file = tokenizer_gguf(&serde_json::from_str(&model.bundle().tokenizer_json).unwrap());
-    let from_gguf = GgufTokenizer::build(&Gguf::parse(&file).unwrap()).unwrap();
+    let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+    std::fs::write(&path, file).unwrap();
+    let overrides = ModelOverrides {
+        max_model_len: Some(64),
+        ..Default::default()
+    };
+    let from_gguf = read_metadata(&path, &overrides).unwrap();
     assert_eq!(from_gguf.vocab_size, 49_152);
     let from_gguf: Tokenizer = from_gguf.bundle.tokenizer_json.parse().unwrap();
     for case in cases {

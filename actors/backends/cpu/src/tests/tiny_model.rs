@@ -232,6 +232,7 @@ pub(super) fn load_with(
 ) -> Result<EmbeddedModel, LoadError> {
     let options = ModelOptions {
         path: Some(path),
+        overrides: Default::default(),
         served_name: None,
         kv_bytes: 1 << 20,
         max_num_seqs: 8,

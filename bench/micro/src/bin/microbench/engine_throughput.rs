@@ -145,6 +145,7 @@ fn options(arguments: &[String]) -> Result<(ModelOptions, CpuOptions), String> {
     };
     let options = ModelOptions {
         path: Some(parse_flag(arguments, "--model", model_path())?),
+        overrides: Default::default(),
         served_name: None,
         kv_bytes: 512 << 20,
         max_num_seqs: 32,

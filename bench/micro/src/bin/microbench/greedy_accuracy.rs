@@ -83,6 +83,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         .collect::<Result<Vec<GoldenCase>, _>>()?;
     let options = ModelOptions {
         path: Some(parse_flag(arguments, "--model", model_path())?),
+        overrides: Default::default(),
         served_name: None,
         kv_bytes: 128 << 20,
         max_num_seqs: 1,
