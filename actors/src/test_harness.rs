@@ -257,6 +257,7 @@ impl Engine for TestEngine {
                 cached_tokens: first.then_some(running.cached),
                 finish,
                 pass_through: None,
+                prompt_logprobs: Vec::new(),
             });
         }
         let finished: Vec<_> = output

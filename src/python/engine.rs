@@ -77,12 +77,19 @@ impl EngineContext {
         }
         let unsupported = [
             ("logprobs", request.logprobs.is_some()),
+            (
+                "prompt_logprobs",
+                request.sampling.prompt_logprobs.is_some(),
+            ),
             (STRUCTURED_OUTPUT_PARAM, request.structured_output.is_some()),
             // A generator would start over and repeat the output that the client already has.
             ("partial_outputs", request.resumed_tokens > 0),
         ];
-        match unsupported.into_iter().find(|(_, is_set)| *is_set) {
-            Some((param, _)) => Err(SubmitError::Unsupported {
+        let param = unsupported
+            .into_iter()
+            .find_map(|(param, is_set)| is_set.then_some(param));
+        match param.or_else(|| request.sampling.extra.find_unsupported(&[])) {
+            Some(param) => Err(SubmitError::Unsupported {
                 param,
                 engine: ENGINE_NAME,
             }),
@@ -276,6 +283,7 @@ impl Engine for PythonEngine {
                     cached_tokens: None,
                     finish,
                     pass_through: None,
+                    prompt_logprobs: Vec::new(),
                 });
             }
         }

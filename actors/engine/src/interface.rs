@@ -79,6 +79,8 @@ pub struct SequenceDelta {
     pub cached_tokens: Option<u32>,
     /// Finish reason, set only on the last delta.
     pub finish: Option<FinishReason>,
+    /// One entry per prompt token on the first delta, if [`SamplingParams::prompt_logprobs`] is set.
+    pub prompt_logprobs: Vec<SampledToken>,
     /// Replaces `tokens` for a pass-through request.
     pub pass_through: Option<Box<PassThroughOutput>>,
 }

@@ -183,6 +183,9 @@ pub struct GenerateFrame {
     pub cached_tokens: Option<u32>,
     /// Set on the choice's last frame. `Cancelled` and `Error` are sent as stream errors instead.
     pub finish: Option<FinishReason>,
+    /// One entry per prompt token, if requested; the first has no log-probability. Sent in the same
+    /// frame as the first output token, so that a failover neither repeats nor loses them.
+    pub prompt_logprobs: Vec<SampledToken>,
     /// Replaces `tokens` for a pass-through request.
     pub pass_through: Option<Box<PassThroughOutput>>,
 }
@@ -297,6 +300,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn largest_prompt_logprobs_fit_in_a_frame() {
+        let token = SampledToken {
+            id: u32::MAX,
+            logprob: Some(-1.0),
+            top: Vec::new(),
+        };
+        let bytes = rmp_serde::to_vec(&token).expect("encodes").len();
+        assert!(bytes * crate::sampling::MAX_PROMPT_LOGPROBS < 7 << 20);
+    }
+
+    #[test]
     fn decode_distinguishes_frames_from_migration_events() {
         let token = SampledToken {
             id: 7,
@@ -310,6 +324,7 @@ mod tests {
                 cached_tokens: Some(5),
                 finish: None,
                 pass_through: None,
+                prompt_logprobs: Vec::new(),
             };
             let bytes = rmp_serde::to_vec(&frame).expect("encodes");
             assert_eq!(

@@ -21,6 +21,7 @@ pub mod decision;
 pub mod decision_trace;
 pub mod disagg;
 pub mod endpoints;
+pub mod extra_params;
 pub mod generate;
 pub mod load;
 pub mod model;

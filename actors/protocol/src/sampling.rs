@@ -5,6 +5,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_ids::TokenId;
 
+use crate::extra_params::ExtraParams;
+
+/// Maximum log-probabilities for one prompt, counting each token and each alternative. At up to 14
+/// bytes each, they fit in one 8 MiB frame.
+pub const MAX_PROMPT_LOGPROBS: usize = 1 << 19;
+
 /// Token sampling parameters.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SamplingParams {
@@ -27,6 +33,11 @@ pub struct SamplingParams {
     pub frequency_penalty: f32,
     /// `(token, bias)` pairs. Each bias, from -100 to 100, is added to the token's logit.
     pub logit_bias: Vec<(TokenId, f32)>,
+    /// `Some(k)` reports the log-probabilities of each prompt token and of the top `k` tokens at its
+    /// position. The engine then computes the whole prompt instead of reading cached blocks.
+    pub prompt_logprobs: Option<u8>,
+    /// Engine-specific parameters.
+    pub extra: ExtraParams,
 }
 
 impl SamplingParams {
@@ -42,6 +53,8 @@ impl SamplingParams {
             presence_penalty: 0.0,
             frequency_penalty: 0.0,
             logit_bias: Vec::new(),
+            prompt_logprobs: None,
+            extra: ExtraParams::default(),
         }
     }
 }

@@ -62,6 +62,7 @@ mod tests {
                 cached_tokens: reports[index],
                 finish: (index == 2).then_some(FinishReason::Length),
                 pass_through: None,
+                prompt_logprobs: Vec::new(),
             };
             cached.apply(&mut frame, 96);
             frame.cached_tokens

@@ -92,6 +92,7 @@ impl QuotaCharge {
                         cached_tokens: None,
                         finish: Some(FinishReason::Length),
                         pass_through: None,
+                        prompt_logprobs: Vec::new(),
                     }),
                 };
                 if matches!(item, Err(GenerateError::Invalid { .. })) && charge.is_prompt_estimated

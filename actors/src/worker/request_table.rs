@@ -142,6 +142,7 @@ impl<O> RequestTable<O> {
             cached_tokens: delta.cached_tokens,
             finish: delta.finish,
             pass_through: delta.pass_through,
+            prompt_logprobs: delta.prompt_logprobs,
         };
         DeltaOutcome::Frame { key, frame, last }
     }
@@ -164,6 +165,7 @@ mod tests {
             cached_tokens: None,
             finish,
             pass_through: None,
+            prompt_logprobs: Vec::new(),
         }
     }
 

@@ -41,30 +41,13 @@ pub(crate) trait ApiAdapter: Send + Sync {
     fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder>;
 }
 
-/// Encodes chat and text completions.
-pub(crate) struct CompletionEncoder {
-    pub(crate) writer: ResponseWriter,
-    pub(crate) include_usage: bool,
-    /// The prompt text to prepend to each choice; empty without `echo`.
-    pub(crate) echo: Vec<String>,
-}
-
-impl ResponseEncoder for CompletionEncoder {
-    fn write_response(&mut self, out: &mut BytesMut, mut output: AggregatedOutput, usage: &Usage) {
-        for (choice, prompt) in output.outputs.iter_mut().zip(self.echo.drain(..)) {
-            choice.text.insert_str(0, &prompt);
-        }
-        self.writer.write_response(out, &output, usage);
+impl ResponseEncoder for ResponseWriter {
+    fn write_response(&mut self, out: &mut BytesMut, output: AggregatedOutput, usage: &Usage) {
+        self.write_document(out, &output, usage);
     }
 
-    fn write_start(&mut self, out: &mut BytesMut, _usage: &Usage) {
-        for (choice, text) in (0..).zip(self.echo.drain(..)) {
-            let delta = ChoiceDelta {
-                text,
-                ..ChoiceDelta::default()
-            };
-            self.writer.write_delta(out, choice, &delta);
-        }
+    fn write_start(&mut self, _out: &mut BytesMut, usage: &Usage) {
+        self.update_chunk_usage(|| *usage);
     }
 
     fn write_delta(
@@ -72,15 +55,15 @@ impl ResponseEncoder for CompletionEncoder {
         out: &mut BytesMut,
         choice: u32,
         delta: &ChoiceDelta,
-        _usage: &dyn Fn() -> Usage,
+        usage: &dyn Fn() -> Usage,
     ) {
-        self.writer.write_delta(out, choice, delta);
+        self.write_role_chunk(out, choice, delta);
+        self.update_chunk_usage(usage);
+        self.write_chunks(out, choice, delta);
     }
 
     fn write_end(&mut self, out: &mut BytesMut, usage: &Usage) {
-        if self.include_usage {
-            self.writer.write_usage_chunk(out, usage);
-        }
+        self.write_usage_chunk(out, usage);
         out.extend_from_slice(b"data: [DONE]\n\n");
     }
 

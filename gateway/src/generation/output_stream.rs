@@ -25,7 +25,9 @@ use crate::metrics::StatusClass;
 use crate::openai::response::buffered_bytes;
 use crate::openai::structured_output;
 use crate::openai::validate::ValidationError;
-use crate::postprocess::{AggregatedOutput, ChoiceDelta, FrameDecoder, PostprocessConfig, Usage};
+use crate::postprocess::{
+    AggregatedOutput, ChoiceDelta, FrameDecoder, PostprocessConfig, PromptOutput, Usage,
+};
 use crate::state::{AppState, RequestContext};
 
 struct PromptState {
@@ -68,6 +70,8 @@ pub(crate) struct OutputStreamParams<'a> {
     pub(crate) structured_output_field: Option<&'static str>,
     pub(crate) postprocess: Arc<PostprocessConfig>,
     pub(crate) streaming: bool,
+    /// One per prompt, or empty.
+    pub(crate) prompt_outputs: Vec<PromptOutput>,
 }
 
 impl OutputStream {
@@ -83,8 +87,10 @@ impl OutputStream {
         let timeout = app.config.request_timeout();
         let deadline = timeout.map(|timeout| (permit.arrived_at() + timeout).into());
         let idle_timeout = Duration::from_millis(app.config.stream_idle_timeout_ms);
+        let mut prompt_outputs = params.prompt_outputs.into_iter();
         let new_state = |spec: &GenerateSpec| PromptState {
-            decoder: FrameDecoder::new(&params.postprocess, choices_per_prompt),
+            decoder: FrameDecoder::new(&params.postprocess, choices_per_prompt)
+                .with_prompt(prompt_outputs.next()),
             prompt_tokens: spec.prompt.len() as u64,
         };
         let prompts = specs.iter().map(new_state).collect();

@@ -40,12 +40,12 @@ pub(crate) struct BufferBudget {
 }
 
 fn item_bytes(item: &Item) -> usize {
-    let tokens = match item {
-        Ok(CallEvent::Frame(frame)) => frame.tokens.as_slice(),
-        _ => &[],
+    let Ok(CallEvent::Frame(frame)) = item else {
+        return size_of::<Item>();
     };
-    let logprobs: usize = tokens.iter().map(|token| size_of_val(&*token.top)).sum();
-    size_of::<Item>() + size_of_val(tokens) + logprobs
+    let tokens = frame.tokens.iter().chain(&frame.prompt_logprobs);
+    let sizes = tokens.map(|token| size_of_val(token) + size_of_val(&*token.top));
+    size_of::<Item>() + sizes.sum::<usize>()
 }
 
 struct State {

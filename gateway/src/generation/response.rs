@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use hyper::header::HeaderValue;
 use starling_protocol::generate::GenerateSpec;
 
-use super::encoder::{CompletionEncoder, ResponseEncoder};
+use super::encoder::ResponseEncoder;
 use super::output_stream::{FailedRequest, OutputStream, OutputStreamParams, RequestMeta};
 use super::sse;
 use crate::admission::AdmissionPermit;
@@ -15,7 +15,7 @@ use crate::http::json_response;
 use crate::http::routing_headers::DECISION_RECORD_HEADER;
 use crate::openai::request::{CommonParams, ResponseMode};
 use crate::openai::response::{CompletionKind, ResponseMetadata, ResponseWriter};
-use crate::postprocess::{MessageParserConfig, PostprocessConfig};
+use crate::postprocess::{MessageParserConfig, PostprocessConfig, PromptOutput};
 use crate::preprocess::ModelTokenizer;
 use crate::state::{AppState, unix_time_secs};
 
@@ -36,8 +36,8 @@ pub(crate) struct PreprocessedRequest {
     pub(crate) prompt_field: &'static str,
     pub(crate) kind: CompletionKind,
     pub(crate) parser_config: MessageParserConfig,
-    /// The text of each prompt; empty without `echo`.
-    pub(crate) echo: Vec<String>,
+    /// One per prompt, or empty if the response does not repeat the prompt.
+    pub(crate) prompt_outputs: Vec<PromptOutput>,
 }
 
 /// Sends the request to the workers and builds the response. On error, nothing has been sent to the
@@ -56,10 +56,13 @@ pub(crate) async fn respond(
         skip_special_tokens: job.params.skip_special_tokens,
         preserved_tokens: preserved_tokens.into(),
         logprobs: job.params.logprobs.is_some(),
+        output: job.params.output,
         parser_config: job.parser_config,
     };
     let metadata = ResponseMetadata {
         request_id: meta.context.request_id,
+        client_request_id: job.params.request_id,
+        output: job.params.output,
         created_s: unix_time_secs(),
         model: job.params.model,
         kind: job.kind,
@@ -74,25 +77,19 @@ pub(crate) async fn respond(
         prompt_field: job.prompt_field,
         structured_output_field: job.params.structured_output.map(|output| output.field),
         postprocess: Arc::new(postprocess),
+        prompt_outputs: job.prompt_outputs,
         streaming: matches!(job.params.response_mode, ResponseMode::Stream { .. }),
     };
-    let choices = job.params.choices as usize;
-    // The echoed prompt is prepended to each of its choices.
-    let echo: Vec<String> = job
-        .echo
-        .into_iter()
-        .flat_map(|text| std::iter::repeat_n(text, choices))
-        .collect();
     let mut stream = OutputStream::start(permit, stream_params, job.specs).await?;
     let mode = job.params.response_mode;
     let include_usage = matches!(mode, ResponseMode::Stream { include_usage } if include_usage);
     let encoder = match api_adapter {
         Some(adapter) => adapter.encoder(metadata),
-        None => Box::new(CompletionEncoder {
-            writer: ResponseWriter::new(metadata, stream.num_choices(), include_usage),
+        None => Box::new(ResponseWriter::new(
+            metadata,
+            stream.num_choices(),
             include_usage,
-            echo,
-        }),
+        )),
     };
     if mode == ResponseMode::Unary {
         return respond_unary(app, stream, encoder).await;

@@ -99,6 +99,11 @@ impl FieldReader {
         invalid_value(self.field_path(field), rule)
     }
 
+    /// Whether `field` is present and null.
+    pub fn is_null(&self, field: &str) -> bool {
+        self.map.get(field).is_some_and(Value::is_null)
+    }
+
     /// Takes a field of any type.
     pub fn take(&mut self, field: &str) -> Option<Value> {
         self.map

@@ -17,6 +17,9 @@ pub fn build_spec(
     prompt_field: &'static str,
     seed: u64,
 ) -> Result<GenerateSpec, ValidationError> {
+    if prompt.is_empty() {
+        return Err(invalid_value(prompt_field, "must not be empty"));
+    }
     let context = card.context_length as usize;
     let remaining_context = context.saturating_sub(prompt.len());
     if remaining_context == 0 {
@@ -32,8 +35,8 @@ pub fn build_spec(
         check_token_ids("logit_bias", &[*id], card.vocab_size)?;
     }
     let max_tokens = match params.max_tokens {
-        None => u32::try_from(remaining_context).unwrap_or(u32::MAX),
         Some(limit) if limit.clamp => limit.tokens.min(remaining_context as u32),
+        None => params.default_max_tokens.min(remaining_context as u32),
         Some(limit) if limit.tokens as usize > remaining_context => {
             return Err(ValidationError::MaxTokensTooLarge {
                 param: limit.param,
@@ -66,9 +69,11 @@ pub fn build_spec(
             presence_penalty: params.presence_penalty,
             frequency_penalty: params.frequency_penalty,
             logit_bias: params.logit_bias.clone(),
+            prompt_logprobs: params.output.engine_prompt_logprobs(),
+            extra: params.extra.clone(),
         },
         stop: StopParams {
-            max_tokens,
+            max_tokens: max_tokens.max(1),
             min_tokens: params.min_tokens,
             token_ids: params.stop_token_ids.clone(),
             ignore_eos: params.ignore_eos,
@@ -82,9 +87,8 @@ pub fn build_spec(
 
 fn check_token_ids(param: &str, ids: &[TokenId], vocab_size: u32) -> Result<(), ValidationError> {
     if let Some(id) = ids.iter().find(|id| **id >= vocab_size) {
-        let max = vocab_size - 1;
         let rule = format!(
-            "contains token ID {id}, which is outside this model's vocabulary (0 to {max})"
+            "contains token ID {id}, which is outside this model's vocabulary of {vocab_size} tokens"
         );
         return Err(invalid_value(param, rule));
     }

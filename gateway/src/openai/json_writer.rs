@@ -53,6 +53,20 @@ pub fn escaped_len(text: &str) -> usize {
     text.bytes().map(length).sum()
 }
 
+/// Writes each item, with commas in between.
+pub(crate) fn write_comma_separated<T>(
+    out: &mut BytesMut,
+    items: impl IntoIterator<Item = T>,
+    write_item: impl Fn(&mut BytesMut, T),
+) {
+    for (index, item) in items.into_iter().enumerate() {
+        if index > 0 {
+            out.extend_from_slice(b",");
+        }
+        write_item(out, item);
+    }
+}
+
 /// Writes an integer in decimal.
 pub fn write_integer(out: &mut BytesMut, value: u64) {
     let mut digits = [0; 20];

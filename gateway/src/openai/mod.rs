@@ -1,13 +1,16 @@
 //! OpenAI API request validation and response serialization.
 
+pub mod extensions;
 pub mod field_policy;
 pub mod field_reader;
 pub mod generate_spec;
 pub mod json_parser;
 pub mod json_writer;
+pub mod logprobs;
 pub mod messages;
 pub mod request;
 pub mod response;
+pub mod sampling_fields;
 pub mod structured_output;
 pub mod template_params;
 pub mod tools;

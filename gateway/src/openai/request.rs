@@ -2,31 +2,37 @@
 
 use serde_json::Value;
 use starling_ids::TokenId;
+use starling_protocol::extra_params::ExtraParams;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::structured_output::StructuredOutput;
 
-use super::field_reader::{FieldReader, parse_integer, parse_number, type_error};
+use super::extensions::{parse_extra_params, parse_output_options, parse_prompt_options};
+use super::field_reader::{FieldReader, type_error};
 use super::json_parser::{JsonNode, ValueBudget, heap_bytes};
+use super::sampling_fields::{
+    parse_logit_bias, parse_stop_strings, parse_stop_token_ids, parse_token_id,
+};
 use super::structured_output;
 use super::structured_output::StructuredOutputParam;
 use super::template_params::{parse_prompt_end, parse_template_kwargs};
 use crate::RequestLimits;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use crate::openai::tools::ToolParams;
-use crate::openai::validate::{
-    MAX_CHOICES, MAX_LOGIT_BIAS_ENTRIES, MAX_STOP_BYTES, MAX_STOP_STRINGS, MAX_STOP_TOKENS,
-    MAX_TOP_LOGPROBS, ValidationError, invalid_value,
-};
+use crate::openai::validate::{MAX_CHOICES, MAX_TOP_LOGPROBS, ValidationError, invalid_value};
 use crate::openai::{messages, tools};
+use crate::postprocess::OutputOptions;
 use crate::preprocess::PromptEnd;
+use crate::preprocess::prompt_options::PromptOptions;
 
 /// Upper bound on token counts, larger than any model's context.
 const MAX_TOKEN_LIMIT: i64 = 100_000_000;
+/// The default `max_tokens` of a text completion in OpenAI's and vLLM's APIs.
+const DEFAULT_COMPLETION_TOKENS: u32 = 16;
 
 /// An output token limit and the field that set it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenLimit {
-    /// Maximum output tokens; at least 1.
+    /// Maximum output tokens. Only a text completion may ask for 0.
     pub tokens: u32,
     /// `max_tokens` or `max_completion_tokens`.
     pub param: &'static str,
@@ -51,8 +57,10 @@ pub enum ResponseMode {
 pub struct CommonParams {
     /// The requested model name; never empty.
     pub model: String,
-    /// Output token limit; `None` allows output up to the context length.
+    /// Output token limit.
     pub max_tokens: Option<TokenLimit>,
+    /// The limit without `max_tokens`, which is lowered to fit the context.
+    pub default_max_tokens: u32,
     /// Minimum number of output tokens.
     pub min_tokens: u32,
     /// Overrides of the model's sampling defaults.
@@ -85,6 +93,14 @@ pub struct CommonParams {
     pub priority: Option<i32>,
     /// Constraint on the output format.
     pub structured_output: Option<StructuredOutputParam>,
+    /// Engine-specific sampling parameters.
+    pub extra: ExtraParams,
+    /// Changes to the tokenized prompt.
+    pub prompt: PromptOptions,
+    /// Optional parts of the response.
+    pub output: OutputOptions,
+    /// The client's choice for the response's `id`.
+    pub request_id: Option<String>,
 }
 
 /// `POST /v1/chat/completions`.
@@ -116,8 +132,6 @@ pub enum PromptInput {
 pub struct CompletionRequest {
     /// At least one prompt. Choices are returned in prompt order.
     pub prompts: Vec<PromptInput>,
-    /// Prepend the prompt to each choice.
-    pub echo: bool,
     /// Sampling, stopping and streaming parameters.
     pub params: CommonParams,
 }
@@ -126,6 +140,16 @@ impl CommonParams {
     /// Returns the structured output constraint, if any.
     pub fn constraint(&self) -> Option<&StructuredOutput> {
         Some(&self.structured_output.as_ref()?.constraint)
+    }
+
+    /// Returns the prompt length that leaves room for the output in a context of `context_length`.
+    pub fn max_prompt_tokens(&self, context_length: usize) -> usize {
+        let reserved = match (self.max_tokens, self.default_max_tokens) {
+            (Some(limit), _) => limit.tokens.max(1),
+            (None, u32::MAX) => 1,
+            (None, tokens) => tokens,
+        };
+        context_length.saturating_sub(reserved as usize)
     }
 
     /// Estimates the memory held while the choices for one prompt of `prompt_tokens` are generated.
@@ -147,6 +171,7 @@ impl CommonParams {
         let choices = self.choices as usize * CHOICE_BYTES;
         prompt_tokens * size_of::<TokenId>()
             + size_of_val(self.logit_bias.as_slice())
+            + self.extra.json_bytes()
             + grammar_bytes
             + choices
     }
@@ -181,9 +206,10 @@ impl ParsedRequest for ChatRequest {
         let model = parse_model(&mut fields)?;
         let messages =
             messages::parse_messages(fields.take("messages"), limits.max_messages, &value_budget)?;
-        let token_limit = parse_token_limit(&mut fields, "max_tokens")?;
+        let token_limit = parse_token_limit(&mut fields, "max_tokens", 1)?;
         // `max_completion_tokens` takes precedence.
-        let token_limit = parse_token_limit(&mut fields, "max_completion_tokens")?.or(token_limit);
+        let token_limit =
+            parse_token_limit(&mut fields, "max_completion_tokens", 1)?.or(token_limit);
         let logprobs_enabled = fields.boolean("logprobs")?.unwrap_or(false);
         let top_logprobs = fields.integer("top_logprobs", 0, MAX_TOP_LOGPROBS as i64)?;
         if top_logprobs.is_some_and(|count| count > 0) && !logprobs_enabled {
@@ -223,16 +249,17 @@ impl ParsedRequest for CompletionRequest {
         let mut fields = FieldReader::parse(body, &value_budget)?;
         let model = parse_model(&mut fields)?;
         let prompts = parse_prompts(fields.prompt(), limits.max_prompts)?;
-        let token_limit = parse_token_limit(&mut fields, "max_tokens")?;
+        let is_unlimited = fields.is_null("max_tokens");
+        let token_limit = parse_token_limit(&mut fields, "max_tokens", 0)?;
         let logprobs = fields
             .integer("logprobs", 0, MAX_TOP_LOGPROBS as i64)?
             .map(|count| count as u8);
-        let echo = fields.boolean("echo")?.unwrap_or(false);
-        if echo && logprobs.is_some() {
-            let rule = "cannot be combined with `logprobs` on this server";
-            return Err(invalid_value("echo", rule));
+        let mut params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
+        params.output.echo_logprobs = logprobs.filter(|_| params.output.echo);
+        params.output.prompt_only = token_limit.is_some_and(|limit| limit.tokens == 0);
+        if !is_unlimited {
+            params.default_max_tokens = DEFAULT_COMPLETION_TOKENS;
         }
-        let params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
         let max = limits.max_choices;
         if prompts.len() * params.choices as usize > max {
             let rule =
@@ -240,11 +267,7 @@ impl ParsedRequest for CompletionRequest {
             return Err(invalid_value("n", rule));
         }
         fields.finish_request()?;
-        Ok(Self {
-            prompts,
-            echo,
-            params,
-        })
+        Ok(Self { prompts, params })
     }
 }
 
@@ -259,8 +282,9 @@ fn parse_model(fields: &mut FieldReader) -> Result<String, ValidationError> {
 fn parse_token_limit(
     fields: &mut FieldReader,
     param: &'static str,
+    min: i64,
 ) -> Result<Option<TokenLimit>, ValidationError> {
-    let tokens = fields.integer(param, 1, MAX_TOKEN_LIMIT)?;
+    let tokens = fields.integer(param, min, MAX_TOKEN_LIMIT)?;
     Ok(tokens.map(|tokens| TokenLimit {
         tokens: tokens as u32,
         param,
@@ -282,9 +306,15 @@ fn parse_common_params(
             hint: " unless it equals `n`",
         });
     }
+    let streaming = fields.boolean("stream")?.unwrap_or(false);
+    let mut output = parse_output_options(fields, streaming)?;
+    let response_mode = parse_response_mode(fields, streaming, &mut output)?;
+    // llama.cpp's name for `repetition_penalty`.
+    let repeat_penalty = fields.positive("repeat_penalty", 2.0)?;
     Ok(CommonParams {
         model,
         max_tokens,
+        default_max_tokens: u32::MAX,
         min_tokens: fields
             .integer("min_tokens", 0, MAX_TOKEN_LIMIT)?
             .unwrap_or(0) as u32,
@@ -296,7 +326,9 @@ fn parse_common_params(
                 .integer("top_k", -1, MAX_TOKEN_LIMIT)?
                 .map(|count| count.max(0) as u32),
             min_p: fields.number("min_p", 0.0, 1.0)?,
-            repetition_penalty: fields.positive("repetition_penalty", 2.0)?,
+            repetition_penalty: fields
+                .positive("repetition_penalty", 2.0)?
+                .or(repeat_penalty),
         },
         seed: fields
             .integer("seed", i64::MIN, i64::MAX)?
@@ -312,17 +344,24 @@ fn parse_common_params(
         skip_special_tokens: fields.boolean("skip_special_tokens")?.unwrap_or(true),
         choices: choices as u32,
         logprobs,
-        response_mode: parse_response_mode(fields)?,
+        response_mode,
         cache_salt: fields.bounded_string("cache_salt")?,
         priority: fields
             .integer("priority", i64::from(MIN_PRIORITY), i64::from(MAX_PRIORITY))?
             .map(|priority| priority as i32),
         structured_output: structured_output::parse(fields)?,
+        prompt: parse_prompt_options(fields)?,
+        output,
+        request_id: fields.bounded_string("request_id")?,
+        extra: parse_extra_params(fields)?,
     })
 }
 
-fn parse_response_mode(fields: &mut FieldReader) -> Result<ResponseMode, ValidationError> {
-    let stream = fields.boolean("stream")?.unwrap_or(false);
+fn parse_response_mode(
+    fields: &mut FieldReader,
+    stream: bool,
+    output: &mut OutputOptions,
+) -> Result<ResponseMode, ValidationError> {
     let Some(mut options) = fields.object("stream_options")? else {
         return Ok(if stream {
             ResponseMode::Stream {
@@ -336,73 +375,9 @@ fn parse_response_mode(fields: &mut FieldReader) -> Result<ResponseMode, Validat
         return Err(invalid_value("stream_options", "needs `stream` to be true"));
     }
     let include_usage = options.boolean("include_usage")?.unwrap_or(false);
-    options.finish(&[("continuous_usage_stats", "")])?;
+    output.continuous_usage = options.boolean("continuous_usage_stats")?.unwrap_or(false);
+    options.finish(&[])?;
     Ok(ResponseMode::Stream { include_usage })
-}
-
-fn parse_stop_strings(fields: &mut FieldReader) -> Result<Vec<String>, ValidationError> {
-    let items = match fields.take("stop") {
-        None => return Ok(Vec::new()),
-        Some(text @ Value::String(_)) => vec![text],
-        Some(Value::Array(items)) => items,
-        Some(other) => return Err(type_error("stop", "a string or a list of strings", &other)),
-    };
-    let count = items.len();
-    if count > MAX_STOP_STRINGS {
-        let rule = format!("may contain at most {MAX_STOP_STRINGS} strings, not {count}");
-        return Err(invalid_value("stop", rule));
-    }
-    let parse_entry = |(index, item): (usize, Value)| match item {
-        Value::String(text) if (1..=MAX_STOP_BYTES).contains(&text.len()) => Ok(text),
-        Value::String(text) => {
-            let length = text.len();
-            let rule = format!("strings must have 1 to {MAX_STOP_BYTES} bytes, not {length}");
-            Err(invalid_value("stop", rule))
-        }
-        other => Err(type_error(&format!("stop[{index}]"), "a string", &other)),
-    };
-    items.into_iter().enumerate().map(parse_entry).collect()
-}
-
-fn parse_logit_bias(fields: &mut FieldReader) -> Result<Vec<(TokenId, f32)>, ValidationError> {
-    let map = match fields.take("logit_bias") {
-        None => return Ok(Vec::new()),
-        Some(Value::Object(map)) => map,
-        Some(other) => {
-            let expected = "an object of token ids and biases";
-            return Err(type_error("logit_bias", expected, &other));
-        }
-    };
-    if map.len() > MAX_LOGIT_BIAS_ENTRIES {
-        let rule = format!("may contain at most {MAX_LOGIT_BIAS_ENTRIES} tokens");
-        return Err(invalid_value("logit_bias", rule));
-    }
-    let parse_entry = |(key, value): (&String, &Value)| {
-        let id = key.parse::<TokenId>().map_err(|_| {
-            let truncated: String = key.chars().take(40).collect();
-            invalid_value(
-                "logit_bias",
-                format!("keys must be token ids, not {truncated:?}"),
-            )
-        })?;
-        Ok((id, parse_number("logit_bias", value, -100.0, 100.0)?))
-    };
-    map.iter().map(parse_entry).collect()
-}
-
-fn parse_stop_token_ids(fields: &mut FieldReader) -> Result<Vec<TokenId>, ValidationError> {
-    const FIELD: &str = "stop_token_ids";
-    let items = fields.list(FIELD)?.unwrap_or_default();
-    let count = items.len();
-    if count > MAX_STOP_TOKENS {
-        let rule = format!("may contain at most {MAX_STOP_TOKENS} tokens, not {count}");
-        return Err(invalid_value(FIELD, rule));
-    }
-    items.iter().map(|id| parse_token_id(FIELD, id)).collect()
-}
-
-fn parse_token_id(param: &str, value: &Value) -> Result<TokenId, ValidationError> {
-    parse_integer(param, value, 0, i64::from(u32::MAX)).map(|id| id as TokenId)
 }
 
 fn parse_prompts(node: Option<JsonNode>, max: usize) -> Result<Vec<PromptInput>, ValidationError> {

@@ -6,13 +6,16 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use starling_ids::{RequestId, TokenId};
-use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
-use super::json_writer;
+use super::json_writer::{self, write_comma_separated};
+use super::logprobs::{LOGPROB_BYTES, LogprobWriter};
 use crate::postprocess::{
-    AggregatedOutput, ChoiceDelta, ChoiceFinishReason, ChoiceOutput, LogprobEntry, TokenDecoder,
-    Usage,
+    AggregatedOutput, ChoiceDelta, ChoiceFinishReason, ChoiceOutput, LogprobEntry, OutputOptions,
+    PromptDetails, TokenDecoder, Usage,
 };
+
+/// Memory for one token ID, both aggregated and serialized.
+pub const TOKEN_ID_BYTES: usize = 12;
 
 /// The response object type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +31,10 @@ pub enum CompletionKind {
 pub struct ResponseMetadata {
     /// Forms the response's `id`.
     pub request_id: RequestId,
+    /// The client's replacement for `request_id`.
+    pub client_request_id: Option<String>,
+    /// Optional parts of the response.
+    pub output: OutputOptions,
     /// Unix time in seconds.
     pub created_s: u64,
     /// The served model name.
@@ -60,8 +67,9 @@ pub struct ResponseWriter {
     metadata: ResponseMetadata,
     /// Everything up to and including `"choices":[`.
     chunk_prefix: Bytes,
-    /// Everything after the last field of a choice.
-    chunk_suffix: &'static [u8],
+    /// Everything after the `choices` array.
+    chunk_suffix: Bytes,
+    include_usage: bool,
     /// Whether each choice has sent its initial `role` chunk.
     role_sent: Vec<bool>,
 }
@@ -77,74 +85,97 @@ impl ResponseWriter {
         };
         write_prefix(&mut chunk_prefix, &metadata, object);
         let chunk_suffix: &[u8] = if include_usage {
-            b"}],\"usage\":null}\n\n"
+            b",\"usage\":null}\n\n"
         } else {
-            b"}]}\n\n"
+            b"}\n\n"
         };
         Self {
             metadata,
             chunk_prefix: chunk_prefix.freeze(),
-            chunk_suffix,
+            chunk_suffix: Bytes::from_static(chunk_suffix),
+            include_usage,
             role_sent: vec![false; choices],
         }
     }
 
-    /// Writes the chunks of one delta: the role (once per choice), the content and the finish
-    /// reason.
-    pub fn write_delta(&mut self, out: &mut BytesMut, choice: u32, delta: &ChoiceDelta) {
-        if let Some(role_sent) = self.role_sent.get_mut(choice as usize)
-            && !*role_sent
-        {
-            *role_sent = true;
-            if self.metadata.kind == CompletionKind::Chat {
-                self.write_chunk(out, choice, None, |out| {
-                    out.extend_from_slice(
-                        br#""delta":{"role":"assistant","content":""},"logprobs":null"#,
-                    )
-                });
-            }
+    /// Sets the usage that later chunks report, if the client asked for continuous usage.
+    pub fn update_chunk_usage(&mut self, usage: impl FnOnce() -> Usage) {
+        if self.include_usage && self.metadata.output.continuous_usage {
+            let mut suffix = BytesMut::from(",\"usage\":");
+            write_usage(&mut suffix, &usage());
+            suffix.extend_from_slice(b"}\n\n");
+            self.chunk_suffix = suffix.freeze();
         }
-        // Logprobs go into the delta's first chunk, whether it holds reasoning, text or a tool
-        // call.
-        let mut entries = Some(delta.logprobs.as_slice());
+    }
+
+    /// Writes the chunk that starts a chat choice, if `delta` is the choice's first.
+    pub fn write_role_chunk(&mut self, out: &mut BytesMut, choice: u32, delta: &ChoiceDelta) {
+        if self.metadata.kind == CompletionKind::Chat
+            && let Some(role_sent) = self.role_sent.get_mut(choice as usize)
+            && !std::mem::replace(role_sent, true)
+        {
+            self.write_chunk_choices(out, choice, None, |out| {
+                out.extend_from_slice(
+                    br#""delta":{"role":"assistant","content":""},"logprobs":null"#,
+                )
+            });
+            write_prompt_fields(out, delta.prompt.as_deref());
+            out.extend_from_slice(&self.chunk_suffix);
+        }
+    }
+
+    /// Writes the content and the finish reason of one delta.
+    pub fn write_chunks(&self, out: &mut BytesMut, choice: u32, delta: &ChoiceDelta) {
+        // Logprobs and token IDs go into the delta's first chunk, whether it holds reasoning, text
+        // or a tool call.
+        let mut details = Some(delta);
         if !delta.reasoning.is_empty() {
             let write_reasoning = |out: &mut BytesMut| {
-                out.extend_from_slice(br#""delta":{"reasoning_content":"#);
-                json_writer::write_string(out, &delta.reasoning);
+                out.extend_from_slice(br#""delta":{"#);
+                write_reasoning_fields(out, &delta.reasoning);
                 out.extend_from_slice(b"}");
             };
-            self.write_content_chunk(out, choice, entries.take(), write_reasoning);
+            self.write_content_chunk(out, choice, details.take(), write_reasoning);
         }
-        let only_logprobs =
-            delta.reasoning.is_empty() && delta.tool_calls.is_empty() && !delta.logprobs.is_empty();
-        if !delta.text.is_empty() || only_logprobs {
-            self.write_content_chunk(out, choice, entries.take(), |out| {
+        let has_details =
+            !delta.logprobs.is_empty() || !delta.token_ids.is_empty() || delta.prompt.is_some();
+        let only_details = has_details && delta.reasoning.is_empty() && delta.tool_calls.is_empty();
+        if !delta.text.is_empty() || only_details {
+            self.write_content_chunk(out, choice, details.take(), |out| {
                 self.write_text(out, &delta.text)
             });
         }
         for call in &delta.tool_calls {
             if let Some(name) = &call.name {
                 let id = self.metadata.call_id(choice, call.index);
-                self.write_content_chunk(out, choice, entries.take(), |out| {
+                self.write_content_chunk(out, choice, details.take(), |out| {
                     write_call_delta(out, call.index, Some((&id, name)), "")
                 });
             }
             if !call.arguments.is_empty() {
-                self.write_content_chunk(out, choice, entries.take(), |out| {
+                self.write_content_chunk(out, choice, details.take(), |out| {
                     write_call_delta(out, call.index, None, &call.arguments)
                 });
             }
         }
         if let Some(finish) = delta.finish_reason {
-            self.write_chunk(out, choice, Some(finish), |out| match self.metadata.kind {
-                CompletionKind::Chat => out.extend_from_slice(br#""delta":{},"logprobs":null"#),
-                CompletionKind::Text => out.extend_from_slice(br#""text":"","logprobs":null"#),
+            self.write_chunk(out, choice, Some(finish), |out| {
+                if self.metadata.kind == CompletionKind::Chat {
+                    out.extend_from_slice(br#""delta":{},"logprobs":null"#);
+                } else {
+                    out.extend_from_slice(br#""text":"","logprobs":"#);
+                    self.write_logprobs(out, &[]);
+                }
+                write_stop_reason(out, delta.stop_reason.as_deref());
             });
         }
     }
 
-    /// Writes the final chunk, which has usage and no choices.
+    /// Writes the final chunk, which has usage and no choices, if the client asked for it.
     pub fn write_usage_chunk(&self, out: &mut BytesMut, usage: &Usage) {
+        if !self.include_usage {
+            return;
+        }
         out.extend_from_slice(&self.chunk_prefix);
         out.extend_from_slice(b"],\"usage\":");
         write_usage(out, usage);
@@ -152,7 +183,7 @@ impl ResponseWriter {
     }
 
     /// Writes a non-streaming response.
-    pub fn write_response(&self, out: &mut BytesMut, aggregated: &AggregatedOutput, usage: &Usage) {
+    pub fn write_document(&self, out: &mut BytesMut, aggregated: &AggregatedOutput, usage: &Usage) {
         let object = match self.metadata.kind {
             CompletionKind::Chat => "chat.completion",
             CompletionKind::Text => "text_completion",
@@ -164,7 +195,28 @@ impl ResponseWriter {
         });
         out.extend_from_slice(b"],\"usage\":");
         write_usage(out, usage);
+        if self.metadata.kind == CompletionKind::Chat
+            && let Some(output) = aggregated.outputs.first()
+        {
+            self.write_prompt(out, output);
+        }
         out.extend_from_slice(b"}");
+    }
+
+    fn write_prompt(&self, out: &mut BytesMut, output: &ChoiceOutput) {
+        write_prompt_fields(out, output.prompt.as_deref());
+        out.extend_from_slice(b",\"prompt_logprobs\":");
+        match output
+            .prompt
+            .as_ref()
+            .zip(self.metadata.output.prompt_logprobs)
+        {
+            Some((prompt, count)) => {
+                self.logprob_writer()
+                    .write_prompt_logprobs(out, &prompt.logprobs, count)
+            }
+            None => out.extend_from_slice(b"null"),
+        }
     }
 
     fn write_choice(&self, out: &mut BytesMut, index: u64, output: &ChoiceOutput) {
@@ -182,8 +234,8 @@ impl ResponseWriter {
                 }
                 out.extend_from_slice(b",\"refusal\":null");
                 if !output.reasoning.is_empty() {
-                    out.extend_from_slice(b",\"reasoning_content\":");
-                    json_writer::write_string(out, &output.reasoning);
+                    out.extend_from_slice(b",");
+                    write_reasoning_fields(out, &output.reasoning);
                 }
                 if !output.tool_calls.is_empty() {
                     out.extend_from_slice(b",\"tool_calls\":[");
@@ -199,15 +251,32 @@ impl ResponseWriter {
             CompletionKind::Text => {
                 out.extend_from_slice(b",\"text\":");
                 json_writer::write_string(out, &output.text);
+                self.write_prompt(out, output);
             }
         }
         out.extend_from_slice(b",\"logprobs\":");
         self.write_logprobs(out, &output.logprobs);
+        if self.metadata.output.token_ids {
+            write_token_ids(out, "token_ids", &output.token_ids);
+        }
+        write_stop_reason(out, output.stop_reason.as_deref());
         write_finish_reason(out, output.finish_reason);
         out.extend_from_slice(b"}");
     }
 
     fn write_chunk(
+        &self,
+        out: &mut BytesMut,
+        choice: u32,
+        finish: Option<ChoiceFinishReason>,
+        body: impl FnOnce(&mut BytesMut),
+    ) {
+        self.write_chunk_choices(out, choice, finish, body);
+        out.extend_from_slice(&self.chunk_suffix);
+    }
+
+    /// Writes a chunk up to the end of its `choices` array.
+    fn write_chunk_choices(
         &self,
         out: &mut BytesMut,
         choice: u32,
@@ -221,22 +290,28 @@ impl ResponseWriter {
         out.extend_from_slice(b",");
         body(out);
         write_finish_reason(out, finish);
-        out.extend_from_slice(self.chunk_suffix);
+        out.extend_from_slice(b"}]");
     }
 
     fn write_content_chunk(
         &self,
         out: &mut BytesMut,
         choice: u32,
-        entries: Option<&[LogprobEntry]>,
+        details: Option<&ChoiceDelta>,
         delta: impl FnOnce(&mut BytesMut),
     ) {
         self.write_chunk(out, choice, None, |out| {
             delta(out);
             out.extend_from_slice(b",\"logprobs\":");
-            match entries {
-                Some(entries) => self.write_logprobs(out, entries),
-                None => out.extend_from_slice(b"null"),
+            let Some(details) = details else {
+                return out.extend_from_slice(b"null");
+            };
+            self.write_logprobs(out, &details.logprobs);
+            if self.metadata.output.token_ids {
+                write_token_ids(out, "token_ids", &details.token_ids);
+            }
+            if self.metadata.kind == CompletionKind::Text {
+                write_prompt_fields(out, details.prompt.as_deref());
             }
         });
     }
@@ -255,105 +330,34 @@ impl ResponseWriter {
         }
     }
 
+    fn logprob_writer(&self) -> LogprobWriter<'_> {
+        LogprobWriter {
+            decoder: &self.metadata.decoder,
+            tokens_as_ids: self.metadata.output.tokens_as_ids,
+        }
+    }
+
     fn write_logprobs(&self, out: &mut BytesMut, entries: &[LogprobEntry]) {
         match self.metadata.kind {
             _ if !self.metadata.logprobs => out.extend_from_slice(b"null"),
-            CompletionKind::Chat => self.write_chat_logprobs(out, entries),
-            CompletionKind::Text => self.write_text_logprobs(out, entries),
+            CompletionKind::Chat => self.logprob_writer().write_chat_logprobs(out, entries),
+            CompletionKind::Text => self.logprob_writer().write_text_logprobs(out, entries),
         }
-    }
-
-    fn write_chat_logprobs(&self, out: &mut BytesMut, entries: &[LogprobEntry]) {
-        out.extend_from_slice(b"{\"content\":[");
-        write_comma_separated(out, entries, |out, entry| {
-            self.write_token_fields(out, entry.token.id, sampled_logprob(&entry.token));
-            out.extend_from_slice(b",\"top_logprobs\":[");
-            write_comma_separated(out, &entry.token.top, |out, top: &TokenLogprob| {
-                self.write_token_fields(out, top.id, top.logprob);
-                out.extend_from_slice(b"}");
-            });
-            out.extend_from_slice(b"]}");
-        });
-        out.extend_from_slice(b"],\"refusal\":null}");
-    }
-
-    /// Writes a token's logprob object without the closing brace.
-    fn write_token_fields(&self, out: &mut BytesMut, id: TokenId, value: f32) {
-        let bytes = self.metadata.decoder.token_bytes(id);
-        out.extend_from_slice(b"{\"token\":");
-        json_writer::write_string(out, &String::from_utf8_lossy(&bytes));
-        out.extend_from_slice(b",\"logprob\":");
-        json_writer::write_logprob(out, value);
-        out.extend_from_slice(b",\"bytes\":[");
-        write_comma_separated(out, &bytes, |out, byte| {
-            json_writer::write_integer(out, u64::from(*byte))
-        });
-        out.extend_from_slice(b"]");
-    }
-
-    /// Writes the top tokens plus the sampled one. Of tokens with the same text, the most likely is
-    /// kept.
-    fn write_text_top_logprobs(&self, out: &mut BytesMut, token: &SampledToken) {
-        let mut names: Vec<(String, f32)> = Vec::with_capacity(token.top.len() + 1);
-        let sampled = (token.id, sampled_logprob(token));
-        let top = token.top.iter().map(|top| (top.id, top.logprob));
-        for (id, logprob) in top.chain([sampled]) {
-            let name = self.token_text(id);
-            if names.iter().all(|(other, _)| *other != name) {
-                names.push((name, logprob));
-            }
-        }
-        out.extend_from_slice(b"{");
-        write_comma_separated(out, &names, |out, (name, logprob)| {
-            json_writer::write_string(out, name);
-            out.extend_from_slice(b":");
-            json_writer::write_logprob(out, *logprob);
-        });
-        out.extend_from_slice(b"}");
-    }
-
-    fn token_text(&self, id: TokenId) -> String {
-        String::from_utf8(self.metadata.decoder.token_bytes(id))
-            .unwrap_or_else(|error| escape_bytes(error.as_bytes()))
-    }
-
-    fn write_text_logprobs(&self, out: &mut BytesMut, entries: &[LogprobEntry]) {
-        let write_token_text =
-            |out: &mut BytesMut, id: TokenId| json_writer::write_string(out, &self.token_text(id));
-        out.extend_from_slice(b"{\"tokens\":[");
-        write_comma_separated(out, entries, |out, entry| {
-            write_token_text(out, entry.token.id)
-        });
-        out.extend_from_slice(b"],\"token_logprobs\":[");
-        write_comma_separated(out, entries, |out, entry| {
-            json_writer::write_logprob(out, sampled_logprob(&entry.token))
-        });
-        out.extend_from_slice(b"],\"top_logprobs\":[");
-        write_comma_separated(out, entries, |out, entry| {
-            self.write_text_top_logprobs(out, &entry.token);
-        });
-        out.extend_from_slice(b"],\"text_offset\":[");
-        write_comma_separated(out, entries, |out, entry| {
-            json_writer::write_integer(out, entry.char_offset as u64)
-        });
-        out.extend_from_slice(b"]}");
     }
 }
 
 /// Estimates the memory that `delta` adds to a non-streaming response, both aggregated and
 /// serialized.
 pub fn buffered_bytes(delta: &ChoiceDelta) -> usize {
-    /// One log-probability with its token's text and bytes.
-    const LOGPROB_BYTES: usize = 96;
     let arguments = delta.tool_calls.iter().map(|call| &call.arguments);
     let texts = arguments
-        .chain([&delta.text, &delta.reasoning])
+        .chain([&delta.text, &delta.reasoning, &delta.reasoning])
         .map(|text| text.len() + json_writer::escaped_len(text));
     let entries = delta
         .logprobs
         .iter()
         .map(|entry| size_of::<LogprobEntry>() + (1 + entry.token.top.len()) * LOGPROB_BYTES);
-    texts.chain(entries).sum()
+    texts.chain(entries).sum::<usize>() + delta.token_ids.len() * TOKEN_ID_BYTES
 }
 
 /// Writes a `delta` for one tool call. `id_and_name` is set only for that call's first delta.
@@ -392,38 +396,17 @@ fn write_call_fields(out: &mut BytesMut, id: &str, name: &str) {
     out.extend_from_slice(b",");
 }
 
-/// Formats invalid UTF-8 as OpenAI does: `bytes:\xe2\x80`.
-fn escape_bytes(bytes: &[u8]) -> String {
-    bytes.iter().fold("bytes:".to_owned(), |name, byte| {
-        name + &format!("\\x{byte:02x}")
-    })
-}
-
-/// Returns the sampled token's logprob, which engines always report when logprobs are requested.
-fn sampled_logprob(token: &SampledToken) -> f32 {
-    token.logprob.unwrap_or(f32::NEG_INFINITY)
-}
-
-pub(crate) fn write_comma_separated<T>(
-    out: &mut BytesMut,
-    items: impl IntoIterator<Item = T>,
-    write_item: impl Fn(&mut BytesMut, T),
-) {
-    for (index, item) in items.into_iter().enumerate() {
-        if index > 0 {
-            out.extend_from_slice(b",");
-        }
-        write_item(out, item);
-    }
-}
-
 fn write_prefix(out: &mut BytesMut, metadata: &ResponseMetadata, object: &str) {
     let prefix = match metadata.kind {
         CompletionKind::Chat => "chatcmpl-",
         CompletionKind::Text => "cmpl-",
     };
     out.extend_from_slice(b"{\"id\":");
-    json_writer::write_string(out, &format!("{prefix}{}", metadata.request_id));
+    let id = match &metadata.client_request_id {
+        Some(id) => format!("{prefix}{id}"),
+        None => format!("{prefix}{}", metadata.request_id),
+    };
+    json_writer::write_string(out, &id);
     out.extend_from_slice(b",\"object\":");
     json_writer::write_string(out, object);
     out.extend_from_slice(b",\"created\":");
@@ -431,6 +414,42 @@ fn write_prefix(out: &mut BytesMut, metadata: &ResponseMetadata, object: &str) {
     out.extend_from_slice(b",\"model\":");
     json_writer::write_string(out, &metadata.model);
     out.extend_from_slice(b",\"choices\":[");
+}
+
+/// Writes reasoning under both vLLM's name and the one that SGLang and DeepSeek use.
+fn write_reasoning_fields(out: &mut BytesMut, text: &str) {
+    out.extend_from_slice(b"\"reasoning\":");
+    json_writer::write_string(out, text);
+    out.extend_from_slice(b",\"reasoning_content\":");
+    json_writer::write_string(out, text);
+}
+
+fn write_prompt_fields(out: &mut BytesMut, prompt: Option<&PromptDetails>) {
+    let Some(prompt) = prompt else { return };
+    if !prompt.token_ids.is_empty() {
+        write_token_ids(out, "prompt_token_ids", &prompt.token_ids);
+    }
+    if !prompt.text.is_empty() {
+        out.extend_from_slice(b",\"prompt_text\":");
+        json_writer::write_string(out, &prompt.text);
+    }
+}
+
+fn write_token_ids(out: &mut BytesMut, field: &str, ids: &[TokenId]) {
+    out.extend_from_slice(b",");
+    json_writer::write_string(out, field);
+    out.extend_from_slice(b":[");
+    write_comma_separated(out, ids, |out, id| {
+        json_writer::write_integer(out, (*id).into())
+    });
+    out.extend_from_slice(b"]");
+}
+
+fn write_stop_reason(out: &mut BytesMut, stop_string: Option<&str>) {
+    if let Some(text) = stop_string {
+        out.extend_from_slice(b",\"stop_reason\":");
+        json_writer::write_string(out, text);
+    }
 }
 
 fn write_finish_reason(out: &mut BytesMut, finish: Option<ChoiceFinishReason>) {

@@ -5,11 +5,15 @@
 
 use std::sync::Arc;
 
+use starling_ids::TokenId;
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::sampling::FinishReason;
 use thiserror::Error;
 
-use super::{ChoiceDecoder, ChoiceDelta, ChoiceFinishReason, LogprobEntry, PostprocessConfig};
+use super::{
+    ChoiceDecoder, ChoiceDelta, ChoiceFinishReason, LogprobEntry, PostprocessConfig, PromptDetails,
+    PromptOutput,
+};
 
 /// A worker frame that fails the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -23,6 +27,9 @@ pub enum FrameError {
     /// The worker canceled the request on its own.
     #[error("the worker cancelled this request")]
     Cancelled,
+    /// The first token came without the requested prompt logprobs.
+    #[error("the engine did not return prompt logprobs")]
+    MissingPromptLogprobs,
 }
 
 /// Decoding state of all choices of one prompt.
@@ -30,6 +37,10 @@ pub enum FrameError {
 pub struct FrameDecoder {
     choices: Vec<ChoiceDecoder>,
     cached_tokens: Option<u32>,
+    config: Arc<PostprocessConfig>,
+    prompt: Option<PromptOutput>,
+    /// Length of the echoed prompt in characters.
+    echo_chars: usize,
 }
 
 impl FrameDecoder {
@@ -39,6 +50,22 @@ impl FrameDecoder {
         Self {
             choices: (0..choices).map(new_decoder).collect(),
             cached_tokens: None,
+            config: config.clone(),
+            prompt: None,
+            echo_chars: 0,
+        }
+    }
+
+    /// Starts each choice with `prompt`.
+    #[must_use]
+    pub fn with_prompt(self, prompt: Option<PromptOutput>) -> Self {
+        let echo_chars = prompt
+            .as_ref()
+            .map_or(0, |prompt| prompt.echo.chars().count());
+        Self {
+            prompt,
+            echo_chars,
+            ..self
         }
     }
 
@@ -61,7 +88,29 @@ impl FrameDecoder {
         if frame.choice == 0 && frame.cached_tokens.is_some() {
             self.cached_tokens = frame.cached_tokens;
         }
-        choice.push(&frame.tokens, frame.finish, out);
+        if choice.finish_reason().is_some() || (frame.tokens.is_empty() && frame.finish.is_none()) {
+            return Ok(());
+        }
+        let options = self.config.output;
+        let is_first = choice.num_tokens() == 0;
+        let num_entries = out.logprobs.len();
+        if options.prompt_only {
+            choice.push(&[], Some(FinishReason::Length), out);
+        } else {
+            choice.push(&frame.tokens, frame.finish, out);
+        }
+        for entry in &mut out.logprobs[num_entries..] {
+            entry.char_offset += self.echo_chars;
+        }
+        if options.hide_reasoning {
+            out.reasoning.clear();
+        }
+        if is_first && let Some(prompt) = &self.prompt {
+            if options.engine_prompt_logprobs().is_some() && frame.prompt_logprobs.is_empty() {
+                return Err(FrameError::MissingPromptLogprobs);
+            }
+            prompt.prepend(&self.config, &frame.prompt_logprobs, out);
+        }
         Ok(())
     }
 
@@ -115,6 +164,10 @@ pub struct ChoiceOutput {
     pub finish_reason: Option<ChoiceFinishReason>,
     /// The stop string that ended the choice, if any.
     pub stop_reason: Option<String>,
+    /// Generated token IDs, including the stop token, if requested.
+    pub token_ids: Vec<TokenId>,
+    /// The prompt, if requested.
+    pub prompt: Option<Box<PromptDetails>>,
 }
 
 /// The accumulated deltas of a response.
@@ -150,6 +203,8 @@ impl AggregatedOutput {
                 call.arguments.push_str(&call_delta.arguments);
             }
         }
+        output.token_ids.append(&mut delta.token_ids);
+        output.prompt = output.prompt.take().or(delta.prompt.take());
         output.logprobs.append(&mut delta.logprobs);
         output.finish_reason = output.finish_reason.or(delta.finish_reason);
         output.stop_reason = output.stop_reason.take().or(delta.stop_reason.take());

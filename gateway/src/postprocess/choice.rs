@@ -10,7 +10,7 @@ use starling_protocol::sampling::{FinishReason, SampledToken};
 use super::delta::{ChoiceDelta, ChoiceFinishReason, LogprobEntry};
 use super::message_parser::MessageParser;
 use super::stop_strings::StopMatcher;
-use super::{Detokenizer, MessageParserConfig, TokenDecoder};
+use super::{Detokenizer, MessageParserConfig, OutputOptions, TokenDecoder};
 
 /// Postprocessing settings shared by all choices of a request.
 #[derive(Debug)]
@@ -27,6 +27,8 @@ pub struct PostprocessConfig {
     pub preserved_tokens: Arc<[TokenId]>,
     /// Emit a logprob entry per token.
     pub logprobs: bool,
+    /// Optional parts of the response.
+    pub output: OutputOptions,
     /// Reasoning and tool call parsing.
     pub parser_config: MessageParserConfig,
 }
@@ -108,7 +110,11 @@ impl ChoiceDecoder {
                 return;
             }
             self.num_tokens += 1;
+            if self.config.output.token_ids {
+                out.token_ids.push(token.id);
+            }
             if finish_reason == Some(FinishReason::Stop) && index + 1 == tokens.len() {
+                self.push_stop_token(token, out);
                 break;
             }
             self.push_token(token, out);
@@ -124,7 +130,15 @@ impl ChoiceDecoder {
         }
     }
 
-    fn push_token(&mut self, token: &SampledToken, out: &mut ChoiceDelta) {
+    fn push_stop_token(&mut self, token: &SampledToken, out: &mut ChoiceDelta) {
+        if self.config.output.include_stop {
+            self.push_token(token, out);
+        } else if self.config.output.token_ids {
+            self.record_logprob(token);
+        }
+    }
+
+    fn record_logprob(&mut self, token: &SampledToken) {
         if self.config.logprobs {
             let entry = LogprobEntry {
                 token: token.clone(),
@@ -135,14 +149,16 @@ impl ChoiceDecoder {
                 start: self.decoded_bytes,
             });
         }
+    }
+
+    fn push_token(&mut self, token: &SampledToken, out: &mut ChoiceDelta) {
+        self.record_logprob(token);
         self.parser.record_token(self.decoded_bytes);
         self.scratch.clear();
         self.detokenizer.push(token.id, &mut self.scratch);
         let stopped = self.emit_text(out);
         self.emit_logprobs(self.emitted_bytes, out);
         if stopped {
-            // Drop the logprobs of tokens that start at or after the stop string.
-            self.pending_logprobs.clear();
             self.set_finished(ChoiceFinishReason::Stop, out);
         }
     }
@@ -181,7 +197,6 @@ impl ChoiceDecoder {
         self.detokenizer.finish(&mut self.scratch);
         if self.emit_text(out) {
             self.emit_logprobs(self.emitted_bytes, out);
-            self.pending_logprobs.clear();
         } else {
             self.emitted_text.clear();
             self.stop_matcher.finish(&mut self.emitted_text);
@@ -195,5 +210,13 @@ impl ChoiceDecoder {
         self.finish_reason = Some(self.parser.finish(finish_reason, out));
         out.finish_reason = self.finish_reason;
         out.stop_reason = self.stop_matcher.take_match();
+        let options = self.config.output;
+        if options.include_stop {
+            out.text.extend(out.stop_reason.as_deref());
+        }
+        // Logprobs from the stop string on are dropped, unless the client sees those tokens.
+        if options.include_stop || options.token_ids {
+            self.emit_logprobs(usize::MAX, out);
+        }
     }
 }

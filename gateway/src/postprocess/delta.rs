@@ -1,5 +1,6 @@
 //! Incremental output of one choice: text, reasoning, tool calls, logprobs and finish reason.
 
+use starling_ids::TokenId;
 use starling_protocol::sampling::SampledToken;
 
 /// The `finish_reason` reported to the client.
@@ -34,6 +35,17 @@ pub struct ToolCallDelta {
     pub arguments: String,
 }
 
+/// The prompt in the forms that the client requested. The others are empty.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct PromptDetails {
+    /// For `return_token_ids`.
+    pub token_ids: Vec<TokenId>,
+    /// For `return_prompt_text`.
+    pub text: String,
+    /// For `prompt_logprobs`.
+    pub logprobs: Vec<SampledToken>,
+}
+
 /// An incremental update to a choice.
 #[derive(Debug, Default, PartialEq)]
 pub struct ChoiceDelta {
@@ -49,6 +61,10 @@ pub struct ChoiceDelta {
     pub finish_reason: Option<ChoiceFinishReason>,
     /// The stop string that ended the choice, if any. Set together with `finish_reason`.
     pub stop_reason: Option<String>,
+    /// Generated token IDs, including the stop token, if requested.
+    pub token_ids: Vec<TokenId>,
+    /// Set in the first delta of the choice, if requested.
+    pub prompt: Option<Box<PromptDetails>>,
 }
 
 impl ChoiceDelta {
@@ -60,12 +76,16 @@ impl ChoiceDelta {
         self.logprobs.clear();
         self.finish_reason = None;
         self.stop_reason = None;
+        self.token_ids.clear();
+        self.prompt = None;
     }
 
     /// Whether there is nothing to send to the client.
     pub fn is_empty(&self) -> bool {
         let no_content =
             self.text.is_empty() && self.reasoning.is_empty() && self.tool_calls.is_empty();
-        no_content && self.logprobs.is_empty() && self.finish_reason.is_none()
+        let no_details =
+            self.logprobs.is_empty() && self.token_ids.is_empty() && self.prompt.is_none();
+        no_content && no_details && self.finish_reason.is_none()
     }
 }

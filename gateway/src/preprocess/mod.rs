@@ -3,6 +3,7 @@
 pub mod chat_template;
 pub mod pretokenizer;
 pub mod prompt_end;
+pub mod prompt_options;
 pub mod python_compat;
 pub mod render_tool_calls;
 pub mod special_tokens;

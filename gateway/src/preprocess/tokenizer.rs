@@ -108,6 +108,11 @@ impl ModelTokenizer {
         self.sampling_defaults
     }
 
+    /// Returns the BOS token that text prompts start with, if any.
+    pub fn added_bos(&self) -> Option<TokenId> {
+        self.bos
+    }
+
     /// Returns the token-to-bytes decoder.
     pub fn decoder(&self) -> &Arc<TokenDecoder> {
         &self.decoder

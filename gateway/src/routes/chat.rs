@@ -4,6 +4,7 @@ use starling_protocol::model::ModelCard;
 use starling_protocol::structured_output::StructuredOutput;
 
 use super::dispatch::ApiRequest;
+use super::prompt_output::{self, PromptTexts};
 use crate::ParserChoice;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
@@ -43,7 +44,9 @@ impl ApiRequest for ChatRequest {
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
         let job_tokenizer = tokenizer.clone();
         let options = EncodeOptions {
-            context_length: card.context_length as usize,
+            context_length: params
+                .prompt
+                .tokenization_limit(card.context_length as usize),
             cache_salt: params.cache_salt.clone(),
         };
         let now = unix_time_secs().cast_signed();
@@ -54,6 +57,7 @@ impl ApiRequest for ChatRequest {
         {
             return Err(PromptError::UnsupportedToolFormat.into());
         }
+        let echo = echoed_message(&self.messages, &params);
         let conversation = Conversation {
             messages: self.messages,
             tools: std::mem::take(&mut tools.definitions),
@@ -81,7 +85,23 @@ impl ApiRequest for ChatRequest {
         let tools_bytes = tools.heap_bytes();
         let parser_config = configure_parsers(format, reasoning, tools, &mut params)?;
         permit.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
-        let spec = build_spec(&params, &card, prompt.ids, PROMPT_FIELD, rand::random())?;
+        let mut tokens = params.prompt.chat_tokens(prompt.ids, tokenizer.added_bos());
+        let available = params.max_prompt_tokens(card.context_length as usize);
+        params.prompt.truncate(&mut tokens, available);
+        let mut texts = PromptTexts {
+            echo,
+            rendered: String::new(),
+        };
+        if params.output.prompt_text {
+            let tokenizer = tokenizer.clone();
+            let ids = tokens.ids.clone();
+            texts.rendered = app
+                .pool
+                .run(permit.tenant(), ids.len(), move || tokenizer.decode(&ids))
+                .await??;
+        }
+        let prompt_output = prompt_output::prepare(&params, permit, &tokens, texts)?;
+        let spec = build_spec(&params, &card, tokens.ids, PROMPT_FIELD, rand::random())?;
         Ok(PreprocessedRequest {
             tokenizer,
             params,
@@ -89,9 +109,19 @@ impl ApiRequest for ChatRequest {
             prompt_field: PROMPT_FIELD,
             kind: CompletionKind::Chat,
             parser_config,
-            echo: Vec::new(),
+            prompt_outputs: Vec::from_iter(prompt_output),
         })
     }
+}
+
+/// Returns the content of a final assistant message if the request asks to echo it.
+fn echoed_message(messages: &[serde_json::Value], params: &CommonParams) -> String {
+    let last = messages
+        .last()
+        .filter(|last| params.output.echo && last["role"] == "assistant");
+    last.and_then(|last| last["content"].as_str())
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// Selects the output parsers. A forced tool choice also sets a grammar in `params`.

@@ -1,19 +1,19 @@
 //! `POST /v1/completions`.
 
-use starling_ids::TokenId;
 use starling_protocol::model::ModelCard;
 
 use super::dispatch::ApiRequest;
+use super::prompt_output::{self, PromptTexts};
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::generation::response::PreprocessedRequest;
 use crate::metrics::Route;
 use crate::openai::generate_spec::build_spec;
-use crate::openai::json_writer;
 use crate::openai::request::{CompletionRequest, PromptInput};
 use crate::openai::response::CompletionKind;
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::postprocess::MessageParserConfig;
+use crate::preprocess::prompt_options::{PromptOptions, PromptTokens};
 use crate::preprocess::{EncodeOptions, ModelTokenizer};
 use crate::state::AppState;
 use crate::state::version_affinity::ConversationKey;
@@ -38,23 +38,32 @@ impl ApiRequest for CompletionRequest {
         let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
         let job_tokenizer = tokenizer.clone();
-        let options = EncodeOptions {
-            context_length: card.context_length as usize,
-            cache_salt: params.cache_salt.clone(),
+        let context_length = card.context_length as usize;
+        let options = BatchOptions {
+            encode: EncodeOptions {
+                context_length: params.prompt.tokenization_limit(context_length),
+                cache_salt: params.cache_salt.clone(),
+            },
+            prompt: params.prompt,
+            context_length,
+            max_prompt_tokens: params.max_prompt_tokens(context_length),
+            max_echo_bytes: params
+                .output
+                .echo
+                .then_some(app.config.limits.max_body_size),
         };
-        let max_echo_bytes = self.echo.then_some(app.config.limits.max_body_size);
-        let job = move || tokenize(&job_tokenizer, self.prompts, &options, max_echo_bytes);
-        let TokenizedBatch { prompts, echo } = app.pool.run(permit.tenant(), bytes, job).await??;
-        // Every choice holds a copy of its echoed prompt, and the response holds another.
-        let echo_sizes = echo
+        let job = move || tokenize(&job_tokenizer, self.prompts, &options);
+        let prompts = app.pool.run(permit.tenant(), bytes, job).await??;
+        let sizes = prompts
             .iter()
-            .map(|text| params.choices as usize * (text.len() + json_writer::escaped_len(text)));
-        let generation_sizes = prompts.iter().map(|ids| params.generation_bytes(ids.len()));
-        permit.set_memory(generation_sizes.chain(echo_sizes).sum())?;
+            .map(|(prompt, _)| params.generation_bytes(prompt.ids.len()));
+        permit.set_memory(sizes.sum())?;
         let mut seed = rand::random::<u64>();
         let mut specs = Vec::with_capacity(prompts.len());
-        for prompt in prompts {
-            specs.push(build_spec(&params, &card, prompt, PROMPT_FIELD, seed)?);
+        let mut prompt_outputs = Vec::new();
+        for (prompt, texts) in prompts {
+            prompt_outputs.extend(prompt_output::prepare(&params, permit, &prompt, texts)?);
+            specs.push(build_spec(&params, &card, prompt.ids, PROMPT_FIELD, seed)?);
             // Choice `i` samples with `seed + i`, so advance by `n` to keep all seeds distinct. If
             // the client set `seed`, `build_spec` uses that for every prompt instead.
             seed = seed.wrapping_add(params.choices.into());
@@ -66,36 +75,45 @@ impl ApiRequest for CompletionRequest {
             prompt_field: PROMPT_FIELD,
             kind: CompletionKind::Text,
             parser_config: MessageParserConfig::default(),
-            echo,
+            prompt_outputs,
         })
     }
 }
 
-#[derive(Default)]
-struct TokenizedBatch {
-    prompts: Vec<Vec<TokenId>>,
-    /// The text of each prompt; empty without `echo`.
-    echo: Vec<String>,
+struct BatchOptions {
+    encode: EncodeOptions,
+    prompt: PromptOptions,
+    context_length: usize,
+    max_prompt_tokens: usize,
+    /// Enables echo and bounds its total size, since token IDs can decode to far more text than the
+    /// body held.
+    max_echo_bytes: Option<usize>,
 }
 
 /// Tokenizes a batch, stopping at the first prompt that exceeds the context length.
-///
-/// `max_echo_bytes` enables echo and bounds its total size, since token IDs can decode to far more
-/// text than the body held.
 fn tokenize(
     model: &ModelTokenizer,
-    prompts: Vec<PromptInput>,
-    options: &EncodeOptions,
-    max_echo_bytes: Option<usize>,
-) -> Result<TokenizedBatch, RequestError> {
+    inputs: Vec<PromptInput>,
+    options: &BatchOptions,
+) -> Result<Vec<(PromptTokens, PromptTexts)>, RequestError> {
     let context = options.context_length;
-    let mut batch = TokenizedBatch::default();
+    let mut batch = Vec::with_capacity(inputs.len());
     let mut echo_bytes = 0;
-    for prompt in prompts {
-        let (ids, text) = match prompt {
-            PromptInput::Text(text) => (model.encode_completion(&text, options)?, Some(text)),
-            PromptInput::Tokens(ids) => (ids, None),
+    for input in inputs {
+        let (mut prompt, text) = match input {
+            PromptInput::Text(text) => {
+                let ids = model.encode_completion(&text, &options.encode)?;
+                (
+                    options.prompt.text_tokens(ids, model.added_bos()),
+                    Some(text),
+                )
+            }
+            PromptInput::Tokens(ids) => (ids.into(), None),
         };
+        options
+            .prompt
+            .truncate(&mut prompt, options.max_prompt_tokens);
+        let ids = &prompt.ids;
         if ids.len() >= context {
             return Err(ValidationError::PromptTooLong {
                 param: PROMPT_FIELD,
@@ -104,17 +122,20 @@ fn tokenize(
             }
             .into());
         }
-        if let Some(max) = max_echo_bytes {
-            let text = text.map_or_else(|| model.decode(&ids), Ok)?;
-            echo_bytes += text.len();
+        let mut texts = PromptTexts::default();
+        if let Some(max) = options.max_echo_bytes {
+            texts.echo = match text {
+                Some(text) if !prompt.is_truncated => text,
+                _ => model.decode(&ids[usize::from(prompt.has_added_bos)..])?,
+            };
+            echo_bytes += texts.echo.len();
             if echo_bytes > max {
                 let rule =
                     format!("may repeat at most {max} bytes (--max-body-size); send fewer prompts");
                 return Err(invalid_value("echo", rule).into());
             }
-            batch.echo.push(text);
         }
-        batch.prompts.push(ids);
+        batch.push((prompt, texts));
     }
     Ok(batch)
 }

@@ -5,5 +5,6 @@ pub(crate) mod completions;
 pub(crate) mod dispatch;
 pub(crate) mod messages;
 pub(crate) mod models;
+mod prompt_output;
 pub(crate) mod responses;
 mod translated;

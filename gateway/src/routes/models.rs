@@ -16,7 +16,7 @@ use crate::error::RequestError;
 use crate::http::json_response;
 use crate::metrics::Route;
 use crate::openai::json_writer;
-use crate::openai::response::write_comma_separated;
+use crate::openai::json_writer::write_comma_separated;
 use crate::state::{AppState, response_buffer};
 
 /// A base model or one of its LoRA adapters.

@@ -8,6 +8,7 @@ mod browsers;
 mod cancel;
 mod connections;
 mod drain;
+mod extensions;
 mod harness;
 mod malformed;
 mod metrics;

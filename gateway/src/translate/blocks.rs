@@ -129,6 +129,7 @@ pub(crate) fn into_delta(mut output: AggregatedOutput) -> ChoiceDelta {
         logprobs: choice.logprobs,
         finish_reason: choice.finish_reason,
         stop_reason: choice.stop_reason,
+        ..ChoiceDelta::default()
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::{BufMut, BytesMut};
 use serde::Serialize;
 
-use crate::openai::response::write_comma_separated;
+use crate::openai::json_writer::write_comma_separated;
 
 /// Appends members to a JSON object, and closes the object when dropped.
 pub(crate) struct ObjectWriter<'a> {

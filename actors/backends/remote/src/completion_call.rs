@@ -22,6 +22,8 @@ use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 
 /// Timeout for reading the body of an error response.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Upper bound on the size of one prompt logprob in an event.
+const LOGPROB_JSON_BYTES: usize = 128;
 
 /// Runs a request. If the server finished generating, returns the response for draining.
 pub(crate) async fn run(
@@ -87,7 +89,8 @@ async fn stream_response(
     if response.status() != 200 {
         return Ok(ResponseChunk::error(parse_error_response(response).await));
     }
-    let mut decoder = SseDecoder::default();
+    let logprob_bytes = request.parser.num_prompt_logprobs() * LOGPROB_JSON_BYTES;
+    let mut decoder = SseDecoder::with_extra_bytes(logprob_bytes);
     let mut events = Vec::new();
     'stream: while let Some(bytes) = response.chunk().await? {
         decoder

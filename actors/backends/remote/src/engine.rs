@@ -349,6 +349,7 @@ impl RemoteEngine {
             cached_tokens: None,
             finish: Some(FinishReason::Error),
             pass_through: None,
+            prompt_logprobs: Vec::new(),
         });
     }
 

@@ -289,12 +289,13 @@ impl LoadedModel for RemoteModel {
         let blocks = spec.pass_through.is_none()
             && ConnectorEngine::can_share_blocks(&self.source.options, adapter);
         let sampling = &spec.sampling;
-        let penalizes_output =
-            sampling.presence_penalty != 0.0 || sampling.frequency_penalty != 0.0;
+        let depends_on_output = sampling.presence_penalty != 0.0
+            || sampling.frequency_penalty != 0.0
+            || !sampling.extra.is_empty();
         TransferSupport {
             blocks,
             first_token: false,
-            migration: blocks && !penalizes_output && spec.structured_output.is_none(),
+            migration: blocks && !depends_on_output && spec.structured_output.is_none(),
         }
     }
 }

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use starling_engine::stall::StallTimer;
 use starling_engine::{SequenceDelta, SequenceError, SequenceRequest};
+use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::sampling::{FinishReason, SampledToken};
 
 use crate::protocol::types::{ResponseChunk, StreamEnd};
@@ -84,10 +85,17 @@ impl RemoteSequence {
             return Err(SequenceError::Unavailable(reason));
         }
         // vLLM also lists the sampled token if it is not among the most likely ones.
-        for token in &mut tokens {
-            token
-                .top
-                .truncate(self.request.logprobs.unwrap_or(0).into());
+        if !self.request.sampling.extra.contains(LOGPROB_TOKEN_IDS) {
+            truncate_top(&mut tokens, self.request.logprobs.unwrap_or(0));
+        }
+        let mut prompt_logprobs = chunk.prompt_logprobs;
+        if let Some(count) = self.request.sampling.prompt_logprobs
+            && self.num_output_tokens == 0
+            && !tokens.is_empty()
+        {
+            self.check_prompt_logprobs(&prompt_logprobs)?;
+            truncate_top(&mut prompt_logprobs, count);
+            self.pending_cached_tokens = Some(0);
         }
         let finish = match self.truncate_at_stop(&mut tokens) {
             Some(finish) => Some(finish),
@@ -123,6 +131,7 @@ impl RemoteSequence {
             cached_tokens: self.pending_cached_tokens.take(),
             finish,
             pass_through: None,
+            prompt_logprobs,
         }))
     }
 
@@ -164,7 +173,20 @@ impl RemoteSequence {
             cached_tokens: chunk.cached_tokens,
             finish,
             pass_through: Some(output),
+            prompt_logprobs: Vec::new(),
         }))
+    }
+
+    fn check_prompt_logprobs(&self, scored: &[SampledToken]) -> Result<(), SequenceError> {
+        let covers_prompt = scored
+            .iter()
+            .map(|token| &token.id)
+            .eq(self.request.prompt.iter());
+        if covers_prompt && scored.iter().skip(1).all(|token| token.logprob.is_some()) {
+            return Ok(());
+        }
+        let reason = "the server did not return `prompt_logprobs` for the whole prompt";
+        Err(SequenceError::Rejected(reason.to_owned()))
     }
 
     /// Drops tokens that the server generated past a stop token or the token limit.
@@ -184,5 +206,11 @@ impl RemoteSequence {
         let exceeds_limit = tokens.len() > remaining;
         tokens.truncate(remaining);
         exceeds_limit.then_some(FinishReason::Length)
+    }
+}
+
+fn truncate_top(tokens: &mut [SampledToken], count: u8) {
+    for token in tokens {
+        token.top.truncate(count.into());
     }
 }

@@ -1,11 +1,11 @@
 //! Incremental decoder for server-sent events. Only `data` fields are kept.
 
-/// Maximum size of one event.
+/// Default maximum size of one event.
 pub const MAX_EVENT_BYTES: usize = 4 << 20;
 
-/// An event exceeded [`MAX_EVENT_BYTES`].
+/// An event exceeded the size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("server-sent event exceeds {MAX_EVENT_BYTES} bytes")]
+#[error("server-sent event is too large")]
 pub struct EventTooLarge;
 
 /// Splits a byte stream into event payloads.
@@ -17,14 +17,23 @@ pub struct SseDecoder {
     data: Vec<u8>,
     /// Whether the event has a `data` field, which may be empty.
     has_data: bool,
+    extra_bytes: usize,
 }
 
 impl SseDecoder {
+    /// Creates a decoder for events of up to `extra_bytes` more than [`MAX_EVENT_BYTES`].
+    pub fn with_extra_bytes(extra_bytes: usize) -> Self {
+        Self {
+            extra_bytes,
+            ..Self::default()
+        }
+    }
+
     /// Consumes `bytes` and appends the payload of each completed event to `out`.
     pub fn push(&mut self, bytes: &[u8], out: &mut Vec<Vec<u8>>) -> Result<(), EventTooLarge> {
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
             self.line.extend_from_slice(part);
-            if self.line.len() + self.data.len() > MAX_EVENT_BYTES {
+            if self.line.len() + self.data.len() > MAX_EVENT_BYTES + self.extra_bytes {
                 return Err(EventTooLarge);
             }
             if part.ends_with(b"\n") {

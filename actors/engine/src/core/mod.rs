@@ -77,6 +77,10 @@ impl<B: Backend> CoreEngine<B> {
         &self,
         request: &mut SequenceRequest,
     ) -> Result<SamplingState, SubmitError> {
+        if let Some(param) = request.sampling.extra.find_unsupported(&[]) {
+            let engine = "in-process";
+            return Err(SubmitError::Unsupported { param, engine });
+        }
         let card = &self.capabilities.card;
         let state = SamplingState::new(request, &card.eos_ids, card.vocab_size);
         let Some(constraint) = &request.structured_output else {
@@ -99,30 +103,42 @@ impl<B: Backend> CoreEngine<B> {
         scheduled: &SchedulerOutput,
     ) -> Result<(Vec<Option<SampledToken>>, Duration), EngineError> {
         let mut items = Vec::with_capacity(scheduled.items.len());
+        let mut row_targets = Vec::with_capacity(scheduled.items.len());
         for item in &scheduled.items {
             let sequence = self.scheduler.sequence(item.id).ok_or_else(|| {
                 EngineError::Step(format!("scheduled sequence {} is unknown", item.id.0))
             })?;
+            let prompt_token = sequence.token_to_score(item.start + item.num_tokens);
+            let needs_logits = item.needs_logits || prompt_token.is_some();
+            if needs_logits {
+                row_targets.push((item, prompt_token));
+            }
             items.push(BatchItem {
                 tokens: &sequence.tokens()[item.start..item.start + item.num_tokens],
                 start: item.start,
                 blocks: sequence.blocks(),
-                needs_logits: item.needs_logits,
+                needs_logits,
             });
         }
         let output = self.backend.forward(&Batch { items })?;
-        let items_to_sample = scheduled.items.iter().filter(|item| item.needs_logits);
-        if output.rows.len() != items_to_sample.clone().count() {
+        if output.rows.len() != row_targets.len() {
             return Err(EngineError::Step(format!(
                 "backend returned {} logits rows for {} items",
                 output.rows.len(),
-                items_to_sample.count()
+                row_targets.len()
             )));
         }
         let mut sampled = Vec::with_capacity(output.rows.len());
-        for (item, row) in items_to_sample.zip(output.rows) {
+        for ((item, prompt_token), row) in row_targets.into_iter().zip(output.rows) {
+            let state = self.sampling_states.get_mut(&item.id);
+            if let Some(token) = prompt_token {
+                if let Some(state) = state {
+                    state.score_prompt_token(row, token);
+                }
+                continue;
+            }
             let position = item.start + item.num_tokens;
-            let token = match self.sampling_states.get_mut(&item.id) {
+            let token = match state {
                 Some(state) => sample_token(&mut self.sampler, state, row, position),
                 None => Ok(None),
             };
@@ -151,6 +167,8 @@ impl<B: Backend> CoreEngine<B> {
         let updates = self.scheduler.update_from_output(scheduled, &outcomes);
         let mut deltas: Vec<(u64, SequenceDelta)> = Vec::with_capacity(updates.len());
         for (update, token) in updates.into_iter().zip(sampled) {
+            let state = self.sampling_states.get_mut(&update.id);
+            let prompt_logprobs = state.map_or_else(Vec::new, SamplingState::take_prompt_logprobs);
             if update.finish.is_some() {
                 self.sampling_states.remove(&update.id);
             }
@@ -160,6 +178,7 @@ impl<B: Backend> CoreEngine<B> {
                 cached_tokens: update.cached_tokens,
                 finish: update.finish,
                 pass_through: None,
+                prompt_logprobs,
             };
             deltas.push((update.arrival, delta));
         }

@@ -240,3 +240,58 @@ fn empty_engine_reports_idle() {
         }
     );
 }
+
+fn scoring_request(id: u64, prompt: &[TokenId]) -> SequenceRequest {
+    let mut request = request(id, prompt, 2);
+    request.sampling.prompt_logprobs = Some(1);
+    request
+}
+
+#[test]
+fn prompt_logprobs_are_independent_of_cache_hits_and_preemption() {
+    let prompt: Vec<TokenId> = (0..30).map(|position| position * 7 % 31).collect();
+    let mut capabilities = engine(DenseBackend::default()).capabilities;
+    capabilities.limits.kv_blocks = 10;
+    let mut engine = CoreEngine::new(DenseBackend::default(), capabilities);
+    engine
+        .submit(scoring_request(1, &prompt))
+        .expect("accepted");
+    let cold = run_until_idle(&mut engine);
+    let expected = &cold[0].prompt_logprobs;
+    assert!(expected.iter().map(|token| &token.id).eq(&prompt));
+    assert_eq!(expected[0].logprob, None);
+    for (token, previous) in expected[1..].iter().zip(&prompt) {
+        assert_eq!(token.top[0].id, previous + 1);
+    }
+    assert!(cold[1].prompt_logprobs.is_empty());
+
+    // The prompt is now cached, and the growing sequence preempts the scoring one.
+    engine.submit(request(2, &[0], 35)).expect("accepted");
+    engine
+        .submit(scoring_request(3, &prompt))
+        .expect("accepted");
+    let deltas = run_until_idle(&mut engine);
+    let first = deltas
+        .iter()
+        .find(|delta| delta.id == SequenceId(3))
+        .expect("has output");
+    assert!(engine.scheduler().preemptions() > 0);
+    assert_eq!(
+        (&first.prompt_logprobs, first.cached_tokens),
+        (expected, Some(0))
+    );
+}
+
+#[test]
+fn engine_specific_params_are_rejected_by_name() {
+    let mut request = request(1, &[1], 1);
+    request.sampling.extra.insert("bad_words", &["a"].into());
+    let result = engine(DenseBackend::default()).submit(request);
+    assert!(matches!(
+        result,
+        Err(SubmitError::Unsupported {
+            param: "bad_words",
+            ..
+        })
+    ));
+}

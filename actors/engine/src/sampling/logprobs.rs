@@ -6,6 +6,32 @@ use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::math;
+use crate::backend::LogitsRow;
+
+/// Returns the log probabilities of a given token. A simulated backend's token has probability 1.
+pub(super) fn score(row: LogitsRow<'_>, id: TokenId, count: u8) -> SampledToken {
+    match row {
+        LogitsRow::Dense(logits) => match math::finite_max(logits) {
+            Some(max) => compute(logits, max, id, count),
+            None => SampledToken::without_logprobs(id),
+        },
+        LogitsRow::Token(predicted) => {
+            let top = TokenLogprob {
+                id: predicted,
+                logprob: 0.0,
+            };
+            SampledToken {
+                id,
+                logprob: Some(if id == predicted {
+                    0.0
+                } else {
+                    f32::NEG_INFINITY
+                }),
+                top: vec![top; count.min(1).into()],
+            }
+        }
+    }
+}
 
 /// Returns the log probabilities of `id` and of the top `count` tokens, with ties broken by lowest
 /// ID. `max` is the highest logit.

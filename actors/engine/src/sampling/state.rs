@@ -3,9 +3,11 @@
 use std::collections::HashMap;
 
 use starling_ids::TokenId;
-use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::{SampledToken, SamplingParams};
 use starling_protocol::structured_output::StructuredOutputError;
 
+use super::logprobs;
+use crate::backend::LogitsRow;
 use crate::interface::SequenceRequest;
 use crate::structured_output::GrammarMatcher;
 
@@ -14,6 +16,8 @@ use crate::structured_output::GrammarMatcher;
 pub struct SamplingState {
     params: SamplingParams,
     logprobs: Option<u8>,
+    /// The prompt tokens scored so far.
+    prompt_logprobs: Vec<SampledToken>,
     min_tokens: u32,
     vocab_size: u32,
     num_output_tokens: u32,
@@ -40,6 +44,7 @@ impl SamplingState {
         let mut state = Self {
             params: request.sampling.clone(),
             logprobs: request.logprobs,
+            prompt_logprobs: Vec::new(),
             min_tokens: request.stop.min_tokens,
             vocab_size,
             num_output_tokens: 0,
@@ -49,6 +54,10 @@ impl SamplingState {
             matcher: None,
         };
         let (prompt, output) = request.split_resumed();
+        if state.params.prompt_logprobs.is_some() {
+            let first = prompt.first().copied().map(SampledToken::without_logprobs);
+            state.prompt_logprobs.extend(first);
+        }
         if state.has_repetition_penalty() {
             state.token_counts = prompt.iter().map(|token| (*token, 0)).collect();
         }
@@ -86,6 +95,17 @@ impl SamplingState {
     /// Returns the number of top log probabilities to report, if requested.
     pub fn logprobs(&self) -> Option<u8> {
         self.logprobs
+    }
+
+    /// Records the log probabilities of the next prompt token, given the logits that precede it.
+    pub(crate) fn score_prompt_token(&mut self, row: LogitsRow<'_>, token: TokenId) {
+        let count = self.params.prompt_logprobs.unwrap_or(0);
+        self.prompt_logprobs
+            .push(logprobs::score(row, token, count));
+    }
+
+    pub(crate) fn take_prompt_logprobs(&mut self) -> Vec<SampledToken> {
+        std::mem::take(&mut self.prompt_logprobs)
     }
 
     /// Records a sampled token.

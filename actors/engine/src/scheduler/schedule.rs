@@ -67,7 +67,10 @@ impl Scheduler {
             return;
         };
         let remaining = sequence.num_uncomputed_tokens();
-        let num_new_tokens = remaining.min(output.token_budget);
+        let chunk_end = sequence.next_logits_position() + 1;
+        let num_new_tokens = chunk_end
+            .saturating_sub(sequence.num_computed_tokens)
+            .min(output.token_budget);
         if num_new_tokens == 0 {
             return;
         }

@@ -1,5 +1,7 @@
 //! Per-sequence scheduler state: tokens, block table and progress.
 
+use std::ops::Range;
+
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::BlockHasher;
 use starling_kv::pool::BlockId;
@@ -51,6 +53,8 @@ pub struct Sequence {
     pub(super) fetch_failed: bool,
     /// Prompt tokens expected to hit the prefix cache, for estimating the remaining prefill work.
     expected_cached_tokens: usize,
+    /// Positions whose logits are still needed for prompt logprobs. Survives preemption.
+    pub(super) unscored: Range<usize>,
 }
 
 impl Sequence {
@@ -82,6 +86,10 @@ impl Sequence {
             blocked_on: None,
             fetch_failed: false,
             expected_cached_tokens: 0,
+            unscored: match request.sampling.prompt_logprobs {
+                Some(_) => 0..request.prompt.len().saturating_sub(1),
+                None => 0..0,
+            },
         }
     }
 
@@ -114,6 +122,21 @@ impl Sequence {
         &self.blocks
     }
 
+    /// Returns the first position whose logits are needed. A chunk must end there, because backends
+    /// return only the logits of its last token.
+    pub(super) fn next_logits_position(&self) -> usize {
+        if self.unscored.is_empty() {
+            self.tokens.len().saturating_sub(1)
+        } else {
+            self.unscored.start
+        }
+    }
+
+    /// Returns the prompt token after a chunk that ends at `end`, if it still needs a logprob.
+    pub(crate) fn token_to_score(&self, end: usize) -> Option<TokenId> {
+        self.unscored.contains(&(end - 1)).then(|| self.tokens[end])
+    }
+
     pub(super) fn num_uncomputed_tokens(&self) -> usize {
         self.tokens.len() - self.num_computed_tokens
     }
@@ -134,10 +157,10 @@ impl Sequence {
         self.hasher.hashes()
     }
 
-    /// Returns the hashes of the blocks that a cache hit may cover. The last token is excluded,
-    /// because it must be computed to obtain logits.
+    /// Returns the hashes of the blocks that a cache hit may cover. Tokens whose logits are needed
+    /// must be computed.
     pub(super) fn reusable_hashes(&self) -> &[BlockHash] {
-        let blocks = self.tokens.len().saturating_sub(1) / self.block_size;
+        let blocks = self.next_logits_position() / self.block_size;
         self.hashes().get(..blocks).unwrap_or(self.hashes())
     }
 

@@ -58,6 +58,7 @@ impl Scheduler {
     ) -> Option<SequenceUpdate> {
         let mut sequence = self.sequences.remove(&item.id)?;
         sequence.num_computed_tokens = item.start + item.num_tokens;
+        sequence.unscored.start = sequence.unscored.start.max(sequence.num_computed_tokens);
         let prefill_end = sequence.prompt_len().min(sequence.num_computed_tokens);
         self.stats.prefilled += prefill_end.saturating_sub(item.start) as u64;
         if outcome != Some(SampleOutcome::Failed) {

@@ -518,6 +518,10 @@ fn build_sequence_request(
 ) -> SequenceRequest {
     let mut sampling = engine_request.sampling.clone();
     sampling.seed = sampling.seed.wrapping_add(u64::from(input.choice));
+    if input.num_output_tokens > 0 {
+        // The client received them with the first token.
+        sampling.prompt_logprobs = None;
+    }
     let mut stop = engine_request.stop.clone();
     let remaining = stop.max_tokens.saturating_sub(input.num_output_tokens);
     stop.max_tokens = remaining.max(1);

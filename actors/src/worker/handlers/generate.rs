@@ -94,10 +94,11 @@ async fn admit(
     context: &Context,
     body: &[u8],
 ) -> Result<AdmittedRequest, RpcError> {
-    let request: WorkerRequest = rmp_serde::from_slice(body).map_err(|error| {
+    let mut request: WorkerRequest = rmp_serde::from_slice(body).map_err(|error| {
         RpcError::invalid(format!("failed to decode generate request: {error}"))
     })?;
     let engine = validate_request(shared, &request)?;
+    localize_prompt_logprobs(shared, &mut request)?;
     if request.spec.cache_salt.is_some() {
         let isolation = shared.model.cache_isolation();
         check_cache_isolation(&shared.engine_name, isolation, &context.tenant)?;
@@ -177,6 +178,23 @@ async fn admit(
         reply: encode_accepted(shared, admission_seq)?,
         allow_migration,
     })
+}
+
+/// Keeps a request for prompt logprobs on this worker, because transferred KV blocks have no logits.
+fn localize_prompt_logprobs(
+    shared: &WorkerContext,
+    request: &mut WorkerRequest,
+) -> Result<(), RpcError> {
+    if request.spec.sampling.prompt_logprobs.is_none() {
+        return Ok(());
+    }
+    if shared.is_single_phase() {
+        let message = "`prompt_logprobs` is not supported by a decode-only engine";
+        return Err(invalid(message.to_owned(), "prompt_logprobs"));
+    }
+    request.source = None;
+    request.supports_migration = false;
+    Ok(())
 }
 
 /// Submits a request for local prefill. Returns its 1-based position in the engine's admission

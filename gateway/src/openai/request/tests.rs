@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::openai::validate::MAX_STOP_STRINGS;
 
 fn chat(extra: Value) -> Result<ChatRequest, ValidationError> {
     let mut body = json!({"model": "m", "messages": [{"role": "user", "content": "hi"}]});
@@ -63,6 +64,7 @@ fn parses_every_supported_field() {
         cache_salt: Some("s".into()),
         priority: None,
         structured_output: None,
+        ..chat(json!({})).expect("valid").params
     };
     assert_eq!(request.params, expected);
     assert_eq!(request.template_kwargs, json!({"enable_thinking": false}));
@@ -154,7 +156,10 @@ fn accepts_all_four_prompt_forms_and_rejects_suffix() {
         prompts(json!([[]])).expect_err("rejected").param(),
         Some("prompt[0]")
     );
-    assert!(completion(json!({"echo": true, "best_of": 1})).is_ok_and(|request| request.echo));
+    assert!(
+        completion(json!({"echo": true, "best_of": 1}))
+            .is_ok_and(|request| request.params.output.echo)
+    );
     for (field, value) in [
         ("suffix", json!("x")),
         ("best_of", json!(2)),

@@ -24,6 +24,7 @@ fn plain_config(stops: &[&str]) -> PostprocessConfig {
         skip_special_tokens: true,
         preserved_tokens: Arc::default(),
         logprobs: true,
+        output: Default::default(),
         parser_config: MessageParserConfig::default(),
     }
 }

@@ -217,6 +217,8 @@ impl ConnectorEngine {
         let block_size = self.block_size();
         if let (Some(connection), Some(blocks)) = (&self.connection, &mut self.blocks)
             && Self::can_share_blocks(&self.identity, request.adapter.as_deref())
+            // Loaded blocks have no logits.
+            && request.sampling.prompt_logprobs.is_none()
         {
             let num_blocks = blocks.add_sequence(&request);
             let request_params = RequestParams {

@@ -158,6 +158,7 @@ impl NativeCall {
             ),
             end: Some(StreamEnd::Length),
             pass_through: None,
+            prompt_logprobs: Vec::new(),
         };
         sender.send(IoEvent::Chunk(self.sequence.id, chunk)).await;
         Ok(())

@@ -1,6 +1,6 @@
 //! Encodes and decodes the JSON fields that several protocols share.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use starling_engine::{SequenceError, SequenceRequest};
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
@@ -30,6 +30,45 @@ pub(crate) fn seed_from_salt(salt: &str) -> Option<HashSeed> {
     u128::from_str_radix(digits, 16).ok().map(HashSeed)
 }
 
+/// Adds the sampling fields that all protocols share to the object `body`.
+pub(super) fn add_standard_sampling(body: &mut Value, request: &SequenceRequest, seed_field: &str) {
+    let sampling = &request.sampling;
+    body["temperature"] = json!(sampling.temperature);
+    body["top_p"] = json!(sampling.top_p);
+    body["presence_penalty"] = json!(sampling.presence_penalty);
+    body["frequency_penalty"] = json!(sampling.frequency_penalty);
+    if let Some(seed) = sampling_seed(request) {
+        body[seed_field] = json!(seed);
+    }
+}
+
+/// Adds the standard sampling fields and the extensions that vLLM, SGLang and TensorRT-LLM share.
+pub(super) fn add_extended_sampling(body: &mut Value, request: &SequenceRequest, seed_field: &str) {
+    add_standard_sampling(body, request, seed_field);
+    let sampling = &request.sampling;
+    body["ignore_eos"] = json!(request.stop.ignore_eos);
+    body["top_k"] = json!(sampling.top_k);
+    body["min_p"] = json!(sampling.min_p);
+    body["repetition_penalty"] = json!(sampling.repetition_penalty);
+    if !sampling.logit_bias.is_empty() {
+        body["logit_bias"] = logit_bias_object(&sampling.logit_bias);
+    }
+}
+
+/// Returns the number of top logprobs to request. Servers use one count for prompt and output.
+pub(super) fn num_top_logprobs(request: &SequenceRequest) -> Option<u8> {
+    request.logprobs.max(request.sampling.prompt_logprobs)
+}
+
+/// Returns how many logprobs the server reports for the prompt, counting the alternatives.
+pub(super) fn num_prompt_logprobs(request: &SequenceRequest) -> usize {
+    let top = request
+        .sampling
+        .prompt_logprobs
+        .and(num_top_logprobs(request));
+    top.map_or(0, |top| request.prompt.len() * (usize::from(top) + 1))
+}
+
 /// The minimum output length, less the output tokens that a resumed prompt already contains.
 pub(super) fn remaining_min_tokens(request: &SequenceRequest) -> u32 {
     let stop = &request.stop;
@@ -38,7 +77,7 @@ pub(super) fn remaining_min_tokens(request: &SequenceRequest) -> u32 {
 }
 
 /// Returns a 63-bit sampling seed, or `None` for greedy decoding.
-pub(super) fn sampling_seed(request: &SequenceRequest) -> Option<u64> {
+fn sampling_seed(request: &SequenceRequest) -> Option<u64> {
     // The server restarts its RNG for a resumed request. Offset the seed so that it does not repeat
     // the random numbers used for the earlier output.
     let offset = u64::from(request.resumed_tokens).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -68,7 +107,7 @@ pub(crate) fn array_items(value: &Value) -> &[Value] {
 }
 
 /// Encodes the logit bias as an object keyed by token ID.
-pub(super) fn logit_bias_object(logit_bias: &[(TokenId, f32)]) -> Value {
+fn logit_bias_object(logit_bias: &[(TokenId, f32)]) -> Value {
     let entries = logit_bias.iter().map(|(id, bias)| (id.to_string(), *bias));
     entries.collect()
 }

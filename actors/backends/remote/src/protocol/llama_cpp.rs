@@ -11,8 +11,8 @@ use starling_engine::SequenceRequest;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_fields::{
-    array_items, parse_count, parse_error_event, parse_token_id, parse_token_ids, sampling_seed,
-    without_logprobs,
+    add_standard_sampling, array_items, parse_count, parse_error_event, parse_token_id,
+    parse_token_ids, without_logprobs,
 };
 use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
 use crate::tokenizer::TextCodec;
@@ -27,18 +27,13 @@ pub(super) fn build_request(
         "prompt": &*request.prompt,
         "n_predict": stop.max_tokens,
         "ignore_eos": stop.ignore_eos,
-        "temperature": sampling.temperature,
-        "top_p": sampling.top_p,
         "top_k": sampling.top_k,
         "min_p": sampling.min_p,
         "repeat_penalty": sampling.repetition_penalty,
         // Apply penalties to the whole sequence. Pass its length, because newer servers reject the
         // `-1` shorthand.
         "repeat_last_n": request.prompt.len() + stop.max_tokens as usize,
-        "presence_penalty": sampling.presence_penalty,
-        "frequency_penalty": sampling.frequency_penalty,
         "logit_bias": sampling.logit_bias,
-        "samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"],
         // llama.cpp has no `cache_salt`. To keep tenants isolated, prefix caching is disabled for
         // all requests once any request has had a salt.
         "cache_prompt": !context.has_salted_prompts,
@@ -46,9 +41,14 @@ pub(super) fn build_request(
         "return_tokens": true,
         "timings_per_token": true,
     });
-    if let Some(seed) = sampling_seed(request) {
+    add_standard_sampling(&mut body, request, "seed");
+    if let Some(seed) = body["seed"].as_u64() {
         // Seeds are 32 bits, and `u32::MAX` requests a random seed.
         body["seed"] = json!((seed ^ (seed >> 32)) % u64::from(u32::MAX));
+    }
+    // Extra parameters need the server's full sampler chain.
+    if sampling.extra.is_empty() {
+        body["samplers"] = json!(["penalties", "top_k", "top_p", "min_p", "temperature"]);
     }
     if let Some(top) = request.logprobs {
         body["n_probs"] = json!(top.max(1));
@@ -142,6 +142,7 @@ impl ResponseParser for LlamaCppParser {
                 cached_tokens,
                 end: Some(end),
                 pass_through: None,
+                prompt_logprobs: Vec::new(),
             });
         }
         let has_no_text = data["content"].as_str().is_none_or(str::is_empty);
@@ -155,6 +156,7 @@ impl ResponseParser for LlamaCppParser {
             cached_tokens,
             end: None,
             pass_through: None,
+            prompt_logprobs: Vec::new(),
         })
     }
 }

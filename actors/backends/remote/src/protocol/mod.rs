@@ -24,6 +24,7 @@ pub use kind::EngineProtocol;
 use serde_json::json;
 use starling_engine::SequenceRequest;
 use starling_kv::hash::HashSeed;
+use starling_protocol::extra_params::{LLAMA_CPP_PARAMS, ParamTable, VLLM_PARAMS};
 use starling_protocol::sampling::SamplingDefaults;
 use types::{HttpRequest, RequestContext, ResponseParser};
 
@@ -68,6 +69,7 @@ pub(crate) fn unsupported_param(
     }
     let params: &[(bool, &'static str)] = match protocol {
         EngineProtocol::Vllm | EngineProtocol::Sglang => &[],
+        _ if sampling.prompt_logprobs.is_some() => &[(true, "prompt_logprobs")],
         EngineProtocol::Trtllm => &[
             (salted, "cache_salt"),
             (request.logprobs.is_some(), "logprobs"),
@@ -89,6 +91,15 @@ pub(crate) fn unsupported_param(
         .iter()
         .find(|(is_set, _)| *is_set)
         .map(|(_, name)| *name)
+        .or_else(|| sampling.extra.find_unsupported(forwarded_params(protocol)))
+}
+
+fn forwarded_params(protocol: EngineProtocol) -> ParamTable {
+    match protocol {
+        EngineProtocol::Vllm => VLLM_PARAMS,
+        EngineProtocol::LlamaCpp => LLAMA_CPP_PARAMS,
+        EngineProtocol::Sglang | EngineProtocol::Trtllm | EngineProtocol::OpenAi => &[],
+    }
 }
 
 /// Builds the completion request for a sequence.
@@ -117,6 +128,9 @@ pub(crate) fn build_request(
         };
         params[field] = value;
     }
+    for (name, value) in request.sampling.extra.values(forwarded_params(protocol)) {
+        http_request.body[name] = value;
+    }
     Ok(http_request)
 }
 
@@ -135,8 +149,8 @@ pub(crate) fn response_parser(
     codec: &Arc<TextCodec>,
 ) -> Box<dyn ResponseParser> {
     match protocol {
-        EngineProtocol::Vllm => Box::new(vllm::VllmParser::default()),
-        EngineProtocol::Sglang => Box::new(sglang::SglangParser::new(request.logprobs)),
+        EngineProtocol::Vllm => Box::new(vllm::VllmParser::new(request)),
+        EngineProtocol::Sglang => Box::new(sglang::SglangParser::new(request)),
         EngineProtocol::LlamaCpp => Box::new(llama_cpp::LlamaCppParser::new(
             codec.clone(),
             request.logprobs,

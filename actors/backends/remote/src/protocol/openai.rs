@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
 
-use super::json_fields::{parse_count, parse_error_event, sampling_seed, without_logprobs};
+use super::json_fields::{add_standard_sampling, parse_count, parse_error_event, without_logprobs};
 use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
 use crate::tokenizer::TextCodec;
 
@@ -17,23 +17,16 @@ pub(super) fn build_request(
     request: &SequenceRequest,
     context: &RequestContext<'_>,
 ) -> Result<HttpRequest, String> {
-    let sampling = &request.sampling;
     let stop = &request.stop;
     let mut body = json!({
         "prompt": context.codec.decode(&request.prompt)?,
         "max_tokens": stop.max_tokens,
-        "temperature": sampling.temperature,
-        "top_p": sampling.top_p,
-        "presence_penalty": sampling.presence_penalty,
-        "frequency_penalty": sampling.frequency_penalty,
         "stream": true,
     });
     if let Some(model) = context.model {
         body["model"] = json!(model);
     }
-    if let Some(seed) = sampling_seed(request) {
-        body["seed"] = json!(seed);
-    }
+    add_standard_sampling(&mut body, request, "seed");
     Ok(HttpRequest {
         path: "/v1/completions",
         body,
@@ -77,6 +70,7 @@ impl ResponseParser for OpenAiParser {
             cached_tokens,
             end,
             pass_through: None,
+            prompt_logprobs: Vec::new(),
         })
     }
 }

@@ -11,8 +11,8 @@ use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_fields::{
-    array_items, cache_salt, logit_bias_object, parse_count, parse_error_event, parse_token_id,
-    parse_token_ids, remaining_min_tokens, sampling_seed,
+    add_extended_sampling, array_items, cache_salt, num_prompt_logprobs, num_top_logprobs,
+    parse_count, parse_error_event, parse_token_id, parse_token_ids, remaining_min_tokens,
 };
 use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
 
@@ -20,35 +20,25 @@ pub(super) fn build_request(
     request: &SequenceRequest,
     context: &RequestContext<'_>,
 ) -> HttpRequest {
-    let sampling = &request.sampling;
     let stop = &request.stop;
     let mut params = json!({
         "max_new_tokens": stop.max_tokens,
         "min_new_tokens": remaining_min_tokens(request),
-        "ignore_eos": stop.ignore_eos,
-        "temperature": sampling.temperature,
-        "top_p": sampling.top_p,
-        "top_k": if sampling.top_k == 0 { -1 } else { i64::from(sampling.top_k) },
-        "min_p": sampling.min_p,
-        "repetition_penalty": sampling.repetition_penalty,
-        "presence_penalty": sampling.presence_penalty,
-        "frequency_penalty": sampling.frequency_penalty,
         "skip_special_tokens": false,
     });
     if !stop.token_ids.is_empty() {
         params["stop_token_ids"] = json!(&stop.token_ids);
     }
-    if let Some(seed) = sampling_seed(request) {
-        params["sampling_seed"] = json!(seed);
-    }
-    if !sampling.logit_bias.is_empty() {
-        params["logit_bias"] = logit_bias_object(&sampling.logit_bias);
+    add_extended_sampling(&mut params, request, "sampling_seed");
+    if request.sampling.top_k == 0 {
+        params["top_k"] = json!(-1);
     }
     let mut body =
         json!({"input_ids": &*request.prompt, "sampling_params": params, "stream": true});
-    if let Some(top) = request.logprobs {
+    if let Some(top) = num_top_logprobs(request) {
         body["return_logprob"] = json!(true);
-        body["logprob_start_len"] = json!(-1);
+        let scores_prompt = request.sampling.prompt_logprobs.is_some();
+        body["logprob_start_len"] = json!(if scores_prompt { 0 } else { -1 });
         body["top_logprobs_num"] = json!(top);
     }
     if let Some(adapter) = &request.adapter {
@@ -72,14 +62,16 @@ pub(super) struct SglangParser {
     num_received: usize,
     cached_reported: bool,
     logprobs: Option<u8>,
+    num_prompt_logprobs: usize,
 }
 
 impl SglangParser {
-    pub(super) fn new(logprobs: Option<u8>) -> Self {
+    pub(super) fn new(request: &SequenceRequest) -> Self {
         Self {
             num_received: 0,
             cached_reported: false,
-            logprobs,
+            logprobs: request.logprobs,
+            num_prompt_logprobs: num_prompt_logprobs(request),
         }
     }
 
@@ -131,6 +123,10 @@ impl SglangParser {
 }
 
 impl ResponseParser for SglangParser {
+    fn num_prompt_logprobs(&self) -> usize {
+        self.num_prompt_logprobs
+    }
+
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
@@ -142,6 +138,12 @@ impl ResponseParser for SglangParser {
         }
         let total = parse_count(&meta["completion_tokens"])
             .ok_or_else(|| "completion_tokens is missing".to_owned())?;
+        // Later events repeat the prompt's logprobs.
+        let prompt_logprobs = if self.num_prompt_logprobs > 0 && self.num_received == 0 {
+            parse_prompt_logprobs(meta)?
+        } else {
+            Vec::new()
+        };
         let mut tokens = self.parse_new_tokens(data, total as usize)?;
         let cached_tokens = parse_count(&meta["cached_tokens"])
             .filter(|_| !std::mem::replace(&mut self.cached_reported, true));
@@ -166,8 +168,22 @@ impl ResponseParser for SglangParser {
             cached_tokens,
             end,
             pass_through: None,
+            prompt_logprobs,
         })
     }
+}
+
+fn parse_prompt_logprobs(meta: &Value) -> Result<Vec<SampledToken>, String> {
+    let parse_token = |(index, entry): (usize, &Value)| {
+        let top = array_items(&meta["input_top_logprobs"][index]);
+        Ok(SampledToken {
+            id: parse_token_id(&entry[1])?,
+            logprob: entry[0].as_f64().map(|logprob| logprob as f32),
+            top: top.iter().map(parse_logprob).collect::<Result<_, _>>()?,
+        })
+    };
+    let entries = array_items(&meta["input_token_logprobs"]);
+    entries.iter().enumerate().map(parse_token).collect()
 }
 
 fn parse_abort(reason: &Value) -> SequenceError {

@@ -14,6 +14,8 @@ use super::types::{ResponseChunk, StreamEnd};
 use super::*;
 use crate::tests::{request, simulated};
 
+mod extensions;
+
 const SEED: HashSeed = HashSeed(5);
 
 fn codec() -> Arc<TextCodec> {
@@ -48,6 +50,7 @@ fn full_request() -> SequenceRequest {
         presence_penalty: 0.5,
         frequency_penalty: -0.5,
         logit_bias: vec![(9, -2.0)],
+        ..SamplingParams::greedy()
     };
     let stop = StopParams {
         max_tokens: 20,

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
 
 use super::json_fields::{
-    logit_bias_object, parse_count, parse_error_event, parse_token_id, parse_token_ids,
-    remaining_min_tokens, sampling_seed, without_logprobs,
+    add_extended_sampling, parse_count, parse_error_event, parse_token_id, parse_token_ids,
+    remaining_min_tokens, without_logprobs,
 };
 use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
 use crate::tokenizer::TextCodec;
@@ -19,7 +19,6 @@ pub(super) fn build_request(
     request: &SequenceRequest,
     context: &RequestContext<'_>,
 ) -> HttpRequest {
-    let sampling = &request.sampling;
     let stop = &request.stop;
     let mut body = json!({
         "model": context.model.unwrap_or_default(),
@@ -29,25 +28,12 @@ pub(super) fn build_request(
         "stop_token_ids": &stop.token_ids,
         // Otherwise the server removes the matched stop token from `token_ids`.
         "include_stop_str_in_output": true,
-        "ignore_eos": stop.ignore_eos,
-        "temperature": sampling.temperature,
-        "top_p": sampling.top_p,
-        "top_k": sampling.top_k,
-        "min_p": sampling.min_p,
-        "repetition_penalty": sampling.repetition_penalty,
-        "presence_penalty": sampling.presence_penalty,
-        "frequency_penalty": sampling.frequency_penalty,
         "stream": true,
         "stream_options": {"include_usage": true, "continuous_usage_stats": true},
         "detokenize": false,
         "add_special_tokens": false,
     });
-    if let Some(seed) = sampling_seed(request) {
-        body["seed"] = json!(seed);
-    }
-    if !sampling.logit_bias.is_empty() {
-        body["logit_bias"] = logit_bias_object(&sampling.logit_bias);
-    }
+    add_extended_sampling(&mut body, request, "seed");
     HttpRequest {
         path: "/v1/completions",
         body,
@@ -96,6 +82,7 @@ impl ResponseParser for TrtllmParser {
             cached_tokens,
             end,
             pass_through: None,
+            prompt_logprobs: Vec::new(),
         })
     }
 }

@@ -39,6 +39,8 @@ pub(crate) struct ResponseChunk {
     pub(crate) cached_tokens: Option<u32>,
     /// Set on the final chunk.
     pub(crate) end: Option<StreamEnd>,
+    /// Set on the chunk with the first token, if requested.
+    pub(crate) prompt_logprobs: Vec<SampledToken>,
     /// Replaces `tokens` for a pass-through request.
     pub(crate) pass_through: Option<Box<PassThroughOutput>>,
 }
@@ -57,6 +59,10 @@ impl ResponseChunk {
 pub(crate) trait ResponseParser: Send {
     /// Parses the JSON payload of one server-sent event.
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String>;
+    /// Returns how many prompt logprobs an event may hold, which raises its size limit.
+    fn num_prompt_logprobs(&self) -> usize {
+        0
+    }
     /// Flushes buffered output at `[DONE]` or the end of the stream.
     fn finish(&mut self) -> ResponseChunk {
         ResponseChunk::default()

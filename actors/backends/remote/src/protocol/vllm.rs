@@ -10,8 +10,8 @@ use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_fields::{
-    cache_salt, logit_bias_object, parse_count, parse_error_event, parse_token_ids,
-    remaining_min_tokens, sampling_seed,
+    add_extended_sampling, cache_salt, num_prompt_logprobs, num_top_logprobs, parse_count,
+    parse_error_event, parse_token_ids, remaining_min_tokens,
 };
 use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
 
@@ -19,21 +19,12 @@ pub(super) fn build_request(
     request: &SequenceRequest,
     context: &RequestContext<'_>,
 ) -> HttpRequest {
-    let sampling = &request.sampling;
     let stop = &request.stop;
     let mut body = json!({
         "prompt": &*request.prompt,
         "max_tokens": stop.max_tokens,
         "min_tokens": remaining_min_tokens(request),
         "stop_token_ids": &stop.token_ids,
-        "ignore_eos": stop.ignore_eos,
-        "temperature": sampling.temperature,
-        "top_p": sampling.top_p,
-        "top_k": sampling.top_k,
-        "min_p": sampling.min_p,
-        "repetition_penalty": sampling.repetition_penalty,
-        "presence_penalty": sampling.presence_penalty,
-        "frequency_penalty": sampling.frequency_penalty,
         "stream": true,
         "stream_options": {"include_usage": true},
         "return_token_ids": true,
@@ -43,19 +34,18 @@ pub(super) fn build_request(
     if let Some(model) = request.adapter.as_deref().or(context.model) {
         body["model"] = json!(model);
     }
-    if let Some(seed) = sampling_seed(request) {
-        body["seed"] = json!(seed);
-    }
+    add_extended_sampling(&mut body, request, "seed");
     if let Some(salt) = cache_salt(request, context.seed) {
         body["cache_salt"] = json!(salt);
     }
-    if let Some(top) = request.logprobs {
+    if request.sampling.prompt_logprobs.is_some() {
+        // vLLM streams prompt logprobs only as part of an echo.
+        body["echo"] = json!(true);
+    }
+    if let Some(top) = num_top_logprobs(request) {
         body["logprobs"] = json!(top);
         // Key `top_logprobs` by token ID, because different tokens can decode to the same text.
         body["return_tokens_as_token_ids"] = json!(true);
-    }
-    if !sampling.logit_bias.is_empty() {
-        body["logit_bias"] = logit_bias_object(&sampling.logit_bias);
     }
     HttpRequest {
         path: "/v1/completions",
@@ -65,10 +55,22 @@ pub(super) fn build_request(
 
 /// Response parser that holds back the final chunk until the trailing usage event has supplied the
 /// cached token count.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct VllmParser {
     final_chunk: Option<ResponseChunk>,
     cached: Option<u32>,
+    /// 0 unless the prompt is echoed.
+    num_prompt_logprobs: usize,
+}
+
+impl VllmParser {
+    pub(super) fn new(request: &SequenceRequest) -> Self {
+        Self {
+            final_chunk: None,
+            cached: None,
+            num_prompt_logprobs: num_prompt_logprobs(request),
+        }
+    }
 }
 
 impl ResponseParser for VllmParser {
@@ -90,18 +92,24 @@ impl ResponseParser for VllmParser {
         } else {
             parse_token_ids(ids)?
         };
-        let sampled = attach_logprobs(&ids, &choice["logprobs"])?;
+        let echoed_ids = match &choice["prompt_token_ids"] {
+            ids @ Value::Array(_) if self.num_prompt_logprobs > 0 => parse_token_ids(ids)?,
+            _ => Vec::new(),
+        };
+        let prompt_logprobs = attach_logprobs(&echoed_ids, &choice["logprobs"], 0)?;
+        let sampled = attach_logprobs(&ids, &choice["logprobs"], echoed_ids.len())?;
         let end = match choice["finish_reason"].as_str() {
             None => {
                 return Ok(ResponseChunk {
                     tokens: sampled,
+                    prompt_logprobs,
                     ..ResponseChunk::default()
                 });
             }
             Some("stop") => StreamEnd::Stop {
                 has_stop_token: !sampled.is_empty(),
             },
-            Some("length") => StreamEnd::Length,
+            Some("length" | "repetition") => StreamEnd::Length,
             Some(other) => return Err(format!("unexpected finish_reason {other:?}")),
         };
         self.final_chunk = Some(ResponseChunk {
@@ -109,8 +117,13 @@ impl ResponseParser for VllmParser {
             cached_tokens: None,
             end: Some(end),
             pass_through: None,
+            prompt_logprobs,
         });
         Ok(ResponseChunk::default())
+    }
+
+    fn num_prompt_logprobs(&self) -> usize {
+        self.num_prompt_logprobs
     }
 
     fn finish(&mut self) -> ResponseChunk {
@@ -122,7 +135,12 @@ impl ResponseParser for VllmParser {
     }
 }
 
-fn attach_logprobs(ids: &[TokenId], payload: &Value) -> Result<Vec<SampledToken>, String> {
+/// Pairs `ids` with the entries of `payload` from index `start`.
+fn attach_logprobs(
+    ids: &[TokenId],
+    payload: &Value,
+    start: usize,
+) -> Result<Vec<SampledToken>, String> {
     let parse_token = |(index, &id): (usize, &TokenId)| {
         let logprob = payload["token_logprobs"][index].as_f64();
         let candidates = payload["top_logprobs"][index].as_object();
@@ -137,7 +155,7 @@ fn attach_logprobs(ids: &[TokenId], payload: &Value) -> Result<Vec<SampledToken>
             top,
         })
     };
-    ids.iter().enumerate().map(parse_token).collect()
+    (start..).zip(ids).map(parse_token).collect()
 }
 
 /// Parses a `top_logprobs` entry with a key such as `token_id:17`.
