@@ -207,6 +207,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
     let model = two.model.clone();
     wait_until("a planner leader is elected", PLANNER_TIMEOUT, async || {
         replica_count(&cluster, &one, "both").await == 1
+            && cluster.serving_workers("first", &two).await == 1
     })
     .await;
     let body = |client_index: usize, request_index: usize| {
@@ -268,16 +269,13 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
         ["first/0", "second/0"].contains(&drained.as_str()),
         "{payload}"
     );
-    let instances = cluster.inspect("instances", &one).await;
-    let drained_row = instances
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|row| drained.starts_with(row["node"].as_str().unwrap()));
-    assert_eq!(
-        drained_row.expect("the drained worker should be listed")["lifecycle"],
-        "draining"
-    );
+    wait_until("the worker is draining", PLANNER_TIMEOUT, async || {
+        let instances = cluster.inspect("instances", &one).await;
+        instances.as_array().into_iter().flatten().any(|row| {
+            drained.starts_with(row["node"].as_str().unwrap()) && row["lifecycle"] == "draining"
+        })
+    })
+    .await;
     let leader = planner_status(&cluster, &two).await["leader"]
         .as_str()
         .expect("the planner should have a leader")

@@ -6,7 +6,6 @@
 //! and `STARLING_CHAOS_SECONDS` select the schedule and its length.
 
 use std::cell::Cell;
-use std::net::{TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -17,7 +16,8 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::support::harness::{
-    Cluster, Node, SseStream, WAIT_TIMEOUT, client, fixed_length_request, wait_until,
+    Cluster, Node, SseStream, WAIT_TIMEOUT, client, fixed_length_request, free_addresses,
+    wait_until,
 };
 
 const API_KEY: &str = "chaos-test-key";
@@ -63,7 +63,7 @@ enum Fault {
 struct Deployment {
     cluster: Cluster,
     /// Each node's address for cluster traffic, in the order of `TOPOLOGY`.
-    addresses: Vec<String>,
+    addresses: [String; TOPOLOGY.len()],
 }
 
 impl Deployment {
@@ -74,15 +74,7 @@ impl Deployment {
             format!("{API_KEY} scopes=pin\n"),
         )
         .unwrap();
-        // Pick ports below the ephemeral range, so that no outgoing connection takes the port of a
-        // restarting node.
-        let addresses = (10_000 + std::process::id() % 1_000 * 10..32_768)
-            .map(|port| format!("127.0.0.1:{port}"))
-            .filter(|address| {
-                TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
-            })
-            .take(TOPOLOGY.len())
-            .collect();
+        let addresses = free_addresses().map(|address| address.to_string());
         Self { cluster, addresses }
     }
 

@@ -2,18 +2,10 @@
 
 use serde_json::json;
 
-use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, chat_request, model_path, wait_until};
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, chat_request, free_addresses, model_path, wait_until,
+};
 use crate::support::network::measurements::check_duration;
-
-/// Picks a port for a seed that has not started yet.
-fn free_port() -> u16 {
-    // The node also needs the UDP port, which is almost always free if the TCP port is.
-    std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port()
-}
 
 async fn sees_all_alive(cluster: &Cluster, node: &Node, names: &[&str]) -> bool {
     let rows = cluster.inspect("nodes", node).await;
@@ -29,8 +21,7 @@ async fn sees_all_alive(cluster: &Cluster, node: &Node, names: &[&str]) -> bool 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_processes_join_in_any_order() {
     let cluster = Cluster::new().await;
-    let seed_a = format!("127.0.0.1:{}", free_port());
-    let seed_b = format!("127.0.0.1:{}", free_port());
+    let [seed_a, seed_b] = free_addresses().map(|address| address.to_string());
     // Start the workers before either seed is listening.
     let w1 = cluster.launch("w1", &["join", &seed_a, &seed_b], &[]);
     let w2 = cluster.launch("w2", &["join", &seed_b, &seed_a], &["--bind", &seed_b]);

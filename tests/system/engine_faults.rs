@@ -36,6 +36,12 @@ pub(crate) async fn inject_fault(cluster: &Cluster, node: &Node, args: [&str; 2]
 async fn index_is_repaired_per_bucket_after_incorrect_kv_events() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &["--fault", "wrong-events"]).await;
+    wait_until(
+        "both workers' snapshots are indexed",
+        WAIT_TIMEOUT,
+        async || node.metric("starling_index_resyncs_total", "").await >= 2.0,
+    )
+    .await;
     let (status, body) = node
         .chat(&chat_request(
             &node.model,

@@ -390,24 +390,26 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
             "{workers:?}"
         );
     }
-    let before = [generated_tokens(&new).await, generated_tokens(&w2).await];
-    let prompts: Vec<Value> = (0..8)
-        .map(|n| fixed_length_request(&w2.model, &format!("{n} at once"), 40))
-        .collect();
-    let responses =
-        futures::future::join_all(prompts.iter().map(|prompt| gateway.chat(prompt))).await;
-    assert!(
-        responses.iter().all(|(status, _)| *status == 200),
-        "{responses:?}"
-    );
-    let tokens_per_worker = [
-        generated_tokens(&new).await - before[0],
-        generated_tokens(&w2).await - before[1],
-    ];
-    assert!(
-        tokens_per_worker.iter().all(|tokens| *tokens >= 80.0),
-        "uneven distribution of 8 outputs of 40 tokens: {tokens_per_worker:?}"
-    );
+    wait_for_shared_burst(&gateway, [&new, &w2]).await;
+}
+
+/// Sends bursts of eight requests until each worker serves at least two of one burst. The router
+/// avoids a worker that is briefly descheduled, so any one burst may be uneven.
+async fn wait_for_shared_burst(gateway: &Node, workers: [&Node; 2]) {
+    let generated = || futures::future::join_all(workers.map(generated_tokens));
+    let next_prompt = AtomicU32::new(0);
+    wait_until("the workers share a burst", WAIT_TIMEOUT, async || {
+        let before = generated().await;
+        let burst = (0..8).map(async |_| {
+            let prompt = format!("{} at once", next_prompt.fetch_add(1, SeqCst));
+            let request = fixed_length_request(&workers[0].model, &prompt, 40);
+            let (status, body) = gateway.chat(&request).await;
+            assert_eq!(status, 200, "{body}");
+        });
+        futures::future::join_all(burst).await;
+        std::iter::zip(before, generated().await).all(|(before, after)| after - before >= 80.0)
+    })
+    .await;
 }
 
 /// Returns the workers that the router considered for the latest request.
@@ -475,13 +477,12 @@ async fn model_is_servable_as_soon_as_it_is_listed() {
 async fn concurrent_requests_are_balanced_across_workers() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
+    // The first step outlasts the burst. Otherwise the router rightly prefers whichever worker
+    // finishes its prefills first.
+    let args = ["--http", "127.0.0.1:0", "--fault", "slow=100"];
     let workers = [
-        cluster
-            .join("w1", &[&gateway.address], &["--http", "127.0.0.1:0"])
-            .await,
-        cluster
-            .join("w2", &[&gateway.address], &["--http", "127.0.0.1:0"])
-            .await,
+        cluster.join("w1", &[&gateway.address], &args).await,
+        cluster.join("w2", &[&gateway.address], &args).await,
     ];
     for worker in &workers {
         wait_until("the worker is serving", WAIT_TIMEOUT, async || {
@@ -489,31 +490,21 @@ async fn concurrent_requests_are_balanced_across_workers() {
         })
         .await;
     }
-    let mut first = gateway
-        .stream(&fixed_length_request(&workers[0].model, "one ahead", 3000))
-        .await;
-    first.first_text().await;
-    let opened = (0..8).map(async |n| {
-        let mut events = gateway
-            .stream(&fixed_length_request(
-                &workers[0].model,
-                &format!("{n} at once"),
-                3000,
-            ))
-            .await;
-        events.first_text().await;
-        events
-    });
-    let streams = futures::future::join_all(opened).await;
-    let mut running = Vec::new();
-    for worker in &workers {
-        running.push(worker.metric("starling_worker_sequences_running", "").await);
-    }
-    eprintln!("running: {running:?}");
-    assert!(
-        running.iter().all(|count| (4.0..=5.0).contains(count)),
-        "uneven distribution of 9 streams: {running:?}"
-    );
+    let open = async |n| {
+        let request = fixed_length_request(&workers[0].model, &format!("{n} at once"), 3000);
+        gateway.stream(&request).await
+    };
+    let first = open(0).await;
+    let streams = futures::future::join_all((1..9).map(open)).await;
+    let sequences = async |worker: &Node| {
+        worker.metric("starling_worker_sequences_running", "").await
+            + worker.metric("starling_worker_sequences_waiting", "").await
+    };
+    wait_until("the streams are split 4 to 5", WAIT_TIMEOUT, async || {
+        let counts = [sequences(&workers[0]).await, sequences(&workers[1]).await];
+        counts == [4.0, 5.0] || counts == [5.0, 4.0]
+    })
+    .await;
     drop((first, streams));
 }
 

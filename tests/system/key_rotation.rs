@@ -350,6 +350,10 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
         net.observer.check_membership(&nodes, &names)
     })
     .await;
+    wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
+        net.observer.check_instances(&nodes, 3)
+    })
+    .await;
     let run = async |args: &[&str]| {
         let mut command = vec!["keys"];
         command.extend(args);
@@ -447,7 +451,7 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
     for secret in [
         "heron",
         "egret",
-        "ibis",
+        "ibis-model",
         "bittern",
         "cormorant",
         "worker-0",

@@ -118,17 +118,16 @@ impl Fixture {
                 .metric("starling_worker_kv_blocks_cached", "")
                 .await
         };
-        for prompt_id in 100..160 {
-            if stored().await > initially_stored + 1.5 * cached().await {
-                break;
-            }
+        let mut prompt_id = 100;
+        while stored().await <= initially_stored + 1.5 * cached().await {
+            assert!(
+                prompt_id < 160,
+                "too few blocks were offloaded\n{}",
+                producer.log_tail()
+            );
             complete(&frontend, &unique_request(&frontend.model, prompt_id)).await;
+            prompt_id += 1;
         }
-        assert!(
-            stored().await > initially_stored + 1.5 * cached().await,
-            "too few blocks were offloaded\n{}",
-            producer.log_tail()
-        );
         // Make the producer busy and slow so that the router prefers the consumer.
         let busy = frontend
             .stream(&fixed_length_request(

@@ -1,11 +1,12 @@
 //! Node name conflicts, wildcard binds, NAT and port forwarding.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, chat_request, wait_until};
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, chat_request, free_addresses, wait_until,
+};
 use crate::support::network::cluster::NetworkCluster;
 use crate::support::network::measurements::check_duration;
 use crate::support::network::observer::{wait_until_ok, wait_until_stable};
@@ -244,6 +245,10 @@ async fn node_behind_nat_is_reachable_at_its_advertised_address() {
         net.observer.check_membership(&all, &["g", "r", "w"])
     })
     .await;
+    wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
+        net.observer.check_instances(&all, 4)
+    })
+    .await;
     let rows = net.observer.nodes(&router).await.unwrap();
     assert!(
         rows.iter()
@@ -295,12 +300,7 @@ async fn node_behind_nat_is_reachable_at_its_advertised_address() {
 async fn node_behind_port_forward_is_reachable_at_its_advertised_address() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("g", GATEWAY_ARGS).await;
-    let port = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
-    let inner = SocketAddr::from(([127, 0, 0, 1], port));
+    let [inner] = free_addresses();
     let forward = PortForwarder::start(inner).await;
     let bind = inner.to_string();
     let advertise = forward.address.to_string();

@@ -110,11 +110,12 @@ async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
         "only {} bytes were captured",
         stats.captured.len()
     );
+    // Shorter strings would occur in the ciphertext by chance.
     let secrets = [
-        "heron",
-        "egret",
-        "stork",
-        "ibis",
+        "heron-",
+        "egret-",
+        "stork-",
+        "ibis-model",
         "bittern",
         "cormorant",
         "worker-0",

@@ -194,9 +194,10 @@ async fn requests_migrate_off_a_slow_worker() {
     // exceeds that even if a busy machine also slows the other worker.
     fixture.run_cli(&["fault", "one/0", "slow=20"]).await;
     // The router leaves a worker its last request, and the slow worker may have only two.
-    wait_until("all but one request migrate", WAIT_TIMEOUT, async || {
-        fixture.migration_count().await > 0.0
-            && fixture.running_sequences(&fixture.workers[0]).await <= 1.0
+    wait_until("requests migrate", WAIT_TIMEOUT, async || {
+        let migrated = fixture.migration_count().await;
+        let remaining = fixture.running_sequences(&fixture.workers[0]).await;
+        migrated >= 2.0 || (migrated == 1.0 && remaining <= 1.0)
     })
     .await;
     assert!(

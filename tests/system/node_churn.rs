@@ -252,11 +252,10 @@ async fn frozen_router_fails_no_request() {
 async fn cluster_key_mismatch_is_rejected_and_logged_on_both_nodes() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &["--role", "router"]).await;
-    assert_eq!(
-        node.metric("starling_gossip_members", "").await,
-        1.0,
-        "a single node should count itself as a member"
-    );
+    wait_until("the node counts itself", WAIT_TIMEOUT, async || {
+        node.metric("starling_gossip_members", "").await == 1.0
+    })
+    .await;
     let other = cluster.path().join("other.key");
     let keygen = cluster.run(&["keys", "new", other.to_str().unwrap()]).await;
     assert!(keygen.status.success());

@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use super::MAX_BODY_BYTES;
 use crate::config::ClusterConfig;
 use crate::error::{RpcError, RpcErrorKind};
+use crate::membership::bind_pair;
 use crate::mesh::Mesh;
 use crate::security::{Alpn, ClusterKey, ClusterTls};
 use crate::transport::link::timeouts::LinkTimeouts;
@@ -107,11 +108,6 @@ async fn start(
     mesh
 }
 
-fn free_port() -> SocketAddr {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap()
-}
-
 struct NodePair {
     a: Mesh,
     b: Mesh,
@@ -127,13 +123,18 @@ impl NodePair {
         let key = ClusterKey::generate();
         let dir = tempfile::tempdir().unwrap();
         let frozen = watch::Sender::new(false);
-        let address_a = free_port();
-        let address_b = free_port();
+        // Hold each node's port until it starts, so that no other socket is assigned the port.
+        let reserved_a = bind_pair("127.0.0.1:0".parse().unwrap()).unwrap();
+        let reserved_b = bind_pair("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address_a = reserved_a.0.local_addr().unwrap();
+        let address_b = reserved_b.0.local_addr().unwrap();
         let proxies = [
             start_proxy(address_a, frozen.subscribe()).await,
             start_proxy(address_b, frozen.subscribe()).await,
         ];
+        drop(reserved_b);
         let b = start(&key, "tb", dir.path(), address_b, proxies[1].address, None).await;
+        drop(reserved_a);
         let a = start(
             &key,
             "ta",

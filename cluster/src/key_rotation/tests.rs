@@ -293,7 +293,7 @@ async fn removing_key_disconnects_peers_that_still_use_it() {
             .filter(|row| row.kind == "link")
             .count()
     };
-    assert_eq!((links(&a), links(&b)), (1, 1));
+    wait_until("one link each", || (links(&a), links(&b)) == (1, 1)).await;
     // Make key exchanges with `b` hang, then force the rotation on `a`.
     b.serve_op(
         "keys/exchange",

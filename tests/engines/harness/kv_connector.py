@@ -65,8 +65,13 @@ class Worker:
         """Overwrites 8 bytes in about half of the blocks."""
         block_bytes = int(re.findall(r"block_bytes=(\d+)", self.node.log())[-1])
         for fd in Path(f"/proc/{self.node.child.pid}/fd").iterdir():
+            try:
+                target = str(fd.readlink())
+                mode = fd.lstat().st_mode
+            except FileNotFoundError:
+                continue  # Closed since the listing.
             # The node maps its peers' host caches too, but read-only.
-            if "host-cache" in str(fd.resolve()) and fd.lstat().st_mode & 0o200:
+            if "host-cache" in target and mode & 0o200:
                 with fd.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
                     for start in range(0, len(memory), block_bytes):
                         if rng.random() < 0.5:

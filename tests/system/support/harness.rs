@@ -1,6 +1,7 @@
 //! Process harness: starts nodes, sends client requests and kills the nodes when the test ends.
 
 use std::ffi::OsString;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -38,6 +39,16 @@ pub(crate) fn model_path() -> PathBuf {
         .or_else(cached)
         .filter(|path| path.exists())
         .expect("test model not found; run `make model`")
+}
+
+/// Returns free loopback addresses for nodes that start later. They lie below the ephemeral range,
+/// so the kernel does not assign them to another socket in the meantime.
+pub(crate) fn free_addresses<const N: usize>() -> [SocketAddr; N] {
+    let first_port = 10_000 + (std::process::id() % 1_000 * 10) as u16;
+    let mut free = (first_port..32_768)
+        .map(|port| SocketAddr::from(([127, 0, 0, 1], port)))
+        .filter(|address| TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok());
+    std::array::from_fn(|_| free.next().expect("no free port"))
 }
 
 /// A temporary directory that holds the cluster key and each node's data and log.
@@ -235,15 +246,12 @@ impl Cluster {
             .is_none_or(|rows| rows.iter().any(|row| row["node"] == node_name))
     }
 
-    /// Counts the serving workers of `node_name` as seen by `observer`.
+    /// Counts the workers of `node_name` that `observer` can route to.
     pub(crate) async fn serving_workers(&self, node_name: &str, observer: &Node) -> usize {
         let rows = self.inspect("instances", observer).await;
         let rows = rows.as_array().cloned().unwrap_or_default();
         let serving = |row: &&Value| {
-            row["node"] == node_name
-                && row["kind"] == "worker"
-                && row["lifecycle"] == "serving"
-                && row["node_state"] == "alive"
+            row["node"] == node_name && row["kind"] == "worker" && row["routable"] == "yes"
         };
         rows.iter().filter(serving).count()
     }

@@ -62,10 +62,10 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_is_balanced_evenly() {
-    let harness = TestNode::start_ready("shard-burst", TestModel::slow(20), 4).await;
-    // Keep prompts short, so that the router balances by sequence count even if a load report with
-    // queued prefill tokens arrives mid-burst.
-    let calls = (0..64).map(|seed| harness.generate(spec(prompt(seed * 40, 4), 30)));
+    // The first step outlasts the burst. Otherwise the router rightly prefers whichever worker
+    // finishes its prefills first.
+    let harness = TestNode::start_ready("shard-burst", TestModel::slow(500), 4).await;
+    let calls = (0..64).map(|seed| harness.generate(spec(prompt(seed * 40, 4), 1)));
     let streams: Vec<_> = join_all(calls)
         .await
         .into_iter()
@@ -81,7 +81,7 @@ async fn burst_is_balanced_evenly() {
     );
     assert_eq!(harness.node.num_reservations(), 64);
     for frames in join_all(streams.into_iter().map(collect_frames)).await {
-        assert_eq!(frames.expect("completed").len(), 30);
+        assert_eq!(frames.expect("completed").len(), 1);
     }
     harness.shutdown().await;
 }

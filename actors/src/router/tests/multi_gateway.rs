@@ -50,7 +50,8 @@ async fn shutdown(backend: TestNode, gateways: Vec<TestNode>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn simultaneous_gateways_do_not_herd() {
-    let (backend, gateways) = start_cluster("herd", TestModel::slow(20), 4).await;
+    // No step ends during the burst, so only reservations tell the router about the load.
+    let (backend, gateways) = start_cluster("herd", TestModel::slow(5_000), 4).await;
     let barrier = Arc::new(Barrier::new(64));
     let mut requests = JoinSet::new();
     for index in 0..64u32 {

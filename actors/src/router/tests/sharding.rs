@@ -72,7 +72,12 @@ async fn send_prompt(harness: &TestNode, seed: u32) -> (u32, RequestId) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cache_hits_continue_while_a_shard_joins_and_drains() {
-    let harness = TestNode::start_ready("shards-first", TestModel::slow(1), 3).await;
+    // The router learns the prefill rate, and ignores cache hits if prefill is free.
+    let model = TestModel {
+        prefill_time_per_token: Duration::from_micros(50),
+        ..TestModel::slow(1)
+    };
+    let harness = TestNode::start_ready("shards-first", model, 3).await;
     for seed in 0..NUM_PROMPTS {
         send_prompt(&harness, seed).await;
     }
@@ -238,11 +243,10 @@ async fn approximate_index_gives_cache_hits_without_kv_events() {
     for seed in 0..NUM_PROMPTS {
         assert_eq!(send_prompt(&harness, seed).await.0, 0);
     }
-    assert_eq!(
-        harness.node.indexed_blocks(),
-        NUM_PROMPTS as usize * 10,
-        "routed prompts are indexed"
-    );
+    eventually("routed prompts are indexed", || {
+        harness.node.indexed_blocks() == NUM_PROMPTS as usize * 10
+    })
+    .await;
     for seed in 0..NUM_PROMPTS {
         assert!(send_prompt(&harness, seed).await.0 >= 160);
     }

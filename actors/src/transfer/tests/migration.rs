@@ -99,6 +99,9 @@ async fn drain_migrates_requests_without_recomputation() {
     let expected = baseline_outputs(&router, 8).await;
     let target = &router.node.workers()[0];
     let source = &other.node.workers()[0];
+    // An engine counts a step's tokens after it has delivered them.
+    wait_until_released(&router).await;
+    wait_until_released(&other).await;
     let before = (load(target).tokens_generated, load(source).tokens_generated);
     let streams = start_requests(&router, 8, "moved", 10).await;
     let on_source = streams

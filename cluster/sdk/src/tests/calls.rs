@@ -431,6 +431,7 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
     let cluster = TestCluster::new(2).await;
     let mut served = Vec::new();
     let mut starts = Vec::new();
+    let mut handles = Vec::new();
     for mesh in &cluster.nodes {
         let handle = Handle::new();
         let started = Arc::new(AtomicUsize::new(0));
@@ -453,6 +454,7 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
         );
         served.push(double.unwrap());
         starts.push(started);
+        handles.push(handle);
     }
     let double = endpoint::<u32, u32>(cluster.a(), "double").client();
     wait_for_instances(&double, 2).await;
@@ -475,7 +477,10 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
             .map(|starts| starts.load(Ordering::SeqCst))
             .sum::<usize>()
     };
-    wait_until("crashed actor restarts", || total_starts() == 3).await;
+    wait_until("crashed actor restarts", || {
+        total_starts() == 3 && handles.iter().all(Handle::is_running)
+    })
+    .await;
     // An idempotent request is retried and crashes both actors.
     double
         .clone()

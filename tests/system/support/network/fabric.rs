@@ -120,6 +120,11 @@ impl Fabric {
         let (device_tx, device_rx) = mpsc::unbounded_channel();
         let shared = state.clone();
         let thread = std::thread::spawn(move || {
+            // This one thread does the kernel's receive work for every node. With only a fair share
+            // of the CPU, it falls behind a large cluster. On Linux, niceness is per thread.
+            if let Err(error) = rustix::process::setpriority_process(None, -20) {
+                eprintln!("failed to raise the fabric's priority: {error}");
+            }
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()

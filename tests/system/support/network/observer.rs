@@ -17,7 +17,9 @@ use tokio::task::JoinSet;
 
 use crate::support::harness::Node;
 
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Generous, because a timeout discards the connection and a new handshake loads a busy node
+/// further.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A pool of admin connections, one per node. Cheap to clone.

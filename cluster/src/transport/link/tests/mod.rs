@@ -495,7 +495,11 @@ async fn connect_raw_peer(
             },
             &mut bytes,
         );
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        wait_until("the stream is being opened", || {
+            let mux = a.layer.registry.get(&id("m"), Incarnation(1));
+            mux.is_some_and(|mux| mux.activity().0 == 1)
+        })
+        .await;
         established.connection.write_all(&bytes).await.unwrap();
         established
     };
