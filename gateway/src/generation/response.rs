@@ -55,6 +55,12 @@ pub(crate) async fn respond(
         min_tokens: job.params.min_tokens,
         skip_special_tokens: job.params.skip_special_tokens,
         preserved_tokens: preserved_tokens.into(),
+        stop_tokens: if job.params.ignore_eos {
+            Vec::new()
+        } else {
+            job.tokenizer
+                .special_token_ids(job.parser_config.stop_tokens())
+        },
         logprobs: job.params.logprobs.is_some(),
         output: job.params.output,
         parser_config: job.parser_config,

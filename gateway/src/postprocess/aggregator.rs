@@ -30,6 +30,9 @@ pub enum FrameError {
     /// The first token came without the requested prompt logprobs.
     #[error("the engine did not return prompt logprobs")]
     MissingPromptLogprobs,
+    /// The tool call parser rejected the output or panicked.
+    #[error("the model generated a tool call that cannot be parsed; retry the request")]
+    MalformedToolCall,
 }
 
 /// Decoding state of all choices of one prompt.
@@ -98,6 +101,9 @@ impl FrameDecoder {
             choice.push(&[], Some(FinishReason::Length), out);
         } else {
             choice.push(&frame.tokens, frame.finish, out);
+        }
+        if choice.has_failed() {
+            return Err(FrameError::MalformedToolCall);
         }
         for entry in &mut out.logprobs[num_entries..] {
             entry.char_offset += self.echo_chars;

@@ -1,5 +1,5 @@
-//! The postprocessing pipeline of one choice: detokenize, match stop strings, parse reasoning and
-//! tool calls.
+//! The postprocessing pipeline of one choice: detokenize, extract reasoning, match stop strings,
+//! parse tool calls.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,6 +25,8 @@ pub struct PostprocessConfig {
     pub skip_special_tokens: bool,
     /// Special tokens that are never skipped, because the parsers need them.
     pub preserved_tokens: Arc<[TokenId]>,
+    /// Tokens that end a choice even if the engine continues. Excluded from the output.
+    pub stop_tokens: Vec<TokenId>,
     /// Emit a logprob entry per token.
     pub logprobs: bool,
     /// Optional parts of the response.
@@ -51,7 +53,8 @@ pub struct ChoiceDecoder {
     /// Bytes detokenized so far, including text that the stop matcher still holds back.
     decoded_bytes: usize,
     decoded_chars: usize,
-    emitted_bytes: usize,
+    /// Bytes that the stop matcher holds back or has discarded.
+    withheld_bytes: usize,
     pending_logprobs: VecDeque<PendingLogprob>,
     /// Reused output buffer of the detokenizer.
     scratch: String,
@@ -71,7 +74,7 @@ impl ChoiceDecoder {
             parser: MessageParser::new(&config.parser_config),
             decoded_bytes: 0,
             decoded_chars: 0,
-            emitted_bytes: 0,
+            withheld_bytes: 0,
             pending_logprobs: VecDeque::new(),
             scratch: String::new(),
             emitted_text: String::new(),
@@ -89,6 +92,11 @@ impl ChoiceDecoder {
     /// The output tokens spent on reasoning.
     pub fn reasoning_tokens(&self) -> u64 {
         self.parser.reasoning_tokens()
+    }
+
+    /// Whether the tool call parser failed, which leaves the output incomplete.
+    pub fn has_failed(&self) -> bool {
+        self.parser.has_failed()
     }
 
     /// `None` until the choice has finished.
@@ -116,6 +124,9 @@ impl ChoiceDecoder {
             if finish_reason == Some(FinishReason::Stop) && index + 1 == tokens.len() {
                 self.push_stop_token(token, out);
                 break;
+            }
+            if self.config.stop_tokens.contains(&token.id) {
+                return self.flush_and_finish(ChoiceFinishReason::Stop, out);
             }
             self.push_token(token, out);
         }
@@ -156,8 +167,8 @@ impl ChoiceDecoder {
         self.parser.record_token(self.decoded_bytes);
         self.scratch.clear();
         self.detokenizer.push(token.id, &mut self.scratch);
-        let stopped = self.emit_text(out);
-        self.emit_logprobs(self.emitted_bytes, out);
+        let stopped = self.emit_text(false, out);
+        self.emit_logprobs(self.decoded_bytes.saturating_sub(self.withheld_bytes), out);
         if stopped {
             self.set_finished(ChoiceFinishReason::Stop, out);
         }
@@ -165,11 +176,13 @@ impl ChoiceDecoder {
 
     /// Passes `scratch` through the stop matcher and the parser. Returns true if either ends the
     /// choice.
-    fn emit_text(&mut self, out: &mut ChoiceDelta) -> bool {
+    fn emit_text(&mut self, is_last: bool, out: &mut ChoiceDelta) -> bool {
         self.decoded_bytes += self.scratch.len();
         if self.config.logprobs {
             self.decoded_chars += self.scratch.chars().count();
         }
+        self.parser
+            .extract_reasoning(&mut self.scratch, is_last, out);
         self.emitted_text.clear();
         let check_stops = self.num_tokens > u64::from(self.config.min_tokens);
         let stopped = if check_stops {
@@ -179,8 +192,8 @@ impl ChoiceDecoder {
             self.emitted_text.push_str(&self.scratch);
             false
         };
-        self.emitted_bytes += self.emitted_text.len();
-        self.parser.push(&self.emitted_text, out) || stopped
+        self.withheld_bytes = self.withheld_bytes + self.scratch.len() - self.emitted_text.len();
+        self.parser.push_content(&self.emitted_text, out) || stopped
     }
 
     fn emit_logprobs(&mut self, end: usize, out: &mut ChoiceDelta) {
@@ -195,12 +208,13 @@ impl ChoiceDecoder {
     fn flush_and_finish(&mut self, finish_reason: ChoiceFinishReason, out: &mut ChoiceDelta) {
         self.scratch.clear();
         self.detokenizer.finish(&mut self.scratch);
-        if self.emit_text(out) {
-            self.emit_logprobs(self.emitted_bytes, out);
+
+        if self.emit_text(true, out) {
+            self.emit_logprobs(self.decoded_bytes.saturating_sub(self.withheld_bytes), out);
         } else {
             self.emitted_text.clear();
             self.stop_matcher.finish(&mut self.emitted_text);
-            self.parser.push(&self.emitted_text, out);
+            self.parser.push_content(&self.emitted_text, out);
             self.emit_logprobs(usize::MAX, out);
         }
         self.set_finished(finish_reason, out);

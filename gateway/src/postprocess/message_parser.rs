@@ -1,8 +1,8 @@
 //! Splits chat output into reasoning, content and tool calls.
 //!
-//! Runs after stop string matching, so a stop string ends the output in any of the three.
+//! Reasoning is removed first, so stop strings apply only to content and tool calls.
 
-use super::reasoning_parser::{ReasoningConfig, ReasoningParser};
+use super::reasoning_parser::{ReasoningConfig, ReasoningFormat, ReasoningParser, SplitOutput};
 use super::tool_parsers::{ToolCallExtractor, ToolParserConfig};
 use super::{ChoiceDelta, ChoiceFinishReason};
 
@@ -19,12 +19,19 @@ impl MessageParserConfig {
     /// Returns the tags that the enabled parsers scan for.
     pub fn tags(&self) -> Vec<&'static str> {
         let tools = self.tools.iter().flat_map(|config| config.format.tags());
-        let reasoning = self.reasoning.map(|config| *config.format.tags());
-        reasoning
-            .into_iter()
-            .flatten()
-            .chain(tools.copied())
-            .collect()
+        let reasoning = self.reasoning.iter().map(|config| config.format);
+        let reasoning =
+            reasoning.flat_map(|format| format.tags().iter().chain(format.framing_tags()));
+        reasoning.chain(tools).copied().collect()
+    }
+
+    /// Returns the special tokens that end the turn even if the model does not list them as EOS.
+    pub fn stop_tokens(&self) -> &'static [&'static str] {
+        match self.reasoning.map(|config| config.format) {
+            Some(ReasoningFormat::Harmony) => &["<|call|>", "<|return|>"],
+            Some(ReasoningFormat::Gemma4) => &["<|tool_response>"],
+            _ => &[],
+        }
     }
 }
 
@@ -37,8 +44,15 @@ pub(super) struct MessageParser {
 
 impl MessageParser {
     pub(super) fn new(config: &MessageParserConfig) -> Self {
+        let call_prefixes = config
+            .tools
+            .as_ref()
+            .map(|tools| tools.format.call_prefixes());
+        let call_prefixes = call_prefixes.unwrap_or_default();
         Self {
-            reasoning: config.reasoning.map(ReasoningParser::new),
+            reasoning: config
+                .reasoning
+                .map(|config| ReasoningParser::new(config, call_prefixes)),
             tools: config.tools.as_ref().map(ToolCallExtractor::new),
         }
     }
@@ -57,28 +71,46 @@ impl MessageParser {
         }
     }
 
-    /// Parses `text` into `delta`. Returns true if generation must stop because only one tool call
-    /// is allowed and it is complete.
-    pub(super) fn push(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
-        let Some(reasoning) = self.reasoning.as_mut().filter(|parser| !parser.is_done()) else {
-            return self.push_content(text, delta);
-        };
-        let mut content = String::new();
-        reasoning.push(text, delta, &mut content);
-        self.push_content(&content, delta)
+    pub(super) fn has_failed(&self) -> bool {
+        self.tools
+            .as_ref()
+            .is_some_and(ToolCallExtractor::has_failed)
     }
 
-    /// Flushes the parsers and returns the finish reason to report.
+    /// Moves the reasoning in `text` to `delta`, leaving content and tool calls. `is_last` marks the
+    /// end of the output.
+    pub(super) fn extract_reasoning(
+        &mut self,
+        text: &mut String,
+        is_last: bool,
+        delta: &mut ChoiceDelta,
+    ) {
+        let Some(parser) = self.reasoning.as_mut().filter(|parser| !parser.is_done()) else {
+            return;
+        };
+        let mut content = String::new();
+        let mut out = SplitOutput {
+            reasoning: &mut delta.reasoning,
+            content: &mut content,
+        };
+        parser.push(text, &mut out);
+        if is_last {
+            parser.finish(&mut out);
+        }
+        text.clone_from(&content);
+        if let Some(tools) = &mut self.tools
+            && let Some(tag) = parser.take_unclosed_tag()
+        {
+            tools.strip_from_content(tag);
+        }
+    }
+
+    /// Flushes the tool call parser and returns the finish reason to report.
     pub(super) fn finish(
         &mut self,
         finish: ChoiceFinishReason,
         delta: &mut ChoiceDelta,
     ) -> ChoiceFinishReason {
-        if let Some(reasoning) = &mut self.reasoning {
-            let mut content = String::new();
-            reasoning.finish(delta, &mut content);
-            self.push_content(&content, delta);
-        }
         let truncated = finish == ChoiceFinishReason::Length;
         if let Some(tools) = &mut self.tools
             && tools.finish(truncated, delta)
@@ -90,7 +122,8 @@ impl MessageParser {
         }
     }
 
-    fn push_content(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
+    /// Parses content and tool calls into `delta`. Returns true if generation must stop.
+    pub(super) fn push_content(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
         match &mut self.tools {
             Some(tools) => tools.push(text, delta),
             None => {

@@ -1,7 +1,6 @@
 //! Finds tags such as `<tool_call>` in a character stream.
 //!
-//! Buffers at most one partial tag. No tag repeats its first character, so a failed match needs no
-//! backtracking.
+//! Buffers at most one partial tag.
 
 #[derive(Debug)]
 pub(super) struct TagScanner {
@@ -10,7 +9,7 @@ pub(super) struct TagScanner {
 }
 
 impl TagScanner {
-    /// No tag may be a prefix of another.
+    /// No tag may contain another.
     pub(super) const fn new(tags: &'static [&'static str]) -> Self {
         Self {
             tags,
@@ -21,20 +20,27 @@ impl TagScanner {
     /// Appends text that cannot be part of a tag to `out`. Returns the index of the tag that `c`
     /// completes, if any.
     pub(super) fn push(&mut self, c: char, out: &mut String) -> Option<usize> {
+        if self.pending.is_empty() && !self.tags.iter().any(|tag| tag.starts_with(c)) {
+            out.push(c);
+            return None;
+        }
         self.pending.push(c);
-        if !self.is_tag_prefix() {
-            self.pending.pop();
-            out.push_str(&self.pending);
-            self.pending.clear();
-            self.pending.push(c);
-            if !self.is_tag_prefix() {
-                self.pending.clear();
-                out.push(c);
-            }
+        while !self.pending.is_empty() && !self.is_tag_prefix() {
+            out.push(self.pending.remove(0));
         }
         let found = self.tags.iter().position(|tag| *tag == self.pending)?;
         self.pending.clear();
         Some(found)
+    }
+
+    /// Like [`Self::push`], but returns the tag itself.
+    pub(super) fn push_for_tag(&mut self, c: char, out: &mut String) -> Option<&'static str> {
+        self.push(c, out).map(|index| self.tags[index])
+    }
+
+    /// Scans for other tags from now on, keeping any buffered text.
+    pub(super) fn set_tags(&mut self, tags: &'static [&'static str]) {
+        self.tags = tags;
     }
 
     /// Flushes a partial tag at the end of the output.

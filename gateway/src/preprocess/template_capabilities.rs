@@ -51,7 +51,7 @@ impl TemplateCapabilities {
             let rendered = template.render(&conversation, 0).ok()?;
             // Skip the tool definitions, which may contain example calls.
             let (_, call_text) = rendered.rsplit_once(PROBE_MESSAGE)?;
-            let has_call = call_text.contains(PROBE_NAME) && call_text.contains("probe_key");
+            let has_call = call_text.contains("probe_key");
             // Reject styles that leak Python's `None` or dict syntax into the prompt.
             let leaks_python = call_text.contains("'probe_key'") || call_text.contains("None");
             (has_call && !leaks_python).then(|| (style, call_text.to_owned()))
@@ -59,17 +59,32 @@ impl TemplateCapabilities {
         let lists_tools = template
             .render(&probe_conversation(), 0)
             .is_ok_and(|rendered| rendered.contains(PROBE_NAME));
-        let allow_untagged = source.contains("<|start_header_id|>");
-        let format = match &detected {
-            Some((_, call_text)) => {
-                detect_tool_format(call_text, PROBE_NAME, &arguments, allow_untagged)
+        let mut call_style = detected.as_ref().map(|(style, _)| *style);
+        let is_llama =
+            source.contains("<|start_header_id|>") || source.contains("<|header_start|>");
+        let format = match detected {
+            Some((_, mut call_text)) => {
+                if !call_text.contains(PROBE_NAME) {
+                    // Kimi's templates rely on the call ID to contain the name.
+                    call_text = call_text.replace(PROBE_ID, &format!("functions.{PROBE_NAME}:0"));
+                }
+                detect_tool_format(&call_text, PROBE_NAME, &arguments, is_llama)
             }
+            None if lists_tools && source.contains("<|tool_call|>") => {
+                // Granite 3 has a role for tool results, but its template omits past calls.
+                call_style = Some(ToolCallStyle {
+                    string_arguments: false,
+                    requires_content: true,
+                });
+                Some(ToolFormat::Granite)
+            }
+            None if source.contains("<|/tool|>") => Some(ToolFormat::Phi4MiniJson),
             None if !lists_tools || source.contains("<tool_call>") => Some(ToolFormat::Hermes),
             None => None,
         };
         Self {
             lists_tools,
-            call_style: detected.map(|(style, _)| style),
+            call_style,
             format,
         }
     }

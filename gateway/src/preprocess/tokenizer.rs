@@ -134,12 +134,14 @@ impl ModelTokenizer {
         self.reasoning
     }
 
-    /// Returns the IDs of those `tags` that are special tokens.
+    /// Returns the IDs of the special tokens that occur in `tags`.
     pub fn special_token_ids(&self, tags: &[&str]) -> Vec<TokenId> {
-        let special = |tag: &&&str| self.special_tokens.occurs_in(tag);
-        tags.iter()
-            .filter(special)
-            .filter_map(|tag| self.tokenizer.token_to_id(tag))
+        let segments = tags.iter().flat_map(|tag| self.special_tokens.split(tag));
+        segments
+            .filter_map(|segment| match segment {
+                Segment::Special(id) => Some(id),
+                Segment::Text(_) => None,
+            })
             .collect()
     }
 

@@ -82,7 +82,8 @@ impl ApiRequest for ChatRequest {
         // If a tool call is forced on a model not trained for tool calling, allow only one. It
         // would otherwise keep emitting calls until `max_tokens`.
         tools.parallel &= tools.choice == ToolChoice::Auto || tokenizer.supports_tools();
-        let tools_bytes = tools.heap_bytes();
+        let schema_copies = format.map_or(0, ToolFormat::schema_copies) * params.choices as usize;
+        let tools_bytes = tools.heap_bytes() * (1 + schema_copies);
         let parser_config = configure_parsers(format, reasoning, tools, &mut params)?;
         permit.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
         let mut tokens = params.prompt.chat_tokens(prompt.ids, tokenizer.added_bos());

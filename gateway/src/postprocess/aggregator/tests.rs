@@ -23,6 +23,7 @@ fn plain_config(stops: &[&str]) -> PostprocessConfig {
         min_tokens: 0,
         skip_special_tokens: true,
         preserved_tokens: Arc::default(),
+        stop_tokens: Vec::new(),
         logprobs: true,
         output: Default::default(),
         parser_config: MessageParserConfig::default(),

@@ -112,6 +112,7 @@ fn parse_header(mut header: String, c: char, out: &mut ToolCallSink<'_>) -> Pars
             out.push_arguments("{");
             return ParserState::Arguments(JsonValueScanner::starting_with(c));
         }
+        c if at_start && c.is_whitespace() && !header.is_empty() => {}
         _ => header.push(c),
     }
     ParserState::Header(header)

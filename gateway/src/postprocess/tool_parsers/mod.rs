@@ -4,71 +4,34 @@
 //! never repaired, and text that is not a call is emitted as content.
 
 mod deepseek;
+mod dynamo;
+mod format;
+mod gemma;
 mod glm;
+mod harmony;
 mod hermes;
 mod json;
+mod json_list;
+mod literal;
 mod llama;
 mod mistral;
 mod parser;
-mod qwen_coder;
+mod python_string;
+mod pythonic;
+mod schema;
 #[cfg(test)]
 mod tests;
+mod xml;
 mod xml_arguments;
 
 use std::sync::Arc;
 
+pub use format::ToolFormat;
 pub use parser::Tool;
 use parser::{ToolCallSink, ToolCallState, ToolParser};
-use serde::{Deserialize, Serialize};
-use strum::{EnumString, VariantArray};
 
 use super::ChoiceDelta;
-
-/// A model's tool call syntax. Parses from the name of the matching vLLM parser.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, EnumString, VariantArray)]
-#[strum(serialize_all = "snake_case")]
-#[serde(rename_all = "snake_case")]
-pub enum ToolFormat {
-    /// `<tool_call>{"name": …, "arguments": …}</tool_call>`: Hermes, Qwen 2.5 and 3, SmolLM.
-    Hermes,
-    /// `{"name": …, "parameters": …}` without tags: Llama 3.
-    Llama3Json,
-    /// `[TOOL_CALLS]`, then a JSON list, or a name and its arguments.
-    Mistral,
-    /// `<function=NAME><parameter=KEY>VALUE</parameter></function>`: Qwen 3 Coder.
-    Qwen3Coder,
-    /// `<｜tool▁calls▁begin｜>`: DeepSeek V3, V3.1 and R1.
-    DeepseekV3,
-    /// `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`: GLM 4.5 and
-    /// later.
-    Glm45,
-}
-
-impl ToolFormat {
-    /// Returns the format's delimiters, which detokenization must keep even if they are special
-    /// tokens.
-    pub const fn tags(self) -> &'static [&'static str] {
-        match self {
-            Self::Hermes => hermes::TAGS,
-            Self::Llama3Json => llama::TAGS,
-            Self::Mistral => mistral::TAGS,
-            Self::Qwen3Coder => qwen_coder::TAGS,
-            Self::DeepseekV3 => deepseek::TAGS,
-            Self::Glm45 => glm::TAGS,
-        }
-    }
-
-    fn new_parser(self, tools: &Arc<[Tool]>) -> Box<dyn ToolParser> {
-        match self {
-            Self::Hermes => Box::new(hermes::HermesParser::default()),
-            Self::Llama3Json => Box::new(llama::LlamaParser::new(tools.clone())),
-            Self::Mistral => Box::new(mistral::MistralParser::default()),
-            Self::Qwen3Coder => Box::new(qwen_coder::QwenCoderParser::new(tools.clone())),
-            Self::DeepseekV3 => Box::new(deepseek::DeepSeekParser::default()),
-            Self::Glm45 => Box::new(glm::GlmParser::new(tools.clone())),
-        }
-    }
-}
+use super::tag_scanner::TagScanner;
 
 /// Tool call parser settings of a request.
 #[derive(Debug, Clone, PartialEq)]
@@ -92,19 +55,31 @@ pub(crate) struct ToolCallExtractor {
 impl ToolCallExtractor {
     pub(crate) fn new(config: &ToolParserConfig) -> Self {
         Self {
-            parser: config.format.new_parser(&config.tools),
+            parser: config.format.new_parser(config.tools.clone()),
             single_call: config.single_call,
             calls: ToolCallState::default(),
         }
     }
 
-    /// Parses `text` into `delta`. Returns true if `single_call` is set and the first tool call is
-    /// complete.
+    /// Whether the parser hit an error, after which its output is incomplete.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.calls.failed
+    }
+
+    /// Removes `tags` from the remaining content, but not from arguments.
+    pub(super) fn strip_from_content(&mut self, tags: &'static [&'static str]) {
+        self.calls.stray_tag = Some(TagScanner::new(tags));
+    }
+
+    /// Parses `text` into `delta`. Returns true if the parser failed, or if `single_call` is set and
+    /// the first tool call is complete.
     pub(crate) fn push(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
         for c in text.chars() {
             let calls = &mut self.calls;
             self.parser.push(c, &mut ToolCallSink { calls, delta });
-            if self.single_call && self.calls.count > 0 && !self.calls.in_call {
+            if self.calls.failed
+                || (self.single_call && self.calls.count > 0 && !self.calls.in_call)
+            {
                 return true;
             }
         }
@@ -114,17 +89,17 @@ impl ToolCallExtractor {
     /// Flushes the parser and returns whether there were any calls. A truncated call is left
     /// incomplete.
     pub(crate) fn finish(&mut self, truncated: bool, delta: &mut ChoiceDelta) -> bool {
+        if self.calls.failed {
+            return false;
+        }
+        self.calls.truncated = truncated;
         let calls = &mut self.calls;
         let mut sink = ToolCallSink { calls, delta };
         self.parser.finish(&mut sink);
         if !truncated {
             sink.end_call();
         }
-        if self.calls.count == 0 {
-            delta
-                .text
-                .push_str(&std::mem::take(&mut self.calls.pending_whitespace));
-        }
+        sink.flush_text();
         self.calls.count > 0
     }
 }

@@ -5,6 +5,12 @@ use std::fmt::Debug;
 use serde_json::Value as Json;
 
 use crate::postprocess::delta::{ChoiceDelta, ToolCallDelta};
+use crate::postprocess::tag_scanner::TagScanner;
+
+/// Whether `c` may occur in a function name.
+pub(super) fn is_name_char(c: char) -> bool {
+    c.is_alphanumeric() || "_-.:/".contains(c)
+}
 
 /// A tool that a model may call.
 #[derive(Debug, Clone, PartialEq)]
@@ -27,6 +33,12 @@ pub(super) trait ToolParser: Debug + Send {
 pub(super) struct ToolCallState {
     pub(super) count: u32,
     pub(super) in_call: bool,
+    /// The output ended at the token limit.
+    pub(super) truncated: bool,
+    /// The parser cannot continue, which fails the request.
+    pub(super) failed: bool,
+    /// Removes the closing tag of a reasoning block that a call interrupted.
+    pub(super) stray_tag: Option<TagScanner>,
     /// The current call has no arguments yet.
     needs_arguments: bool,
     /// Trailing whitespace of the content, held back so that it can be dropped if it adjoins a tool
@@ -42,6 +54,29 @@ pub(super) struct ToolCallSink<'a> {
 
 impl ToolCallSink<'_> {
     pub(super) fn push_text(&mut self, content: &str) {
+        let Some(scanner) = &mut self.calls.stray_tag else {
+            return self.append_text(content);
+        };
+        let mut text = String::new();
+        for c in content.chars() {
+            scanner.push(c, &mut text);
+        }
+        self.append_text(&text);
+    }
+
+    /// Emits the content that is still held back at the end of the output.
+    pub(super) fn flush_text(&mut self) {
+        let mut text = String::new();
+        if let Some(scanner) = &mut self.calls.stray_tag {
+            scanner.finish(&mut text);
+        }
+        self.append_text(&text);
+        if self.calls.count == 0 {
+            self.delta.text.push_str(&self.calls.pending_whitespace);
+        }
+    }
+
+    fn append_text(&mut self, content: &str) {
         let end = content.trim_end().len();
         if end > 0 {
             self.delta.text.push_str(&self.calls.pending_whitespace);

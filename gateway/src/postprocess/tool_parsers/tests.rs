@@ -1,6 +1,7 @@
 //! Tests for the tool call parsers.
 
 use serde_json::{Value as Json, json};
+use strum::VariantArray;
 
 use super::*;
 use crate::postprocess::{AggregatedOutput, ChoiceOutput, ToolCall};
@@ -12,11 +13,13 @@ fn all_formats() -> impl Iterator<Item = ToolFormat> {
 
 fn sample_tools() -> Arc<[Tool]> {
     let properties = json!({"city": {"type": "string"}, "days": {"type": "integer"}, "list": {"type": "array"},
+        "zip": {"$ref": "#/$defs/Zip"}, "cycle": {"$ref": "#/properties/cycle"},
+        "note": {"type": "string", "nullable": true}, "limit": {"type": ["number", "null"]},
         "unit": {"anyOf": [{"type": "string"}, {"type": "null"}]}});
     ["weather", "f"]
         .map(|name| Tool {
             name: name.into(),
-            parameters: json!({"properties": properties}),
+            parameters: json!({"properties": properties, "$defs": {"Zip": {"type": "string"}}}),
         })
         .into()
 }
@@ -267,13 +270,15 @@ fn missing_arguments_become_an_empty_object() {
 
 #[test]
 fn truncated_call_is_not_repaired() {
-    for format in all_formats() {
+    // The DSML parsers emit arguments only once the call is complete.
+    for format in all_formats().filter(|format| !format.tags()[0].contains("DSML")) {
         let text = render_tool_call(format, "f", &json!({"city": "Rome"}));
         let end = text.find("Rome").expect("an argument") + 2;
         let output = parse_with(format, &text[..end], true, false);
+        assert_eq!(output.text, "", "{text}");
         assert_eq!(
-            (output.text.as_str(), pairs(output.tool_calls)),
-            ("", calls(&[("f", "{\"city\": \"Ro")])),
+            output.tool_calls[0].arguments.replace(' ', ""),
+            "{\"city\":\"Ro",
             "{text}"
         );
     }
@@ -294,14 +299,152 @@ fn single_call_mode_stops_after_first_call() {
 
 #[test]
 fn formats_parse_from_vllm_names() {
-    let names = [
-        "hermes",
-        "llama3_json",
-        "mistral",
-        "qwen3_coder",
-        "deepseek_v3",
-        "glm45",
+    for format in all_formats() {
+        assert_eq!(format.to_string().parse(), Ok(format));
+    }
+    for name in [
+        "llama4_pythonic",
+        "phi4_mini_json",
+        "deepseek_v32",
+        "kimi_k2",
+        "qwen3_xml",
+    ] {
+        assert!(name.parse::<ToolFormat>().is_ok(), "{name}");
+    }
+}
+
+#[test]
+fn arguments_keep_their_bytes_and_schema_types() {
+    let strings = [
+        "",
+        "\n  a\n",
+        "123",
+        "\"q\"",
+        "{\"a\": 1}",
+        "&amp; \\n é🌞 it's <",
+        "<think>x</think>",
+        "a</parameter>b</parameter>",
     ];
-    let parsed = names.map(|name| name.parse::<ToolFormat>().unwrap());
-    assert_eq!(parsed, ToolFormat::VARIANTS);
+    let strings = strings.map(|text| json!({"city": text, "zip": text, "unit": text}));
+    let others = [
+        json!({"city": "null", "unit": null, "note": null, "limit": null}),
+        json!({"limit": -1.5, "list": [1, "a", {"b": [true]}], "cycle": "x"}),
+    ];
+    for format in all_formats() {
+        for arguments in strings.iter().chain(&others) {
+            let call = render_tool_call(format, "f", arguments);
+            let (text, calls) = parse(format, &format!("A `quote. {call}{call} Done"));
+            assert_eq!(
+                (text.replace(' ', "").as_str(), calls.len()),
+                ("A`quote.Done", 2),
+                "{call}"
+            );
+            for (_, parsed) in calls {
+                assert_eq!(
+                    parsed.parse::<Json>().ok().as_ref(),
+                    Some(arguments),
+                    "{call}"
+                );
+            }
+        }
+    }
+}
+
+/// Renders a call whose argument `key` is the unquoted `literal`.
+fn call_with_literal(format: ToolFormat, key: &str, literal: &str) -> String {
+    render_tool_call(format, "f", &json!({key: 777})).replace("777", literal)
+}
+
+#[test]
+fn big_numbers_keep_their_digits() {
+    for format in all_formats() {
+        for number in [
+            "123456789012345678901234567890",
+            "0.12345678901234567890123",
+        ] {
+            let (_, calls) = parse(format, &call_with_literal(format, "limit", number));
+            assert_eq!(
+                calls[0].1.replace(' ', ""),
+                format!("{{\"limit\":{number}}}"),
+                "{format}"
+            );
+        }
+    }
+}
+
+#[test]
+fn deep_nesting_does_not_overflow_the_stack() {
+    let nest = |format, open: &str, close: &str| {
+        let literal = open.repeat(10_000) + "1" + &close.repeat(10_000);
+        parse(format, &call_with_literal(format, "list", &literal));
+    };
+    for format in all_formats() {
+        nest(format, "[{\"\":", "}]");
+    }
+    nest(
+        ToolFormat::MinimaxM3,
+        "]<]minimax[>[<a>",
+        "]<]minimax[>[</a>",
+    );
+}
+
+#[test]
+fn long_minimax_lists_are_within_the_nesting_limit() {
+    let items = "]<]minimax[>[<item>a]<]minimax[>[</item>".repeat(300);
+    let format = ToolFormat::MinimaxM3;
+    let (_, calls) = parse(format, &call_with_literal(format, "list", &items));
+    assert_eq!(calls[0].1, json!({"list": vec!["a"; 300]}).to_string());
+}
+
+#[test]
+fn python_literals_become_json() {
+    let cases = [
+        (
+            r"city='it\'s \xe9\ud83d\ude42\d', ",
+            json!({"city": "it's é🙂\\d"}),
+        ),
+        (
+            "city='''a''\n'b''', zip=''",
+            json!({"city": "a''\n'b", "zip": ""}),
+        ),
+        (r"city = r'\n', zip=10", json!({"city": "\\n", "zip": "10"})),
+        (
+            "list=[(1,), {'a': None}, True]",
+            json!({"list": [[1], {"a": null}, true]}),
+        ),
+        // Llama 4's template quotes every value of past calls.
+        (
+            r#"days="2", list="['x']""#,
+            json!({"days": 2, "list": ["x"]}),
+        ),
+    ];
+    for (arguments, expected) in cases {
+        let output = format!("<|python_start|>[f({arguments}), g()]<|python_end|>");
+        let (text, calls) = parse(ToolFormat::Pythonic, &output);
+        assert_eq!((text.as_str(), calls.len()), ("", 2), "{output}");
+        assert_eq!(calls[0].1.parse::<Json>().ok(), Some(expected), "{output}");
+    }
+}
+
+#[test]
+fn text_that_resembles_a_call_stays_in_the_content() {
+    let cases = [
+        (
+            ToolFormat::Pythonic,
+            "[1, 2] [f(x) for x in y] [g(a=1)] [[f",
+        ),
+        (ToolFormat::Phi4MiniJson, "import functools; functools[0]"),
+        (
+            ToolFormat::NemotronJson,
+            "<TOOLCALL>[{\"a\": 1}]</TOOLCALL>",
+        ),
+        (
+            ToolFormat::DeepseekV32,
+            "Use <｜DSML｜function_calls> tags.",
+        ),
+        (ToolFormat::Gemma4, "<|tool_call>call: what?"),
+    ];
+    for (format, text) in cases {
+        assert_eq!(parse(format, text), (text.to_owned(), vec![]));
+    }
 }

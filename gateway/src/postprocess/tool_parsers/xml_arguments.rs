@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use serde_json::Value as Json;
-
+use super::literal::{escaped, quoted, value_to_json};
 use super::parser::{Tool, ToolCallSink};
+use super::schema::JsonTypes;
 
 /// Writes the arguments of successive calls as JSON objects.
 #[derive(Debug)]
@@ -16,6 +16,8 @@ pub(super) struct XmlArgumentWriter {
     /// Name of the open call.
     name: String,
     has_arguments: bool,
+    /// A newline on each side of a value belongs to the tags.
+    newline_framing: bool,
     value: PendingValue,
 }
 
@@ -30,7 +32,7 @@ enum PendingValue {
         pending_newline: bool,
     },
     /// Buffered until complete.
-    Other { schema: Json, text: String },
+    Other { types: JsonTypes, text: String },
 }
 
 impl XmlArgumentWriter {
@@ -39,7 +41,15 @@ impl XmlArgumentWriter {
             tools,
             name: String::new(),
             has_arguments: false,
+            newline_framing: false,
             value: PendingValue::None,
+        }
+    }
+
+    pub(super) fn with_newline_framing(self) -> Self {
+        Self {
+            newline_framing: true,
+            ..self
         }
     }
 
@@ -50,14 +60,11 @@ impl XmlArgumentWriter {
     }
 
     pub(super) fn begin_value(&mut self, name: &str, out: &mut ToolCallSink<'_>) {
-        let tool = self.tools.iter().find(|tool| tool.name == self.name);
-        let schema = tool.map_or(Json::Null, |tool| {
-            tool.parameters["properties"][name].clone()
-        });
+        let types = JsonTypes::of_argument(&self.tools, &self.name, name);
         let separator = if self.has_arguments { ", " } else { "{" };
         out.push_arguments(&format!("{separator}{}: ", quoted(name)));
         self.has_arguments = true;
-        self.value = if schema["type"] == "string" {
+        self.value = if types == JsonTypes::STRING {
             out.push_arguments("\"");
             PendingValue::String {
                 at_start: true,
@@ -65,7 +72,7 @@ impl XmlArgumentWriter {
             }
         } else {
             PendingValue::Other {
-                schema,
+                types,
                 text: String::new(),
             }
         };
@@ -84,15 +91,14 @@ impl XmlArgumentWriter {
                     if std::mem::take(pending_newline) {
                         output.push('\n');
                     }
-                    if c == '\n' {
+                    if c == '\n' && self.newline_framing {
                         *pending_newline = !*at_start;
                     } else {
                         output.push(c);
                     }
                     *at_start = false;
                 }
-                let quoted = quoted(&output);
-                out.push_arguments(&quoted[1..quoted.len() - 1]);
+                out.push_arguments(&escaped(&output));
             }
         }
     }
@@ -101,14 +107,20 @@ impl XmlArgumentWriter {
         match std::mem::take(&mut self.value) {
             PendingValue::None => {}
             PendingValue::String { .. } => out.push_arguments("\""),
-            PendingValue::Other { schema, text } => {
-                out.push_arguments(&value_to_json(&text, &schema))
+            PendingValue::Other { types, text } => {
+                let mut text = text.as_str();
+                if self.newline_framing {
+                    text = text.strip_prefix('\n').unwrap_or(text);
+                    text = text.strip_suffix('\n').unwrap_or(text);
+                }
+                out.push_arguments(&value_to_json(text, types));
             }
         }
     }
 
     pub(super) fn end_call(&mut self, out: &mut ToolCallSink<'_>) {
-        if self.has_arguments {
+        self.end_value(out);
+        if std::mem::take(&mut self.has_arguments) {
             out.push_arguments("}");
         }
         out.end_call();
@@ -120,36 +132,4 @@ impl XmlArgumentWriter {
             out.push_arguments(&text);
         }
     }
-}
-
-fn quoted(text: &str) -> String {
-    Json::from(text).to_string()
-}
-
-fn value_to_json(text: &str, schema: &Json) -> String {
-    let trimmed = text.trim();
-    let as_string = |text: &str| {
-        let text = text.strip_prefix('\n').unwrap_or(text);
-        quoted(text.strip_suffix('\n').unwrap_or(text))
-    };
-    match trimmed {
-        "null" | "None" => "null".to_owned(),
-        _ if may_be_string(schema) => as_string(text),
-        "True" | "False" => trimmed.to_lowercase(),
-        _ if serde_json::from_str::<Json>(trimmed).is_ok() => trimmed.to_owned(),
-        _ => as_string(text),
-    }
-}
-
-/// Whether the schema permits a string, for example as part of a union.
-fn may_be_string(schema: &Json) -> bool {
-    let any = |list: &Json, predicate: &dyn Fn(&Json) -> bool| {
-        list.as_array()
-            .is_some_and(|list| list.iter().any(predicate))
-    };
-    schema["type"] == "string"
-        || any(&schema["type"], &|kind| kind == "string")
-        || any(&schema["anyOf"], &may_be_string)
-        || any(&schema["oneOf"], &may_be_string)
-        || any(&schema["enum"], &Json::is_string)
 }
