@@ -27,6 +27,8 @@ pub struct GatewayConfig {
     pub request_timeout_ms: u64,
     /// Milliseconds that a request may wait for its first or next token. 100 to 86,400,000.
     pub stream_idle_timeout_ms: u64,
+    /// Whether completion responses include a `metrics` object with their timing.
+    pub per_request_metrics: bool,
     /// Bytes of output buffered for slow readers, over all streams.
     pub max_stream_buffer_bytes: usize,
     /// Grace period for in-flight requests at shutdown, in milliseconds. At most 86,400,000.
@@ -92,6 +94,7 @@ impl Default for GatewayConfig {
             limits: Limits::default(),
             request_timeout_ms: 0,
             stream_idle_timeout_ms: 600_000,
+            per_request_metrics: false,
             max_stream_buffer_bytes: 64 << 20,
             drain_timeout_ms: 30_000,
             api_keys: ApiKeys::default(),

@@ -215,6 +215,8 @@ pub struct Config {
     pub request_timeout_secs: u64,
     /// How long a request may wait for its first or next token.
     pub stream_idle_timeout_secs: u64,
+    /// Whether completion responses include a `metrics` object with their timing.
+    pub per_request_metrics: bool,
     /// Bytes of output that the gateway buffers for slow readers.
     pub stream_buffer_size: usize,
     /// Data directory. `None` lets [`crate::node::data_dir`] choose one.
@@ -341,6 +343,7 @@ impl Config {
             drain_timeout: Duration::from_secs(parser.number("drain-timeout-secs", 0..=86_400)?),
             request_timeout_secs: parser.number("request-timeout-secs", 0..=86_400)?,
             stream_idle_timeout_secs: parser.number("stream-idle-timeout-secs", 1..=86_400)?,
+            per_request_metrics: parser.switch("per-request-metrics")?,
             stream_buffer_size: narrow(parser.bytes("stream-buffer-size", 0..=1 << 40)?),
             data_dir: parser.path("data-dir")?,
             python_socket: parser.path("python-socket")?,

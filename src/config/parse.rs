@@ -332,11 +332,7 @@ impl SettingsParser<'_> {
     }
 
     pub(super) fn engine_options(&self) -> Result<EngineOptions> {
-        let events_disabled = match self.value("kv-events").map_or("on", |value| &value.text) {
-            "on" => false,
-            "off" => true,
-            _ => return Err(self.invalid("kv-events")),
-        };
+        let events_disabled = !self.switch("kv-events")?;
         let adapters: Vec<String> = match self.text("adapters") {
             "" => Vec::new(),
             _ => self.items("adapters").map(str::to_owned).collect(),
@@ -483,6 +479,14 @@ impl SettingsParser<'_> {
             stall: self.stall_config()?,
             processing,
         }))
+    }
+
+    pub(super) fn switch(&self, name: &'static str) -> Result<bool> {
+        match self.text(name) {
+            "on" => Ok(true),
+            "off" => Ok(false),
+            _ => Err(self.invalid(name)),
+        }
     }
 
     /// Returns the worker count. For a remote engine, discovery replaces it with the number of

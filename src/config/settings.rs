@@ -388,6 +388,9 @@ settings! {
         "stream-idle-timeout-secs" "SECS" default "600"
             "Maximum wait for the first or next token of any request"
             "an integer from 1 to 86400";
+        "per-request-metrics" "on|off" default "off"
+            "Add a `metrics` object with queueing and generation times to completion responses"
+            "on or off";
         "header-timeout-secs" "SECS" default "30"
             "Seconds for a new connection to send its first request's headers"
             "an integer from 1 to 3600";

@@ -446,6 +446,7 @@ async fn start_http(
         reasoning_parser: config.reasoning_parser,
         request_timeout_ms: config.request_timeout_secs * 1_000,
         stream_idle_timeout_ms: config.stream_idle_timeout_secs * 1_000,
+        per_request_metrics: config.per_request_metrics,
         max_stream_buffer_bytes: config.stream_buffer_size,
     };
     let metrics = metrics.clone();

@@ -26,7 +26,8 @@ use crate::openai::response::buffered_bytes;
 use crate::openai::structured_output;
 use crate::openai::validate::ValidationError;
 use crate::postprocess::{
-    AggregatedOutput, ChoiceDelta, FrameDecoder, PostprocessConfig, PromptOutput, Usage,
+    AggregatedOutput, ChoiceDelta, FrameDecoder, PostprocessConfig, PromptOutput, RequestTiming,
+    Usage,
 };
 use crate::state::{AppState, RequestContext};
 
@@ -44,6 +45,7 @@ pub(crate) struct OutputStream {
     prompt_field: &'static str,
     permit: AdmissionPermit,
     last_token_at: Option<std::time::Instant>,
+    timing: Option<RequestTiming>,
     /// Collectors of the router's decisions: one per prompt if the client requested them, otherwise
     /// empty.
     decision_traces: Vec<DecisionTrace>,
@@ -128,6 +130,7 @@ impl OutputStream {
             prompt_field: params.prompt_field,
             permit,
             last_token_at: None,
+            timing: None,
             decision_traces,
             structured_output_field: params.structured_output_field,
         };
@@ -136,7 +139,14 @@ impl OutputStream {
             ready @ Poll::Ready(_) => ready,
         });
         match admitted.await {
-            Ok(()) => Ok(stream),
+            Ok(()) => {
+                let is_timed = app.config.per_request_metrics && stream.num_choices() == 1;
+                stream.timing = is_timed.then(|| RequestTiming {
+                    accepted: stream.permit.arrived_at().elapsed(),
+                    ..RequestTiming::default()
+                });
+                Ok(stream)
+            }
             Err(error) => Err(FailedRequest {
                 error: stream.with_field_name(error),
                 permit: stream.permit,
@@ -198,7 +208,10 @@ impl OutputStream {
     }
 
     pub(crate) fn usage(&self) -> Usage {
-        let mut usage = Usage::default();
+        let mut usage = Usage {
+            timing: self.timing,
+            ..Usage::default()
+        };
         for state in &self.prompts {
             usage.prompt_tokens += state.prompt_tokens;
             usage.cached_tokens += state.decoder.cached_tokens();
@@ -224,6 +237,10 @@ impl OutputStream {
             decoder.decode_frame(&frame, delta)?;
             if !frame.tokens.is_empty() {
                 record_token_latency(&mut self.last_token_at, &self.permit);
+                if let Some(timing) = &mut self.timing {
+                    timing
+                        .record_output(self.permit.arrived_at().elapsed(), !delta.text.is_empty());
+                }
             }
             if decoder.is_finished(frame.choice) {
                 self.batch

@@ -113,7 +113,12 @@ impl FieldReader {
 
     /// Takes the top-level `prompt` field.
     pub fn prompt(&mut self) -> Option<JsonNode> {
-        match self.take("prompt")? {
+        self.prompt_at("prompt")
+    }
+
+    /// Takes the field that was passed to [`ValueBudget::with_prompt_field`].
+    pub fn prompt_at(&mut self, field: &str) -> Option<JsonNode> {
+        match self.take(field)? {
             Value::Array(_) => self.prompt.take(),
             other => Some(JsonNode::Value(other)),
         }

@@ -85,7 +85,12 @@ pub fn build_spec(
     })
 }
 
-fn check_token_ids(param: &str, ids: &[TokenId], vocab_size: u32) -> Result<(), ValidationError> {
+/// Checks that the IDs in the field `param` are in the vocabulary.
+pub fn check_token_ids(
+    param: &str,
+    ids: &[TokenId],
+    vocab_size: u32,
+) -> Result<(), ValidationError> {
     if let Some(id) = ids.iter().find(|id| **id >= vocab_size) {
         let rule = format!(
             "contains token ID {id}, which is outside this model's vocabulary of {vocab_size} tokens"

@@ -19,6 +19,8 @@ use crate::openai::validate::ValidationError;
 pub struct ValueBudget {
     limit: usize,
     used: Cell<usize>,
+    /// The top-level field that is parsed as `prompt`.
+    prompt_field: &'static str,
 }
 
 /// A JSON value in which the arrays of `prompt` are stored compactly.
@@ -49,7 +51,17 @@ impl ValueBudget {
     pub fn new(limit: usize) -> Self {
         Self {
             limit,
+            prompt_field: "prompt",
             used: Cell::new(0),
+        }
+    }
+
+    /// Parses the token IDs in `prompt_field` instead of those in `prompt` compactly.
+    #[must_use]
+    pub fn with_prompt_field(self, prompt_field: &'static str) -> Self {
+        Self {
+            prompt_field,
+            ..self
         }
     }
 
@@ -219,7 +231,7 @@ impl<'de> Visitor<'de> for NodeSeed<'_> {
         while let Some(key) = members.next_key::<String>()? {
             self.budget.spend()?;
             let value = match self.position {
-                Position::Root(prompt) if key == "prompt" => {
+                Position::Root(prompt) if key == self.budget.prompt_field => {
                     match members.next_value_seed(self.budget.seed(Position::Prompt))? {
                         JsonNode::Value(value) => value,
                         list => {

@@ -13,5 +13,7 @@ pub mod response;
 pub mod sampling_fields;
 pub mod structured_output;
 pub mod template_params;
+pub mod tokenize;
 pub mod tools;
+mod usage;
 pub mod validate;

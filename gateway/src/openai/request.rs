@@ -204,8 +204,20 @@ impl ParsedRequest for ChatRequest {
         let value_budget = ValueBudget::new(limits.max_json_values);
         let mut fields = FieldReader::parse(body, &value_budget)?;
         let model = parse_model(&mut fields)?;
+        Self::from_fields(fields, model, limits, &value_budget)
+    }
+}
+
+impl ChatRequest {
+    /// Parses the fields other than `model`.
+    pub fn from_fields(
+        mut fields: FieldReader,
+        model: String,
+        limits: &RequestLimits,
+        value_budget: &ValueBudget,
+    ) -> Result<Self, ValidationError> {
         let messages =
-            messages::parse_messages(fields.take("messages"), limits.max_messages, &value_budget)?;
+            messages::parse_messages(fields.take("messages"), limits.max_messages, value_budget)?;
         let token_limit = parse_token_limit(&mut fields, "max_tokens", 1)?;
         // `max_completion_tokens` takes precedence.
         let token_limit =

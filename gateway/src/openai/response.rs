@@ -9,6 +9,7 @@ use starling_ids::{RequestId, TokenId};
 
 use super::json_writer::{self, write_comma_separated};
 use super::logprobs::{LOGPROB_BYTES, LogprobWriter};
+use super::usage::{write_metrics, write_usage};
 use crate::postprocess::{
     AggregatedOutput, ChoiceDelta, ChoiceFinishReason, ChoiceOutput, LogprobEntry, OutputOptions,
     PromptDetails, TokenDecoder, Usage,
@@ -179,6 +180,7 @@ impl ResponseWriter {
         out.extend_from_slice(&self.chunk_prefix);
         out.extend_from_slice(b"],\"usage\":");
         write_usage(out, usage);
+        write_metrics(out, usage, true);
         out.extend_from_slice(b"}\n\n");
     }
 
@@ -195,6 +197,7 @@ impl ResponseWriter {
         });
         out.extend_from_slice(b"],\"usage\":");
         write_usage(out, usage);
+        write_metrics(out, usage, false);
         if self.metadata.kind == CompletionKind::Chat
             && let Some(output) = aggregated.outputs.first()
         {
@@ -458,18 +461,4 @@ fn write_finish_reason(out: &mut BytesMut, finish: Option<ChoiceFinishReason>) {
         Some(finish) => json_writer::write_string(out, finish.into()),
         None => out.extend_from_slice(b"null"),
     }
-}
-
-fn write_usage(out: &mut BytesMut, usage: &Usage) {
-    out.extend_from_slice(b"{\"prompt_tokens\":");
-    json_writer::write_integer(out, usage.prompt_tokens);
-    out.extend_from_slice(b",\"completion_tokens\":");
-    json_writer::write_integer(out, usage.completion_tokens);
-    out.extend_from_slice(b",\"total_tokens\":");
-    json_writer::write_integer(out, usage.total_tokens());
-    out.extend_from_slice(b",\"prompt_tokens_details\":{\"cached_tokens\":");
-    json_writer::write_integer(out, usage.cached_tokens);
-    out.extend_from_slice(b"},\"completion_tokens_details\":{\"reasoning_tokens\":");
-    json_writer::write_integer(out, usage.reasoning_tokens);
-    out.extend_from_slice(b"}}");
 }

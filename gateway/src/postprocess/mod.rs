@@ -25,4 +25,4 @@ pub use message_parser::MessageParserConfig;
 pub use output_options::OutputOptions;
 pub use prompt_output::PromptOutput;
 pub use token_table::TokenDecoder;
-pub use usage::Usage;
+pub use usage::{RequestTiming, Usage};

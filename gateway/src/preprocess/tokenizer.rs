@@ -203,6 +203,11 @@ impl ModelTokenizer {
         require_non_empty(ids)
     }
 
+    /// Returns a token as the vocabulary spells it.
+    pub fn vocabulary_entry(&self, id: TokenId) -> Option<String> {
+        self.tokenizer.id_to_token(id)
+    }
+
     /// Decodes token IDs, including special tokens.
     pub fn decode(&self, ids: &[TokenId]) -> Result<String, PromptError> {
         self.tokenizer

@@ -3,8 +3,10 @@
 pub(crate) mod chat;
 pub(crate) mod completions;
 pub(crate) mod dispatch;
+pub(crate) mod invocations;
 pub(crate) mod messages;
 pub(crate) mod models;
 mod prompt_output;
 pub(crate) mod responses;
+pub(crate) mod tokenize;
 mod translated;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use starling_protocol::sampling::{FinishReason, TokenLogprob};
 
-use super::harness::TestGateway;
+use super::harness::{TestGateway, chat_body};
+use crate::GatewayConfig;
 use crate::fixtures::cluster::{MockCluster, MockResponse};
 use crate::fixtures::{IM_END, byte_token, frame, token};
 
@@ -171,6 +172,62 @@ async fn context_overflow_uses_the_wording_that_clients_detect() {
         assert!(
             text.contains("prompt is too long") && text.contains("maximum context length is"),
             "{text}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn tokenize_round_trips_empty_and_oversize_text() {
+    let gateway = TestGateway::new(&cluster());
+    for text in [String::new(), "a ".repeat(40_000)] {
+        let request = json!({"prompt": text});
+        let response = gateway.post("/tokenize", request.to_string()).await;
+        assert_eq!(response.json()["count"], text.len());
+        assert_eq!(
+            gateway.post("/detokenize", response.text()).await.json(),
+            request
+        );
+    }
+    let response = gateway.post("/detokenize", r#"{"tokens": [99999]}"#).await;
+    assert_eq!(response.error_param().as_deref(), Some("tokens"));
+}
+
+#[tokio::test]
+async fn tokenized_messages_equal_the_chat_prompt() {
+    let cluster = cluster();
+    let gateway = TestGateway::new(&cluster);
+    let body = chat_body(json!({"return_token_strs": true}));
+    let response = gateway.post("/tokenize", body).await.json();
+    gateway.chat(json!({})).await;
+    assert_eq!(response["tokens"], json!(cluster.calls()[0].spec.prompt));
+    assert_eq!(response["token_strs"][0], "<|im_start|>");
+}
+
+#[tokio::test]
+async fn invocations_serves_chat_and_text_completions() {
+    let gateway = TestGateway::new(&cluster());
+    for (extra, object) in [
+        (json!({}), "chat.completion"),
+        (json!({"prompt": "a"}), "text_completion"),
+    ] {
+        let response = gateway.post("/invocations", chat_body(extra)).await;
+        assert_eq!(response.json()["object"], object);
+    }
+}
+
+#[tokio::test]
+async fn per_request_metrics_are_opt_in() {
+    for per_request_metrics in [false, true] {
+        let config = GatewayConfig {
+            per_request_metrics,
+            ..GatewayConfig::default()
+        };
+        let response = TestGateway::with_config(&cluster(), config)
+            .chat(json!({}))
+            .await;
+        assert_eq!(
+            response.json()["metrics"]["mean_itl_ms"].is_number(),
+            per_request_metrics
         );
     }
 }

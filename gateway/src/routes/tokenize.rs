@@ -1,0 +1,155 @@
+//! `POST /tokenize` and `POST /detokenize`, in vLLM's format.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::Response;
+use bytes::Bytes;
+use hyper::Request;
+use itertools::Itertools;
+use serde::Serialize;
+use serde_json::json;
+use starling_ids::TokenId;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::model::ModelCard;
+
+use super::dispatch::{ApiRequest, ReceivedRequest, resolve_model};
+use crate::RequestLimits;
+use crate::admission::AdmissionPermit;
+use crate::error::RequestError;
+use crate::http::json_response;
+use crate::metrics::Route;
+use crate::openai::generate_spec::check_token_ids;
+use crate::openai::tokenize::{TokenizerInput, TokenizerRequest};
+use crate::openai::validate::{ValidationError, invalid_value};
+use crate::preprocess::prompt_options::oversize_limit;
+use crate::preprocess::{EncodeOptions, PromptError};
+use crate::state::AppState;
+
+type Parser = fn(&[u8], &RequestLimits) -> Result<TokenizerRequest, ValidationError>;
+
+#[derive(Serialize)]
+struct TokenizeResponse {
+    count: usize,
+    max_model_len: u32,
+    token_strs: Option<Vec<Option<String>>>,
+    tokens: Vec<TokenId>,
+}
+
+pub(crate) async fn tokenize(app: State<Arc<AppState>>, request: Request<Body>) -> Response {
+    serve(
+        &app,
+        request,
+        Route::Tokenize,
+        TokenizerRequest::parse_tokenize,
+    )
+    .await
+}
+
+pub(crate) async fn detokenize(app: State<Arc<AppState>>, request: Request<Body>) -> Response {
+    serve(
+        &app,
+        request,
+        Route::Detokenize,
+        TokenizerRequest::parse_detokenize,
+    )
+    .await
+}
+
+async fn serve(app: &AppState, request: Request<Body>, route: Route, parse: Parser) -> Response {
+    let mut permit = app.admission.begin_request(route);
+    let arrived_at = permit.arrived_at();
+    let handling = async {
+        let mut received = ReceivedRequest::receive(app, &mut permit, request).await?;
+        let limits = app.config.limits.request;
+        let body = received.body.clone();
+        let job = move || parse(&body, &limits);
+        let mut request = app
+            .pool
+            .run(permit.tenant(), permit.body_bytes(), job)
+            .await??;
+        permit.set_memory(request.heap_bytes())?;
+        let name = request.model.take().map_or_else(|| sole_model(app), Ok)?;
+        let model = resolve_model(app, &name, &mut received.routing).await?;
+        let card = app.model_card(model.as_str())?;
+        let cache_salt = received.caller.cache_salt(None);
+        let document = convert(app, &mut permit, request, card, cache_salt).await?;
+        permit.set_memory(document.len())?;
+        Ok(Bytes::from(document))
+    };
+    match app.with_timeout(arrived_at, handling).await {
+        Ok(document) => json_response::ok(document, permit),
+        Err(error) => json_response::reject(&error, permit),
+    }
+}
+
+fn sole_model(app: &AppState) -> Result<String, ValidationError> {
+    let mut names = app
+        .backend
+        .models()
+        .into_iter()
+        .map(|served| served.card.id.to_string());
+    names
+        .all_equal_value()
+        .map_err(|_| ValidationError::Missing("model".to_owned()))
+}
+
+/// Returns the response document.
+async fn convert(
+    app: &AppState,
+    permit: &mut AdmissionPermit,
+    request: TokenizerRequest,
+    mut card: ModelCard,
+    cache_salt: Option<String>,
+) -> Result<String, RequestError> {
+    let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
+    let max_model_len = card.context_length;
+    // Clients count tokens to find out whether a prompt fits, so longer ones must work.
+    let limit = oversize_limit(max_model_len as usize);
+    let max_tokens = 2 * limit;
+    let cost = permit.body_bytes();
+    let tokens = match request.input {
+        TokenizerInput::Tokens(ids) if ids.len() > max_tokens => {
+            return Err(
+                invalid_value("tokens", format!("may contain at most {max_tokens} IDs")).into(),
+            );
+        }
+        TokenizerInput::Tokens(ids) => {
+            check_token_ids("tokens", &ids, card.vocab_size)?;
+            let job = move || Ok(json!({"prompt": tokenizer.decode(&ids)?}).to_string());
+            return app.pool.run(permit.tenant(), cost, job).await?;
+        }
+        TokenizerInput::Text(text, prompt_options) => {
+            let tokenizer = tokenizer.clone();
+            let options = EncodeOptions {
+                context_length: limit,
+                cache_salt,
+            };
+            let job = move || match tokenizer.encode_completion(&text, &options) {
+                Ok(ids) => Ok(prompt_options.text_tokens(ids, tokenizer.added_bos()).ids),
+                Err(PromptError::Empty) => Ok(Vec::new()),
+                Err(error) => Err(error),
+            };
+            app.pool.run(permit.tenant(), cost, job).await??
+        }
+        TokenizerInput::Chat(mut chat) => {
+            card.context_length = u32::try_from(max_tokens).unwrap_or(u32::MAX);
+            chat.params.cache_salt = cache_salt;
+            let specs = chat.preprocess(app, permit, card).await?.specs;
+            specs.into_iter().flat_map(|spec| spec.prompt).collect()
+        }
+    };
+    let serialize = move || {
+        let entries = tokens.iter().map(|id| tokenizer.vocabulary_entry(*id));
+        let token_strs = request.return_token_strs.then(|| entries.collect());
+        serde_json::to_string(&TokenizeResponse {
+            count: tokens.len(),
+            max_model_len,
+            token_strs,
+            tokens,
+        })
+    };
+    let document = app.pool.run(permit.tenant(), cost, serialize).await?;
+    document.map_err(|error| GenerateError::Internal(error.to_string()).into())
+}
