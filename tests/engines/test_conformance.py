@@ -259,6 +259,19 @@ def test_logprobs_equal_the_engines_own(backend: Backend, node: Node) -> None:
     assert routed["logprobs"]["token_logprobs"] == pytest.approx(expected, abs=1e-3)
 
 
+@pytest.mark.backends(IN_PROCESS | {"vllm", "sglang"})
+def test_prompt_logprobs_equal_the_engines_own_when_cached(backend: Backend, node: Node) -> None:
+    if isinstance(backend.engine, Replayer):
+        pytest.skip("needs an engine with a prefix cache")
+    prompt = list(range(100, 140))
+    params: dict[str, Any] = {"max_tokens": 1, "echo": True, "logprobs": 1}
+    [direct] = backend.server.complete(prompt, **params).choices
+    [routed] = node.complete(prompt, **params).choices
+    first, *rest = routed["logprobs"]["token_logprobs"]
+    assert (first, len(rest)) == (None, len(prompt))
+    assert rest == pytest.approx(direct["logprobs"]["token_logprobs"][1:], abs=1e-3)
+
+
 @pytest.mark.backends(REAL_MODEL)
 def test_seed_determines_the_sample(node: Node) -> None:
     # A one-token prompt is never cached, so every run computes the same logits.

@@ -126,6 +126,9 @@ impl ChoiceDecoder {
                 break;
             }
             if self.config.stop_tokens.contains(&token.id) {
+                if self.config.output.token_ids {
+                    self.record_logprob(token);
+                }
                 return self.flush_and_finish(ChoiceFinishReason::Stop, out);
             }
             self.push_token(token, out);
