@@ -44,9 +44,9 @@ pub struct GatewayConfig {
     pub allowed_hosts: Vec<AllowedHost>,
     /// Lowercase name of the session affinity header.
     pub session_header: String,
-    /// Extracts tool calls from the output.
+    /// Tool call parser for models whose workers select none.
     pub tool_parser: ParserChoice<ToolFormat>,
-    /// Extracts reasoning from the output.
+    /// Reasoning parser for models whose workers select none.
     pub reasoning_parser: ParserChoice<ReasoningFormat>,
 }
 
@@ -59,12 +59,33 @@ pub enum ParserChoice<F> {
     Auto,
     /// Disable parsing and leave the text in the content.
     None,
-    /// Use this format for every model.
+    /// Use this format.
     #[serde(untagged)]
     Fixed(F),
 }
 
 impl<F> ParserChoice<F> {
+    /// Replaces [`Self::Auto`] with `default`.
+    #[must_use]
+    pub fn or(self, default: Self) -> Self {
+        match self {
+            Self::Auto => default,
+            choice => choice,
+        }
+    }
+
+    /// Returns the name that parses to this choice, or `None` for [`Self::Auto`].
+    pub fn explicit_name(&self) -> Option<String>
+    where
+        F: ToString,
+    {
+        match self {
+            Self::Auto => None,
+            Self::None => Some("none".to_owned()),
+            Self::Fixed(format) => Some(format.to_string()),
+        }
+    }
+
     /// Returns the format to use, given the one detected from the template.
     pub fn resolve(self, detected: Option<F>) -> Option<F> {
         match self {

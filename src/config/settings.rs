@@ -319,11 +319,11 @@ settings! {
             "File of API keys, one per line with its tenant, scopes and rate limit; reloaded on change and on SIGHUP"
             "a path to a file with at least one key of 8 to 512 visible ASCII characters";
         "tool-call-parser" "NAME" default "auto"
-            "Tool call parser; auto detects the format from the chat template, and none disables parsing"
-            "auto, none, hermes, llama3_json, mistral, qwen3_coder, deepseek_v3 or glm45";
+            "Tool call parser of this worker's model, or the default on a node without workers; auto detects the format from the chat template, and none disables parsing"
+            "auto, none, deepseek_v3, deepseek_v31, deepseek_v32, deepseek_v4, deepseek_v41, gemma4, glm45, glm47, granite, hermes, kimi_k2, kimi_k3, llama3_json, llama4_pythonic, minimax_m2, minimax_m3, mistral, muse_glimmer, nemotron_json, openai, phi4_mini_json or qwen3_coder";
         "reasoning-parser" "NAME" default "auto"
-            "Reasoning parser; auto detects the format from the chat template, and none disables parsing"
-            "auto, none, deepseek_r1, qwen3 or mistral";
+            "Reasoning parser of this worker's model, or the default on a node without workers; auto detects the format from the chat template, and none disables parsing"
+            "auto, none, deepseek_r1, deepseek_v3, gemma4, glm45, granite, inkling, kimi_k2, kimi_k3, minimax_m2, minimax_m3, mistral, muse_glimmer, nemotron_v3, openai_gptoss, qwen3 or seed_oss";
         "tokenizer-threads" "N" default "0"
             "Threads that parse, render and tokenize large requests; 0 means one per core, and at least two"
             "an integer from 0 to 1024";

@@ -442,8 +442,17 @@ async fn start_http(
         allowed_origins: config.allowed_origins.clone(),
         allowed_hosts: config.allowed_hosts.clone(),
         session_header: config.session_header.clone(),
-        tool_parser: config.tool_call_parser,
-        reasoning_parser: config.reasoning_parser,
+        // A worker's parsers are published with its model and must not affect other models.
+        tool_parser: if config.roles.worker {
+            Default::default()
+        } else {
+            config.tool_call_parser
+        },
+        reasoning_parser: if config.roles.worker {
+            Default::default()
+        } else {
+            config.reasoning_parser
+        },
         request_timeout_ms: config.request_timeout_secs * 1_000,
         stream_idle_timeout_ms: config.stream_idle_timeout_secs * 1_000,
         per_request_metrics: config.per_request_metrics,

@@ -73,6 +73,8 @@ async fn resolve_overrides(config: &Config) -> Result<ModelOverrides, StartError
         tokenizer,
         chat_template: config.chat_template.clone(),
         max_model_len: config.max_model_len,
+        tool_parser: config.tool_call_parser.explicit_name(),
+        reasoning_parser: config.reasoning_parser.explicit_name(),
     })
 }
 

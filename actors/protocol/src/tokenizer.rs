@@ -27,6 +27,10 @@ pub struct TokenizerBundle {
     pub add_bos: bool,
     /// Defaults from the model's `generation_config.json`.
     pub sampling_defaults: SamplingDefaults,
+    /// Name of the tool call parser; `None` leaves the choice to the gateway.
+    pub tool_parser: Option<String>,
+    /// Name of the reasoning parser; `None` leaves the choice to the gateway.
+    pub reasoning_parser: Option<String>,
 }
 
 impl TokenizerBundle {

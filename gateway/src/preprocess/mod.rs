@@ -1,6 +1,7 @@
 //! Chat template rendering and tokenization. Performs no I/O.
 
 pub mod chat_template;
+pub mod parser_selection;
 pub mod pretokenizer;
 pub mod prompt_end;
 pub mod prompt_options;
@@ -91,7 +92,7 @@ pub enum PromptError {
     /// The model's files are invalid.
     #[error("the model's {part} cannot be used: {reason}")]
     Model {
-        /// `tokenizer` or `chat template`.
+        /// `tokenizer`, `chat template` or the name of a setting.
         part: &'static str,
         /// The underlying error.
         reason: String,

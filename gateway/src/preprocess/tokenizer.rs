@@ -8,13 +8,13 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizers::Tokenizer;
 
 use super::chat_template::{ChatTemplate, TemplateLimits};
+use super::parser_selection::ParserSelection;
 use super::pretokenizer::CachedBpeEncoder;
 use super::special_tokens::{AddedTokenMatcher, Segment, TokenEscaper};
 use super::template_capabilities::TemplateCapabilities;
 use super::tokenization_cache::TokenizationCache;
 use super::{ChatPrompt, Conversation, PromptError};
 use crate::postprocess::TokenDecoder;
-use crate::postprocess::reasoning_parser::ReasoningFormat;
 use crate::postprocess::tool_parsers::ToolFormat;
 
 /// Bytes tokenized at a time by `check_length`, which rejects oversize prompts early.
@@ -42,7 +42,7 @@ pub struct ModelTokenizer {
     cache: TokenizationCache,
     template: Option<ChatTemplate>,
     capabilities: Option<TemplateCapabilities>,
-    reasoning: Option<ReasoningFormat>,
+    parsers: ParserSelection,
     bos: Option<TokenId>,
     sampling_defaults: SamplingDefaults,
     decoder: Arc<TokenDecoder>,
@@ -80,12 +80,13 @@ impl ModelTokenizer {
             .as_ref()
             .or(bundle.chat_template.as_ref());
         let template = ChatTemplate::from_bundle(bundle, limits)?;
+        let capabilities = template
+            .as_ref()
+            .zip(source)
+            .map(|(template, source)| TemplateCapabilities::probe(template, source));
         Ok(Self {
-            capabilities: template
-                .as_ref()
-                .zip(source)
-                .map(|(template, source)| TemplateCapabilities::probe(template, source)),
-            reasoning: source.and_then(|source| ReasoningFormat::from_template(source)),
+            capabilities,
+            parsers: ParserSelection::new(bundle, capabilities.and_then(|probed| probed.format))?,
             special_tokens: AddedTokenMatcher::special(&tokenizer)?,
             added_tokens: AddedTokenMatcher::non_special(&tokenizer)?,
             fast_encoder: if can_split_at_special_tokens(&tokenizer) {
@@ -129,9 +130,9 @@ impl ModelTokenizer {
             .is_some_and(|capabilities| capabilities.lists_tools)
     }
 
-    /// Returns the reasoning format detected from the template.
-    pub fn reasoning_format(&self) -> Option<ReasoningFormat> {
-        self.reasoning
+    /// Returns the model's output parsers.
+    pub fn parsers(&self) -> &ParserSelection {
+        &self.parsers
     }
 
     /// Returns the IDs of the special tokens that occur in `tags`.

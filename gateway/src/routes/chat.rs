@@ -5,7 +5,6 @@ use starling_protocol::structured_output::StructuredOutput;
 
 use super::dispatch::ApiRequest;
 use super::prompt_output::{self, PromptTexts};
-use crate::ParserChoice;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::generation::response::PreprocessedRequest;
@@ -19,7 +18,7 @@ use crate::openai::validate::{ValidationError, invalid_value};
 use crate::postprocess::MessageParserConfig;
 use crate::postprocess::reasoning_parser::ReasoningConfig;
 use crate::postprocess::tool_parsers::{ToolFormat, ToolParserConfig};
-use crate::preprocess::{Conversation, EncodeOptions, PromptError, tool_choice};
+use crate::preprocess::{Conversation, EncodeOptions, tool_choice};
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, unix_time_secs};
 
@@ -50,13 +49,11 @@ impl ApiRequest for ChatRequest {
             cache_salt: params.cache_salt.clone(),
         };
         let now = unix_time_secs().cast_signed();
-        let format = app.config.tool_parser.resolve(tokenizer.tool_format());
-        if format.is_none()
-            && !tools.available.is_empty()
-            && app.config.tool_parser != ParserChoice::None
-        {
-            return Err(PromptError::UnsupportedToolFormat.into());
-        }
+        let parsers = tokenizer.parsers();
+        let format = match parsers.tool_format(app.config.tool_parser) {
+            Err(_) if tools.available.is_empty() => None,
+            format => format?,
+        };
         let echo = echoed_message(&self.messages, &params);
         let conversation = Conversation {
             messages: self.messages,
@@ -73,12 +70,8 @@ impl ApiRequest for ChatRequest {
         let job =
             move || job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options);
         let prompt = app.pool.run(permit.tenant(), cost, job).await??;
-        let detected_reasoning = tokenizer.reasoning_format();
-        let reasoning = app.config.reasoning_parser.resolve(detected_reasoning);
-        let reasoning = reasoning.map(|format| ReasoningConfig {
-            format,
-            starts_in_reasoning: format.starts_in_reasoning(&prompt.suffix),
-        });
+        let reasoning =
+            parsers.reasoning_config(app.config.reasoning_parser, &prompt.suffix, self.prompt_end);
         // If a tool call is forced on a model not trained for tool calling, allow only one. It
         // would otherwise keep emitting calls until `max_tokens`.
         tools.parallel &= tools.choice == ToolChoice::Auto || tokenizer.supports_tools();

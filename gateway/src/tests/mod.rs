@@ -12,6 +12,7 @@ mod extensions;
 mod harness;
 mod malformed;
 mod metrics;
+mod model_families;
 mod model_versions;
 mod request_body;
 mod responses;

@@ -15,7 +15,7 @@ fn cluster_with_output(text: &'static str, finish: FinishReason) -> Arc<MockClus
     MockCluster::new(move |_| MockResponse::text(text, finish))
 }
 
-fn weather_tools() -> Value {
+pub(super) fn weather_tools() -> Value {
     let city =
         json!({"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]});
     json!([{"type": "function", "function": {"name": "weather", "description": "of a city", "parameters": city}}])
@@ -79,7 +79,7 @@ fn aggregate_stream(response: &TestResponse, choice: u64) -> (Value, Value) {
 }
 
 /// Asserts that streaming and non-streaming responses match, apart from the random tool call IDs.
-async fn chat_in_both_modes(gateway: &TestGateway, mut fields: Value) -> (Value, Value) {
+pub(super) async fn chat_in_both_modes(gateway: &TestGateway, mut fields: Value) -> (Value, Value) {
     let strip_call_ids = |message: &mut Value| {
         for call in message
             .get_mut("tool_calls")

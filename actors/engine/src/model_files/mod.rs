@@ -52,16 +52,24 @@ pub struct ModelOverrides {
     pub chat_template: Option<String>,
     /// Maximum sequence length in tokens.
     pub max_model_len: Option<u32>,
+    /// Name of the tool call parser.
+    pub tool_parser: Option<String>,
+    /// Name of the reasoning parser.
+    pub reasoning_parser: Option<String>,
 }
 
 impl ModelMetadata {
-    /// Applies the chat template and the context length of `overrides`.
+    /// Applies the chat template, the parsers and the context length of `overrides`.
     #[must_use]
     pub(crate) fn with_overrides(mut self, overrides: &ModelOverrides) -> Self {
         if let Some(source) = &overrides.chat_template {
             self.bundle.chat_template = Some(source.clone());
             self.bundle.tool_chat_template = None;
         }
+        self.bundle.tool_parser.clone_from(&overrides.tool_parser);
+        self.bundle
+            .reasoning_parser
+            .clone_from(&overrides.reasoning_parser);
         self.context_length = overrides.max_model_len.unwrap_or(self.context_length);
         self
     }

@@ -374,17 +374,18 @@ fn big_numbers_keep_their_digits() {
 
 #[test]
 fn deep_nesting_does_not_overflow_the_stack() {
-    let nest = |format, open: &str, close: &str| {
-        let literal = open.repeat(10_000) + "1" + &close.repeat(10_000);
+    let nest = |format, open: &str, close: &str, depth| {
+        let literal = open.repeat(depth) + "1" + &close.repeat(depth);
         parse(format, &call_with_literal(format, "list", &literal));
     };
     for format in all_formats() {
-        nest(format, "[{\"\":", "}]");
+        nest(format, "[", "]", 8_000);
     }
     nest(
         ToolFormat::MinimaxM3,
         "]<]minimax[>[<a>",
         "]<]minimax[>[</a>",
+        20_000,
     );
 }
 

@@ -75,7 +75,7 @@ pub(super) fn load(path: &Path, model_dir: &Path) -> Result<LoadedTokenizer, Loa
             eos_token,
             special_tokens,
             add_bos,
-            sampling_defaults: Default::default(),
+            ..Default::default()
         },
     })
 }

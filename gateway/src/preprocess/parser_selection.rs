@@ -1,0 +1,154 @@
+//! Selects a model's output parsers: by its workers' settings, else by the gateway's, else by its
+//! chat template.
+
+use std::str::FromStr;
+
+use starling_protocol::tokenizer::TokenizerBundle;
+
+use super::{PromptEnd, PromptError};
+use crate::ParserChoice;
+use crate::postprocess::reasoning_parser::{ReasoningConfig, ReasoningFormat};
+use crate::postprocess::tool_parsers::ToolFormat;
+
+/// The configured and detected output formats of one model.
+#[derive(Debug)]
+pub struct ParserSelection {
+    tool_parser: ParserChoice<ToolFormat>,
+    reasoning_parser: ParserChoice<ReasoningFormat>,
+    detected_tools: Option<ToolFormat>,
+    detected_reasoning: ReasoningFormat,
+}
+
+impl ParserSelection {
+    pub(super) fn new(
+        bundle: &TokenizerBundle,
+        detected_tools: Option<ToolFormat>,
+    ) -> Result<Self, PromptError> {
+        let sources = || {
+            bundle
+                .chat_template
+                .iter()
+                .chain(&bundle.tool_chat_template)
+        };
+        let detected_reasoning =
+            sources().find_map(|source| ReasoningFormat::from_template(source));
+        if detected_reasoning.is_none()
+            && bundle.reasoning_parser.is_none()
+            && let Some(tag) = sources().find_map(|source| find_reasoning_tag(source))
+        {
+            tracing::warn!(
+                tag,
+                "a chat template has an unknown reasoning format, so reasoning will appear in \
+                 the content; set --reasoning-parser or serve the model in pass-through mode"
+            );
+        }
+        Ok(Self {
+            tool_parser: parse_choice("--tool-call-parser", bundle.tool_parser.as_deref())?,
+            reasoning_parser: parse_choice(
+                "--reasoning-parser",
+                bundle.reasoning_parser.as_deref(),
+            )?,
+            detected_tools,
+            detected_reasoning: detected_reasoning.unwrap_or(ReasoningFormat::LeadingThink),
+        })
+    }
+
+    /// Returns the tool call format, or `None` if parsing is disabled. `default` is the gateway's
+    /// setting.
+    ///
+    /// # Errors
+    /// Returns [`PromptError::UnsupportedToolFormat`] if no format is configured or detected.
+    pub fn tool_format(
+        &self,
+        default: ParserChoice<ToolFormat>,
+    ) -> Result<Option<ToolFormat>, PromptError> {
+        use ToolFormat::{Glm45, Glm47, Mistral, MistralNemo};
+        match (self.tool_parser.or(default), self.detected_tools) {
+            (ParserChoice::Auto, None) => Err(PromptError::UnsupportedToolFormat),
+            // One vLLM parser covers both dialects, but a forced call must use the template's.
+            (ParserChoice::Fixed(Mistral), Some(MistralNemo))
+            | (ParserChoice::Fixed(Glm45 | Glm47), Some(Glm45 | Glm47)) => Ok(self.detected_tools),
+            (choice, detected) => Ok(choice.resolve(detected)),
+        }
+    }
+
+    /// Returns the reasoning parser for a prompt, or `None` if parsing is disabled. `default` is the
+    /// gateway's setting.
+    pub fn reasoning_config(
+        &self,
+        default: ParserChoice<ReasoningFormat>,
+        prompt_suffix: &str,
+        prompt_end: PromptEnd,
+    ) -> Option<ReasoningConfig> {
+        use ReasoningFormat::{DeepseekR1, Granite, Granite32, Qwen3};
+        let choice = self.reasoning_parser.or(default);
+        let format = match choice.resolve(Some(self.detected_reasoning))? {
+            Granite if self.detected_reasoning == Granite32 => Granite32,
+            // A continued message does not start with implicit reasoning.
+            DeepseekR1 if prompt_end == PromptEnd::OpenMessage => Qwen3,
+            format => format,
+        };
+        Some(ReasoningConfig {
+            format,
+            starts_in_reasoning: format.starts_in_reasoning(prompt_suffix),
+        })
+    }
+}
+
+fn parse_choice<F: FromStr>(
+    part: &'static str,
+    name: Option<&str>,
+) -> Result<ParserChoice<F>, PromptError> {
+    let name = name.unwrap_or("auto");
+    name.parse().map_err(|_| PromptError::Model {
+        part,
+        reason: format!("this gateway has no parser named {name}; upgrade the gateway"),
+    })
+}
+
+/// Finds the name of a tag that appears to delimit reasoning, such as `<|START_THINKING|>`.
+fn find_reasoning_tag(source: &str) -> Option<&str> {
+    let mut tags = source
+        .split('<')
+        .filter_map(|rest| Some(rest.split_once('>')?.0));
+    tags.find(|tag| {
+        let tag = tag.to_lowercase();
+        !tag.contains(' ')
+            && ["think", "thought", "reason"]
+                .iter()
+                .any(|word| tag.contains(word))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn worker_settings_override_the_gateway_and_the_template() {
+        let bundle = TokenizerBundle {
+            tool_parser: Some("kimi_k2".into()),
+            reasoning_parser: Some("none".into()),
+            ..Default::default()
+        };
+        let selection = ParserSelection::new(&bundle, Some(ToolFormat::Hermes)).unwrap();
+        assert_eq!(
+            selection.tool_format(ParserChoice::None),
+            Ok(Some(ToolFormat::KimiK2))
+        );
+        assert_eq!(
+            selection.reasoning_config(
+                ParserChoice::Fixed(ReasoningFormat::Qwen3),
+                "",
+                PromptEnd::default()
+            ),
+            None
+        );
+    }
+
+    #[test]
+    fn unknown_reasoning_tags_are_found() {
+        assert_eq!(find_reasoning_tag("<s><|THINKING|>"), Some("|THINKING|"));
+        assert_eq!(find_reasoning_tag("<s>Think. {{ 0 < thinking > 1 }}"), None);
+    }
+}
