@@ -49,7 +49,7 @@ impl Conversation {
 pub struct ChatPrompt {
     /// Prompt token IDs.
     pub ids: Vec<TokenId>,
-    /// The end of the rendered text, used to detect an open reasoning block.
+    /// The continued message or else the end of the text, used to detect an open reasoning block.
     pub suffix: String,
 }
 

@@ -88,9 +88,13 @@ impl ParserSelection {
             DeepseekR1 if prompt_end == PromptEnd::OpenMessage => Qwen3,
             format => format,
         };
+        let [open_tag, close_tag] = format.tags();
+        let continues_reasoning = prompt_end == PromptEnd::OpenMessage
+            && prompt_suffix.trim_start().starts_with(open_tag)
+            && !prompt_suffix.contains(close_tag);
         Some(ReasoningConfig {
             format,
-            starts_in_reasoning: format.starts_in_reasoning(prompt_suffix),
+            starts_in_reasoning: continues_reasoning || format.starts_in_reasoning(prompt_suffix),
         })
     }
 }

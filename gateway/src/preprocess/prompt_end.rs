@@ -23,14 +23,14 @@ pub enum PromptEnd {
 }
 
 impl PromptEnd {
-    /// Prepares normalized messages for [`Self::cut`].
-    pub(super) fn mark(self, messages: &mut [Value]) {
-        if self == Self::OpenMessage
-            && let Some(message) = messages.last_mut()
-        {
-            let content = message["content"].as_str().unwrap_or_default();
-            message["content"] = [content, MARKER].concat().into();
-        }
+    /// Prepares normalized messages for [`Self::cut`]. Returns the length in bytes of an open
+    /// message, unless it is empty.
+    pub(super) fn mark(self, messages: &mut [Value]) -> Option<usize> {
+        let message = messages.last_mut().filter(|_| self == Self::OpenMessage)?;
+        let content = message["content"].as_str().unwrap_or_default();
+        let length = content.len();
+        message["content"] = [content, MARKER].concat().into();
+        (length > 0).then_some(length)
     }
 
     /// Removes the text that the template wrote after an open message.

@@ -162,7 +162,8 @@ impl ModelTokenizer {
             return Err(PromptError::NoTemplate);
         };
         template.adapt_roles(&mut conversation);
-        conversation.end.mark(&mut conversation.messages);
+        let open_bytes = conversation.end.mark(&mut conversation.messages);
+        let suffix_bytes = open_bytes.unwrap_or(SUFFIX_BYTES);
         capabilities.adapt(&mut conversation, format);
         let context = options.context_length;
         let needs_escaping = |texts: &[_]| self.special_tokens.occurs_in_json(texts);
@@ -170,7 +171,7 @@ impl ModelTokenizer {
             let rendered = template.render(&conversation, unix_s)?;
             self.check_length("messages", &rendered, &TokenEscaper::default(), context)?;
             let ids = self.encode_with_special_tokens(&rendered, options)?;
-            return build_chat_prompt(ids, &rendered);
+            return build_chat_prompt(ids, &rendered, suffix_bytes);
         }
         let no_placeholder =
             || PromptError::Rejected("too many distinct private-use characters".into());
@@ -188,7 +189,7 @@ impl ModelTokenizer {
                 }
             }
         }
-        build_chat_prompt(ids, &rendered)
+        build_chat_prompt(ids, &rendered, suffix_bytes)
     }
 
     /// Tokenizes a text prompt. Special tokens in it are not escaped.
@@ -350,8 +351,12 @@ fn ceil_char_boundary(text: &str, offset: usize) -> usize {
 /// by whitespace.
 const SUFFIX_BYTES: usize = 64;
 
-fn build_chat_prompt(ids: Vec<TokenId>, rendered: &str) -> Result<ChatPrompt, PromptError> {
-    let start = ceil_char_boundary(rendered, rendered.len().saturating_sub(SUFFIX_BYTES));
+fn build_chat_prompt(
+    ids: Vec<TokenId>,
+    rendered: &str,
+    suffix_bytes: usize,
+) -> Result<ChatPrompt, PromptError> {
+    let start = ceil_char_boundary(rendered, rendered.len().saturating_sub(suffix_bytes));
     Ok(ChatPrompt {
         ids: require_non_empty(ids)?,
         suffix: rendered[start..].to_owned(),

@@ -231,3 +231,16 @@ async fn per_request_metrics_are_opt_in() {
         );
     }
 }
+
+#[tokio::test]
+async fn continued_reasoning_is_returned_under_both_names() {
+    let cluster = MockCluster::new(|_| MockResponse::text("so</think>42", FinishReason::Stop));
+    let content = format!("<think>{}", "hmm, ".repeat(20));
+    let request = json!({
+        "messages": [{"role": "assistant", "content": content}], "continue_final_message": true,
+    });
+    let response = TestGateway::new(&cluster).chat(request).await.json();
+    let message = &response["choices"][0]["message"];
+    let fields = ["reasoning", "reasoning_content", "content"];
+    assert_eq!(fields.map(|field| &message[field]), ["so", "so", "42"]);
+}
