@@ -257,11 +257,13 @@ pub fn parse_integer(
     min: i64,
     max: i64,
 ) -> Result<i64, ValidationError> {
-    if !value.is_i64() && !value.is_u64() {
-        return Err(type_error(param, "an integer", value));
-    }
-    // No field accepts values above `i64::MAX`.
+    // JSON integers beyond 64 bits are parsed as floats.
+    let is_huge = |number: f64| number.abs() >= i64::MAX as f64;
     match value.as_i64() {
+        None if value.as_f64().is_some_and(is_huge) => {
+            Err(invalid_value(param, "is out of range: expected i64"))
+        }
+        None => Err(type_error(param, "an integer", value)),
         Some(integer) if (min..=max).contains(&integer) => Ok(integer),
         _ => Err(invalid_value(
             param,
@@ -383,8 +385,8 @@ mod tests {
             "`c` must be between 0 and 8, not 9"
         );
         assert_eq!(
-            reader.integer("d", 0, 8).expect_err("decimal").code(),
-            "invalid_type"
+            reader.integer("d", 0, 8).expect_err("huge").code(),
+            "invalid_value"
         );
         assert_eq!(
             reader.integer("e", 0, 8).expect_err("huge").code(),

@@ -309,7 +309,7 @@ async fn template_error_returns_400() {
             .contains("a tool turn needs a call before it")
     );
     let response = gateway
-        .chat(json!({"messages": [{"role": "tool_use", "content": "x"}]}))
+        .chat(json!({"messages": [{"role": "", "content": "x"}]}))
         .await;
     assert_eq!(response.error_param().as_deref(), Some("messages[0].role"));
 }

@@ -214,8 +214,7 @@ async fn reasoning_is_extracted_and_counted() {
     };
     let gateway = TestGateway::with_config(&cluster, config);
     let (message, finish) = chat_in_both_modes(&gateway, json!({})).await;
-    let expected =
-        json!({"role": "assistant", "content": "Yes.", "refusal": null, "reasoning_content": "hm"});
+    let expected = json!({"role": "assistant", "content": "Yes.", "refusal": null, "reasoning": "hm", "reasoning_content": "hm"});
     assert_eq!((message, finish), (expected, json!("stop")));
     let usage = &gateway.chat(json!({})).await.json()["usage"];
     assert_eq!(
