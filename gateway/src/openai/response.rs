@@ -195,14 +195,15 @@ impl ResponseWriter {
         write_comma_separated(out, choices, |out, (index, output)| {
             self.write_choice(out, index, output)
         });
-        out.extend_from_slice(b"],\"usage\":");
-        write_usage(out, usage);
-        write_metrics(out, usage, false);
+        out.extend_from_slice(b"]");
         if self.metadata.kind == CompletionKind::Chat
             && let Some(output) = aggregated.outputs.first()
         {
             self.write_prompt(out, output);
         }
+        out.extend_from_slice(b",\"usage\":");
+        write_usage(out, usage);
+        write_metrics(out, usage, false);
         out.extend_from_slice(b"}");
     }
 

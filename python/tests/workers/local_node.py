@@ -88,7 +88,8 @@ class Node:
         return _HTTP.open(request, timeout=TIMEOUT)
 
     def complete(self, prompt: str, **body: object) -> Any:
-        with self.http("completions", **{"model": "m", "prompt": prompt, **body}) as response:
+        body = {"model": "m", "prompt": prompt, "max_tokens": None, **body}
+        with self.http("completions", **body) as response:
             return json.load(response)
 
     def events(self, path: str, **body: object) -> Iterator[Any]:
@@ -102,7 +103,7 @@ class Node:
                     yield event["choices"][0]
 
     def generate(self, prompt: str) -> Iterator[str]:
-        events = self.events("completions", model="m", prompt=prompt)
+        events = self.events("completions", model="m", prompt=prompt, max_tokens=None)
         return (event["text"] for event in events if event["text"])
 
     def call(self, request: object, name: str = "test/m/run", **options: Any) -> Iterator[Any]:
