@@ -85,8 +85,8 @@ impl MessageEncoder {
             Block::Reasoning => ObjectWriter::new(&mut out, "type", "thinking")
                 .field("thinking", text)
                 .field("signature", if text.is_empty() { "" } else { SIGNATURE }),
-            Block::ToolCall { index, name } => ObjectWriter::new(&mut out, "type", "tool_use")
-                .field("id", self.metadata.call_id(0, *index))
+            Block::ToolCall { index, id, name } => ObjectWriter::new(&mut out, "type", "tool_use")
+                .field("id", self.metadata.call_id(0, *index, id.as_deref()))
                 .field("name", name)
                 .field_with("input", |out| write_tool_input(out, text.trim())),
         };

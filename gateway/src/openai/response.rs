@@ -51,9 +51,13 @@ pub struct ResponseMetadata {
 }
 
 impl ResponseMetadata {
-    /// Returns nine alphanumeric characters, the only ID format that Mistral's templates accept.
-    pub(crate) fn call_id(&self, choice: u32, call: u32) -> String {
+    /// Returns the engine's ID, which its chat template may depend on. Without one, returns nine
+    /// alphanumeric characters, the only ID format that Mistral's templates accept.
+    pub(crate) fn call_id(&self, choice: u32, call: u32, engine_id: Option<&str>) -> String {
         const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+        if let Some(id) = engine_id {
+            return id.to_owned();
+        }
         let offset = (u64::from(choice) << 16) + u64::from(call);
         let number = self.tool_call_id_seed.wrapping_add(offset);
         (0..9)
@@ -148,7 +152,9 @@ impl ResponseWriter {
         }
         for call in &delta.tool_calls {
             if let Some(name) = &call.name {
-                let id = self.metadata.call_id(choice, call.index);
+                let id = self
+                    .metadata
+                    .call_id(choice, call.index, call.id.as_deref());
                 self.write_content_chunk(out, choice, details.take(), |out| {
                     write_call_delta(out, call.index, Some((&id, name)), "")
                 });
@@ -245,7 +251,9 @@ impl ResponseWriter {
                     out.extend_from_slice(b",\"tool_calls\":[");
                     let calls = (0..).zip(&output.tool_calls);
                     write_comma_separated(out, calls, |out, (number, call)| {
-                        let id = self.metadata.call_id(index as u32, number);
+                        let id = self
+                            .metadata
+                            .call_id(index as u32, number, call.id.as_deref());
                         write_call(out, &id, &call.name, &call.arguments);
                     });
                     out.extend_from_slice(b"]");

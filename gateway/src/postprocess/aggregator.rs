@@ -149,6 +149,8 @@ impl FrameDecoder {
 /// A complete tool call.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct ToolCall {
+    /// The engine's ID for the call, if it parsed the call.
+    pub id: Option<String>,
     /// The function name.
     pub name: String,
     /// The arguments as generated. May be truncated or invalid JSON.
@@ -201,6 +203,7 @@ impl AggregatedOutput {
         for call_delta in delta.tool_calls.drain(..) {
             if let Some(name) = call_delta.name {
                 output.tool_calls.push(ToolCall {
+                    id: call_delta.id,
                     name,
                     arguments: String::new(),
                 });

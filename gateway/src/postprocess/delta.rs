@@ -29,6 +29,8 @@ pub struct LogprobEntry {
 pub struct ToolCallDelta {
     /// Index of the call within its choice.
     pub index: u32,
+    /// The engine's ID for the call, if it parsed the call. Set together with `name`.
+    pub id: Option<String>,
     /// The function name; set only in the call's first delta.
     pub name: Option<String>,
     /// The next fragment of the arguments.

@@ -158,6 +158,7 @@ pub fn detect_tool_format(
             format: *format,
             tools,
             single_call: false,
+            first_call_number: 0,
         });
         let mut delta = ChoiceDelta::default();
         let mut aggregated = AggregatedOutput::new(1);

@@ -109,9 +109,9 @@ impl ResponsesEncoder {
             Block::Text => ItemKind::Message,
             Block::Reasoning if context.reasoning_as_summary => ItemKind::ReasoningSummary,
             Block::Reasoning => ItemKind::Reasoning,
-            Block::ToolCall { index, name } => ItemKind::ToolCall {
+            Block::ToolCall { index, id, name } => ItemKind::ToolCall {
                 tool: context.tools.resolve(name),
-                call_id: self.metadata.call_id(0, index),
+                call_id: self.metadata.call_id(0, index, id.as_deref()),
             },
         };
         let index = self.output.len();

@@ -17,7 +17,7 @@ use crate::openai::tools::{ToolChoice, ToolParams};
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::postprocess::MessageParserConfig;
 use crate::postprocess::reasoning_parser::ReasoningConfig;
-use crate::postprocess::tool_parsers::{ToolFormat, ToolParserConfig};
+use crate::postprocess::tool_parsers::{ToolFormat, ToolParserConfig, next_call_number};
 use crate::preprocess::{Conversation, EncodeOptions, tool_choice};
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, unix_time_secs};
@@ -54,6 +54,7 @@ impl ApiRequest for ChatRequest {
             Err(_) if tools.available.is_empty() => None,
             format => format?,
         };
+        let first_call_number = next_call_number(&self.messages);
         let echo = echoed_message(&self.messages, &params);
         let conversation = Conversation {
             messages: self.messages,
@@ -77,7 +78,8 @@ impl ApiRequest for ChatRequest {
         tools.parallel &= tools.choice == ToolChoice::Auto || tokenizer.supports_tools();
         let schema_copies = format.map_or(0, ToolFormat::schema_copies) * params.choices as usize;
         let tools_bytes = tools.heap_bytes() * (1 + schema_copies);
-        let parser_config = configure_parsers(format, reasoning, tools, &mut params)?;
+        let parser_config =
+            configure_parsers(format, first_call_number, reasoning, tools, &mut params)?;
         permit.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
         let mut tokens = params.prompt.chat_tokens(prompt.ids, tokenizer.added_bos());
         let available = params.max_prompt_tokens(card.context_length as usize);
@@ -121,6 +123,7 @@ fn echoed_message(messages: &[serde_json::Value], params: &CommonParams) -> Stri
 /// Selects the output parsers. A forced tool choice also sets a grammar in `params`.
 fn configure_parsers(
     format: Option<ToolFormat>,
+    first_call_number: u64,
     reasoning: Option<ReasoningConfig>,
     tools: ToolParams,
     params: &mut CommonParams,
@@ -158,6 +161,7 @@ fn configure_parsers(
         format,
         tools: tools.available,
         single_call: !tools.parallel,
+        first_call_number,
     };
     Ok(MessageParserConfig {
         reasoning,

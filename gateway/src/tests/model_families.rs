@@ -87,3 +87,20 @@ async fn parser_failure_fails_the_request() {
     let response = gateway.chat(json!({"tools": weather_tools()})).await;
     assert!(response.status.is_server_error());
 }
+
+#[tokio::test]
+async fn kimi_call_ids_continue_the_numbering_of_the_conversation() {
+    let output = "<|tool_calls_section_begin|><|tool_call_begin|>functions.weather:0\
+        <|tool_call_argument_begin|>{}<|tool_call_end|><|tool_calls_section_end|>";
+    let gateway = gateway("kimi_k2", "auto", output);
+    let mut messages = vec![json!({"role": "user", "content": "hi"})];
+    for id in ["functions.weather:0", "functions.weather:1"] {
+        let fields = json!({"tools": weather_tools(), "messages": messages});
+        let message = gateway.chat(fields).await.json()["choices"][0]["message"].take();
+        assert_eq!(message["tool_calls"][0]["id"], id);
+        messages.extend([
+            message,
+            json!({"role": "tool", "tool_call_id": id, "content": "rain"}),
+        ]);
+    }
+}

@@ -15,7 +15,11 @@ use crate::postprocess::{AggregatedOutput, ChoiceDelta};
 pub(crate) enum Block {
     Reasoning,
     Text,
-    ToolCall { index: u32, name: String },
+    ToolCall {
+        index: u32,
+        id: Option<String>,
+        name: String,
+    },
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -49,6 +53,7 @@ impl BlockSplitter {
                 self.text.clear();
                 self.start(Block::ToolCall {
                     index: call.index,
+                    id: call.id.clone(),
                     name,
                 });
             }
@@ -121,6 +126,7 @@ pub(crate) fn into_delta(mut output: AggregatedOutput) -> ChoiceDelta {
             index,
             name: Some(call.name),
             arguments: call.arguments,
+            id: call.id,
         });
     ChoiceDelta {
         text: choice.text,
@@ -144,6 +150,7 @@ mod tests {
             index,
             name: name.map(Into::into),
             arguments: arguments.into(),
+            id: None,
         };
         ChoiceDelta {
             tool_calls: vec![call],

@@ -40,6 +40,7 @@ fn tool_config(format: ToolFormat, single_call: bool) -> ToolParserConfig {
         }]
         .into(),
         single_call,
+        first_call_number: 0,
     }
 }
 
@@ -66,6 +67,16 @@ fn aggregate(
 
 fn tokens(text: &str) -> Vec<SampledToken> {
     text.bytes().map(|b| token(byte_token(b))).collect()
+}
+
+#[test]
+fn parser_stop_token_ends_the_choice_although_the_engine_continues() {
+    let config = Arc::new(PostprocessConfig {
+        stop_tokens: vec![byte_token(b'!')],
+        ..plain_config(&[])
+    });
+    let (aggregated, count) = aggregate(&config, 1, &[frame(0, &b"a!b".map(byte_token), None)]);
+    assert_eq!((aggregated.outputs[0].text.as_str(), count), ("a", [2, 0]));
 }
 
 #[test]
@@ -313,6 +324,7 @@ fn choices_parse_reasoning_and_tool_calls_independently() {
         .extend((0..2).map(|choice| frame(choice, &[fixtures::IM_END], Some(FinishReason::Stop))));
     let outputs = aggregate(&config, 2, &frames).0.outputs;
     let call = ToolCall {
+        id: None,
         name: "f".into(),
         arguments: "{}".into(),
     };

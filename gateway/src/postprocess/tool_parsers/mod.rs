@@ -42,6 +42,19 @@ pub struct ToolParserConfig {
     pub tools: Arc<[Tool]>,
     /// Stop generating after the first tool call.
     pub single_call: bool,
+    /// The number of the first call, for formats that number the calls of a conversation.
+    pub first_call_number: u64,
+}
+
+/// Returns the number that follows those in the `functions.NAME:NUMBER` call IDs of `messages`.
+pub(crate) fn next_call_number(messages: &[serde_json::Value]) -> u64 {
+    let calls = messages
+        .iter()
+        .filter_map(|message| message["tool_calls"].as_array())
+        .flatten();
+    let numbers =
+        calls.filter_map(|call| call["id"].as_str()?.rsplit_once(':')?.1.parse::<u32>().ok());
+    numbers.max().map_or(0, |last| u64::from(last) + 1)
 }
 
 /// Extracts tool calls from the output of one choice.
@@ -54,10 +67,13 @@ pub(crate) struct ToolCallExtractor {
 
 impl ToolCallExtractor {
     pub(crate) fn new(config: &ToolParserConfig) -> Self {
+        let mut calls = ToolCallState::default();
+        calls.first_number =
+            (config.format == ToolFormat::KimiK2).then_some(config.first_call_number);
         Self {
             parser: config.format.new_parser(config.tools.clone()),
             single_call: config.single_call,
-            calls: ToolCallState::default(),
+            calls,
         }
     }
 

@@ -32,6 +32,8 @@ pub(super) trait ToolParser: Debug + Send {
 #[derive(Debug, Default)]
 pub(super) struct ToolCallState {
     pub(super) count: u32,
+    /// Set if the model needs call IDs of the form `functions.NAME:NUMBER`.
+    pub(super) first_number: Option<u64>,
     pub(super) in_call: bool,
     /// The output ended at the token limit.
     pub(super) truncated: bool,
@@ -89,10 +91,13 @@ impl ToolCallSink<'_> {
     pub(super) fn begin_call(&mut self, name: &str) {
         self.end_call();
         self.calls.pending_whitespace.clear();
+        let count = u64::from(self.calls.count);
+        let format_id = |first: u64| format!("functions.{name}:{}", first + count);
         self.delta.tool_calls.push(ToolCallDelta {
             index: self.calls.count,
             name: Some(name.to_owned()),
             arguments: String::new(),
+            id: self.calls.first_number.map(format_id),
         });
         self.calls.count += 1;
         self.calls.in_call = true;
@@ -111,6 +116,7 @@ impl ToolCallSink<'_> {
                 index,
                 name: None,
                 arguments: text.to_owned(),
+                id: None,
             }),
         }
     }

@@ -29,6 +29,7 @@ fn parse_with(format: ToolFormat, text: &str, truncated: bool, single_call: bool
         format,
         tools: sample_tools(),
         single_call,
+        first_call_number: 0,
     });
     let mut aggregated = AggregatedOutput::new(1);
     for c in text.chars() {
