@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs every test. `make help` lists the other targets.
-.PHONY: up test test-engines record-engines test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help
+.PHONY: up test test-clients test-engines record-engines test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -7,8 +7,11 @@ help:           ## list the targets
 up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed to `starling up`
 	@scripts/up.sh $(ARGS)
 
-test:           ## run all tests, including the OpenAI SDK test
+test:           ## run all tests, including the OpenAI and Anthropic SDK tests
 	@scripts/test.sh $(ARGS)
+
+test-clients:   ## install pinned SDKs, agent frameworks and tools, and run them against a gateway; ARGS is passed to pytest
+	@scripts/test_clients.sh $(ARGS)
 
 test-engines:   ## install pinned vLLM, SGLang and llama.cpp, and test against them; ARGS="-m vllm" is passed to pytest
 	@scripts/test_engines.sh $(ARGS)

@@ -17,6 +17,9 @@ from typing import Callable, NamedTuple, Optional
 
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
+# The rest of tests/clients needs the packages that `make test-clients` installs.
+SDK_TESTS = [f"tests/clients/test_{name}.py" for name in ("anthropic", "openai", "openai_real_model")]
+
 # Prerequisites that CI may lack. Container runtimes often disable IPv6, and nothing can be installed to enable it.
 OPTIONAL_IN_CI = {"IPv6"}
 
@@ -172,7 +175,7 @@ def main(binary, *nextest_arguments):
             skips = expected if prerequisite.name in OPTIONAL_IN_CI else unexpected
             skips += [f"{test} (needs {prerequisite.name})" for test in list_tests("-E", prerequisite.tests)]
     if "model" in missing:
-        unexpected += ["tests/e2e/openai_sdk.py (needs model)", "tests/engines (needs model)"]
+        unexpected += ["tests/clients *real_model* (needs model)", "tests/engines (needs model)"]
         unexpected.append("python/tests *real_model* (needs model)")
     if "llama.cpp" in missing:
         unexpected.append("tests/engines -m llama_cpp (needs llama.cpp)")
@@ -190,10 +193,10 @@ def main(binary, *nextest_arguments):
         os.environ["STARLING_TEST_BINARY"] = binary
         deselect = ["-k", "not real_model"] if "model" in missing else []
         status = subprocess.call([python, "-m", "pytest", "--quiet", *deselect, "python/tests"])
+        status = status or subprocess.call([python, "-m", "pytest", "--quiet", *deselect, *SDK_TESTS])
         if status == 0 and "model" not in missing:
-            status = subprocess.call([python, "tests/e2e/openai_sdk.py", binary, os.environ["STARLING_TEST_MODEL"]])
             markers = "not vllm and not sglang" + (" and not llama_cpp" if "llama.cpp" in missing else "")
-            status = status or subprocess.call([python, "-m", "pytest", "--quiet", "tests/engines", "-m", markers])
+            status = subprocess.call([python, "-m", "pytest", "--quiet", "tests/engines", "-m", markers])
     for test in expected + unexpected:
         print(f"SKIPPED {test}")
     print("FAILED" if status else "PASSED", *(f"(skipped tests that need {name})" for name in missing))

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs the unit, property, system, documentation, Python and OpenAI SDK tests.
+# Runs the unit, property, system, documentation, Python and client SDK tests.
 # System tests use the release binary if it is newer than every source file, and the debug binary otherwise.
 set -eu
 cd "$(dirname "$0")/.."

@@ -1,0 +1,21 @@
+#!/bin/sh
+# Usage: test_clients.sh [PYTEST ARGUMENTS...]
+# Installs the pinned client libraries and runs tests/clients. Needs Python 3.11 and Node.js 20, or newer.
+set -eu
+cd "$(dirname "$0")/.."
+
+scripts/need.sh python3 venv npm
+venv=${XDG_CACHE_HOME:-$HOME/.cache}/starling/clients
+if [ ! -x "$venv/bin/uv" ]; then
+    python3 -m venv "$venv"
+    "$venv/bin/python" -m pip install --quiet --disable-pip-version-check uv==0.13.15
+fi
+"$venv/bin/uv" pip install --quiet --python "$venv" -r tests/clients/requirements.txt
+(cd tests/clients/node && npm install --no-package-lock --ignore-scripts --no-audit --no-fund)
+
+if [ -z "${STARLING_TEST_BINARY:-}" ]; then
+    scripts/need.sh cargo cc
+    cargo build --locked --bin starling
+    export STARLING_TEST_BINARY="${CARGO_TARGET_DIR:-target}/debug/starling"
+fi
+exec "$venv/bin/python" -m pytest tests/clients "$@"
