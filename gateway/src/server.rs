@@ -29,7 +29,7 @@ use crate::http::{connection, json_response, origin_policy};
 use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
-use crate::routes::{dispatch, invocations, messages, models, responses, tokenize};
+use crate::routes::{dispatch, invocations, messages, models, openapi, responses, tokenize};
 use crate::state::tokenizer_pool::TokenizerPool;
 use crate::state::tokenizer_registry::TokenizerRegistry;
 use crate::state::{AppState, REQUEST_ID_HEADER, RequestContext};
@@ -212,6 +212,7 @@ pub(crate) fn router(app: Arc<AppState>) -> Router {
         .route("/detokenize", post(tokenize::detokenize))
         .route("/invocations", post(invocations::invoke))
         .route("/ping", get(health).post(health))
+        .route("/openapi.json", get(openapi::document))
         .route("/v1/models", get(models::list))
         .route("/v1/models/{*id}", get(models::retrieve));
     with_admin(api, app)

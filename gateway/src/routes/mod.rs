@@ -6,6 +6,7 @@ pub(crate) mod dispatch;
 pub(crate) mod invocations;
 pub(crate) mod messages;
 pub(crate) mod models;
+pub(crate) mod openapi;
 mod prompt_output;
 pub(crate) mod responses;
 pub(crate) mod tokenize;

@@ -14,6 +14,7 @@ mod malformed;
 mod metrics;
 mod model_families;
 mod model_versions;
+mod openapi;
 mod request_body;
 mod responses;
 mod routing_headers;
