@@ -38,5 +38,10 @@ pub(super) fn error_object(error: &ApiError) -> Value {
         400..500 => "invalid_request_error",
         _ => "api_error",
     };
-    json!({"type": kind, "message": error.message})
+    let mut object = json!({"type": kind, "message": error.message});
+    if error.param.as_deref() == Some("thread") {
+        // On this code, the SDK's tool runner falls back to sending the whole conversation.
+        object["details"] = json!({"error_code": "thread_unsupported_request"});
+    }
+    object
 }

@@ -15,6 +15,7 @@ pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translati
     for field in ["mcp_servers", "container"] {
         reject_field(&mut fields, field, "; run tools in the client")?;
     }
+    reject_field(&mut fields, "thread", "; send the whole conversation")?;
     // Chat Completions has these fields too, with other values.
     fields.take("service_tier");
     fields.take("metadata");
