@@ -152,7 +152,10 @@ impl RequestError {
             Self::Validation(error) => error.param(),
             Self::Http(HttpError::NotStored(param)) => Some(param),
             Self::Prompt(
-                PromptError::NoTemplate | PromptError::Rejected(_) | PromptError::TemplateLimit(_),
+                PromptError::NoTemplate
+                | PromptError::Media
+                | PromptError::Rejected(_)
+                | PromptError::TemplateLimit(_),
             ) => Some("messages"),
             Self::Prompt(PromptError::UnsupportedToolFormat) => Some("tools"),
             Self::Prompt(PromptError::TooLong { param, .. }) => Some(param),
@@ -209,7 +212,9 @@ fn map_prompt_error(error: &PromptError) -> (StatusCode, &'static str) {
         PromptError::Rejected(_) | PromptError::Empty | PromptError::Untokenizable(_) => {
             (StatusCode::BAD_REQUEST, "invalid_value")
         }
-        PromptError::UnsupportedToolFormat => (StatusCode::BAD_REQUEST, "unsupported_value"),
+        PromptError::NoTokenizer | PromptError::Media | PromptError::UnsupportedToolFormat => {
+            (StatusCode::BAD_REQUEST, "unsupported_value")
+        }
         PromptError::TooLong { .. } => (StatusCode::BAD_REQUEST, "context_length_exceeded"),
         PromptError::TemplateLimit(_) => (StatusCode::BAD_REQUEST, "template_limit_exceeded"),
         PromptError::Model { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "model_error"),

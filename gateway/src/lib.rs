@@ -14,6 +14,7 @@ pub mod config;
 mod generation;
 mod http;
 pub mod openai;
+mod pass_through;
 pub mod postprocess;
 pub mod preprocess;
 pub mod response_store;

@@ -16,6 +16,8 @@ pub(crate) enum Route {
     #[strum(serialize = "chat_completions")]
     Chat,
     Completions,
+    Embeddings,
+    Rerank,
     Models,
     Tokenize,
     Detokenize,

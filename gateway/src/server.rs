@@ -29,7 +29,9 @@ use crate::http::{connection, json_response, origin_policy};
 use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
-use crate::routes::{dispatch, invocations, messages, models, openapi, responses, tokenize};
+use crate::routes::{
+    dispatch, documents, invocations, messages, models, openapi, responses, tokenize,
+};
 use crate::state::tokenizer_pool::TokenizerPool;
 use crate::state::tokenizer_registry::TokenizerRegistry;
 use crate::state::{AppState, REQUEST_ID_HEADER, RequestContext};
@@ -144,7 +146,8 @@ async fn preload_tokenizers(app: &AppState) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let models = app.backend.models();
+        let mut models = app.backend.models();
+        models.retain(|served| served.card.processing.has_tokenizer());
         let digests = models.iter().map(|model| model.card.bundle_digest.clone());
         app.tokenizers.retain(&digests.collect());
         for served in models {
@@ -208,6 +211,8 @@ pub(crate) fn router(app: Arc<AppState>) -> Router {
             "/v1/completions",
             post(dispatch::serve::<CompletionRequest>),
         )
+        .route("/v1/embeddings", post(documents::embeddings))
+        .route("/v1/rerank", post(documents::rerank))
         .route("/tokenize", post(tokenize::tokenize))
         .route("/detokenize", post(tokenize::detokenize))
         .route("/invocations", post(invocations::invoke))

@@ -415,6 +415,14 @@ impl SettingsParser<'_> {
         match self.text("processing") {
             "auto" => Ok(ProcessingMode::Auto),
             "gateway" => Ok(ProcessingMode::Gateway),
+            "engine"
+                if self.value("tokenizer").is_some() || self.value("chat-template").is_some() =>
+            {
+                Err(ConfigError::Invalid(
+                    "with --processing engine, pass --tokenizer and --chat-template to the engine"
+                        .to_owned(),
+                ))
+            }
             "engine" if is_remote => Ok(ProcessingMode::Engine),
             "engine" => Err(ConfigError::Invalid(
                 "--processing engine requires a remote engine; pass --engine-url".to_owned(),

@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use starling_backend_remote::{EngineProtocol, ServerMetadata};
+use starling_backend_remote::{EngineProtocol, ServerMetadata, ServerOptions};
 use starling_engine::model_files::repo_from_snapshot;
+use starling_protocol::pass_through::ProcessingMode;
 
 use crate::config::{Config, EngineKind, ModelSource};
 
@@ -42,6 +43,7 @@ pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadat
         "discovered the engine"
     );
     server.protocol = metadata.protocol;
+    server.processing = resolve_processing(server, &metadata)?;
     config.engine = EngineKind::Remote(metadata.protocol);
     // TensorRT-LLM serves its KV events over HTTP.
     let has_event_source = server.events.is_some() || server.protocol == EngineProtocol::Trtllm;
@@ -53,7 +55,11 @@ pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadat
             .as_ref()
             .or(metadata.served_name.as_ref());
         let located = locate_model(reported.map_or("", String::as_str));
-        config.model = Some(located.or_else(|error| config.tokenizer.clone().ok_or(error))?);
+        match located.or_else(|error| config.tokenizer.clone().ok_or(error)) {
+            Ok(model) => config.model = Some(model),
+            Err(reason) if fall_back_to_engine(config, &reason) => {}
+            Err(reason) => return Err(reason),
+        }
     }
     // Some constraints depend on the engine kind.
     config
@@ -61,6 +67,44 @@ pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadat
         .validate()
         .map_err(|error| error.to_string())?;
     Ok(Some(metadata))
+}
+
+/// Reconciles `--processing` with what the server can do.
+fn resolve_processing(
+    server: &ServerOptions,
+    metadata: &ServerMetadata,
+) -> Result<ProcessingMode, &'static str> {
+    // Such a server runs only one phase, and pass-through requests are not disaggregated.
+    let is_single_phase =
+        server.protocol == EngineProtocol::Sglang && server.native_disagg.is_some();
+    match server.processing {
+        ProcessingMode::Gateway if metadata.is_pooling => {
+            Err("the engine serves a pooling model; omit --processing gateway")
+        }
+        _ if metadata.is_pooling => Ok(ProcessingMode::Pooling),
+        ProcessingMode::Engine if is_single_phase => {
+            Err("SGLang cannot combine --processing engine with --native-disaggregation; omit one")
+        }
+        _ if is_single_phase => Ok(ProcessingMode::Gateway),
+        mode => Ok(mode),
+    }
+}
+
+/// Leaves all processing to the engine because the model's files are unusable. Returns false if the
+/// settings require the gateway to process the model.
+pub(super) fn fall_back_to_engine(config: &mut Config, reason: &str) -> bool {
+    let has_overrides = config.tokenizer.is_some() || config.chat_template.is_some();
+    let Some(server) = &mut config.remote_engine else {
+        return false;
+    };
+    if server.processing == ProcessingMode::Auto && !has_overrides {
+        tracing::warn!(
+            reason,
+            "the model's files are unusable; continuing with --processing engine"
+        );
+        server.processing = ProcessingMode::Engine;
+    }
+    !server.processing.has_tokenizer()
 }
 
 /// Resolves the path or Hugging Face ID that an engine reports, possibly from another machine.

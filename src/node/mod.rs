@@ -79,7 +79,9 @@ pub enum StartError {
     #[error("model: {0}")]
     Model(#[from] LoadError),
     /// The chat template does not compile, or cannot render any conversation.
-    #[error("model: {0}; pass --chat-template FILE with a working template")]
+    #[error(
+        "model: {0}; pass --chat-template FILE with a working template, or --processing engine to let a remote engine render it"
+    )]
     ChatTemplate(starling_gateway::preprocess::PromptError),
     /// The model download failed.
     #[error("model: {0}")]

@@ -110,7 +110,14 @@ pub(crate) async fn load(
         .map_err(StartError::Discovery)?;
     let ask_for_model =
         |reason: String| StartError::Discovery(engine_discovery::tokenizer_error(reason));
-    match load_files(config, reported, data_dir).await {
+    let mut result = load_files(config, reported.clone(), data_dir).await;
+    if let Err(error @ (StartError::Model(_) | StartError::Hub(_))) = &result
+        && engine_discovery::fall_back_to_engine(config, &error.to_string())
+    {
+        config.model = None;
+        result = load_files(config, reported, data_dir).await;
+    }
+    match result {
         Err(error @ StartError::Model(LoadError::Options(_))) => Err(error),
         Err(StartError::Model(error)) if is_model_detected => Err(ask_for_model(error.to_string())),
         Err(StartError::Hub(error)) if is_model_detected => Err(ask_for_model(error.to_string())),

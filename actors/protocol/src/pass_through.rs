@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use starling_ids::TokenId;
 
 /// Which component renders a model's prompts and parses its output.
 #[derive(
@@ -104,6 +105,12 @@ pub struct PassThroughOutput {
     pub tool_calls: Vec<ToolCallChunk>,
     /// Log-probabilities of the new tokens, if requested.
     pub logprobs: Vec<TextLogprobs>,
+    /// The new tokens, for `return_token_ids`.
+    pub token_ids: Vec<TokenId>,
+    /// The tokenized prompt in the first output, for `return_token_ids`.
+    pub prompt_token_ids: Vec<TokenId>,
+    /// The rendered prompt in the first output, for `return_prompt_text`.
+    pub prompt_text: String,
     /// The matched stop string, on the last output.
     pub stop_string: Option<String>,
     /// The next bytes of the response, unless [`EngineApi::is_generation`].
@@ -127,6 +134,8 @@ impl PassThroughOutput {
             + self.text.len()
             + self.reasoning.len()
             + self.document.len()
+            + self.prompt_text.len()
+            + (self.token_ids.len() + self.prompt_token_ids.len()) * size_of::<TokenId>()
             + arguments.sum::<usize>()
             + logprobs.sum::<usize>() * LOGPROB_BYTES
     }

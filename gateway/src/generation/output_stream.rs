@@ -25,15 +25,44 @@ use crate::metrics::StatusClass;
 use crate::openai::response::buffered_bytes;
 use crate::openai::structured_output;
 use crate::openai::validate::ValidationError;
+use crate::postprocess::pass_through::PassThroughDecoder;
 use crate::postprocess::{
     AggregatedOutput, ChoiceDelta, FrameDecoder, PostprocessConfig, PromptOutput, RequestTiming,
     Usage,
 };
 use crate::state::{AppState, RequestContext};
 
-struct PromptState {
-    decoder: FrameDecoder,
-    prompt_tokens: u64,
+enum PromptState {
+    Tokens {
+        decoder: FrameDecoder,
+        prompt_tokens: u64,
+    },
+    PassThrough(PassThroughDecoder),
+}
+
+impl PromptState {
+    fn is_finished(&self, choice: u32) -> bool {
+        match self {
+            Self::Tokens { decoder, .. } => decoder.is_finished(choice),
+            Self::PassThrough(decoder) => decoder.is_finished(choice),
+        }
+    }
+
+    fn usage(&self) -> Usage {
+        match self {
+            Self::Tokens {
+                decoder,
+                prompt_tokens,
+            } => Usage {
+                prompt_tokens: *prompt_tokens,
+                cached_tokens: decoder.cached_tokens(),
+                completion_tokens: decoder.completion_tokens(),
+                reasoning_tokens: decoder.reasoning_tokens(),
+                timing: None,
+            },
+            Self::PassThrough(decoder) => decoder.usage(),
+        }
+    }
 }
 
 /// Yields the deltas of all prompts and choices of a request.
@@ -70,7 +99,8 @@ pub(crate) struct OutputStreamParams<'a> {
     pub(crate) prompt_field: &'static str,
     /// The request field to name in structured output errors.
     pub(crate) structured_output_field: Option<&'static str>,
-    pub(crate) postprocess: Arc<PostprocessConfig>,
+    /// `None` for pass-through.
+    pub(crate) postprocess: Option<Arc<PostprocessConfig>>,
     pub(crate) streaming: bool,
     /// One per prompt, or empty.
     pub(crate) prompt_outputs: Vec<PromptOutput>,
@@ -90,10 +120,13 @@ impl OutputStream {
         let deadline = timeout.map(|timeout| (permit.arrived_at() + timeout).into());
         let idle_timeout = Duration::from_millis(app.config.stream_idle_timeout_ms);
         let mut prompt_outputs = params.prompt_outputs.into_iter();
-        let new_state = |spec: &GenerateSpec| PromptState {
-            decoder: FrameDecoder::new(&params.postprocess, choices_per_prompt)
-                .with_prompt(prompt_outputs.next()),
-            prompt_tokens: spec.prompt.len() as u64,
+        let new_state = |spec: &GenerateSpec| match &params.postprocess {
+            None => PromptState::PassThrough(PassThroughDecoder::new(spec)),
+            Some(config) => PromptState::Tokens {
+                decoder: FrameDecoder::new(config, choices_per_prompt)
+                    .with_prompt(prompt_outputs.next()),
+                prompt_tokens: spec.prompt.len() as u64,
+            },
         };
         let prompts = specs.iter().map(new_state).collect();
         let mut decision_traces = Vec::new();
@@ -212,11 +245,11 @@ impl OutputStream {
             timing: self.timing,
             ..Usage::default()
         };
-        for state in &self.prompts {
-            usage.prompt_tokens += state.prompt_tokens;
-            usage.cached_tokens += state.decoder.cached_tokens();
-            usage.completion_tokens += state.decoder.completion_tokens();
-            usage.reasoning_tokens += state.decoder.reasoning_tokens();
+        for part in self.prompts.iter().map(PromptState::usage) {
+            usage.prompt_tokens += part.prompt_tokens;
+            usage.cached_tokens += part.cached_tokens;
+            usage.completion_tokens += part.completion_tokens;
+            usage.reasoning_tokens += part.reasoning_tokens;
         }
         usage
     }
@@ -229,13 +262,18 @@ impl OutputStream {
     ) -> Poll<Result<Option<u32>, RequestError>> {
         delta.clear();
         while let Poll::Ready(next) = self.batch.poll_frame(cx) {
-            let Some((prompt, frame)) = next.map_err(|error| self.with_field_name(error))? else {
+            let Some((prompt, mut frame)) = next.map_err(|error| self.with_field_name(error))?
+            else {
                 return Poll::Ready(Ok(None));
             };
             self.timeouts.idle_since = None;
-            let decoder = &mut self.prompts[prompt].decoder;
-            decoder.decode_frame(&frame, delta)?;
-            if !frame.tokens.is_empty() {
+            let decoder = &mut self.prompts[prompt];
+            let has_tokens = frame.num_new_tokens() > 0;
+            match decoder {
+                PromptState::Tokens { decoder, .. } => decoder.decode_frame(&frame, delta)?,
+                PromptState::PassThrough(decoder) => decoder.decode_frame(&mut frame, delta)?,
+            }
+            if has_tokens {
                 record_token_latency(&mut self.last_token_at, &self.permit);
                 if let Some(timing) = &mut self.timing {
                     timing

@@ -25,11 +25,12 @@ const MAX_HEADER_CANDIDATES: usize = 3;
 
 /// Roughly how many times faster a byte is serialized than tokenized. Serialization runs on the
 /// tokenizer pool, which measures job cost in bytes to tokenize.
-const SERIALIZE_SPEEDUP: usize = 32;
+pub(crate) const SERIALIZE_SPEEDUP: usize = 32;
 
 /// A request that was tokenized and validated for one model version.
 pub(crate) struct PreprocessedRequest {
-    pub(crate) tokenizer: Arc<ModelTokenizer>,
+    /// `None` if the engine tokenizes the prompt and parses the output.
+    pub(crate) tokenizer: Option<Arc<ModelTokenizer>>,
     pub(crate) params: CommonParams,
     pub(crate) specs: Vec<GenerateSpec>,
     /// `messages` or `prompt`.
@@ -48,23 +49,24 @@ pub(crate) async fn respond(
     permit: AdmissionPermit,
     job: PreprocessedRequest,
 ) -> Result<Response, FailedRequest> {
-    let preserved_tokens = job.tokenizer.special_token_ids(&job.parser_config.tags());
-    let postprocess = PostprocessConfig {
-        decoder: job.tokenizer.decoder().clone(),
-        stop_strings: job.params.stop_strings.as_slice().into(),
-        min_tokens: job.params.min_tokens,
-        skip_special_tokens: job.params.skip_special_tokens,
-        preserved_tokens: preserved_tokens.into(),
-        stop_tokens: if job.params.ignore_eos {
-            Vec::new()
-        } else {
-            job.tokenizer
-                .special_token_ids(job.parser_config.stop_tokens())
-        },
-        logprobs: job.params.logprobs.is_some(),
-        output: job.params.output,
-        parser_config: job.parser_config,
-    };
+    let postprocess = job.tokenizer.map(|tokenizer| {
+        let preserved_tokens = tokenizer.special_token_ids(&job.parser_config.tags());
+        PostprocessConfig {
+            decoder: tokenizer.decoder().clone(),
+            stop_strings: job.params.stop_strings.as_slice().into(),
+            min_tokens: job.params.min_tokens,
+            skip_special_tokens: job.params.skip_special_tokens,
+            preserved_tokens: preserved_tokens.into(),
+            stop_tokens: if job.params.ignore_eos {
+                Vec::new()
+            } else {
+                tokenizer.special_token_ids(job.parser_config.stop_tokens())
+            },
+            logprobs: job.params.logprobs.is_some(),
+            output: job.params.output,
+            parser_config: job.parser_config,
+        }
+    });
     let metadata = ResponseMetadata {
         request_id: meta.context.request_id,
         client_request_id: job.params.request_id,
@@ -72,8 +74,8 @@ pub(crate) async fn respond(
         created_s: unix_time_secs(),
         model: job.params.model,
         kind: job.kind,
-        logprobs: postprocess.logprobs,
-        decoder: postprocess.decoder.clone(),
+        logprobs: job.params.logprobs.is_some(),
+        decoder: postprocess.as_ref().map(|config| config.decoder.clone()),
         tool_call_id_seed: rand::random(),
     };
     let api_adapter = meta.api_adapter;
@@ -82,7 +84,7 @@ pub(crate) async fn respond(
         meta,
         prompt_field: job.prompt_field,
         structured_output_field: job.params.structured_output.map(|output| output.field),
-        postprocess: Arc::new(postprocess),
+        postprocess: postprocess.map(Arc::new),
         prompt_outputs: job.prompt_outputs,
         streaming: matches!(job.params.response_mode, ResponseMode::Stream { .. }),
     };

@@ -2,6 +2,7 @@
 
 use bytes::BytesMut;
 use starling_ids::TokenId;
+use starling_protocol::pass_through::TextLogprob;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_writer::{self, write_comma_separated};
@@ -11,20 +12,44 @@ use crate::postprocess::{LogprobEntry, TokenDecoder};
 pub const LOGPROB_BYTES: usize = 96;
 
 /// Writes logprobs with the names of their tokens.
-pub(super) struct LogprobWriter<'a> {
-    pub(super) decoder: &'a TokenDecoder,
+pub(crate) struct LogprobWriter<'a> {
+    pub(super) decoder: Option<&'a TokenDecoder>,
+    /// Replaces `decoder` for one entry of pass-through output.
+    pub(super) engine_tokens: &'a [TextLogprob],
     /// Name tokens `token_id:N` instead of by their text.
     pub(super) tokens_as_ids: bool,
 }
 
-impl LogprobWriter<'_> {
+impl<'a> LogprobWriter<'a> {
+    /// Returns a writer that resolves the token IDs of `entry`.
+    pub(crate) fn for_entry(&self, entry: &'a LogprobEntry) -> Self {
+        Self {
+            engine_tokens: &entry.engine_tokens,
+            ..*self
+        }
+    }
+
+    pub(crate) fn token_bytes(&self, id: TokenId) -> Vec<u8> {
+        match self.engine_tokens.get(id as usize) {
+            Some(token) => token
+                .bytes
+                .as_deref()
+                .unwrap_or(token.token.as_bytes())
+                .to_vec(),
+            None => self
+                .decoder
+                .map_or_else(Vec::new, |decoder| decoder.token_bytes(id)),
+        }
+    }
+
     pub(super) fn write_chat_logprobs(&self, out: &mut BytesMut, entries: &[LogprobEntry]) {
         out.extend_from_slice(b"{\"content\":[");
         write_comma_separated(out, entries, |out, entry| {
-            self.write_token_fields(out, entry.token.id, sampled_logprob(&entry.token));
+            let writer = self.for_entry(entry);
+            writer.write_token_fields(out, entry.token.id, sampled_logprob(&entry.token));
             out.extend_from_slice(b",\"top_logprobs\":[");
             write_comma_separated(out, &entry.token.top, |out, top: &TokenLogprob| {
-                self.write_token_fields(out, top.id, top.logprob);
+                writer.write_token_fields(out, top.id, top.logprob);
                 out.extend_from_slice(b"}");
             });
             out.extend_from_slice(b"]}");
@@ -34,9 +59,9 @@ impl LogprobWriter<'_> {
 
     /// Writes a token's logprob object without the closing brace.
     fn write_token_fields(&self, out: &mut BytesMut, id: TokenId, value: f32) {
-        let bytes = self.decoder.token_bytes(id);
+        let bytes = self.token_bytes(id);
         out.extend_from_slice(b"{\"token\":");
-        if self.tokens_as_ids {
+        if self.tokens_as_ids || !self.engine_tokens.is_empty() {
             json_writer::write_string(out, &self.token_text(id));
         } else {
             json_writer::write_string(out, &String::from_utf8_lossy(&bytes));
@@ -75,19 +100,20 @@ impl LogprobWriter<'_> {
     }
 
     fn token_text(&self, id: TokenId) -> String {
+        if let Some(token) = self.engine_tokens.get(id as usize) {
+            return token.token.clone();
+        }
         if self.tokens_as_ids {
             return format!("token_id:{id}");
         }
-        String::from_utf8(self.decoder.token_bytes(id))
+        String::from_utf8(self.token_bytes(id))
             .unwrap_or_else(|error| escape_bytes(error.as_bytes()))
     }
 
     pub(super) fn write_text_logprobs(&self, out: &mut BytesMut, entries: &[LogprobEntry]) {
-        let write_token_text =
-            |out: &mut BytesMut, id: TokenId| json_writer::write_string(out, &self.token_text(id));
         out.extend_from_slice(b"{\"tokens\":[");
         write_comma_separated(out, entries, |out, entry| {
-            write_token_text(out, entry.token.id)
+            json_writer::write_string(out, &self.for_entry(entry).token_text(entry.token.id))
         });
         out.extend_from_slice(b"],\"token_logprobs\":[");
         write_comma_separated(out, entries, |out, entry| match entry.token.logprob {
@@ -96,7 +122,8 @@ impl LogprobWriter<'_> {
         });
         out.extend_from_slice(b"],\"top_logprobs\":[");
         write_comma_separated(out, entries, |out, entry| {
-            self.write_text_top_logprobs(out, &entry.token);
+            self.for_entry(entry)
+                .write_text_top_logprobs(out, &entry.token);
         });
         out.extend_from_slice(b"],\"text_offset\":[");
         write_comma_separated(out, entries, |out, entry| {
@@ -144,10 +171,7 @@ impl LogprobWriter<'_> {
             None => out.extend_from_slice(b"null"),
         }
         out.extend_from_slice(b",\"decoded_token\":");
-        json_writer::write_string(
-            out,
-            &String::from_utf8_lossy(&self.decoder.token_bytes(token.id)),
-        );
+        json_writer::write_string(out, &String::from_utf8_lossy(&self.token_bytes(token.id)));
         out.extend_from_slice(b"}");
     }
 }

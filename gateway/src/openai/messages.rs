@@ -6,8 +6,15 @@ use super::field_reader::{FieldReader, type_error};
 use super::json_parser::ValueBudget;
 use crate::openai::validate::{ValidationError, invalid_value};
 
+/// Content parts that only an engine can process.
+pub(crate) const MEDIA_PART_TYPES: [&str; 4] =
+    ["image_url", "audio_url", "video_url", "input_audio"];
+pub(crate) const PART_TYPE_RULE: &str =
+    "must be text, image_url, audio_url, video_url or input_audio";
+
 /// Validates `messages`. Each returned object has `role`, `content` (string or null) and, if
-/// present, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`.
+/// present, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`. Content with media stays a
+/// list of parts, which the gateway cannot render.
 pub fn parse_messages(
     value: Option<Value>,
     max: usize,
@@ -44,17 +51,17 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
         Some(Value::String(text)) if !text.is_empty() => Some(text),
         _ => reasoning,
     };
-    let content = match content.or(fields.string("refusal")?) {
+    let content = match content.or(fields.string("refusal")?.map(Value::String)) {
         None if role != "assistant" && role != "tool" => {
             return Err(ValidationError::Missing(fields.field_path("content")));
         }
         // Templates expect null content only next to tool calls or reasoning.
-        None if tool_calls.is_none() && reasoning.is_none() => Some(String::new()),
+        None if tool_calls.is_none() && reasoning.is_none() => Some("".into()),
         content => content,
     };
     let mut normalized = Map::new();
     normalized.insert("role".into(), role.into());
-    normalized.insert("content".into(), content.map_or(Value::Null, Value::String));
+    normalized.insert("content".into(), content.unwrap_or_default());
     if let Some(name) = fields.bounded_string("name")? {
         normalized.insert("name".into(), name.into());
     }
@@ -75,30 +82,33 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
     Ok(Value::Object(normalized))
 }
 
-/// Accepts a string, or text parts that are joined with newlines.
-fn parse_content(fields: &mut FieldReader) -> Result<Option<String>, ValidationError> {
+/// Accepts a string or a list of parts. Without media, the parts are joined with newlines.
+fn parse_content(fields: &mut FieldReader) -> Result<Option<Value>, ValidationError> {
     let param = fields.field_path("content");
     let parts = match fields.take("content") {
         None => return Ok(None),
-        Some(Value::String(text)) => return Ok(Some(text)),
+        text @ Some(Value::String(_)) => return Ok(text),
         Some(Value::Array(parts)) => parts,
         Some(other) => return Err(type_error(&param, "a string or a list of parts", &other)),
     };
     if parts.is_empty() {
         return Err(invalid_value(param, "must not be an empty list"));
     }
+    let is_media = |part: &Value| MEDIA_PART_TYPES.iter().any(|kind| part["type"] == *kind);
+    if parts.iter().any(is_media) {
+        return Ok(Some(parts.into()));
+    }
     let mut texts = Vec::with_capacity(parts.len());
     for (index, part) in parts.into_iter().enumerate() {
         let mut fields = FieldReader::new(&format!("{param}[{index}]"), part)?;
         let kind = fields.required("type", FieldReader::string)?;
         if kind != "text" {
-            let rule = "must be \"text\": this server supports only text input";
-            return Err(fields.invalid("type", rule));
+            return Err(fields.invalid("type", PART_TYPE_RULE));
         }
         texts.push(fields.required("text", FieldReader::string)?);
         fields.finish(&[])?;
     }
-    Ok(Some(texts.join("\n")))
+    Ok(Some(texts.join("\n").into()))
 }
 
 /// Parses a message's `tool_calls`, decoding each `arguments` string into the object that chat
@@ -211,7 +221,7 @@ mod tests {
                 "messages[0].content",
             ),
             (
-                json!([{"role": "user", "content": [{"type": "image_url"}]}]),
+                json!([{"role": "user", "content": [{"type": "image_embeds"}]}]),
                 "messages[0].content[0].type",
             ),
             (

@@ -283,7 +283,7 @@ impl ParsedRequest for CompletionRequest {
     }
 }
 
-fn parse_model(fields: &mut FieldReader) -> Result<String, ValidationError> {
+pub(crate) fn parse_model(fields: &mut FieldReader) -> Result<String, ValidationError> {
     match fields.string("model")? {
         None => Err(ValidationError::Missing("model".into())),
         Some(name) if name.is_empty() => Err(invalid_value("model", "must not be empty")),
@@ -392,7 +392,10 @@ fn parse_response_mode(
     Ok(ResponseMode::Stream { include_usage })
 }
 
-fn parse_prompts(node: Option<JsonNode>, max: usize) -> Result<Vec<PromptInput>, ValidationError> {
+pub(crate) fn parse_prompts(
+    node: Option<JsonNode>,
+    max: usize,
+) -> Result<Vec<PromptInput>, ValidationError> {
     match node {
         None => Err(ValidationError::Missing("prompt".into())),
         Some(JsonNode::Value(other)) if !other.is_string() => Err(type_error(

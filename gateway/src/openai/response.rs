@@ -44,13 +44,21 @@ pub struct ResponseMetadata {
     pub kind: CompletionKind,
     /// Whether logprobs were requested.
     pub logprobs: bool,
-    /// Decodes the tokens in logprob entries.
-    pub decoder: Arc<TokenDecoder>,
+    /// Decodes the tokens in logprob entries. `None` for pass-through.
+    pub decoder: Option<Arc<TokenDecoder>>,
     /// Random seed for tool call IDs.
     pub tool_call_id_seed: u64,
 }
 
 impl ResponseMetadata {
+    pub(crate) fn logprob_writer(&self) -> LogprobWriter<'_> {
+        LogprobWriter {
+            decoder: self.decoder.as_deref(),
+            engine_tokens: &[],
+            tokens_as_ids: self.output.tokens_as_ids,
+        }
+    }
+
     /// Returns the engine's ID, which its chat template may depend on. Without one, returns nine
     /// alphanumeric characters, the only ID format that Mistral's templates accept.
     pub(crate) fn call_id(&self, choice: u32, call: u32, engine_id: Option<&str>) -> String {
@@ -222,7 +230,8 @@ impl ResponseWriter {
             .zip(self.metadata.output.prompt_logprobs)
         {
             Some((prompt, count)) => {
-                self.logprob_writer()
+                self.metadata
+                    .logprob_writer()
                     .write_prompt_logprobs(out, &prompt.logprobs, count)
             }
             None => out.extend_from_slice(b"null"),
@@ -342,18 +351,17 @@ impl ResponseWriter {
         }
     }
 
-    fn logprob_writer(&self) -> LogprobWriter<'_> {
-        LogprobWriter {
-            decoder: &self.metadata.decoder,
-            tokens_as_ids: self.metadata.output.tokens_as_ids,
-        }
-    }
-
     fn write_logprobs(&self, out: &mut BytesMut, entries: &[LogprobEntry]) {
         match self.metadata.kind {
             _ if !self.metadata.logprobs => out.extend_from_slice(b"null"),
-            CompletionKind::Chat => self.logprob_writer().write_chat_logprobs(out, entries),
-            CompletionKind::Text => self.logprob_writer().write_text_logprobs(out, entries),
+            CompletionKind::Chat => self
+                .metadata
+                .logprob_writer()
+                .write_chat_logprobs(out, entries),
+            CompletionKind::Text => self
+                .metadata
+                .logprob_writer()
+                .write_text_logprobs(out, entries),
         }
     }
 }
@@ -365,10 +373,10 @@ pub fn buffered_bytes(delta: &ChoiceDelta) -> usize {
     let texts = arguments
         .chain([&delta.text, &delta.reasoning, &delta.reasoning])
         .map(|text| text.len() + json_writer::escaped_len(text));
-    let entries = delta
-        .logprobs
-        .iter()
-        .map(|entry| size_of::<LogprobEntry>() + (1 + entry.token.top.len()) * LOGPROB_BYTES);
+    let entries = delta.logprobs.iter().map(|entry| {
+        size_of::<LogprobEntry>()
+            + (1 + entry.token.top.len() + entry.engine_tokens.len()) * LOGPROB_BYTES
+    });
     texts.chain(entries).sum::<usize>() + delta.token_ids.len() * TOKEN_ID_BYTES
 }
 

@@ -157,6 +157,7 @@ impl ChoiceDecoder {
             let entry = LogprobEntry {
                 token: token.clone(),
                 char_offset: self.decoded_chars,
+                engine_tokens: Vec::new(),
             };
             self.pending_logprobs.push_back(PendingLogprob {
                 entry,

@@ -1,6 +1,7 @@
 //! Incremental output of one choice: text, reasoning, tool calls, logprobs and finish reason.
 
 use starling_ids::TokenId;
+use starling_protocol::pass_through::TextLogprob;
 use starling_protocol::sampling::SampledToken;
 
 /// The `finish_reason` reported to the client.
@@ -22,6 +23,8 @@ pub struct LogprobEntry {
     pub token: SampledToken,
     /// Offset of the token in the output, in characters.
     pub char_offset: usize,
+    /// For pass-through output, the tokens that the IDs in `token` index. Otherwise empty.
+    pub engine_tokens: Vec<TextLogprob>,
 }
 
 /// An incremental update to a tool call.

@@ -58,7 +58,11 @@ impl PromptOutput {
             }
             let mut token = token.clone();
             token.top.truncate(count.into());
-            entries.push(LogprobEntry { token, char_offset });
+            entries.push(LogprobEntry {
+                token,
+                char_offset,
+                engine_tokens: Vec::new(),
+            });
             char_offset += text.chars().count();
         }
         entries

@@ -59,6 +59,14 @@ pub enum PromptError {
     /// The model has no chat template.
     #[error("this model has no chat template; use /v1/completions")]
     NoTemplate,
+    /// The model's workers publish no tokenizer.
+    #[error("only the engine can tokenize for this model")]
+    NoTokenizer,
+    /// A message contains an image, audio or video.
+    #[error(
+        "this model accepts only text; media needs a remote engine with --processing auto or engine"
+    )]
+    Media,
     /// The template raised an error for these messages.
     #[error("the model's chat template rejected the messages: {0}")]
     Rejected(String),

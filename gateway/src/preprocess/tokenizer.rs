@@ -158,6 +158,13 @@ impl ModelTokenizer {
         unix_s: i64,
         options: &EncodeOptions,
     ) -> Result<ChatPrompt, PromptError> {
+        if conversation
+            .messages
+            .iter()
+            .any(|message| message["content"].is_array())
+        {
+            return Err(PromptError::Media);
+        }
         let (Some(template), Some(capabilities)) = (&self.template, self.capabilities) else {
             return Err(PromptError::NoTemplate);
         };

@@ -315,8 +315,8 @@ fn convert_usage(usage: &Usage) -> ResponseUsage {
 }
 
 fn convert_logprobs(metadata: &ResponseMetadata, delta: &ChoiceDelta) -> Vec<LogProb> {
-    let describe = |id, logprob: f32| {
-        let bytes = metadata.decoder.token_bytes(id);
+    let describe = |entry, id, logprob: f32| {
+        let bytes = metadata.logprob_writer().for_entry(entry).token_bytes(id);
         TopLogProb {
             token: String::from_utf8_lossy(&bytes).into_owned(),
             bytes,
@@ -326,8 +326,11 @@ fn convert_logprobs(metadata: &ResponseMetadata, delta: &ChoiceDelta) -> Vec<Log
     };
     let entries = delta.logprobs.iter().map(|entry| {
         let token = &entry.token;
-        let sampled = describe(token.id, token.logprob.unwrap_or(f32::NEG_INFINITY));
-        let top = token.top.iter().map(|top| describe(top.id, top.logprob));
+        let sampled = describe(entry, token.id, token.logprob.unwrap_or(f32::NEG_INFINITY));
+        let top = token
+            .top
+            .iter()
+            .map(|top| describe(entry, top.id, top.logprob));
         LogProb {
             token: sampled.token,
             bytes: sampled.bytes,

@@ -26,6 +26,7 @@ const PROMPT_FIELD: &str = "messages";
 
 impl ApiRequest for ChatRequest {
     const ROUTE: Route = Route::Chat;
+    const KIND: CompletionKind = CompletionKind::Chat;
 
     fn conversation_key(&self, tenant: &str) -> ConversationKey {
         ConversationKey::from_messages((tenant, &self.params.model), &self.messages)
@@ -99,11 +100,11 @@ impl ApiRequest for ChatRequest {
         let prompt_output = prompt_output::prepare(&params, permit, &tokens, texts)?;
         let spec = build_spec(&params, &card, tokens.ids, PROMPT_FIELD, rand::random())?;
         Ok(PreprocessedRequest {
-            tokenizer,
+            tokenizer: Some(tokenizer),
             params,
             specs: vec![spec],
             prompt_field: PROMPT_FIELD,
-            kind: CompletionKind::Chat,
+            kind: Self::KIND,
             parser_config,
             prompt_outputs: Vec::from_iter(prompt_output),
         })

@@ -22,6 +22,7 @@ const PROMPT_FIELD: &str = "prompt";
 
 impl ApiRequest for CompletionRequest {
     const ROUTE: Route = Route::Completions;
+    const KIND: CompletionKind = CompletionKind::Text;
 
     fn conversation_key(&self, tenant: &str) -> ConversationKey {
         ConversationKey::from_prompt((tenant, &self.params.model), &self.prompts)
@@ -69,11 +70,11 @@ impl ApiRequest for CompletionRequest {
             seed = seed.wrapping_add(params.choices.into());
         }
         Ok(PreprocessedRequest {
-            tokenizer,
+            tokenizer: Some(tokenizer),
             params,
             specs,
             prompt_field: PROMPT_FIELD,
-            kind: CompletionKind::Text,
+            kind: Self::KIND,
             parser_config: MessageParserConfig::default(),
             prompt_outputs,
         })

@@ -19,6 +19,7 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
 
+use super::pass_through;
 use crate::admission::AdmissionPermit;
 use crate::auth::identity::{Caller, RequestIdentity, header_priority};
 use crate::error::{ADAPTER_HEADER, RequestError};
@@ -29,6 +30,7 @@ use crate::http::routing_headers::RoutingHeaders;
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
 use crate::openai::request::ParsedRequest;
+use crate::openai::response::CompletionKind;
 use crate::openai::validate::invalid_value;
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, RequestContext};
@@ -40,6 +42,7 @@ const MAX_VERSIONS_TRIED: usize = 8;
 /// The request type of one generation endpoint.
 pub(crate) trait ApiRequest: ParsedRequest + Send + 'static {
     const ROUTE: Route;
+    const KIND: CompletionKind;
 
     /// Identifies the conversation, so that its later turns prefer the same model version.
     fn conversation_key(&self, tenant: &str) -> ConversationKey;
@@ -59,7 +62,7 @@ pub(super) struct ReceivedRequest {
     pub(super) routing: RoutingHeaders,
     pub(super) body: Bytes,
     pub(super) api_adapter: Option<Box<dyn ApiAdapter>>,
-    priority: Option<i32>,
+    pub(super) priority: Option<i32>,
 }
 
 /// An admitted request, independent of any model version.
@@ -178,25 +181,12 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     ) -> Response {
         let mut tried = Vec::new();
         let mut failures = Vec::new();
-        let arrived_at = permit.arrived_at();
         while tried.len() < MAX_VERSIONS_TRIED
             && let Some(served_model) = self.next_version(app, &tried)
         {
             let version = served_model.version;
             let context_length = served_model.card.context_length;
-            let preprocessing = self.preprocess(app, &mut permit, served_model.card);
-            let job = app.with_timeout(arrived_at, preprocessing).await;
-            let meta = RequestMeta {
-                context,
-                identity: &self.identity,
-                routing: &self.routing,
-                capacity: served_model.capacity,
-                api_adapter: self.api_adapter.as_deref(),
-            };
-            let result = match job {
-                Ok(job) => respond(app, meta, permit, job).await,
-                Err(error) => Err(FailedRequest { error, permit }),
-            };
+            let result = self.try_version(app, context, permit, served_model).await;
             match result {
                 Ok(mut response) => {
                     app.version_affinity
@@ -226,6 +216,44 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         }
     }
 
+    /// Serves the request with one version, falling back from gateway to engine processing.
+    async fn try_version(
+        &mut self,
+        app: &AppState,
+        context: &RequestContext,
+        mut permit: AdmissionPermit,
+        served_model: ServedModel,
+    ) -> Result<Response, FailedRequest> {
+        let arrived_at = permit.arrived_at();
+        let mode = served_model.card.processing;
+        let mut use_engine = !mode.has_tokenizer();
+        loop {
+            let preprocessing =
+                self.preprocess(app, &mut permit, served_model.card.clone(), use_engine);
+            let job = app.with_timeout(arrived_at, preprocessing).await;
+            let meta = RequestMeta {
+                context,
+                identity: &self.identity,
+                routing: &self.routing,
+                capacity: served_model.capacity,
+                api_adapter: self.api_adapter.as_deref(),
+            };
+            let result = match job {
+                Ok(job) => respond(app, meta, permit, job).await,
+                Err(error) => Err(FailedRequest { error, permit }),
+            };
+            match result {
+                Err(failure)
+                    if !use_engine && pass_through::should_fall_back(mode, &failure.error) =>
+                {
+                    permit = failure.permit;
+                    use_engine = true;
+                }
+                result => return result,
+            }
+        }
+    }
+
     /// Returns the preferred version that has not been tried. Queries the backend on every call,
     /// because a new version may have appeared while the request was queued.
     fn next_version(&self, app: &AppState, tried: &[ModelVersion]) -> Option<ServedModel> {
@@ -248,6 +276,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         app: &AppState,
         permit: &mut AdmissionPermit,
         card: ModelCard,
+        use_engine: bool,
     ) -> Result<PreprocessedRequest, RequestError> {
         let mut request = match self.parsed.take() {
             Some(request) => request,
@@ -256,6 +285,11 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         request.params_mut().cache_salt.clone_from(&self.cache_salt);
         if let Some(limit) = &mut request.params_mut().max_tokens {
             limit.clamp = self.api_adapter.is_some();
+        }
+        if use_engine {
+            let params = request.params_mut().clone();
+            let body = self.body.clone();
+            return pass_through::preprocess(app, permit, card, R::KIND, body, params).await;
         }
         request.preprocess(app, permit, card).await
     }

@@ -9,9 +9,10 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::Request;
 use serde_json::json;
+use starling_protocol::pass_through::EngineApi;
 
 use super::dispatch::{self, ApiRequest, ReceivedRequest};
-use super::translated;
+use super::{documents, pass_through, translated};
 use crate::admission::AdmissionPermit;
 use crate::anthropic;
 use crate::error::RequestError;
@@ -38,7 +39,11 @@ pub(crate) async fn create(
     }
 }
 
-pub(crate) async fn count_tokens(app: State<Arc<AppState>>, request: Request<Body>) -> Response {
+pub(crate) async fn count_tokens(
+    app: State<Arc<AppState>>,
+    context: Extension<RequestContext>,
+    request: Request<Body>,
+) -> Response {
     let mut permit = app.admission.begin_request(Route::CountTokens);
     let arrived_at = permit.arrived_at();
     let translating = translate(&app, &mut permit, request);
@@ -47,7 +52,7 @@ pub(crate) async fn count_tokens(app: State<Arc<AppState>>, request: Request<Bod
         Err(error) => return json_response::reject(&error, permit),
     };
     received.body = translation.body;
-    let counting = count(&app, &mut permit, received);
+    let counting = count(&app, &context, &mut permit, received);
     let response = match app.with_timeout(arrived_at, counting).await {
         Ok(document) => json_response::ok(document, permit),
         Err(error) => json_response::reject(&error, permit),
@@ -68,18 +73,37 @@ async fn translate(
     Ok((received, app.pool.run(permit.tenant(), bytes, job).await??))
 }
 
+/// Part of an engine's response to `/tokenize`.
+#[derive(serde::Deserialize)]
+struct TokenCount {
+    count: usize,
+}
+
 async fn count(
     app: &AppState,
+    context: &RequestContext,
     permit: &mut AdmissionPermit,
     mut received: ReceivedRequest,
 ) -> Result<Bytes, RequestError> {
-    let mut request: ChatRequest = dispatch::parse(app, permit, received.body).await?;
+    let mut request: ChatRequest = dispatch::parse(app, permit, received.body.clone()).await?;
     let params = &mut request.params;
     params.cache_salt = received.caller.cache_salt(params.cache_salt.as_deref());
     params.max_tokens = None;
     let model = dispatch::resolve_model(app, &params.model, &mut received.routing).await?;
     let card = app.model_card(model.as_str())?;
-    let job = request.preprocess(app, permit, card).await?;
-    let tokens: usize = job.specs.iter().map(|spec| spec.prompt.len()).sum();
+    let mode = card.processing;
+    let tokens = match request.preprocess(app, permit, card).await {
+        Err(error) if pass_through::should_fall_back(mode, &error) => {
+            let model = Some(model.to_string());
+            let document =
+                documents::call_engine(app, context, permit, received, EngineApi::Tokenize, model)
+                    .await?;
+            let cost = document.len();
+            let job = move || serde_json::from_slice::<TokenCount>(&document);
+            let parsed = app.pool.run(permit.tenant(), cost, job).await?;
+            parsed.map_err(|_| documents::malformed_response())?.count
+        }
+        job => job?.specs.iter().map(|spec| spec.prompt.len()).sum(),
+    };
     Ok(json!({"input_tokens": tokens}).to_string().into())
 }

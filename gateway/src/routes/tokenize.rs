@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
@@ -13,8 +14,10 @@ use serde_json::json;
 use starling_ids::TokenId;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelCard;
+use starling_protocol::pass_through::EngineApi;
 
 use super::dispatch::{ApiRequest, ReceivedRequest, resolve_model};
+use super::{documents, pass_through};
 use crate::RequestLimits;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
@@ -25,7 +28,7 @@ use crate::openai::tokenize::{TokenizerInput, TokenizerRequest};
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::preprocess::prompt_options::oversize_limit;
 use crate::preprocess::{EncodeOptions, PromptError};
-use crate::state::AppState;
+use crate::state::{AppState, RequestContext};
 
 type Parser = fn(&[u8], &RequestLimits) -> Result<TokenizerRequest, ValidationError>;
 
@@ -37,9 +40,14 @@ struct TokenizeResponse {
     tokens: Vec<TokenId>,
 }
 
-pub(crate) async fn tokenize(app: State<Arc<AppState>>, request: Request<Body>) -> Response {
+pub(crate) async fn tokenize(
+    app: State<Arc<AppState>>,
+    context: Extension<RequestContext>,
+    request: Request<Body>,
+) -> Response {
     serve(
         &app,
+        &context,
         request,
         Route::Tokenize,
         TokenizerRequest::parse_tokenize,
@@ -47,9 +55,14 @@ pub(crate) async fn tokenize(app: State<Arc<AppState>>, request: Request<Body>) 
     .await
 }
 
-pub(crate) async fn detokenize(app: State<Arc<AppState>>, request: Request<Body>) -> Response {
+pub(crate) async fn detokenize(
+    app: State<Arc<AppState>>,
+    context: Extension<RequestContext>,
+    request: Request<Body>,
+) -> Response {
     serve(
         &app,
+        &context,
         request,
         Route::Detokenize,
         TokenizerRequest::parse_detokenize,
@@ -57,7 +70,13 @@ pub(crate) async fn detokenize(app: State<Arc<AppState>>, request: Request<Body>
     .await
 }
 
-async fn serve(app: &AppState, request: Request<Body>, route: Route, parse: Parser) -> Response {
+async fn serve(
+    app: &AppState,
+    context: &RequestContext,
+    request: Request<Body>,
+    route: Route,
+    parse: Parser,
+) -> Response {
     let mut permit = app.admission.begin_request(route);
     let arrived_at = permit.arrived_at();
     let handling = async {
@@ -74,7 +93,26 @@ async fn serve(app: &AppState, request: Request<Body>, route: Route, parse: Pars
         let model = resolve_model(app, &name, &mut received.routing).await?;
         let card = app.model_card(model.as_str())?;
         let cache_salt = received.caller.cache_salt(None);
-        let document = convert(app, &mut permit, request, card, cache_salt).await?;
+        let mode = card.processing;
+        let document = match convert(app, &mut permit, request, card, cache_salt).await {
+            Err(error) if pass_through::should_fall_back(mode, &error) => {
+                let api = if route == Route::Tokenize {
+                    EngineApi::Tokenize
+                } else {
+                    EngineApi::Detokenize
+                };
+                return documents::call_engine(
+                    app,
+                    context,
+                    &mut permit,
+                    received,
+                    api,
+                    Some(name),
+                )
+                .await;
+            }
+            document => document?,
+        };
         permit.set_memory(document.len())?;
         Ok(Bytes::from(document))
     };

@@ -12,8 +12,8 @@ use tokio::sync::OnceCell;
 use super::tokenizer_pool::TokenizerPool;
 use crate::backend::Backend;
 use crate::error::RequestError;
-use crate::preprocess::ModelTokenizer;
 use crate::preprocess::chat_template::TemplateLimits;
+use crate::preprocess::{ModelTokenizer, PromptError};
 
 type TokenizerCell = Arc<OnceCell<Arc<ModelTokenizer>>>;
 
@@ -40,6 +40,9 @@ impl TokenizerRegistry {
         backend: &dyn Backend,
         card: &ModelCard,
     ) -> Result<Arc<ModelTokenizer>, RequestError> {
+        if !card.processing.has_tokenizer() {
+            return Err(PromptError::NoTokenizer.into());
+        }
         let cell = self.cell(&card.bundle_digest);
         let load = || async {
             let bundle = backend.bundle(card).await?;

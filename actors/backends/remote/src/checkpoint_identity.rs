@@ -17,7 +17,8 @@ pub(crate) struct CheckpointSource {
     /// The resolved value of `--model`.
     path: PathBuf,
     pub(crate) options: IdentityOptions,
-    /// The commit or digest of `path` when the tokenizer was loaded from it.
+    /// The commit or digest of `path` when the tokenizer was loaded from it. Empty if there
+    /// are no local files.
     pub(crate) loaded_id: String,
     /// Whether `path` was then the snapshot of `main` in the Hugging Face cache.
     was_main: bool,
@@ -38,12 +39,27 @@ impl CheckpointSource {
         })
     }
 
+    /// Identifies the checkpoint only by the path that the engine reports.
+    pub(crate) fn without_files(options: &IdentityOptions) -> Self {
+        Self {
+            path: PathBuf::new(),
+            options: options.clone(),
+            loaded_id: String::new(),
+            was_main: false,
+        }
+    }
+
     /// Computes [`starling_protocol::model::ModelCard::checkpoint`] for an engine that reports
     /// `engine_path`. May block.
     ///
     /// Fails if the files changed since [`Self::load`]. The engine could then hold either set of
     /// weights, and the worker's tokenizer and template may be stale.
     pub(crate) fn identify(&self, engine_path: Option<&str>) -> Result<String, LoadError> {
+        if self.loaded_id.is_empty() {
+            let path = engine_path.unwrap_or_default();
+            let weights = identify_weights(Path::new(path), &self.options);
+            return Ok(weights.unwrap_or_else(|| path.to_owned()));
+        }
         if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded_id {
             let reason = "the model files changed; restart both the engine and this worker";
             return Err(LoadError::malformed(&self.path, reason));

@@ -34,7 +34,6 @@ mod tests;
 mod tokenizer;
 mod watchdog;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -47,7 +46,7 @@ pub use options::{
 };
 pub use protocol::EngineProtocol;
 use starling_engine::identity::KvIdentity;
-use starling_engine::model_files::ModelOverrides;
+use starling_engine::model_files::{ModelMetadata, ModelOverrides};
 use starling_engine::native_disagg::NativeDisaggSupport;
 use starling_engine::{
     CacheIsolation, Engine, LoadError, LoadedModel, ModelOptions, ProgressUpdate, TransferSupport,
@@ -62,6 +61,9 @@ pub use tokenizer::TextCodec;
 use self::engine::RemoteEngine;
 use self::http::HttpClient;
 use self::kv_connector::{ConnectorEngine, ConnectorSocket};
+
+/// Sizes load estimates if neither the server nor a model file gives a context length.
+const ASSUMED_CONTEXT_LENGTH: u32 = 32_768;
 
 /// A worker's connection to one data-parallel rank.
 struct RankConnection {
@@ -93,7 +95,8 @@ pub struct RemoteModel {
 
 impl RemoteModel {
     /// Loads the tokenizer from `options.path`, a GGUF file or a Hugging Face directory with or
-    /// without weights. The values in `reported` take precedence over those files.
+    /// without weights. The values in `reported` take precedence over those files, which are
+    /// optional if the server does all the processing.
     ///
     /// # Errors
     /// Fails if the files cannot be read. Returns [`LoadError::Options`] for a missing path, an
@@ -105,26 +108,8 @@ impl RemoteModel {
         reported: &ServerMetadata,
         progress: &mut dyn FnMut(ProgressUpdate),
     ) -> Result<Self, LoadError> {
-        let Some(path) = &options.path else {
-            return Err(LoadError::Options(format!(
-                "engine {} needs the model's tokenizer; set --model PATH",
-                server.protocol
-            )));
-        };
-        let overrides = ModelOverrides {
-            max_model_len: context_limit(options.overrides.max_model_len, reported.context_length),
-            ..options.overrides.clone()
-        };
-        let metadata = model_files::read_metadata(path, &overrides)?;
-        let id = served_name(options, reported, path)?;
-        let codec = TextCodec::new(&metadata.bundle, &metadata.eos_ids, metadata.vocab_size)
-            .map_err(LoadError::tokenizer(path))?;
-        if server.protocol == EngineProtocol::OpenAi && !codec.supports_chunked_encoding() {
-            return Err(LoadError::Options(format!(
-                "{}: --engine openai requires a tokenizer that round-trips text encoded in separate chunks",
-                path.display()
-            )));
-        }
+        let (metadata, codec) = load_tokenizer(options, server, reported)?;
+        let id = served_name(options, reported)?;
         let ranks = connect_ranks(server, &reported.ranks).map_err(LoadError::Options)?;
         let bundle_digest = metadata.bundle.digest();
         let mut on_hashed = |fraction| {
@@ -133,7 +118,10 @@ impl RemoteModel {
                 fraction,
             })
         };
-        let source = CheckpointSource::load(path, &options.identity, &mut on_hashed)?;
+        let source = match &options.path {
+            Some(path) => CheckpointSource::load(path, &options.identity, &mut on_hashed)?,
+            None => CheckpointSource::without_files(&options.identity),
+        };
         let checkpoint = source.identify(reported.model_path.as_deref())?;
         let identity = KvIdentity {
             model: &id,
@@ -162,7 +150,7 @@ impl RemoteModel {
                 block_size: reported.block_size,
                 bundle_digest,
                 eos_ids: metadata.eos_ids,
-                processing: Default::default(),
+                processing: server.processing,
             },
             bundle: metadata.bundle,
             limits: options.limits(blocks),
@@ -177,6 +165,51 @@ impl RemoteModel {
     }
 }
 
+/// Reads the model's files, or returns an empty tokenizer if the server does all the processing.
+fn load_tokenizer(
+    options: &ModelOptions,
+    server: &ServerOptions,
+    reported: &ServerMetadata,
+) -> Result<(ModelMetadata, TextCodec), LoadError> {
+    let max_model_len = context_limit(options.overrides.max_model_len, reported.context_length);
+    if !server.processing.has_tokenizer() {
+        if max_model_len.is_none() {
+            tracing::warn!(
+                assumed = ASSUMED_CONTEXT_LENGTH,
+                "the engine reports no context length; pass --max-model-len"
+            );
+        }
+        let metadata = ModelMetadata {
+            bundle: TokenizerBundle::default(),
+            eos_ids: Vec::new(),
+            vocab_size: 0,
+            context_length: max_model_len.unwrap_or(ASSUMED_CONTEXT_LENGTH),
+        };
+        return Ok((metadata, TextCodec::empty()));
+    }
+    let Some(path) = &options.path else {
+        return Err(LoadError::Options(format!(
+            "engine {} needs the model's tokenizer; set --model PATH",
+            server.protocol
+        )));
+    };
+    let overrides = ModelOverrides {
+        max_model_len,
+        ..options.overrides.clone()
+    };
+    let metadata = model_files::read_metadata(path, &overrides)?;
+
+    let codec = TextCodec::new(&metadata.bundle, &metadata.eos_ids, metadata.vocab_size)
+        .map_err(LoadError::tokenizer(path))?;
+    if server.protocol == EngineProtocol::OpenAi && !codec.supports_chunked_encoding() {
+        return Err(LoadError::Options(format!(
+            "{}: --engine openai requires a tokenizer that round-trips text encoded in separate chunks",
+            path.display()
+        )));
+    }
+    Ok((metadata, codec))
+}
+
 /// Returns the smaller of `--max-model-len` and the server's context length.
 fn context_limit(configured: Option<u32>, reported: Option<u32>) -> Option<u32> {
     if reported.is_some() && configured > reported {
@@ -189,16 +222,12 @@ fn context_limit(configured: Option<u32>, reported: Option<u32>) -> Option<u32> 
 }
 
 /// Returns `--served-model-name`, or else the server's name for the model.
-fn served_name(
-    options: &ModelOptions,
-    reported: &ServerMetadata,
-    path: &Path,
-) -> Result<ModelId, LoadError> {
+fn served_name(options: &ModelOptions, reported: &ServerMetadata) -> Result<ModelId, LoadError> {
     match (&options.served_name, &reported.served_name) {
         (Some(name), _) => Ok(name.clone()),
         (None, Some(name)) => ModelId::new(name)
             .map_err(|error| LoadError::Options(format!("{error}; pass --served-model-name"))),
-        (None, None) => model_files::default_model_name(path),
+        (None, None) => model_files::default_model_name(&options.path.clone().unwrap_or_default()),
     }
 }
 

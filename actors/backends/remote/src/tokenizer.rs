@@ -4,6 +4,7 @@ use starling_ids::TokenId;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizers::Tokenizer;
+use tokenizers::models::bpe::BPE;
 
 /// Sample text for checking that the server uses the same tokenizer.
 pub(crate) const TOKENIZER_PROBE: &str =
@@ -43,6 +44,17 @@ impl TextCodec {
             sampling_defaults: bundle.sampling_defaults,
             bos,
         })
+    }
+
+    /// Creates a codec with no vocabulary, for a model that only the server tokenizes.
+    pub(crate) fn empty() -> Self {
+        Self {
+            tokenizer: Tokenizer::new(BPE::default()),
+            eos_ids: Vec::new(),
+            vocab_size: 0,
+            sampling_defaults: SamplingDefaults::default(),
+            bos: None,
+        }
     }
 
     /// Encodes `text` without adding special tokens.

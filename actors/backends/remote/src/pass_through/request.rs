@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 use starling_engine::{SequenceError, SequenceRequest};
+use starling_protocol::extra_params::LLAMA_CPP_PARAMS;
 use starling_protocol::pass_through::{
     EngineApi, NAMED_TOOL_CHOICE, PassThroughRequest, ProcessingMode,
 };
@@ -59,7 +60,11 @@ fn find_unsupported(protocol: EngineProtocol, request: &PassThroughRequest) -> O
         return Some(request.api.path());
     }
     let is_supported = |field: &str| match field {
-        "chat_template_kwargs" => true,
+        "no_stop_trim" | "instruct" => protocol == Sglang,
+        "repeat_penalty" => protocol == LlamaCpp,
+        "echo" => {
+            protocol == Vllm || (protocol != LlamaCpp && request.api == EngineApi::Completions)
+        }
         NAMED_TOOL_CHOICE | "dimensions" => protocol != LlamaCpp,
         "top_k" | "min_p" | "ignore_eos" => matches!(protocol, Vllm | Sglang | Trtllm | LlamaCpp),
         "repetition_penalty" | "min_tokens" | "stop_token_ids" | "skip_special_tokens" => {
@@ -72,6 +77,7 @@ fn find_unsupported(protocol: EngineProtocol, request: &PassThroughRequest) -> O
             let mut fields = request.extensions.iter();
             fields.any(|other| other == "continue_final_message")
         }
+        _ if LLAMA_CPP_PARAMS.iter().any(|(name, _)| *name == field) => protocol == LlamaCpp,
         _ => protocol == Vllm,
     };
     let mut fields = request.extensions.iter().map(String::as_str);

@@ -2,11 +2,12 @@
 
 use serde::Deserialize;
 use serde_json::Value;
+use starling_ids::TokenId;
 use starling_protocol::pass_through::{
     PassThroughOutput, TextLogprob, TextLogprobs, ToolCallChunk,
 };
 
-use crate::protocol::json_fields::{array_items, parse_count, parse_error_event};
+use crate::protocol::json_fields::{array_items, parse_count, parse_error_event, parse_token_ids};
 use crate::protocol::types::{ResponseChunk, ResponseParser, StreamEnd};
 
 /// Holds back the finish reason until the trailing usage event has arrived. Events without output,
@@ -22,6 +23,8 @@ pub(crate) struct StreamParser {
     reasoning_tokens: Option<u32>,
     /// The server's index and ID of each tool call.
     tool_calls: Vec<(Option<i64>, Option<String>)>,
+    prompt_token_ids: Vec<TokenId>,
+    prompt_text: Option<String>,
     stop_string: Option<String>,
     end: Option<StreamEnd>,
 }
@@ -37,6 +40,7 @@ impl ResponseParser for StreamParser {
             text: first_text([&delta["content"], &choice["text"]]).unwrap_or_default(),
             reasoning: first_text([&delta["reasoning"], &delta["reasoning_content"]])
                 .unwrap_or_default(),
+            token_ids: parse_token_ids(&choice["token_ids"]).unwrap_or_default(),
             logprobs: parse_logprobs(&choice["logprobs"])
                 .ok_or("the server sent malformed logprobs")?,
             ..PassThroughOutput::default()
@@ -47,13 +51,21 @@ impl ResponseParser for StreamParser {
         let has_output = output != PassThroughOutput::default();
         self.output_tokens = self.output_tokens.saturating_add(has_output.into());
         self.record_usage(&data["usage"]);
+        for ids in [&data["prompt_token_ids"], &choice["prompt_token_ids"]] {
+            self.prompt_token_ids
+                .extend(parse_token_ids(ids).unwrap_or_default());
+        }
+        self.prompt_text = self
+            .prompt_text
+            .take()
+            .or_else(|| first_text([&data["prompt_text"]]));
         if let Some(reason) = first_text([&choice["finish_reason"]]) {
             self.end = Some(parse_finish_reason(&reason)?);
             self.stop_string = first_text([&choice["stop_reason"], &choice["matched_stop"]]);
         }
         Ok(
             if has_output || self.output_tokens > self.forwarded_tokens {
-                self.attach_usage(output)
+                self.build_chunk(output)
             } else {
                 ResponseChunk::default()
             },
@@ -72,7 +84,7 @@ impl ResponseParser for StreamParser {
         ResponseChunk {
             cached_tokens: self.cached_tokens,
             end: self.end.take(),
-            ..self.attach_usage(output)
+            ..self.build_chunk(output)
         }
     }
 }
@@ -89,10 +101,12 @@ impl StreamParser {
                 .or(self.reasoning_tokens);
     }
 
-    fn attach_usage(&mut self, mut output: PassThroughOutput) -> ResponseChunk {
+    fn build_chunk(&mut self, mut output: PassThroughOutput) -> ResponseChunk {
         let previous = std::mem::replace(&mut self.forwarded_tokens, self.output_tokens);
         output.new_tokens = self.output_tokens.wrapping_sub(previous).cast_signed();
         output.prompt_tokens = self.prompt_tokens;
+        output.prompt_token_ids = std::mem::take(&mut self.prompt_token_ids);
+        output.prompt_text = self.prompt_text.take().unwrap_or_default();
         ResponseChunk {
             pass_through: Some(Box::new(output)),
             ..ResponseChunk::default()

@@ -1,0 +1,69 @@
+//! Restricts message content to what an engine may safely receive from any client.
+
+use serde_json::Value;
+
+use crate::openai::messages::{MEDIA_PART_TYPES, PART_TYPE_RULE};
+use crate::openai::validate::{ValidationError, invalid_value};
+
+/// Engines read a `file:` URL, and some a bare path, from their own file system.
+const URL_PREFIXES: [&str; 3] = ["https://", "http://", "data:"];
+
+/// Validates the content parts of `messages` and returns whether any is media.
+pub(super) fn sanitize_messages(messages: &mut [Value]) -> Result<bool, ValidationError> {
+    let mut has_media = false;
+    for (index, message) in messages.iter_mut().enumerate() {
+        let param = || format!("messages[{index}].content");
+        let is_object = message.is_object();
+        match message.get_mut("content") {
+            Some(Value::Array(parts)) => {
+                for (index, part) in parts.iter_mut().enumerate() {
+                    has_media |= sanitize_part(&format!("{}[{index}]", param()), part)?;
+                }
+            }
+            None | Some(Value::Null | Value::String(_)) if is_object => {}
+            _ => {
+                return Err(invalid_value(
+                    param(),
+                    "must be a string or a list of parts",
+                ));
+            }
+        }
+    }
+    Ok(has_media)
+}
+
+/// Keeps only a part's type and payload, and returns whether it is media. In particular, vLLM uses
+/// `uuid` as the key of a media cache that all tenants share.
+fn sanitize_part(param: &str, part: &mut Value) -> Result<bool, ValidationError> {
+    if part.is_string() {
+        return Ok(false);
+    }
+    let mut kinds = ["text", "refusal"].into_iter().chain(MEDIA_PART_TYPES);
+    let Some(kind) = kinds.find(|kind| part["type"] == *kind) else {
+        return Err(invalid_value(format!("{param}.type"), PART_TYPE_RULE));
+    };
+    if let Value::Object(members) = part {
+        members.retain(|name, _| name == "type" || name == kind);
+    }
+    let payload = &part[kind];
+    if kind == "input_audio" {
+        let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || b"+/=\r\n".contains(&byte);
+        if !payload["data"]
+            .as_str()
+            .is_some_and(|data| data.bytes().all(is_base64))
+        {
+            return Err(invalid_value(
+                format!("{param}.{kind}.data"),
+                "must be Base64",
+            ));
+        }
+    } else if kind.ends_with("_url") {
+        let url = payload["url"].as_str().or(payload.as_str()).unwrap_or("");
+        if !URL_PREFIXES.iter().any(|prefix| url.starts_with(prefix)) {
+            let rule =
+                "must start with https://, http:// or data:; send a local file as a data: URL";
+            return Err(invalid_value(format!("{param}.{kind}.url"), rule));
+        }
+    }
+    Ok(MEDIA_PART_TYPES.contains(&kind))
+}

@@ -1,0 +1,222 @@
+//! Converts a request body into one [`GenerateSpec`] per prompt.
+
+use std::sync::Arc;
+
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::model::{ModelCard, ModelVersion};
+use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
+use starling_protocol::sampling::{SamplingParams, StopParams};
+
+use super::fields::ForwardedFields;
+use super::routing_key::RoutingKey;
+use crate::Limits;
+use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
+use crate::openai::field_reader::FieldReader;
+use crate::openai::json_parser::{ValueBudget, heap_bytes};
+use crate::openai::request::{CommonParams, PromptInput, parse_model, parse_prompts};
+use crate::openai::validate::{ValidationError, invalid_value};
+
+/// Builds the specs of a chat or text completion. `body` is already validated, and `params` were
+/// parsed from it. `seed` is used if the client sent none.
+pub(crate) fn build_generation_specs(
+    api: EngineApi,
+    body: &[u8],
+    params: &CommonParams,
+    card: &ModelCard,
+    limits: &Limits,
+    seed: u64,
+) -> Result<Vec<GenerateSpec>, ValidationError> {
+    let mut reader = FieldReader::parse(body, &ValueBudget::new(limits.request.max_json_values))?;
+    let mut fields = ForwardedFields::take(api, &mut reader)?;
+    let context = card.context_length;
+    let default_limit = Some(params.default_max_tokens).filter(|tokens| *tokens < context);
+    let mut max_tokens = params
+        .max_tokens
+        .map(|limit| limit.tokens)
+        .or(default_limit);
+    let mut specs = if api == EngineApi::Chat {
+        let key = build_key(&fields, card);
+        if params.max_tokens.is_some_and(|limit| limit.clamp) {
+            // Without a limit, the engine stops at the end of the context instead of rejecting.
+            max_tokens
+                .take_if(|tokens| key.estimated_tokens + *tokens as usize >= context as usize);
+        }
+        fields.insert("max_tokens", max_tokens);
+        let body = serialize(&fields);
+        vec![build_spec(api, &fields, body, key, card)]
+    } else {
+        fields.insert("max_tokens", max_tokens);
+        let prompts = parse_prompts(reader.prompt(), limits.request.max_prompts)?;
+        split_by_prompt(&fields, &prompts, card, limits.max_body_size)?
+    };
+    for (index, spec) in (0..).zip(&mut specs) {
+        spec.choices = params.choices;
+        spec.cache_salt.clone_from(&params.cache_salt);
+        spec.stop.max_tokens = max_tokens.unwrap_or(context).min(context).max(1);
+        // Choice `i` samples with `seed + i`.
+        let distinct_seed = seed.wrapping_add(index * u64::from(params.choices));
+        spec.sampling.seed = params.seed.unwrap_or(distinct_seed);
+    }
+    Ok(specs)
+}
+
+fn split_by_prompt(
+    fields: &ForwardedFields,
+    prompts: &[PromptInput],
+    card: &ModelCard,
+    max_bytes: usize,
+) -> Result<Vec<GenerateSpec>, ValidationError> {
+    let shared = serialize(fields);
+    if shared.len() * prompts.len() > max_bytes {
+        let rule = format!(
+            "needs a copy of the other fields for each prompt, which exceeds {max_bytes} bytes (--max-body-size); send fewer prompts"
+        );
+        return Err(invalid_value("prompt", rule));
+    }
+    let build = |prompt: &PromptInput| {
+        let mut key = build_key(fields, card);
+        // Token IDs are spliced in as text, because a JSON value for each is 18 times their size.
+        let json = match prompt {
+            PromptInput::Text(text) => {
+                key.push_text(text);
+                serde_json::to_vec(text)
+            }
+            PromptInput::Tokens(ids) => {
+                key.push_tokens(ids);
+                serde_json::to_vec(ids)
+            }
+        };
+        let json = json.expect("a prompt serializes");
+        let body = [b"{\"prompt\":", json.as_slice(), b",", &shared[1..]].concat();
+        build_spec(EngineApi::Completions, fields, body, key, card)
+    };
+    Ok(prompts.iter().map(build).collect())
+}
+
+/// A request whose response is one JSON document: embeddings, reranking or tokenization.
+#[derive(Debug)]
+pub(crate) struct DocumentRequest {
+    pub(crate) api: EngineApi,
+    pub(crate) model: String,
+    pub(crate) priority: Option<i32>,
+    pub(crate) cache_salt: Option<String>,
+    fields: ForwardedFields,
+}
+
+impl DocumentRequest {
+    /// Parses a request body. `model` is set if another parser has already validated the body.
+    pub(crate) fn parse(
+        api: EngineApi,
+        body: &[u8],
+        model: Option<String>,
+        limits: &Limits,
+    ) -> Result<Self, ValidationError> {
+        let budget = ValueBudget::new(limits.request.max_json_values);
+        let mut reader = FieldReader::parse(body, &budget)?;
+        let is_validated = model.is_some();
+        let priority = reader.integer("priority", MIN_PRIORITY.into(), MAX_PRIORITY.into())?;
+        let request = Self {
+            api,
+            model: model.map_or_else(|| parse_model(&mut reader), Ok)?,
+            priority: priority.map(|priority| priority as i32),
+            cache_salt: reader.bounded_string("cache_salt")?,
+            fields: ForwardedFields::take(api, &mut reader)?,
+        };
+        if !is_validated {
+            reader.finish_request()?;
+        }
+        Ok(request)
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.fields.members.values().map(heap_bytes).sum()
+    }
+
+    pub(crate) fn into_spec(self, card: &ModelCard) -> GenerateSpec {
+        let body = serialize(&self.fields);
+        if self.api.is_tokenization() {
+            // The model does not run, so there is nothing to cache or to charge.
+            return build_spec(self.api, &self.fields, body, RoutingKey::new(0), card);
+        }
+        let key = build_key(&self.fields, card);
+        GenerateSpec {
+            cache_salt: self.cache_salt,
+            ..build_spec(self.api, &self.fields, body, key, card)
+        }
+    }
+}
+
+/// Estimates the memory that the body of `spec` needs: one copy, and one in transit per choice.
+pub(crate) fn body_bytes(spec: &GenerateSpec) -> usize {
+    let bytes = spec
+        .pass_through
+        .as_ref()
+        .map_or(0, |request| request.body.len());
+    bytes * (1 + spec.choices as usize)
+}
+
+fn serialize(fields: &ForwardedFields) -> Vec<u8> {
+    serde_json::to_vec(&fields.members).expect("JSON values serialize")
+}
+
+fn build_key(fields: &ForwardedFields, card: &ModelCard) -> RoutingKey {
+    let mut key = RoutingKey::new((card.context_length as usize).saturating_sub(1));
+    key.push_value(fields.get("query"));
+    // A reranker reads the query once per document.
+    key.estimated_tokens *= fields.get("documents").as_array().map_or(1, Vec::len);
+    // Chat templates put tools and their own variables before the messages.
+    for name in [
+        "chat_template_kwargs",
+        "tools",
+        "messages",
+        "input",
+        "documents",
+    ] {
+        key.push_value(fields.get(name));
+    }
+    key
+}
+
+/// Builds a spec with one choice and no output tokens.
+fn build_spec(
+    api: EngineApi,
+    fields: &ForwardedFields,
+    body: Vec<u8>,
+    key: RoutingKey,
+    card: &ModelCard,
+) -> GenerateSpec {
+    // The engine rejects or truncates an input that exceeds the context.
+    let inputs = fields
+        .get("input")
+        .as_array()
+        .or(fields.get("documents").as_array());
+    let max_tokens = inputs.map_or(1, Vec::len) * card.context_length as usize;
+    let estimate = key.estimated_tokens.min(max_tokens);
+    let request = PassThroughRequest {
+        api,
+        body: body.into(),
+        extensions: fields.extensions.clone(),
+        estimated_prompt_tokens: estimate.try_into().unwrap_or(u32::MAX),
+        has_media: fields.has_media,
+    };
+    GenerateSpec {
+        model: card.id.clone(),
+        version: Some(ModelVersion::from_card(card)),
+        prompt: key.elements,
+        choices: 1,
+        sampling: SamplingParams::greedy(),
+        stop: StopParams {
+            max_tokens: 0,
+            min_tokens: 0,
+            token_ids: Vec::new(),
+            ignore_eos: false,
+        },
+        logprobs: None,
+        cache_salt: None,
+        adapter: None,
+        adapter_digest: None,
+        partial_outputs: Vec::new(),
+        structured_output: None,
+        pass_through: Some(Arc::new(request)),
+    }
+}

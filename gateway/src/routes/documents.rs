@@ -1,0 +1,187 @@
+//! `POST /v1/embeddings`, `POST /v1/rerank`, and other calls that return an engine's JSON document.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::Response;
+use bytes::Bytes;
+use futures::TryStreamExt;
+use hyper::Request;
+use serde_json::value::{RawValue, to_raw_value};
+use starling_ids::ModelId;
+use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::generate::{BatchPart, GenerateError, NO_DEADLINE};
+use starling_protocol::model::ModelCard;
+use starling_protocol::pass_through::{EngineApi, ProcessingMode};
+use starling_protocol::version_selection;
+
+use super::dispatch::{ReceivedRequest, resolve_model};
+use crate::BackendRequest;
+use crate::admission::AdmissionPermit;
+use crate::error::RequestError;
+use crate::generation::response::SERIALIZE_SPEEDUP;
+use crate::http::routing_headers::RoutingHeaders;
+use crate::http::{json_response, rate_limit_headers};
+use crate::metrics::Route;
+use crate::openai::validate::invalid_value;
+use crate::pass_through::request::{DocumentRequest, body_bytes};
+use crate::state::{AppState, RequestContext};
+
+pub(crate) async fn embeddings(
+    app: State<Arc<AppState>>,
+    context: Extension<RequestContext>,
+    request: Request<Body>,
+) -> Response {
+    serve(
+        &app,
+        &context,
+        Route::Embeddings,
+        EngineApi::Embeddings,
+        request,
+    )
+    .await
+}
+
+pub(crate) async fn rerank(
+    app: State<Arc<AppState>>,
+    context: Extension<RequestContext>,
+    request: Request<Body>,
+) -> Response {
+    serve(&app, &context, Route::Rerank, EngineApi::Rerank, request).await
+}
+
+async fn serve(
+    app: &AppState,
+    context: &RequestContext,
+    route: Route,
+    api: EngineApi,
+    request: Request<Body>,
+) -> Response {
+    let mut permit = app.admission.begin_request(route);
+    let arrived_at = permit.arrived_at();
+    let mut identity = None;
+    let work = async {
+        let received = ReceivedRequest::receive(app, &mut permit, request).await?;
+        identity = Some(received.caller.request_identity(None, None)?);
+        call_engine(app, context, &mut permit, received, api, None).await
+    };
+    let mut response = match app.with_timeout(arrived_at, work).await {
+        Ok(document) => json_response::ok(document, permit),
+        Err(error) => json_response::reject(&error, permit),
+    };
+    if let Some(status) = identity.and_then(|identity| app.backend.rate_limit_status(&identity)) {
+        rate_limit_headers::insert(response.headers_mut(), status);
+    }
+    response
+}
+
+/// Routes a request to an engine and returns the response. The caller enforces the timeout. For
+/// `model`, see [`DocumentRequest::parse`].
+pub(super) async fn call_engine(
+    app: &AppState,
+    context: &RequestContext,
+    permit: &mut AdmissionPermit,
+    received: ReceivedRequest,
+    api: EngineApi,
+    model: Option<String>,
+) -> Result<Bytes, RequestError> {
+    let ReceivedRequest {
+        caller,
+        mut routing,
+        body,
+        priority,
+        ..
+    } = received;
+    let limits = app.config.limits;
+    let cost = body.len();
+    let job = move || DocumentRequest::parse(api, &body, model, &limits);
+    let mut request = app.pool.run(permit.tenant(), cost, job).await??;
+    permit.release_body();
+    permit.set_memory(request.heap_bytes())?;
+    request.cache_salt = caller.cache_salt(request.cache_salt.as_deref());
+    let identity = caller.request_identity(priority, request.priority)?;
+    let name = std::mem::take(&mut request.model);
+    let model = resolve_model(app, &name, &mut routing).await?;
+    let card = select_version(app, &model, &routing, api)?;
+    let job = move || request.into_spec(&card);
+    let mut spec = app.pool.run(permit.tenant(), cost, job).await?;
+    permit.set_memory(body_bytes(&spec))?;
+    spec.adapter = routing.adapter;
+    let call = BackendRequest {
+        request: context.request_id,
+        spec,
+        part: BatchPart::default(),
+        deadline: NO_DEADLINE,
+        trace_parent: context.trace_parent.clone(),
+        baggage: context.baggage.clone(),
+        identity,
+        session: routing.session,
+        constraints: routing.constraints,
+        decision_trace: None,
+    };
+    let mut frames = app.backend.generate(call).await.map_err(|mut error| {
+        if let GenerateError::Invalid { message, .. } = &mut error {
+            *message = format!("model `{name}`: {message}");
+        }
+        error
+    })?;
+    let mut document = Vec::new();
+    while let Some(frame) = frames.try_next().await? {
+        let bytes = frame.pass_through.unwrap_or_default().document;
+        // Renaming the model makes a second copy.
+        permit.add_memory(2 * bytes.len())?;
+        document.extend_from_slice(&bytes);
+    }
+    let cost = document.len() / SERIALIZE_SPEEDUP;
+    let job = move || rename_model(document, &name);
+    let renamed = app.pool.run(permit.tenant(), cost, job).await?;
+    renamed.map_err(|_| malformed_response())
+}
+
+pub(super) fn malformed_response() -> RequestError {
+    GenerateError::Internal("the engine's response is malformed".to_owned()).into()
+}
+
+/// Picks a version whose engine accepts pass-through requests, in proportion to capacity.
+fn select_version(
+    app: &AppState,
+    model: &ModelId,
+    routing: &RoutingHeaders,
+    api: EngineApi,
+) -> Result<ModelCard, RequestError> {
+    let constraints = RoutingConstraints {
+        adapter: routing.adapter.clone(),
+        ..routing.constraints.clone()
+    };
+    let mut versions = app.backend.versions(model, &constraints);
+    if versions.is_empty() {
+        return Err(app.unserved_model_error(model.as_str()));
+    }
+    version_selection::rank(&mut versions, rand::random());
+    let mut cards = versions.into_iter().map(|served| served.card);
+    cards.find(|card| card.processing != ProcessingMode::Gateway).ok_or_else(|| {
+        let path = api.path();
+        let rule = format!("is `{model}`, which does not support {path}; serve a pooling model with --engine-url");
+        invalid_value("model", rule).into()
+    })
+}
+
+/// Replaces the engine's name for the model. All other values keep their exact bytes.
+fn rename_model(document: Vec<u8>, name: &str) -> serde_json::Result<Bytes> {
+    let name = to_raw_value(name)?;
+    // SGLang's reranking response is an array.
+    if document.starts_with(b"[") {
+        serde_json::from_slice::<&RawValue>(&document)?;
+        return Ok(document.into());
+    }
+    let mut members: BTreeMap<String, &RawValue> = serde_json::from_slice(&document)?;
+    if let Some(model) = members.get_mut("model") {
+        *model = &name;
+    }
+    let mut renamed = Vec::with_capacity(document.len() + name.get().len());
+    serde_json::to_writer(&mut renamed, &members)?;
+    Ok(renamed.into())
+}
