@@ -112,10 +112,13 @@ def test_rerank(cluster: Cluster) -> None:
 def test_engine_mode(cluster: Cluster, kind: type[Engine]) -> None:
     engine = cluster.start(kind)
     node = connect(cluster, engine, "--processing", "engine")
-    actual, expected = (client.chat("What is the capital of France?") for client in (node, engine))
+    actual = node.chat("What is the capital of France?")
+    # A cache hit changes llama.cpp's rounding, and with it the greedy output.
+    expected = engine.chat("What is the capital of France?", cache_prompt=False)
     assert actual.text == expected.text
     assert actual.usage["total_tokens"] == expected.usage["total_tokens"]
-    assert node.complete("1, 2, 3,", stop="6").text == engine.complete("1, 2, 3,", stop="6").text
+    actual = node.complete("1, 2, 3,", stop="6")
+    assert actual.text == engine.complete("1, 2, 3,", stop="6", cache_prompt=False).text
     if kind is Vllm:
         actual, expected = (
             client.complete("1, 2,", echo=True, logprobs=1) for client in (node, engine)
