@@ -194,6 +194,7 @@ def main(binary, *nextest_arguments):
         deselect = ["-k", "not real_model"] if "model" in missing else []
         status = subprocess.call([python, "-m", "pytest", "--quiet", *deselect, "python/tests"])
         status = status or subprocess.call([python, "-m", "pytest", "--quiet", *deselect, *SDK_TESTS])
+        status = status or subprocess.call([python, "-m", "pytest", "--quiet", "tests/models"])
         if status == 0 and "model" not in missing:
             markers = "not vllm and not sglang" + (" and not llama_cpp" if "llama.cpp" in missing else "")
             status = subprocess.call([python, "-m", "pytest", "--quiet", "tests/engines", "-m", markers])

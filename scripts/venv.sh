@@ -4,7 +4,8 @@ set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)
 requirements=$root/python/requirements-dev.txt
-digest=$(cksum "$requirements" "$root/python/pyproject.toml")
+test_data=$root/tests/models/requirements-data.txt
+digest=$(cksum "$requirements" "$test_data" "$root/python/pyproject.toml")
 stamp=$root/.venv/ready
 
 if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$digest" ]; then
@@ -14,6 +15,8 @@ if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$digest" ]; then
     python3 -m venv "$root/.venv" >&2
     "$root/.venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile \
         --requirement "$requirements" --editable "$root/python" >&2
+    "$root/.venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile \
+        --no-deps --requirement "$test_data" >&2
     echo "$digest" >"$stamp"
 fi
 echo "$root/.venv/bin/python"

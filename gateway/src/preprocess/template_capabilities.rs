@@ -41,7 +41,9 @@ impl TemplateCapabilities {
     /// Probes `template`, which was compiled from `source`.
     pub fn probe(template: &ChatTemplate, source: &str) -> Self {
         let arguments = json!({"probe_key": "probe value"});
-        let mut styles = iproduct!([false, true], [false, true]);
+        // Like vLLM, prefer empty content to null, unless the template serializes whole messages.
+        let reads_content = source.contains("content");
+        let mut styles = iproduct!([false, true], [reads_content, !reads_content]);
         let detected = styles.find_map(|(string_arguments, requires_content)| {
             let style = ToolCallStyle {
                 string_arguments,

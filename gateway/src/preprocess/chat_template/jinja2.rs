@@ -94,7 +94,7 @@ fn escape(value: &Value) -> String {
         .replace('\'', "&#39;")
 }
 
-/// Like [`int`], for floats.
+/// Converts a value that is not a number to 0.0 instead of failing.
 fn float(state: &State, value: Value, default: Option<Value>, kwargs: Kwargs) -> Value {
     filters::float(state, &trim_number(value), default, kwargs).unwrap_or_else(|_| 0.0.into())
 }

@@ -14,7 +14,7 @@ pub(super) struct MessageFormat {
     /// Roles whose content the template reads only from a list of parts.
     parts_only_roles: Vec<&'static str>,
     has_developer_role: bool,
-    /// The template drops or rejects instructions after the first message.
+    /// The template drops or rejects instructions unless they form one leading message.
     merges_instructions: bool,
     /// Another field from which the template reads `reasoning_content`.
     reasoning_alias: Option<&'static str>,
@@ -61,7 +61,8 @@ impl MessageFormat {
         } else {
             "system"
         };
-        format.merges_instructions = !shows(&format, &["system", role, "user"], 1)
+        format.merges_instructions = !shows(&format, &["system", role, "user"], 0)
+            || !shows(&format, &["system", role, "user"], 1)
             || !shows(&format, &["user", "assistant", role, "user"], 2);
         if let Some(alias) = format.reasoning_alias {
             let accepts = |content| render(&format, tool_call_probe(alias, content)).is_some();

@@ -71,7 +71,7 @@ fn probing_detects_capabilities() {
     assert_eq!(capabilities(CUSTOM_FORMAT).format, None);
     let call_style = Some(ToolCallStyle {
         string_arguments: false,
-        requires_content: false,
+        requires_content: true,
     });
     let expected = TemplateCapabilities {
         lists_tools: true,
