@@ -113,6 +113,7 @@ const IO_FREE: &[&str] = &[
     "cluster/src/transport/stream/window.rs",
     "cluster/src/transport/wire",
     "gateway/src/openai",
+    "gateway/src/output_constraint",
     "gateway/src/postprocess",
     "gateway/src/preprocess",
     "gateway/src/translate",

@@ -14,6 +14,7 @@ pub mod config;
 mod generation;
 mod http;
 pub mod openai;
+mod output_constraint;
 mod parser_choice;
 mod pass_through;
 pub mod postprocess;

@@ -143,6 +143,6 @@ def test_structured_output(client: openai.OpenAI) -> None:
         "type": "json_schema",
         "json_schema": {"name": "Publication", "schema": {"type": "publication"}, "strict": True},
     }
-    with pytest.raises(openai.BadRequestError, match="publication") as error:
+    with pytest.raises(openai.BadRequestError, match="`type`") as error:
         client.chat.completions.create(response_format=invalid, **request)
     assert error.value.param == "response_format.json_schema.schema"

@@ -156,18 +156,7 @@ impl CommonParams {
     pub fn generation_bytes(&self, prompt_tokens: usize) -> usize {
         /// Detokenizer and stream state.
         const CHOICE_BYTES: usize = 2 << 10;
-        let grammar_bytes = match self.constraint() {
-            None | Some(StructuredOutput::Object) => 0,
-            Some(
-                StructuredOutput::Schema(text)
-                | StructuredOutput::Regex(text)
-                | StructuredOutput::Grammar(text),
-            ) => text.len(),
-            Some(StructuredOutput::Choice(texts)) => texts
-                .iter()
-                .map(|text| size_of::<String>() + text.len())
-                .sum(),
-        };
+        let grammar_bytes = self.constraint().map_or(0, StructuredOutput::heap_bytes);
         let choices = self.choices as usize * CHOICE_BYTES;
         prompt_tokens * size_of::<TokenId>()
             + size_of_val(self.logit_bias.as_slice())

@@ -5,7 +5,10 @@
 
 use serde_json::Value;
 use starling_protocol::generate::{GenerateError, STRUCTURED_OUTPUT_PARAM};
-use starling_protocol::structured_output::StructuredOutput;
+use starling_protocol::structured_output::schema::{self, Enforcement, JsonSchema};
+use starling_protocol::structured_output::{
+    Format, StructuredOutput, StructuredOutputError, ValueSyntax,
+};
 
 use super::field_reader::{FieldReader, type_error};
 use super::json_parser::ValueBudget;
@@ -23,6 +26,24 @@ pub struct StructuredOutputParam {
     pub constraint: StructuredOutput,
     /// Dotted path of the field.
     pub field: &'static str,
+}
+
+impl StructuredOutputParam {
+    /// Fails if the constraint exceeds a size or complexity limit.
+    pub fn validated(
+        constraint: StructuredOutput,
+        field: &'static str,
+    ) -> Result<Self, ValidationError> {
+        constraint
+            .validate()
+            .map_err(|error| unenforceable(field, &error))?;
+        Ok(Self { constraint, field })
+    }
+}
+
+/// Attributes a constraint's error to a request field.
+pub fn unenforceable(field: &str, error: &StructuredOutputError) -> ValidationError {
+    invalid_value(field, format!("cannot be enforced: {error}"))
 }
 
 type ParseResult = Result<Option<StructuredOutputParam>, ValidationError>;
@@ -45,12 +66,6 @@ pub fn parse(fields: &mut FieldReader) -> ParseResult {
         let rule = format!("cannot be combined with `{}`", first.field);
         return Err(invalid_value(second.field, rule));
     }
-    if let Some(param) = requested.first()
-        && let Err(error) = param.constraint.validate()
-    {
-        let rule = format!("cannot be enforced: {error}");
-        return Err(invalid_value(param.field, rule));
-    }
     Ok(requested.pop())
 }
 
@@ -71,16 +86,16 @@ fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
             check_schema_name(&mut json_schema)?;
             // Ignored: the description is not added to the prompt.
             json_schema.string("description")?;
-            // Ignored: the schema is always enforced.
-            json_schema.boolean("strict")?;
+            let is_strict = json_schema.boolean("strict")?.unwrap_or(false);
             let schema = json_schema
                 .take("schema")
                 .ok_or_else(|| ValidationError::Missing(FIELD.to_owned()))?;
             json_schema.finish(&[])?;
-            Some(StructuredOutputParam {
-                constraint: parse_schema(schema, FIELD)?,
-                field: FIELD,
-            })
+            Some(reduce_schema(
+                &parse_schema(schema, FIELD)?,
+                is_strict,
+                FIELD,
+            )?)
         }
         _ => {
             let rule = "must be \"text\", \"json_object\" or \"json_schema\"";
@@ -89,6 +104,27 @@ fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
     };
     format.finish(&[])?;
     Ok(requested)
+}
+
+fn reduce_schema(
+    schema: &Value,
+    is_strict: bool,
+    field: &'static str,
+) -> Result<StructuredOutputParam, ValidationError> {
+    let build = |enforcement| {
+        let reduced = schema::reduce(schema, schema, enforcement)
+            .map_err(|error| unenforceable(field, &error))?;
+        let constraint = match enforcement {
+            Enforcement::Strict => StructuredOutput::Schema(reduced.to_string()),
+            _ => Format::Value(JsonSchema::new(&reduced, enforcement), ValueSyntax::Json).into(),
+        };
+        StructuredOutputParam::validated(constraint, field)
+    };
+    if is_strict {
+        build(Enforcement::Strict)
+    } else {
+        Enforcement::strongest_lenient(build)
+    }
 }
 
 fn check_schema_name(json_schema: &mut FieldReader) -> Result<(), ValidationError> {
@@ -156,7 +192,8 @@ fn parse_constraint(
         ConstraintKind::Json => fields
             .take(key)
             .map(|schema| parse_schema(schema, field))
-            .transpose()?,
+            .transpose()?
+            .map(|schema| StructuredOutput::Schema(schema.to_string())),
         ConstraintKind::Regex => fields.string(key)?.map(StructuredOutput::Regex),
         ConstraintKind::Grammar => fields.string(key)?.map(StructuredOutput::Grammar),
         ConstraintKind::Choice => {
@@ -170,18 +207,18 @@ fn parse_constraint(
             texts.transpose()?.map(StructuredOutput::Choice)
         }
     };
-    Ok(constraint.map(|constraint| StructuredOutputParam { constraint, field }))
+    constraint
+        .map(|constraint| StructuredOutputParam::validated(constraint, field))
+        .transpose()
 }
 
 /// Accepts a schema or a JSON-encoded schema. Preserves property order.
-fn parse_schema(schema: Value, field: &'static str) -> Result<StructuredOutput, ValidationError> {
+fn parse_schema(schema: Value, field: &'static str) -> Result<Value, ValidationError> {
     match schema {
-        Value::Object(_) | Value::Bool(_) => Ok(StructuredOutput::Schema(schema.to_string())),
+        Value::Object(_) | Value::Bool(_) => Ok(schema),
         Value::String(text) => match ValueBudget::new(MAX_SCHEMA_VALUES).parse_nested(field, &text)
         {
-            Ok(Some(schema @ (Value::Object(_) | Value::Bool(_)))) => {
-                Ok(StructuredOutput::Schema(schema.to_string()))
-            }
+            Ok(Some(schema @ (Value::Object(_) | Value::Bool(_)))) => Ok(schema),
             Err(_) => Err(invalid_value(
                 field,
                 format!("may contain at most {MAX_SCHEMA_VALUES} JSON values"),

@@ -1,5 +1,6 @@
 //! Parses tool definitions and `tool_choice`.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -16,10 +17,27 @@ pub struct ToolParams {
     pub definitions: Vec<Value>,
     /// The same tools, for the tool call parser.
     pub available: Arc<[Tool]>,
+    /// One entry for each of `available`.
+    pub policies: Vec<ToolPolicy>,
     /// Whether the model may make several tool calls in one message (`parallel_tool_calls`).
     pub parallel: bool,
     /// Whether the model must call a tool, and which.
     pub choice: ToolChoice,
+}
+
+/// How the calls of one tool are constrained.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ToolPolicy {
+    /// The arguments must match the whole schema.
+    pub is_strict: bool,
+    /// `tool_choice` permits the tool. Other tools stay in the prompt, to keep its prefix cached.
+    pub is_allowed: bool,
+}
+
+struct ParsedTool {
+    definition: Value,
+    tool: Tool,
+    policy: ToolPolicy,
 }
 
 /// The `tool_choice` mode. `none` is represented by an empty tool list.
@@ -40,17 +58,6 @@ impl ToolParams {
         let definitions: usize = self.definitions.iter().map(heap_bytes).sum();
         definitions + self.available.iter().map(tool_bytes).sum::<usize>()
     }
-
-    /// Returns the tools of which the model must call one: all for `required`, the named one for a
-    /// named choice, and none for `auto`.
-    pub fn forced_tools(&self) -> Vec<&Tool> {
-        let is_forced = |tool: &&Tool| match &self.choice {
-            ToolChoice::Auto => false,
-            ToolChoice::Required => true,
-            ToolChoice::Named(name) => tool.name == *name,
-        };
-        self.available.iter().filter(is_forced).collect()
-    }
 }
 
 /// Parses `tools`, `tool_choice` and `parallel_tool_calls`. With `tool_choice: none` the tools are
@@ -65,22 +72,27 @@ pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, V
     let parse_item = |(index, item)| parse_tool(&format!("tools[{index}]"), item);
     let mut tools: Vec<_> = (0..).zip(items).map(parse_item).collect::<Result<_, _>>()?;
     let parallel = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
-    let choice = parse_tool_choice(fields.take("tool_choice"), &tools)?;
+    let choice = parse_tool_choice(fields.take("tool_choice"), &mut tools)?;
     if choice.is_none() {
         tools.clear();
     }
     let choice = choice.unwrap_or(ToolChoice::Auto);
     let parallel = parallel && !matches!(choice, ToolChoice::Named(_));
-    let (definitions, available): (Vec<_>, Vec<_>) = tools.into_iter().unzip();
+    let policies = tools.iter().map(|parsed| parsed.policy).collect();
+    let (definitions, available): (Vec<_>, Vec<_>) = tools
+        .into_iter()
+        .map(|parsed| (parsed.definition, parsed.tool))
+        .unzip();
     Ok(ToolParams {
         definitions,
         available: available.into(),
+        policies,
         parallel,
         choice,
     })
 }
 
-fn parse_tool(param: &str, item: Value) -> Result<(Value, Tool), ValidationError> {
+fn parse_tool(param: &str, item: Value) -> Result<ParsedTool, ValidationError> {
     let mut fields = FieldReader::new(param, item)?;
     if fields.required("type", FieldReader::string)? != "function" {
         return Err(fields.invalid("type", "must be \"function\""));
@@ -104,60 +116,94 @@ fn parse_tool(param: &str, item: Value) -> Result<(Value, Tool), ValidationError
             return Err(type_error(&param, "an object", &other));
         }
     };
-    // `strict` is ignored. The parameter schema is enforced exactly when `tool_choice` is
-    // `required` or names a tool.
-    function.boolean("strict")?;
+    let policy = ToolPolicy {
+        is_strict: function.boolean("strict")?.unwrap_or(false),
+        is_allowed: true,
+    };
     function.finish(&[])?;
     let definition = json!({
         "type": "function",
         "function": {"name": name, "description": description, "parameters": parameters},
     });
-    Ok((definition, Tool { name, parameters }))
+    Ok(ParsedTool {
+        definition,
+        tool: Tool { name, parameters },
+        policy,
+    })
 }
 
-/// Returns `None` for `tool_choice: none`.
+/// Marks the tools that the choice allows. Returns `None` if the model may call no tool.
 fn parse_tool_choice(
     value: Option<Value>,
-    tools: &[(Value, Tool)],
+    tools: &mut [ParsedTool],
 ) -> Result<Option<ToolChoice>, ValidationError> {
-    let function_name = match value {
-        None => return Ok(Some(ToolChoice::Auto)),
-        Some(Value::String(mode)) => match mode.as_str() {
-            "none" => return Ok(None),
-            "auto" => return Ok(Some(ToolChoice::Auto)),
-            "required" => None,
-            _ => return Err(invalid_value("tool_choice", TOOL_CHOICE_RULE)),
-        },
-        Some(choice @ Value::Object(_)) => Some(parse_named_choice(choice)?),
+    let choice = match value {
+        None => ToolChoice::Auto,
+        Some(Value::String(mode)) if mode == "none" => return Ok(None),
+        Some(Value::String(mode)) => {
+            parse_mode(&mode).ok_or_else(|| invalid_value("tool_choice", TOOL_CHOICE_RULE))?
+        }
+        Some(choice @ Value::Object(_)) => parse_selection(choice, tools)?,
         Some(other) => return Err(type_error("tool_choice", "a string or an object", &other)),
     };
-    if tools.is_empty() {
+    let has_tools = tools.iter().any(|parsed| parsed.policy.is_allowed);
+    if !has_tools && choice != ToolChoice::Auto {
         return Err(invalid_value("tool_choice", "needs `tools` to choose from"));
     }
-    match function_name {
-        None => Ok(Some(ToolChoice::Required)),
-        Some(name) if tools.iter().any(|(_, tool)| tool.name == name) => {
-            Ok(Some(ToolChoice::Named(name)))
-        }
-        Some(_) => Err(invalid_value(
-            "tool_choice.function.name",
-            "must be the name of one of `tools`",
-        )),
+    Ok(has_tools.then_some(choice))
+}
+
+const TOOL_CHOICE_RULE: &str = "must be \"none\", \"auto\", \"required\", or an object whose `type` is \"function\" or \"allowed_tools\"";
+
+fn parse_mode(mode: &str) -> Option<ToolChoice> {
+    match mode {
+        "auto" => Some(ToolChoice::Auto),
+        "required" => Some(ToolChoice::Required),
+        _ => None,
     }
 }
 
-const TOOL_CHOICE_RULE: &str = "must be \"none\", \"auto\", \"required\" or a function: {\"type\": \"function\", \"function\": {\"name\": …}}";
-
-fn parse_named_choice(choice: Value) -> Result<String, ValidationError> {
+/// Parses a choice that selects one function or a list of allowed tools.
+fn parse_selection(choice: Value, tools: &mut [ParsedTool]) -> Result<ToolChoice, ValidationError> {
+    let known: HashSet<_> = tools
+        .iter()
+        .map(|parsed| parsed.tool.name.as_str())
+        .collect();
+    let mut selected = HashSet::new();
+    let mut select = |mut fields: FieldReader| {
+        let mut function = fields.required("function", FieldReader::object)?;
+        let name = function.required("name", FieldReader::bounded_string)?;
+        if !known.contains(name.as_str()) {
+            return Err(function.invalid("name", "must be the name of one of `tools`"));
+        }
+        function.finish(&[])?;
+        fields.finish(&[])?;
+        selected.insert(name.clone());
+        Ok(name)
+    };
     let mut fields = FieldReader::new("tool_choice", choice)?;
-    if fields.string("type")?.is_none_or(|kind| kind != "function") {
-        return Err(invalid_value("tool_choice", TOOL_CHOICE_RULE));
+    let choice = match fields.string("type")?.as_deref() {
+        Some("function") => ToolChoice::Named(select(fields)?),
+        Some("allowed_tools") => {
+            let mut allowed = fields.required("allowed_tools", FieldReader::object)?;
+            let mode = parse_mode(&allowed.required("mode", FieldReader::string)?)
+                .ok_or_else(|| allowed.invalid("mode", "must be \"auto\" or \"required\""))?;
+            for (index, item) in (0..).zip(allowed.required("tools", FieldReader::list)?) {
+                let mut item =
+                    FieldReader::new(&allowed.field_path(&format!("tools[{index}]")), item)?;
+                item.string("type")?;
+                select(item)?;
+            }
+            allowed.finish(&[])?;
+            fields.finish(&[])?;
+            mode
+        }
+        _ => return Err(invalid_value("tool_choice", TOOL_CHOICE_RULE)),
+    };
+    for parsed in tools {
+        parsed.policy.is_allowed = selected.contains(&parsed.tool.name);
     }
-    let mut function = fields.required("function", FieldReader::object)?;
-    fields.finish(&[])?;
-    let name = function.required("name", FieldReader::bounded_string)?;
-    function.finish(&[])?;
-    Ok(name)
+    Ok(choice)
 }
 
 #[cfg(test)]
@@ -232,7 +278,16 @@ mod tests {
                 "tools[0].function.strict",
             ),
             (with_choice(json!("always")), "tool_choice"),
-            (with_choice(json!({"type": "allowed_tools"})), "tool_choice"),
+            (
+                with_choice(json!({"type": "allowed_tools"})),
+                "tool_choice.allowed_tools",
+            ),
+            (
+                with_choice(
+                    json!({"type": "allowed_tools", "allowed_tools": {"mode": "auto", "tools": [{"function": {"name": "g"}}]}}),
+                ),
+                "tool_choice.allowed_tools.tools[0].function.name",
+            ),
             (
                 with_choice(json!({"type": "function", "function": {"name": "g"}})),
                 "tool_choice.function.name",

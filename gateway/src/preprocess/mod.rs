@@ -11,7 +11,6 @@ pub mod special_tokens;
 pub mod template_capabilities;
 mod tokenization_cache;
 pub mod tokenizer;
-pub mod tool_choice;
 
 pub use prompt_end::PromptEnd;
 use serde_json::Value as Json;

@@ -72,6 +72,11 @@ impl ParserSelection {
         }
     }
 
+    /// Returns the format in which the model is asked to write calls, even if `parsed` is `None`.
+    pub fn prompt_tool_format(&self, parsed: Option<ToolFormat>) -> ToolFormat {
+        parsed.or(self.detected_tools).unwrap_or(ToolFormat::Hermes)
+    }
+
     /// Returns the reasoning parser for a prompt, or `None` if parsing is disabled. `default` is the
     /// gateway's setting.
     pub fn reasoning_config(

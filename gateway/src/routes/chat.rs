@@ -1,7 +1,6 @@
 //! `POST /v1/chat/completions`.
 
 use starling_protocol::model::ModelCard;
-use starling_protocol::structured_output::StructuredOutput;
 
 use super::dispatch::ApiRequest;
 use super::prompt_output::{self, PromptTexts};
@@ -12,13 +11,12 @@ use crate::metrics::Route;
 use crate::openai::generate_spec::build_spec;
 use crate::openai::request::{ChatRequest, CommonParams};
 use crate::openai::response::CompletionKind;
-use crate::openai::structured_output::StructuredOutputParam;
 use crate::openai::tools::{ToolChoice, ToolParams};
-use crate::openai::validate::{ValidationError, invalid_value};
+use crate::output_constraint::{self, Framing};
 use crate::postprocess::MessageParserConfig;
 use crate::postprocess::reasoning_parser::ReasoningConfig;
 use crate::postprocess::tool_parsers::{ToolFormat, ToolParserConfig, next_call_number};
-use crate::preprocess::{Conversation, EncodeOptions, tool_choice};
+use crate::preprocess::{ChatPrompt, Conversation, EncodeOptions, PromptEnd};
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, unix_time_secs};
 
@@ -63,7 +61,7 @@ impl ApiRequest for ChatRequest {
             template_kwargs: self.template_kwargs,
             end: self.prompt_end,
         };
-        let prompt_tool_format = format.unwrap_or(ToolFormat::Hermes);
+        let prompt_tool_format = parsers.prompt_tool_format(format);
         let cost = if tokenizer.has_expensive_template() {
             usize::MAX
         } else {
@@ -72,16 +70,21 @@ impl ApiRequest for ChatRequest {
         let job =
             move || job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options);
         let prompt = app.pool.run(permit.tenant(), cost, job).await??;
-        let reasoning =
-            parsers.reasoning_config(app.config.reasoning_parser, &prompt.suffix, self.prompt_end);
-        // If a tool call is forced on a model not trained for tool calling, allow only one. It
-        // would otherwise keep emitting calls until `max_tokens`.
-        tools.parallel &= tools.choice == ToolChoice::Auto || tokenizer.supports_tools();
-        let schema_copies = format.map_or(0, ToolFormat::schema_copies) * params.choices as usize;
-        let tools_bytes = tools.heap_bytes() * (1 + schema_copies);
-        let parser_config =
-            configure_parsers(format, first_call_number, reasoning, tools, &mut params)?;
-        permit.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
+        let output = OutputFormats {
+            tool_format: prompt_tool_format,
+            parses_tools: format.is_some(),
+            supports_tools: tokenizer.supports_tools(),
+            first_call_number,
+            reasoning: parsers.reasoning_config(
+                app.config.reasoning_parser,
+                &prompt.suffix,
+                self.prompt_end,
+            ),
+            prompt_end: self.prompt_end,
+        };
+        let parser_config = output
+            .configure(app, permit, &prompt, tools, &mut params)
+            .await?;
         let mut tokens = params.prompt.chat_tokens(prompt.ids, tokenizer.added_bos());
         let available = params.max_prompt_tokens(card.context_length as usize);
         params.prompt.truncate(&mut tokens, available);
@@ -121,51 +124,54 @@ fn echoed_message(messages: &[serde_json::Value], params: &CommonParams) -> Stri
         .to_owned()
 }
 
-/// Selects the output parsers. A forced tool choice also sets a grammar in `params`.
-fn configure_parsers(
-    format: Option<ToolFormat>,
+/// How the model writes its response to one prompt.
+struct OutputFormats {
+    tool_format: ToolFormat,
+    /// False if the tool call parser is disabled.
+    parses_tools: bool,
+    /// Whether the chat template supports tools.
+    supports_tools: bool,
     first_call_number: u64,
     reasoning: Option<ReasoningConfig>,
-    tools: ToolParams,
-    params: &mut CommonParams,
-) -> Result<MessageParserConfig, ValidationError> {
-    if let Some(requested) = &params.structured_output {
-        if !tools.available.is_empty() {
-            let rule = "cannot be combined with `tools`, unless `tool_choice` is none";
-            return Err(invalid_value(requested.field, rule));
+    prompt_end: PromptEnd,
+}
+
+impl OutputFormats {
+    /// Selects the parsers, sets the matching constraint in `params`, and charges both to `permit`.
+    async fn configure(
+        self,
+        app: &AppState,
+        permit: &mut AdmissionPermit,
+        prompt: &ChatPrompt,
+        mut tools: ToolParams,
+        params: &mut CommonParams,
+    ) -> Result<MessageParserConfig, RequestError> {
+        let format = self.tool_format;
+        let allows_text = tools.choice == ToolChoice::Auto && params.structured_output.is_none();
+        // If a tool call is forced on a model not trained for tool calling, allow only one. It
+        // would otherwise keep emitting calls until `max_tokens`.
+        tools.parallel &= allows_text || self.supports_tools;
+        // A forced call is parsed even if the tool call parser is disabled.
+        let parses_tools = !tools.available.is_empty() && (self.parses_tools || !allows_text);
+        let tool_parser = parses_tools.then(|| ToolParserConfig {
+            format,
+            tools: tools.available.clone(),
+            single_call: !tools.parallel,
+            first_call_number: self.first_call_number,
+        });
+        let schema_copies = format.schema_copies() * params.choices as usize;
+        let tools_bytes = tools.heap_bytes() * (1 + schema_copies);
+        if output_constraint::is_needed(&tools, params.structured_output.as_ref()) {
+            let framing = Framing::new(self.reasoning, &prompt.suffix, self.prompt_end);
+            let content = params.structured_output.take();
+            let job = move || output_constraint::build(&tools, content.as_ref(), format, &framing);
+            let cost = permit.body_bytes();
+            params.structured_output = Some(app.pool.run(permit.tenant(), cost, job).await??);
         }
-        // Structured output applies from the first token, so there is no reasoning.
-        return Ok(MessageParserConfig::default());
+        permit.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
+        Ok(MessageParserConfig {
+            reasoning: self.reasoning,
+            tools: tool_parser,
+        })
     }
-    let Some(mut format) = format.filter(|_| !tools.available.is_empty()) else {
-        return Ok(MessageParserConfig {
-            reasoning,
-            tools: None,
-        });
-    };
-    let forced = tools.forced_tools();
-    if !forced.is_empty() {
-        let starts_in_reasoning = reasoning.is_some_and(|config| config.starts_in_reasoning);
-        let (grammar, output_format) =
-            tool_choice::build_grammar(format, &forced, tools.parallel, starts_in_reasoning);
-        let constraint = StructuredOutput::Grammar(grammar);
-        constraint
-            .validate()
-            .map_err(|error| invalid_value("tool_choice", format!("cannot be forced: {error}")))?;
-        params.structured_output = Some(StructuredOutputParam {
-            constraint,
-            field: "tool_choice",
-        });
-        format = output_format;
-    }
-    let tools = ToolParserConfig {
-        format,
-        tools: tools.available,
-        single_call: !tools.parallel,
-        first_call_number,
-    };
-    Ok(MessageParserConfig {
-        reasoning,
-        tools: Some(tools),
-    })
 }

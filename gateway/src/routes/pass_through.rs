@@ -27,10 +27,15 @@ pub(super) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bo
                 Media | Model { .. } | NoTemplate | NoTokenizer | UnsupportedToolFormat
             )
         }
-        // The worker rejected a constraint, and the client's field is one that every engine has.
+        // The worker rejected a constraint, and the client's field is one that every engine has, or
+        // a Lark grammar, which only vLLM's chat endpoint can apply after reasoning.
         RequestError::Generate(GenerateError::Invalid {
             param: Some(param), ..
-        }) => param.starts_with("response_format") || param.starts_with("tool"),
+        }) => {
+            param.starts_with("response_format")
+                || param.starts_with("tool")
+                || param.ends_with("grammar")
+        }
         _ => false,
     }
 }

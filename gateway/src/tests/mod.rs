@@ -15,6 +15,7 @@ mod metrics;
 mod model_families;
 mod model_versions;
 mod openapi;
+mod output_constraints;
 mod request_body;
 mod responses;
 mod routing_headers;

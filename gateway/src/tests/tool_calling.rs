@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use starling_protocol::sampling::FinishReason;
-use starling_protocol::structured_output::StructuredOutput;
 
 use super::harness::{TestGateway, TestResponse};
 use crate::fixtures::cluster::{MockCluster, MockResponse};
@@ -317,55 +316,6 @@ async fn tool_call_renders_back_to_the_generated_tokens() {
         prompts[1]
             .windows(10)
             .any(|ids| ids.iter().copied().eq("<|im_end|>".bytes().map(byte_token)))
-    );
-}
-
-#[tokio::test]
-async fn forced_tool_choice_sends_a_grammar() {
-    let cluster = cluster_with_output(
-        "<tool_call>\n{\"name\": \"weather\", \"arguments\": {\"city\": \"x\"}}\n</tool_call>",
-        FinishReason::Stop,
-    );
-    let gateway = TestGateway::new(&cluster);
-    for choice in [
-        json!("required"),
-        json!({"type": "function", "function": {"name": "weather"}}),
-    ] {
-        let (message, finish) = chat_in_both_modes(
-            &gateway,
-            json!({"tools": weather_tools(), "tool_choice": choice}),
-        )
-        .await;
-        assert_eq!(
-            (message["tool_calls"].as_array().map(Vec::len), finish),
-            (Some(1), json!("tool_calls"))
-        );
-    }
-    let constraints: Vec<_> = cluster
-        .calls()
-        .into_iter()
-        .map(|call| call.spec.structured_output.expect("a grammar"))
-        .collect();
-    let StructuredOutput::Grammar(grammar) = &constraints[0] else {
-        panic!("{:?}", constraints[0])
-    };
-    assert!(
-        grammar.starts_with("start: call (\"\\n\" call)*\ncall: call_0\ncall_0: \"<tool_call>\\n{"),
-        "{grammar}"
-    );
-    assert!(
-        grammar.contains("\narguments_0: %json {\"type\":\"object\",\"properties\""),
-        "{grammar}"
-    );
-    assert!(
-        matches!(&constraints[2], StructuredOutput::Grammar(single) if single.starts_with("start: call\n")),
-        "{:?}",
-        constraints[2]
-    );
-    let body = json!({"tools": weather_tools(), "response_format": {"type": "json_object"}});
-    assert_eq!(
-        gateway.chat(body).await.error_param().as_deref(),
-        Some("response_format")
     );
 }
 

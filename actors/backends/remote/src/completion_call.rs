@@ -3,12 +3,15 @@
 //!
 //! Unless canceled, the task always sends a final chunk. [`super::watchdog`] enforces the timeouts.
 
+mod structural_tag;
+
 use std::time::Duration;
 
 use reqwest::Response;
 use serde_json::Value;
 use starling_engine::SequenceError;
 use starling_metrics::Metric;
+use starling_protocol::structured_output::StructuredOutput;
 use tokio::time::timeout;
 
 use crate::http::{HttpError, read_body};
@@ -35,17 +38,24 @@ pub(crate) async fn run(
     if let Some(rank) = context.options.rank {
         pin_rank(context.protocol, &mut request.http_request, rank.index);
     }
-    let HttpRequest { path, body } = &request.http_request;
-    let client_fields = request.pass_through.as_ref().map(|request| &*request.body);
-    let mut response = context.client.post_merged(path, body, client_fields).await;
-    let result = match &mut response {
-        Ok(response) => stream_response(context, response, request, sender).await,
-        Err(error) => Err(error.clone()),
+    let attempt = if let Some(sequence) = request.constrained.take()
+        && let Some(StructuredOutput::Tag(tag)) = sequence.structured_output.clone()
+    {
+        Box::pin(structural_tag::run(
+            context,
+            &mut request,
+            &sequence,
+            *tag,
+            sender,
+        ))
+        .await
+    } else {
+        Ok(send(context, &mut request, sender).await)
     };
-    let final_chunk = result.unwrap_or_else(|error| {
-        context.health_check_trigger.notify_one();
-        unavailable(context.describe_error(error))
-    });
+    let (final_chunk, response) = match attempt {
+        Ok(attempt) => (attempt.final_chunk, attempt.response),
+        Err(error) => (ResponseChunk::error(error), None),
+    };
     let outcome = match &final_chunk.end {
         Some(StreamEnd::Error(SequenceError::Unavailable(_))) => "gone",
         Some(StreamEnd::Error(SequenceError::Busy(_))) => "busy",
@@ -56,7 +66,35 @@ pub(crate) async fn run(
         .increment(1);
     let has_failed = matches!(final_chunk.end, Some(StreamEnd::Error(_)));
     sender.send(IoEvent::Chunk(id, final_chunk)).await;
-    response.ok().filter(|_| !has_failed)
+    response.filter(|_| !has_failed)
+}
+
+/// The outcome of one HTTP request.
+struct Attempt {
+    final_chunk: ResponseChunk,
+    response: Option<Response>,
+    /// Whether tokens have been forwarded to the engine.
+    has_output: bool,
+}
+
+async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSender) -> Attempt {
+    let HttpRequest { path, body } = &request.http_request;
+    let client_fields = request.pass_through.as_ref().map(|request| &*request.body);
+    let mut response = context.client.post_merged(path, body, client_fields).await;
+    let mut has_output = false;
+    let result = match &mut response {
+        Ok(response) => stream_response(context, response, request, sender, &mut has_output).await,
+        Err(error) => Err(error.clone()),
+    };
+    let final_chunk = result.unwrap_or_else(|error| {
+        context.health_check_trigger.notify_one();
+        unavailable(context.describe_error(error))
+    });
+    Attempt {
+        final_chunk,
+        response: response.ok(),
+        has_output,
+    }
 }
 
 fn unavailable(reason: impl Into<String>) -> ResponseChunk {
@@ -67,8 +105,9 @@ fn unavailable(reason: impl Into<String>) -> ResponseChunk {
 async fn stream_response(
     context: &TaskContext,
     response: &mut Response,
-    mut request: IoRequest,
+    request: &mut IoRequest,
     sender: &EventSender,
+    has_output: &mut bool,
 ) -> Result<ResponseChunk, HttpError> {
     if request.has_adapter && response.status() == 404 {
         // Try another worker without counting a failure against this one.
@@ -110,6 +149,7 @@ async fn stream_response(
             if chunk.end.is_some() {
                 return Ok(chunk);
             }
+            *has_output |= !chunk.tokens.is_empty();
             sender.send(IoEvent::Chunk(request.id, chunk)).await;
         }
     }

@@ -105,6 +105,7 @@ impl RemoteEngine {
             expected: model.expected.clone(),
             checkpoint: model.source.clone(),
             health_check_trigger: Notify::new(),
+            defers_grammar: None.into(),
         };
         Self {
             protocol: options.protocol,
@@ -292,6 +293,7 @@ impl RemoteEngine {
                 )?,
                 parser: Box::<StreamParser>::default(),
                 pass_through: Some(payload.clone()),
+                constrained: None,
             };
             let io = self.io.as_ref().ok();
             return Ok(io.and_then(|io| io.try_submit(request, None)));
@@ -299,13 +301,11 @@ impl RemoteEngine {
         let native = self
             .native
             .take_call(request, || estimate_queue_delay(&self.running));
-        let mut request = IoRequest {
-            id: request.id,
-            has_adapter: request.adapter.is_some(),
-            http_request: protocol::build_request(self.protocol, request, &context)?,
-            parser: protocol::response_parser(self.protocol, request, &self.codec),
-            pass_through: None,
-        };
+        let mut request = IoRequest::new(
+            request,
+            protocol::build_request(self.protocol, request, &context)?,
+            protocol::response_parser(self.protocol, request, &self.codec),
+        );
         if let Some(params) = self.connector_params.get(&request.id) {
             request.http_request.body["kv_transfer_params"] = params.kv_transfer_params.clone();
         }
@@ -540,6 +540,7 @@ impl Engine for RemoteEngine {
         }
         if let Some(structured_output) = &request.structured_output {
             structured_output.validate()?;
+            protocol::structured_output::request_field(self.protocol, structured_output)?;
             if request.resumed_tokens > 0 {
                 // The server would restart the grammar in the middle of the output.
                 return Err(SubmitError::StructuredOutput(format!(

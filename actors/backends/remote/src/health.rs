@@ -85,8 +85,9 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                     tracing::warn!(engine = %context.protocol, url = %context.options.url, reason, "remote engine is unavailable");
                 }
                 gauge.set(0.0);
-                // A restarted server reads its adapters again.
+                // A restarted server reads its adapters again, and may have other flags.
                 adapters = AdapterTracker::default();
+                *context.defers_grammar.lock() = None;
                 failures = 0;
                 checks_while_down = checks_while_down.wrapping_add(1);
                 let reason = context.describe_error(reason);

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use starling_engine::{SequenceId, Waker};
+use parking_lot::Mutex;
+use starling_engine::{SequenceId, SequenceRequest, Waker};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
 use starling_protocol::model::LoraAdapters;
@@ -50,6 +51,27 @@ pub(crate) struct IoRequest {
     pub(crate) parser: Box<dyn ResponseParser>,
     /// Holds the client's fields, which are sent along with those of `http_request`.
     pub(crate) pass_through: Option<Arc<PassThroughRequest>>,
+    /// The sequence, if it has a structured output constraint and may have to be resent.
+    pub(crate) constrained: Option<Box<SequenceRequest>>,
+}
+
+impl IoRequest {
+    /// Creates a request to the server's token endpoint.
+    pub(crate) fn new(
+        sequence: &SequenceRequest,
+        http_request: HttpRequest,
+        parser: Box<dyn ResponseParser>,
+    ) -> Self {
+        let is_constrained = sequence.structured_output.is_some();
+        Self {
+            id: sequence.id,
+            has_adapter: sequence.adapter.is_some(),
+            http_request,
+            parser,
+            pass_through: None,
+            constrained: is_constrained.then(|| Box::new(sequence.clone())),
+        }
+    }
 }
 
 pub(crate) struct TaskContext {
@@ -64,6 +86,8 @@ pub(crate) struct TaskContext {
     pub(crate) checkpoint: CheckpointSource,
     /// Requests an immediate health check after a transport error.
     pub(crate) health_check_trigger: Notify,
+    /// Whether the server applies grammars only after the reasoning; `None` until probed.
+    pub(crate) defers_grammar: Mutex<Option<bool>>,
 }
 
 impl TaskContext {

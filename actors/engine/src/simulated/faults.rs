@@ -202,13 +202,17 @@ impl Engine for FaultyEngine {
         open_tiers tier_inventory tier_stats tier_reader close
     }
 
-    fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
+    fn submit(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
         if self.switch.current() == InjectedFault::Reject {
             let waiting = self.inner.load().waiting as usize;
             return Err(SubmitError::QueueFull {
                 waiting,
                 limit: waiting,
             });
+        }
+        if matches!(self.switch.current(), InjectedFault::FixedOutput(_)) {
+            // A grammar could end the sequence before the fixed output is complete.
+            request.structured_output = None;
         }
         self.inner.submit(request)
     }

@@ -3,27 +3,21 @@
 use std::fmt::Write;
 
 use llguidance::api::TopLevelGrammar;
-use serde_json::{Value, json};
+use starling_protocol::structured_output::schema::{Enforcement, JsonSchema};
 use starling_protocol::structured_output::{StructuredOutput, StructuredOutputError};
 
-/// Whitespace allowed between JSON tokens: one space, or a newline with indentation. Without a
-/// limit, models sometimes generate endless whitespace.
-const JSON_WHITESPACE: &str = r"\x20|\r?\n[\x20\t]{0,20}";
-
-/// Schema key for llguidance options.
-const OPTIONS_KEY: &str = "x-guidance";
+use super::ebnf::{self, Dialect};
 
 pub(super) fn from_constraint(
     constraint: &StructuredOutput,
 ) -> Result<TopLevelGrammar, StructuredOutputError> {
     Ok(match constraint {
-        StructuredOutput::Schema(text) => {
-            let schema = serde_json::from_str(text).map_err(|error| {
-                StructuredOutputError::Invalid(format!("schema is not valid JSON: {error}"))
-            })?;
-            from_schema(schema)?
-        }
-        StructuredOutput::Object => from_schema(json!({"type": "object"}))?,
+        StructuredOutput::Schema(text) => from_schema(text)?,
+        StructuredOutput::Object => from_schema(r#"{"type":"object"}"#)?,
+        StructuredOutput::Tag(tag) => match tag.as_json() {
+            Some(schema) => TopLevelGrammar::from_json_schema(ebnf::llguidance_schema(schema)?),
+            None => TopLevelGrammar::from_lark(ebnf::lower(&tag.full_format(), Dialect::Lark)?),
+        },
         StructuredOutput::Regex(pattern) => TopLevelGrammar::from_regex(pattern),
         StructuredOutput::Choice(choices) => {
             let choices: Vec<String> = choices.iter().map(|text| escape_regex(text)).collect();
@@ -33,20 +27,12 @@ pub(super) fn from_constraint(
     })
 }
 
-fn from_schema(mut schema: Value) -> Result<TopLevelGrammar, StructuredOutputError> {
-    let invalid = |reason: &str| StructuredOutputError::Invalid(reason.to_owned());
-    match &mut schema {
-        Value::Object(fields) => {
-            fields
-                .entry(OPTIONS_KEY)
-                .or_insert_with(|| json!({"whitespace_pattern": JSON_WHITESPACE}));
-        }
-        // Boolean schemas accept every value or none.
-        Value::Bool(true) => schema = json!({OPTIONS_KEY: {"whitespace_pattern": JSON_WHITESPACE}}),
-        Value::Bool(false) => return Err(invalid("the schema `false` allows nothing")),
-        _ => return Err(invalid("schema must be a JSON object")),
-    }
-    Ok(TopLevelGrammar::from_json_schema(schema))
+fn from_schema(text: &str) -> Result<TopLevelGrammar, StructuredOutputError> {
+    let schema = JsonSchema {
+        text: text.to_owned(),
+        enforcement: Enforcement::Strict,
+    };
+    ebnf::llguidance_schema(&schema).map(TopLevelGrammar::from_json_schema)
 }
 
 fn escape_regex(text: &str) -> String {

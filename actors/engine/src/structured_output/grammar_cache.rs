@@ -53,6 +53,8 @@ pub struct GrammarCache {
     eos_ids: Vec<TokenId>,
     vocab_size: usize,
     factory: OnceLock<Result<ParserFactory, StructuredOutputError>>,
+    /// Matches special tokens by their text, for the markers of structural tags.
+    marker_factory: OnceLock<Result<ParserFactory, StructuredOutputError>>,
     compile_lock: Mutex<()>,
     /// Threads holding or waiting for `compile_lock`.
     waiting: AtomicUsize,
@@ -90,6 +92,7 @@ impl GrammarCache {
             eos_ids: card.eos_ids.clone(),
             vocab_size: card.vocab_size as usize,
             factory: OnceLock::new(),
+            marker_factory: OnceLock::new(),
             compile_lock: Mutex::default(),
             waiting: AtomicUsize::new(0),
             entries: Mutex::default(),
@@ -130,7 +133,7 @@ impl GrammarCache {
         if let Some(cached) = self.lookup(constraint) {
             return Ok(cached);
         }
-        let compiled = Arc::new(run_on_large_stack(|| self.compile(constraint))?);
+        let compiled = Arc::new(run_on_large_stack(|| self.compile_or_relax(constraint))?);
         let mut entries = self.entries.lock();
         entries.push((constraint.clone(), compiled.clone()));
         let mut source_bytes: usize = entries.iter().map(|(source, _)| source.size_bytes()).sum();
@@ -150,11 +153,36 @@ impl GrammarCache {
         entries.last().map(|(_, compiled)| compiled.clone())
     }
 
+    /// Relaxes non-strict schemas until the constraint compiles.
+    fn compile_or_relax(
+        &self,
+        constraint: &StructuredOutput,
+    ) -> Result<CompiledGrammar, StructuredOutputError> {
+        let mut constraint = constraint.clone();
+        loop {
+            match (self.compile(&constraint), &mut constraint) {
+                (Err(error), StructuredOutput::Tag(tag)) => {
+                    if !tag.relax() {
+                        return Err(without_source(&error));
+                    }
+                }
+                (result, _) => return result,
+            }
+        }
+    }
+
     fn compile(
         &self,
         constraint: &StructuredOutput,
     ) -> Result<CompiledGrammar, StructuredOutputError> {
-        let factory = self.factory.get_or_init(|| self.build_factory());
+        let has_markers =
+            matches!(constraint, StructuredOutput::Tag(tag) if tag.as_json().is_none());
+        let factory = if has_markers {
+            &self.marker_factory
+        } else {
+            &self.factory
+        };
+        let factory = factory.get_or_init(|| self.build_factory(has_markers));
         let factory = factory.as_ref().map_err(Clone::clone)?;
         let parser = factory
             .create_parser(grammar::from_constraint(constraint)?)
@@ -176,12 +204,21 @@ impl GrammarCache {
         })
     }
 
-    fn build_factory(&self) -> Result<ParserFactory, StructuredOutputError> {
+    fn build_factory(
+        &self,
+        special_tokens_as_text: bool,
+    ) -> Result<ParserFactory, StructuredOutputError> {
         let build = || {
             let tokenizer = serde_json::from_str(&self.tokenizer_json)?;
             let mut token_bytes = token_bytes_from_tokenizer_json(&tokenizer)?;
             // Some models pad the vocabulary beyond the tokenizer's size.
             token_bytes.resize(self.vocab_size, Vec::new());
+            for (id, bytes) in (0..).zip(&mut token_bytes) {
+                let is_special = matches!(bytes[..], [TokTrie::SPECIAL_TOKEN_MARKER, _, ..]);
+                if special_tokens_as_text && is_special && !self.eos_ids.contains(&id) {
+                    bytes.remove(0);
+                }
+            }
             let primary_eos = self.eos_ids.first().copied().unwrap_or_default();
             let info = TokRxInfo::new(token_bytes.len() as u32, primary_eos);
             let mut trie = TokTrie::from(&info, &token_bytes);
@@ -242,6 +279,21 @@ fn run_on_large_stack<T: Send>(
             .join()
             .map_err(|_| StructuredOutputError::Invalid("grammar compiler panicked".to_owned()))?
     })
+}
+
+/// Removes the position and the numbered source lines from an error in a generated grammar.
+fn without_source(error: &StructuredOutputError) -> StructuredOutputError {
+    let message = error.to_string();
+    let positioned = message
+        .strip_prefix("at ")
+        .and_then(|rest| rest.split_once("): "));
+    let message = positioned.map_or(message.as_str(), |(_, rest)| rest);
+    let is_source = |line: &str| line.trim_start().starts_with(|c: char| c.is_ascii_digit());
+    let lines: Vec<_> = message
+        .lines()
+        .take_while(|line| !is_source(line))
+        .collect();
+    StructuredOutputError::Invalid(lines.join("\n"))
 }
 
 /// Strips debug details from an llguidance error and truncates it to 300 characters.

@@ -3,7 +3,10 @@
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 use starling_ids::TokenId;
-use starling_protocol::structured_output::{MAX_CONSTRAINT_BYTES, StructuredOutput};
+use starling_protocol::structured_output::schema::{Enforcement, JsonSchema};
+use starling_protocol::structured_output::{
+    Format, MAX_CONSTRAINT_BYTES, StructuredOutput, ValueSyntax,
+};
 
 use super::*;
 use crate::model::LoadedModel;
@@ -195,6 +198,57 @@ fn invalid_constraints_are_rejected_with_reason() {
         );
     }
     assert_eq!(num_entries(&grammars), 0, "invalid grammars are not cached");
+}
+
+#[test]
+fn tag_marker_matches_a_special_token() {
+    let grammars = grammar_cache();
+    let tag = Format::sequence([Format::until("<|im_start|>"), Format::literal("b")]).into();
+    let output = [tokens("a"), vec![256], tokens("b")].concat();
+    let matcher = grammars
+        .create_matcher(&tag, &output)
+        .expect("prefix matches");
+    assert!(matcher.allows(EOS));
+    assert!(!allowed(&grammars, &tag, "a").contains(&EOS));
+}
+
+#[test]
+fn tag_error_omits_the_generated_grammar() {
+    let schema = JsonSchema::new(&json!({"type": "wat"}), Enforcement::Strict);
+    let tag = Format::sequence([
+        Format::literal("<call>"),
+        Format::Value(schema, ValueSyntax::Json),
+    ]);
+    let error = grammar_cache()
+        .precompile(&tag.into())
+        .expect_err("rejected")
+        .to_string();
+    assert!(
+        error.contains("wat") && !error.contains(['%', '|']),
+        "{error}"
+    );
+}
+
+#[test]
+fn lowered_number_range_is_exact() {
+    let grammars = grammar_cache();
+    for (low, high) in [(-121, -9), (-1, 0), (0, 1), (7, 110), (-10, 99)] {
+        let range = json!({"type": "number", "exclusiveMinimum": low, "maximum": high});
+        let value = Format::Value(
+            JsonSchema::new(&range, Enforcement::Strict),
+            ValueSyntax::Gemma,
+        );
+        let tag = Format::sequence([value, Format::literal(";")]).into();
+        for halves in 2 * low - 4..2 * high + 4 {
+            let text = format!("{};", f64::from(halves) / 2.0);
+            let is_accepted = grammars.create_matcher(&tag, &tokens(&text)).is_ok();
+            assert_eq!(
+                is_accepted,
+                2 * low < halves && halves <= 2 * high,
+                "{text} in {range}"
+            );
+        }
+    }
 }
 
 fn num_entries(grammars: &GrammarCache) -> usize {

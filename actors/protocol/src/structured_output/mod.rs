@@ -2,8 +2,11 @@
 //! compilation.
 
 pub(crate) mod regex_limits;
+pub mod schema;
+mod structural_tag;
 
 use serde::{Deserialize, Serialize};
+pub use structural_tag::{Format, ReasoningBlock, StructuralTag, ValueSyntax};
 use thiserror::Error;
 
 /// Maximum total size of a constraint's text.
@@ -24,6 +27,8 @@ pub enum StructuredOutput {
     Choice(Vec<String>),
     /// Text matching this Lark grammar. `%json {…}` in a rule embeds a JSON Schema.
     Grammar(String),
+    /// A combination of reasoning, tool calls and content, or a schema that is not strict.
+    Tag(Box<StructuralTag>),
 }
 
 /// Why a structured output constraint was rejected.
@@ -43,6 +48,21 @@ pub enum StructuredOutputError {
         /// Maximum queue length.
         limit: usize,
     },
+}
+
+impl StructuredOutputError {
+    /// Returns the error for schemas that expand beyond the size limit.
+    pub fn too_large() -> Self {
+        Self::Invalid(format!(
+            "the constraint exceeds the limit of {MAX_CONSTRAINT_BYTES} bytes; use fewer or smaller schemas"
+        ))
+    }
+}
+
+impl From<Format> for StructuredOutput {
+    fn from(format: Format) -> Self {
+        Self::Tag(Box::new(format.into()))
+    }
 }
 
 impl StructuredOutput {
@@ -66,6 +86,12 @@ impl StructuredOutput {
             Self::Schema(text) | Self::Regex(text) => regex_limits::check(text, false),
             Self::Grammar(text) => regex_limits::check(text, true),
             Self::Choice(_) | Self::Object => Ok(()),
+            Self::Tag(tag) => {
+                let mut texts = String::new();
+                tag.format
+                    .for_each_text(&mut |text| texts.extend([text, "\n"]));
+                regex_limits::check(&texts, true)
+            }
         }
     }
 
@@ -76,6 +102,20 @@ impl StructuredOutput {
             // The extra byte makes empty choices count toward the limit.
             Self::Choice(texts) => texts.iter().map(|text| text.len() + 1).sum(),
             Self::Object => 0,
+            Self::Tag(tag) => tag.format.size_bytes(),
         }
+    }
+
+    /// Estimates the heap memory held.
+    pub fn heap_bytes(&self) -> usize {
+        let mut bytes = self.size_bytes();
+        match self {
+            Self::Choice(texts) => bytes += size_of_val(texts.as_slice()),
+            Self::Tag(tag) => tag
+                .format
+                .for_each_text(&mut |_| bytes += size_of::<Format>()),
+            _ => {}
+        }
+        bytes
     }
 }

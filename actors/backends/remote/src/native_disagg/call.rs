@@ -180,13 +180,8 @@ impl NativeCall {
                 .take()
                 .and_then(|ticket| self.attach_ticket(ticket, &mut http_request));
             let epoch = self.begin_request(context, &mut http_request, deadline);
-            let request = IoRequest {
-                id,
-                has_adapter: self.sequence.adapter.is_some(),
-                http_request,
-                parser: response_parser(context.protocol, &self.sequence, &context.codec),
-                pass_through: None,
-            };
+            let parser = response_parser(context.protocol, &self.sequence, &context.codec);
+            let request = IoRequest::new(&self.sequence, http_request, parser);
             let (events, chunks) = mpsc::channel(1);
             let mut response = ChunkStream {
                 chunks,

@@ -13,7 +13,7 @@ mod kind;
 mod llama_cpp;
 mod openai;
 mod sglang;
-mod structured_output;
+pub(crate) mod structured_output;
 mod trtllm;
 pub(crate) mod types;
 mod vllm;
@@ -62,11 +62,6 @@ pub(crate) fn unsupported_param(
     let sampling = &request.sampling;
     let stop = &request.stop;
     let salted = request.hash_seed != seed;
-    if let Some(constraint) = &request.structured_output
-        && structured_output::request_field(protocol, constraint).is_none()
-    {
-        return Some("structured_output");
-    }
     let params: &[(bool, &'static str)] = match protocol {
         EngineProtocol::Vllm | EngineProtocol::Sglang => &[],
         _ if sampling.prompt_logprobs.is_some() => &[(true, "prompt_logprobs")],
@@ -118,15 +113,9 @@ pub(crate) fn build_request(
         EngineProtocol::LlamaCpp => llama_cpp::build_request(request, context),
         EngineProtocol::OpenAi => openai::build_request(request, context)?,
     };
-    if let Some(constraint) = &request.structured_output
-        && let Some((field, value)) = structured_output::request_field(protocol, constraint)
-    {
-        let params = if protocol == EngineProtocol::Sglang {
-            &mut http_request.body["sampling_params"]
-        } else {
-            &mut http_request.body
-        };
-        params[field] = value;
+    if let Some(constraint) = &request.structured_output {
+        structured_output::insert(protocol, constraint, &mut http_request.body)
+            .map_err(|error| error.to_string())?;
     }
     for (name, value) in request.sampling.extra.values(forwarded_params(protocol)) {
         http_request.body[name] = value;

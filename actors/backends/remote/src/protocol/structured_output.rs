@@ -3,69 +3,118 @@
 //! Whitespace handling and regex and grammar syntax depend on the server's grammar backend. vLLM
 //! before 0.11 ignores `structured_outputs`.
 
-use std::fmt::Write;
-
 use itertools::Itertools;
 use serde_json::{Value, json};
-use starling_protocol::structured_output::StructuredOutput;
+use starling_engine::SubmitError;
+use starling_engine::structured_output::ebnf::{self, Dialect};
+use starling_engine::structured_output::xgrammar;
+use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
+use starling_protocol::structured_output::{Format, StructuralTag, StructuredOutput};
 
 use super::EngineProtocol;
 
-/// Returns the field name and value, or `None` if the protocol does not support the constraint.
-pub(super) fn request_field(
+const ANY_OBJECT: &str = r#"{"type":"object"}"#;
+
+/// The name and value of a request field.
+type Field = (&'static str, Value);
+
+/// Sets or replaces the constraint in a request body.
+pub(crate) fn insert(
     protocol: EngineProtocol,
     constraint: &StructuredOutput,
-) -> Option<(&'static str, Value)> {
+    body: &mut Value,
+) -> Result<(), SubmitError> {
+    let (name, value) = request_field(protocol, constraint)?;
     match protocol {
-        EngineProtocol::Vllm => Some(("structured_outputs", vllm_value(constraint)?)),
-        EngineProtocol::Sglang => Some(match constraint {
-            // SGLang takes the schema as a string.
-            StructuredOutput::Schema(text) => ("json_schema", json!(text)),
-            StructuredOutput::Object => ("json_schema", json!(ANY_OBJECT)),
-            StructuredOutput::Regex(expression) => ("regex", json!(expression)),
-            StructuredOutput::Choice(choices) => ("regex", json!(choice_regex(choices))),
-            StructuredOutput::Grammar(_) => return None,
-        }),
-        EngineProtocol::Trtllm => Some(("response_format", trtllm_value(constraint)?)),
-        EngineProtocol::LlamaCpp => Some(match constraint {
-            StructuredOutput::Schema(text) => ("json_schema", serde_json::from_str(text).ok()?),
-            StructuredOutput::Object => ("json_schema", serde_json::from_str(ANY_OBJECT).ok()?),
-            StructuredOutput::Choice(choices) => {
-                let rule = choices.iter().map(|text| quote_gbnf(text)).join(" | ");
-                ("grammar", json!(format!("root ::= {rule}")))
-            }
-            StructuredOutput::Regex(_) | StructuredOutput::Grammar(_) => return None,
-        }),
-        EngineProtocol::OpenAi => None,
+        EngineProtocol::Sglang => body["sampling_params"][name] = value,
+        _ => body[name] = value,
+    }
+    Ok(())
+}
+
+/// Fails if the protocol cannot express the constraint.
+pub(crate) fn request_field(
+    protocol: EngineProtocol,
+    constraint: &StructuredOutput,
+) -> Result<Field, SubmitError> {
+    use EngineProtocol::{LlamaCpp, Sglang, Trtllm, Vllm};
+    use StructuredOutput::{Choice, Grammar, Object, Regex, Schema, Tag};
+    Ok(match (constraint, protocol) {
+        (Schema(text), _) => schema_field(protocol, text)?,
+        (Object, Vllm) => ("structured_outputs", json!({"json_object": true})),
+        (Object, Trtllm) => ("response_format", json!({"type": "json_object"})),
+        (Object, _) => schema_field(protocol, ANY_OBJECT)?,
+        (Regex(pattern), Vllm) => ("structured_outputs", json!({"regex": pattern})),
+        (Regex(pattern), Sglang) => ("regex", json!(pattern)),
+        (Regex(pattern), Trtllm) => (
+            "response_format",
+            json!({"type": "regex", "regex": pattern}),
+        ),
+        (Regex(pattern), LlamaCpp) => gbnf_field(&Format::Regex(pattern.clone()))?,
+        (Choice(choices), Vllm) => ("structured_outputs", json!({"choice": choices})),
+        (Choice(choices), LlamaCpp) => gbnf_field(&Format::one_of(
+            choices.iter().map(Format::literal).collect(),
+        ))?,
+        (Choice(choices), _) => request_field(protocol, &Regex(choice_regex(choices)))?,
+        (Grammar(text), Vllm) => ("structured_outputs", json!({"grammar": text})),
+        (Tag(tag), _) => tag_field(protocol, tag)?,
+        (Regex(_) | Grammar(_), _) => return Err(unsupported(protocol)),
+    })
+}
+
+fn unsupported(protocol: EngineProtocol) -> SubmitError {
+    SubmitError::Unsupported {
+        param: STRUCTURED_OUTPUT_PARAM,
+        engine: protocol.label(),
     }
 }
 
-const ANY_OBJECT: &str = r#"{"type":"object"}"#;
-
-fn vllm_value(constraint: &StructuredOutput) -> Option<Value> {
-    Some(match constraint {
-        StructuredOutput::Schema(text) => {
-            json!({"json": serde_json::from_str::<Value>(text).ok()?})
-        }
-        StructuredOutput::Object => json!({"json_object": true}),
-        StructuredOutput::Regex(expression) => json!({"regex": expression}),
-        StructuredOutput::Choice(choices) => json!({"choice": choices}),
-        StructuredOutput::Grammar(text) => json!({"grammar": text}),
+fn schema_field(protocol: EngineProtocol, text: &str) -> Result<Field, SubmitError> {
+    let schema = || serde_json::from_str::<Value>(text).map_err(|_| unsupported(protocol));
+    Ok(match protocol {
+        EngineProtocol::Vllm => ("structured_outputs", json!({"json": schema()?})),
+        // SGLang takes the schema as a string.
+        EngineProtocol::Sglang => ("json_schema", json!(text)),
+        EngineProtocol::Trtllm => (
+            "response_format",
+            json!({"type": "json", "schema": schema()?}),
+        ),
+        EngineProtocol::LlamaCpp => ("json_schema", schema()?),
+        EngineProtocol::OpenAi => return Err(unsupported(protocol)),
     })
 }
 
-fn trtllm_value(constraint: &StructuredOutput) -> Option<Value> {
-    Some(match constraint {
-        StructuredOutput::Schema(text) => {
-            json!({"type": "json", "schema": serde_json::from_str::<Value>(text).ok()?})
+/// Relaxes non-strict schemas until the protocol can express the tag.
+fn tag_field(protocol: EngineProtocol, tag: &StructuralTag) -> Result<Field, SubmitError> {
+    // Every grammar backend accepts a plain schema, but not all accept structural tags.
+    if let Some(schema) = tag.as_json() {
+        return schema_field(protocol, &schema.text);
+    }
+    let mut tag = StructuralTag::from(tag.full_format());
+    loop {
+        match format_field(protocol, &tag.format) {
+            Err(SubmitError::StructuredOutput(_)) if tag.relax() => {}
+            result => return result,
         }
-        StructuredOutput::Object => json!({"type": "json_object"}),
-        StructuredOutput::Regex(expression) => json!({"type": "regex", "regex": expression}),
-        StructuredOutput::Choice(choices) => {
-            json!({"type": "regex", "regex": choice_regex(choices)})
-        }
-        StructuredOutput::Grammar(_) => return None,
+    }
+}
+
+fn format_field(protocol: EngineProtocol, format: &Format) -> Result<Field, SubmitError> {
+    let tag = || xgrammar::lower(format);
+    Ok(match protocol {
+        EngineProtocol::Vllm => (
+            "structured_outputs",
+            json!({"structural_tag": tag()?.to_string()}),
+        ),
+        EngineProtocol::Sglang => ("structural_tag", json!(tag()?.to_string())),
+        EngineProtocol::Trtllm => ("response_format", tag()?),
+        EngineProtocol::LlamaCpp => gbnf_field(format)?,
+        EngineProtocol::OpenAi => return Err(unsupported(protocol)),
     })
+}
+
+fn gbnf_field(format: &Format) -> Result<Field, SubmitError> {
+    Ok(("grammar", ebnf::lower(format, Dialect::Gbnf)?.into()))
 }
 
 fn choice_regex(choices: &[String]) -> String {
@@ -86,18 +135,4 @@ fn escape_regex(text: &str) -> String {
         }
     }
     escaped
-}
-
-/// Quotes `text` as a literal in llama.cpp's GBNF.
-fn quote_gbnf(text: &str) -> String {
-    let mut escaped = "\"".to_owned();
-    for ch in text.chars() {
-        match ch {
-            '"' | '\\' => escaped.extend(['\\', ch]),
-            // Writing to a string cannot fail.
-            _ if ch.is_control() => write!(escaped, "\\U{:08X}", u32::from(ch)).unwrap_or_default(),
-            _ => escaped.push(ch),
-        }
-    }
-    escaped + "\""
 }

@@ -520,7 +520,10 @@ fn structured_output_maps_to_protocol_fields() {
             [
                 Some(("structured_outputs", json!({"regex": "a+"}))),
                 Some(("regex", json!("a+"))),
-                None,
+                Some((
+                    "grammar",
+                    json!("r1 ::= (\"a\"){1,}\nr2 ::= r1\nroot ::= r2\n"),
+                )),
             ],
         ),
         (
@@ -533,7 +536,7 @@ fn structured_output_maps_to_protocol_fields() {
                 Some(("regex", json!("(a\\|b|say \"c\"\\n)"))),
                 Some((
                     "grammar",
-                    json!("root ::= \"a|b\" | \"say \\\"c\\\"\\U0000000A\""),
+                    json!("r1 ::= (\"a|b\" | \"say \\\"c\\\"\\u000A\")\nroot ::= r1\n"),
                 )),
             ],
         ),
@@ -557,18 +560,9 @@ fn structured_output_maps_to_protocol_fields() {
         .zip(expected)
         {
             let Some((field, value)) = expected else {
-                assert_eq!(
-                    unsupported_param(protocol, &request, SEED),
-                    Some("structured_output"),
-                    "{protocol}: {constraint:?}"
-                );
+                assert!(structured_output::request_field(protocol, constraint).is_err());
                 continue;
             };
-            assert_eq!(
-                unsupported_param(protocol, &request, SEED),
-                None,
-                "{protocol}: {constraint:?}"
-            );
             let body = body(protocol, &request);
             let params = if protocol == EngineProtocol::Sglang {
                 &body["sampling_params"]
@@ -577,9 +571,6 @@ fn structured_output_maps_to_protocol_fields() {
             };
             assert_eq!(params[*field], *value, "{protocol}: {constraint:?}");
         }
-        assert_eq!(
-            unsupported_param(EngineProtocol::OpenAi, &request, SEED),
-            Some("structured_output")
-        );
+        assert!(structured_output::request_field(EngineProtocol::OpenAi, constraint).is_err());
     }
 }

@@ -1,0 +1,215 @@
+//! Adapts a request with a structural tag to the server, resending it before the first token if
+//! necessary.
+//!
+//! If the server rejects the tag, the request is resent with its non-strict schemas relaxed.
+//!
+//! With `--reasoning-parser`, vLLM defers a grammar until it has seen the end of the reasoning, and
+//! `/v1/completions` neither reports nor overrides that. A one-token probe detects such a server,
+//! which gets the tag without its reasoning block. If the model then skips reasoning, the grammar
+//! would never apply, so the request is resent with an empty block appended to the prompt.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use starling_engine::{SequenceError, SequenceRequest, SubmitError};
+use starling_protocol::sampling::SampledToken;
+use starling_protocol::structured_output::{
+    Format, ReasoningBlock, StructuralTag, StructuredOutput,
+};
+
+use super::{Attempt, parse_error_response, send};
+use crate::http::read_body;
+use crate::protocol::types::{ResponseChunk, ResponseParser, StreamEnd};
+use crate::protocol::{EngineProtocol, response_parser, structured_output};
+use crate::task_context::{EventSender, IoRequest, TaskContext};
+use crate::tokenizer::TextCodec;
+
+/// The only output that the probe's grammar allows. No model starts its reasoning with it.
+const PROBE_OUTPUT: &str = "~";
+const REASONING_SKIPPED: &str = "the model skipped its reasoning";
+/// Bounds the whitespace that may precede the opening marker.
+const MAX_HELD_TOKENS: usize = 16;
+
+/// Returns the last of at most four attempts.
+pub(super) async fn run(
+    context: &TaskContext,
+    request: &mut IoRequest,
+    sequence: &SequenceRequest,
+    mut tag: StructuralTag,
+    sender: &EventSender,
+) -> Result<Attempt, SequenceError> {
+    let mut deferred = None;
+    if let Some(block) = &tag.reasoning
+        && defers_grammar(context, block).await?
+    {
+        deferred = tag.reasoning.take();
+        prepare_request(context, request, sequence, &tag, deferred.as_ref())?;
+    }
+    loop {
+        let attempt = send(context, request, sender).await;
+        let reason = match &attempt.final_chunk.end {
+            Some(StreamEnd::Error(SequenceError::Rejected(reason))) if !attempt.has_output => {
+                reason
+            }
+            _ => return Ok(attempt),
+        };
+        if let Some(block) = deferred.take_if(|_| reason == REASONING_SKIPPED) {
+            append_empty_reasoning(context, &mut request.http_request.body, sequence, &block)?;
+        } else if !tag.relax() {
+            return Err(SequenceError::Rejected(without_grammar(reason, &tag)));
+        }
+        prepare_request(context, request, sequence, &tag, deferred.as_ref())?;
+    }
+}
+
+/// Sets the grammar and resets the parser. `deferred` is the block that the server waits for.
+fn prepare_request(
+    context: &TaskContext,
+    request: &mut IoRequest,
+    sequence: &SequenceRequest,
+    tag: &StructuralTag,
+    deferred: Option<&ReasoningBlock>,
+) -> Result<(), SequenceError> {
+    let constraint = match deferred {
+        Some(block) => Format::sequence([block.padding(), tag.format.clone()]).into(),
+        None => StructuredOutput::Tag(Box::new(tag.clone())),
+    };
+    structured_output::insert(
+        context.protocol,
+        &constraint,
+        &mut request.http_request.body,
+    )
+    .map_err(|error| SequenceError::Rejected(error.to_string()))?;
+    let inner = response_parser(context.protocol, sequence, &context.codec);
+    request.parser = match deferred {
+        Some(block) if !block.is_open => Box::new(ReasoningGuard {
+            inner,
+            codec: context.codec.clone(),
+            begin: block.begin.trim().to_owned(),
+            held: Some(Vec::new()),
+        }),
+        _ => inner,
+    };
+    Ok(())
+}
+
+/// Returns whether the server leaves reasoning unconstrained by itself. The watchdog's timeout for
+/// the request's first token also bounds the probe.
+async fn defers_grammar(
+    context: &TaskContext,
+    block: &ReasoningBlock,
+) -> Result<bool, SequenceError> {
+    // SGLang defers only if the request sets `require_reasoning`.
+    if context.protocol != EngineProtocol::Vllm {
+        return Ok(false);
+    }
+    if let Some(known) = *context.defers_grammar.lock() {
+        return Ok(known);
+    }
+    let probe = json!({
+        "prompt": context.codec.encode(&block.begin).map_err(SequenceError::Rejected)?,
+        "max_tokens": 1,
+        "temperature": 0,
+        "structured_outputs": {"choice": [PROBE_OUTPUT]},
+    });
+    let unavailable = |error| SequenceError::Unavailable(context.describe_error(error));
+    let mut response = context
+        .client
+        .post("/v1/completions", &probe)
+        .await
+        .map_err(unavailable)?;
+    if response.status() != 200 {
+        return Err(parse_error_response(&mut response).await);
+    }
+    let body = read_body(response).await.map_err(unavailable)?;
+    let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let output = body["choices"][0]["text"].as_str();
+    let defers = output.is_some_and(|text| text.trim() != PROBE_OUTPUT);
+    *context.defers_grammar.lock() = Some(defers);
+    Ok(defers)
+}
+
+fn append_empty_reasoning(
+    context: &TaskContext,
+    body: &mut Value,
+    sequence: &SequenceRequest,
+    block: &ReasoningBlock,
+) -> Result<(), SequenceError> {
+    let empty = context
+        .codec
+        .encode(&format!("{}{}", block.begin, block.end));
+    let prompt = [
+        &sequence.prompt[..],
+        &empty.map_err(SequenceError::Rejected)?,
+    ]
+    .concat();
+    let context_length = context.expected.context_length.unwrap_or(u32::MAX) as usize;
+    let remaining_context = context_length.saturating_sub(prompt.len());
+    body["max_tokens"] = json!(remaining_context.min(sequence.stop.max_tokens as usize));
+    body["prompt"] = json!(prompt);
+    // The first attempt consumed the transfer, whose blocks are now in the prefix cache.
+    body["kv_transfer_params"] = Value::Null;
+    Ok(())
+}
+
+/// Replaces a grammar error, which may quote the generated grammar.
+fn without_grammar(reason: &str, tag: &StructuralTag) -> String {
+    let lowercase = reason.to_lowercase();
+    if !["grammar", "structural", "schema"]
+        .iter()
+        .any(|word| lowercase.contains(word))
+    {
+        return reason.to_owned();
+    }
+    let reason = match tag.as_json() {
+        Some(_) => reason,
+        None => {
+            "the engine cannot compile the constraint; simplify it or set `strict` to false, and \
+             check that the engine supports structural tags"
+        }
+    };
+    SubmitError::StructuredOutput(reason.to_owned()).to_string()
+}
+
+/// Ends a response with [`REASONING_SKIPPED`] unless it starts with the opening marker.
+struct ReasoningGuard {
+    inner: Box<dyn ResponseParser>,
+    codec: Arc<TextCodec>,
+    begin: String,
+    /// The output so far, or `None` once the marker is complete.
+    held: Option<Vec<SampledToken>>,
+}
+
+impl ReasoningGuard {
+    fn check(&mut self, mut chunk: ResponseChunk) -> ResponseChunk {
+        let has_failed = matches!(chunk.end, Some(StreamEnd::Error(_)));
+        let Some(mut held) = self.held.take().filter(|_| !has_failed) else {
+            return chunk;
+        };
+        held.append(&mut chunk.tokens);
+        let ids: Vec<_> = held.iter().map(|token| token.id).collect();
+        let text = self.codec.decode(&ids).unwrap_or_default();
+        let text = text.trim_start();
+        if text.starts_with(&self.begin) {
+            chunk.tokens = held;
+        } else if self.begin.starts_with(text) && chunk.end.is_none() && ids.len() < MAX_HELD_TOKENS
+        {
+            self.held = Some(held);
+        } else {
+            return ResponseChunk::error(SequenceError::Rejected(REASONING_SKIPPED.to_owned()));
+        }
+        chunk
+    }
+}
+
+impl ResponseParser for ReasoningGuard {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+        let chunk = self.inner.parse_event(data)?;
+        Ok(self.check(chunk))
+    }
+
+    fn finish(&mut self) -> ResponseChunk {
+        let chunk = self.inner.finish();
+        self.check(chunk)
+    }
+}

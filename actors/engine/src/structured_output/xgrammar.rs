@@ -1,0 +1,52 @@
+//! Lowers a [`Format`] to an XGrammar structural tag, for vLLM, SGLang and TensorRT-LLM.
+
+use serde_json::{Value, json};
+use starling_protocol::structured_output::{Format, StructuredOutputError, ValueSyntax};
+
+use super::ebnf::{self, Dialect};
+
+/// Consecutive whitespace characters allowed between JSON tokens.
+const MAX_WHITESPACE: usize = 3;
+
+/// Returns a structural tag that matches `format`.
+///
+/// # Errors
+/// Fails if XGrammar cannot express the format.
+pub fn lower(format: &Format) -> Result<Value, StructuredOutputError> {
+    Ok(json!({"type": "structural_tag", "format": lower_node(format)?}))
+}
+
+fn lower_node(format: &Format) -> Result<Value, StructuredOutputError> {
+    let lower_all =
+        |formats: &[Format]| formats.iter().map(lower_node).collect::<Result<Value, _>>();
+    Ok(match format {
+        Format::Literal(text) => json!({"type": "const_string", "value": text}),
+        Format::Regex(pattern) => json!({"type": "regex", "pattern": pattern}),
+        Format::Value(schema, ValueSyntax::Json) => json!({
+            "type": "json_schema",
+            "json_schema": schema.parse()?,
+            "max_whitespace_cnt": MAX_WHITESPACE,
+        }),
+        Format::Grammar(gbnf) if gbnf.contains("::=") => {
+            json!({"type": "grammar", "grammar": gbnf})
+        }
+        Format::Value(..) | Format::Grammar(_) => {
+            json!({"type": "grammar", "grammar": ebnf::lower(format, Dialect::Gbnf)?})
+        }
+        Format::Until { end, excludes } => {
+            let text = json!({"type": "any_text", "excludes": excludes});
+            json!({"type": "tag", "begin": "", "content": text, "end": end})
+        }
+        Format::Triggered { rules, excludes } => {
+            let mut lowered = Vec::new();
+            for (trigger, format) in rules {
+                lowered.push(json!([trigger, lower_node(format)?]));
+            }
+            json!({"type": "dispatch", "rules": lowered, "loop": true, "excludes": excludes})
+        }
+        Format::Sequence(formats) => json!({"type": "sequence", "elements": lower_all(formats)?}),
+        Format::OneOf(formats) => json!({"type": "or", "elements": lower_all(formats)?}),
+        Format::Optional(format) => json!({"type": "optional", "content": lower_node(format)?}),
+        Format::Repeated(format) => json!({"type": "star", "content": lower_node(format)?}),
+    })
+}
