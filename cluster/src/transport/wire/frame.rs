@@ -10,7 +10,7 @@ use crate::limits;
 use crate::transport::context::Context;
 
 /// Minimum and maximum supported protocol versions.
-pub const PROTOCOL: (u16, u16) = (4, 4);
+pub const PROTOCOL: (u16, u16) = (5, 5);
 
 /// Identifies a stream within a link. The dialer allocates odd IDs and the acceptor even IDs. IDs
 /// are never reused.
