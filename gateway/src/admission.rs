@@ -39,7 +39,7 @@ pub(crate) struct AdmissionPermit {
     memory_bytes: usize,
     /// Size of the retained request body, accounted in addition to `memory_bytes`.
     body_bytes: usize,
-    /// Accounted in addition to both, until the permit is dropped.
+    /// Memory accounted in addition to `memory_bytes` and `body_bytes` until the permit is dropped.
     retained_bytes: usize,
     outcome: Option<StatusClass>,
     arrived_at: Instant,

@@ -193,7 +193,7 @@ async fn requests_migrate_off_a_slow_worker() {
     // The router migrates requests off a worker that is 2x slower than another. A 20x slowdown
     // exceeds that even if a busy machine also slows the other worker.
     fixture.run_cli(&["fault", "one/0", "slow=20"]).await;
-    // The router leaves a worker its last request, and the slow worker may have only two.
+    // The router does not migrate a worker's last request, and the slow worker may have only two.
     wait_until("requests migrate", WAIT_TIMEOUT, async || {
         let migrated = fixture.migration_count().await;
         let remaining = fixture.running_sequences(&fixture.workers[0]).await;

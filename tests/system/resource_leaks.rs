@@ -57,7 +57,7 @@ async fn gauges_return_to_zero_after_finished_canceled_and_rejected_requests() {
 async fn memory_is_flat_over_two_thousand_short_requests() {
     const REQUESTS_PER_ROUND: u32 = 1_000;
     const MAX_ROUNDS: u32 = 15;
-    /// Over two consecutive rounds.
+    /// Maximum memory growth over two consecutive rounds.
     const MAX_GROWTH_KIB: u64 = 3 << 10;
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &["--kv-cache-memory-mib", "32"]).await;

@@ -24,7 +24,7 @@ use super::approx_index::ApproxIndex;
 use super::handle::{IndexHandle, PublishedStatus};
 use super::message::SubscriptionToken;
 
-/// Holds the estimated blocks, apart from the blocks that KV events and digests describe.
+/// Cache ID that keeps estimated blocks separate from those that KV events and digests describe.
 const APPROXIMATE_CACHE: CacheId = CacheId {
     rank: 1,
     tier: Tier::Device,

@@ -102,7 +102,7 @@ pub(crate) struct OutputStreamParams<'a> {
     /// `None` for pass-through.
     pub(crate) postprocess: Option<Arc<PostprocessConfig>>,
     pub(crate) streaming: bool,
-    /// One per prompt, or empty.
+    /// One per prompt, or empty if the response does not repeat the prompt.
     pub(crate) prompt_outputs: Vec<PromptOutput>,
 }
 

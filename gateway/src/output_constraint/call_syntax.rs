@@ -46,9 +46,9 @@ pub(super) struct XmlSyntax {
 /// The text by which a call is recognized in otherwise free output.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Trigger {
-    /// This part of `open`.
+    /// A substring of [`CallSyntax::open`], which starts a section of calls.
     Section(&'static str),
-    /// This part of `begin`.
+    /// A substring of [`CallSyntax::begin`], which starts each call.
     Call(&'static str),
     /// A tool's name after one of these prefixes, in a format without markers.
     Name(&'static [&'static str]),

@@ -27,7 +27,8 @@ impl Framing {
         prompt_suffix: &str,
         prompt_end: PromptEnd,
     ) -> Self {
-        // The fallback format is no evidence that the model reasons.
+        // `LeadingThink` is the default for templates without reasoning, so it does not imply a
+        // reasoning model.
         let Some(config) = config.filter(|config| {
             config.starts_in_reasoning || config.format != ReasoningFormat::LeadingThink
         }) else {
@@ -97,8 +98,8 @@ impl Framing {
 
 fn reasoning_block(config: ReasoningConfig) -> ReasoningBlock {
     let [begin, end] = *config.format.tags();
-    // Where reasoning is a message of its own: how the next message starts, and a marker of message
-    // headers, which must not occur earlier.
+    // Some formats write reasoning as a separate message. `next_message` starts the message after
+    // it, and `header` is a message header token that is forbidden inside the reasoning.
     let (next_message, header) = match config.format {
         ReasoningFormat::Harmony | ReasoningFormat::Muse => {
             ("<|start|>assistant", Some("<|message|>"))

@@ -54,7 +54,7 @@ pub(crate) fn build(
             (ToolChoice::Auto, None) if may_mention_trigger(&syntax, excludes) => {
                 (framing.message(calls.within_text(), excludes), "tools")
             }
-            // Free text covers the reasoning, which a call may cut short.
+            // The free text also matches the reasoning, so a tool call may start inside it.
             (ToolChoice::Auto, None) => (calls.within_text().into(), "tools"),
             (ToolChoice::Auto, Some(content)) => {
                 let text = framing.content(content_format(&content.constraint));

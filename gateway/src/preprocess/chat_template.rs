@@ -129,7 +129,7 @@ impl ChatTemplate {
         };
         match render(&["system", "user"]).or_else(|_| render(&["user"])) {
             Err(PromptError::Rejected(reason)) => Err(PromptError::invalid_template(reason)),
-            // Each gateway has its own limits.
+            // Exceeding a rendering limit is not an error here, because each gateway sets its own.
             _ => Ok(()),
         }
     }

@@ -65,7 +65,8 @@ impl ParserSelection {
         use ToolFormat::{Glm45, Glm47, Mistral, MistralNemo};
         match (self.tool_parser.or(default), self.detected_tools) {
             (ParserChoice::Auto, None) => Err(PromptError::UnsupportedToolFormat),
-            // One vLLM parser covers both dialects, but a forced call must use the template's.
+            // These parser names each cover two formats, but a forced call must use the format of
+            // the chat template.
             (ParserChoice::Fixed(Mistral), Some(MistralNemo))
             | (ParserChoice::Fixed(Glm45 | Glm47), Some(Glm45 | Glm47)) => Ok(self.detected_tools),
             (choice, detected) => Ok(choice.resolve(detected)),

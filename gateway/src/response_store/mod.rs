@@ -95,8 +95,8 @@ impl ResponseStore {
     ) -> bool {
         let size = response.size();
         let mut tenants = self.tenants.lock();
-        // Other tenants can be evicted only down to `size`. Check that this suffices before
-        // evicting anything.
+        // Eviction stops once a tenant holds at most `size` bytes. Check that the response can fit
+        // before evicting anything.
         let others = tenants.iter().filter(|(name, _)| *name != tenant);
         let protected: usize = others.map(|(_, other)| other.bytes.min(size)).sum();
         if protected + size > self.capacity {

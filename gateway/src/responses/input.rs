@@ -43,7 +43,7 @@ pub(super) fn translate_item(
             chat.add_tool_result(id, parts, item.path());
         }
         "additional_tools" | "tool_search_output" => tools.add_all(&mut item, chat)?,
-        // Records of another provider's built-in tools that hold no results.
+        // These items record another provider's built-in tool calls and hold no results.
         "web_search_call" | "tool_search_call" | "mcp_list_tools" => {}
         kind => {
             let rule = format!(

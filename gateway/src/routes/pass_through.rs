@@ -27,8 +27,9 @@ pub(super) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bo
                 Media | Model { .. } | NoTemplate | NoTokenizer | UnsupportedToolFormat
             )
         }
-        // The worker rejected a constraint, and the client's field is one that every engine has, or
-        // a Lark grammar, which only vLLM's chat endpoint can apply after reasoning.
+        // The worker rejected a constraint that the engine's chat endpoint may support. Every
+        // engine accepts `response_format` and tools, and vLLM can apply a Lark grammar after
+        // reasoning.
         RequestError::Generate(GenerateError::Invalid {
             param: Some(param), ..
         }) => {

@@ -12,7 +12,8 @@ use crate::openai::validate::invalid_value;
 use crate::postprocess::{PromptDetails, PromptOutput};
 use crate::preprocess::prompt_options::PromptTokens;
 
-/// Streams are serialized on the async runtime instead of the tokenizer pool.
+/// Lower than the non-streaming limit, because streams are serialized on the async runtime instead
+/// of the tokenizer pool.
 const MAX_STREAMED_PROMPT_LOGPROBS: usize = 1 << 16;
 
 /// The text forms of a prompt; empty unless requested.
@@ -35,7 +36,7 @@ pub(super) fn prepare(
     }
     let choices = params.choices as usize;
     let top = options.engine_prompt_logprobs();
-    // Remote engines use one count for the prompt and the output.
+    // Remote engines return the same number of top logprobs for prompt and output tokens.
     let per_token = top.map_or(0, |top| {
         usize::from(top.max(params.logprobs.unwrap_or(0))) + 1
     });

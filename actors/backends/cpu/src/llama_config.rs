@@ -3,7 +3,7 @@
 use crate::kernels::float_ops::LANES;
 use crate::quantization::QUANT_BLOCK;
 
-/// Hyper-parameters of a Llama-architecture model.
+/// Hyperparameters of a Llama-architecture model.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct LlamaConfig {
     pub(crate) num_layers: usize,

@@ -73,7 +73,7 @@ pub(crate) async fn run(
 struct Attempt {
     final_chunk: ResponseChunk,
     response: Option<Response>,
-    /// Whether tokens have been forwarded to the engine.
+    /// Whether any output token has been forwarded.
     has_output: bool,
 }
 

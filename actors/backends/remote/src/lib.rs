@@ -62,7 +62,7 @@ use self::engine::RemoteEngine;
 use self::http::HttpClient;
 use self::kv_connector::{ConnectorEngine, ConnectorSocket};
 
-/// Sizes load estimates if neither the server nor a model file gives a context length.
+/// Context length for load estimates if neither the server nor a model file gives one.
 const ASSUMED_CONTEXT_LENGTH: u32 = 32_768;
 
 /// A worker's connection to one data-parallel rank.

@@ -107,7 +107,8 @@ impl Scheduler {
             self.stats.cached += cached as u64;
         }
         sequence.blocks = matched;
-        // Scoring a prompt takes one step per token, which is too slow for others to wait for.
+        // Prompt logprobs take one step per token, so sequences with the same prefix must not wait
+        // for these blocks.
         if !sequence.skip_caching && sequence.unscored.is_empty() {
             for hash in sequence.uncached_hashes() {
                 self.inflight_blocks.entry(*hash).or_insert(key.id);

@@ -519,7 +519,7 @@ fn build_sequence_request(
     let mut sampling = engine_request.sampling.clone();
     sampling.seed = sampling.seed.wrapping_add(u64::from(input.choice));
     if input.num_output_tokens > 0 {
-        // The client received them with the first token.
+        // The client received the prompt logprobs with the first token.
         sampling.prompt_logprobs = None;
     }
     let mut stop = engine_request.stop.clone();

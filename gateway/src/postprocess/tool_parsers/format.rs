@@ -99,8 +99,8 @@ impl ToolFormat {
         }
     }
 
-    /// Returns the texts that start a call even inside reasoning. Models mention tags that their
-    /// prompt explains, so those count only together with the start of the call's body.
+    /// Returns the prefixes that start a tool call even inside reasoning. A model may quote a tag
+    /// from its prompt while reasoning, so such prefixes include the start of the call's body.
     pub(crate) fn call_prefixes(self) -> &'static [&'static str] {
         match self {
             Self::Llama3Json | Self::Pythonic => &[],

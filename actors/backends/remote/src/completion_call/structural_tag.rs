@@ -30,7 +30,7 @@ const REASONING_SKIPPED: &str = "the model skipped its reasoning";
 /// Bounds the whitespace that may precede the opening marker.
 const MAX_HELD_TOKENS: usize = 16;
 
-/// Returns the last of at most four attempts.
+/// Sends the request up to four times and returns the last attempt.
 pub(super) async fn run(
     context: &TaskContext,
     request: &mut IoRequest,
@@ -62,7 +62,8 @@ pub(super) async fn run(
     }
 }
 
-/// Sets the grammar and resets the parser. `deferred` is the block that the server waits for.
+/// Sets the grammar and resets the parser. `deferred` is the reasoning block, if the server applies
+/// the grammar only after that block.
 fn prepare_request(
     context: &TaskContext,
     request: &mut IoRequest,
@@ -147,7 +148,7 @@ fn append_empty_reasoning(
     let remaining_context = context_length.saturating_sub(prompt.len());
     body["max_tokens"] = json!(remaining_context.min(sequence.stop.max_tokens as usize));
     body["prompt"] = json!(prompt);
-    // The first attempt consumed the transfer, whose blocks are now in the prefix cache.
+    // The first attempt completed the KV transfer, so its blocks are now in the prefix cache.
     body["kv_transfer_params"] = Value::Null;
     Ok(())
 }

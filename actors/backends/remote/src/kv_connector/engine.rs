@@ -217,7 +217,7 @@ impl ConnectorEngine {
         let block_size = self.block_size();
         if let (Some(connection), Some(blocks)) = (&self.connection, &mut self.blocks)
             && Self::can_share_blocks(&self.identity, request.adapter.as_deref())
-            // Loaded blocks have no logits.
+            // Prompt logprobs need logits, which loading KV blocks does not produce.
             && request.sampling.prompt_logprobs.is_none()
         {
             let num_blocks = blocks.add_sequence(&request);

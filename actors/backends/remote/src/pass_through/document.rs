@@ -1,4 +1,5 @@
-//! Relays a response that is one JSON document, in chunks that fit a link's flow-control window.
+//! Relays a non-streaming JSON response (embeddings, reranking or tokenization) in chunks that fit
+//! a link's flow-control window.
 
 use bytes::Bytes;
 use reqwest::Response;

@@ -73,14 +73,14 @@ struct Automaton<'a> {
 
 #[derive(Default)]
 struct State<'a> {
-    /// Any other character leads to the root.
+    /// Transitions by character. Any other character leads to the root state.
     next: BTreeMap<char, usize>,
     matched: Option<Marker<'a>>,
 }
 
 #[derive(Clone, Copy)]
 enum Marker<'a> {
-    /// Continues with this expression.
+    /// The marker ends the free text, and this grammar expression follows it.
     Exit(&'a str),
     Excluded,
 }

@@ -41,7 +41,7 @@ struct ValueWriter<'a> {
     root: &'a Value,
     syntax: &'a ValueSyntax,
     enforcement: Enforcement,
-    /// Rule names by `$ref` and `is_arguments`.
+    /// Rule names, keyed by the `$ref` and whether the value is written as keyword arguments.
     shared: HashMap<(&'a str, bool), String>,
     /// A worklist, so that a chain of references cannot overflow the stack.
     pending: Vec<PendingRule<'a>>,
