@@ -29,9 +29,7 @@ use crate::http::{connection, json_response, origin_policy};
 use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
-use crate::routes::{
-    dispatch, documents, invocations, messages, models, openapi, responses, tokenize,
-};
+use crate::routes::{dispatch, invocations, messages, models, openapi, responses, tokenize, unary};
 use crate::state::tokenizer_pool::TokenizerPool;
 use crate::state::tokenizer_registry::TokenizerRegistry;
 use crate::state::{AppState, REQUEST_ID_HEADER, RequestContext};
@@ -211,8 +209,8 @@ pub(crate) fn router(app: Arc<AppState>) -> Router {
             "/v1/completions",
             post(dispatch::serve::<CompletionRequest>),
         )
-        .route("/v1/embeddings", post(documents::embeddings))
-        .route("/v1/rerank", post(documents::rerank))
+        .route("/v1/embeddings", post(unary::embeddings))
+        .route("/v1/rerank", post(unary::rerank))
         .route("/tokenize", post(tokenize::tokenize))
         .route("/detokenize", post(tokenize::detokenize))
         .route("/invocations", post(invocations::invoke))

@@ -123,7 +123,7 @@ fn reduce_schema(
     if is_strict {
         build(Enforcement::Strict)
     } else {
-        Enforcement::strongest_lenient(build)
+        Enforcement::try_non_strict_levels(build)
     }
 }
 

@@ -48,7 +48,7 @@ pub(crate) fn build(
     let syntax = CallSyntax::of(format);
     // A call that began inside the reasoning would escape the constraint.
     let excludes = format.call_prefixes();
-    Enforcement::strongest_lenient(|lenient| {
+    Enforcement::try_non_strict_levels(|lenient| {
         let calls = ToolCalls::new(&syntax, tools, lenient)?;
         let (constraint, field) = match (&tools.choice, content) {
             (ToolChoice::Auto, None) if may_mention_trigger(&syntax, excludes) => {

@@ -59,7 +59,7 @@ impl<'a> ElementBuilder<'a> {
             return Err(unsupported_keyword("$ref"));
         }
         if let Some(keyword) = schema::intersection_keyword(schema) {
-            self.enforcement.skip(keyword)?;
+            self.enforcement.allow_unenforced(keyword)?;
         }
         let reference = schema["$ref"].as_str();
         if let Some(target) = reference.and_then(|path| schema::resolve(self.root, path)) {
@@ -86,7 +86,7 @@ impl<'a> ElementBuilder<'a> {
         };
         if is_free_form {
             if schema["additionalProperties"].is_object() {
-                self.enforcement.skip("additionalProperties")?;
+                self.enforcement.allow_unenforced("additionalProperties")?;
             }
             return Ok(Format::until(end));
         }
@@ -189,7 +189,7 @@ impl<'a> ElementBuilder<'a> {
 
     fn items(&mut self, schema: &'a Value, end: &str, depth: usize) -> BuildResult {
         self.enforcement
-            .skip_present(schema, &["prefixItems", "minItems", "maxItems"])?;
+            .allow_unenforced_keywords(schema, &["prefixItems", "minItems", "maxItems"])?;
         let Some(item) = schema.get("items") else {
             return Ok(Format::until(end));
         };

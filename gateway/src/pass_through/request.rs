@@ -95,7 +95,7 @@ fn split_by_prompt(
 
 /// A request whose response is one JSON document: embeddings, reranking or tokenization.
 #[derive(Debug)]
-pub(crate) struct DocumentRequest {
+pub(crate) struct UnaryRequest {
     pub(crate) api: EngineApi,
     pub(crate) model: String,
     pub(crate) priority: Option<i32>,
@@ -103,7 +103,7 @@ pub(crate) struct DocumentRequest {
     fields: ForwardedFields,
 }
 
-impl DocumentRequest {
+impl UnaryRequest {
     /// Parses a request body. `model` is set if another parser has already validated the body.
     pub(crate) fn parse(
         api: EngineApi,

@@ -6,7 +6,7 @@ use starling_ids::TokenId;
 const MIN_OVERSIZE_TOKENS: usize = 128 << 10;
 
 /// Returns the tokenization limit for text that may be longer than the context.
-pub fn oversize_limit(context_length: usize) -> usize {
+pub fn max_tokenize_len(context_length: usize) -> usize {
     context_length.max(MIN_OVERSIZE_TOKENS)
 }
 
@@ -66,7 +66,7 @@ impl PromptOptions {
     /// Returns the length beyond which tokenization may give up.
     pub fn tokenization_limit(&self, context_length: usize) -> usize {
         self.truncation
-            .map_or(context_length, |_| oversize_limit(context_length))
+            .map_or(context_length, |_| max_tokenize_len(context_length))
     }
 
     /// Applies `add_special_tokens` to an encoded text prompt, which starts with `bos`.

@@ -48,7 +48,7 @@ impl ResponseContext {
 
 impl ApiAdapter for Arc<ResponseContext> {
     fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder> {
-        Box::new(ResponsesEncoder {
+        Box::new(ResponsesApiEncoder {
             context: self.clone(),
             metadata,
             events: None,
@@ -72,7 +72,7 @@ enum Status<'a> {
     Failed(&'a ApiError),
 }
 
-struct ResponsesEncoder {
+struct ResponsesApiEncoder {
     context: Arc<ResponseContext>,
     metadata: ResponseMetadata,
     /// `None` unless the response is streamed.
@@ -89,7 +89,7 @@ struct ResponsesEncoder {
     store: Option<Arc<ResponseStore>>,
 }
 
-impl ResponsesEncoder {
+impl ResponsesApiEncoder {
     fn push(&mut self, out: &mut BytesMut, delta: &ChoiceDelta) {
         self.truncated |= delta.finish_reason == Some(ChoiceFinishReason::Length);
         self.logprobs
@@ -215,7 +215,7 @@ impl ResponsesEncoder {
     }
 }
 
-impl ResponseEncoder for ResponsesEncoder {
+impl ResponseEncoder for ResponsesApiEncoder {
     fn write_response(&mut self, out: &mut BytesMut, output: AggregatedOutput, usage: &Usage) {
         self.push(out, &into_delta(output));
         self.write_end(out, usage);

@@ -12,7 +12,7 @@ use serde_json::json;
 use starling_protocol::pass_through::EngineApi;
 
 use super::dispatch::{self, ApiRequest, ReceivedRequest};
-use super::{documents, pass_through, translated};
+use super::{pass_through, translated, unary};
 use crate::admission::AdmissionPermit;
 use crate::anthropic;
 use crate::error::RequestError;
@@ -96,12 +96,12 @@ async fn count(
         Err(error) if pass_through::should_fall_back(mode, &error) => {
             let model = Some(model.to_string());
             let document =
-                documents::call_engine(app, context, permit, received, EngineApi::Tokenize, model)
+                unary::call_engine(app, context, permit, received, EngineApi::Tokenize, model)
                     .await?;
             let cost = document.len();
             let job = move || serde_json::from_slice::<TokenCount>(&document);
             let parsed = app.pool.run(permit.tenant(), cost, job).await?;
-            parsed.map_err(|_| documents::malformed_response())?.count
+            parsed.map_err(|_| unary::malformed_response())?.count
         }
         job => job?.specs.iter().map(|spec| spec.prompt.len()).sum(),
     };

@@ -3,7 +3,6 @@
 pub(crate) mod chat;
 pub(crate) mod completions;
 pub(crate) mod dispatch;
-pub(crate) mod documents;
 pub(crate) mod invocations;
 pub(crate) mod messages;
 pub(crate) mod models;
@@ -13,3 +12,4 @@ mod prompt_output;
 pub(crate) mod responses;
 pub(crate) mod tokenize;
 mod translated;
+pub(crate) mod unary;

@@ -17,7 +17,7 @@ use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::EngineApi;
 
 use super::dispatch::{ApiRequest, ReceivedRequest, resolve_model};
-use super::{documents, pass_through};
+use super::{pass_through, unary};
 use crate::RequestLimits;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
@@ -26,7 +26,7 @@ use crate::metrics::Route;
 use crate::openai::generate_spec::check_token_ids;
 use crate::openai::tokenize::{TokenizerInput, TokenizerRequest};
 use crate::openai::validate::{ValidationError, invalid_value};
-use crate::preprocess::prompt_options::oversize_limit;
+use crate::preprocess::prompt_options::max_tokenize_len;
 use crate::preprocess::{EncodeOptions, PromptError};
 use crate::state::{AppState, RequestContext};
 
@@ -101,15 +101,8 @@ async fn serve(
                 } else {
                     EngineApi::Detokenize
                 };
-                return documents::call_engine(
-                    app,
-                    context,
-                    &mut permit,
-                    received,
-                    api,
-                    Some(name),
-                )
-                .await;
+                return unary::call_engine(app, context, &mut permit, received, api, Some(name))
+                    .await;
             }
             document => document?,
         };
@@ -144,7 +137,7 @@ async fn convert(
     let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
     let max_model_len = card.context_length;
     // Clients count tokens to find out whether a prompt fits, so longer ones must work.
-    let limit = oversize_limit(max_model_len as usize);
+    let limit = max_tokenize_len(max_model_len as usize);
     let max_tokens = 2 * limit;
     let cost = permit.body_bytes();
     let tokens = match request.input {

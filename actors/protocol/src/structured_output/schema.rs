@@ -43,7 +43,7 @@ impl Enforcement {
     ///
     /// # Errors
     /// Fails if `build` fails at the weakest level.
-    pub fn strongest_lenient<T, E>(build: impl Fn(Self) -> Result<T, E>) -> Result<T, E> {
+    pub fn try_non_strict_levels<T, E>(build: impl Fn(Self) -> Result<T, E>) -> Result<T, E> {
         build(Self::BestEffort)
             .or_else(|_| build(Self::Shape))
             .or_else(|_| build(Self::TypeOnly))
@@ -53,7 +53,7 @@ impl Enforcement {
     ///
     /// # Errors
     /// Fails at the strict level.
-    pub fn skip(self, keyword: &str) -> Result<(), StructuredOutputError> {
+    pub fn allow_unenforced(self, keyword: &str) -> Result<(), StructuredOutputError> {
         match self {
             Self::Strict => Err(unsupported_keyword(keyword)),
             _ => Ok(()),
@@ -64,7 +64,7 @@ impl Enforcement {
     ///
     /// # Errors
     /// Fails at the strict level if `schema` has one of them.
-    pub fn skip_present(
+    pub fn allow_unenforced_keywords(
         self,
         schema: &Value,
         keywords: &[&str],
@@ -72,7 +72,7 @@ impl Enforcement {
         let present = keywords
             .iter()
             .find(|keyword| schema.get(keyword).is_some());
-        present.map_or(Ok(()), |keyword| self.skip(keyword))
+        present.map_or(Ok(()), |keyword| self.allow_unenforced(keyword))
     }
 
     /// Leaves unenforced what an object's schema asserts about names outside its `properties`.
@@ -84,9 +84,9 @@ impl Enforcement {
             .iter()
             .any(|name| schema["properties"].get(name).is_none())
         {
-            self.skip("required")?;
+            self.allow_unenforced("required")?;
         }
-        self.skip_present(
+        self.allow_unenforced_keywords(
             schema,
             &[
                 "patternProperties",
@@ -297,7 +297,7 @@ impl<'a> Reducer<'a> {
         }
         match is_enforceable(self.root, keyword, value) {
             Some(true) => {}
-            Some(false) => return self.enforcement.skip(keyword).map(|()| None),
+            Some(false) => return self.enforcement.allow_unenforced(keyword).map(|()| None),
             None => return Ok(None),
         }
         Ok(Some(match (keyword, value) {

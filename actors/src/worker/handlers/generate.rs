@@ -98,7 +98,7 @@ async fn admit(
         RpcError::invalid(format!("failed to decode generate request: {error}"))
     })?;
     let engine = validate_request(shared, &request)?;
-    localize_prompt_logprobs(shared, &mut request)?;
+    disable_transfer_for_prompt_logprobs(shared, &mut request)?;
     if request.spec.cache_salt.is_some() {
         let isolation = shared.model.cache_isolation();
         check_cache_isolation(&shared.engine_name, isolation, &context.tenant)?;
@@ -181,7 +181,7 @@ async fn admit(
 }
 
 /// Keeps a request for prompt logprobs on this worker, because transferred KV blocks have no logits.
-fn localize_prompt_logprobs(
+fn disable_transfer_for_prompt_logprobs(
     shared: &WorkerContext,
     request: &mut WorkerRequest,
 ) -> Result<(), RpcError> {

@@ -60,7 +60,7 @@ impl<'a> ValueWriter<'a> {
     fn value(&mut self, schema: &'a Value, is_arguments: bool) -> Expression {
         self.rules.check_size()?;
         if let Some(keyword) = schema::intersection_keyword(schema) {
-            self.enforcement.skip(keyword)?;
+            self.enforcement.allow_unenforced(keyword)?;
         }
         let branches: Result<Vec<_>, _> = if let Some(path) = schema["$ref"].as_str() {
             let target =
@@ -157,7 +157,8 @@ impl<'a> ValueWriter<'a> {
     }
 
     fn number(&mut self, schema: &Value, has_fraction: bool) -> Expression {
-        self.enforcement.skip_present(schema, &["multipleOf"])?;
+        self.enforcement
+            .allow_unenforced_keywords(schema, &["multipleOf"])?;
         let is_bounded = number::BOUNDS
             .iter()
             .any(|bound| schema.get(bound).is_some());
@@ -165,7 +166,8 @@ impl<'a> ValueWriter<'a> {
             .then(|| number::range_pattern(schema, has_fraction))
             .flatten();
         if range.is_none() {
-            self.enforcement.skip_present(schema, &number::BOUNDS)?;
+            self.enforcement
+                .allow_unenforced_keywords(schema, &number::BOUNDS)?;
         }
         let unbounded = if has_fraction {
             number::NUMBER
@@ -230,17 +232,19 @@ impl<'a> ValueWriter<'a> {
         if let Some(pattern) = pattern
             && let Some(body) = regex::lower_string(self.rules, &pattern, character, delimiter)
         {
-            self.enforcement.skip_present(schema, &LENGTHS)?;
+            self.enforcement
+                .allow_unenforced_keywords(schema, &LENGTHS)?;
             return Ok(Some(body));
         }
         self.enforcement
-            .skip_present(schema, &["pattern", "format"])?;
+            .allow_unenforced_keywords(schema, &["pattern", "format"])?;
         let body = match LENGTHS.map(|keyword| schema[keyword].as_u64()) {
             [None | Some(0), None] => return Ok(None),
             [min, max] => repeat(character, min.unwrap_or(0), max),
         };
         if body.is_none() {
-            self.enforcement.skip_present(schema, &LENGTHS)?;
+            self.enforcement
+                .allow_unenforced_keywords(schema, &LENGTHS)?;
         }
         Ok(body)
     }
@@ -251,7 +255,7 @@ impl<'a> ValueWriter<'a> {
         let min = min.unwrap_or(0);
         if let Some(tuple) = schema["prefixItems"].as_array() {
             if !(min..=max.unwrap_or(u64::MAX)).contains(&(tuple.len() as u64)) {
-                self.enforcement.skip("prefixItems")?;
+                self.enforcement.allow_unenforced("prefixItems")?;
             }
             let items: Result<Vec<_>, _> = tuple.iter().map(|item| self.nested(item)).collect();
             return Ok(items?.join(self.comma()));
@@ -263,7 +267,8 @@ impl<'a> ValueWriter<'a> {
         let next = format!("{}{item}", self.comma());
         let rest = repeat(&next, min.saturating_sub(1), max.map(|max| max - 1));
         if rest.is_none() {
-            self.enforcement.skip_present(schema, &COUNTS)?;
+            self.enforcement
+                .allow_unenforced_keywords(schema, &COUNTS)?;
         }
         let rest = rest.unwrap_or_else(|| format!("({next})*"));
         Ok(format!(

@@ -27,7 +27,7 @@ use crate::http::routing_headers::RoutingHeaders;
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
 use crate::openai::validate::invalid_value;
-use crate::pass_through::request::{DocumentRequest, body_bytes};
+use crate::pass_through::request::{UnaryRequest, body_bytes};
 use crate::state::{AppState, RequestContext};
 
 pub(crate) async fn embeddings(
@@ -79,7 +79,7 @@ async fn serve(
 }
 
 /// Routes a request to an engine and returns the response. The caller enforces the timeout. For
-/// `model`, see [`DocumentRequest::parse`].
+/// `model`, see [`UnaryRequest::parse`].
 pub(super) async fn call_engine(
     app: &AppState,
     context: &RequestContext,
@@ -97,7 +97,7 @@ pub(super) async fn call_engine(
     } = received;
     let limits = app.config.limits;
     let cost = body.len();
-    let job = move || DocumentRequest::parse(api, &body, model, &limits);
+    let job = move || UnaryRequest::parse(api, &body, model, &limits);
     let mut request = app.pool.run(permit.tenant(), cost, job).await??;
     permit.release_body();
     permit.set_memory(request.heap_bytes())?;
