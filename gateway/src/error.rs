@@ -71,7 +71,7 @@ pub(crate) enum HttpError {
     /// Holds the field that refers to the response or item.
     #[error(
         "`{0}` was not found: the response was not stored, has expired, or was deleted, evicted or \
-         lost with its gateway; send the whole conversation in `input`"
+         lost with its gateway; to continue the conversation, send all of it in `input`"
     )]
     NotStored(String),
     #[error("the gateway that stores the response is unreachable ({0}); retry later")]
@@ -166,6 +166,22 @@ impl RequestError {
             _ => None,
         }
     }
+
+    /// Whether a remote engine rejected the prompt, or the prompt plus the output limit, as too long.
+    pub(crate) fn is_engine_context_overflow(&self) -> bool {
+        matches!(self, Self::Generate(GenerateError::Invalid { message, .. })
+            if reports_context_overflow(message))
+    }
+}
+
+/// Recognizes the wording of vLLM, SGLang and llama.cpp, which have no common error code.
+fn reports_context_overflow(message: &str) -> bool {
+    const PHRASES: [&str; 3] = [
+        "maximum context length",
+        "the model's context length",
+        "exceeds the available context size",
+    ];
+    PHRASES.iter().any(|phrase| message.contains(phrase))
 }
 
 fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
@@ -225,6 +241,9 @@ fn map_generate_error(error: &GenerateError) -> (StatusCode, &'static str) {
     match error {
         GenerateError::UnknownModel(_) => (StatusCode::NOT_FOUND, "model_not_found"),
         GenerateError::UnknownAdapter { .. } => (StatusCode::NOT_FOUND, "adapter_not_found"),
+        GenerateError::Invalid { message, .. } if reports_context_overflow(message) => {
+            (StatusCode::BAD_REQUEST, "context_length_exceeded")
+        }
         GenerateError::Invalid { .. } => (StatusCode::BAD_REQUEST, "invalid_value"),
         GenerateError::ContextLength { .. } => (StatusCode::BAD_REQUEST, "context_length_exceeded"),
         GenerateError::Overloaded { .. } => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),

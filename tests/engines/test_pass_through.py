@@ -108,6 +108,21 @@ def test_responses_and_messages_apis_pass_through(gateway: Node, server: Scripte
     assert (reply["content"][0]["text"], reply["usage"]["input_tokens"]) == ("Hello", 7)
 
 
+def test_output_limit_is_omitted_only_if_the_engine_rejects_it(
+    gateway: Node, server: ScriptedServer
+) -> None:
+    messages = [{"role": "user", "content": "information " * 20_000}]
+    body = {"model": "ours", "messages": messages, "max_tokens": 9}
+    gateway.post("/v1/messages", body)
+    overflow = Reply({"error": {"message": "This model's maximum context length is 9"}}, 400)
+    server.script.append(overflow)
+    gateway.post("/v1/messages", body)
+    assert [request["max_tokens"] for request in server.requests] == [9, 9, None]
+    server.script.append(overflow)
+    with pytest.raises(HttpError, match="context_length_exceeded"):
+        gateway.post("/v1/chat/completions", body)
+
+
 def test_engine_tokenizes(gateway: Node, server: ScriptedServer) -> None:
     server.script += [Reply({"tokens": [4, 5], "count": 2})] * 2 + [Reply({"prompt": "Hi"})]
     body = {"model": "ours", "messages": HI}

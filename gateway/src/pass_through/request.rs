@@ -38,8 +38,7 @@ pub(crate) fn build_generation_specs(
         let key = build_key(&fields, card);
         if params.max_tokens.is_some_and(|limit| limit.clamp) {
             // Without a limit, the engine stops at the end of the context instead of rejecting.
-            max_tokens
-                .take_if(|tokens| key.estimated_tokens + *tokens as usize >= context as usize);
+            max_tokens.take_if(|tokens| *tokens >= context);
         }
         fields.insert("max_tokens", max_tokens);
         let body = serialize(&fields);

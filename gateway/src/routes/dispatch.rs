@@ -81,6 +81,16 @@ struct AdmittedRequest<R> {
     conversation: ConversationKey,
 }
 
+/// The component that renders and tokenizes a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Processor {
+    Gateway,
+    Engine,
+    /// The engine rejected the output limit as larger than the remaining context. Omitting the
+    /// limit clamps it, which the gateway cannot do without knowing the prompt's length.
+    EngineWithoutLimit,
+}
+
 /// Serves one generation request.
 pub(crate) async fn serve<R: ApiRequest>(
     State(app): State<Arc<AppState>>,
@@ -226,10 +236,14 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     ) -> Result<Response, FailedRequest> {
         let arrived_at = permit.arrived_at();
         let mode = served_model.card.processing;
-        let mut use_engine = !mode.has_tokenizer();
+        let mut processor = if mode.has_tokenizer() {
+            Processor::Gateway
+        } else {
+            Processor::Engine
+        };
         loop {
             let preprocessing =
-                self.preprocess(app, &mut permit, served_model.card.clone(), use_engine);
+                self.preprocess(app, &mut permit, served_model.card.clone(), processor);
             let job = app.with_timeout(arrived_at, preprocessing).await;
             let meta = RequestMeta {
                 context,
@@ -242,15 +256,20 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 Ok(job) => respond(app, meta, permit, job).await,
                 Err(error) => Err(FailedRequest { error, permit }),
             };
-            match result {
-                Err(failure)
-                    if !use_engine && pass_through::should_fall_back(mode, &failure.error) =>
-                {
-                    permit = failure.permit;
-                    use_engine = true;
+            let Err(failure) = result else {
+                return result;
+            };
+            let clamps_limit = self.api_adapter.is_some();
+            processor = match processor {
+                Processor::Gateway if pass_through::should_fall_back(mode, &failure.error) => {
+                    Processor::Engine
                 }
-                result => return result,
-            }
+                Processor::Engine if clamps_limit && failure.error.is_engine_context_overflow() => {
+                    Processor::EngineWithoutLimit
+                }
+                _ => return Err(failure),
+            };
+            permit = failure.permit;
         }
     }
 
@@ -276,7 +295,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         app: &AppState,
         permit: &mut AdmissionPermit,
         card: ModelCard,
-        use_engine: bool,
+        processor: Processor,
     ) -> Result<PreprocessedRequest, RequestError> {
         let mut request = match self.parsed.take() {
             Some(request) => request,
@@ -285,8 +304,11 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         request.params_mut().cache_salt.clone_from(&self.cache_salt);
         if let Some(limit) = &mut request.params_mut().max_tokens {
             limit.clamp = self.api_adapter.is_some();
+            if processor == Processor::EngineWithoutLimit {
+                limit.tokens = card.context_length;
+            }
         }
-        if use_engine {
+        if processor != Processor::Gateway {
             let params = request.params_mut().clone();
             let body = self.body.clone();
             return pass_through::preprocess(app, permit, card, R::KIND, body, params).await;
