@@ -8,12 +8,27 @@ use crate::openai::validate::{ValidationError, invalid_value};
 /// Engines read a `file:` URL, and some a bare path, from their own file system.
 const URL_PREFIXES: [&str; 3] = ["https://", "http://", "data:"];
 
-/// Validates the content parts of `messages` and returns whether any is media.
+/// The forwarded fields of a message. An engine may load media from others, such as `images`.
+const MESSAGE_FIELDS: [&str; 8] = [
+    "role",
+    "content",
+    "name",
+    "refusal",
+    "reasoning",
+    "reasoning_content",
+    "tool_calls",
+    "tool_call_id",
+];
+
+/// Removes unknown message fields, validates the content parts and returns whether any is media.
 pub(super) fn sanitize_messages(messages: &mut [Value]) -> Result<bool, ValidationError> {
     let mut has_media = false;
     for (index, message) in messages.iter_mut().enumerate() {
         let param = || format!("messages[{index}].content");
         let is_object = message.is_object();
+        if let Value::Object(members) = message {
+            members.retain(|name, _| MESSAGE_FIELDS.contains(&name.as_str()));
+        }
         match message.get_mut("content") {
             Some(Value::Array(parts)) => {
                 for (index, part) in parts.iter_mut().enumerate() {

@@ -86,6 +86,19 @@ const REJECTED_FIELDS: [(&str, &str); 2] = [
     ("media_io_kwargs", ": set --media-io-kwargs on the engine"),
 ];
 
+/// Rejects the keys of `kwargs` that an engine would pass to `transformers` as loader or renderer
+/// arguments.
+fn reject_server_arguments(field: &str, kwargs: &Value) -> Result<(), ValidationError> {
+    let mut names = ["chat_template", "tokenize", "trust_remote_code"].into_iter();
+    match names.find(|name| kwargs.get(name).is_some()) {
+        Some(name) => Err(invalid_value(
+            format!("{field}.{name}"),
+            "is set by the server",
+        )),
+        None => Ok(()),
+    }
+}
+
 /// The part of a request body that is sent to the engine.
 #[derive(Debug, Default)]
 pub(crate) struct ForwardedFields {
@@ -175,6 +188,7 @@ impl ForwardedFields {
         self.has_media = sanitize_messages(&mut messages)?;
         self.insert("messages", messages);
         self.take_extensions(fields, MESSAGE_EXTENSIONS);
+        reject_server_arguments("mm_processor_kwargs", self.get("mm_processor_kwargs"))?;
         if self.get("continue_final_message") == true {
             self.insert("add_generation_prompt", false);
         }
@@ -182,16 +196,11 @@ impl ForwardedFields {
     }
 
     fn take_template_kwargs(&mut self, fields: &mut FieldReader) -> Result<(), ValidationError> {
-        let Value::Object(kwargs) = parse_template_kwargs(fields)? else {
+        let kwargs = parse_template_kwargs(fields)?;
+        if kwargs.is_null() {
             return Ok(());
-        };
-        // Engines pass these on as arguments of `apply_chat_template`, not as template variables.
-        for name in ["chat_template", "tokenize"] {
-            if kwargs.contains_key(name) {
-                let param = format!("chat_template_kwargs.{name}");
-                return Err(invalid_value(param, "is set by the server"));
-            }
         }
+        reject_server_arguments("chat_template_kwargs", &kwargs)?;
         if let Some(effort) = kwargs.get("reasoning_effort") {
             self.insert("reasoning_effort", effort.clone());
         }

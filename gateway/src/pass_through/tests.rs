@@ -62,3 +62,15 @@ fn no_endpoint_forwards_a_file_url() {
         assert!(forward(api, body.clone()).is_err(), "{body}");
     }
 }
+
+#[test]
+fn nested_fields_cannot_steer_the_engine() {
+    let message = json!({"role": "user", "content": "a", "images": ["/etc/passwd"]});
+    let fields = forward(EngineApi::Chat, json!({"messages": [message]})).unwrap();
+    assert_eq!(
+        fields.get("messages")[0],
+        json!({"role": "user", "content": "a"})
+    );
+    let body = json!({"messages": [message], "mm_processor_kwargs": {"trust_remote_code": true}});
+    assert!(forward(EngineApi::Chat, body).is_err());
+}
