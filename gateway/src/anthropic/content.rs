@@ -66,7 +66,11 @@ fn translate_block(
             if block.boolean("is_error")? == Some(true) {
                 parts.push(text_part("Error:".into()));
             }
-            translate_nested_content(&mut block, &mut parts)?;
+            for mut nested in take_parts(&mut block, "content")?.unwrap_or_default() {
+                let kind = nested.required("type", FieldReader::string)?;
+                translate_content(&kind, &mut nested, &mut parts)?;
+                nested.finish(&[])?;
+            }
             chat.add_tool_result(id, parts, source);
         }
         _ => {
@@ -114,9 +118,14 @@ fn translate_content(kind: &str, block: &mut FieldReader, parts: &mut Vec<Value>
     Ok(())
 }
 
+/// Translates the content of a document or search result. Deeper nesting is rejected, because each
+/// level lengthens the field path of every block below it.
 fn translate_nested_content(parent: &mut FieldReader, parts: &mut Vec<Value>) -> Result {
     for mut block in take_parts(parent, "content")?.unwrap_or_default() {
         let kind = block.required("type", FieldReader::string)?;
+        if kind != "text" && kind != "image" {
+            return Err(block.invalid("type", "must be \"text\" or \"image\""));
+        }
         translate_content(&kind, &mut block, parts)?;
         block.finish(&[])?;
     }

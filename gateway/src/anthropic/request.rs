@@ -7,6 +7,7 @@ use super::encoder::MessagesAdapter;
 use crate::RequestLimits;
 use crate::openai::field_reader::FieldReader;
 use crate::openai::json_parser::ValueBudget;
+use crate::openai::template_params::set_reasoning_switch;
 use crate::translate::chat_builder::ChatBuilder;
 use crate::translate::{Result, Translation, reject_field, take_objects};
 
@@ -87,10 +88,7 @@ fn translate_thinking(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Resul
     };
     let kwargs = fields.object(KWARGS)?.map(FieldReader::into_unread);
     let mut kwargs = kwargs.unwrap_or_default();
-    // Qwen, GLM and Gemma templates read the first name; DeepSeek, Kimi and Granite the second.
-    for name in ["enable_thinking", "thinking"] {
-        kwargs.entry(name).or_insert(enabled.into());
-    }
+    set_reasoning_switch(&mut kwargs, enabled);
     chat.set(KWARGS, kwargs, KWARGS);
     thinking.finish(&[])
 }

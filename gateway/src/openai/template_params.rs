@@ -38,15 +38,14 @@ pub fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, Validati
     // The switch that SGLang and DeepSeek's API use.
     if let Some(thinking) = fields.take("thinking") {
         let enabled = thinking != false && thinking["type"] != "disabled";
-        kwargs.entry("enable_thinking").or_insert(enabled.into());
+        set_reasoning_switch(&mut kwargs, enabled);
     }
     if let Some(effort) = fields.string("reasoning_effort")? {
         if !REASONING_EFFORTS.contains(&effort.as_str()) {
             let rule = format!("must be one of {}", REASONING_EFFORTS.join(", "));
             return Err(invalid_value("reasoning_effort", rule));
         }
-        let enabled = effort != "none";
-        kwargs.entry("enable_thinking").or_insert(enabled.into());
+        set_reasoning_switch(&mut kwargs, effort != "none");
         kwargs.insert("reasoning_effort".into(), effort.into());
     }
     Ok(if kwargs.is_empty() {
@@ -54,6 +53,18 @@ pub fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, Validati
     } else {
         kwargs.into()
     })
+}
+
+/// Turns reasoning on or off, unless `kwargs` already does so under either name.
+pub(crate) fn set_reasoning_switch(kwargs: &mut Map<String, Value>, enabled: bool) {
+    // Qwen, GLM and Gemma templates read the first name; DeepSeek, Kimi and Granite the second.
+    let names = ["enable_thinking", "thinking"];
+    let explicit = names.iter().find_map(|name| kwargs.get(*name)?.as_bool());
+    for name in names {
+        kwargs
+            .entry(name)
+            .or_insert(explicit.unwrap_or(enabled).into());
+    }
 }
 
 /// Parses `add_generation_prompt` and `continue_final_message`.

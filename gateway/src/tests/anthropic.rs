@@ -198,3 +198,14 @@ async fn anthropic_clients_get_their_authentication_errors_and_model_list() {
         assert_eq!(body["error"]["type"], kind);
     }
 }
+
+#[tokio::test]
+async fn search_results_cannot_be_nested() {
+    let wrap = |block| json!({"type": "search_result", "content": [block]});
+    let result = wrap(json!({"type": "text", "text": "a"}));
+    for (block, status) in [(result.clone(), 200), (wrap(result), 400)] {
+        let messages = json!([{"role": "user", "content": [block]}]);
+        let response = create(&gateway("a"), json!({"messages": messages})).await;
+        assert_eq!(response.status, status);
+    }
+}

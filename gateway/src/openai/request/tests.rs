@@ -221,12 +221,12 @@ fn reasoning_effort_sets_template_variables() {
     let kwargs = |extra| chat(extra).expect("valid").template_kwargs;
     assert_eq!(
         kwargs(json!({"reasoning_effort": "none"})),
-        json!({"enable_thinking": false, "reasoning_effort": "none"})
+        json!({"enable_thinking": false, "thinking": false, "reasoning_effort": "none"})
     );
     let explicit = json!({"enable_thinking": false});
     assert_eq!(
         kwargs(json!({"reasoning_effort": "low", "chat_template_kwargs": explicit})),
-        json!({"enable_thinking": false, "reasoning_effort": "low"})
+        json!({"enable_thinking": false, "thinking": false, "reasoning_effort": "low"})
     );
 }
 
