@@ -67,7 +67,7 @@ pub enum PromptError {
     )]
     Media,
     /// The template raised an error for these messages.
-    #[error("the model's chat template rejected the messages: {0}")]
+    #[error("the chat template rejected the messages: {0}")]
     Rejected(String),
     /// No parser supports the model's tool call format.
     #[error(

@@ -19,6 +19,8 @@ pub struct TemplateCapabilities {
     pub lists_tools: bool,
     /// `None` if the template does not render past tool calls.
     call_style: Option<ToolCallStyle>,
+    /// The template rejects a user message directly after a tool result, as Mistral's do.
+    rejects_user_after_tool: bool,
     /// The model's tool call format; `None` if no parser supports it.
     pub format: Option<ToolFormat>,
 }
@@ -84,16 +86,36 @@ impl TemplateCapabilities {
             None if !lists_tools || source.contains("<tool_call>") => Some(ToolFormat::Hermes),
             None => None,
         };
-        Self {
+        let mut capabilities = Self {
             lists_tools,
             call_style,
+            rejects_user_after_tool: false,
             format,
-        }
+        };
+        capabilities.rejects_user_after_tool = capabilities.renders_after_tool(template, None)
+            && !capabilities.renders_after_tool(template, Some(PROBE_MESSAGE));
+        capabilities
+    }
+
+    /// Whether `template` renders a tool result, followed by a user message if there is `text`.
+    fn renders_after_tool(self, template: &ChatTemplate, text: Option<&str>) -> bool {
+        let style = ToolCallStyle {
+            string_arguments: false,
+            requires_content: false,
+        };
+        let mut conversation = probe_with_tool_call(&json!({}), style);
+        let message = text.map(|text| json!({"role": "user", "content": text}));
+        conversation.messages.extend(message);
+        self.adapt(&mut conversation, self.format.unwrap_or(ToolFormat::Hermes));
+        template.render(&conversation, 0).is_ok()
     }
 
     /// Rewrites a conversation to suit the template. Inlined calls use `format`.
     pub fn adapt(self, conversation: &mut Conversation, format: ToolFormat) {
-        let messages = std::mem::take(&mut conversation.messages);
+        let mut messages = std::mem::take(&mut conversation.messages);
+        if self.rejects_user_after_tool {
+            messages.dedup_by(append_to_tool_result);
+        }
         for mut message in messages {
             let has_calls = message["tool_calls"].is_array();
             match self.call_style {
@@ -116,6 +138,19 @@ impl TemplateCapabilities {
             append_system_prompt(&mut conversation.messages, &tool_instructions);
         }
     }
+}
+
+/// Appends `message` to `previous` and returns true, if it is user text after a tool result.
+fn append_to_tool_result(message: &mut Json, previous: &mut Json) -> bool {
+    if message["role"] == "user"
+        && previous["role"] == "tool"
+        && let Some(text) = message["content"].as_str()
+        && let Json::String(result) = &mut previous["content"]
+    {
+        result.extend(["\n\n", text]);
+        return true;
+    }
+    false
 }
 
 fn probe_conversation() -> Conversation {

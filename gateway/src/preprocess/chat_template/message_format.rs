@@ -56,6 +56,8 @@ impl MessageFormat {
         if format.parts_only_roles.contains(&"user") {
             format.parts_only_roles.extend(["tool", "developer"]);
         }
+        // A template may name the role without rendering it, as DeepSeek V3.2's does.
+        format.has_developer_role &= shows(&format, &["developer", "user"], 0);
         let role = if format.has_developer_role {
             "developer"
         } else {

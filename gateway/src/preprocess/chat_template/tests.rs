@@ -192,3 +192,13 @@ fn tool_call_keeps_its_content_if_the_template_rejects_content_with_reasoning() 
     let messages = ["a", ""].map(|content| json!({"role": "assistant", "content": content, "reasoning_content": "r", "tool_calls": []}));
     assert_eq!(render(source, &messages).unwrap(), "ar");
 }
+
+#[test]
+fn leading_developer_message_survives_a_template_that_skips_the_role() {
+    let source = "{% for m in messages if m.role != 'developer' %}{{ m.content }}{% endfor %}";
+    let template = ChatTemplate::new(source, None, None, Default::default()).unwrap();
+    let messages = ["developer", "user"].map(|role| json!({"role": role, "content": role[..1]}));
+    let mut conversation = conversation(&messages);
+    template.adapt_roles(&mut conversation);
+    assert_eq!(template.render(&conversation, NOW).unwrap(), "du");
+}

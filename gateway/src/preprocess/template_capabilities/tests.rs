@@ -53,6 +53,7 @@ fn probing_detects_capabilities() {
         TemplateCapabilities {
             lists_tools: false,
             call_style: None,
+            rejects_user_after_tool: false,
             format: Some(ToolFormat::Hermes)
         }
     );
@@ -65,6 +66,7 @@ fn probing_detects_capabilities() {
         TemplateCapabilities {
             lists_tools: true,
             call_style,
+            rejects_user_after_tool: false,
             format: Some(ToolFormat::Mistral)
         }
     );
@@ -76,6 +78,7 @@ fn probing_detects_capabilities() {
     let expected = TemplateCapabilities {
         lists_tools: true,
         call_style,
+        rejects_user_after_tool: false,
         format: Some(ToolFormat::Hermes),
     };
     assert_eq!(capabilities(crate::fixtures::TEMPLATE), expected);
@@ -107,4 +110,19 @@ fn arguments_are_converted_to_the_template_style() {
         prompt.ends_with(&format!("[user]hi[assistant]{call}{call}[tool]x[tool]y")),
         "{prompt}"
     );
+}
+
+#[test]
+fn user_text_joins_the_tool_result_if_roles_must_alternate() {
+    let alternating = "{% for m in messages %}{{ m.content }};\
+        {{ raise_exception('no') if loop.previtem and m.role == loop.previtem.role }}{% endfor %}";
+    for (source, expected) in [(alternating, "y\n\nmore"), (PLAIN, "[user]more")] {
+        let (template, capabilities) = template(source);
+        let mut conversation = conversation();
+        let follow_up = json!({"role": "user", "content": "more"});
+        conversation.messages.push(follow_up);
+        capabilities.adapt(&mut conversation, ToolFormat::Hermes);
+        let prompt = template.render(&conversation, 0).unwrap();
+        assert!(prompt.contains(expected), "{prompt}");
+    }
 }
