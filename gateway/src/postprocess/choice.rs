@@ -225,9 +225,10 @@ impl ChoiceDecoder {
     }
 
     fn set_finished(&mut self, finish_reason: ChoiceFinishReason, out: &mut ChoiceDelta) {
-        self.finish_reason = Some(self.parser.finish(finish_reason, out));
-        out.finish_reason = self.finish_reason;
         out.stop_reason = self.stop_matcher.take_match();
+        let matched_stop = out.stop_reason.is_some();
+        self.finish_reason = Some(self.parser.finish(finish_reason, matched_stop, out));
+        out.finish_reason = self.finish_reason;
         let options = self.config.output;
         if options.include_stop {
             out.text.extend(out.stop_reason.as_deref());

@@ -105,13 +105,16 @@ impl MessageParser {
         }
     }
 
-    /// Flushes the tool call parser and returns the finish reason to report.
+    /// Flushes the tool call parser and returns the finish reason to report. A call that the token
+    /// limit or a stop string cut short is not reported as `tool_calls`.
     pub(super) fn finish(
         &mut self,
         finish: ChoiceFinishReason,
+        matched_stop: bool,
         delta: &mut ChoiceDelta,
     ) -> ChoiceFinishReason {
-        let truncated = finish == ChoiceFinishReason::Length;
+        let in_call = self.tools.as_ref().is_some_and(ToolCallExtractor::in_call);
+        let truncated = finish == ChoiceFinishReason::Length || (matched_stop && in_call);
         if let Some(tools) = &mut self.tools
             && tools.finish(truncated, delta)
             && !truncated

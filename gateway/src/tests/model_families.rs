@@ -104,3 +104,32 @@ async fn kimi_call_ids_continue_the_numbering_of_the_conversation() {
         ]);
     }
 }
+
+#[tokio::test]
+async fn glm_may_quote_its_call_tag_while_reasoning() {
+    for (output, expected) in [
+        (
+            "<think>No <tool_call> here.</think>Yes",
+            json!(["No <tool_call> here.", "Yes", null]),
+        ),
+        (
+            "<think>hm<tool_call>weather</tool_call>",
+            json!(["hm", null, "weather"]),
+        ),
+    ] {
+        let gateway = gateway("glm47", "qwen3", output);
+        assert_eq!(summarize(&gateway, json!({})).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn call_cut_by_a_stop_string_is_not_reported_as_complete() {
+    let output =
+        r#"<tool_call>{"name": "weather", "arguments": {"city": "New York"}}</tool_call>."#;
+    let gateway = gateway("hermes", "auto", output);
+    for (stop, expected) in [("York", "stop"), (".", "tool_calls")] {
+        let fields = json!({"tools": weather_tools(), "stop": stop});
+        let response = gateway.chat(fields).await.json();
+        assert_eq!(response["choices"][0]["finish_reason"], expected);
+    }
+}

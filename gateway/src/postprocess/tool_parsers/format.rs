@@ -108,6 +108,7 @@ impl ToolFormat {
             Self::Qwen3Coder => &["<tool_call>\n<function=", "<tool_call><function="],
             Self::NemotronJson => &["<TOOLCALL>[{"],
             Self::MinimaxM2 => &["<minimax:tool_call>\n<invoke"],
+            Self::Glm45 | Self::Glm47 => &glm::CALL_PREFIXES,
             _ => &self.tags()[..1],
         }
     }

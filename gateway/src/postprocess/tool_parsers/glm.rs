@@ -2,7 +2,7 @@
 //! `<tool_call>NAME<arg_key>KEY</arg_key><arg_value>VALUE</arg_value></tool_call>`, with optional
 //! newlines.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use super::parser::{Tool, ToolCallSink, ToolParser};
 use super::xml_arguments::XmlArgumentWriter;
@@ -15,6 +15,12 @@ const KEY_END: &str = "</arg_key>";
 const VALUE: &str = "<arg_value>";
 const VALUE_END: &str = "</arg_value>";
 pub(super) const TAGS: &[&str] = &[OPEN, CLOSE, KEY, KEY_END, VALUE, VALUE_END];
+
+/// The opening tag followed by each character that can start a function name.
+pub(super) static CALL_PREFIXES: LazyLock<Vec<&str>> = LazyLock::new(|| {
+    let initials = ('a'..='z').chain('A'..='Z').chain(['_']);
+    initials.map(|c| &*format!("{OPEN}{c}").leak()).collect()
+});
 
 #[derive(Debug)]
 pub(super) struct GlmParser {

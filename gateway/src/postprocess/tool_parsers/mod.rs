@@ -82,6 +82,11 @@ impl ToolCallExtractor {
         self.calls.failed
     }
 
+    /// Whether a call has started and is not yet complete.
+    pub(super) fn in_call(&self) -> bool {
+        self.calls.in_call
+    }
+
     /// Removes `tags` from the remaining content, but not from arguments.
     pub(super) fn strip_from_content(&mut self, tags: &'static [&'static str]) {
         self.calls.stray_tag = Some(TagScanner::new(tags));

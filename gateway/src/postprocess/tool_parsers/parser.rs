@@ -35,7 +35,7 @@ pub(super) struct ToolCallState {
     /// Set if the model needs call IDs of the form `functions.NAME:NUMBER`.
     pub(super) first_number: Option<u64>,
     pub(super) in_call: bool,
-    /// The output ended at the token limit.
+    /// The token limit or a stop string cut the output short.
     pub(super) truncated: bool,
     /// The parser cannot continue, which fails the request.
     pub(super) failed: bool,
