@@ -21,7 +21,7 @@ pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
         },
         RouteRejection::UnsatisfiedConstraints { model, constraints } => {
             let message = format!(
-                "no worker of `{model}` that {constraints} is available; tainted workers need x-starling-tolerate"
+                "no worker of `{model}` that {constraints} is available; check the x-starling-* headers against the labels and taints in `starling instances`"
             );
             RpcError {
                 param: Some(CONSTRAINTS_PARAM.to_owned()),
