@@ -20,6 +20,7 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ids", &[]),
     ("metrics", &[]),
+    ("telemetry", &[]),
     ("balance", &[]),
     ("hub", &[]),
     ("ucx-sys", &[]),
@@ -52,6 +53,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "ids",
             "metrics",
+            "telemetry",
             "balance",
             "cluster",
             "sdk",
@@ -62,7 +64,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "engine",
         ],
     ),
-    ("gateway", &["ids", "metrics", "protocol"]),
+    ("gateway", &["ids", "metrics", "telemetry", "protocol"]),
     (
         "sim",
         &["ids", "balance", "kv", "protocol", "router", "engine"],

@@ -38,7 +38,7 @@ pub struct BackendRequest {
     pub part: BatchPart,
     /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
     pub deadline: Duration,
-    /// The client's validated W3C `traceparent`.
+    /// The W3C `traceparent` of the gateway's span, or the client's if tracing is off.
     pub trace_parent: Option<String>,
     /// The client's W3C `baggage` header, truncated if it is too large.
     pub baggage: Baggage,

@@ -29,6 +29,8 @@ pub struct GatewayConfig {
     pub stream_idle_timeout_ms: u64,
     /// Whether completion responses include a `metrics` object with their timing.
     pub per_request_metrics: bool,
+    /// Whether to log one line per API request.
+    pub access_log: bool,
     /// Bytes of output buffered for slow readers, over all streams.
     pub max_stream_buffer_bytes: usize,
     /// Grace period for in-flight requests at shutdown, in milliseconds. At most 86,400,000.
@@ -58,6 +60,7 @@ impl Default for GatewayConfig {
             request_timeout_ms: 0,
             stream_idle_timeout_ms: 600_000,
             per_request_metrics: false,
+            access_log: false,
             max_stream_buffer_bytes: 64 << 20,
             drain_timeout_ms: 30_000,
             api_keys: ApiKeys::default(),

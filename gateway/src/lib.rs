@@ -30,6 +30,7 @@ mod error;
 mod fixtures;
 mod limits;
 mod metrics;
+mod request_record;
 mod server;
 mod state;
 mod tenant_capacity;

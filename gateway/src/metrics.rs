@@ -61,6 +61,8 @@ pub(crate) struct GatewayMetrics {
     pub(crate) in_flight: Gauge,
     pub(crate) permits: Gauge,
     pub(crate) cancelled: Counter,
+    pub(crate) prompt_tokens: Counter,
+    pub(crate) cached_tokens: Counter,
     pub(crate) ttft_s: Histogram,
     pub(crate) itl_s: Histogram,
 }
@@ -78,6 +80,8 @@ impl GatewayMetrics {
             in_flight: gauge!(Metric::GatewayRequestsInFlight.name()),
             permits: gauge!(Metric::GatewayPermitsInUse.name()),
             cancelled: counter!(Metric::GatewayCancelled.name()),
+            prompt_tokens: counter!(Metric::GatewayPromptTokens.name()),
+            cached_tokens: counter!(Metric::GatewayCachedTokens.name()),
             ttft_s: histogram!(Metric::GatewayTtftSeconds.name()),
             itl_s: histogram!(Metric::GatewayItlSeconds.name()),
         }

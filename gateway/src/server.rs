@@ -245,7 +245,8 @@ async fn handle_request(
     mut request: Request<Body>,
     next: Next,
 ) -> Response {
-    let context = RequestContext::from_headers(request.headers());
+    let context = RequestContext::new(&request, &app.config);
+    let record = context.record.clone();
     let is_anthropic = anthropic::error::is_anthropic_request(&request);
     let request_id = context.response_header.clone();
     request.extensions_mut().insert(context);
@@ -263,6 +264,7 @@ async fn handle_request(
     if is_anthropic {
         anthropic::error::adapt_response(&mut response, &request_id);
     }
+    record.update(|summary| summary.status = Some(response.status()));
     response.headers_mut().insert(REQUEST_ID_HEADER, request_id);
     response
 }

@@ -95,7 +95,7 @@ pub(super) async fn run(
 
 /// Installs the logger and the signal handlers.
 fn init_process(config: &Config) -> Result<ShutdownSignals, CliError> {
-    crate::node::logging::init(config.log, &config.log_level).map_err(CliError::failed)?;
+    crate::node::logging::init(config).map_err(CliError::failed)?;
     ShutdownSignals::listen().map_err(CliError::failed)
 }
 
@@ -141,7 +141,11 @@ async fn run_once(
         println!("{}", summary.banner());
     }
     println!("{}", summary.ready_line());
-    Ok(Box::pin(node.run_until(signals)).await)
+    let reason = Box::pin(node.run_until(signals)).await;
+    if !matches!(reason, ExitReason::Forced) {
+        crate::node::trace_export::flush().await;
+    }
+    Ok(reason)
 }
 
 fn exit_result(reason: ExitReason) -> Result<(), CliError> {

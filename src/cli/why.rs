@@ -3,6 +3,7 @@
 use clap::Args;
 use itertools::Itertools;
 use starling_ids::RequestId;
+use starling_protocol::cache_miss::{CacheMiss, CacheMissReason};
 use starling_protocol::decision::{DecisionRecord, OffloadEstimate};
 use starling_protocol::disagg::KvSource;
 
@@ -18,8 +19,9 @@ Examples:
 
 Shows the lowest-cost candidates of each routing decision, with their predicted
 cache hits, load and cost breakdown (milliseconds under the default policy),
-followed by the actual outcome. The `load` term is the time to load offloaded
-blocks. Each router retains its last 1,024 decisions per model.
+followed by the reasons for cache misses and the actual outcome. The `load` term
+is the time to load offloaded blocks. Each router retains its last 1,024
+decisions per model.
 
 Exit codes: 0 success, 1 request not found, 2 usage error, 3 no node reachable.";
 
@@ -112,6 +114,9 @@ fn print_decision(router: &str, record: &DecisionRecord) {
             "migration requested: step time {source_step_ms:.0} ms, estimated {target_step_ms:.0} ms on {target}"
         );
     }
+    for miss in &record.cache_misses {
+        println!("{}", format_cache_miss(miss));
+    }
     match record.outcome {
         Some(outcome) => println!(
             "outcome: {} of {} prompt tokens cached, TTFT {:.0} ms, {} output tokens in {:.0} ms, {} failovers",
@@ -131,6 +136,24 @@ fn print_decision(router: &str, record: &DecisionRecord) {
 fn term_names(record: &DecisionRecord) -> Vec<&str> {
     let terms = record.candidates.iter().flat_map(|worker| &worker.terms);
     terms.map(|(name, _)| name.as_str()).unique().collect()
+}
+
+fn format_cache_miss(miss: &CacheMiss) -> String {
+    let start = miss.start_token;
+    let worker = table::or_dash(miss.worker.as_ref().map(ToString::to_string));
+    let reason = match miss.reason {
+        CacheMissReason::FirstSeen => "no recent prompt starts with the same block".to_owned(),
+        CacheMissReason::Diverged => {
+            format!("the prompt diverged from earlier prompts at token {start}")
+        }
+        CacheMissReason::Evicted => "computed earlier, but since evicted".to_owned(),
+        CacheMissReason::WorkerBusy => format!("cached on {worker}, which was busy"),
+        CacheMissReason::WorkerIneligible => {
+            format!("cached on {worker}, which could not serve this request")
+        }
+        CacheMissReason::Offloaded => format!("offloaded on {worker}, but recomputed"),
+    };
+    format!("cache miss, tokens {start} to {}: {reason}", miss.end_token)
 }
 
 /// Describes a remote prefill or a KV pull from a peer.

@@ -12,6 +12,7 @@ mod native_disagg;
 mod parse;
 pub mod settings;
 pub(crate) mod simulated_timing;
+mod telemetry;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -36,6 +37,7 @@ use starling_protocol::disagg::WorkerRole;
 use starling_router::policy::PolicyConfig;
 use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::PartitionConfig;
+pub use telemetry::{TelemetryOptions, TraceEndpoint};
 use thiserror::Error;
 
 /// The default model: a small chat model under the Apache-2.0 license.
@@ -259,6 +261,8 @@ pub struct Config {
     pub log: LogFormat,
     /// Log level or `tracing` filter.
     pub log_level: String,
+    /// Access log and trace export.
+    pub telemetry: TelemetryOptions,
 }
 
 impl Config {
@@ -365,6 +369,7 @@ impl Config {
             labels: parser.labels()?,
             log: parser.log_format()?,
             log_level: parser.log_level()?,
+            telemetry: TelemetryOptions::parse(&parser)?,
         })
     }
 

@@ -98,6 +98,12 @@ settings! {
         "log-level" "LEVEL" default "info"
             "Log level (error, warn, info, debug, trace) or a filter such as info,starling_cluster=debug"
             "a level or a comma-separated filter";
+        "access-log" "on|off" default "off"
+            "Log one line per API request, without prompts or keys"
+            "on or off";
+        "otlp-traces-endpoint" "URL" default "<OTEL_EXPORTER_OTLP_TRACES_ENDPOINT or OTEL_EXPORTER_OTLP_ENDPOINT, else none>"
+            "OTLP/HTTP endpoint that receives request traces; a URL without a path gets /v1/traces"
+            "an http or https URL, for example http://127.0.0.1:4318";
     }
     "Cluster" {
         "bind" "ADDR" default "127.0.0.1:7400" join "<the local address that routes to the first seed, on a free port>"

@@ -1,24 +1,30 @@
-//! Initializes text or JSON logging on standard error.
+//! Initializes text or JSON logging on standard error, and trace export.
 
 use std::io::IsTerminal;
 
+use starling_telemetry::{ACCESS_LOG_TARGET, SPAN_TARGET};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
-use crate::config::{LogFormat, env_var};
+use super::trace_export;
+use crate::config::{Config, LogFormat, env_var};
 
 /// Suppresses ractor's per-session logs and spans, since Starling logs the relevant events itself.
 /// A user filter that names these crates takes precedence.
 const BASE_FILTER: &str = "ractor=error,ractor_cluster=error";
 
-/// Installs the global subscriber. `level` is a log level or an `EnvFilter` expression.
-pub fn init(format: LogFormat, level: &str) -> Result<(), String> {
-    let filter = EnvFilter::try_new(format!("{BASE_FILTER},{level}")).map_err(|e| e.to_string())?;
+/// Installs the global subscriber.
+pub fn init(config: &Config) -> Result<(), String> {
+    let mut directives = format!("{BASE_FILTER},{SPAN_TARGET}=off,{}", config.log_level);
+    if config.telemetry.access_log {
+        directives += &format!(",{ACCESS_LOG_TARGET}=info");
+    }
+    let filter = EnvFilter::try_new(directives).map_err(|e| e.to_string())?;
     let use_color =
         std::io::stderr().is_terminal() && env_var("NO_COLOR").is_none_or(|v| v.is_empty());
     let fmt_layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
-    let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
+    let layer: Box<dyn Layer<Registry> + Send + Sync> = match config.log {
         LogFormat::Human => fmt_layer.with_ansi(use_color).with_filter(filter).boxed(),
         LogFormat::Json => fmt_layer
             .json()
@@ -26,8 +32,13 @@ pub fn init(format: LogFormat, level: &str) -> Result<(), String> {
             .with_filter(filter)
             .boxed(),
     };
-    tracing_subscriber::registry()
-        .with(layer)
-        .try_init()
-        .map_err(|e| e.to_string())
+    let subscriber = tracing_subscriber::registry().with(layer);
+    // An `Option` layer would not do: `None` has no filter, and so would enable request spans.
+    let result = match &config.telemetry.trace_endpoint {
+        Some(endpoint) => subscriber
+            .with(trace_export::layer(endpoint, config.name.as_ref())?)
+            .try_init(),
+        None => subscriber.try_init(),
+    };
+    result.map_err(|e| e.to_string())
 }

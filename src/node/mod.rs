@@ -18,6 +18,7 @@ pub mod prometheus;
 mod response_store;
 pub mod shutdown_signals;
 pub mod startup_summary;
+pub(crate) mod trace_export;
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;
@@ -458,6 +459,7 @@ async fn start_http(
         request_timeout_ms: config.request_timeout_secs * 1_000,
         stream_idle_timeout_ms: config.stream_idle_timeout_secs * 1_000,
         per_request_metrics: config.per_request_metrics,
+        access_log: config.telemetry.access_log,
         max_stream_buffer_bytes: config.stream_buffer_size,
     };
     let metrics = metrics.clone();

@@ -37,7 +37,7 @@ fn build() -> Result<PrometheusHandle, BuildError> {
         .filter(|metric| metric.kind() == MetricKind::Histogram)
     {
         let buckets = match metric {
-            Metric::GatewayTtftSeconds => TTFT_BUCKETS,
+            Metric::GatewayTtftSeconds | Metric::RouterQueueWaitSeconds => TTFT_BUCKETS,
             Metric::WorkerMigrationPauseSeconds | Metric::GatewayMigrationPauseSeconds => {
                 MIGRATION_PAUSE_BUCKETS
             }

@@ -39,6 +39,7 @@ mod model_download;
 mod multi_tenancy;
 mod native_disagg;
 mod node_churn;
+mod observability;
 mod rate_limit;
 mod remote_engine;
 mod request_validation;

@@ -48,6 +48,8 @@ pub struct SequenceRequest {
     pub structured_output: Option<StructuredOutput>,
     /// Set if a remote server renders and parses the request. `prompt` is then empty.
     pub pass_through: Option<Arc<PassThroughRequest>>,
+    /// The W3C `traceparent` to send to a remote server.
+    pub trace_parent: Option<String>,
 }
 
 impl SequenceRequest {

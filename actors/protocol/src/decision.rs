@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use starling_ids::{Incarnation, RequestId, WorkerId};
 
+use crate::cache_miss::CacheMiss;
 use crate::disagg::KvSource;
 use crate::load::TierRates;
 
@@ -99,6 +100,9 @@ pub struct DecisionRecord {
     pub migration: Option<(WorkerId, f64, f64)>,
     /// Why the request was queued; empty if it was not.
     pub queue_reason: String,
+    /// The parts of the prompt that were not reused from a cache, in prompt order.
+    #[serde(default)]
+    pub cache_misses: Vec<CacheMiss>,
 }
 
 impl DecisionRecord {

@@ -16,6 +16,7 @@
 //! I/O.
 #![forbid(unsafe_code)]
 
+pub mod cache_miss;
 pub mod constraints;
 pub mod decision;
 pub mod decision_trace;

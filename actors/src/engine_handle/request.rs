@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::{Context, RpcError};
 use starling_engine::SubmitError;
 use starling_engine::native_disagg::NativePhase;
 use starling_ids::TokenId;
@@ -48,6 +48,7 @@ pub(crate) struct EngineRequest {
     pub(crate) structured_output: Option<StructuredOutput>,
     pub(crate) priority: i32,
     pub(crate) pass_through: Option<Arc<PassThroughRequest>>,
+    pub(crate) trace_parent: Option<String>,
     /// Output channel, sized for the request's maximum output so that the engine thread never
     /// blocks.
     pub(crate) outbox: mpsc::Sender<RequestOutput>,
@@ -66,7 +67,7 @@ impl EngineRequest {
         hash_seed: HashSeed,
         choices: Vec<ChoiceInput>,
         spec: GenerateSpec,
-        priority: i32,
+        context: &Context,
         outbox: mpsc::Sender<RequestOutput>,
     ) -> (Self, AdmissionReceiver) {
         let (admission, admission_rx) = oneshot::channel();
@@ -80,8 +81,9 @@ impl EngineRequest {
             stop: spec.stop,
             logprobs: spec.logprobs,
             structured_output: spec.structured_output,
-            priority,
+            priority: context.priority,
             pass_through: spec.pass_through,
+            trace_parent: context.trace_parent.clone(),
             outbox,
             admission,
         };

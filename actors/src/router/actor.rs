@@ -221,6 +221,12 @@ impl ShardState {
         match effect {
             Effect::Routed(id, assignment) => {
                 let decision = assignment.decision;
+                self.streams.record_decision(id, &decision);
+                for miss in &decision.cache_misses {
+                    let reason: &str = miss.reason.into();
+                    metrics::counter!(Metric::RouterMissedTokens.name(), "reason" => reason)
+                        .increment(u64::from(miss.num_tokens()));
+                }
                 metrics::counter!(Metric::RouterHitBlocksPredicted.name())
                     .increment(u64::from(decision.hit_blocks));
                 if let Some(queue_time) = assignment.queue_time {
@@ -240,7 +246,7 @@ impl ShardState {
                 }
             }
             Effect::Queued(id) => {
-                self.streams.send(id, Bytes::new());
+                self.streams.accept_queued(id);
                 self.arm_queue_timer();
             }
             Effect::Rejected(id, rejection) => self.streams.fail(id, to_rpc_error(rejection)),

@@ -25,6 +25,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::message::{PendingStream, ShardMsg, ShardQuery};
+use super::route_spans::RouteSpans;
 use super::route_stream::reject;
 use super::shard_ownership::OwnershipState;
 use crate::catalog::cache::CatalogCache;
@@ -110,6 +111,7 @@ impl ShardHandle {
             let error = RpcError::unavailable("the router shard has too many open streams");
             return reject(acceptor, error);
         };
+        let spans = RouteSpans::start(&context);
         let overlaps = self.index.overlaps(&request.hashes);
         let snapshot = self.catalog_cache.mesh().snapshot();
         let origin = snapshot.node(&incoming.peer);
@@ -124,6 +126,7 @@ impl ShardHandle {
             acceptor,
             time_left: context.time_left,
             permit,
+            spans,
         };
         // If the actor has just stopped, dropping the message rejects the stream.
         self.handle

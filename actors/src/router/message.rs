@@ -17,6 +17,8 @@ use starling_router::core::{RouteId, RouteInput};
 use starling_router::stats::traffic::TrafficSnapshot;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::route_spans::RouteSpans;
+
 pub(crate) enum ShardMsg {
     /// Routes, queues or rejects a request. The sender has already looked up `overlaps` in the
     /// prefix index.
@@ -69,4 +71,5 @@ pub(crate) struct PendingStream {
     /// Time until the request's deadline.
     pub(super) time_left: Duration,
     pub(super) permit: OwnedSemaphorePermit,
+    pub(super) spans: Option<Box<RouteSpans>>,
 }

@@ -13,6 +13,7 @@ mod actor;
 mod handle;
 mod message;
 mod rejection;
+mod route_spans;
 mod route_stream;
 mod shard_ownership;
 #[cfg(test)]

@@ -15,10 +15,12 @@ use starling_protocol::decision::RequestOutcome;
 use starling_protocol::generate::NO_DEADLINE;
 use starling_protocol::routing::RequestProgress;
 use starling_router::core::RouteId;
+use starling_router::core::decision::RoutingDecision;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::message::{PendingStream, ShardMsg};
 use super::rejection::NO_SPARE_CAPACITY;
+use super::route_spans::RouteSpans;
 
 /// How long a reservation may outlive its request's deadline if the client never closes the stream.
 const DEADLINE_GRACE: Duration = Duration::from_secs(5);
@@ -35,6 +37,8 @@ pub(super) struct RouteStreams {
     /// The stream of the `Route` message being handled.
     pending: Option<(RouteId, PendingStream)>,
     open: HashMap<RouteId, StreamTx>,
+    /// The spans of traced routes that have no decision yet.
+    spans: HashMap<RouteId, Box<RouteSpans>>,
 }
 
 impl RouteStreams {
@@ -45,16 +49,34 @@ impl RouteStreams {
             next_id: 0,
             pending: None,
             open: HashMap::new(),
+            spans: HashMap::new(),
         }
     }
 
     /// Assigns an ID to a new stream, which must be accepted or failed before the next one is
     /// registered.
-    pub(super) fn register(&mut self, stream: PendingStream) -> RouteId {
+    pub(super) fn register(&mut self, mut stream: PendingStream) -> RouteId {
         let id = RouteId(self.next_id);
         self.next_id += 1;
+        self.spans
+            .extend(stream.spans.take().map(|spans| (id, spans)));
         self.pending = Some((id, stream));
         id
+    }
+
+    /// Accepts the stream of a request that waits in the queue.
+    pub(super) fn accept_queued(&mut self, id: RouteId) {
+        if let Some(spans) = self.spans.get_mut(&id) {
+            spans.start_queueing();
+        }
+        self.send(id, Bytes::new());
+    }
+
+    /// Ends the route's spans.
+    pub(super) fn record_decision(&mut self, id: RouteId, decision: &RoutingDecision) {
+        if let Some(spans) = self.spans.remove(&id) {
+            spans.record_decision(decision);
+        }
     }
 
     /// Sends a frame. The first frame also accepts the stream. An empty frame means that the
@@ -79,6 +101,9 @@ impl RouteStreams {
     }
 
     pub(super) fn fail(&mut self, id: RouteId, error: RpcError) {
+        if let Some(spans) = self.spans.remove(&id) {
+            spans.record_error(&error);
+        }
         if let Some(stream) = self.take_pending(id) {
             reject(stream.acceptor, error);
         } else if let Some(tx) = self.open.remove(&id) {
@@ -87,6 +112,7 @@ impl RouteStreams {
     }
 
     pub(super) fn close(&mut self, id: RouteId) {
+        self.spans.remove(&id);
         if let Some(tx) = self.open.remove(&id) {
             tx.end();
         }

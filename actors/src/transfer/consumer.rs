@@ -14,7 +14,9 @@ use starling_kv::layout::KvLayout;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
+use starling_telemetry::request_span;
 use tokio::time::timeout;
+use tracing::field::Empty;
 
 use super::agent::connector::KvConnector;
 use super::agent::lease_guards::ConsumerLease;
@@ -77,6 +79,36 @@ pub(crate) enum PullEvent {
 /// Pulls blocks into `reserved`. Once no transfer is in flight, returns the contiguous blocks
 /// received from `first_block` on and the lease outcome.
 pub(crate) async fn pull_blocks(
+    request: &PullRequest<'_>,
+    reserved: BlockGuard,
+    on_event: impl FnMut(PullEvent) + Send,
+) -> (Option<BlockGuard>, LeaseOutcome) {
+    let mut context = request.context.clone();
+    let span = request_span!(
+        context.trace_parent.as_deref(),
+        "kv_transfer",
+        otel.kind = "client",
+        starling.kv.source = %request.source.worker,
+        starling.kv.blocks = Empty,
+        starling.kv.bytes = Empty,
+    );
+    starling_telemetry::propagate(&span, &mut context.trace_parent);
+    let request = PullRequest {
+        context: &context,
+        ..*request
+    };
+    let (received, outcome) = run_lease(&request, reserved, on_event).await;
+    let blocks = received.as_ref().map_or(0, |guard| guard.block_ids().len());
+    let bytes = blocks as u64 * request.kv.pool.memory.block_bytes;
+    span.record("starling.kv.blocks", i64::try_from(blocks).ok());
+    span.record("starling.kv.bytes", i64::try_from(bytes).ok());
+    if outcome != LeaseOutcome::Complete {
+        starling_telemetry::record_error(&span, outcome.label());
+    }
+    (received, outcome)
+}
+
+async fn run_lease(
     request: &PullRequest<'_>,
     reserved: BlockGuard,
     mut on_event: impl FnMut(PullEvent) + Send,

@@ -18,6 +18,7 @@ mod handlers;
 mod kv_event_publisher;
 mod migration;
 mod remote_kv;
+mod request_spans;
 mod request_table;
 mod structured_output;
 #[cfg(test)]

@@ -30,6 +30,7 @@ use crate::postprocess::{
     AggregatedOutput, ChoiceDelta, FrameDecoder, PostprocessConfig, PromptOutput, RequestTiming,
     Usage,
 };
+use crate::request_record::RequestRecord;
 use crate::state::{AppState, RequestContext};
 
 enum PromptState {
@@ -72,6 +73,8 @@ pub(crate) struct OutputStream {
     batch: BatchDispatcher,
     timeouts: Timeouts,
     prompt_field: &'static str,
+    /// Declared before `permit`, so that a drain waits until the record is written.
+    record: RequestRecord,
     permit: AdmissionPermit,
     last_token_at: Option<std::time::Instant>,
     timing: Option<RequestTiming>,
@@ -161,6 +164,7 @@ impl OutputStream {
             batch: BatchDispatcher::new(backend, calls, deadline, buffer, meta.capacity),
             timeouts: Timeouts::new(deadline, idle_timeout),
             prompt_field: params.prompt_field,
+            record: meta.context.record.clone(),
             permit,
             last_token_at: None,
             timing: None,
@@ -274,7 +278,7 @@ impl OutputStream {
                 PromptState::PassThrough(decoder) => decoder.decode_frame(&mut frame, delta)?,
             }
             if has_tokens {
-                record_token_latency(&mut self.last_token_at, &self.permit);
+                record_token_latency(&mut self.last_token_at, &self.permit, &self.record);
                 if let Some(timing) = &mut self.timing {
                     timing
                         .record_output(self.permit.arrived_at().elapsed(), !delta.text.is_empty());
@@ -301,6 +305,21 @@ impl OutputStream {
             output.append(choice as usize, &mut delta);
         }
         Ok(output)
+    }
+
+    /// Adds the final token counts to the metrics and the request's record. `stream_error` is the
+    /// code of the error that cut a streaming response short.
+    pub(crate) fn record_end(&self, stream_error: Option<&'static str>) {
+        let usage = self.usage();
+        if self.last_token_at.is_some() {
+            let metrics = self.permit.metrics();
+            metrics.prompt_tokens.increment(usage.prompt_tokens);
+            metrics.cached_tokens.increment(usage.cached_tokens);
+        }
+        self.record.update(|summary| {
+            summary.usage = Some(usage);
+            summary.stream_error = stream_error;
+        });
     }
 
     /// Cancels remaining work and returns the admission permit.
@@ -364,10 +383,18 @@ pub(crate) struct FailedRequest {
 }
 
 /// Records TTFT for the first token and ITL afterward.
-fn record_token_latency(last_token_at: &mut Option<std::time::Instant>, permit: &AdmissionPermit) {
+fn record_token_latency(
+    last_token_at: &mut Option<std::time::Instant>,
+    permit: &AdmissionPermit,
+    record: &RequestRecord,
+) {
     let now = std::time::Instant::now();
     match last_token_at.replace(now) {
-        None => permit.metrics().ttft_s.record(now - permit.arrived_at()),
+        None => {
+            let ttft = now - permit.arrived_at();
+            permit.metrics().ttft_s.record(ttft);
+            record.update(|summary| summary.ttft = Some(ttft));
+        }
         Some(previous) => permit.metrics().itl_s.record(now - previous),
     }
 }

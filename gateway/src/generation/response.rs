@@ -113,6 +113,7 @@ async fn respond_unary(
     mut encoder: Box<dyn ResponseEncoder>,
 ) -> Result<Response, FailedRequest> {
     let output = stream.collect().await;
+    stream.record_end(None);
     let usage = stream.usage();
     let decision_records = stream.decision_records(MAX_HEADER_CANDIDATES);
     let permit = stream.into_permit();

@@ -22,6 +22,7 @@ use crate::error::RequestError;
 use crate::http::routing_headers::DECISION_RECORD_HEADER;
 use crate::metrics::StatusClass;
 use crate::postprocess::ChoiceDelta;
+use crate::request_record::CANCELLED;
 use crate::state::response_buffer;
 
 /// Coalescing stops once the buffer reaches this size.
@@ -100,6 +101,7 @@ impl SseBody {
         self.write_decision_records();
         let usage = self.stream.usage();
         self.encoder.write_end(&mut self.buffer, &usage);
+        self.stream.record_end(None);
         self.stream.finish(StatusClass::Ok);
     }
 
@@ -120,6 +122,7 @@ impl SseBody {
         let usage = self.stream.usage();
         self.encoder
             .write_error(&mut self.buffer, &api_error, &usage);
+        self.stream.record_end(Some(api_error.code));
         self.stream
             .finish(StatusClass::from_status(api_error.status.as_u16()));
     }
@@ -138,6 +141,14 @@ impl SseBody {
             self.keep_alive_timer.as_mut().reset(due);
         }
         Poll::Pending
+    }
+}
+
+impl Drop for SseBody {
+    fn drop(&mut self) {
+        if !self.ended {
+            self.stream.record_end(Some(CANCELLED));
+        }
     }
 }
 

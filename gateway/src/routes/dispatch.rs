@@ -18,6 +18,7 @@ use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
+use starling_telemetry::request_span;
 
 use super::pass_through;
 use crate::admission::AdmissionPermit;
@@ -241,10 +242,15 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         } else {
             Processor::Engine
         };
+        context
+            .record
+            .update(|summary| summary.model = Some(served_model.card.id.clone()));
         loop {
+            let span = request_span!(context.trace_parent.as_deref(), "preprocess");
             let preprocessing =
                 self.preprocess(app, &mut permit, served_model.card.clone(), processor);
             let job = app.with_timeout(arrived_at, preprocessing).await;
+            drop(span);
             let meta = RequestMeta {
                 context,
                 identity: &self.identity,

@@ -106,6 +106,7 @@ pub(super) async fn call_engine(
     let name = std::mem::take(&mut request.model);
     let model = resolve_model(app, &name, &mut routing).await?;
     let card = select_version(app, &model, &routing, api)?;
+    context.record.update(|summary| summary.model = Some(model));
     let job = move || request.into_spec(&card);
     let mut spec = app.pool.run(permit.tenant(), cost, job).await?;
     permit.set_memory(body_bytes(&spec))?;

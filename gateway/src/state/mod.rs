@@ -28,6 +28,7 @@ use crate::error::{ADAPTER_HEADER, HttpError, RequestError};
 use crate::http::connection::OpenRequest;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::openai::validate::invalid_value;
+use crate::request_record::RequestRecord;
 use crate::state::tokenizer_registry::TokenizerRegistry;
 use crate::tenant_capacity::{Quota, Tenant};
 use crate::{Backend, GatewayConfig};
@@ -55,16 +56,18 @@ pub(crate) struct RequestContext {
     pub(crate) request_id: RequestId,
     /// The response's `x-request-id`: the client's value if valid, otherwise `request_id`.
     pub(crate) response_header: HeaderValue,
-    /// The client's W3C `traceparent`, if well formed.
+    /// The W3C `traceparent` of the request's span. If tracing is off, the client's, if well formed.
     pub(crate) trace_parent: Option<String>,
     /// The client's W3C `baggage` headers, without malformed or excess entries.
     pub(crate) baggage: Baggage,
+    pub(crate) record: RequestRecord,
 }
 
 impl RequestContext {
     /// Adopts the client's `x-request-id` if it parses as a [`RequestId`], and generates one
     /// otherwise.
-    pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
+    pub(crate) fn new(request: &Request<Body>, config: &GatewayConfig) -> Self {
+        let headers = request.headers();
         let provided = headers.get(REQUEST_ID_HEADER).filter(|value| {
             let text = value.to_str();
             text.is_ok_and(|text| is_visible_ascii(text, 1..=MAX_REQUEST_ID_BYTES))
@@ -80,13 +83,17 @@ impl RequestContext {
         let trace = headers
             .get("traceparent")
             .and_then(|value| value.to_str().ok());
+        let mut trace_parent = trace
+            .filter(|text| is_trace_parent(text))
+            .map(str::to_owned);
+        let record =
+            RequestRecord::start(request, request_id, &mut trace_parent, config.access_log);
         Self {
             request_id,
             response_header: provided.cloned().unwrap_or_else(generated),
-            trace_parent: trace
-                .filter(|text| is_trace_parent(text))
-                .map(str::to_owned),
+            trace_parent,
             baggage: parse_baggage(headers),
+            record,
         }
     }
 }
@@ -224,6 +231,13 @@ impl AppState {
         caller: &Caller,
         request: &Request<Body>,
     ) -> Result<(), HttpError> {
+        if let Some(context) = request.extensions().get::<RequestContext>()
+            && !caller.tenant.is_empty()
+        {
+            context
+                .record
+                .update(|summary| summary.tenant = Some(caller.tenant.clone()));
+        }
         let share_percent = if self.has_other_tenants(caller) {
             self.config.limits.tenant_share_percent
         } else {

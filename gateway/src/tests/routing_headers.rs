@@ -196,6 +196,7 @@ fn decision_record(worker: &str) -> DecisionRecord {
         regret_ms: None,
         migration: None,
         queue_reason: String::new(),
+        cache_misses: Vec::new(),
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::serve::ListenerExt;
@@ -66,6 +66,7 @@ pub(crate) enum InjectedFault {
 pub(crate) struct FakeEngineState {
     fault: Mutex<InjectedFault>,
     calls: Mutex<Vec<(String, Value)>>,
+    trace_parents: Mutex<Vec<String>>,
     token_delay: Mutex<Duration>,
     /// The LoRA entries of `/v1/models`.
     adapters: Mutex<Vec<Value>>,
@@ -128,6 +129,7 @@ impl FakeEngine {
         let shared = Arc::new(FakeEngineState {
             fault: Mutex::new(InjectedFault::None),
             calls: Mutex::default(),
+            trace_parents: Mutex::default(),
             token_delay: Mutex::default(),
             adapters: Mutex::default(),
             active_requests: AtomicUsize::new(0),
@@ -195,6 +197,11 @@ impl FakeEngine {
     /// Returns the path and body of each generation request received.
     pub(crate) fn calls(&self) -> Vec<(String, Value)> {
         lock(&self.shared.calls).clone()
+    }
+
+    /// Returns the `traceparent` headers of the generation requests received.
+    pub(crate) fn trace_parents(&self) -> Vec<String> {
+        lock(&self.shared.trace_parents).clone()
     }
 
     /// Returns the number of KV event subscribers.
@@ -289,15 +296,15 @@ fn router() -> Router<Arc<FakeEngineState>> {
         .route("/v1/models", get(list_models))
         .route(
             "/v1/completions",
-            post(|state, body| handle_generate(state, "/v1/completions", body)),
+            post(|state, headers, body| handle_generate(state, headers, "/v1/completions", body)),
         )
         .route(
             "/generate",
-            post(|state, body| handle_generate(state, "/generate", body)),
+            post(|state, headers, body| handle_generate(state, headers, "/generate", body)),
         )
         .route(
             "/completion",
-            post(|state, body| handle_generate(state, "/completion", body)),
+            post(|state, headers, body| handle_generate(state, headers, "/completion", body)),
         )
 }
 
@@ -346,9 +353,13 @@ impl Drop for Generation {
 
 async fn handle_generate(
     State(shared): State<Arc<FakeEngineState>>,
+    headers: HeaderMap,
     path: &'static str,
     Json(body): Json<Value>,
 ) -> Response {
+    if let Some(value) = headers.get("traceparent") {
+        lock(&shared.trace_parents).push(value.to_str().unwrap().to_owned());
+    }
     lock(&shared.calls).push((path.to_owned(), body.clone()));
     let fault = lock(&shared.fault).clone();
     if let InjectedFault::Status(status) = fault {

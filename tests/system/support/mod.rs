@@ -4,4 +4,5 @@
 pub(crate) mod fake_engine;
 pub(crate) mod harness;
 pub(crate) mod network;
+pub(crate) mod otlp_receiver;
 pub(crate) mod strict_engine;

@@ -80,7 +80,11 @@ struct Attempt {
 async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSender) -> Attempt {
     let HttpRequest { path, body } = &request.http_request;
     let client_fields = request.pass_through.as_ref().map(|request| &*request.body);
-    let mut response = context.client.post_merged(path, body, client_fields).await;
+    let trace_parent = request.trace_parent.as_deref();
+    let mut response = context
+        .client
+        .post_merged(path, body, client_fields, trace_parent)
+        .await;
     let mut has_output = false;
     let result = match &mut response {
         Ok(response) => stream_response(context, response, request, sender, &mut has_output).await,

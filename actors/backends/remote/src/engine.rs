@@ -253,6 +253,7 @@ impl RemoteEngine {
             priority: 0,
             structured_output: None,
             pass_through: None,
+            trace_parent: None,
         };
         let mode = self.capabilities.card.processing;
         let payloads = if mode.has_tokenizer() {
@@ -294,6 +295,7 @@ impl RemoteEngine {
                 parser: Box::<StreamParser>::default(),
                 pass_through: Some(payload.clone()),
                 constrained: None,
+                trace_parent: request.trace_parent.clone(),
             };
             let io = self.io.as_ref().ok();
             return Ok(io.and_then(|io| io.try_submit(request, None)));

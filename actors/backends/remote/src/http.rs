@@ -211,16 +211,17 @@ impl HttpClient {
 
     /// Sends a POST request and returns once the response headers arrive.
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Response, HttpError> {
-        self.post_merged(path, body, None).await
+        self.post_merged(path, body, None, None).await
     }
 
     /// Like [`Self::post`], but appends the members of the serialized object `extra` without parsing
-    /// it. Neither object may be empty.
+    /// it, and sends the W3C `trace_parent`. Neither object may be empty.
     pub(crate) async fn post_merged(
         &self,
         path: &str,
         body: &Value,
         extra: Option<&[u8]>,
+        trace_parent: Option<&str>,
     ) -> Result<Response, HttpError> {
         let mut json = serde_json::to_vec(body).expect("a JSON value serializes");
         if let Some([b'{', members @ ..]) = extra {
@@ -230,11 +231,16 @@ impl HttpClient {
         }
         let json = Bytes::from(json);
         let url = format!("{}{path}", self.base_url);
+        // A malformed value from an SDK caller must not count as a failure of the server.
+        let trace_parent = trace_parent.and_then(|text| HeaderValue::from_str(text).ok());
         let build = |client: &Client| {
-            let request = client
+            let mut request = client
                 .post(&url)
                 .header(CONTENT_TYPE, "application/json")
                 .body(json.clone());
+            if let Some(value) = &trace_parent {
+                request = request.header("traceparent", value);
+            }
             match self.rank {
                 Some(rank) => request.header("x-data-parallel-rank", rank),
                 None => request,

@@ -53,6 +53,7 @@ pub(crate) struct IoRequest {
     pub(crate) pass_through: Option<Arc<PassThroughRequest>>,
     /// The sequence, if it has a structured output constraint and may have to be resent.
     pub(crate) constrained: Option<Box<SequenceRequest>>,
+    pub(crate) trace_parent: Option<String>,
 }
 
 impl IoRequest {
@@ -70,6 +71,7 @@ impl IoRequest {
             parser,
             pass_through: None,
             constrained: is_constrained.then(|| Box::new(sequence.clone())),
+            trace_parent: sequence.trace_parent.clone(),
         }
     }
 }

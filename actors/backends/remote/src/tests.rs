@@ -65,6 +65,7 @@ pub(crate) fn request(id: u64, prompt: &[TokenId]) -> SequenceRequest {
         priority: 0,
         structured_output: None,
         pass_through: None,
+        trace_parent: None,
     }
 }
 

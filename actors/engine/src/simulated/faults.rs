@@ -291,6 +291,7 @@ mod tests {
             priority: 0,
             structured_output: None,
             pass_through: None,
+            trace_parent: None,
         }
     }
 

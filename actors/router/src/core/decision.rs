@@ -1,6 +1,7 @@
 //! The result of routing one request.
 
 use starling_ids::{Incarnation, WorkerId};
+use starling_protocol::cache_miss::CacheMiss;
 use starling_protocol::disagg::KvSource;
 
 use crate::policy::Selection;
@@ -23,4 +24,7 @@ pub struct RoutingDecision {
     pub selection: Selection,
     /// The peer that supplies the prompt's KV blocks, if any.
     pub source: Option<KvSource>,
+    /// The parts of the prompt that are predicted to miss the cache, in prompt order. Empty for a
+    /// migration or a pass-through request.
+    pub cache_misses: Vec<CacheMiss>,
 }

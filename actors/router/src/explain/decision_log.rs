@@ -1,12 +1,13 @@
 //! A ring buffer of routing decisions and their outcomes, read by the `starling why` command.
 //!
-//! New entries reuse the buffers of evicted ones, so a full log does not allocate.
+//! New entries reuse the buffers of evicted ones, so a full log allocates only for cache misses.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
 use starling_ids::{RequestId, WorkerId};
+use starling_protocol::cache_miss::CacheMiss;
 use starling_protocol::decision::{CandidateScore, DecisionRecord, RequestOutcome};
 use starling_protocol::disagg::KvSource;
 
@@ -32,6 +33,7 @@ pub(crate) struct Annotations {
     pub(crate) queue_reason: &'static str,
     pub(crate) source: Option<(WorkerId, KvSource)>,
     pub(crate) migration: Option<(WorkerId, f64, f64)>,
+    pub(crate) cache_misses: Vec<CacheMiss>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -41,6 +43,7 @@ pub(crate) struct DecisionHeader {
     pub(crate) decided_at: Duration,
     pub(crate) num_workers: u32,
     pub(crate) prompt_tokens: u32,
+    pub(crate) block_size: u32,
     pub(crate) num_ties: usize,
     pub(crate) selected_index: usize,
 }
@@ -100,7 +103,29 @@ impl LogEntry {
             queue_reason: self.annotations.queue_reason.to_owned(),
             source: self.annotations.source.clone(),
             migration: self.annotations.migration.clone(),
+            cache_misses: self.cache_misses(),
         }
+    }
+
+    /// Returns the predicted misses without the tokens that the worker reported as cached. The two
+    /// differ when the prefix index lags behind the worker.
+    fn cache_misses(&self) -> Vec<CacheMiss> {
+        let outcome = self.annotations.outcome.unwrap_or_default();
+        let mut cached_tokens = outcome.cached_tokens;
+        // An engine recomputes the last block of a fully cached prompt.
+        if cached_tokens > 0
+            && cached_tokens.saturating_add(self.header.block_size) >= self.header.prompt_tokens
+        {
+            cached_tokens = self.header.prompt_tokens;
+        }
+        let predicted = self.annotations.cache_misses.iter();
+        predicted
+            .filter(|miss| miss.end_token > cached_tokens)
+            .map(|miss| CacheMiss {
+                start_token: miss.start_token.max(cached_tokens),
+                ..miss.clone()
+            })
+            .collect()
     }
 }
 

@@ -36,6 +36,7 @@ impl SimCluster<'_> {
             priority: 0,
             structured_output: None,
             pass_through: None,
+            trace_parent: None,
         };
         // A rejected request never completes and counts as failed.
         if let Ok(seq) = self.workers[worker].submit(sequence) {

@@ -19,8 +19,10 @@ use starling_kv::hash::HashSeed;
 use starling_kv::pool::BlockId;
 use starling_kv_transport::page_checksum;
 use starling_protocol::model::ModelCard;
+use starling_telemetry::request_span;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
+use tracing::Span;
 
 use super::agent::connector::KvConnector;
 use super::agent::lease_guards::ProducerLease;
@@ -45,6 +47,7 @@ pub(crate) struct ProducerTask {
     lease: ProducerLease,
     seed: HashSeed,
     block_size: usize,
+    trace_parent: Option<String>,
 }
 
 impl ProducerTask {
@@ -71,6 +74,7 @@ impl ProducerTask {
             request,
             lease,
             block_size: card.block_size as usize,
+            trace_parent: None,
         };
         Ok((task, reply.into()))
     }
@@ -101,6 +105,8 @@ struct PrefillRequest {
     outbox: mpsc::Receiver<RequestOutput>,
     admission: Option<AdmissionReceiver>,
     cancel: CancelGuard,
+    /// Ends at the first token.
+    span: Span,
 }
 
 impl PrefillRequest {
@@ -110,6 +116,14 @@ impl PrefillRequest {
         let key = task.kv.engine.allocate_request_id();
         let (sender, outbox) = mpsc::channel(4);
         let (admission, admission_rx) = oneshot::channel();
+        let mut trace_parent = task.trace_parent.clone();
+        let span = request_span!(
+            trace_parent.as_deref(),
+            "prefill",
+            otel.kind = "server",
+            starling.worker = %task.kv.peer_id.worker,
+        );
+        starling_telemetry::propagate(&span, &mut trace_parent);
         let engine_request = EngineRequest {
             key,
             adapter: spec.adapter.clone(),
@@ -128,6 +142,7 @@ impl PrefillRequest {
             outbox: sender,
             admission,
             pass_through: None,
+            trace_parent,
         };
         let cancel = CancelGuard {
             engine: task.kv.engine.clone(),
@@ -139,6 +154,7 @@ impl PrefillRequest {
             outbox,
             admission: Some(admission_rx),
             cancel,
+            span,
         })
     }
 
@@ -156,7 +172,10 @@ impl PrefillRequest {
                 }
             }
             match running.outbox.recv().await {
-                Some(RequestOutput::Frame(frame)) => return Ok(ProducerMsg::Frame(frame)),
+                Some(RequestOutput::Frame(frame)) => {
+                    running.span = Span::none();
+                    return Ok(ProducerMsg::Frame(frame));
+                }
                 Some(RequestOutput::End | RequestOutput::MigratedOut) => {
                     running.cancel.finished = true;
                     *prefill = None;
@@ -176,6 +195,7 @@ pub(crate) async fn serve_lease(
     mut rx: StreamRx,
     context: Context,
 ) {
+    task.trace_parent = context.trace_parent;
     let serve = async {
         if task.request.run_prefill || task.request.migrating_attempt.is_some() {
             migration::serve(&task, &tx, &mut rx).await

@@ -193,7 +193,7 @@ async fn submit_to_engine(
         request.seed,
         vec![choice],
         request.spec,
-        request.context.priority,
+        &request.context,
         request.outbox.clone(),
     );
     let command = match (cutover, pulled.cached) {

@@ -537,5 +537,6 @@ fn build_sequence_request(
         priority: engine_request.priority,
         structured_output: engine_request.structured_output.clone(),
         pass_through: engine_request.pass_through.clone(),
+        trace_parent: engine_request.trace_parent.clone(),
     }
 }

@@ -32,6 +32,7 @@ use crate::worker::disagg::remote_prefill;
 use crate::worker::errors::{admission_error, draining, invalid, overloaded, restarting};
 use crate::worker::migration::inbound;
 use crate::worker::remote_kv::RemoteKvRequest;
+use crate::worker::request_spans::RequestSpans;
 use crate::worker::structured_output::compile_grammar;
 
 const MAX_CHOICES: u32 = 16;
@@ -49,10 +50,12 @@ impl StreamHandler for GenerateHandler {
 }
 
 async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
-    let context = incoming.context;
-    let admitted = match admit(&shared, &context, &incoming.body).await {
+    let mut context = incoming.context;
+    let mut spans = RequestSpans::start(&shared.id, &mut context);
+    let admitted = match admit(&shared, &context, &incoming.body, &mut spans).await {
         Ok(admitted) => admitted,
         Err(error) => {
+            spans.record_error(&error);
             let reason = error.kind.label();
             metrics::counter!(Metric::WorkerRejected.name(), "reason" => reason).increment(1);
             return incoming.acceptor.reject(error);
@@ -78,6 +81,7 @@ async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
         in_flight: admitted.in_flight,
         deadline: Instant::now().checked_add(context.time_left),
         migration,
+        spans,
     }));
 }
 
@@ -93,6 +97,7 @@ async fn admit(
     shared: &Arc<WorkerContext>,
     context: &Context,
     body: &[u8],
+    spans: &mut RequestSpans,
 ) -> Result<AdmittedRequest, RpcError> {
     let mut request: WorkerRequest = rmp_serde::from_slice(body).map_err(|error| {
         RpcError::invalid(format!("failed to decode generate request: {error}"))
@@ -147,14 +152,8 @@ async fn admit(
             spec: spec.clone(),
             context: context.clone(),
         };
-        let (engine_request, admission) = EngineRequest::new(
-            key,
-            seed,
-            choice_inputs(&spec),
-            spec,
-            context.priority,
-            sender,
-        );
+        let (engine_request, admission) =
+            EngineRequest::new(key, seed, choice_inputs(&spec), spec, context, sender);
         defer_admission(&engine, decode.run(engine_request, admission).boxed())?
     } else if shared.is_single_phase() {
         return Err(RpcError::unavailable(
@@ -163,12 +162,16 @@ async fn admit(
     } else if let Some((source, kv)) = request.source.zip(kv)
         && remote_prefill::is_eligible(shared, &spec, kv_blocks)
     {
+        if !source.compute {
+            spans.start_prefill();
+        }
         let task = remote_prefill::run(remote(kv, spec), source);
         defer_admission(&engine, task.boxed())?
     } else {
+        spans.start_prefill();
         let choices = choice_inputs(&spec);
         let (engine_request, admission) =
-            EngineRequest::new(key, seed, choices, spec, context.priority, sender);
+            EngineRequest::new(key, seed, choices, spec, context, sender);
         submit(&engine, engine_request, admission).await?
     };
     Ok(AdmittedRequest {

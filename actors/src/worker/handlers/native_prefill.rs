@@ -10,6 +10,7 @@ use starling_cluster::transport::stream::{
     Context, IncomingStream, RpcError, StreamHandler, StreamTx,
 };
 use starling_engine::native_disagg::NativePhase;
+use starling_telemetry::request_span;
 use tokio::sync::{mpsc, oneshot};
 
 use super::generate::{choice_inputs, outbox_capacity, validate_request};
@@ -40,13 +41,24 @@ async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
     let Some((tx, _rx)) = incoming.acceptor.accept(Bytes::new()) else {
         return;
     };
+    let mut context = incoming.context;
+    let span = request_span!(
+        context.trace_parent.as_deref(),
+        "prefill",
+        otel.kind = "server",
+        starling.worker = %shared.id,
+    );
+    starling_telemetry::propagate(&span, &mut context.trace_parent);
     let result = tokio::select! {
         _ = tx.cancelled() => return,
-        result = prefill(&shared, &incoming.context, &incoming.body, &tx) => result,
+        result = prefill(&shared, &context, &incoming.body, &tx) => result,
     };
     match result {
         Ok(()) => tx.end(),
-        Err(error) => tx.fail(error),
+        Err(error) => {
+            starling_telemetry::record_error(&span, error.kind.label());
+            tx.fail(error);
+        }
     }
 }
 
@@ -84,8 +96,7 @@ async fn prefill(
     let key = engine.allocate_request_id();
     let seed = spec.hash_seed(shared.model.card().hash_seed);
     let (sender, mut outbox) = mpsc::channel(outbox_capacity(&spec));
-    let (mut request, admission) =
-        EngineRequest::new(key, seed, choices, spec, context.priority, sender);
+    let (mut request, admission) = EngineRequest::new(key, seed, choices, spec, context, sender);
     let (ticket_tx, ticket_rx) = oneshot::channel();
     let on_ticket = Box::new(move |params| drop(ticket_tx.send(params)));
     request.native_phases.push(NativePhase::Prefill(on_ticket));

@@ -18,6 +18,7 @@ use crate::engine_handle::handle::CancelGuard;
 use crate::engine_handle::migration::ActiveRequestGuard;
 use crate::engine_handle::request::RequestOutput;
 use crate::worker::context::{InFlightGuard, WorkerContext};
+use crate::worker::request_spans::RequestSpans;
 
 /// Must be well below the client's inactivity timeout.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -99,6 +100,7 @@ pub(crate) struct RequestStream {
     pub(crate) deadline: Option<Instant>,
     /// `None` if the request cannot migrate.
     pub(crate) migration: Option<(MigrationTrigger, ActiveRequestGuard)>,
+    pub(crate) spans: RequestSpans,
 }
 
 /// Forwards outputs until the request ends, the client disconnects or the deadline passes.
@@ -111,6 +113,7 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
         in_flight,
         deadline,
         migration,
+        mut spans,
     } = stream;
     let (mut trigger, registration) = migration.unzip();
     let Some(sender) = tx.0.as_ref() else { return };
@@ -125,6 +128,7 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
             () = &mut expiry => break Some(RpcError::deadline_exceeded("request deadline exceeded")),
             output = outbox.recv() => match output {
                 Some(RequestOutput::Frame(frame)) => {
+                    spans.record_frame(&frame);
                     if let Err(error) = send(sender, &frame).await {
                         break error;
                     }
@@ -163,6 +167,10 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
             }
         }
     };
+    if let Some(error) = &failure {
+        spans.record_error(error);
+    }
+    drop(spans);
     drop(registration);
     // Cancel the sequences and decrement the in-flight count before the client sees the stream end.
     drop(cancel);

@@ -242,7 +242,7 @@ async fn resume(
         request.seed,
         choices,
         request.spec,
-        request.context.priority,
+        &request.context,
         request.outbox,
     );
     let inbound = Box::new(InboundMigration {

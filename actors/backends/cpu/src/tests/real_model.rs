@@ -80,6 +80,7 @@ pub(super) fn request(
         priority: 0,
         structured_output: None,
         pass_through: None,
+        trace_parent: None,
     }
 }
 

@@ -36,6 +36,7 @@ fn generate(
         priority: 0,
         structured_output: None,
         pass_through: None,
+        trace_parent: None,
     };
     engine.submit(request).unwrap();
     let mut tokens = Vec::new();

@@ -22,6 +22,7 @@ use starling_protocol::decision::{
 
 use super::decision::RoutingDecision;
 use crate::disagg;
+use crate::explain::cache_miss::PromptHistory;
 use crate::explain::decision_log::{DecisionHeader, DecisionLog};
 use crate::explain::regret::{PrefillWork, RegretEstimator, RegretStats, SAMPLE_INTERVAL};
 use crate::integer_hash::mix;
@@ -66,6 +67,7 @@ pub struct ModelRouter {
     /// Worker slots and costs of the candidates to list in the current decision record.
     top_candidates: Vec<(WorkerSlot, f64)>,
     decision_log: DecisionLog,
+    prompt_history: PromptHistory,
     eligibility: Eligibility,
     tenant_slots: TenantSlots,
     regret_estimator: RegretEstimator,
@@ -98,6 +100,7 @@ impl ModelRouter {
             scratch: ScoringBuffers::default(),
             top_candidates: Vec::new(),
             decision_log: DecisionLog::default(),
+            prompt_history: PromptHistory::default(),
             eligibility: Eligibility::default(),
             tenant_slots: TenantSlots::default(),
             regret_estimator: RegretEstimator::default(),
@@ -200,10 +203,11 @@ impl ModelRouter {
             self.reserve(&request, Selection { slot, ..selection }, source, now)
         });
         if let Some(decision) = &decision
-            && let Some(source) = &decision.source
             && let Some(annotations) = self.decision_log.annotations_mut(decision.reservation)
         {
-            annotations.source = Some((decision.worker.clone(), source.clone()));
+            let source = decision.source.clone();
+            annotations.source = source.map(|source| (decision.worker.clone(), source));
+            annotations.cache_misses.clone_from(&decision.cache_misses);
         }
         self.clear_hits(hits);
         decision
@@ -452,6 +456,7 @@ impl ModelRouter {
             decided_at: now,
             num_workers: u32::try_from(workers.len()).unwrap_or(u32::MAX),
             prompt_tokens: request.prompt_tokens,
+            block_size: request.block_size,
             num_ties: selection.num_ties,
             selected_index,
         };

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::{Incarnation, RequestId, WorkerId};
+use starling_protocol::cache_miss::CacheMiss;
 use starling_protocol::disagg::KvSource;
 
 use super::ModelRouter;
 use crate::core::decision::RoutingDecision;
 use crate::disagg::KvSourcePlan;
+use crate::explain::cache_miss::{CacheState, Checkpoint};
 use crate::policy::{ScoringContext, Selection, ttft_from_report};
 use crate::request::{ReservationId, SchedulingRequest, uncached_demand};
 use crate::workers::offloaded_hits::OffloadedHits;
@@ -40,6 +42,8 @@ pub(super) struct Reservation {
     can_migrate: bool,
     /// The tenant whose concurrent sequence cap this reservation counts against.
     tenant: Option<Arc<str>>,
+    /// Prefixes that enter the prompt history at the first token, once they are cached.
+    new_prefixes: Vec<Checkpoint>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -140,6 +144,8 @@ impl ModelRouter {
             return false;
         };
         reservation.can_migrate = true;
+        let new_prefixes = std::mem::take(&mut reservation.new_prefixes);
+        self.prompt_history.insert(&new_prefixes);
         let slot = reservation.slot;
         let remote_prefill = reservation.remote_prefill.take();
         // Requests with transferred KV blocks get no `admission_seq`. Using 0 treats them as
@@ -307,8 +313,10 @@ impl ModelRouter {
             self.workers.record_work(source.slot, tokens, 0.0, now);
             self.add_reservation(request.id, source.slot, 1, tokens, blocks, now)
         });
+        let (cache_misses, new_prefixes) = self.explain_misses(request, slot, prefill_tokens, now);
         if let Some(reservation) = self.reservations.get_mut(&id) {
             reservation.remote_prefill = remote_prefill;
+            reservation.new_prefixes = new_prefixes;
             if let Some(cap) = request.tenant_cap {
                 self.tenant_slots.acquire(cap.tenant, sequences);
                 reservation.tenant = Some(cap.tenant.clone());
@@ -342,7 +350,39 @@ impl ModelRouter {
             prefill_tokens,
             selection,
             source,
+            cache_misses,
         })
+    }
+
+    /// Returns the request's cache misses, and its prefixes that the prompt history lacks.
+    fn explain_misses(
+        &self,
+        request: &SchedulingRequest<'_>,
+        selected: WorkerSlot,
+        prefill_tokens: u64,
+        now: Duration,
+    ) -> (Vec<CacheMiss>, Vec<Checkpoint>) {
+        // A migration brings its blocks, and the hashes of a pass-through request are not of tokens.
+        if request.migration_source.is_some() || request.is_pass_through() {
+            return (Vec::new(), Vec::new());
+        }
+        let (seen_blocks, new_prefixes) = self.prompt_history.lookup(request.hashes);
+        let caches = CacheState {
+            workers: &self.workers,
+            hits: &self.hits,
+            offloaded: &self.offloaded,
+            selected,
+            prefill_tokens,
+            seen_blocks,
+        };
+        let is_breaker_open = |slot| {
+            let mut open_breakers = self.eligibility.open_breakers(now);
+            open_breakers.any(|(open, _)| open == slot)
+        };
+        (
+            caches.explain_misses(request, is_breaker_open),
+            new_prefixes,
+        )
     }
 
     fn add_reservation(
@@ -377,6 +417,7 @@ impl ModelRouter {
             created_at: now,
             can_migrate: false,
             tenant: None,
+            new_prefixes: Vec::new(),
         };
         self.reservations.insert(id, reservation);
         id

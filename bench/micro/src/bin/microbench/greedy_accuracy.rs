@@ -57,6 +57,7 @@ fn generate(
         priority: 0,
         structured_output: None,
         pass_through: None,
+        trace_parent: None,
     })?;
     let mut tokens = Vec::new();
     loop {
