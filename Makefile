@@ -1,8 +1,8 @@
 # `make up` builds everything and starts a node; `make test` runs every test. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines record-engines test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help
+.PHONY: up test test-clients test-engines record-engines test-observability test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help
 
 help:           ## list the targets
-	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
+	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
 
 up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed to `starling up`
 	@scripts/up.sh $(ARGS)
@@ -18,6 +18,9 @@ test-engines:   ## install pinned vLLM, SGLang and llama.cpp, and test against t
 
 record-engines: ## record the vLLM and SGLang traffic that `make test` replays
 	@scripts/test_engines.sh --record -k test_conformance -m "vllm or sglang"
+
+test-observability: ## run the Grafana dashboard's queries and the alert rules on Prometheus; ARGS is passed to pytest
+	@scripts/test_observability.sh $(ARGS)
 
 test-gpu:       ## run the CUDA and KV connector tests on an NVIDIA GPU; see docs/gpu.md
 	@scripts/test_gpu.sh $(ARGS)
