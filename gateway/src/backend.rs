@@ -76,6 +76,8 @@ pub enum InspectionQuery {
     Plan,
     /// Recently routed requests (`starling requests`).
     Requests,
+    /// This many of the latest cluster-wide traffic samples. Has no subcommand.
+    Traffic(u32),
     /// The routing decision for one request (`starling why`).
     Why(RequestId),
 }

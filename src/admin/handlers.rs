@@ -78,7 +78,7 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
     });
 }
 
-fn register<F: Future<Output = Result<Bytes, RpcError>> + Send + 'static>(
+pub(super) fn register<F: Future<Output = Result<Bytes, RpcError>> + Send + 'static>(
     mesh: &Mesh,
     op: &'static str,
     handler: impl Fn(Mesh, Bytes) -> F + Send + Sync + 'static,
@@ -88,7 +88,7 @@ fn register<F: Future<Output = Result<Bytes, RpcError>> + Send + 'static>(
     mesh.serve_op(op, Arc::new(handler));
 }
 
-fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
+pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
     rmp_serde::to_vec_named(value)
         .map(Bytes::from)
         .map_err(|error| RpcError::internal(error.to_string()))
@@ -167,7 +167,7 @@ fn nodes_hosting(mesh: &Mesh, kind: InstanceKind) -> BTreeSet<NodeId> {
 
 /// Calls `op`, which returns a list of rows, on all `nodes`. Returns every row with its node, and
 /// the failures, each sorted by node.
-async fn fan_out<T: DeserializeOwned>(
+pub(super) async fn fan_out<T: DeserializeOwned>(
     mesh: &Mesh,
     nodes: BTreeSet<NodeId>,
     op: &str,

@@ -4,15 +4,17 @@ mod client;
 mod handlers;
 mod key_rotation;
 mod responses;
+mod traffic;
 mod ui_data;
 
 pub use client::{AdminError, call};
 pub use handlers::serve;
 pub use key_rotation::{KeyRow, KeysRequest, KeysResponse};
 pub use responses::{
-    ActorRow, ActorsResponse, CachesResponse, ExplainResponse, InstanceRow, NodeFailure, NodeRow,
-    PlansResponse, RequestRow, RequestsResponse,
+    ActorRow, ActorsResponse, CachesResponse, ExplainResponse, InstanceRow, KvTransferRow,
+    NodeFailure, NodeRow, PlansResponse, RequestRow, RequestsResponse,
 };
+pub(crate) use traffic::TrafficRecorder;
 pub(crate) use ui_data::dashboard_json;
 
 /// Admin operation names.

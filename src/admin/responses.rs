@@ -108,6 +108,22 @@ pub struct RequestRow {
     pub predicted_ttft_ms: f64,
     /// Measured outcome. `None` if the request is still running, was rejected or was lost.
     pub outcome: Option<RequestOutcome>,
+    /// The KV transfer that the router planned for the request, if any.
+    #[serde(default)]
+    pub kv_transfer: Option<KvTransferRow>,
+}
+
+/// A planned transfer of a prompt's KV blocks between two workers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KvTransferRow {
+    /// The producer, as `NODE/INDEX`.
+    pub from: String,
+    /// The worker that decodes, as `NODE/INDEX`.
+    pub to: String,
+    /// Number of blocks expected from the producer.
+    pub blocks: u32,
+    /// Whether the producer prefills the prompt, rather than sending a cached prefix.
+    pub remote_prefill: bool,
 }
 
 /// Recent routing decisions across routers.
@@ -137,6 +153,15 @@ pub(super) fn request_row(
         waited_ms: record.waited_ms,
         predicted_ttft_ms: chosen.map_or(0.0, |worker| worker.ttft_ms),
         outcome: record.outcome,
+        kv_transfer: record
+            .source
+            .as_ref()
+            .map(|(decode, source)| KvTransferRow {
+                from: source.worker.to_string(),
+                to: decode.to_string(),
+                blocks: source.blocks,
+                remote_prefill: source.compute,
+            }),
     }
 }
 

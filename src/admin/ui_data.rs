@@ -11,8 +11,9 @@ use super::handlers::{
     collect_actors, collect_caches, collect_plans, explain_request, list_nodes, recent_requests,
 };
 use super::responses::instance_rows;
+use super::traffic::collect_traffic;
 
-const MAX_RECENT_REQUESTS: u32 = 50;
+const MAX_RECENT_REQUESTS: u32 = 200;
 
 /// Returns the data for one dashboard view.
 ///
@@ -30,6 +31,7 @@ pub(crate) async fn dashboard_json(
         InspectionQuery::Caches => to_json(&collect_caches(mesh).await),
         InspectionQuery::Plan => to_json(&collect_plans(mesh).await),
         InspectionQuery::Requests => to_json(&recent_requests(mesh, MAX_RECENT_REQUESTS).await?),
+        InspectionQuery::Traffic(count) => to_json(&collect_traffic(mesh, count).await?),
         InspectionQuery::Why(request) => {
             to_json(&explain_request(mesh, request.to_string().into()).await)
         }

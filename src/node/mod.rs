@@ -137,6 +137,7 @@ pub struct Node {
     actors: supervision_tree::Node,
     http: Option<HttpServer>,
     metrics: PrometheusHandle,
+    traffic: admin::TrafficRecorder,
     drain_timeout: Duration,
 }
 
@@ -151,6 +152,7 @@ impl Node {
         let model = timed_step("model", loading).await?;
         let model_name = model.as_ref().map(|model| model.card().id.to_string());
         let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
+        let traffic = admin::TrafficRecorder::serve(&mesh);
         match Box::pin(Self::start_services(
             &config, &data_dir, &mesh, model, &metrics,
         ))
@@ -166,6 +168,7 @@ impl Node {
                     actors,
                     http,
                     metrics,
+                    traffic,
                     drain_timeout: config.drain_timeout,
                 })
             }
@@ -192,10 +195,12 @@ impl Node {
 
     /// Serves until a signal or fatal error, then shuts down gracefully.
     pub async fn run_until(self, signals: &mut ShutdownSignals) -> ExitReason {
+        let mut record_traffic = Box::pin(self.traffic.run(&self.metrics));
         let reason = tokio::select! {
             () = signals.recv() => ExitReason::Graceful,
             reason = self.wait_for_fatal_error() => reason,
             () = self.run_metrics_upkeep() => ExitReason::Fatal,
+            () = &mut record_traffic => ExitReason::Fatal,
         };
         tracing::info!(
             drain_timeout_secs = self.drain_timeout.as_secs(),
@@ -204,6 +209,7 @@ impl Node {
         tokio::select! {
             () = Box::pin(self.shutdown()) => reason,
             () = signals.recv() => ExitReason::Forced,
+            () = record_traffic => ExitReason::Fatal,
         }
     }
 

@@ -4,10 +4,12 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, chat_request, client, wait_until};
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, chat_request, client, post, wait_until,
+};
 
 fn find_browser() -> &'static str {
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -94,24 +96,64 @@ async fn dashboard_and_cli_list_recent_requests_from_any_node() {
     let request = wait_for_request_outcome(&cluster, &first).await;
     assert_eq!(wait_for_request_outcome(&cluster, &second).await, request);
     assert_eq!(latest_request(&cluster, &second).await["router"], "one");
-    let listing = client()
-        .get(first.url("/ui/data/requests"))
-        .send()
-        .await
-        .unwrap()
-        .json::<Value>()
-        .await
-        .unwrap();
+    let listing = ui_data(&first, "requests").await;
     assert_eq!(listing["requests"][0]["request"], request.as_str());
-    let nodes = client()
-        .get(first.url("/ui/data/nodes"))
-        .send()
-        .await
-        .unwrap()
-        .json::<Value>()
-        .await
-        .unwrap();
+    let nodes = ui_data(&first, "nodes").await;
     assert_eq!(nodes.as_array().map(Vec::len), Some(2));
+}
+
+async fn ui_data(node: &Node, resource: &str) -> Value {
+    let response = client().get(node.url(&format!("/ui/data/{resource}")));
+    response.send().await.unwrap().json().await.unwrap()
+}
+
+/// Returns whether `series` is positive in any traffic sample.
+fn has_traffic(traffic: &Value, series: &str) -> bool {
+    let mut samples = traffic["samples"].as_array().unwrap().iter();
+    samples.any(|sample| sample["values"][series].as_f64() > Some(0.0))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn traffic_covers_all_nodes_and_remote_prefill_is_not_a_cache_hit() {
+    let cluster = Cluster::new().await;
+    let gateway = cluster.up("front", &["--role", "gateway,router"]).await;
+    let seeds = [gateway.address.as_str()];
+    let decode = cluster
+        .join("d", &seeds, &["--worker-role", "decode"])
+        .await;
+    let _prefill = cluster
+        .join("p", &seeds, &["--worker-role", "prefill"])
+        .await;
+    let mut num_requests = 0;
+    wait_until("a remote prefill is reported", WAIT_TIMEOUT, || {
+        num_requests += 1;
+        let prompt = format!("{num_requests} ").repeat(600);
+        let body = json!({"model": decode.model, "prompt": prompt, "max_tokens": 4});
+        let gateway = &gateway;
+        async move {
+            post(&gateway.url("/v1/completions"), &body).await;
+            let traffic = ui_data(gateway, "traffic/300").await;
+            let expected = [
+                "requests:2xx",
+                "ttft:+Inf",
+                "itl_sum",
+                "prompt_tokens",
+                "output_tokens",
+                "transfer_bytes",
+            ];
+            expected.iter().all(|series| has_traffic(&traffic, series))
+        }
+    })
+    .await;
+    let traffic = ui_data(&gateway, "traffic/300").await;
+    assert!(!has_traffic(&traffic, "cached_tokens"), "{traffic}");
+    assert!(traffic["workers"]["d/0"].is_object(), "{traffic}");
+    let listing = ui_data(&gateway, "requests").await;
+    let mut requests = listing["requests"].as_array().unwrap().iter();
+    let transfer = requests
+        .find_map(|request| request["kv_transfer"].as_object())
+        .unwrap();
+    assert_eq!([&transfer["from"], &transfer["to"]], ["p/0", "d/0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -131,29 +173,19 @@ async fn dashboard_renders_nodes_workers_and_routing_decisions() {
         200
     );
     let id = wait_for_request_outcome(&cluster, &node).await;
-    let page = wait_for_page_state(
-        browser,
-        &cluster.path().join("browser"),
-        &node.url(&format!("/ui#why/{id}")),
-        "ready",
-    )
-    .await;
-    for text in [
-        "1 node; 2 routable workers",
-        "dashboard/0",
-        "dashboard/1",
-        &id[..12],
-        "outcome: 0 prompt tokens cached",
-        "queued tokens",
-        "TTFT p50 / p99",
+    let profile = cluster.path().join("browser");
+    for (view, texts) in [
+        ("overview", ["2 aggregated", "<canvas"]),
+        // Cluster data must be HTML-escaped.
+        ("workers", ["dashboard/1", "zone=&lt;b&gt;north&lt;/b&gt;"]),
+        (&format!("why/{id}"), ["0 cached", "Queued tokens"]),
     ] {
-        assert!(page.contains(text), "no {text:?} in {page}");
+        let url = node.url(&format!("/ui#{view}"));
+        let page = wait_for_page_state(browser, &profile, &url, "ready").await;
+        for text in texts {
+            assert!(page.contains(text), "no {text:?} in {page}");
+        }
     }
-    // Cluster data must be HTML-escaped.
-    assert!(
-        page.contains("zone=&lt;b&gt;north&lt;/b&gt;") && !page.contains("<b>north"),
-        "{page}"
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -176,12 +208,12 @@ async fn dashboard_requires_login_when_api_keys_are_set() {
     let page = wait_for_page_state(
         browser,
         &cluster.path().join("browser"),
-        &node.url("/ui"),
-        "error",
+        &node.url("/ui#workers"),
+        "login",
     )
     .await;
     assert!(
-        page.contains("a valid API key is needed") && page.contains("<form id=\"login\">"),
+        page.contains("<form id=\"login\" class=\"card\">"),
         "{page}"
     );
     assert!(!page.contains("keyed/0"), "{page}");

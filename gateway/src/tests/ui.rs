@@ -1,5 +1,7 @@
 //! Tests for the dashboard and its access control.
 
+use std::path::Path;
+
 use axum::body::Body;
 use hyper::Request;
 
@@ -13,9 +15,10 @@ async fn assets_are_served_with_a_content_security_policy() {
         MockResponse::frames(vec![])
     }));
     for (path, content_type, expected) in [
-        ("/ui", "text/html", "<script src=\"/ui/page.js\" defer>"),
-        ("/ui/page.css", "text/css", "prefers-color-scheme"),
-        ("/ui/page.js", "text/javascript", "/ui/data/"),
+        ("/ui", "text/html", "src=\"/ui/assets/main.js\""),
+        ("/ui/assets/style.css", "text/css", "color-scheme"),
+        ("/ui/assets/api.js", "text/javascript", "/ui/data/"),
+        ("/ui/assets/vendor/uplot/LICENSE", "text/plain", "MIT"),
     ] {
         let response = gateway.get(path).await;
         assert_eq!(response.status, 200, "{path}");
@@ -37,6 +40,24 @@ async fn assets_are_served_with_a_content_security_policy() {
 }
 
 #[tokio::test]
+async fn every_file_in_the_assets_folder_is_served() {
+    let gateway = TestGateway::new(&MockCluster::with_models(vec![], |_| {
+        MockResponse::frames(vec![])
+    }));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/ui");
+    let mut pending = vec![root.join("assets")];
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else if !path.ends_with("index.html") {
+            let url = format!("/ui/{}", path.strip_prefix(&root).unwrap().display());
+            let status = gateway.get(&url).await.status;
+            assert_eq!(status, 200, "add {url} to ui/assets.rs");
+        }
+    }
+}
+
+#[tokio::test]
 async fn unknown_data_paths_return_404() {
     let gateway = TestGateway::new(&MockCluster::with_models(vec![], |_| {
         MockResponse::frames(vec![])
@@ -44,6 +65,10 @@ async fn unknown_data_paths_return_404() {
     assert_eq!(
         gateway.get("/ui/data/nodes").await.json(),
         serde_json::json!({"shown": "Nodes"})
+    );
+    assert_eq!(
+        gateway.get("/ui/data/traffic/30").await.json(),
+        serde_json::json!({"shown": "Traffic(30)"})
     );
     let id = "6f1c9a0e5b7d4f2a8c3e1d0b9a876543";
     assert!(
@@ -57,6 +82,8 @@ async fn unknown_data_paths_return_404() {
         "/ui/data/secrets",
         "/ui/data/why/not-an-id",
         "/ui/data/why/",
+        "/ui/data/traffic/all",
+        "/ui/assets/missing.js",
         "/ui/other",
     ] {
         let response = gateway.get(path).await;

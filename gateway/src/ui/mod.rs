@@ -4,14 +4,15 @@
 //! return the same cluster state as the CLI. With authentication enabled, the API key needs the
 //! `view` scope.
 
+mod assets;
+
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::get;
 use hyper::HeaderMap;
-use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 
 use crate::auth::identity::Scope;
 use crate::backend::InspectionQuery;
@@ -23,28 +24,8 @@ use crate::state::AppState;
 /// Cluster inspection queries in flight; further queries wait.
 pub(crate) const MAX_CONCURRENT_QUERIES: usize = 4;
 
-/// Allows only same-origin resources and forbids framing.
-const CSP: &str = "default-src 'none'; img-src data:; script-src 'self'; style-src 'self'; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'";
-
 pub(crate) fn routes() -> Router<Arc<AppState>> {
-    let html = async || static_asset("text/html; charset=utf-8", include_str!("page.html"));
-    let css = async || static_asset("text/css; charset=utf-8", include_str!("page.css"));
-    let script = async || static_asset("text/javascript; charset=utf-8", include_str!("page.js"));
-    Router::new()
-        .route("/ui", get(html))
-        .route("/ui/page.css", get(css))
-        .route("/ui/page.js", get(script))
-        .route("/ui/data/{*resource}", get(serve_data))
-}
-
-fn static_asset(content_type: &'static str, text: &'static str) -> Response {
-    let headers = [
-        (CONTENT_TYPE, content_type),
-        (CONTENT_SECURITY_POLICY, CSP),
-        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (CACHE_CONTROL, "no-cache"),
-    ];
-    (headers, text).into_response()
+    assets::routes().route("/ui/data/{*resource}", get(serve_data))
 }
 
 async fn serve_data(
@@ -92,6 +73,10 @@ fn parse_query(resource: &str) -> Option<InspectionQuery> {
         "kv" => InspectionQuery::Caches,
         "plan" => InspectionQuery::Plan,
         "requests" => InspectionQuery::Requests,
-        other => InspectionQuery::Why(other.strip_prefix("why/")?.parse().ok()?),
+        other => match other.split_once('/')? {
+            ("traffic", count) => InspectionQuery::Traffic(count.parse().ok()?),
+            ("why", request) => InspectionQuery::Why(request.parse().ok()?),
+            _ => return None,
+        },
     })
 }

@@ -1,0 +1,167 @@
+// Cluster totals, traffic charts and the planner's status for each model.
+
+import { fetchData } from "../api.js";
+import { Chart } from "../chart.js";
+import { card, empty, h, heading, meter, patch, stat, table } from "../dom.js";
+import { formatAge, formatByteRate, formatInteger, formatMs, formatNumber, formatPercent, plural } from "../format.js";
+import { HISTORY_SECS, MIN_RANGE_SECS, SMOOTHING_SECS, hitRate, meanMs, quantileMs } from "../traffic.js";
+
+const RANGES_SECS = [MIN_RANGE_SECS, 300, HISTORY_SECS];
+const ROLE_NAMES = { both: "aggregated", prefill: "prefill", decode: "decode" };
+
+const rate = (name) => (point) => point.smoothed[name] ?? 0;
+const gauge = (name) => (point) => point.values[name] ?? 0;
+
+const latencySeries = (histogram) => [
+  { label: "mean", color: "--accent", value: ({ smoothed }) => meanMs(smoothed, histogram) },
+  { label: "p50", color: "--teal", value: ({ smoothed }) => quantileMs(smoothed, histogram, 0.5) },
+  { label: "p99", color: "--orange", value: ({ smoothed }) => quantileMs(smoothed, histogram, 0.99) },
+];
+
+const CHARTS = [
+  { title: "Time to first token", unit: "TTFT", format: formatMs, series: latencySeries("ttft") },
+  { title: "Inter-token latency", unit: "ITL", format: formatMs, series: latencySeries("itl") },
+  {
+    title: "Throughput",
+    unit: "tokens/s",
+    format: formatNumber,
+    series: [
+      { label: "output", color: "--accent", value: rate("output_tokens") },
+      { label: "prefill", color: "--teal", value: rate("prefilled_tokens") },
+    ],
+  },
+  {
+    title: "Prefix cache hit rate",
+    unit: "of prompt tokens",
+    format: formatPercent,
+    max: 1,
+    zeroIsData: true,
+    series: [{ label: "cached", color: "--accent", value: ({ smoothed }) => hitRate(smoothed) }],
+  },
+  {
+    title: "Queue depth",
+    unit: "requests",
+    format: formatNumber,
+    series: [
+      { label: "running", color: "--accent", value: gauge("running") },
+      { label: "at workers", color: "--teal", value: gauge("waiting") },
+      { label: "at routers", color: "--orange", value: gauge("router_queued") },
+    ],
+  },
+  {
+    title: "Request rate",
+    unit: "requests/s",
+    format: formatNumber,
+    series: [
+      { label: "2xx", color: "--accent", value: rate("requests:2xx") },
+      { label: "4xx", color: "--orange", value: rate("requests:4xx") },
+      { label: "5xx", color: "--bad", value: rate("requests:5xx") },
+    ],
+  },
+];
+
+function formatReplicas(replicas) {
+  if (!replicas) return null;
+  const roles = Object.keys(ROLE_NAMES).filter((role) => replicas[role] > 0);
+  return roles.map((role) => `${replicas[role]} ${ROLE_NAMES[role]}`).join(", ") || "0";
+}
+
+function latencyCell(p99, target) {
+  return [h("span", { class: p99 > target && "warning" }, formatMs(p99)), h("small", {}, `target ${formatMs(target)}`)];
+}
+
+function decisionCell({ evaluation, history: [latest] }) {
+  return [
+    evaluation?.decision.reason ?? "waiting for the first planner interval",
+    latest && h("small", {}, `${formatAge(latest.ago_secs)} ago, ${latest.outcome}: ${latest.action}`),
+  ];
+}
+
+const PLAN_COLUMNS = [
+  { title: "Model", cell: (plan) => [plan.model, h("small", {}, `${plan.mode} mode on ${plan.leader}`)] },
+  { title: "Current", cell: ({ evaluation }) => formatReplicas(evaluation?.current) },
+  { title: "Desired", cell: ({ evaluation }) => formatReplicas(evaluation?.desired) },
+  {
+    title: "Load",
+    class: "medium",
+    cell: ({ evaluation }) => evaluation && meter(evaluation.load_ratio, formatPercent(evaluation.load_ratio)),
+  },
+  {
+    title: "TTFT p99",
+    class: "number medium",
+    cell: (plan) => latencyCell(plan.evaluation?.metrics.ttft_p99_ms, plan.ttft_ms),
+  },
+  {
+    title: "ITL p99",
+    class: "number medium",
+    cell: (plan) => latencyCell(plan.evaluation?.metrics.itl_p99_ms, plan.itl_ms),
+  },
+  { title: "Decision", class: "wide", cell: decisionCell },
+];
+
+function totals({ nodes, workers }, latest) {
+  const unhealthy = nodes.filter(({ state }) => state !== "alive").length;
+  const routable = workers.filter((worker) => worker.routable === "yes").length;
+  const models = new Set(workers.map(({ model }) => model).filter(Boolean));
+  const roles = Object.values(ROLE_NAMES)
+    .map((role) => ({ role, count: workers.filter((worker) => worker.role === role).length }))
+    .filter(({ count }) => count > 0)
+    .map(({ role, count }) => `${count} ${role}`);
+  return [
+    unhealthy > 0
+      ? stat("Nodes", formatInteger(nodes.length), `${unhealthy} unhealthy`, "warning")
+      : stat("Nodes", formatInteger(nodes.length), "all alive"),
+    routable < workers.length || routable === 0
+      ? stat("Workers", formatInteger(workers.length), `${routable} routable`, "warning")
+      : stat("Workers", formatInteger(workers.length), roles.join(", ")),
+    stat("Models", formatInteger(models.size), [...models].join(", ") || "none served"),
+    stat("KV transfer", formatByteRate(latest.smoothed.transfer_bytes ?? 0), "between workers"),
+  ];
+}
+
+export function createOverview(cluster) {
+  let rangeSecs = RANGES_SECS[1];
+  const charts = CHARTS.map((spec) => new Chart(spec));
+  const stats = h("div", { class: "card stats" });
+  const plans = h("div");
+
+  function renderTraffic() {
+    const points = cluster.traffic.points(rangeSecs);
+    charts.forEach((chart) => chart.update(points));
+    patch(stats, totals(cluster, points.at(-1)));
+  }
+
+  function rangeOption(seconds) {
+    const onchange = () => {
+      rangeSecs = seconds;
+      renderTraffic();
+    };
+    const input = h("input", { type: "radio", name: "range", checked: seconds === rangeSecs, onchange });
+    return h("label", {}, input, h("span", {}, formatAge(seconds)));
+  }
+
+  return {
+    element: h(
+      "div",
+      { class: "stack" },
+      heading(
+        "Overview",
+        `All nodes. Rates and latencies cover the last ${plural(SMOOTHING_SECS, "second")}.`,
+        h("div", { class: "segments", role: "radiogroup", "aria-label": "Time range" }, RANGES_SECS.map(rangeOption)),
+      ),
+      stats,
+      h(
+        "div",
+        { class: "charts" },
+        charts.map(({ element }) => element),
+      ),
+      card("Autoscaling", plans),
+    ),
+    load: () => fetchData("plan"),
+    render(data) {
+      renderTraffic();
+      const placeholder = empty("No planner status", "The planner is off, or has not evaluated a model yet.");
+      patch(plans, data.plans.length > 0 ? table(PLAN_COLUMNS, data.plans) : placeholder);
+    },
+  };
+}

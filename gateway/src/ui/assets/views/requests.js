@@ -1,0 +1,66 @@
+// The latest routing decisions, each linked to its request's timeline.
+
+import { fetchData } from "../api.js";
+import { empty, h, heading, meter, patch, table } from "../dom.js";
+import { formatAge, formatInteger, formatMs, formatPercent } from "../format.js";
+
+const MAX_ROWS = 50;
+
+function workerCell({ worker, kv_transfer: transfer, outcome }) {
+  return [
+    transfer?.to ?? worker,
+    transfer && h("small", {}, `${transfer.remote_prefill ? "prefill on" : "prefix from"} ${transfer.from}`),
+    outcome?.resumed > 0 && h("small", { class: "warning" }, "after failover"),
+  ];
+}
+
+function cachedCell({ outcome, prompt_tokens }) {
+  if (!outcome || prompt_tokens === 0) return null;
+  const ratio = outcome.cached_tokens / prompt_tokens;
+  return meter(ratio, formatPercent(ratio));
+}
+
+const COLUMNS = [
+  { title: "Request", cell: ({ request }) => h("a", { class: "id", href: `#why/${request}` }, request.slice(0, 8)) },
+  { title: "Age", class: "number medium", cell: ({ ago_ms }) => formatAge(ago_ms / 1000) },
+  { title: "Model", class: "wide", cell: ({ model }) => model },
+  { title: "Worker", cell: workerCell },
+  { title: "Prompt", class: "number medium", cell: ({ prompt_tokens }) => formatInteger(prompt_tokens) },
+  { title: "Cached", class: "medium", cell: cachedCell },
+  { title: "Output", class: "number wide", cell: ({ outcome }) => formatInteger(outcome?.output_tokens) },
+  { title: "Queued", class: "number wide", cell: ({ waited_ms }) => formatMs(waited_ms || null) },
+  { title: "TTFT", class: "number", cell: ({ outcome }) => formatMs(outcome?.ttft_ms) },
+  { title: "Total", class: "number", cell: ({ outcome }) => formatMs(outcome?.total_ms) },
+];
+
+export function createRequestsView() {
+  const list = h("div", { class: "card" });
+  const input = h("input", {
+    type: "search",
+    placeholder: "Request ID (x-request-id)",
+    title: "32 hexadecimal digits",
+    pattern: "\\s*[0-9a-fA-F]{32}\\s*",
+    required: true,
+    "aria-label": "Request ID",
+  });
+  const onsubmit = (event) => {
+    event.preventDefault();
+    location.hash = `why/${input.value.trim().toLowerCase()}`;
+  };
+  const search = h("form", { onsubmit }, input, h("button", {}, "Open"));
+  return {
+    element: h(
+      "div",
+      { class: "stack" },
+      heading("Requests", "The latest routing decisions of all routers.", search),
+      list,
+    ),
+    load: () => fetchData("requests"),
+    render({ requests }) {
+      // A link must not change while the user is about to follow it.
+      if (list.querySelector("a:hover, a:focus-visible")) return;
+      const placeholder = empty("No requests yet", "Send one from the ", h("a", { href: "#chat" }, "chat"), ".");
+      patch(list, requests.length > 0 ? table(COLUMNS, requests.slice(0, MAX_ROWS)) : placeholder);
+    },
+  };
+}
