@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs every test. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines record-engines test-observability test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help
+.PHONY: up test test-clients test-engines record-engines test-observability test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -12,6 +12,9 @@ test:           ## run all tests, including the OpenAI and Anthropic SDK tests
 
 test-clients:   ## install pinned SDKs, agent frameworks and tools, and run them against a gateway; ARGS is passed to pytest
 	@scripts/test_clients.sh $(ARGS)
+
+test-dashboard: ## install Playwright and drive the dashboard in Chromium; ARGS is passed to pytest
+	@scripts/test_dashboard.sh $(ARGS)
 
 test-engines:   ## install pinned vLLM, SGLang and llama.cpp, and test against them; ARGS="-m vllm" is passed to pytest
 	@scripts/test_engines.sh $(ARGS)
