@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs every test. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines record-engines test-observability test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard
+.PHONY: up test test-clients test-engines record-engines test-observability test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -27,6 +27,12 @@ test-observability: ## run the Grafana dashboard's queries and the alert rules o
 
 test-gpu:       ## run the CUDA and KV connector tests on an NVIDIA GPU; see docs/gpu.md
 	@scripts/test_gpu.sh $(ARGS)
+
+test-upgrade:   ## upgrade and roll back a cluster under load; ARGS="OLD NEW" uses two existing binaries
+	@scripts/test_upgrade.sh $(ARGS)
+
+golden-fixtures: ## rewrite this version's wire and disk fixtures
+	UPDATE_GOLDEN=1 cargo test --locked --workspace --lib golden
 
 chaos:          ## kill, terminate and freeze nodes under streaming load: 3 seeds, 75 s each
 	for seed in 1 2 3; do STARLING_CHAOS_SEED=$$seed STARLING_CHAOS_SECONDS=75 \

@@ -336,6 +336,8 @@
 pub mod admin;
 pub mod cli;
 pub mod config;
+#[cfg(test)]
+mod golden_tests;
 mod managed_engine;
 pub mod node;
 mod python;

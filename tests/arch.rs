@@ -19,17 +19,19 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// prefix. The root package and the benchmarks may depend on any of them.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ids", &[]),
+    ("codec", &[]),
+    ("golden", &["codec"]),
     ("metrics", &[]),
     ("telemetry", &[]),
     ("balance", &[]),
     ("hub", &[]),
     ("ucx-sys", &[]),
-    ("cluster", &["ids", "metrics"]),
-    ("sdk", &["ids", "metrics", "balance", "cluster"]),
+    ("cluster", &["ids", "codec", "metrics"]),
+    ("sdk", &["ids", "codec", "metrics", "balance", "cluster"]),
     ("kv", &["ids"]),
     ("kv-transport", &["kv", "ucx-sys"]),
     ("cuda", &["kv-transport"]),
-    ("protocol", &["ids", "kv"]),
+    ("protocol", &["ids", "codec", "kv"]),
     ("router", &["ids", "metrics", "balance", "kv", "protocol"]),
     ("engine", &["ids", "kv", "kv-transport", "protocol"]),
     (
@@ -52,6 +54,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "actors",
         &[
             "ids",
+            "codec",
             "metrics",
             "telemetry",
             "balance",
@@ -73,7 +76,9 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that must not depend on `RUNTIME_CRATES`: the router and its workspace dependencies.
-const RUNTIME_FREE_CRATES: &[&str] = &["router", "protocol", "kv", "balance", "metrics", "ids"];
+const RUNTIME_FREE_CRATES: &[&str] = &[
+    "router", "protocol", "kv", "balance", "metrics", "ids", "codec",
+];
 const RUNTIME_CRATES: &[&str] = &[
     "tokio",
     "ractor",
@@ -101,6 +106,7 @@ const IO_FREE: &[&str] = &[
     "actors/src/rate_limit/quota",
     "actors/src/transfer/lease",
     "cluster/balance",
+    "cluster/codec",
     "cluster/ids",
     "cluster/metrics",
     "cluster/sdk/src/client/picker.rs",

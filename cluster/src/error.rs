@@ -25,7 +25,9 @@ pub enum RpcErrorKind {
     DeadlineExceeded,
     /// The target is temporarily unavailable, for example during an actor restart.
     Unavailable,
-    /// The target failed internally. Its log has the details.
+    /// The target failed internally. Its log has the details. Also stands for a kind that a newer
+    /// release added.
+    #[serde(other)]
     Internal,
 }
 

@@ -16,6 +16,8 @@ mod connector;
 pub mod control;
 pub mod discovery;
 mod error;
+#[cfg(test)]
+mod golden_tests;
 pub mod key_rotation;
 pub mod limits;
 pub mod membership;

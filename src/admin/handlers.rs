@@ -54,7 +54,7 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
         encode(&explain_request(&mesh, body).await)
     });
     register(mesh, op::REQUESTS, async |mesh, body| {
-        let count: u32 = rmp_serde::from_slice(&body)
+        let count: u32 = starling_codec::decode(&body)
             .map_err(|_| RpcError::invalid("the body must be a number of requests"))?;
         encode(&recent_requests(&mesh, count).await?)
     });
@@ -71,7 +71,7 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
         encode(&super::key_rotation::handle(&mesh, &body).await?)
     });
     register(mesh, op::PANIC, async |mesh, body| {
-        let path: String = rmp_serde::from_slice(&body)
+        let path: String = starling_codec::decode(&body)
             .map_err(|_| RpcError::invalid("the body must be the path of an actor"))?;
         tracing::warn!(%path, "injecting actor panic on admin request");
         encode(&mesh.actor_registry().inject_panic(&path).await)
@@ -182,7 +182,7 @@ pub(super) async fn fan_out<T: DeserializeOwned>(
         .collect()
         .await;
     let decode = |bytes: Bytes| {
-        rmp_serde::from_slice::<Vec<T>>(&bytes)
+        starling_codec::decode::<Vec<T>>(&bytes)
             .map_err(|error| RpcError::internal(error.to_string()))
     };
     let mut rows = Vec::new();
@@ -207,7 +207,7 @@ where
     A: DeserializeOwned + Send + 'static,
 {
     let (worker, argument): (String, T) =
-        rmp_serde::from_slice(body).map_err(|error| RpcError::invalid(error.to_string()))?;
+        starling_codec::decode(body).map_err(|error| RpcError::invalid(error.to_string()))?;
     if let Some((node, index)) = worker.rsplit_once('/')
         && let (Ok(node), Ok(index)) = (NodeId::new(node), index.parse())
     {

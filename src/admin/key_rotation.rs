@@ -63,7 +63,7 @@ const OK: &str = "ok";
 
 pub(super) async fn handle(mesh: &Mesh, body: &[u8]) -> Result<KeysResponse, RpcError> {
     let request: KeysRequest =
-        rmp_serde::from_slice(body).map_err(|_| RpcError::invalid("malformed keys request"))?;
+        starling_codec::decode(body).map_err(|_| RpcError::invalid("malformed keys request"))?;
     let parse_id = |text: &str| {
         text.parse()
             .map_err(|error| RpcError::invalid(format!("{text:?}: {error}")))

@@ -11,6 +11,7 @@ use starling_actors::kv_cache_stats::CacheTierStats;
 use starling_actors::planner::status::ModelScalingStatus;
 use starling_cluster::discovery::{Instance, InstanceKind, NodeView, Routability, Snapshot};
 use starling_cluster::supervision;
+use starling_cluster::transport::wire::{PROTOCOL, common_version};
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::constraints::REVISION_LABEL;
 use starling_protocol::decision::{DecisionRecord, RequestOutcome};
@@ -22,7 +23,7 @@ use starling_router::catalog::{Catalog, MODEL_VERSION_LABEL};
 pub struct NodeRow {
     /// Node name.
     pub name: String,
-    /// `alive`, `suspect` or `unreachable`, according to the queried node.
+    /// `alive`, `suspect`, `unreachable` or `incompatible`, according to the queried node.
     pub state: String,
     /// Boot counter, which increases on every restart.
     pub incarnation: u64,
@@ -233,7 +234,11 @@ pub(super) fn node_rows(
 ) -> Vec<NodeRow> {
     let row = |view: &NodeView| NodeRow {
         name: view.record.node.to_string(),
-        state: view.state.label().to_owned(),
+        state: match view.record.protocol {
+            Some(range) if common_version(PROTOCOL, range).is_none() => "incompatible",
+            _ => view.state.label(),
+        }
+        .to_owned(),
         incarnation: view.record.incarnation.0,
         address: view.record.address.to_string(),
         http: view.record.http.map(|http| http.to_string()),

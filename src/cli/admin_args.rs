@@ -79,7 +79,7 @@ impl AdminArgs {
                 CliError::Unreachable(format!("request to {address} failed: {reason}"))
             }
         })?;
-        rmp_serde::from_slice(&bytes).map_err(|e| {
+        starling_codec::decode(&bytes).map_err(|e| {
             CliError::Failed(format!(
                 "failed to decode response from {address} (possible version mismatch): {e}"
             ))

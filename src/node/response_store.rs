@@ -53,7 +53,7 @@ impl StreamHandler for StoreHandler {
 
 async fn reply(store: Arc<ResponseStore>, incoming: IncomingStream) {
     let IncomingStream { body, acceptor, .. } = incoming;
-    let Ok(request) = rmp_serde::from_slice(&body) else {
+    let Ok(request) = starling_codec::decode(&body) else {
         return acceptor.reject(RpcError::invalid("malformed response store request"));
     };
     let Some(result) = store.execute(&request, Instant::now()) else {

@@ -135,7 +135,7 @@ pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, RpcError> {
 }
 
 pub(super) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, RpcError> {
-    rmp_serde::from_slice(payload).map_err(invalid)
+    starling_codec::decode(payload).map_err(invalid)
 }
 
 pub(super) fn invalid(error: impl ToString) -> RpcError {

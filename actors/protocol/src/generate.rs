@@ -150,11 +150,13 @@ impl WorkerMessage {
     ///
     /// # Errors
     /// Fails if `bytes` is neither an output frame nor a migration event.
-    pub fn decode(bytes: &[u8]) -> Result<Self, rmp_serde::decode::Error> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, starling_codec::DecodeError> {
         // Frames are encoded as arrays, migration events as strings or maps.
         match bytes.first() {
-            Some(0x90..=0x9f | 0xdc | 0xdd) => rmp_serde::from_slice(bytes).map(Self::Frame),
-            _ => rmp_serde::from_slice(bytes).map(Self::Migration),
+            Some(0x90..=0x9f | 0xdc | 0xdd) => {
+                starling_codec::decode_strict_first(bytes).map(Self::Frame)
+            }
+            _ => starling_codec::decode(bytes).map(Self::Migration),
         }
     }
 }
@@ -349,5 +351,18 @@ mod tests {
                 && WorkerMessage::decode(&[0x94, 1]).is_err()
                 && WorkerMessage::decode(&[0xc1]).is_err()
         );
+    }
+
+    #[test]
+    fn frame_with_the_fields_of_a_newer_release_is_decoded() {
+        let sample = starling_golden::json!([0, [[7, null, []]], null, null, [], null]);
+        let known = rmp_serde::to_vec(&sample).expect("encodes");
+        let frame: GenerateFrame = starling_codec::decode(&known).expect("decodes");
+        let mut newer = rmp_serde::to_vec(&frame).expect("encodes");
+        // The low bits of the first byte are the array's length.
+        newer[0] += 1;
+        newer.extend(rmp_serde::to_vec("added").expect("encodes"));
+        let decoded = WorkerMessage::decode(&newer).expect("decodes");
+        assert_eq!(decoded, WorkerMessage::Frame(frame));
     }
 }

@@ -12,8 +12,8 @@
 //! [`load`]).
 //!
 //! Messages are encoded as MessagePack, with struct fields by position and enum variants by name.
-//! Adding or reordering fields, or renaming a variant, changes the wire format. This crate does no
-//! I/O.
+//! A release may only append fields that have `#[serde(default)]`; see "Compatibility" in
+//! `CONTRIBUTING.md`. This crate does no I/O.
 #![forbid(unsafe_code)]
 
 pub mod cache_miss;
@@ -24,6 +24,8 @@ pub mod disagg;
 pub mod endpoints;
 pub mod extra_params;
 pub mod generate;
+#[cfg(test)]
+mod golden_tests;
 pub mod load;
 pub mod model;
 pub mod pass_through;

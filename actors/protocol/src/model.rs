@@ -78,6 +78,8 @@ impl ModelVersion {
     /// Computes the version of `card`.
     pub fn from_card(card: &ModelCard) -> Self {
         // Destructure without `..`, so that a new field cannot be left out of the hash by accident.
+        // Hash a new field only where it differs from its default, so that upgraded workers keep
+        // their version.
         let ModelCard {
             id,
             architecture,

@@ -47,9 +47,41 @@ impl TokenizerBundle {
 
     /// Returns the hex-encoded SHA-256 digest of all fields.
     pub fn digest(&self) -> String {
-        // The encoding omits type and field names, so renaming them changes neither the digest nor
-        // the model version derived from it.
-        let encoded = rmp_serde::to_vec(self).expect("strings and numbers serialize");
+        // The digest is part of the model version, so it must not follow changes to the wire
+        // encoding. Destructure without `..`, and hash a new field only where it differs from its
+        // default, so that upgraded workers keep their version.
+        let Self {
+            tokenizer_json,
+            chat_template,
+            tool_chat_template,
+            bos_token,
+            eos_token,
+            special_tokens,
+            add_bos,
+            sampling_defaults,
+            tool_parser,
+            reasoning_parser,
+        } = self;
+        let SamplingDefaults {
+            temperature,
+            top_p,
+            top_k,
+            min_p,
+            repetition_penalty,
+        } = sampling_defaults;
+        let fields = (
+            tokenizer_json,
+            chat_template,
+            tool_chat_template,
+            bos_token,
+            eos_token,
+            special_tokens,
+            add_bos,
+            (temperature, top_p, top_k, min_p, repetition_penalty),
+            tool_parser,
+            reasoning_parser,
+        );
+        let encoded = rmp_serde::to_vec(&fields).expect("strings and numbers serialize");
         hex::encode(Sha256::digest(encoded))
     }
 }

@@ -155,7 +155,7 @@ mod tests {
         };
         let bytes = rmp_serde::to_vec(&WorkerEvent::Snapshot(part.clone())).expect("encodes");
         assert!(bytes.len() <= 60 * 1024, "{}", bytes.len());
-        let decoded: WorkerEvent = rmp_serde::from_slice(&bytes).expect("decodes");
+        let decoded: WorkerEvent = starling_codec::decode(&bytes).expect("decodes");
         assert_eq!(decoded, WorkerEvent::Snapshot(part));
     }
 }

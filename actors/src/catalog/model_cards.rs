@@ -40,7 +40,7 @@ impl ModelCardCache {
     }
 
     pub(crate) fn decode_and_insert(&self, digest: BlobDigest, bytes: &[u8]) -> CardState {
-        let card = rmp_serde::from_slice(bytes).map_or(CardState::Unreadable, |card| {
+        let card = starling_codec::decode(bytes).map_or(CardState::Unreadable, |card| {
             CardState::Loaded(Arc::new(card))
         });
         let mut decoded = self.decoded.lock();

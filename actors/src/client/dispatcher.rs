@@ -309,7 +309,7 @@ impl RequestDispatcher {
         }
         // `admission_seq` is the request's position in the engine's admission order, which lets the
         // router match it to load reports. It is 0 if the engine has not admitted the request yet.
-        if let Ok(accepted) = rmp_serde::from_slice::<AdmissionAck>(&opened.reply)
+        if let Ok(accepted) = starling_codec::decode::<AdmissionAck>(&opened.reply)
             && accepted.admission_seq > 0
         {
             reservation.report_progress(RequestProgress::Admitted(accepted.admission_seq));

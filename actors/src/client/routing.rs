@@ -236,7 +236,7 @@ async fn query_shard(
         *was_queued = true;
         reply = stream.wait_for_reply().await?;
     }
-    let reply = rmp_serde::from_slice(&reply).map_err(|error| codec_error(&error))?;
+    let reply = starling_codec::decode(&reply).map_err(|error| codec_error(&error))?;
     Ok((reply, stream))
 }
 

@@ -73,7 +73,7 @@ async fn fetch(
     let fetched = blobs.get(BlobDigest(digest), FETCH_TIMEOUT).await;
     let bytes = fetched.map_err(|error| unavailable(&error))?;
     let bundle: TokenizerBundle =
-        rmp_serde::from_slice(&bytes).map_err(|error| unavailable(&error))?;
+        starling_codec::decode(&bytes).map_err(|error| unavailable(&error))?;
     if bundle.digest() != card.bundle_digest {
         return Err(unavailable(&"its content does not match its digest"));
     }

@@ -20,7 +20,7 @@ enum SubscriptionError {
     #[error(transparent)]
     Stream(#[from] StreamError),
     #[error("failed to decode worker event: {0}")]
-    Decode(#[from] rmp_serde::decode::Error),
+    Decode(#[from] starling_codec::DecodeError),
     #[error("received an event for a different worker, {0}")]
     WrongWorker(WorkerId),
     #[error("worker closed the stream")]
@@ -80,7 +80,7 @@ impl SubscriptionTask {
         self.indexer.send(message).await;
         loop {
             let frame = rx.recv().await.ok_or(SubscriptionError::Closed)??;
-            let event: Box<WorkerEvent> = rmp_serde::from_slice(&frame)?;
+            let event: Box<WorkerEvent> = starling_codec::decode(&frame)?;
             let worker = event.worker().clone();
             if worker != self.worker {
                 return Err(SubscriptionError::WrongWorker(worker));

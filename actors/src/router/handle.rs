@@ -95,7 +95,7 @@ impl ShardHandle {
     fn submit(&self, incoming: IncomingStream) {
         let context = incoming.context;
         let acceptor = incoming.acceptor;
-        let request: RouteRequest = match rmp_serde::from_slice(&incoming.body) {
+        let request: RouteRequest = match starling_codec::decode(&incoming.body) {
             Ok(request) => request,
             Err(error) => {
                 let error = RpcError::invalid(format!("malformed route request: {error}"));

@@ -173,7 +173,7 @@ async fn read_progress(mut guard: ReleaseGuard, mut rx: StreamRx, time_left: Dur
     let read = async {
         let mut forwarded = 0;
         while let Some(Ok(frame)) = rx.recv().await {
-            match rmp_serde::from_slice(&frame) {
+            match starling_codec::decode(&frame) {
                 // The client closes the stream next, so the outcome is sent with the release to
                 // save a message.
                 Ok(RequestProgress::Completed(outcome)) => guard.outcome = Some(outcome),

@@ -323,7 +323,7 @@ async fn explain(shard: Arc<ShardHandle>, body: Bytes) -> Result<Bytes, RpcError
 
 async fn recent_decisions(shard: Arc<ShardHandle>, body: Bytes) -> Result<Bytes, RpcError> {
     let count: u32 =
-        rmp_serde::from_slice(&body).map_err(|error| RpcError::invalid(error.to_string()))?;
+        starling_codec::decode(&body).map_err(|error| RpcError::invalid(error.to_string()))?;
     encode(&shard.recent_decisions(count as usize).await)
 }
 

@@ -211,7 +211,7 @@ async fn open_stream(
         Err(_) => return Err(LeaseOutcome::PeerLost),
     };
     let opened: KvTransferAccepted =
-        rmp_serde::from_slice(&stream.reply).map_err(|_| LeaseOutcome::Failed)?;
+        starling_codec::decode(&stream.reply).map_err(|_| LeaseOutcome::Failed)?;
     let region = opened.memory.region;
     let convert_from = layout_to_convert(kv, &opened)?;
     let session = tokio::select! {
@@ -290,7 +290,7 @@ async fn receive_blocks(
         }
         tokio::select! {
             biased;
-            message = lease_stream.stream.rx.recv() => match message.and_then(Result::ok).map(|bytes| rmp_serde::from_slice(&bytes)) {
+            message = lease_stream.stream.rx.recv() => match message.and_then(Result::ok).map(|bytes| starling_codec::decode(&bytes)) {
                 Some(Ok(ProducerMsg::Blocks(grant, blocks))) => {
                     granted += blocks.iter().filter(|block| (request.first_block..request.max_blocks).contains(&(block.index as usize))).count();
                     if lease.call(|reply| ConsumerOp::Granted { remote, grant, blocks, reply }).await.is_err() {

@@ -352,7 +352,7 @@ mod tests {
         queue
             .try_recv()
             .ok()
-            .map(|bytes| rmp_serde::from_slice(&bytes).expect("decodes"))
+            .map(|bytes| starling_codec::decode(&bytes).expect("decodes"))
     }
 
     #[test]

@@ -245,7 +245,7 @@ mod tests {
     fn deserialization_enforces_limits() {
         let pairs: Vec<_> = (0..40).map(|n| (format!("k{n}"), String::new())).collect();
         let bytes = rmp_serde::to_vec_named(&pairs).unwrap();
-        let error = rmp_serde::from_slice::<Baggage>(&bytes).unwrap_err();
+        let error = starling_codec::decode::<Baggage>(&bytes).unwrap_err();
         assert!(error.to_string().contains("at most 32 pairs"), "{error}");
     }
 
@@ -260,7 +260,7 @@ mod tests {
             }
             prop_assert_eq!(Baggage::from_header(&baggage.to_header()), (baggage.clone(), 0));
             let bytes = rmp_serde::to_vec_named(&baggage).unwrap();
-            prop_assert_eq!(rmp_serde::from_slice::<Baggage>(&bytes).unwrap(), baggage);
+            prop_assert_eq!(starling_codec::decode::<Baggage>(&bytes).unwrap(), baggage);
         }
 
         #[test]

@@ -14,7 +14,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RequestError> {
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RequestError> {
-    rmp_serde::from_slice(bytes).map_err(|error| RequestError::Decode(error.to_string()))
+    starling_codec::decode(bytes).map_err(|error| RequestError::Decode(error.to_string()))
 }
 
 /// Server-side [`encode`], which reports failures as `Internal`.

@@ -75,7 +75,7 @@ pub(super) fn encode_request(envelope: &Envelope) -> Result<Vec<u8>, RpcError> {
 }
 
 pub(super) fn decode_request(bytes: &[u8]) -> Result<Envelope, RpcError> {
-    let envelope: Envelope = rmp_serde::from_slice(bytes)
+    let envelope: Envelope = starling_codec::decode(bytes)
         .map_err(|error| RpcError::invalid(format!("failed to decode control request: {error}")))?;
     check_body_size(envelope.body.len(), RpcErrorKind::Invalid)?;
     Ok(envelope)
@@ -94,7 +94,7 @@ pub(super) fn encode_response(mut response: ControlResponse) -> Vec<u8> {
 }
 
 pub(super) fn decode_response(bytes: &[u8]) -> Result<ControlResponse, RpcError> {
-    rmp_serde::from_slice(bytes)
+    starling_codec::decode(bytes)
         .map_err(|error| RpcError::internal(format!("failed to decode control response: {error}")))
 }
 
@@ -192,5 +192,20 @@ mod tests {
             decode_request(&noise).ok();
             decode_response(&noise).ok();
         }
+    }
+
+    #[test]
+    fn golden_envelopes() {
+        use starling_golden::{Fixtures, json};
+
+        Fixtures::check("control", |fixtures| {
+            let request =
+                json!({"to": ["a", 1], "from": ["b", 2], "op": "c", "deadline_ms": 3, "body": "d"});
+            fixtures.positional::<Envelope>("request", request);
+            let error =
+                json!({"kind": "Invalid", "message": "a", "param": "b", "retry_after_ms": 1});
+            let responses = json!([{"Success": "a"}, {"Error": error}, "Misrouted"]);
+            fixtures.positional::<Vec<ControlResponse>>("responses", responses);
+        });
     }
 }

@@ -37,6 +37,8 @@ pub struct RecordPatch {
     summaries: Vec<InstanceSummary>,
     /// `None` in a summary patch.
     record_details: Option<RecordDetails>,
+    #[serde(default)]
+    protocol: Option<(u16, u16)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,6 +138,7 @@ impl RecordPatch {
             software: record.software.clone(),
             summaries: included.iter().map(summarize).collect(),
             record_details: None,
+            protocol: record.protocol,
         }
     }
 
@@ -206,6 +209,7 @@ impl RecordPatch {
             http: self.http,
             roles: self.roles,
             software: self.software,
+            protocol: self.protocol,
             labels: details.labels,
             instances: instances.into_values().collect(),
             removals,

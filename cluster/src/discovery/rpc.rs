@@ -90,5 +90,5 @@ fn encode<T: serde::Serialize>(value: &T) -> Result<Bytes, RpcError> {
 }
 
 fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcError> {
-    rmp_serde::from_slice(bytes).map_err(|error| RpcError::invalid(error.to_string()))
+    starling_codec::decode(bytes).map_err(|error| RpcError::invalid(error.to_string()))
 }

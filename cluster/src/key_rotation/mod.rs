@@ -24,4 +24,5 @@ mod tests;
 pub use preconditions::RotationError;
 pub use rotator::{KeyRotator, RotationReport};
 pub use status::{KeyRingSummary, NodeKeyStatus};
+pub use sync::IncompatibleSeed;
 pub(crate) use sync::{KeySyncArgs, catch_up, key_sync_child};

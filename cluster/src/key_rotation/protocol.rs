@@ -56,7 +56,7 @@ pub(super) fn serve(ops: &OpRegistry, keys: &LiveKeyRing) {
 
 async fn handle_request(keys: &LiveKeyRing, from: &NodeId, body: &[u8]) -> Result<Bytes, RpcError> {
     let malformed = || RpcError::invalid("malformed key exchange request");
-    let request: ExchangeRequest = rmp_serde::from_slice(body).map_err(|_| malformed())?;
+    let request: ExchangeRequest = starling_codec::decode(body).map_err(|_| malformed())?;
     let before = KeyRingSummary::from(&*keys.ring());
     let mut persist_error = None;
     if let Some(text) = &request.ring {
@@ -103,7 +103,7 @@ fn encode_request(keys: &LiveKeyRing, push: bool) -> Result<Bytes, RpcError> {
 /// Decodes a response and adopts its ring if newer.
 async fn handle_response(keys: &LiveKeyRing, response: &[u8]) -> Result<ExchangeOutcome, RpcError> {
     let malformed = || RpcError::invalid("malformed key exchange response");
-    let response: ExchangeResponse = rmp_serde::from_slice(response).map_err(|_| malformed())?;
+    let response: ExchangeResponse = starling_codec::decode(response).map_err(|_| malformed())?;
     if let Some(text) = response.ring {
         let incoming = KeyRing::parse(text.as_str()).map_err(|_| malformed())?;
         // Persistence errors are already logged.
@@ -165,5 +165,23 @@ impl ExchangeError {
             self,
             Self::Client(ClientError::Tls(TlsError::NoSharedKey(_)))
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_golden::{Fixtures, json};
+
+    use super::*;
+
+    #[test]
+    fn golden_exchange_messages() {
+        let summary = |version: u64| json!({"version": version, "keys": [7]});
+        Fixtures::check("key_exchange", |fixtures| {
+            let request = json!({"current": summary(1), "ring": "a"});
+            fixtures.named::<ExchangeRequest>("request", request);
+            let response = json!({"before": summary(1), "after": summary(2), "ring": "a", "persist_error": "b"});
+            fixtures.named::<ExchangeResponse>("response", response);
+        });
     }
 }

@@ -23,6 +23,7 @@ use crate::membership::Seeds;
 use crate::record::Snapshot;
 use crate::security::LiveKeyRing;
 use crate::supervision::{ChildSpec, task_child};
+use crate::transport::link::ClientError;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Mean interval between key exchanges with a random member, jittered by 50%.
@@ -46,7 +47,14 @@ pub(crate) struct KeySyncArgs {
 
 /// Fetches the latest key ring from the seeds before gossip starts, since outdated keys cannot
 /// decrypt gossip. Returns after the first successful exchange or [`CATCH_UP_TIMEOUT`].
-pub(crate) async fn catch_up(keys: &LiveKeyRing, seeds: &[SocketAddr], local_address: SocketAddr) {
+///
+/// # Errors
+/// Fails if no exchange succeeded and a seed runs an incompatible release.
+pub(crate) async fn catch_up(
+    keys: &LiveKeyRing,
+    seeds: &[SocketAddr],
+    local_address: SocketAddr,
+) -> Result<(), IncompatibleSeed> {
     let remote_seeds = seeds
         .iter()
         .copied()
@@ -56,11 +64,16 @@ pub(crate) async fn catch_up(keys: &LiveKeyRing, seeds: &[SocketAddr], local_add
         .map(|seed| async move { (seed, exchange_with_address(keys, seed).await) })
         .collect();
     let mut results = futures::stream::iter(exchanges).buffer_unordered(MAX_SEEDS);
+    let mut result = Ok(());
     let first_success = async {
         let mut rejections = RejectionLogger::default();
         while let Some((seed, outcome)) = results.next().await {
             if rejections.record(keys, seed, &outcome) {
+                result = Ok(());
                 return;
+            }
+            if let Err(ExchangeError::Client(ClientError::Incompatible(reason))) = outcome {
+                result = Err(IncompatibleSeed { seed, reason });
             }
         }
     };
@@ -70,6 +83,15 @@ pub(crate) async fn catch_up(keys: &LiveKeyRing, seeds: &[SocketAddr], local_add
     {
         tracing::debug!("initial key sync with seeds timed out");
     }
+    result
+}
+
+/// A seed that has no protocol version in common with this node.
+#[derive(Debug, thiserror::Error)]
+#[error("seed {seed} runs an incompatible release: {reason}")]
+pub struct IncompatibleSeed {
+    seed: SocketAddr,
+    reason: String,
 }
 
 /// Rate-limits the error logged when peers reject this node's keys.

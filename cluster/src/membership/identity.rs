@@ -300,7 +300,7 @@ mod tests {
         ] {
             let bytes = rmp_serde::to_vec(&identity).expect("encodes");
             assert_eq!(
-                rmp_serde::from_slice::<Identity>(&bytes).expect("decodes"),
+                starling_codec::decode::<Identity>(&bytes).expect("decodes"),
                 identity
             );
         }

@@ -81,7 +81,9 @@ pub(super) fn encode_control(
 pub(super) fn decode(payload: &[u8]) -> Result<GossipPayload<'_>, DropReason> {
     let decoded = match payload.split_first() {
         Some((&SWIM_TAG, packet)) => decode_swim(packet),
-        Some((&CONTROL_TAG, rest)) => rmp_serde::from_slice(rest).ok().map(GossipPayload::Control),
+        Some((&CONTROL_TAG, rest)) => starling_codec::decode(rest)
+            .ok()
+            .map(GossipPayload::Control),
         _ => None,
     };
     decoded.ok_or(DropReason::Malformed)
@@ -291,5 +293,27 @@ mod tests {
         fn decoding_random_bytes_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _outcome = decode(&noise);
         }
+    }
+
+    #[test]
+    fn golden_gossip_messages() {
+        use starling_golden::{Fixtures, json};
+
+        let owner =
+            json!({"node": "a", "address": "10.0.0.1:7400", "incarnation": 1, "generation": 2});
+        let control = json!([
+            {"NameLookup": "a"}, {"NameOwner": ["a", [owner, true]]},
+            {"NameClaimRejected": [owner, false]}, {"Leave": owner}, {"DuplicateName": owner},
+        ]);
+        let broadcast = json!({
+            "node": "a", "incarnation": 1, "addr_hash": 2, "version": 3,
+            "delta": {"base_version": 4, "changes": [{"c": [5, 2]}, {"l": [6, "key", "value"]}]},
+        });
+        Fixtures::check("gossip", |fixtures| {
+            let updates = [Member::alive(id("c")), Member::down(id("d"))];
+            fixtures.exact("swim_packet", gossip(id("a"), &updates));
+            fixtures.positional::<Vec<ControlMessage>>("control_messages", control);
+            fixtures.positional::<RecordBroadcast>("record_broadcast", broadcast);
+        });
     }
 }

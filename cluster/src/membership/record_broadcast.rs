@@ -66,7 +66,7 @@ impl BroadcastHandler<Identity> for RecordBroadcastHandler {
             return Err(InvalidBroadcast);
         }
         let broadcast: RecordBroadcast =
-            rmp_serde::from_slice(data).map_err(|_| InvalidBroadcast)?;
+            starling_codec::decode(data).map_err(|_| InvalidBroadcast)?;
         let version = (broadcast.incarnation, broadcast.version);
         let process = (broadcast.node.clone(), broadcast.addr_hash);
         if self

@@ -36,7 +36,7 @@ use crate::config::{ClusterConfig, ConfigError};
 use crate::connector::Connector;
 use crate::control::{OpHandler, SessionsHandle};
 use crate::discovery::{DirectoryHandle, NodeRecord, PublishError, Snapshot};
-use crate::key_rotation::{KeyRotator, catch_up};
+use crate::key_rotation::{IncompatibleSeed, KeyRotator, catch_up};
 use crate::membership::{
     AdvertiseError, MembershipHandle, MembershipView, NameClaim, NameClaimError, Seeds, advertise,
     bind_pair, claim,
@@ -67,6 +67,9 @@ pub enum ClusterError {
     /// No routable address could be advertised.
     #[error(transparent)]
     Advertise(#[from] AdvertiseError),
+    /// The cluster's release is too old or too new.
+    #[error(transparent)]
+    Incompatible(#[from] IncompatibleSeed),
     /// The node name is in use, or the boot counter could not be incremented.
     #[error(transparent)]
     Claim(#[from] NameClaimError),
@@ -121,7 +124,7 @@ impl Mesh {
         let seed_addresses = seeds.resolve().await;
         let address = advertise(bound, config.advertise, &seed_addresses)?;
         let keys = LiveKeyRing::from(&config.keys);
-        catch_up(&keys, &seed_addresses, address).await;
+        catch_up(&keys, &seed_addresses, address).await?;
         let incarnation = claim(NameClaim {
             socket: &gossip,
             keys: &keys,

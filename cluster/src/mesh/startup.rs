@@ -29,7 +29,7 @@ use crate::supervision::{
 };
 use crate::transport::link::{CONTROL_ENDPOINT, ControlEndpoint, LinkLayer, LinkLayerArgs};
 use crate::transport::stream::Endpoints;
-use crate::transport::wire::{Hello, PeerKind};
+use crate::transport::wire::{Hello, PROTOCOL, PeerKind};
 
 pub(super) struct NodeStartup {
     pub(super) config: ClusterConfig,
@@ -162,6 +162,7 @@ impl NodeStartup {
             http: self.config.http,
             roles: self.config.roles.clone(),
             software: self.config.software.clone(),
+            protocol: Some(PROTOCOL),
             labels: self.config.labels.clone(),
             ..NodeRecord::new(self.config.name.clone(), self.incarnation, self.address)
         }

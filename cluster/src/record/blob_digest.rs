@@ -33,11 +33,11 @@ mod tests {
         );
         let encoded = rmp_serde::to_vec(&digest).expect("encodes");
         assert_eq!(
-            (encoded.len(), rmp_serde::from_slice(&encoded).ok()),
+            (encoded.len(), starling_codec::decode(&encoded).ok()),
             (34, Some(digest))
         );
         assert!(
-            rmp_serde::from_slice::<BlobDigest>(&rmp_serde::to_vec(&[1u8; 31]).expect("encodes"))
+            starling_codec::decode::<BlobDigest>(&rmp_serde::to_vec(&[1u8; 31]).expect("encodes"))
                 .is_err()
         );
     }

@@ -114,6 +114,7 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
     let same_node_fields = before.http == after.http
         && before.roles == after.roles
         && before.software == after.software
+        && before.protocol == after.protocol
         && before.labels == after.labels
         && before.removals == after.removals
         && before.address == after.address

@@ -136,6 +136,8 @@ pub struct NodeRecord {
     pub roles: Vec<String>,
     /// Software name and version.
     pub software: String,
+    /// Lowest and highest supported protocol version. `None` until the record has been received.
+    pub protocol: Option<(u16, u16)>,
     /// Free-form node labels, such as `zone` and `rack`.
     pub labels: BTreeMap<String, String>,
     /// Instances, sorted by endpoint.
@@ -158,6 +160,7 @@ impl NodeRecord {
             http: None,
             roles: Vec::new(),
             software: String::new(),
+            protocol: None,
             labels: BTreeMap::new(),
             instances: Vec::new(),
             removals: RemovalLog::default(),

@@ -135,7 +135,7 @@ mod tests {
             Context::subscription(RequestId(2)),
         ] {
             let bytes = rmp_serde::to_vec_named(&context).unwrap();
-            assert_eq!(rmp_serde::from_slice::<Context>(&bytes).unwrap(), context);
+            assert_eq!(starling_codec::decode::<Context>(&bytes).unwrap(), context);
         }
         let plain =
             rmp_serde::to_vec_named(&Context::new(RequestId(1), Duration::from_secs(1))).unwrap();
@@ -153,7 +153,7 @@ mod tests {
             unknown_field: 42,
         };
         let decoded: Context =
-            rmp_serde::from_slice(&rmp_serde::to_vec_named(&newer).unwrap()).unwrap();
+            starling_codec::decode(&rmp_serde::to_vec_named(&newer).unwrap()).unwrap();
         assert_eq!(decoded, Context::new(RequestId(1), Duration::from_secs(1)));
     }
 }

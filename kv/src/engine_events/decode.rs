@@ -124,6 +124,7 @@ pub fn decode(payload: &[u8]) -> Result<EngineBatch, EventDecodeError> {
     if payload.len() > MAX_PAYLOAD_BYTES {
         return Err(EventDecodeError::TooLong(payload.len()));
     }
+    #[expect(clippy::disallowed_methods, reason = "engines define this format")]
     let batch: EngineBatch = rmp_serde::from_slice(payload)?;
     for event in &batch.events {
         let EngineEvent::Stored(stored) = event else {

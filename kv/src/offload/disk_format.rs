@@ -397,4 +397,24 @@ mod tests {
             prop_assert!(parse_index(&bytes, &SPEC).is_none());
         }
     }
+
+    #[test]
+    fn golden_block_and_index() {
+        let (buffer, checksum) = encoded_block();
+        let entry = SlotEntry {
+            slot: 1,
+            parent: Some(BlockHash(4)),
+            checksum,
+        };
+        let index = [
+            index_header(&SPEC),
+            IndexRecord::Put(BlockHash(5), entry).to_bytes(),
+            IndexRecord::Remove(BlockHash(6)).to_bytes(),
+        ];
+        starling_golden::Fixtures::check("disk_tier", |fixtures| {
+            // The rest of the slot is padding.
+            fixtures.exact("block", &buffer[..256]);
+            fixtures.exact("index", index.concat());
+        });
+    }
 }

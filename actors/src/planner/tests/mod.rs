@@ -24,7 +24,7 @@ async fn fetch_statuses(fixture: &TestNode) -> Vec<ModelScalingStatus> {
             Duration::from_secs(5),
         )
         .await;
-    rmp_serde::from_slice(&response.expect("status request succeeds")).expect("statuses decode")
+    starling_codec::decode(&response.expect("status request succeeds")).expect("statuses decode")
 }
 
 fn options(workers: u16, router: bool) -> NodeOptions {

@@ -239,7 +239,7 @@ async fn handle_consumer_message(
     let Some(Ok(bytes)) = incoming else {
         return Err(LeaseOutcome::PeerLost);
     };
-    let Ok(message) = rmp_serde::from_slice::<ConsumerMsg>(&bytes) else {
+    let Ok(message) = starling_codec::decode::<ConsumerMsg>(&bytes) else {
         return Ok(LeaseOp::Renew);
     };
     let ConsumerMsg { attempt, op, .. } = message;

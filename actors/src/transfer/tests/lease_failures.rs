@@ -109,7 +109,7 @@ impl<'a> TestConsumer<'a> {
                 other => panic!("{other}"),
             })?;
         Ok((
-            rmp_serde::from_slice(&opened.reply).expect("decoded"),
+            starling_codec::decode(&opened.reply).expect("decoded"),
             opened,
         ))
     }
@@ -119,7 +119,7 @@ impl<'a> TestConsumer<'a> {
 async fn recv_message(opened: &mut OpenedStream) -> Option<ProducerMsg> {
     loop {
         let bytes = with_timeout("a message", opened.rx.recv()).await?.ok()?;
-        match rmp_serde::from_slice(&bytes).expect("decoded") {
+        match starling_codec::decode(&bytes).expect("decoded") {
             ProducerMsg::Heartbeat => {}
             message => return Some(message),
         }

@@ -16,6 +16,7 @@ use starling_protocol::sampling::StopParams;
 use super::agent::message::AgentMsg;
 use crate::test_harness::{TestNode, collect_frames, eventually, spec, with_timeout};
 
+mod golden;
 mod layout_conversion;
 mod migration;
 mod offloaded_blocks;

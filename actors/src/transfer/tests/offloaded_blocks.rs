@@ -186,7 +186,7 @@ async fn generate_on_worker(
     let mut opened = with_timeout("accepted", opening).await.expect("accepted");
     let mut frames: Vec<GenerateFrame> = Vec::new();
     while let Some(bytes) = with_timeout("a frame", opened.rx.recv()).await {
-        frames.push(rmp_serde::from_slice(&bytes.expect("no error")).expect("a frame"));
+        frames.push(starling_codec::decode(&bytes.expect("no error")).expect("a frame"));
     }
     eventually("the request finishes", || {
         NodePair::load(harness).running == 0

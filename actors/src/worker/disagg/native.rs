@@ -145,8 +145,8 @@ impl NativeDecode {
         let frame = stream.rx.recv().await;
         let frame = frame.ok_or_else(|| RpcError::unavailable("the engine holds no blocks"))?;
         let frame = frame.map_err(to_rpc_error)?;
-        let frame: TicketFrame =
-            rmp_serde::from_slice(&frame).map_err(|error| RpcError::internal(error.to_string()))?;
+        let frame: TicketFrame = starling_codec::decode(&frame)
+            .map_err(|error| RpcError::internal(error.to_string()))?;
         let expires_at = requested_at + frame.lease.min(self.support.lease);
         let ticket = PrefillTicket::new(frame.params, expires_at);
         Ok((NativePhase::Decode(ticket), stream))

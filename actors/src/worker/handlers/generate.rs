@@ -99,7 +99,7 @@ async fn admit(
     body: &[u8],
     spans: &mut RequestSpans,
 ) -> Result<AdmittedRequest, RpcError> {
-    let mut request: WorkerRequest = rmp_serde::from_slice(body).map_err(|error| {
+    let mut request: WorkerRequest = starling_codec::decode(body).map_err(|error| {
         RpcError::invalid(format!("failed to decode generate request: {error}"))
     })?;
     let engine = validate_request(shared, &request)?;

@@ -51,7 +51,7 @@ async fn subscribe(
     body: &[u8],
 ) -> Result<(Arc<EngineHandle>, SubscriberChannel), RpcError> {
     // Missing or malformed options default to a snapshot followed by plain events.
-    let options = rmp_serde::from_slice(body).unwrap_or_default();
+    let options = starling_codec::decode(body).unwrap_or_default();
     let engine = shared.engine_handle.get().ok_or_else(restarting)?;
     let (reply, response) = oneshot::channel();
     engine
@@ -123,7 +123,7 @@ async fn forward_events(
 /// Handles a request to resend block hashes. A subscriber sends one for the hash buckets in which
 /// its index disagrees with the worker's periodic checksums (digests).
 fn handle_resync_request(engine: &EngineHandle, id: SubscriberId, frame: &[u8]) {
-    match rmp_serde::from_slice(frame) {
+    match starling_codec::decode(frame) {
         // If the channel is full, the next digest mismatch triggers a retry.
         Ok(request) => {
             let command = EngineCommand::ResyncBuckets(id, request);

@@ -48,7 +48,7 @@ async fn admit(
     shared: &Arc<WorkerContext>,
     body: &[u8],
 ) -> Result<(ProducerTask, Option<InFlightGuard>, Bytes), RpcError> {
-    let request: KvTransferRequest = rmp_serde::from_slice(body).map_err(|error| {
+    let request: KvTransferRequest = starling_codec::decode(body).map_err(|error| {
         RpcError::invalid(format!("failed to decode KV transfer request: {error}"))
     })?;
     let engine = shared.engine_handle.get().ok_or_else(restarting)?;

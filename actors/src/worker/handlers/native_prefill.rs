@@ -72,7 +72,7 @@ async fn prefill(
         request,
         choice,
         group,
-    } = rmp_serde::from_slice(body).map_err(|error| {
+    } = starling_codec::decode(body).map_err(|error| {
         RpcError::internal(format!("failed to decode prefill request: {error}"))
     })?;
     let support = shared

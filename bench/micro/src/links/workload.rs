@@ -48,7 +48,7 @@ pub fn encode_spec(spec: StreamSpec) -> Vec<u8> {
 }
 
 pub fn decode_spec(bytes: &[u8]) -> Option<StreamSpec> {
-    rmp_serde::from_slice(bytes).ok()
+    starling_codec::decode(bytes).ok()
 }
 
 /// Appends an encoded token.
@@ -191,7 +191,7 @@ impl SinkStats {
     }
 
     pub fn record_frame(&self, stream: u32, frame: &[u8]) {
-        let Ok(token) = rmp_serde::from_slice::<Token<'_>>(frame) else {
+        let Ok(token) = starling_codec::decode_strict_first::<Token<'_>>(frame) else {
             self.failed.fetch_add(1, Relaxed);
             return;
         };

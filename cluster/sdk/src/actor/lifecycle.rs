@@ -40,5 +40,6 @@ pub enum StopReason {
     /// The actor failed and its policy calls for no restart.
     Failed,
     /// The monitor could not determine the reason, for example because the actor no longer existed.
+    #[serde(other)]
     Unknown,
 }

@@ -24,7 +24,7 @@ fn new_machine() -> DirectoryStateMachine {
 
 /// Decodes `bytes` as every message type, delivers the results and checks the invariants.
 fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
-    if let Ok(patch) = rmp_serde::from_slice::<RecordPatch>(bytes) {
+    if let Ok(patch) = starling_codec::decode::<RecordPatch>(bytes) {
         // The IDs of in-flight requests are not known here, so deliver the patch to the first 40.
         let response = DirectoryResponse::Patches {
             num_processed: u32::MAX,
@@ -32,10 +32,10 @@ fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
         };
         (0..40).for_each(|request_id| machine.on_response(request_id, Some(response.clone()), now));
     }
-    if let Ok(response) = rmp_serde::from_slice::<DirectoryResponse>(bytes) {
+    if let Ok(response) = starling_codec::decode::<DirectoryResponse>(bytes) {
         (0..40).for_each(|request_id| machine.on_response(request_id, Some(response.clone()), now));
     }
-    if let Ok(request) = rmp_serde::from_slice::<DirectoryRequest>(bytes)
+    if let Ok(request) = starling_codec::decode::<DirectoryRequest>(bytes)
         && request.is_within_limits()
     {
         let response = machine.handle_request(&name(3), &request, now);
@@ -46,10 +46,10 @@ fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
             "{length} bytes"
         );
     }
-    if let Ok(broadcast) = rmp_serde::from_slice::<RecordBroadcast>(bytes) {
+    if let Ok(broadcast) = starling_codec::decode::<RecordBroadcast>(bytes) {
         machine.on_broadcast(&broadcast, now);
     }
-    if let Ok(record) = rmp_serde::from_slice::<NodeRecord>(bytes) {
+    if let Ok(record) = starling_codec::decode::<NodeRecord>(bytes) {
         let patch = RecordPatch::full(&record, record.version / 2);
         let _result = patch.apply(&record);
     }

@@ -382,4 +382,28 @@ mod tests {
             let _response = PushPullResponse::decode(&noise);
         }
     }
+
+    #[test]
+    fn golden_push_pull_messages() {
+        let member = |name: &str| {
+            let address = ([10, 0, 0, 1], 7400).into();
+            let incarnation = starling_ids::Incarnation(1);
+            Member::alive(Identity::new(name.parse().unwrap(), address, incarnation))
+        };
+        let request = PushPullRequest {
+            from: member("a"),
+            digests: vec![(1, 2, 3)],
+            pushed: vec![member("b")],
+        };
+        let response = PushPullResponse {
+            from: member("a"),
+            included: vec![1],
+            deferred: vec![2],
+            members: vec![member("b")],
+        };
+        starling_golden::Fixtures::check("push_pull", |fixtures| {
+            fixtures.exact("request", request.encode());
+            fixtures.exact("response", response.encode());
+        });
+    }
 }

@@ -14,7 +14,7 @@ use starling_ids::{EndpointName, Incarnation, NameError, NodeId, RequestId};
 use thiserror::Error;
 use tokio::task::JoinSet;
 
-use super::handshake::client_handshake;
+use super::handshake::{HandshakeError, client_handshake};
 use super::io;
 use super::mux::{Mux, OpenError};
 use super::timeouts::LinkTimeouts;
@@ -24,7 +24,7 @@ use crate::limits;
 use crate::security::{Alpn, ClusterTls, LiveKeyRing, TlsError};
 use crate::supervision::TaskSpawner;
 use crate::transport::stream::{Context, Endpoints, IncomingStream, OpenedStream, StreamHandler};
-use crate::transport::wire::{Hello, OpenHeader, PeerKind};
+use crate::transport::wire::{CloseReason, Hello, OpenHeader, PeerKind};
 
 /// Endpoint that serves control operations on every node.
 pub const CONTROL_ENDPOINT: &str = "starling/node/control";
@@ -41,6 +41,22 @@ pub enum ClientError {
     /// The exchange of `Hello` frames after the TLS handshake failed.
     #[error("{0}")]
     Handshake(String),
+    /// The node's release is too old or too new. The message names both releases.
+    #[error("{0}")]
+    Incompatible(String),
+}
+
+impl ClientError {
+    fn from_handshake(error: HandshakeError) -> Self {
+        match error {
+            // A client claims no identity and names no target, so only negotiation can fail.
+            HandshakeError::Rejected(CloseReason::Rejected(reason))
+            | HandshakeError::RejectedByPeer(CloseReason::Rejected(reason)) => {
+                Self::Incompatible(reason)
+            }
+            error => Self::Handshake(error.to_string()),
+        }
+    }
 }
 
 /// A link to one node. Dropping it closes the link.
@@ -62,11 +78,11 @@ impl ControlClient {
         let connection = tls
             .connect(address, None, Alpn::Link, limits::DIAL_TIMEOUT)
             .await?;
-        let software = "starling client".to_owned();
+        let software = concat!("starling ", env!("CARGO_PKG_VERSION")).to_owned();
         let hello = Hello::new(PeerKind::Client, name, Incarnation(0), software);
         let link = client_handshake(connection, &hello)
             .await
-            .map_err(|error| ClientError::Handshake(error.to_string()))?;
+            .map_err(ClientError::from_handshake)?;
         let handlers = TaskSpawner::closed(0);
         let mux = Mux::new(&link.peer, link.is_dialer, Endpoints::default(), handlers);
         // Disable the idle timeout: the link stays open until the client is dropped.

@@ -10,7 +10,16 @@ use crate::limits;
 use crate::transport::context::Context;
 
 /// Minimum and maximum supported protocol versions.
-pub const PROTOCOL: (u16, u16) = (5, 5);
+///
+/// Each minor release adds one version and keeps the one that its predecessor added, so only the
+/// ranges of adjacent releases overlap. Release 0.2 is the first that supports this.
+pub const PROTOCOL: (u16, u16) = (6, 6);
+
+/// Returns the highest version in both of two inclusive ranges.
+pub fn common_version(local: (u16, u16), peer: (u16, u16)) -> Option<u16> {
+    let highest = local.1.min(peer.1);
+    (highest >= local.0.max(peer.0)).then_some(highest)
+}
 
 /// Identifies a stream within a link. The dialer allocates odd IDs and the acceptor even IDs. IDs
 /// are never reused.
@@ -184,10 +193,9 @@ impl Hello {
 /// # Errors
 /// Fails if the version ranges do not overlap or the peer's limits are unusable.
 pub fn negotiate_version(local: &Hello, peer: &Hello) -> Result<u16, String> {
-    let highest = local.protocol.1.min(peer.protocol.1);
-    if highest < local.protocol.0.max(peer.protocol.0) {
+    let Some(highest) = common_version(local.protocol, peer.protocol) else {
         return Err(format!(
-            "{} ({}) supports link protocol {} to {}, but {} ({}) supports {} to {}",
+            "{} ({}) supports link protocol {} to {}, but {} ({}) supports {} to {}; upgrade one minor release at a time (see docs/upgrades.md)",
             local.node,
             local.software,
             local.protocol.0,
@@ -197,7 +205,7 @@ pub fn negotiate_version(local: &Hello, peer: &Hello) -> Result<u16, String> {
             peer.protocol.0,
             peer.protocol.1
         ));
-    }
+    };
     if peer.window == 0 || peer.window_bytes < 4 || peer.max_payload == 0 {
         return Err(format!(
             "{} advertised an unusable window or payload limit",
@@ -220,6 +228,13 @@ mod tests {
             protocol,
             ..Hello::new(PeerKind::Node, node, Incarnation(1), "test 1".into())
         }
+    }
+
+    #[test]
+    fn protocol_range_covers_this_and_the_previous_minor_release() {
+        let minor: u16 = env!("CARGO_PKG_VERSION_MINOR").parse().unwrap();
+        let newest = minor + 4;
+        assert_eq!(PROTOCOL, ((newest - 1).max(6), newest));
     }
 
     #[test]

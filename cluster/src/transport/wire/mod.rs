@@ -9,5 +9,5 @@ pub(crate) mod fuzz_seeds;
 pub use codec::{Decoder, WireError, encode, encode_data_header, encode_header};
 pub use frame::{
     CloseReason, FailReason, Frame, Hello, OpenHeader, PROTOCOL, PeerKind, StreamId,
-    negotiate_version,
+    common_version, negotiate_version,
 };

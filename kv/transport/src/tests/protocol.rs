@@ -98,3 +98,20 @@ fn every_status_round_trips() {
     );
     assert_eq!(decode_response(&encode_response(Ok(()), 12)), Ok(12));
 }
+
+#[test]
+fn golden_request_and_response() {
+    let request = Request {
+        op: Op::Pull,
+        region: RegionId(2),
+        token: GrantToken([3; 16]),
+        timeout_ms: 4,
+        pages: vec![(5, 6)],
+        checksums: Checksums::Pages(vec![7]),
+    };
+    let rejection = PeerRejection::NotGranted { page: 1 }.into();
+    starling_golden::Fixtures::check("kv_transport", |fixtures| {
+        fixtures.exact("request", request.encode());
+        fixtures.exact("response", encode_response(Err(&rejection), 2));
+    });
+}

@@ -72,7 +72,7 @@ impl ClusterObserver {
             .ok()
             .flatten();
         match response {
-            Some(response) => rmp_serde::from_slice(&response).ok(),
+            Some(response) => starling_codec::decode(&response).ok(),
             None => {
                 self.links.lock().await.remove(&target);
                 None

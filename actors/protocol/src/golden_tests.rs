@@ -1,0 +1,223 @@
+//! Golden fixtures of the request plane's messages and of the hashes that identify a model.
+
+use starling_golden::{Fixtures, Json, json};
+
+use crate::disagg::WorkerRole;
+use crate::generate::{AdmissionAck, GenerateFrame, MigrationEvent, WorkerRequest};
+use crate::model::{Capabilities, ModelVersion};
+use crate::pass_through::EngineApi;
+use crate::routing::{RequestProgress, RouteReply, RouteRequest};
+use crate::sampling::FinishReason;
+use crate::structured_output::StructuredOutput;
+use crate::tokenizer::TokenizerBundle;
+use crate::worker_events::{ResyncRequest, SubscribeRequest, WorkerEvent};
+
+fn worker(index: u16) -> Json {
+    json!({"node": "a", "index": index})
+}
+
+fn source() -> Json {
+    json!({
+        "worker": worker(9), "incarnation": 1, "compute": true, "blocks": 2, "host": 3, "disk": 4,
+        "read_ms": 5,
+    })
+}
+
+fn outcome() -> Json {
+    json!({"cached_tokens": 1, "output_tokens": 2, "ttft_ms": 3.5, "total_ms": 4.5, "resumed": 5})
+}
+
+fn tier_rates() -> Json {
+    json!({"host_ms": 1.5, "disk_ms": 2.5, "disk_wait_ms": 3.5, "serves_peers": true})
+}
+
+#[test]
+fn generate_messages() {
+    let sampling = json!({
+        "temperature": 0.5, "top_p": 0.75, "top_k": 3, "min_p": 0.25, "seed": 4,
+        "repetition_penalty": 1.5, "presence_penalty": 0.125, "frequency_penalty": 0.375,
+        "logit_bias": [[5, 2.5]], "prompt_logprobs": 6, "extra": {"key": "7"},
+    });
+    let spec = json!({
+        "model": "m", "prompt": [1, 70_000], "choices": 2, "sampling": sampling,
+        "stop": {"max_tokens": 8, "min_tokens": 9, "token_ids": [10], "ignore_eos": true},
+        "logprobs": 11, "cache_salt": "salt", "adapter": "lora", "adapter_digest": "digest",
+        "partial_outputs": [{"tokens": [12], "finished": true}], "structured_output": "Object",
+        "version": 13,
+        "pass_through": {
+            "api": "Chat", "body": "{}", "extensions": ["x"], "estimated_prompt_tokens": 14,
+            "has_media": true,
+        },
+    });
+    let request = json!({
+        "spec": spec, "worker": worker(1), "incarnation": 15, "source": source(),
+        "migrate_from": {"worker": worker(2), "incarnation": 16, "attempt": 17},
+        "supports_migration": true,
+    });
+    let text_logprob = json!({"token": "t", "logprob": -0.5, "bytes": [116]});
+    let pass_through = json!({
+        "text": "a", "reasoning": "b",
+        "tool_calls": [{"index": 1, "id": "c", "name": "d", "arguments": "e"}],
+        "logprobs": [{"sampled": text_logprob, "top": []}], "token_ids": [2],
+        "prompt_token_ids": [3], "prompt_text": "f", "stop_string": "g", "document": "h",
+        "new_tokens": 4, "prompt_tokens": 5, "reasoning_tokens": 6,
+    });
+    let frame = json!({
+        "choice": 1, "tokens": [{"id": 2, "logprob": -0.5, "top": [{"id": 3, "logprob": -1.5}]}],
+        "cached_tokens": 4, "finish": "Stop", "prompt_logprobs": [], "pass_through": pass_through,
+    });
+    let value = |enforcement: &str, syntax: Json| {
+        let schema = json!({"text": "{}", "enforcement": enforcement});
+        json!({"Value": [schema, syntax]})
+    };
+    let formats = json!([
+        {"Optional": {"Literal": "a"}}, {"Repeated": {"Regex": "b"}}, {"OneOf": [{"Grammar": "c"}]},
+        {"Until": {"end": "d", "excludes": ["e"]}},
+        {"Triggered": {"rules": [["f", {"Literal": "g"}]], "excludes": ["h"]}},
+        value("Strict", json!("Json")), value("BestEffort", json!("Python")),
+        value("Shape", json!("Gemma")), value("TypeOnly", json!({"RawString": "i"})),
+    ]);
+    let reasoning =
+        json!({"begin": "j", "end": "k", "is_open": true, "is_padded": false, "excludes": ["l"]});
+    let structured_outputs = json!([
+        {"Schema": "{}"}, {"Regex": "a"}, {"Choice": ["b"]}, {"Grammar": "c"},
+        {"Tag": {"reasoning": reasoning, "format": {"Sequence": formats}}},
+    ]);
+    Fixtures::check("generate", |fixtures| {
+        fixtures.positional::<WorkerRequest>("request", request);
+        fixtures.positional::<GenerateFrame>("frame", frame);
+        fixtures.positional::<Vec<StructuredOutput>>("structured_outputs", structured_outputs);
+        let ack = json!({"worker": worker(1), "incarnation": 2, "admission_seq": 3});
+        fixtures.positional::<AdmissionAck>("admission_ack", ack);
+        let events = json!(["Requested", "Completed", {"ResumedAt": 1}]);
+        fixtures.positional::<Vec<MigrationEvent>>("migration_events", events);
+        let reasons = json!(["Stop", "Length", "Cancelled", "Error"]);
+        fixtures.positional::<Vec<FinishReason>>("finish_reasons", reasons);
+        let apis = json!([
+            "Chat",
+            "Completions",
+            "Embeddings",
+            "Rerank",
+            "Tokenize",
+            "Detokenize"
+        ]);
+        fixtures.positional::<Vec<EngineApi>>("engine_apis", apis);
+    });
+}
+
+#[test]
+fn route_messages() {
+    let constraints = json!({
+        "worker": worker(3), "selector": "zone=a", "tolerations": ["batch"], "explain": true,
+        "revision": "r", "adapter": "lora", "adapter_digest": "digest", "tenant_slots_percent": 9,
+        "pass_through": false,
+    });
+    let request = json!({
+        "request": 1, "model": {"name": "m", "version": 2}, "hashes": [3], "prompt_tokens": 4,
+        "max_output_tokens": 5, "exclude": [worker(1)], "failed": [worker(2)], "choices": 6,
+        "session": "s", "allow_queueing": true, "is_resumed": false, "weight": 7,
+        "constraints": constraints, "migrate_from": worker(4), "best_effort": true,
+    });
+    let candidate = json!({
+        "worker": worker(1), "incarnation": 2, "hit_blocks": 3, "in_flight": 4, "queued_tokens": 5,
+        "cost": 6.5, "terms": [["prefill", 7.5]], "ttft_ms": 8.5,
+        "offloaded": {"host_blocks": 9, "disk_blocks": 10, "loaded": 11, "rates": tier_rates()},
+    });
+    let record = json!({
+        "request": 1, "policy": "starling", "at": {"secs": 2, "nanos": 3}, "workers": 4,
+        "prompt_tokens": 5, "candidates": [candidate], "chosen": 0, "num_ties": 6,
+        "outcome": outcome(), "open_breakers": [[worker(2), "open"]], "waited_ms": 7.5,
+        "source": [worker(3), source()], "regret_ms": 8.5, "migration": [worker(4), 9.5, 10.5],
+        "queue_reason": "busy",
+    });
+    let reply = json!({
+        "worker": worker(1), "incarnation": 2, "hit_blocks": 3, "source": source(),
+        "record": record,
+    });
+    Fixtures::check("route", |fixtures| {
+        fixtures.positional::<RouteRequest>("request", request);
+        fixtures.positional::<RouteReply>("reply", reply);
+        let progress = json!([{"Admitted": 1}, "Prefilled", {"Completed": outcome()}, "Failed"]);
+        fixtures.positional::<Vec<RequestProgress>>("progress", progress);
+        fixtures.positional::<Vec<WorkerRole>>("roles", json!(["both", "prefill", "decode"]));
+    });
+}
+
+#[test]
+fn worker_events() {
+    let kv_events = json!([
+        {"Stored": {"parent": 1, "blocks": [2]}}, {"Removed": {"blocks": [3]}}, "Cleared",
+        {"OffloadStored": {"tier": "Host", "parent": 4, "blocks": [5]}},
+        {"OffloadRemoved": {"tier": "Disk", "blocks": [6]}}, {"OffloadCleared": {"tier": "Host"}},
+    ]);
+    let load = json!({
+        "running": 1, "waiting": 2, "prefill_tokens": 3, "blocks_pinned": 4, "blocks_cached": 5,
+        "blocks_total": 6, "tokens_generated": 7, "tokens_prefilled": 8, "tokens_cached": 9,
+        "tokens_recomputed": 10,
+    });
+    let events = json!({
+        "snapshot": {"Snapshot": {
+            "worker": worker(1), "incarnation": 2, "seq": 3, "has_more": true,
+            "blocks": [[null, 4], [4, 5]], "tier": "Device", "epoch": 6,
+        }},
+        "events": {"Events": {
+            "worker": worker(1), "incarnation": 2, "seq": 3, "events": kv_events,
+        }},
+        "load": {"Load": {
+            "worker": worker(1), "incarnation": 2, "draining": true, "load": load,
+            "rates": {"prefill_ms_per_token": 3.5, "decode_ms_per_sequence": 4.5, "step_ms": 5.5},
+            "heartbeat_age_ms": 6, "admitted": 7,
+            "transfer_rate": {"block_bytes": 8, "bytes_per_ms": 9.5}, "tiers": tier_rates(),
+        }},
+        "digests": {"Digests": {
+            "worker": worker(1), "incarnation": 2, "seq": 3, "tier": "Host", "digests": [4],
+        }},
+        "bucket": {"Bucket": {
+            "worker": worker(1), "incarnation": 2, "seq": 3, "tier": "Disk", "bucket": 4,
+            "has_more": true, "blocks": [5],
+        }},
+    });
+    Fixtures::check("worker_events", |fixtures| {
+        for (name, event) in events.as_object().unwrap() {
+            fixtures.positional::<WorkerEvent>(name, event.clone());
+        }
+        let subscribe = json!({"digests": true, "resume_from": {"epoch": 1, "seq": 2}});
+        fixtures.positional::<SubscribeRequest>("subscribe", subscribe);
+        fixtures.positional::<ResyncRequest>("resync", json!({"tier": "Device", "buckets": 1}));
+    });
+}
+
+#[test]
+fn model_identity() {
+    let bundle = json!({
+        "tokenizer_json": "{}", "chat_template": "a", "tool_chat_template": "b", "bos_token": "c",
+        "eos_token": "d", "special_tokens": {"pad_token": "e"}, "add_bos": true,
+        "sampling_defaults": {
+            "temperature": 0.5, "top_p": 0.75, "top_k": 1, "min_p": 0.25, "repetition_penalty": 1.5,
+        },
+        "tool_parser": "f", "reasoning_parser": "g",
+    });
+    let capabilities = |processing: &str| {
+        json!({
+            "card": {
+                "id": "m", "architecture": "llama", "checkpoint": "a", "context_length": 1,
+                "vocab_size": 2, "block_size": 3, "bundle_digest": "b", "eos_ids": [4],
+                "hash_seed": 5, "processing": processing,
+            },
+            "layout_digest": 6,
+            "limits": {
+                "max_num_seqs": 7, "max_waiting": 8, "max_num_batched_tokens": 9, "kv_blocks": 10,
+            },
+        })
+    };
+    Fixtures::check("model", |fixtures| {
+        let bundle: TokenizerBundle = fixtures.positional("tokenizer", bundle);
+        fixtures.exact("tokenizer_digest", bundle.digest());
+        for processing in ["Gateway", "Auto", "Engine", "Pooling"] {
+            let name = format!("card_{}", processing.to_lowercase());
+            let Capabilities { card, .. } = fixtures.positional(&name, capabilities(processing));
+            let version = ModelVersion::from_card(&card);
+            fixtures.exact(&format!("{name}_version"), version.0.to_be_bytes());
+        }
+    });
+}

@@ -1,0 +1,116 @@
+//! Golden fixtures of control messages, block hashes and the data directory.
+
+use starling_actors::rate_limit::quota::{LeaseRequest, QuotaLease};
+use starling_cluster::membership::boot_counter;
+use starling_engine::identity::KvIdentity;
+use starling_gateway::response_store::StoreRequest;
+use starling_golden::{Fixtures, json};
+use starling_ids::{Incarnation, ModelId};
+use starling_kv::hash::{SetDigest, block_hashes};
+use starling_kv::layout::KvLayout;
+use starling_router::stats::traffic::TrafficSnapshot;
+
+use crate::admin::{ActorsResponse, CachesResponse, InstanceRow, NodeRow};
+use crate::node::data_dir::NodeFile;
+
+#[test]
+fn control_messages() {
+    let node = json!({
+        "name": "a", "state": "alive", "incarnation": 1, "address": "b", "http": "c",
+        "roles": ["worker"], "instances": 2, "software": "d", "lifecycle": "serving",
+        "labels": {"zone": "e"}, "name_conflict": "f",
+    });
+    let instance = json!({
+        "endpoint": "a", "node": "b", "incarnation": 1, "kind": "worker", "lifecycle": "serving",
+        "node_state": "alive", "model": "m", "labels": {}, "capacity": 2, "routable": "yes",
+        "version": "c", "excluded": "d", "processing": "e",
+    });
+    let actor = json!({
+        "node": "a", "path": "b", "kind": "c", "state": "running", "restarts": 1,
+        "mailbox_depth": 2, "uptime_secs": 3, "owner": "d",
+    });
+    let cache = json!({
+        "worker": "a/0", "tier": "host", "blocks": 1, "max_blocks": 2, "block_bytes": 3,
+        "lookups": 4, "hits": 5, "stored": 6, "evicted": 7, "rejected": 8, "errors": 9,
+        "timeouts": 10, "bytes_per_second": 11.5,
+    });
+    let counters = json!({
+        "epoch": 1, "arrivals": 2, "prompt_tokens": 3, "blocks": 4, "hit_blocks": 5, "completed": 6,
+        "output_tokens": 7, "ttft": [8], "itl": [9], "queue_time": [10], "queue_depth": 11,
+    });
+    let quota_request = json!({
+        "tenant": "a", "per_minute": 1, "requested": 2, "debt": 3,
+        "debt_age": {"secs": 4, "nanos": 5},
+    });
+    let operations =
+        json!(["GetResponse", "GetInputItems", "GetConversation", {"GetItem": 1}, "Delete"]);
+    let operations = operations.as_array().unwrap().iter();
+    let store_requests = operations
+        .map(|operation| json!({"id": (vec![7; 24]), "tenant": "a", "operation": operation}));
+    Fixtures::check("operations", |fixtures| {
+        fixtures.named::<NodeRow>("node", node);
+        fixtures.named::<InstanceRow>("instance", instance);
+        let missing = json!([{"node": "a", "reason": "b"}]);
+        fixtures.named::<ActorsResponse>("actors", json!({"actors": [actor], "missing": missing}));
+        fixtures.positional::<CachesResponse>("caches", json!({"caches": [cache], "missing": []}));
+        fixtures
+            .named::<TrafficSnapshot>("traffic", json!({"epoch": 12, "models": [["m", counters]]}));
+        fixtures.named::<LeaseRequest>("quota_request", quota_request);
+        let lease = json!({"tokens": 1, "retry_after_ms": 2, "remaining": 3});
+        fixtures.named::<QuotaLease>("quota_lease", lease);
+        fixtures.positional::<Vec<StoreRequest>>("store_requests", store_requests.collect());
+    });
+}
+
+#[test]
+fn block_hashes_and_layout_digest() {
+    let identity = KvIdentity {
+        model: &"m".parse::<ModelId>().unwrap(),
+        checkpoint: "a",
+        numerics: "b",
+        bundle_digest: "c",
+        revision: Some("d"),
+    };
+    let seed = identity.hash_seed().scoped(Some("adapter"), Some("salt"));
+    let tokens: Vec<_> = (0..64).collect();
+    let layout = json!({
+        "layers": 1, "kv_heads": 2, "head_dim": 64, "dtype": "f16", "block_size": 16,
+        "order": "layer_kv_head_token_dim", "tp_rank": 0, "tp_size": 1,
+    });
+    Fixtures::check("kv_hashes", |fixtures| {
+        let mut digest = SetDigest::default();
+        for block_size in [16, 32] {
+            let last = *block_hashes(seed, &tokens, block_size).last().unwrap();
+            fixtures.exact(&format!("block_of_{block_size}"), last.0.to_be_bytes());
+            digest.toggle(last);
+        }
+        fixtures.exact("set_digest", digest.0.to_be_bytes());
+        let layout: KvLayout = fixtures.positional("layout", layout);
+        fixtures.exact("layout_digest", layout.digest().to_be_bytes());
+    });
+}
+
+#[test]
+fn data_directory() {
+    let node_file = json!({
+        "name": "a", "address": "10.0.0.1:7400", "http": "10.0.0.1:8000", "pid": 1, "started": 2,
+        "key_file": "/cluster.key",
+    });
+    let node_file: NodeFile = serde_json::from_value(node_file).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    boot_counter::raise_above(dir.path(), Incarnation(41)).unwrap();
+    Fixtures::check("data_dir", |fixtures| {
+        fixtures.readable(
+            "node_json",
+            serde_json::to_vec(&node_file).unwrap(),
+            |bytes| {
+                assert_eq!(
+                    serde_json::from_slice::<NodeFile>(bytes).unwrap(),
+                    node_file
+                );
+            },
+        );
+        let counter = std::fs::read(dir.path().join("incarnation")).unwrap();
+        fixtures.exact("incarnation", counter);
+    });
+}
