@@ -336,6 +336,7 @@
 pub mod admin;
 pub mod cli;
 pub mod config;
+mod doctor;
 #[cfg(test)]
 mod golden_tests;
 mod managed_engine;

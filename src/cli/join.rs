@@ -1,7 +1,6 @@
 //! `starling join`: starts a node that joins an existing cluster.
 
 use clap::Args;
-use itertools::Itertools;
 
 use super::error::CliError;
 use super::node_flags::NodeFlags;
@@ -50,17 +49,9 @@ pub(super) struct JoinArgs {
 }
 
 impl JoinArgs {
-    pub(super) async fn run(self) -> Result<(), CliError> {
-        let mut flags = self.flags.values;
-        if !self.members.is_empty() {
-            let flag_seeds = flags
-                .iter()
-                .position(|(name, _)| *name == "seeds")
-                .map(|index| flags.swap_remove(index).1);
-            let seeds = self.members.into_iter().chain(flag_seeds).join(",");
-            flags.push(("seeds", seeds));
-        }
-        let settings = Config::layers(true, self.flags.file, &flags)?;
+    pub(super) async fn run(mut self) -> Result<(), CliError> {
+        self.flags.add_seeds(self.members);
+        let settings = Config::layers(true, self.flags.file, &self.flags.values)?;
         run(true, settings, self.engine_command).await
     }
 }

@@ -13,6 +13,7 @@ mod bench_replay;
 mod chat;
 mod config;
 mod debug_panic;
+mod doctor;
 mod drain;
 mod error;
 mod fault;
@@ -90,6 +91,7 @@ enum CliCommand {
     Fetch(fetch::FetchArgs),
     Bench(bench_replay::BenchArgs),
     Config(config::ConfigArgs),
+    Doctor(doctor::DoctorArgs),
     Keys(keys::KeysArgs),
     Kv(kv::KvArgs),
     Plan(plan::PlanArgs),
@@ -136,6 +138,7 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Fetch(fetch) => fetch.run().await,
         CliCommand::Chat(chat) => Box::pin(chat.run()).await,
         CliCommand::Config(config) => config.run(),
+        CliCommand::Doctor(doctor) => doctor.run().await,
         CliCommand::Keys(keys) => keys.run().await,
         CliCommand::Kv(kv) => kv.run().await,
         CliCommand::Plan(plan) => plan.run().await,

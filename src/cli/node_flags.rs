@@ -16,6 +16,17 @@ pub(super) struct NodeFlags<const JOIN: bool> {
 }
 
 impl<const JOIN: bool> NodeFlags<JOIN> {
+    /// Puts the seeds that were given as positional arguments before those of `--seeds`.
+    pub(super) fn add_seeds(&mut self, members: Vec<String>) {
+        if members.is_empty() {
+            return;
+        }
+        let position = self.values.iter().position(|(name, _)| *name == "seeds");
+        let flag_seeds = position.map(|index| self.values.swap_remove(index).1);
+        let seeds = members.into_iter().chain(flag_seeds).join(",");
+        self.values.push(("seeds", seeds));
+    }
+
     fn build_arg(setting: &'static Setting) -> Arg {
         let default = if JOIN { setting.join } else { setting.up };
         let default = default.trim_matches(['<', '>']);

@@ -76,11 +76,7 @@ pub(super) async fn run(
         .await
         .map_err(CliError::Usage)?;
     let config = Config::from_layers(join, launch.settings())?.validate()?;
-    if !config.roles.worker {
-        return Err(CliError::Usage(
-            "the command after `--` requires the worker role; add worker to --role".to_owned(),
-        ));
-    }
+    EngineLaunch::check_role(&config).map_err(CliError::Usage)?;
     let mut signals = init_process(&config)?;
     let mut engine = launch.start().await.map_err(CliError::Failed)?;
     let result = run_node(&config, Some(&mut engine), &mut signals).await;

@@ -22,7 +22,7 @@ use starling_cluster::supervision::{
 };
 use tokio::sync::mpsc;
 
-use crate::config::{ConnectorMode, MergedSettings, env_var};
+use crate::config::{Config, ConnectorMode, MergedSettings, env_var};
 
 /// A planned engine that has not started yet.
 pub(crate) struct EngineLaunch {
@@ -78,17 +78,39 @@ impl EngineLaunch {
         &self.plan.settings
     }
 
-    /// Starts the engine without waiting for it to become ready.
-    pub(crate) async fn start(self) -> Result<ManagedEngine, String> {
-        let plan = self.plan;
-        // The node would mistake another server on this address for its engine.
-        if TcpListener::bind(&plan.address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-        {
+    /// Returns the first word of the command.
+    pub(crate) fn program(&self) -> &str {
+        &self.plan.argv[0]
+    }
+
+    /// Returns the features that the command rules out, each with its remedy.
+    pub(crate) fn warnings(&self) -> &[&'static str] {
+        &self.plan.warnings
+    }
+
+    /// Fails if the node has no worker to use the engine.
+    pub(crate) fn check_role(config: &Config) -> Result<(), String> {
+        if config.roles.worker {
+            return Ok(());
+        }
+        Err("the command after `--` requires the worker role; add worker to --role".to_owned())
+    }
+
+    /// Fails if another server has the engine's address. The node would mistake it for its engine.
+    pub(crate) fn check_address(&self) -> Result<(), String> {
+        let address = &self.plan.address;
+        if TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
             return Err(format!(
-                "the engine's address {} is in use; omit its --port to use a free port",
-                plan.address
+                "the engine's address {address} is in use; omit its --port to use a free port"
             ));
         }
+        Ok(())
+    }
+
+    /// Starts the engine without waiting for it to become ready.
+    pub(crate) async fn start(self) -> Result<ManagedEngine, String> {
+        self.check_address()?;
+        let plan = self.plan;
         for warning in plan.warnings {
             tracing::warn!("{warning}");
         }

@@ -101,11 +101,11 @@ impl DataDir {
     /// Locks the configured data directory. If none is configured, `starling up` uses the default
     /// directory, and `starling join` uses an unlocked directory under its `nodes/` subdirectory.
     pub fn acquire(config: &Config) -> Result<Self, DataDirError> {
-        let default_dir = || default_data_dir().ok_or(DataDirError::NoDefaultDir);
-        let (dir, lock) = match (&config.data_dir, config.join) {
-            (Some(dir), _) => (dir.clone(), lock_dir(dir)?),
-            (None, false) => (default_dir()?, lock_dir(&default_dir()?)?),
-            (None, true) => acquire_node_dir(&default_dir()?.join("nodes"), config.name.as_ref())?,
+        let dir = locate(config)?;
+        let (dir, lock) = if config.join && config.data_dir.is_none() && config.name.is_none() {
+            acquire_node_dir(&dir)?
+        } else {
+            (dir.clone(), lock_dir(&dir)?)
         };
         let dir = std::path::absolute(&dir).map_err(io_error(&dir))?;
         let name = match &config.name {
@@ -171,8 +171,7 @@ pub fn find_running_nodes(dir: Option<&Path>) -> Result<Vec<(PathBuf, NodeFile)>
 fn read_running_node(dir: &Path) -> Option<NodeFile> {
     let text = std::fs::read_to_string(dir.join(NODE_FILE)).ok()?;
     let file = serde_json::from_str(&text).ok()?;
-    let lock = File::open(dir.join(LOCK_FILE)).ok()?;
-    matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some(file)
+    is_locked(dir).then_some(file)
 }
 
 fn lock_dir(dir: &Path) -> Result<File, DataDirError> {
@@ -186,26 +185,49 @@ fn lock_dir(dir: &Path) -> Result<File, DataDirError> {
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::Error(source)) => Err(DataDirError::Io { path, source }),
-        Err(TryLockError::WouldBlock) => {
-            let owner = read_running_node(dir).map_or_else(String::new, |node| {
-                format!(" ({}, pid {})", node.name, node.pid)
-            });
-            Err(DataDirError::Locked {
-                path: dir.to_owned(),
-                owner,
-            })
-        }
+        Err(TryLockError::WouldBlock) => Err(locked_error(dir)),
     }
 }
 
-/// Locks `nodes/NAME`. Without a `name`, reuses the first unlocked directory or creates one with a
-/// random name.
-fn acquire_node_dir(nodes: &Path, name: Option<&NodeId>) -> Result<(PathBuf, File), DataDirError> {
-    if let Some(name) = name {
-        let dir = nodes.join(name.as_str());
-        let lock = lock_dir(&dir)?;
-        return Ok((dir, lock));
+fn locked_error(dir: &Path) -> DataDirError {
+    let owner = read_running_node(dir).map_or_else(String::new, |node| {
+        format!(" ({}, pid {})", node.name, node.pid)
+    });
+    DataDirError::Locked {
+        path: dir.to_owned(),
+        owner,
     }
+}
+
+fn is_locked(dir: &Path) -> bool {
+    File::open(dir.join(LOCK_FILE))
+        .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// Fails if a node is running in `dir`.
+pub(crate) fn check_unlocked(dir: &Path) -> Result<(), DataDirError> {
+    if is_locked(dir) {
+        return Err(locked_error(dir));
+    }
+    Ok(())
+}
+
+/// Returns the directory that [`DataDir::acquire`] would use, without creating it. For a joining
+/// node without a name, returns the directory under which one would be chosen.
+pub(crate) fn locate(config: &Config) -> Result<PathBuf, DataDirError> {
+    if let Some(dir) = &config.data_dir {
+        return Ok(dir.clone());
+    }
+    let mut dir = default_data_dir().ok_or(DataDirError::NoDefaultDir)?;
+    if config.join {
+        dir.push("nodes");
+        dir.extend(config.name.as_ref().map(NodeId::as_str));
+    }
+    Ok(dir)
+}
+
+/// Locks the first unlocked directory in `nodes`, or creates one with a random name.
+fn acquire_node_dir(nodes: &Path) -> Result<(PathBuf, File), DataDirError> {
     // Reuse only directories of automatically named nodes, which have a `name` file.
     let dirs = list_node_dirs(nodes).into_iter();
     for dir in dirs.filter(|dir| dir.join(NAME_FILE).exists()) {
@@ -282,7 +304,10 @@ fn random_node_name() -> String {
 
 /// Returns the key file and whether it may be generated. Tries `--key-file`, `dir`, then the
 /// default data directory.
-fn resolve_key_file(config: &Config, dir: &Path) -> Result<(PathBuf, bool), DataDirError> {
+pub(crate) fn resolve_key_file(
+    config: &Config,
+    dir: &Path,
+) -> Result<(PathBuf, bool), DataDirError> {
     if let Some(explicit) = &config.key_file {
         return Ok((explicit.clone(), false));
     }
@@ -368,12 +393,12 @@ mod tests {
     #[test]
     fn unnamed_join_reuses_free_directory_and_its_name() {
         let nodes = tempfile::tempdir().unwrap();
-        let (first, first_lock) = acquire_node_dir(nodes.path(), None).unwrap();
+        let (first, first_lock) = acquire_node_dir(nodes.path()).unwrap();
         let name = load_or_create_name(&first, true).unwrap();
-        let (second, _) = acquire_node_dir(nodes.path(), None).unwrap();
+        let (second, _) = acquire_node_dir(nodes.path()).unwrap();
         assert_ne!(first, second);
         drop(first_lock);
-        let (reused, _) = acquire_node_dir(nodes.path(), None).unwrap();
+        let (reused, _) = acquire_node_dir(nodes.path()).unwrap();
         assert_eq!(reused, first);
         assert_eq!(load_or_create_name(&reused, true).unwrap(), name);
     }

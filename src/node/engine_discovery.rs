@@ -15,7 +15,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Waits for the remote engine, if there is one, and fills in the engine kind, the worker count and
 /// a missing `--model`. There is no deadline, because an engine may download weights for hours.
 pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadata>, String> {
-    let Some(server) = &mut config.remote_engine else {
+    let Some(server) = &config.remote_engine else {
         return Ok(None);
     };
     let protocol = (config.engine != EngineKind::Auto).then_some(server.protocol);
@@ -42,8 +42,17 @@ pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadat
         data_parallel_size = metadata.ranks.len(),
         "discovered the engine"
     );
+    apply(config, &metadata)?;
+    Ok(Some(metadata))
+}
+
+/// Completes `config` from what its remote engine reported, and validates the result.
+pub(crate) fn apply(config: &mut Config, metadata: &ServerMetadata) -> Result<(), String> {
+    let Some(server) = &mut config.remote_engine else {
+        return Ok(());
+    };
     server.protocol = metadata.protocol;
-    server.processing = resolve_processing(server, &metadata)?;
+    server.processing = resolve_processing(server, metadata)?;
     config.engine = EngineKind::Remote(metadata.protocol);
     // TensorRT-LLM serves its KV events over HTTP.
     let has_event_source = server.events.is_some() || server.protocol == EngineProtocol::Trtllm;
@@ -66,7 +75,7 @@ pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadat
         .clone()
         .validate()
         .map_err(|error| error.to_string())?;
-    Ok(Some(metadata))
+    Ok(())
 }
 
 /// Reconciles `--processing` with what the server can do.

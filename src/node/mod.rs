@@ -7,7 +7,7 @@
 
 pub(crate) mod api_keys_file;
 pub mod data_dir;
-mod engine_discovery;
+pub(crate) mod engine_discovery;
 pub(crate) mod gateway_backend;
 pub(crate) mod http_server;
 pub mod load_progress;
@@ -388,7 +388,7 @@ async fn start_mesh(
 /// Returns the local IP address that the OS would use to reach a seed, with port 0. Prefers
 /// non-loopback addresses, which remote peers can reach. Returns `0.0.0.0` if there is no route to
 /// any seed.
-fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
+pub(crate) fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
     let source = |seed: &SocketAddr| {
         let wildcard = if seed.is_ipv4() {
             "0.0.0.0:0"

@@ -41,6 +41,11 @@ pub fn increment(data_dir: &Path) -> Result<Incarnation, BootCounterError> {
     raise_above(data_dir, Incarnation(0))
 }
 
+/// Returns the stored value, or 0 if there is none.
+pub fn current(data_dir: &Path) -> Result<Incarnation, BootCounterError> {
+    read(&data_dir.join(FILE))
+}
+
 /// Raises the counter above its stored value and above `floor`, for a node whose counter was lost.
 pub fn raise_above(data_dir: &Path, floor: Incarnation) -> Result<Incarnation, BootCounterError> {
     let path = data_dir.join(FILE);

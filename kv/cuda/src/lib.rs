@@ -17,6 +17,7 @@ mod ipc;
 mod pinned;
 mod registry;
 
+pub use device::device_count;
 pub use engine_memory::CudaEngineMemory;
 pub use error::CudaError;
 pub use ipc::CudaAllocation;

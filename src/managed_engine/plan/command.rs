@@ -113,6 +113,13 @@ impl EngineCommand {
         !self.flags.contains(FLAG) || matches!(self.flags.value(&[FLAG]), Some("false" | "False"))
     }
 
+    /// Whether the flags turn off vLLM's or SGLang's prefix cache.
+    pub(super) fn disables_prefix_cache(&self) -> bool {
+        let flags = &self.flags;
+        flags.switch("enable-prefix-caching") == Some(false)
+            || flags.switch("disable-radix-cache") == Some(true)
+    }
+
     /// Returns the model, given as a flag or as the first positional argument.
     pub(super) fn model(&self) -> Option<&str> {
         let engine = &self.argv[self.entry_point?..];

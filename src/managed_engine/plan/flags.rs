@@ -72,6 +72,15 @@ impl EngineFlags {
             .any(|flag| flag.name.trim_start_matches("no-") == name)
     }
 
+    /// Returns the last setting of a boolean flag, which its `--no-` form or `false` turns off.
+    pub(super) fn switch(&self, name: &str) -> Option<bool> {
+        let mut flags = self.0.iter();
+        let flag = flags.rfind(|flag| flag.name.trim_start_matches("no-") == name)?;
+        let value = flag.values.first();
+        let is_false = value.is_some_and(|value| value.eq_ignore_ascii_case("false"));
+        Some((flag.name == name) != is_false)
+    }
+
     /// Returns the first value of the last flag that has any of `names`.
     pub(super) fn value(&self, names: &[&str]) -> Option<&str> {
         let flag = self.0.iter().rfind(|flag| names.contains(&&*flag.name))?;

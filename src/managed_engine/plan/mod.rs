@@ -77,6 +77,9 @@ impl LaunchPlan {
         plan.configure_events(command, resources.runtime_dir)?;
         plan.configure_connector(command, resources);
         plan.configure_lease(command)?;
+        if command.disables_prefix_cache() {
+            plan.warnings.push("the engine's prefix cache is off, so every prompt is recomputed; remove --no-enable-prefix-caching or --disable-radix-cache");
+        }
         Ok(plan)
     }
 

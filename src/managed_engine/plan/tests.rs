@@ -119,6 +119,24 @@ fn disabled_publisher_is_not_subscribed_to() {
 }
 
 #[test]
+fn disabled_prefix_cache_is_reported() {
+    for (line, yaml, warnings) in [
+        ("vllm serve a/b --no-enable-prefix-caching", "", 1),
+        ("vllm serve a/b", "enable-prefix-caching: false", 1),
+        (
+            "vllm serve a/b --enable-prefix-caching",
+            "enable-prefix-caching: false",
+            0,
+        ),
+        ("sglang serve --disable-radix-cache", "", 1),
+        ("sglang serve", "disable-radix-cache: false", 0),
+    ] {
+        let plan = try_plan(line, yaml, &[]).unwrap();
+        assert_eq!(plan.warnings.len(), warnings, "{line} with {yaml:?}");
+    }
+}
+
+#[test]
 fn tokenizer_and_jinja_template_are_copied_from_the_command() {
     let settings = plan("vllm serve a/b --chat-template t.jinja --tokenizer c/d").settings;
     assert_eq!(explicit(&settings, "chat-template"), Some("t.jinja"));

@@ -49,6 +49,8 @@ pub struct ServerMetadata {
     pub ranks: Vec<u32>,
     /// Whether the server is known to compute embeddings or scores instead of generating text.
     pub is_pooling: bool,
+    /// Whether the server is known to run without prefix caching.
+    pub is_prefix_cache_disabled: bool,
 }
 
 impl ServerMetadata {
@@ -74,6 +76,20 @@ impl ServerMetadata {
         }
     }
 
+    /// Like [`Self::discover`], but without retries.
+    ///
+    /// # Errors
+    /// Also returns [`DiscoveryError::NotReady`].
+    pub async fn query(
+        server: &ServerOptions,
+        protocol: Option<EngineProtocol>,
+    ) -> Result<Self, DiscoveryError> {
+        let client = server
+            .http_client()
+            .map_err(DiscoveryError::Misconfigured)?;
+        Self::fetch(&client, protocol).await
+    }
+
     /// Queries the server once.
     pub(crate) async fn fetch(
         client: &HttpClient,
@@ -97,12 +113,15 @@ impl ServerMetadata {
             block_size: MIN_BLOCK_SIZE,
             ranks: vec![0],
             is_pooling: false,
+            is_prefix_cache_disabled: false,
         };
         match metadata.protocol {
             EngineProtocol::Vllm => {
                 let metrics = get_metrics(client).await?;
                 metadata.block_size = routing_block_size(server_metrics::vllm_block_size(&metrics));
                 metadata.ranks = server_metrics::vllm_ranks(&metrics);
+                metadata.is_prefix_cache_disabled =
+                    server_metrics::is_vllm_prefix_cache_disabled(&metrics);
                 // vLLM registers only the POST routes that its model supports.
                 metadata.is_pooling = get(client, "/pooling").await?.0 == 405
                     && get(client, "/v1/completions").await?.0 == 404;
@@ -113,6 +132,7 @@ impl ServerMetadata {
                 metadata.model_path = text(&model["model_path"]);
                 metadata.is_pooling = model["is_generation"] == false;
                 metadata.block_size = routing_block_size(positive(&server["page_size"]));
+                metadata.is_prefix_cache_disabled = server["disable_radix_cache"] == true;
                 let count = positive(&server["dp_size"]).max(positive(&server["attn_dp_size"]));
                 metadata.ranks = (0..count.unwrap_or(1).min(MAX_RANKS + 1)).collect();
             }
@@ -284,6 +304,7 @@ mod tests {
             block_size: 16,
             ranks: vec![0],
             is_pooling: false,
+            is_prefix_cache_disabled: false,
         }
     }
 

@@ -40,6 +40,7 @@ use std::sync::atomic::AtomicBool;
 use checkpoint_identity::CheckpointSource;
 pub use discovery::{DiscoveryError, ServerMetadata};
 pub use http::{ServerUrl, UrlError};
+pub use kv_connector::memory_limit;
 pub use options::{
     BootstrapAddress, DataParallelRank, EndpointError, NativeDisaggOptions, ServerOptions,
     ZmqEndpoint,

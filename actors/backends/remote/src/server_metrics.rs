@@ -94,6 +94,11 @@ pub(crate) fn vllm_ranks(text: &str) -> Vec<u32> {
     if ranks.is_empty() { vec![0] } else { ranks }
 }
 
+/// Returns whether vLLM reports that it runs without prefix caching.
+pub(crate) fn is_vllm_prefix_cache_disabled(text: &str) -> bool {
+    vllm_cache_configs(text).any(|sample| sample.labels.contains("enable_prefix_caching=\"False\""))
+}
+
 fn vllm_cache_configs(text: &str) -> impl Iterator<Item = Sample<'_>> {
     text.lines()
         .filter_map(Sample::parse)

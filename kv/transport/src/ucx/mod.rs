@@ -74,6 +74,23 @@ pub struct UcxConfig {
     pub one_sided: bool,
 }
 
+impl UcxConfig {
+    /// Loads and initializes UCX without listening, and returns its version.
+    ///
+    /// # Errors
+    /// Fails if the library is missing or none of the transports is available.
+    pub fn probe(&self) -> Result<String, TransferError> {
+        Ok(self.open_context()?.library().version().to_string())
+    }
+
+    fn open_context(&self) -> Result<Arc<Context>, TransferError> {
+        let quiet = std::env::var_os("UCX_LOG_LEVEL").is_none();
+        let library = Library::load(self.library.as_deref(), quiet);
+        let library = library.map_err(|error| TransferError::Unsupported(error.to_string()))?;
+        Context::open(&library, &options(self)).map_err(local_error)
+    }
+}
+
 /// Transport between hosts that both have UCX.
 #[derive(derive_more::Debug)]
 #[debug("Ucx({}, {control})", self.version())]
@@ -149,10 +166,7 @@ impl UcxTransport {
         control: SocketAddr,
         boot_id: &str,
     ) -> Result<Self, TransferError> {
-        let quiet = std::env::var_os("UCX_LOG_LEVEL").is_none();
-        let library = Library::load(config.library.as_deref(), quiet);
-        let library = library.map_err(|error| TransferError::Unsupported(error.to_string()))?;
-        let context = Context::open(&library, &options(config)).map_err(local_error)?;
+        let context = config.open_context()?;
         let boot_id = if config.one_sided {
             String::new()
         } else {

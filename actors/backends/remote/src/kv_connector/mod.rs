@@ -23,3 +23,4 @@ mod tests;
 
 pub(crate) use engine::ConnectorEngine;
 pub(crate) use listener::ConnectorSocket;
+pub use registration::memory_limit;

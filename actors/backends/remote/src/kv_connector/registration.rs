@@ -158,7 +158,7 @@ fn default_host_bytes(engine_bytes: u64, num_ranks: usize) -> u64 {
 }
 
 /// Returns the memory of the machine or the container in bytes, or 0 if it is unknown.
-fn memory_limit() -> u64 {
+pub fn memory_limit() -> u64 {
     let first_number = |path: &str| -> Option<u64> {
         let text = std::fs::read_to_string(path).ok()?;
         text.split_whitespace().find_map(|word| word.parse().ok())

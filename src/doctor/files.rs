@@ -1,0 +1,130 @@
+//! Checks the data directory, the key files and the disk tier.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, access, statvfs};
+use starling_cluster::membership::boot_counter;
+use starling_cluster::security::KeyRing;
+
+use super::finding::{Finding, format_size};
+use crate::config::Config;
+use crate::node::{api_keys_file, data_dir};
+
+/// Returns the cluster key if it exists and is usable.
+pub(super) fn check_data_dir_and_key(
+    config: &Config,
+    findings: &mut Vec<Finding>,
+) -> Option<KeyRing> {
+    let dir = match data_dir::locate(config) {
+        Ok(dir) => dir,
+        Err(error) => {
+            findings.push(Finding::error("data-dir", error));
+            return None;
+        }
+    };
+    findings.push(check_data_dir(&dir));
+    let (finding, keys) = match data_dir::resolve_key_file(config, &dir) {
+        Err(error) => (Finding::error("key-file", error), None),
+        Ok((path, true)) if !path.exists() => {
+            let message = format!("{} will be generated", path.display());
+            (Finding::ok("key-file", message), None)
+        }
+        Ok((path, _)) if !path.exists() => {
+            let message = format!(
+                "{} does not exist; pass --key-file with a copy of a member's key file, or create a key with `starling keys new FILE`",
+                path.display()
+            );
+            (Finding::error("key-file", message), None)
+        }
+        Ok((path, _)) => match KeyRing::load(&path) {
+            Ok(keys) => (Finding::ok("key-file", path.display()), Some(keys)),
+            Err(error) => (Finding::error("key-file", error), None),
+        },
+    };
+    findings.push(finding);
+    keys
+}
+
+fn check_data_dir(dir: &Path) -> Finding {
+    if let Err(error) = writable_ancestor(dir) {
+        let message = format!(
+            "cannot write to {}: {error}; change its owner, or pass another --data-dir",
+            dir.display()
+        );
+        return Finding::error("data-dir", message);
+    }
+    if let Err(error) = data_dir::check_unlocked(dir) {
+        return Finding::error("data-dir", error);
+    }
+    match boot_counter::current(dir) {
+        Ok(_) => Finding::ok("data-dir", dir.display()),
+        Err(error) => Finding::error("data-dir", error),
+    }
+}
+
+pub(super) fn check_api_keys(config: &Config) -> Option<Finding> {
+    let http = config.http?;
+    match config.api_keys_file.as_deref().map(api_keys_file::read) {
+        Some(Ok(keys)) => Some(Finding::ok("api-keys", format!("{} loaded", keys.len()))),
+        Some(Err(error)) => Some(Finding::error("api-keys", error)),
+        None if config.roles.gateway && !http.ip().is_loopback() => Some(Finding::warning(
+            "api-keys",
+            format!("the API on {http} requires no key; pass --api-keys-file FILE"),
+        )),
+        None => None,
+    }
+}
+
+pub(super) fn check_disk_tier(config: &Config) -> Option<Finding> {
+    let dir = config.kv_disk_dir.as_deref()?;
+    let file_system = match writable_ancestor(dir).and_then(|path| Ok(statvfs(path)?)) {
+        Ok(file_system) => file_system,
+        Err(error) => {
+            let message = format!(
+                "cannot write to {}: {error}; change its owner, or pass another --kv-disk-dir",
+                dir.display()
+            );
+            return Some(Finding::error("kv-disk", message));
+        }
+    };
+    // A restarted node reuses the space of its tiers, which are in NODE/WORKER/FILE.
+    let available = file_system.f_bavail * file_system.f_frsize + allocated_bytes(dir, 3);
+    let needed = config.kv_disk_size.saturating_mul(config.workers.into());
+    let summary = format!(
+        "the disk tiers need {}, and {} has {}",
+        format_size(needed),
+        dir.display(),
+        format_size(available)
+    );
+    Some(if needed <= available {
+        Finding::ok("kv-disk", summary)
+    } else {
+        let message = format!("{summary}; lower --kv-disk-size, which applies per worker");
+        Finding::warning("kv-disk", message)
+    })
+}
+
+/// Returns `dir`, or else its closest existing ancestor, if this user can create files there.
+fn writable_ancestor(dir: &Path) -> io::Result<PathBuf> {
+    let dir = std::path::absolute(dir)?;
+    let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(&dir);
+    if !existing.is_dir() {
+        return Err(io::ErrorKind::NotADirectory.into());
+    }
+    access(existing, Access::WRITE_OK | Access::EXEC_OK)?;
+    Ok(existing.to_owned())
+}
+
+/// Sums the disk space of the block files at most `depth` levels below `dir`.
+fn allocated_bytes(dir: &Path, depth: u8) -> u64 {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries
+        .map(|entry| match entry.metadata() {
+            Ok(file) if file.is_dir() && depth > 1 => allocated_bytes(&entry.path(), depth - 1),
+            Ok(file) if entry.file_name() == "blocks" => file.blocks() * 512,
+            _ => 0,
+        })
+        .sum()
+}

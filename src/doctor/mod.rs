@@ -1,0 +1,64 @@
+//! Checks whether a node could start and serve on this machine with the given settings.
+//!
+//! The checks call the functions that startup calls, but continue after a failure. They create
+//! nothing in the data directory, start no engine and do not join the cluster.
+
+mod devices;
+mod engine;
+mod files;
+mod finding;
+mod limits;
+mod network;
+
+pub(crate) use finding::{Finding, Status};
+
+use crate::config::{Config, ConfigError, MergedSettings};
+use crate::managed_engine::EngineLaunch;
+
+/// Runs every check that applies. `join` and `engine_command` are those of `up` and `join`.
+pub(crate) async fn diagnose(
+    join: bool,
+    settings: Result<MergedSettings, ConfigError>,
+    engine_command: Vec<String>,
+) -> Vec<Finding> {
+    let settings = match settings {
+        Ok(settings) => settings,
+        Err(error) => return vec![Finding::error("config", error)],
+    };
+    let launch = if engine_command.is_empty() {
+        None
+    } else {
+        Some(EngineLaunch::prepare(engine_command, settings.clone()).await)
+    };
+    let settings = match &launch {
+        Some(Ok(launch)) => launch.settings(),
+        // The command supplies settings, so no further check is meaningful without it.
+        Some(Err(error)) => return vec![Finding::error("engine", error)],
+        None => &settings,
+    };
+    let mut config = match Config::from_layers(join, settings) {
+        Ok(config) => config,
+        Err(error) => return vec![Finding::error("config", error)],
+    };
+    let launch = launch.and_then(Result::ok);
+    let mut findings = vec![match config.clone().validate() {
+        Ok(_) => Finding::ok("config", "the settings are valid"),
+        Err(error) => Finding::error("config", error),
+    }];
+    let keys = files::check_data_dir_and_key(&config, &mut findings);
+    findings.extend(files::check_api_keys(&config));
+    findings.extend(network::check(&config, keys.as_ref()).await);
+    match &launch {
+        Some(launch) => findings.extend(engine::check_managed(&config, launch)),
+        None => findings.extend(engine::check_remote(&mut config).await),
+    }
+    // These checks depend on the worker count, which a remote engine has now reported.
+    findings.push(limits::check_open_files(&config));
+    if config.roles.worker {
+        findings.extend(files::check_disk_tier(&config));
+        findings.extend(limits::check_memory(&config));
+        findings.extend(launch.and_then(|_| limits::check_shared_memory(&config)));
+        findings.extend(devices::check(&config));
+    }
+    findings
+}
