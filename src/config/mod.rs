@@ -201,6 +201,8 @@ pub struct Config {
     pub kv_disk_size: u64,
     /// Transport for KV transfer between processes. `None` picks the fastest.
     pub kv_transport: Option<TransportKind>,
+    /// TCP port of the KV transfer listener; 0 picks a free port.
+    pub kv_port: u16,
     /// Path to a UCX library that overrides the system one.
     pub ucx_lib: Option<PathBuf>,
     /// Transports that UCX may use, in `UCX_TLS` syntax.
@@ -339,6 +341,7 @@ impl Config {
             kv_disk_dir: parser.path("kv-disk-dir")?,
             kv_disk_size: parser.bytes("kv-disk-size", 1 << 20..=1 << 50)?,
             kv_transport: parser.transport()?,
+            kv_port: narrow(parser.number("kv-port", 0..=65_535)?),
             ucx_lib: parser.path("ucx-lib")?,
             ucx_tls: parser.parse_optional("ucx-tls")?,
             max_num_seqs,

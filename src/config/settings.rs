@@ -244,6 +244,9 @@ settings! {
         "kv-transport" "TRANSPORT" default "auto"
             "Transport for KV transfer between processes; auto measures the available transports and picks the fastest"
             "auto, shm, ucx or tcp";
+        "kv-port" "PORT" default "0"
+            "TCP port on which a node with workers accepts KV transfers; 0 picks a free port"
+            "an integer from 0 to 65535";
         "ucx-lib" "FILE" default "<the system library>"
             "Path to libucp.so.0; the other UCX libraries must be in the same directory"
             "a path to libucp.so.0";

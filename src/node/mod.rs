@@ -273,6 +273,7 @@ impl Node {
             engine: config.engine_options.clone(),
             transport: TransportPreference {
                 forced: config.kv_transport,
+                port: config.kv_port,
                 ucx,
             },
             queue: config.queue.clone(),

@@ -235,5 +235,11 @@ impl Fabric {
 impl Drop for Fabric {
     fn drop(&mut self) {
         self.host.shutdown.trigger();
+        // Wait for the listener to close, so that a successor can bind the same port.
+        if let Some(listener) = self.listener.take()
+            && listener.join().is_err()
+        {
+            tracing::error!("the KV listener thread panicked");
+        }
     }
 }

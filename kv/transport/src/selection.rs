@@ -28,6 +28,8 @@ const MIN_SPEEDUP: f64 = 1.25;
 pub struct TransportPreference {
     /// Forces one inter-process transport. `None` selects by probing.
     pub forced: Option<TransportKind>,
+    /// Port of the TCP listener; 0 picks a free port.
+    pub port: u16,
     /// UCX library and options.
     pub ucx: UcxConfig,
 }

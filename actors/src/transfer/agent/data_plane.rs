@@ -177,7 +177,7 @@ fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric,
     let ucx_requested = config.transports.contains(&TransportKind::Ucx);
     let start_on = |ip| {
         Fabric::start(FabricConfig {
-            listen: Some(SocketAddr::new(ip, 0)),
+            listen: Some(SocketAddr::new(ip, preference.port)),
             ..config.clone()
         })
     };

@@ -112,8 +112,10 @@ impl Actor for TransferAgent {
         myself: ActorRef<AgentMsg>,
         shared: Arc<TransferAgentHandle>,
     ) -> Result<AgentState, ActorProcessingErr> {
-        let data_plane = DataPlane::start(&shared.mesh, &shared.transports)
-            .map_err(|error| format!("failed to start KV transports: {error}"))?;
+        let port = shared.transports.port;
+        let data_plane = DataPlane::start(&shared.mesh, &shared.transports).map_err(|error| {
+            format!("failed to start KV transports (--kv-port {port}): {error}")
+        })?;
         drop(myself.send_after(SWEEP_INTERVAL, || AgentMsg::Sweep));
         Ok(AgentState {
             producers: HashMap::new(),
