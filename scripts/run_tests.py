@@ -115,6 +115,7 @@ def prerequisites(binary):
     ]
     ucx_tests = [
         "package(starling-kv-transport) & test(/^tests::ucx/)",
+        "package(starling-kv-transport) & test(capture_of_ucx)",
         "package(starling-cuda) & test(over_ucx)",
         "binary(loopback) & !test(missing_library)",
         *system_tests("kv_transfer_faults::ucx_"),

@@ -5,7 +5,8 @@
   bench/run.py compare-transfer --peers-python VENV/bin/python
 
 The workloads are 2,000 pages of 16 KiB scattered over 256 MiB, and single blocks of 64 KiB, 1 MiB and 64 MiB. Each cell
-is the median of the per-round medians. Only Starling verifies a checksum (xxh3) of each page.
+is the median of the per-round medians. Only Starling verifies a checksum (xxh3) of each page, and only its
+`tcp` transport is encrypted (TLS 1.3); `tcp-plaintext` is the same transport without TLS.
 """
 
 import collections
@@ -28,7 +29,9 @@ TARGETS = [
     ("ucx", "raw UCX", 1.11),
     ("tcp", "NIXL tcp", 1),
     ("tcp", "Mooncake", 1),
-    ("tcp", "raw tcp", None),
+    ("tcp", "tcp-plaintext", None),
+    ("tcp-plaintext", "NIXL tcp", 1),
+    ("tcp-plaintext", "raw tcp", None),
 ]
 
 

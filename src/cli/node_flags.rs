@@ -36,7 +36,7 @@ impl<const JOIN: bool> NodeFlags<JOIN> {
             setting.rule,
             setting.env_var()
         );
-        Arg::new(setting.name)
+        let arg = Arg::new(setting.name)
             .long(setting.name)
             .aliases(setting.aliases())
             .value_name(setting.value)
@@ -47,7 +47,15 @@ impl<const JOIN: bool> NodeFlags<JOIN> {
                 ArgAction::Append
             } else {
                 ArgAction::Set
-            })
+            });
+        if !setting.value.is_empty() {
+            return arg;
+        }
+        // Without `require_equals`, the flag would consume a seed of `starling join`.
+        arg.value_name("on|off")
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("on")
     }
 }
 

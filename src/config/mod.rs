@@ -201,6 +201,8 @@ pub struct Config {
     pub kv_disk_size: u64,
     /// Transport for KV transfer between processes. `None` picks the fastest.
     pub kv_transport: Option<TransportKind>,
+    /// Whether KV blocks may cross the network in plaintext.
+    pub allow_unencrypted_kv: bool,
     /// TCP port of the KV transfer listener; 0 picks a free port.
     pub kv_port: u16,
     /// Path to a UCX library that overrides the system one.
@@ -341,6 +343,7 @@ impl Config {
             kv_disk_dir: parser.path("kv-disk-dir")?,
             kv_disk_size: parser.bytes("kv-disk-size", 1 << 20..=1 << 50)?,
             kv_transport: parser.transport()?,
+            allow_unencrypted_kv: parser.switch("allow-unencrypted-kv")?,
             kv_port: narrow(parser.number("kv-port", 0..=65_535)?),
             ucx_lib: parser.path("ucx-lib")?,
             ucx_tls: parser.parse_optional("ucx-tls")?,
@@ -408,6 +411,14 @@ impl Config {
             && let Err(text) = native_disagg::validate(server, self.worker_role)
         {
             return invalid(text);
+        }
+        if let Some(transport) = self.kv_transport
+            && transport.is_unencrypted()
+            && !self.allow_unencrypted_kv
+        {
+            return invalid(&format!(
+                "--kv-transport {transport} sends KV blocks unencrypted; pass --allow-unencrypted-kv if the network is trusted, or use --kv-transport tcp"
+            ));
         }
         if self.planner.config.min_replicas > self.planner.config.max_replicas {
             return invalid("planner-min-replicas must not exceed planner-max-replicas");
@@ -610,8 +621,8 @@ mod tests {
         );
         assert_eq!(config.kv_disk_dir, Some(PathBuf::from("/tmp/x")));
         let config =
-            parse_config(false, &[("engine", "simulated"), ("kv-transport", "ucx")]).unwrap();
-        assert_eq!(config.kv_transport, Some(TransportKind::Ucx));
+            parse_config(false, &[("engine", "simulated"), ("kv-transport", "tcp")]).unwrap();
+        assert_eq!(config.kv_transport, Some(TransportKind::Tcp));
         let config =
             parse_config(false, &[("engine", "simulated"), ("kv-host-size", "4096")]).unwrap();
         assert_eq!(config.kv_transport, None);

@@ -233,6 +233,7 @@ impl SettingsParser<'_> {
             "shm" => Ok(Some(TransportKind::Shm)),
             "ucx" => Ok(Some(TransportKind::Ucx)),
             "tcp" => Ok(Some(TransportKind::Tcp)),
+            "tcp-plaintext" => Ok(Some(TransportKind::TcpPlaintext)),
             _ => Err(self.invalid("kv-transport")),
         }
     }
@@ -491,8 +492,8 @@ impl SettingsParser<'_> {
 
     pub(super) fn switch(&self, name: &'static str) -> Result<bool> {
         match self.text(name) {
-            "on" => Ok(true),
-            "off" => Ok(false),
+            "on" | "true" => Ok(true),
+            "off" | "false" => Ok(false),
             _ => Err(self.invalid(name)),
         }
     }

@@ -14,7 +14,7 @@ pub struct Setting {
     pub name: &'static str,
     /// Heading in `--help` and in the settings reference.
     pub topic: &'static str,
-    /// Value placeholder in `--help`, such as `ADDR`.
+    /// Value placeholder in `--help`, such as `ADDR`. Empty for a flag that takes no value.
     pub value: &'static str,
     /// Default for `starling up`. Text in angle brackets describes a default that is derived at
     /// startup.
@@ -242,8 +242,11 @@ settings! {
             "Disk space per worker for KV cache offloading"
             "a number of bytes, at least 1MiB (optional suffix KiB, MiB, GiB or TiB), for example 100GiB";
         "kv-transport" "TRANSPORT" default "auto"
-            "Transport for KV transfer between processes; auto measures the available transports and picks the fastest"
-            "auto, shm, ucx or tcp";
+            "Transport for KV transfer between processes; auto measures the available transports and picks the fastest. tcp uses mutual TLS"
+            "auto, shm, tcp, or with --allow-unencrypted-kv also ucx or tcp-plaintext";
+        "allow-unencrypted-kv" "" default "off"
+            "Allow the KV transports that have no encryption: UCX (including RDMA), which auto then considers, and tcp-plaintext"
+            "on or off; the flag alone means on";
         "kv-port" "PORT" default "0"
             "TCP port on which a node with workers accepts KV transfers; 0 picks a free port"
             "an integer from 0 to 65535";

@@ -273,6 +273,7 @@ impl Node {
             engine: config.engine_options.clone(),
             transport: TransportPreference {
                 forced: config.kv_transport,
+                allow_unencrypted: config.allow_unencrypted_kv,
                 port: config.kv_port,
                 ucx,
             },
@@ -526,6 +527,7 @@ fn startup_summary(
         model,
         workers: config.workers,
         has_remote_engine: config.remote_engine.is_some(),
+        allow_unencrypted_kv: config.allow_unencrypted_kv,
         executable: std::env::args()
             .next()
             .unwrap_or_else(|| "starling".to_owned()),

@@ -23,6 +23,8 @@ pub struct StartupSummary {
     pub workers: u16,
     /// Whether the workers forward requests to an inference server.
     pub has_remote_engine: bool,
+    /// Whether KV blocks may cross the network in plaintext.
+    pub allow_unencrypted_kv: bool,
     /// `argv[0]`, used in suggested commands.
     pub executable: String,
     /// Display path of the cluster key file.
@@ -67,6 +69,9 @@ impl StartupSummary {
             "  cluster   {}   key {}",
             self.address, self.key_file
         ));
+        if self.allow_unencrypted_kv {
+            lines.push("  KV        unencrypted transports are allowed".to_owned());
+        }
         if let (Some(http), true) = (self.http, self.roles.gateway) {
             let base = format!("http://{}", connect_address(http));
             lines.push(format!(
@@ -146,6 +151,7 @@ mod tests {
             model: model.map(str::to_owned),
             workers: 2,
             has_remote_engine: false,
+            allow_unencrypted_kv: false,
             executable: "target/release/starling".into(),
             key_file: "/k".into(),
             key_is_default: false,

@@ -362,6 +362,13 @@ async fn partition_kill_or_freeze_during_transfer_leaks_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn ucx_between_hosts_survives_killed_peers() {
     let topology = Topology::Namespaces(NetworkCluster::new(3).await);
-    let fixture = Fixture::new(topology, &["--kv-transport", "ucx", "--ucx-tls", "tcp"]).await;
+    let args = &[
+        "--allow-unencrypted-kv",
+        "--kv-transport",
+        "ucx",
+        "--ucx-tls",
+        "tcp",
+    ];
+    let fixture = Fixture::new(topology, args).await;
     run_fault_schedule(fixture, &[Fault::Kill], 2).await;
 }

@@ -1,7 +1,7 @@
 //! Benchmarks KV block transfers between two processes.
 //!
 //! ```text
-//! transfer transports [mem|shm|ucx|tcp ...]
+//! transfer transports [mem|shm|ucx|tcp|tcp-plaintext ...]
 //! transfer baselines
 //! transfer faults [RUNS]
 //! transfer idle [SECONDS]

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rustix::process::{Pid, Signal, kill_process};
 use starling_kv_transport::{
     Direction, Fabric, FabricConfig, Grant, GrantToken, HostId, Region, RegionDescriptor, RegionId,
+    TransportKind,
 };
 
 use crate::BoxError;
@@ -26,7 +27,9 @@ pub(crate) const DIRECTIONS: [(Direction, &str); 2] =
 pub(crate) fn start_fabric() -> Result<Fabric, BoxError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos();
     let id = HostId((u128::from(std::process::id()) << 96) | now);
-    Ok(Fabric::start(FabricConfig::new(id, GrantToken([3; 16])))?)
+    let mut config = FabricConfig::new(id, GrantToken([3; 16]));
+    config.transports.push(TransportKind::TcpPlaintext);
+    Ok(Fabric::start(config)?)
 }
 
 /// Returns the initial contents of every region.

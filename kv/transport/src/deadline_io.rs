@@ -3,7 +3,7 @@
 //! Each call is attempted first and polls only on `EAGAIN`. Every wait can be ended by a deadline
 //! or a [`WakeEvent`].
 
-use std::io::IoSliceMut;
+use std::io::ErrorKind;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -133,13 +133,13 @@ fn poll_now(fd: BorrowedFd<'_>, interest: PollFlags) -> PollFlags {
 }
 
 /// Retries `call` until it transfers at least one byte.
-fn retry_io(
+pub(crate) fn retry_io(
     fd: BorrowedFd<'_>,
     interest: PollFlags,
     wait: &impl WaitContext,
-    mut call: impl FnMut() -> io::Result<usize>,
+    mut call: impl FnMut() -> std::io::Result<usize>,
 ) -> Result<usize, TransferError> {
-    let is_ready = |result: &io::Result<usize>| !matches!(result, Err(Errno::AGAIN));
+    let is_ready = |result: &std::io::Result<usize>| !matches!(result, Err(error) if error.kind() == ErrorKind::WouldBlock);
     let mut spin_result = wait
         .should_spin()
         .then(|| spin_until(|| Some(call()).filter(is_ready)))
@@ -148,71 +148,11 @@ fn retry_io(
         match spin_result.take().unwrap_or_else(&mut call) {
             Ok(0) => return Err(TransferError::PeerDisconnected),
             Ok(transferred) => return Ok(transferred),
-            Err(Errno::AGAIN) => wait_ready(fd, interest, wait)?,
-            Err(Errno::INTR) => {}
-            Err(error) => return Err(error.into()),
+            Err(error) => match error.kind() {
+                ErrorKind::WouldBlock => wait_ready(fd, interest, wait)?,
+                ErrorKind::Interrupted => {}
+                _ => return Err(error.into()),
+            },
         }
     }
-}
-
-pub(crate) fn receive(
-    fd: BorrowedFd<'_>,
-    dst: &mut [u8],
-    wait: &impl WaitContext,
-) -> Result<(), TransferError> {
-    let mut offset = 0;
-    while offset < dst.len() {
-        offset += retry_io(fd, PollFlags::IN, wait, || io::read(fd, &mut dst[offset..]))?;
-    }
-    Ok(())
-}
-
-pub(crate) fn send(
-    fd: BorrowedFd<'_>,
-    src: &[u8],
-    wait: &impl WaitContext,
-) -> Result<(), TransferError> {
-    let mut offset = 0;
-    while offset < src.len() {
-        offset += retry_io(fd, PollFlags::OUT, wait, || io::write(fd, &src[offset..]))?;
-    }
-    Ok(())
-}
-
-/// Fills all buffers, in order.
-pub(crate) fn receive_vectored(
-    fd: BorrowedFd<'_>,
-    dst: &mut [IoSliceMut<'_>],
-    wait: &impl WaitContext,
-) -> Result<(), TransferError> {
-    let mut remaining = dst;
-    while !remaining.is_empty() {
-        let transferred = retry_io(fd, PollFlags::IN, wait, || io::readv(fd, remaining))?;
-        IoSliceMut::advance_slices(&mut remaining, transferred);
-        wait.check_active()?;
-    }
-    Ok(())
-}
-
-/// Runs the non-blocking `write` until it has sent `len` bytes. Its argument is the number of bytes
-/// sent so far.
-pub(crate) fn send_with(
-    fd: BorrowedFd<'_>,
-    len: usize,
-    wait: &impl WaitContext,
-    mut write: impl FnMut(usize) -> Result<io::Result<usize>, TransferError>,
-) -> Result<(), TransferError> {
-    let mut sent = 0;
-    while sent < len {
-        let mut failure = None;
-        let transferred = retry_io(fd, PollFlags::OUT, wait, || {
-            write(sent).unwrap_or_else(|error| {
-                failure = Some(error);
-                Err(Errno::CANCELED)
-            })
-        });
-        sent += failure.map_or(transferred, Err)?;
-        wait.check_active()?;
-    }
-    Ok(())
 }

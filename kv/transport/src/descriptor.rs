@@ -1,15 +1,19 @@
 //! Region descriptors: the addresses and credentials a peer needs to access a region, a memory area
 //! registered for KV transfers.
 //!
-//! A descriptor (about 1 KiB) contains the connect token and UCX keys, so it must be sent only over
-//! authenticated connections.
+//! A descriptor (about 1 KiB) contains the connect token, TLS keys and UCX keys, so it must be sent
+//! only over encrypted, authenticated connections.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
+use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::RegionId;
+use crate::error::TransferError;
 use crate::grant::GrantToken;
+use crate::tls::TlsCredentials;
 
 /// Data plane protocol version. Peers must match exactly.
 pub const PROTOCOL_VERSION: u16 = 2;
@@ -32,8 +36,11 @@ pub enum TransportKind {
     Shm,
     /// UCX one-sided operations or active messages.
     Ucx,
-    /// TCP sockets.
+    /// TCP with mutual TLS.
     Tcp,
+    /// TCP without encryption.
+    #[serde(rename = "tcp-plaintext")]
+    TcpPlaintext,
     /// A transport added by a newer version.
     #[serde(other)]
     Unknown,
@@ -47,8 +54,14 @@ impl TransportKind {
             Self::Shm => "shm",
             Self::Ucx => "ucx",
             Self::Tcp => "tcp",
+            Self::TcpPlaintext => "tcp-plaintext",
             Self::Unknown => "unknown",
         }
+    }
+
+    /// Whether KV blocks can cross a network in plaintext.
+    pub const fn is_unencrypted(self) -> bool {
+        matches!(self, Self::Ucx | Self::TcpPlaintext)
     }
 }
 
@@ -84,6 +97,9 @@ pub struct RegionDescriptor {
     pub connect_token: GrantToken,
     /// Available transports, in order of preference.
     pub offers: Vec<TransportOffer>,
+    /// Keys for connections to the host's TCP listener, if it has one.
+    #[serde(default)]
+    pub tls: Option<TlsCredentials>,
 }
 
 impl RegionDescriptor {
@@ -93,6 +109,12 @@ impl RegionDescriptor {
             .iter()
             .find(|offer| offer.kind == kind)
             .map(|offer| offer.address.as_str())
+    }
+
+    /// Fails if the descriptor has no keys, so that a connection never falls back to plaintext.
+    pub(crate) fn tls_config(&self) -> Result<Arc<ClientConfig>, TransferError> {
+        let missing = || TransferError::Unreachable("peer does not offer TLS".to_owned());
+        self.tls.as_ref().ok_or_else(missing)?.client_config()
     }
 
     pub(crate) fn socket_addr(&self, kind: TransportKind) -> Option<SocketAddr> {

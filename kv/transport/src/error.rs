@@ -98,6 +98,7 @@ impl From<std::io::Error> for TransferError {
             | Kind::HostUnreachable
             | Kind::NetworkUnreachable
             | Kind::NotFound => Self::Unreachable(error.to_string()),
+            Kind::InvalidData => Self::Unreachable(format!("TLS: {error}")),
             Kind::TimedOut => Self::Timeout,
             _ => Self::Local(error.to_string()),
         }
@@ -107,5 +108,11 @@ impl From<std::io::Error> for TransferError {
 impl From<rustix::io::Errno> for TransferError {
     fn from(error: rustix::io::Errno) -> Self {
         std::io::Error::from(error).into()
+    }
+}
+
+impl From<rustls::Error> for TransferError {
+    fn from(error: rustls::Error) -> Self {
+        Self::Local(format!("TLS: {error}"))
     }
 }

@@ -13,10 +13,12 @@ use crate::error::{PeerRejection, TransferError};
 use crate::grant::{GrantTable, GrantToken};
 use crate::in_process::InProcessTransport;
 use crate::region::Region;
+use crate::server::TcpEndpoint;
 use crate::server_state::Host;
 use crate::session::Session;
 use crate::shm::ShmTransport;
 use crate::tcp::TcpTransport;
+use crate::tls::TlsCredentials;
 use crate::ucx::{UcxConfig, UcxTransport};
 use crate::{Transport, selection, server, sockets};
 
@@ -40,7 +42,7 @@ pub struct FabricConfig {
 }
 
 impl FabricConfig {
-    /// Enables all transports and listens on an ephemeral loopback port.
+    /// Enables all transports but plaintext TCP, and listens on an ephemeral loopback port.
     pub fn new(host: HostId, connect_token: GrantToken) -> Self {
         let listen = Some(SocketAddr::from(([127, 0, 0, 1], 0)));
         let transports = vec![
@@ -69,6 +71,8 @@ pub struct Fabric {
     boot_id: String,
     transports: Vec<Box<dyn Transport>>,
     ucx_version: Result<String, String>,
+    tcp_address: Option<SocketAddr>,
+    tls: Option<TlsCredentials>,
     listener: Option<std::thread::JoinHandle<()>>,
 }
 
@@ -93,13 +97,23 @@ impl Fabric {
             unix_listener = Some(sockets::listen_unix(&sockets::unix_socket_name(host.id))?);
             transports.push(Box::new(ShmTransport::new(host.id, &boot_id)));
         }
-        let needs_tcp = is_enabled(TransportKind::Tcp) || is_enabled(TransportKind::Ucx);
+        let allow_plaintext = is_enabled(TransportKind::TcpPlaintext);
+        let needs_tcp =
+            is_enabled(TransportKind::Tcp) || is_enabled(TransportKind::Ucx) || allow_plaintext;
         let mut tcp = None;
+        let mut tls = None;
         let mut advertised = None;
         if needs_tcp && let Some(address) = config.listen {
-            let listener = tcp.insert(TcpListener::bind(address)?);
+            let listener = TcpListener::bind(address)?;
             listener.set_nonblocking(true)?;
-            advertised = server::advertised_addr(listener, config.advertise);
+            advertised = server::advertised_addr(&listener, config.advertise);
+            let (credentials, server_config) = TlsCredentials::generate()?;
+            tls = Some(credentials);
+            tcp = Some(TcpEndpoint {
+                listener,
+                tls: server_config,
+                allow_plaintext,
+            });
         }
         let mut backend = None;
         let mut ucx_version = Err("not enabled".to_owned());
@@ -114,8 +128,10 @@ impl Fabric {
                 Err(error) => Err(error.to_string()),
             };
         }
-        if is_enabled(TransportKind::Tcp) {
-            transports.push(Box::new(TcpTransport { advertised }));
+        for kind in [TransportKind::Tcp, TransportKind::TcpPlaintext] {
+            if is_enabled(kind) {
+                transports.push(Box::new(TcpTransport { advertised, kind }));
+            }
         }
         let has_listener = tcp.is_some() || unix_listener.is_some();
         let listener = has_listener
@@ -127,6 +143,8 @@ impl Fabric {
             boot_id,
             transports,
             ucx_version,
+            tcp_address: advertised,
+            tls,
             listener,
         })
     }
@@ -150,6 +168,11 @@ impl Fabric {
             .iter()
             .map(|transport| transport.kind())
             .collect()
+    }
+
+    /// The advertised address of the TCP listener, if there is one.
+    pub fn tcp_address(&self) -> Option<SocketAddr> {
+        self.tcp_address
     }
 
     /// Returns the loaded UCX version, or the reason UCX is unavailable.
@@ -201,6 +224,7 @@ impl Fabric {
             layout_digest,
             connect_token: self.host.connect_token,
             offers: offers.collect(),
+            tls: self.tls.clone(),
         })
     }
 

@@ -18,9 +18,10 @@
 //!
 //! # Security
 //!
-//! Connect and grant tokens are 128 random bits, distributed over authenticated links. Data is not
-//! encrypted. A malicious peer that maps a region (`shm`) or holds its UCX key can read beyond its
-//! grant; `tcp` enforces grants strictly.
+//! Connect and grant tokens are 128 random bits, distributed over authenticated links. `tcp` and
+//! the control connection of `ucx` use [mutual TLS](tls). The data of `ucx` and `tcp-plaintext` is
+//! not encrypted. A malicious peer that maps a region (`shm`) or holds its UCX key can read beyond
+//! its grant; TCP enforces grants strictly.
 
 mod batch;
 mod checksum;
@@ -43,9 +44,11 @@ mod server_state;
 mod session;
 mod shm;
 mod sockets;
+mod stream;
 mod tcp;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod transfer_handle;
 mod ucx;
 
@@ -66,6 +69,7 @@ pub use server_state::{MAX_REGIONS, PROBE_BYTES, PROBE_REGION};
 pub use session::{MAX_QUEUED_BATCHES, Session};
 pub use shm::ShmTransport;
 pub use tcp::TcpTransport;
+pub use tls::TlsCredentials;
 pub use transfer_handle::{Transfer, TransferStats};
 pub use ucx::{UcxConfig, UcxTransport};
 

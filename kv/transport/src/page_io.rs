@@ -1,4 +1,5 @@
-//! Vectored socket I/O directly from and into KV memory, with no user-space copy.
+//! Vectored socket I/O directly from and into KV memory, with no user-space copy
+//! other than for TLS.
 //!
 //! A transfer is a list of *pages* (byte ranges of a memory region), sent in *segments* of up to 1
 //! MiB.
@@ -7,15 +8,15 @@ use std::borrow::Cow;
 use std::hash::Hasher;
 use std::io::IoSlice;
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
 
 use twox_hash::XxHash3_64;
 
 use crate::batch::{ChecksumVerifier, Checksums, Segment, segments};
 use crate::checksum::page_checksum;
-use crate::deadline_io::{WaitContext, receive, receive_vectored, send_with};
+use crate::deadline_io::WaitContext;
 use crate::error::TransferError;
 use crate::region::{Region, RegionGuard, page_range};
+use crate::stream::Stream;
 
 /// Pages as (offset, length), in stream order.
 pub(crate) type PageList<'a> = &'a [(u64, u32)];
@@ -50,7 +51,7 @@ fn segment_ranges(pages: PageList<'_>, segment: &Segment) -> Vec<Range<u64>> {
 
 /// Sends `header` followed by one segment.
 pub(crate) fn send_segment(
-    fd: BorrowedFd<'_>,
+    stream: &Stream,
     header: &[u8],
     region: &Region,
     pages: PageList<'_>,
@@ -58,7 +59,7 @@ pub(crate) fn send_segment(
     wait: &impl WaitContext,
 ) -> Result<(), TransferError> {
     let ranges = segment_ranges(pages, segment);
-    send_with(fd, header.len() + segment.bytes as usize, wait, |sent| {
+    stream.send_with(header.len() + segment.bytes as usize, wait, |sent| {
         // Locked for one non-blocking call at a time: a peer that stops reading must not block the
         // reuse of these pages.
         let guard = region.lock_while(ranges.clone(), Vec::new(), || wait.check_active())?;
@@ -70,8 +71,9 @@ pub(crate) fn send_segment(
         }
         let mut unsent = &mut slices[..];
         IoSlice::advance_slices(&mut unsent, sent);
-        Ok(rustix::io::writev(fd, unsent))
-    })
+        Ok(stream.try_write(unsent))
+    })?;
+    wait.check_active()
 }
 
 /// Receives and verifies a stream of pages.
@@ -103,7 +105,7 @@ impl<'a> PageReceiver<'a> {
     /// Receives and verifies one segment. Returns the number of pages verified so far.
     pub(crate) fn receive_segment(
         &mut self,
-        fd: BorrowedFd<'_>,
+        stream: &Stream,
         segment: &Segment,
         wait: &impl WaitContext,
     ) -> Result<usize, TransferError> {
@@ -112,7 +114,7 @@ impl<'a> PageReceiver<'a> {
             .guard
             .io_slices_mut(&segment_ranges(self.pages, segment))
             .ok_or(TransferError::OutOfBounds { page })?;
-        receive_vectored(fd, &mut slices, wait)?;
+        stream.receive_vectored(&mut slices, wait)?;
         self.verify_segment(segment)
     }
 
@@ -156,13 +158,10 @@ fn page_bytes<'a>(
 }
 
 /// Discards incoming data until the peer closes the connection.
-pub(crate) fn drain(fd: BorrowedFd<'_>, wait: &impl WaitContext) -> Result<(), TransferError> {
+pub(crate) fn drain(stream: &Stream, wait: &impl WaitContext) -> Result<(), TransferError> {
     let mut scratch = vec![0; 64 << 10];
     loop {
-        receive(fd, &mut scratch[..1], wait)?;
-        while rustix::io::read(fd, &mut scratch[..]).is_ok_and(|bytes_read| bytes_read == 64 << 10)
-        {
-            wait.check_active()?;
-        }
+        stream.receive(&mut scratch, wait)?;
+        wait.check_active()?;
     }
 }

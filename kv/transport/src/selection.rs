@@ -28,6 +28,8 @@ const MIN_SPEEDUP: f64 = 1.25;
 pub struct TransportPreference {
     /// Forces one inter-process transport. `None` selects by probing.
     pub forced: Option<TransportKind>,
+    /// Lets probing select UCX, which has neither encryption nor authentication.
+    pub allow_unencrypted: bool,
     /// Port of the TCP listener; 0 picks a free port.
     pub port: u16,
     /// UCX library and options.
@@ -36,11 +38,14 @@ pub struct TransportPreference {
 
 impl TransportPreference {
     /// Returns the transports to start, in order of preference. If all peers are on this machine
-    /// (`local_only`), UCX is skipped unless forced, because shared memory is cheaper.
+    /// (`local_only`), UCX is skipped unless forced, because shared memory is cheaper. Plaintext
+    /// TCP is used only if forced.
     pub fn kinds(&self, local_only: bool) -> Vec<TransportKind> {
         let inter_process = match self.forced {
             Some(forced) => vec![forced],
-            None if local_only => vec![TransportKind::Shm, TransportKind::Tcp],
+            None if local_only || !self.allow_unencrypted => {
+                vec![TransportKind::Shm, TransportKind::Tcp]
+            }
             None => vec![TransportKind::Shm, TransportKind::Ucx, TransportKind::Tcp],
         };
         std::iter::once(TransportKind::Mem)
@@ -72,11 +77,17 @@ pub(crate) fn connect_fastest(
     let mut last_error = TransferError::Unreachable("no transport in common".to_owned());
     let mut sessions = Vec::new();
     let mut rates = Vec::new();
-    for kind in [TransportKind::Shm, TransportKind::Ucx, TransportKind::Tcp] {
+    for kind in [
+        TransportKind::Shm,
+        TransportKind::Ucx,
+        TransportKind::Tcp,
+        TransportKind::TcpPlaintext,
+    ] {
         let has_shm = sessions
             .iter()
             .any(|session: &Session| session.kind() == TransportKind::Shm);
-        if !is_supported(kind) || (kind == TransportKind::Tcp && has_shm) {
+        let is_tcp = matches!(kind, TransportKind::Tcp | TransportKind::TcpPlaintext);
+        if !is_supported(kind) || (is_tcp && has_shm) {
             continue;
         }
         let result = fabric
@@ -148,13 +159,15 @@ mod tests {
     }
 
     #[test]
-    fn ucx_is_enabled_by_default_only_for_remote_peers() {
+    fn ucx_needs_remote_peers_and_permission_to_send_plaintext() {
         use TransportKind::{Mem, Shm, Tcp, Ucx};
-        assert_eq!(TransportPreference::default().kinds(true), [Mem, Shm, Tcp]);
-        assert_eq!(
-            TransportPreference::default().kinds(false),
-            [Mem, Shm, Ucx, Tcp]
-        );
+        assert_eq!(TransportPreference::default().kinds(false), [Mem, Shm, Tcp]);
+        let permissive = TransportPreference {
+            allow_unencrypted: true,
+            ..TransportPreference::default()
+        };
+        assert_eq!(permissive.kinds(true), [Mem, Shm, Tcp]);
+        assert_eq!(permissive.kinds(false), [Mem, Shm, Ucx, Tcp]);
         assert_eq!(
             TransportPreference {
                 forced: Some(Ucx),

@@ -2,8 +2,8 @@
 //!
 //! A client pulls or pushes *pages* (byte ranges of a registered memory region). Before memory is
 //! accessed, each request's token must match a *grant*, a permission that lasts for a limited time
-//! (its *lease*). A connection is closed if it presents an unknown token or sends no request within
-//! `FIRST_REQUEST_TIMEOUT`.
+//! (its *lease*). A connection is closed if it presents an unknown token, or if its TLS handshake
+//! or first request takes longer than `FIRST_REQUEST_TIMEOUT`.
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,9 +15,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::event::PollFlags;
+use rustls::ServerConfig;
 
 use crate::batch::{Checksums, Direction};
-use crate::deadline_io::{WaitContext, receive, send, wait_any};
+use crate::deadline_io::{WaitContext, wait_any};
 use crate::error::{PeerRejection, TransferError};
 use crate::grant::{AccessRequest, GrantGuard};
 use crate::page_io::{PageReceiver, drain, send_segment, split_segments};
@@ -26,6 +27,7 @@ use crate::region::{Region, RegionGuard};
 use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};
 use crate::server_state::{Host, ServerWaitContext};
 use crate::sockets;
+use crate::stream::Stream;
 
 /// Maximum concurrent data connections per host.
 pub const MAX_CONNECTIONS: usize = 512;
@@ -62,10 +64,18 @@ impl OneSidedAccess {
     }
 }
 
+/// The TCP listener and how its connections are secured.
+pub(crate) struct TcpEndpoint {
+    pub(crate) listener: TcpListener,
+    pub(crate) tls: Arc<ServerConfig>,
+    /// Whether to also accept connections without TLS.
+    pub(crate) allow_plaintext: bool,
+}
+
 /// Spawns the accept thread, which runs until the host shuts down.
 pub(crate) fn start(
     host: &Arc<Host>,
-    tcp: Option<TcpListener>,
+    tcp: Option<TcpEndpoint>,
     unix_listener: Option<UnixListener>,
     backend: Option<Arc<dyn ServerBackend>>,
 ) -> Result<thread::JoinHandle<()>, TransferError> {
@@ -77,43 +87,45 @@ pub(crate) fn start(
 
 fn accept_loop(
     host: &Arc<Host>,
-    tcp: &Option<TcpListener>,
+    tcp: &Option<TcpEndpoint>,
     unix_listener: &Option<UnixListener>,
     backend: &Option<Arc<dyn ServerBackend>>,
 ) {
     let num_connections = Arc::new(AtomicUsize::new(0));
     let listeners: Vec<_> = tcp
         .iter()
-        .map(AsFd::as_fd)
+        .map(|tcp| tcp.listener.as_fd())
         .chain(unix_listener.iter().map(AsFd::as_fd))
         .collect();
-    let serve = |fd: OwnedFd, is_unix| {
+    let serve = |fd: OwnedFd, tcp: Option<&TcpEndpoint>| {
         let connection = Connection {
             host: Arc::clone(host),
-            fd,
-            is_unix,
+            stream: fd.into(),
+            is_unix: tcp.is_none(),
+            tls: tcp.map(|tcp| Arc::clone(&tcp.tls)),
+            allow_plaintext: tcp.is_some_and(|tcp| tcp.allow_plaintext),
             backend: backend.clone(),
         };
         spawn_connection(connection, &num_connections);
     };
     while wait_any(&listeners, PollFlags::IN, &host.shutdown.wait_context(None)).is_ok() {
-        if let Some(listener) = tcp
-            && let Ok((socket, _)) = listener.accept()
+        if let Some(tcp) = tcp
+            && let Ok((socket, _)) = tcp.listener.accept()
             && sockets::configure_tcp(socket.as_fd()).is_ok()
         {
-            serve(socket.into(), false);
+            serve(socket.into(), Some(tcp));
         }
         if let Some(listener) = unix_listener
             && let Ok((socket, _)) = listener.accept()
             && sockets::is_same_user_or_root(socket.as_fd())
             && socket.set_nonblocking(true).is_ok()
         {
-            serve(socket.into(), true);
+            serve(socket.into(), None);
         }
     }
 }
 
-fn spawn_connection(connection: Connection, num_connections: &Arc<AtomicUsize>) {
+fn spawn_connection(mut connection: Connection, num_connections: &Arc<AtomicUsize>) {
     if num_connections.fetch_add(1, Ordering::AcqRel) >= MAX_CONNECTIONS {
         num_connections.fetch_sub(1, Ordering::AcqRel);
         return;
@@ -134,23 +146,44 @@ fn spawn_connection(connection: Connection, num_connections: &Arc<AtomicUsize>) 
 
 struct Connection {
     host: Arc<Host>,
-    fd: OwnedFd,
+    stream: Stream,
     /// Unix sockets can pass file descriptors.
     is_unix: bool,
+    /// `None` for a Unix socket, whose peer is authenticated by its user ID.
+    tls: Option<Arc<ServerConfig>>,
+    allow_plaintext: bool,
     backend: Option<Arc<dyn ServerBackend>>,
 }
 
 impl Connection {
-    fn serve(&self) -> Result<(), TransferError> {
+    fn authenticate(&mut self) -> Result<(), TransferError> {
+        let Some(tls) = &self.tls else {
+            return Ok(());
+        };
+        let wait = self.host.shutdown.wait_context(Some(FIRST_REQUEST_TIMEOUT));
+        if self.allow_plaintext && !self.stream.peer_starts_tls(&wait)? {
+            // An eavesdropper may know the connect token, which must not open a UCX worker.
+            self.backend = None;
+            return Ok(());
+        }
+        self.stream
+            .accept_tls(tls, &wait)
+            .inspect_err(|error| tracing::debug!(%error, "KV transfer TLS handshake failed"))
+    }
+
+    fn serve(&mut self) -> Result<(), TransferError> {
+        self.authenticate()?;
         let mut timeout = Some(FIRST_REQUEST_TIMEOUT);
         let mut one_sided: Option<OneSidedAccess> = None;
         // Dropping the UCX worker stops the peer's writes. It is declared after `one_sided` so that
         // this happens before the pages are unlocked and reused.
         let mut worker: Option<Box<dyn PeerWorker>> = None;
         loop {
-            if let Some(worker) = &worker {
+            if let Some(worker) = &worker
+                && !self.stream.has_buffered_input()
+            {
                 let wait = self.host.shutdown.wait_context(None);
-                worker.progress_until_readable(self.fd.as_fd(), &wait)?;
+                worker.progress_until_readable(self.stream.as_fd(), &wait)?;
             }
             let request = self.next_request(timeout)?;
             match request.op {
@@ -218,7 +251,7 @@ impl Connection {
             return Err(PeerRejection::Malformed.into());
         }
         let mut peer_address = vec![0; len];
-        receive(self.fd.as_fd(), &mut peer_address, &self.io_wait())?;
+        self.stream.receive(&mut peer_address, &self.io_wait())?;
         let opened = match backend.open_worker(&peer_address) {
             Ok(opened) => worker.insert(opened),
             Err(error) => {
@@ -227,7 +260,7 @@ impl Connection {
             }
         };
         self.respond(Ok(()), opened.address().len() as u32)?;
-        send(self.fd.as_fd(), opened.address(), &self.io_wait())
+        self.stream.send(opened.address(), &self.io_wait())
     }
 
     fn next_request(&self, timeout: Option<Duration>) -> Result<Request, TransferError> {
@@ -245,16 +278,17 @@ impl Connection {
         if timeout.is_none() {
             wait = wait.with_spin();
         }
-        receive(self.fd.as_fd(), &mut header, &wait)?;
+        self.stream.receive(&mut header, &wait)?;
         let header = Header::decode(&header)?;
         let mut body = vec![0; header.body_len()];
-        receive(self.fd.as_fd(), &mut body, &self.io_wait().with_spin())?;
+        self.stream
+            .receive(&mut body, &self.io_wait().with_spin())?;
         Ok(header.decode_body(&body)?)
     }
 
     fn respond(&self, result: Result<(), &TransferError>, value: u32) -> Result<(), TransferError> {
         let response = encode_response(result, value);
-        send(self.fd.as_fd(), &response, &self.io_wait())
+        self.stream.send(&response, &self.io_wait())
     }
 
     /// Sends a rejection. Closes the connection if the token is unknown.
@@ -284,7 +318,7 @@ impl Connection {
             region: &region,
             pages: &request.pages,
             checksums: &request.checksums,
-            fd: self.fd.as_fd(),
+            fd: self.stream.as_fd(),
             wait: &wait,
             check_lease: &check_lease,
         };
@@ -360,20 +394,20 @@ impl Connection {
             Err(reason) => return self.reject(reason),
         };
         let wait = self.transfer_wait(request);
-        let fd = self.fd.as_fd();
-        send(fd, &encode_response(Ok(()), 0), &wait)?;
+        let stream = &self.stream;
+        stream.send(&encode_response(Ok(()), 0), &wait)?;
         for segment in split_segments(&request.pages) {
             if let Err(reason) = grant.check_valid(Instant::now()) {
-                return send(fd, &encode_response(Err(&reason.into()), 0), &wait);
+                return stream.send(&encode_response(Err(&reason.into()), 0), &wait);
             }
             let header = encode_response(Ok(()), segment.bytes);
-            send_segment(fd, &header, &region, &request.pages, &segment, &wait)?;
+            send_segment(stream, &header, &region, &request.pages, &segment, &wait)?;
         }
         // If the lease expired while the last segment was being sent, its pages may have been
         // reused, so the client must discard the data.
         match grant.check_valid(Instant::now()) {
-            Ok(()) => send(fd, &encode_response(Ok(()), 0), &wait),
-            Err(reason) => send(fd, &encode_response(Err(&reason.into()), 0), &wait),
+            Ok(()) => stream.send(&encode_response(Ok(()), 0), &wait),
+            Err(reason) => stream.send(&encode_response(Err(&reason.into()), 0), &wait),
         }
     }
 
@@ -384,11 +418,11 @@ impl Connection {
         };
         let wait = self.transfer_wait(request);
         let mut guard = self.lock_destination(&region, request, &grant)?;
-        send(self.fd.as_fd(), &encode_response(Ok(()), 0), &wait)?;
+        self.stream.send(&encode_response(Ok(()), 0), &wait)?;
         let mut receiver = PageReceiver::new(&mut guard, &request.pages, &request.checksums);
         for segment in split_segments(&request.pages) {
             let result = match grant.check_valid(Instant::now()) {
-                Ok(()) => receiver.receive_segment(self.fd.as_fd(), &segment, &wait),
+                Ok(()) => receiver.receive_segment(&self.stream, &segment, &wait),
                 Err(reason) => Err(reason.into()),
             };
             match result {
@@ -400,7 +434,7 @@ impl Connection {
                     drop(guard);
                     drop(grant);
                     self.respond(Err(&error), 0)?;
-                    drain(self.fd.as_fd(), &wait)?;
+                    drain(&self.stream, &wait)?;
                     return Err(error);
                 }
                 Err(error) => return Err(error),
@@ -424,7 +458,12 @@ impl Connection {
         };
         let response = encode_response(Ok(()), 0);
         let memfd = region.reopen_fd(writable)?;
-        sockets::send_with_fd(self.fd.as_fd(), &response, memfd.as_fd(), &self.io_wait())
+        sockets::send_with_fd(
+            self.stream.as_fd(),
+            &response,
+            memfd.as_fd(),
+            &self.io_wait(),
+        )
     }
 }
 

@@ -13,20 +13,21 @@
 //! its response.
 
 use std::collections::HashMap;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::io;
 
 use crate::batch::{Batch, Checksums, Direction, RegionId};
-use crate::deadline_io::{is_closed, receive, send};
+use crate::deadline_io::is_closed;
 use crate::descriptor::{HostId, RegionDescriptor, TransportKind};
 use crate::error::{PeerRejection, TransferError};
 use crate::in_process::copy_pages;
 use crate::protocol::{Op, RESPONSE_BYTES, decode_response};
 use crate::region::Region;
 use crate::session::{Session, TransportClient};
+use crate::stream::Stream;
 use crate::tcp::{control_request, read_response, send_request};
 use crate::transfer_handle::TransferProgress;
 use crate::{Transport, sockets};
@@ -95,7 +96,7 @@ const MAX_SPECULATIVE_BYTES: u64 = 1 << 20;
 
 struct ShmClient {
     socket_name: String,
-    socket: Option<OwnedFd>,
+    socket: Option<Stream>,
     /// Encoded `End` request for the last batch, not yet sent.
     deferred_end: Option<Vec<u8>>,
     /// Whether the response to a deferred `End` is still unread.
@@ -113,7 +114,7 @@ impl TransportClient for ShmClient {
             None => {
                 self.response_pending = false;
                 self.deferred_end = None;
-                sockets::connect_unix(&self.socket_name, progress)?
+                sockets::connect_unix(&self.socket_name, progress)?.into()
             }
         };
         // Returning an error closes the socket, and the owner then marks the grant as no longer in
@@ -158,12 +159,12 @@ impl TransportClient for ShmClient {
 impl ShmClient {
     fn discard_pending_response(
         &mut self,
-        socket: &OwnedFd,
+        socket: &Stream,
         progress: &TransferProgress,
     ) -> Result<(), TransferError> {
         if std::mem::take(&mut self.response_pending) {
             let mut response = [0; RESPONSE_BYTES];
-            receive(socket.as_fd(), &mut response, progress)?;
+            socket.receive(&mut response, progress)?;
         }
         Ok(())
     }
@@ -171,7 +172,7 @@ impl ShmClient {
     /// Copies while authorization is pending.
     fn copy_speculatively(
         &mut self,
-        socket: &OwnedFd,
+        socket: &Stream,
         batch: &Batch,
         remote: &Region,
         progress: &TransferProgress,
@@ -192,7 +193,7 @@ impl ShmClient {
     /// Maps the peer's region using the batch's grant, and caches the mapping.
     fn map_region(
         &mut self,
-        socket: &OwnedFd,
+        socket: &Stream,
         batch: &Batch,
         progress: &TransferProgress,
     ) -> Result<Region, TransferError> {
@@ -200,7 +201,7 @@ impl ShmClient {
         let writable = batch.direction == Direction::Push;
         let op = if writable { Op::MapWritable } else { Op::Map };
         let request = control_request(op, batch, progress);
-        send(socket.as_fd(), &request.encode(), progress)?;
+        socket.send(&request.encode(), progress)?;
         let (response, fd) = sockets::receive_with_fd(socket.as_fd(), progress)?;
         decode_response(&response)?;
         let region = Region::from_peer_fd(fd.ok_or(PeerRejection::Malformed)?, writable)?;
@@ -211,7 +212,7 @@ impl ShmClient {
 
 /// Control protocol for a batch in which the client accesses the peer's memory directly.
 pub(crate) struct OneSidedTransfer<'a> {
-    socket: &'a OwnedFd,
+    socket: &'a Stream,
     batch: &'a Batch,
     progress: &'a TransferProgress,
     /// Last known expiry. The owner may have renewed the lease since.
@@ -221,7 +222,7 @@ pub(crate) struct OneSidedTransfer<'a> {
 impl<'a> OneSidedTransfer<'a> {
     /// Requests authorization and waits for it. The owner verifies `checksums` at the end.
     pub(crate) fn begin(
-        socket: &'a OwnedFd,
+        socket: &'a Stream,
         batch: &'a Batch,
         checksums: Checksums,
         progress: &'a TransferProgress,
@@ -231,7 +232,7 @@ impl<'a> OneSidedTransfer<'a> {
 
     /// Sends the request only. Follow with [`OneSidedTransfer::wait_authorized`].
     fn send_begin(
-        socket: &'a OwnedFd,
+        socket: &'a Stream,
         batch: &'a Batch,
         checksums: Checksums,
         progress: &'a TransferProgress,
@@ -272,7 +273,7 @@ impl<'a> OneSidedTransfer<'a> {
 
     fn call(&self, op: Op) -> Result<u32, TransferError> {
         let request = control_request(op, self.batch, self.progress);
-        send(self.socket.as_fd(), &request.encode(), self.progress)?;
+        self.socket.send(&request.encode(), self.progress)?;
         read_response(self.socket, self.progress)
     }
 }

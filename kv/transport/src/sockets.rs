@@ -16,7 +16,7 @@ use rustix::net::{
     SocketType, sockopt,
 };
 
-use crate::deadline_io::{WaitContext, receive, wait_ready};
+use crate::deadline_io::{WaitContext, wait_ready};
 use crate::descriptor::HostId;
 use crate::error::TransferError;
 use crate::protocol::RESPONSE_BYTES;
@@ -140,14 +140,14 @@ pub(crate) fn receive_with_fd(
             Err(Errno::INTR) => continue,
             Err(error) => return Err(error.into()),
         };
-        if received == 0 {
-            return Err(TransferError::PeerDisconnected);
-        }
         let passed_fd = control.drain().find_map(|message| match message {
             net::RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
             _ => None,
         });
-        receive(fd, &mut bytes[received..], wait)?;
+        // A response is sent in one call, and Unix sockets do not split so small a message.
+        if received < RESPONSE_BYTES {
+            return Err(TransferError::PeerDisconnected);
+        }
         return Ok((bytes, passed_fd));
     }
 }

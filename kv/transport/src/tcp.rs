@@ -1,33 +1,39 @@
 //! TCP transport, the universal fallback.
 //!
 //! Every request carries a *grant* token, which authorizes access to specific pages (byte ranges)
-//! of the peer's memory. **Traffic is not encrypted**: an eavesdropper can read KV data and grant
-//! tokens, so use a trusted network. After any error the connection is dropped and the next batch
-//! reconnects.
+//! of the peer's memory. Connections use [mutual TLS](crate::tls), except for
+//! [`TransportKind::TcpPlaintext`], where an eavesdropper can read KV data and tokens. After any
+//! error the connection is dropped and the next batch reconnects.
 
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
+use std::sync::Arc;
 
+use rustls::ClientConfig;
+
+use crate::Transport;
 use crate::batch::{Batch, Checksums, Direction, RegionId};
-use crate::deadline_io::{WaitContext, is_closed, is_readable, receive, send};
+use crate::deadline_io::{WaitContext, is_closed};
 use crate::descriptor::{RegionDescriptor, TransportKind};
 use crate::error::{PeerRejection, TransferError};
 use crate::page_io::{PageList, PageReceiver, send_segment, split_segments};
 use crate::protocol::{Op, RESPONSE_BYTES, Request, decode_response};
 use crate::session::{Session, TransportClient};
+use crate::stream::Stream;
 use crate::transfer_handle::TransferProgress;
-use crate::{Transport, sockets};
 
 /// Transport that streams pages over TCP.
 #[derive(Debug)]
 pub struct TcpTransport {
     /// Address at which peers reach this host's listener.
     pub(crate) advertised: Option<SocketAddr>,
+    /// `Tcp` or `TcpPlaintext`.
+    pub(crate) kind: TransportKind,
 }
 
 impl Transport for TcpTransport {
     fn kind(&self) -> TransportKind {
-        TransportKind::Tcp
+        self.kind
     }
 
     fn address(&self, _: RegionId) -> Option<String> {
@@ -35,11 +41,17 @@ impl Transport for TcpTransport {
     }
 
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
-        let address = peer.socket_addr(TransportKind::Tcp);
-        let address = address
-            .ok_or_else(|| TransferError::Unreachable("peer does not offer TCP".to_owned()))?;
-        Session::start(TransportKind::Tcp, peer.host, move || TcpClient {
+        let kind = self.kind;
+        let address = peer
+            .socket_addr(kind)
+            .ok_or_else(|| TransferError::Unreachable(format!("peer does not offer {kind}")))?;
+        let tls = match kind {
+            TransportKind::TcpPlaintext => None,
+            _ => Some(peer.tls_config()?),
+        };
+        Session::start(kind, peer.host, move || TcpClient {
             address,
+            tls,
             socket: None,
         })
     }
@@ -47,7 +59,8 @@ impl Transport for TcpTransport {
 
 struct TcpClient {
     address: SocketAddr,
-    socket: Option<OwnedFd>,
+    tls: Option<Arc<ClientConfig>>,
+    socket: Option<Stream>,
 }
 
 impl TransportClient for TcpClient {
@@ -55,7 +68,7 @@ impl TransportClient for TcpClient {
         let cached_socket = self.socket.take();
         let socket = match cached_socket.filter(|socket| !is_closed(socket.as_fd())) {
             Some(socket) => socket,
-            None => sockets::connect_tcp(self.address, progress)?,
+            None => Stream::connect(self.address, self.tls.as_ref(), progress)?,
         };
         transfer_batch(&socket, batch, progress)?;
         self.socket = Some(socket);
@@ -77,7 +90,7 @@ pub(crate) fn control_request(op: Op, batch: &Batch, progress: &TransferProgress
 
 /// Sends a request for the batch's pages, with the `checksums` for the peer to verify.
 pub(crate) fn send_request(
-    socket: &OwnedFd,
+    socket: &Stream,
     op: Op,
     batch: &Batch,
     checksums: Checksums,
@@ -88,20 +101,20 @@ pub(crate) fn send_request(
         checksums,
         ..control_request(op, batch, progress)
     };
-    send(socket.as_fd(), &request.encode(), progress)
+    socket.send(&request.encode(), progress)
 }
 
 pub(crate) fn read_response(
-    socket: &OwnedFd,
+    socket: &Stream,
     wait: &impl WaitContext,
 ) -> Result<u32, TransferError> {
     let mut response = [0; RESPONSE_BYTES];
-    receive(socket.as_fd(), &mut response, wait)?;
+    socket.receive(&mut response, wait)?;
     decode_response(&response)
 }
 
 fn transfer_batch(
-    socket: &OwnedFd,
+    socket: &Stream,
     batch: &Batch,
     progress: &TransferProgress,
 ) -> Result<(), TransferError> {
@@ -119,7 +132,7 @@ fn transfer_batch(
 }
 
 fn pull(
-    socket: &OwnedFd,
+    socket: &Stream,
     batch: &Batch,
     local: PageList<'_>,
     progress: &TransferProgress,
@@ -130,20 +143,20 @@ fn pull(
         if read_response(socket, progress)? != segment.bytes {
             return Err(PeerRejection::Malformed.into());
         }
-        progress.advance(receiver.receive_segment(socket.as_fd(), &segment, progress)?);
+        progress.advance(receiver.receive_segment(socket, &segment, progress)?);
     }
     read_response(socket, progress).map(drop)
 }
 
 fn push(
-    socket: &OwnedFd,
+    socket: &Stream,
     batch: &Batch,
     local: PageList<'_>,
     progress: &TransferProgress,
 ) -> Result<(), TransferError> {
     for segment in split_segments(local) {
-        send_segment(socket.as_fd(), &[], &batch.local, local, &segment, progress)?;
-        if is_readable(socket.as_fd()) {
+        send_segment(socket, &[], &batch.local, local, &segment, progress)?;
+        if socket.is_readable() {
             // The server responds before the last segment only to report an error, so stop sending.
             break;
         }

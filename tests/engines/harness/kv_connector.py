@@ -106,6 +106,7 @@ class Deployment:
     def restart_nodes(self, roles: tuple[str, str] = ("both", "both"), **settings: str) -> None:
         """Kills and restarts the worker nodes. The engines keep running and reconnect."""
         settings = {"kv_transport": "auto", **settings}
+        settings["allow_unencrypted_kv"] = "on" if settings["kv_transport"] == "ucx" else "off"
         for worker, role in zip(self.workers, roles, strict=True):
             for name, value in {**settings, "worker_role": role}.items():
                 worker.node.env[f"STARLING_{name.upper()}"] = value

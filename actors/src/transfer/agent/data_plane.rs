@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use itertools::Itertools;
 use ractor::{ActorRef, RpcReplyPort};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskSpawner;
@@ -183,6 +184,18 @@ fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric,
     };
     let fabric =
         start_on(mesh.address().ip()).or_else(|_| start_on(Ipv4Addr::UNSPECIFIED.into()))?;
+    let kinds = fabric.kinds();
+    tracing::info!(
+        transports = %kinds.iter().join(","),
+        address = fabric.tcp_address().map(tracing::field::display),
+        "started KV transports"
+    );
+    if let Some(transport) = kinds.iter().find(|kind| kind.is_unencrypted()) {
+        tracing::warn!(
+            %transport,
+            "--allow-unencrypted-kv is set: anyone on the network can read and modify KV blocks"
+        );
+    }
     match fabric.ucx_version() {
         Ok(version) => tracing::info!(version, "UCX is available for KV transfer"),
         Err(reason) if ucx_requested && preference.forced.is_some() => {

@@ -4,6 +4,7 @@
 //! Tests copy *pages* (byte ranges) under numbered *grants*: access permissions that the peer
 //! issues for a limited time (the *lease*).
 
+mod encryption;
 mod grants;
 mod memory;
 mod peer_process;
@@ -642,6 +643,7 @@ macro_rules! suite {
 
 suite!(
     tcp = Tcp, None, false;
+    tcp_plaintext = TcpPlaintext, None, false;
     shm = Shm, None, false;
     ucx = Ucx, None, false;
     ucx_one_sided = Ucx, None, true;
@@ -806,11 +808,13 @@ fn mem_round_trips_and_detects_peer_shutdown() {
 
 #[test]
 fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
-    use std::io::{Read, Write};
     let (_client, server, remote, descriptor) = in_process_pair();
     let batch = long_batch(&remote, &descriptor, Direction::Pull, token(1));
-    let mut socket =
-        std::net::TcpStream::connect(descriptor.socket_addr(TransportKind::Tcp).unwrap()).unwrap();
+    let host = crate::server_state::Host::find(descriptor.host).unwrap();
+    let wait = host.shutdown.wait_context(Some(batch.timeout));
+    let address = descriptor.socket_addr(TransportKind::Tcp).unwrap();
+    let tls = descriptor.tls_config().unwrap();
+    let stream = crate::stream::Stream::connect(address, Some(&tls), &wait).unwrap();
     let request = crate::protocol::Request {
         op: crate::protocol::Op::Pull,
         region: batch.remote,
@@ -819,8 +823,8 @@ fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
         pages: batch.remote_pages(),
         checksums: batch.checksums.clone(),
     };
-    socket.write_all(&request.encode()).unwrap();
-    socket.read_exact(&mut [0; 1024]).unwrap();
+    stream.send(&request.encode(), &wait).unwrap();
+    stream.receive(&mut [0; 1024], &wait).unwrap();
     for _ in 0..1_000 {
         remote
             .write(0, &[1; PAGE_BYTES])
@@ -874,7 +878,7 @@ fn selects_shm_locally_and_tcp_across_machines() {
         offers: remote_peer
             .offers
             .iter()
-            .filter(|o| o.kind != TransportKind::Ucx)
+            .filter(|offer| !offer.kind.is_unencrypted())
             .cloned()
             .collect(),
         ..remote_peer

@@ -46,13 +46,18 @@ const UCX_TRANSPORTS_ENV: &str = "STARLING_TEST_UCX_TRANSPORTS";
 /// Forces one-sided operations in the child process.
 const ONE_SIDED_ENV: &str = "STARLING_TEST_ONE_SIDED";
 
-fn config(id: u128) -> FabricConfig {
+pub(super) fn config(id: u128) -> FabricConfig {
     // Host IDs must never be reused, even within one test.
     static HOSTS: AtomicU32 = AtomicU32::new(0);
     let id = (id << 64)
         | u128::from(HOSTS.fetch_add(1, Ordering::Relaxed)) << 32
         | u128::from(std::process::id());
-    let transports = vec![TransportKind::Mem, TransportKind::Shm, TransportKind::Tcp];
+    let transports = vec![
+        TransportKind::Mem,
+        TransportKind::Shm,
+        TransportKind::Tcp,
+        TransportKind::TcpPlaintext,
+    ];
     FabricConfig {
         transports,
         ..FabricConfig::new(HostId(id), token(255))

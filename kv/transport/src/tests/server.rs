@@ -1,7 +1,6 @@
 //! Tests the lifetimes of grants and regions by speaking the wire protocol to the server.
 
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -10,6 +9,7 @@ use super::peer_process::token;
 use crate::protocol::{Op, RESPONSE_BYTES, Request, decode_response};
 use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};
 use crate::server_state::{Host, ServerWaitContext};
+use crate::stream::Stream;
 use crate::*;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -63,7 +63,7 @@ impl Drop for FailingWorker {
 struct Fixture {
     host: Arc<Host>,
     region: RegionId,
-    socket: TcpStream,
+    stream: Stream,
     in_flight_at_drop: mpsc::Receiver<usize>,
 }
 
@@ -85,13 +85,21 @@ impl Fixture {
             in_flight_at_drop: sender,
         });
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        server::start(&host, Some(listener), None, Some(backend)).unwrap();
+        let address = listener.local_addr().unwrap();
+        let (credentials, tls) = TlsCredentials::generate().unwrap();
+        let tcp = server::TcpEndpoint {
+            listener,
+            tls,
+            allow_plaintext: false,
+        };
+        server::start(&host, Some(tcp), None, Some(backend)).unwrap();
+        let tls = credentials.client_config().unwrap();
+        let wait = host.shutdown.wait_context(Some(TIMEOUT));
+        let stream = Stream::connect(address, Some(&tls), &wait).unwrap();
         Self {
             host,
             region,
-            socket,
+            stream,
             in_flight_at_drop,
         }
     }
@@ -109,13 +117,19 @@ impl Fixture {
             pages,
             checksums: Checksums::None,
         };
-        self.socket.write_all(&request.encode()).unwrap();
+        self.send(&request.encode());
         self.response()
+    }
+
+    fn send(&self, bytes: &[u8]) {
+        let wait = self.host.shutdown.wait_context(Some(TIMEOUT));
+        self.stream.send(bytes, &wait).unwrap();
     }
 
     fn response(&mut self) -> Result<u32, TransferError> {
         let mut response = [0; RESPONSE_BYTES];
-        self.socket.read_exact(&mut response).unwrap();
+        let wait = self.host.shutdown.wait_context(Some(TIMEOUT));
+        self.stream.receive(&mut response, &wait).unwrap();
         decode_response(&response)
     }
 }
@@ -137,7 +151,7 @@ fn tcp_push_fails_if_the_lease_expires_during_the_last_segment() {
     let region = Region::shared("push", 2).unwrap();
     let mut fixture = Fixture::new(&region, Direction::Push);
     fixture.call(Op::Push).unwrap();
-    fixture.socket.write_all(&[7]).unwrap();
+    fixture.send(&[7]);
     // The server holds the range lock, so watch for the first byte through the memfd.
     let deadline = Instant::now() + TIMEOUT;
     let mut first = [0];
@@ -147,7 +161,7 @@ fn tcp_push_fails_if_the_lease_expires_during_the_last_segment() {
     }
     let now = Instant::now();
     assert!(fixture.host.grants.renew(token(1), now, now));
-    fixture.socket.write_all(&[8]).unwrap();
+    fixture.send(&[8]);
     assert_eq!(fixture.response(), Err(PeerRejection::Expired.into()));
 }
 

@@ -7,10 +7,11 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use rustls::ClientConfig;
 use ucx_sys::{Endpoint, MemoryRegistration, RemoteKey, Request, Worker};
 
 use super::active_message::MessageReceiver;
@@ -20,18 +21,19 @@ use super::rma_plan::rma_segments;
 use super::two_sided::{TwoSidedError, TwoSidedTransfer};
 use super::{MAX_INFLIGHT_OPS, UcxBackend, classify_error, local_error};
 use crate::batch::{Batch, Checksums, Direction, RegionId, Segment};
-use crate::deadline_io::{is_closed, is_readable, receive, send};
+use crate::deadline_io::is_closed;
 use crate::error::{PeerRejection, TransferError};
 use crate::grant::GrantToken;
 use crate::page_io::PageReceiver;
+use crate::protocol;
 use crate::protocol::{MAX_ADDRESS_BYTES, Op};
 use crate::region::RegionGuard;
 use crate::server_state::PROBE_REGION;
 use crate::session::TransportClient;
 use crate::shm::OneSidedTransfer;
+use crate::stream::Stream;
 use crate::tcp::read_response;
 use crate::transfer_handle::TransferProgress;
-use crate::{protocol, sockets};
 
 /// Operations or worker polls between checks for timeout, cancellation, expired access permission
 /// and peer failure.
@@ -40,6 +42,7 @@ pub(super) const CHECK_INTERVAL_STEPS: usize = 32;
 pub(super) struct UcxClient {
     backend: Arc<UcxBackend>,
     control: SocketAddr,
+    tls: Arc<ClientConfig>,
     connect_token: GrantToken,
     windows: [(RegionId, u64, RmaWindow); 2],
     /// Whether to use active messages instead of RMA.
@@ -54,7 +57,7 @@ pub(super) struct UcxConnection {
     pub(super) endpoint: Endpoint,
     pub(super) worker: Worker,
     pub(super) receiver: Rc<MessageReceiver>,
-    pub(super) socket: OwnedFd,
+    pub(super) socket: Stream,
 }
 
 impl UcxConnection {
@@ -67,6 +70,7 @@ impl UcxClient {
     pub(super) fn new(
         backend: Arc<UcxBackend>,
         control: SocketAddr,
+        tls: Arc<ClientConfig>,
         connect_token: GrantToken,
         windows: [(RegionId, u64, RmaWindow); 2],
         use_messages: bool,
@@ -74,6 +78,7 @@ impl UcxClient {
         Self {
             backend,
             control,
+            tls,
             connect_token,
             windows,
             use_messages,
@@ -82,7 +87,7 @@ impl UcxClient {
     }
 
     fn connect(&self, progress: &TransferProgress) -> Result<UcxConnection, TransferError> {
-        let socket = sockets::connect_tcp(self.control, progress)?;
+        let socket = Stream::connect(self.control, Some(&self.tls), progress)?;
         let worker = Worker::new(&self.backend.context).map_err(local_error)?;
         let receiver = Rc::<MessageReceiver>::default();
         let (local_address, windows) = if self.use_messages {
@@ -121,7 +126,7 @@ impl UcxClient {
     /// mode.
     fn open_remote_worker(
         &self,
-        socket: &OwnedFd,
+        socket: &Stream,
         local_address: &[u8],
         progress: &TransferProgress,
     ) -> Result<Vec<u8>, TransferError> {
@@ -134,14 +139,14 @@ impl UcxClient {
             pages: Vec::new(),
             checksums: Checksums::None,
         };
-        send(socket.as_fd(), &request.encode(), progress)?;
-        send(socket.as_fd(), local_address, progress)?;
+        socket.send(&request.encode(), progress)?;
+        socket.send(local_address, progress)?;
         let len = read_response(socket, progress)? as usize;
         if !(1..=MAX_ADDRESS_BYTES).contains(&len) {
             return Err(PeerRejection::Malformed.into());
         }
         let mut address = vec![0; len];
-        receive(socket.as_fd(), &mut address, progress)?;
+        socket.receive(&mut address, progress)?;
         Ok(address)
     }
 
@@ -335,7 +340,7 @@ impl RmaTransfer<'_> {
         self.check_liveness(control)?;
         // No response is expected on the control socket now, so if it is readable, the peer has
         // closed it or violated the protocol.
-        if is_readable(socket) {
+        if self.connection.socket.is_readable() {
             Err(TransferError::PeerDisconnected)
         } else {
             Ok(())

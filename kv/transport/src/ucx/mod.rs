@@ -1,6 +1,6 @@
 //! UCX transport: one-sided RMA over RDMA networks, and active messages over shared memory and TCP.
 //!
-//! A TCP control connection carries a message before and after each batch of copies. These let the
+//! A TLS control connection carries a message before and after each batch of copies. These let the
 //! memory's owner authorize the batch and track that the memory is in use. The connection also
 //! detects peer failure, which UCX alone reports late or never. Each connection has its own UCX
 //! worker on both sides, and a failed endpoint is never reused.
@@ -13,8 +13,8 @@
 //!
 //! # Security
 //!
-//! UCX has no authentication. A remote key exposes its whole memory region, so keys are sent only
-//! in the `RegionDescriptor`, over an authenticated connection. A process that can reach a worker
+//! UCX has neither encryption nor authentication. A remote key exposes its whole memory region, so
+//! keys and worker addresses are exchanged only over TLS. A process that can reach a worker
 //! can write anywhere in that worker's process. UCX over TCP is therefore disabled unless
 //! [`UcxConfig::transports`] enables it, because any machine on the network could connect.
 
@@ -264,11 +264,12 @@ impl Transport for UcxTransport {
         ];
         let backend = Arc::clone(&self.backend);
         let control = ucx_address.control;
+        let tls = peer.tls_config()?;
         let connect_token = peer.connect_token;
         let use_messages =
             self.tcp_enabled || (!self.boot_id.is_empty() && peer.boot_id == self.boot_id);
         Session::start(TransportKind::Ucx, peer.host, move || {
-            UcxClient::new(backend, control, connect_token, windows, use_messages)
+            UcxClient::new(backend, control, tls, connect_token, windows, use_messages)
         })
     }
 }

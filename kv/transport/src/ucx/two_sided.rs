@@ -10,7 +10,7 @@ use super::active_message::send_pages;
 use super::client::{CHECK_INTERVAL_STEPS, UcxConnection};
 use super::progress::{PollOutcome, WorkerPoller};
 use crate::batch::{Batch, Direction};
-use crate::deadline_io::{is_closed, is_readable};
+use crate::deadline_io::is_closed;
 use crate::error::TransferError;
 use crate::protocol::Op;
 use crate::tcp::{read_response, send_request};
@@ -48,7 +48,7 @@ impl TwoSidedTransfer<'_> {
     /// before the rejection.
     fn root_cause(&self, error: TransferError) -> TransferError {
         let socket = &self.connection.socket;
-        if error == TransferError::PeerDisconnected && is_readable(socket.as_fd()) {
+        if error == TransferError::PeerDisconnected && socket.is_readable() {
             return read_response(socket, self.progress).err().unwrap_or(error);
         }
         error
@@ -92,7 +92,7 @@ impl TwoSidedTransfer<'_> {
                 };
             }
             if self.poll_worker(&mut poller, &mut steps, !server_done)?
-                && is_readable(self.connection.socket.as_fd())
+                && self.connection.socket.is_readable()
             {
                 // Either an error, or a final response that overtook the last messages.
                 read_response(&self.connection.socket, self.progress)?;
@@ -104,7 +104,7 @@ impl TwoSidedTransfer<'_> {
     fn push(&self) -> Result<(), TransferError> {
         let mut poller = WorkerPoller::new();
         let mut steps = 0;
-        let socket = self.connection.socket.as_fd();
+        let socket = &self.connection.socket;
         let endpoint = &self.connection.endpoint;
         let pages = self.batch.local_pages();
         send_pages(endpoint, &self.batch.local, &pages, |blocked| {
@@ -113,14 +113,14 @@ impl TwoSidedTransfer<'_> {
             } else {
                 self.check_periodically(&mut steps)?
             };
-            if check_socket && is_readable(socket) {
+            if check_socket && socket.is_readable() {
                 // The server responds before all pages are sent only to report an error.
                 return read_response(&self.connection.socket, self.progress)
                     .and(Err(TransferError::PeerDisconnected));
             }
             Ok(())
         })?;
-        while !is_readable(socket) {
+        while !socket.is_readable() {
             // Progress the worker to flush buffered messages.
             self.poll_worker(&mut poller, &mut steps, true)?;
         }
@@ -137,6 +137,9 @@ impl TwoSidedTransfer<'_> {
         steps: &mut usize,
         watch_socket: bool,
     ) -> Result<bool, TransferError> {
+        if watch_socket && self.connection.socket.has_buffered_input() {
+            return Ok(true);
+        }
         let socket = [self.connection.socket.as_fd()];
         let extra_fds = if watch_socket { &socket[..] } else { &[] };
         match poller.poll(&self.connection.worker, extra_fds, self.progress)? {
