@@ -46,7 +46,7 @@ use starling_engine::{LoadError, LoadedModel};
 use starling_gateway::{Backend, GatewayConfig, Limits};
 use starling_hub::HubError;
 use starling_ids::EndpointName;
-use starling_kv::offload::{DiskOptions, OffloadOptions};
+use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
 use starling_kv_transport::{TransportPreference, UcxConfig};
 use starling_sdk::Mesh;
 use startup_summary::StartupSummary;
@@ -346,7 +346,7 @@ fn tier_options(config: &Config, mesh: &Mesh) -> Result<OffloadOptions, StartErr
         Some(path) => {
             // Use a subdirectory per node, because nodes on one machine may be given the same path.
             let dir = path.join(mesh.node().as_str());
-            std::fs::create_dir_all(&dir).map_err(|error| StartError::Disk(dir.clone(), error))?;
+            create_private_dir(&dir).map_err(|error| StartError::Disk(dir.clone(), error))?;
             Some(DiskOptions {
                 dir,
                 bytes: config.kv_disk_size,

@@ -2,11 +2,12 @@
 //!
 //! The directory contains `blocks` (fixed-size slots), `index` (an append-only log, compacted at
 //! about twice its live size) and `lock`. A crash loses only the latest writes: a slot that
-//! disagrees with its index record fails checksum verification.
+//! disagrees with its index record fails checksum verification. Blocks reveal their prompts, so
+//! only the owner may access the directory and its files.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::Write;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs, io};
@@ -24,6 +25,9 @@ use super::{DiskOptions, OffloadBlockSpec};
 
 /// Records allowed beyond twice the live count before the index is compacted.
 const COMPACTION_SLACK_RECORDS: usize = 4_096;
+
+const DIR_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
 
 /// Failure to open a disk tier.
 #[derive(Debug, Error)]
@@ -116,7 +120,7 @@ impl DiskTier {
                 slot_bytes: slot_size,
             });
         }
-        fs::create_dir_all(dir).map_err(io_error(dir))?;
+        create_private_dir(dir).map_err(io_error(dir))?;
         let lock = lock_dir(dir)?;
         let path = dir.join("index");
         let recovered = recover_index(&path, spec, num_slots).map_err(io_error(&path))?;
@@ -225,8 +229,9 @@ impl IndexLog {
         entries
             .iter()
             .for_each(|(hash, stored)| bytes.extend(IndexRecord::Put(*hash, *stored).to_bytes()));
-        fs::write(&temp_path, &bytes)?;
-        let file = OpenOptions::new().append(true).open(&temp_path)?;
+        let mut file = open_private(OpenOptions::new().append(true), &temp_path)?;
+        file.set_len(0)?;
+        file.write_all(&bytes)?;
         file.sync_data()?;
         fs::rename(&temp_path, &path)?;
         self.file = Some(file);
@@ -235,14 +240,25 @@ impl IndexLog {
     }
 }
 
+/// Creates `dir` and its missing parents with mode 0700. Also restricts an existing `dir`.
+pub fn create_private_dir(dir: &Path) -> io::Result<()> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(DIR_MODE)
+        .create(dir)?;
+    fs::set_permissions(dir, Permissions::from_mode(DIR_MODE))
+}
+
+/// Opens or creates a file with mode 0600. Also restricts an existing file.
+fn open_private(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    let file = options.create(true).mode(FILE_MODE).open(path)?;
+    file.set_permissions(Permissions::from_mode(FILE_MODE))?;
+    Ok(file)
+}
+
 fn lock_dir(dir: &Path) -> Result<File, DiskError> {
     let path = dir.join("lock");
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(&path)
-        .map_err(io_error(&path))?;
+    let file = open_private(OpenOptions::new().write(true), &path).map_err(io_error(&path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => Err(DiskError::InUse(dir.to_owned())),
@@ -277,13 +293,8 @@ fn recover_index(
 /// Opens the block file, with direct I/O if supported, and truncates it to `max_bytes`.
 fn open_blocks(path: &Path, max_bytes: u64) -> Result<Arc<dyn BlockFile>, DiskError> {
     let io_error = &io_error(path);
-    let buffered = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .read(true)
-        .write(true)
-        .open(path)
-        .map_err(io_error)?;
+    let buffered =
+        open_private(OpenOptions::new().read(true).write(true), path).map_err(io_error)?;
     if buffered.metadata().map_err(io_error)?.len() > max_bytes {
         buffered.set_len(max_bytes).map_err(io_error)?;
     }

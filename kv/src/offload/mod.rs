@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 pub use aligned_buffer::{AlignedBuffer, DIRECT_IO_ALIGN};
 pub use cost_model::FetchPlan;
-pub use disk::{BlockFile, DiskError};
+pub use disk::{BlockFile, DiskError, create_private_dir};
 pub use manager::MAX_WRITE_QUEUE_BYTES;
 pub use reader::{BlockReadStream, TierReader};
 use serde::{Deserialize, Serialize};
