@@ -32,7 +32,7 @@ use super::responses::{
 const MAX_CONCURRENT_CALLS: usize = 16;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Registers all admin operations on the mesh.
+/// Registers the admin operations on the mesh, except for the debug commands.
 pub fn serve(mesh: &Mesh, client: ClusterClient) {
     register(mesh, op::NODES, async |mesh, _| encode(&list_nodes(&mesh)));
     register(mesh, op::INSTANCES, move |mesh, _| {
@@ -70,7 +70,20 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
     register(mesh, op::KEYS, async |mesh, body| {
         encode(&super::key_rotation::handle(&mesh, &body).await?)
     });
-    register(mesh, op::PANIC, async |mesh, body| {
+}
+
+/// Registers the operations behind `starling debug`, which refuse requests unless `enabled`.
+pub(crate) fn serve_debug_commands(mesh: &Mesh, enabled: bool) {
+    if enabled {
+        tracing::warn!("--enable-debug-commands is set: any cluster member can crash this node");
+    }
+    register(mesh, op::PANIC, move |mesh, body| async move {
+        if !enabled {
+            return Err(RpcError::invalid(format!(
+                "debug commands are disabled; start node {} with --enable-debug-commands",
+                mesh.node()
+            )));
+        }
         let path: String = starling_codec::decode(&body)
             .map_err(|_| RpcError::invalid("the body must be the path of an actor"))?;
         tracing::warn!(%path, "injecting actor panic on admin request");

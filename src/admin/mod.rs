@@ -9,6 +9,7 @@ mod ui_data;
 
 pub use client::{AdminError, call};
 pub use handlers::serve;
+pub(crate) use handlers::serve_debug_commands;
 pub use key_rotation::{KeyRow, KeysRequest, KeysResponse};
 pub use responses::{
     ActorRow, ActorsResponse, CachesResponse, ExplainResponse, InstanceRow, KvTransferRow,

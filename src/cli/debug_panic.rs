@@ -6,7 +6,7 @@ use super::admin_args::AdminArgs;
 use super::error::CliError;
 use crate::admin::op;
 
-/// Inject faults to test supervision.
+/// Inject faults to test supervision; the node needs --enable-debug-commands.
 #[derive(Debug, Args)]
 pub(super) struct DebugArgs {
     #[command(subcommand)]

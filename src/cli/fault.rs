@@ -17,10 +17,11 @@ Examples:
   starling fault host-b/1 wrong-events   publish incorrect KV cache events
   starling fault host-b/1 output=39,72   respond with these token IDs
 
-Requires --engine simulated. A fault lasts until it is replaced or the process
-exits. Use --fault to inject one at startup.
+The worker's node needs --engine simulated and --enable-debug-commands. A fault
+lasts until it is replaced or the process exits. Use --fault to inject one at
+startup.
 
-Exit codes: 0 success, 1 unknown or non-simulated worker, 2 usage error, 3 no node reachable.";
+Exit codes: 0 success, 1 unknown worker or refused, 2 usage error, 3 no node reachable.";
 
 /// Inject a fault into a simulated engine.
 #[derive(Debug, Args)]

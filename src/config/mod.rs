@@ -261,6 +261,8 @@ pub struct Config {
     pub seeds: Vec<String>,
     /// Node labels for routing constraints.
     pub labels: BTreeMap<String, String>,
+    /// Whether the node accepts `starling debug`.
+    pub enable_debug_commands: bool,
     /// Log output format.
     pub log: LogFormat,
     /// Log level or `tracing` filter.
@@ -373,6 +375,7 @@ impl Config {
             api_keys_file: parser.path("api-keys-file")?,
             seeds: parser.seeds()?,
             labels: parser.labels()?,
+            enable_debug_commands: parser.switch("enable-debug-commands")?,
             log: parser.log_format()?,
             log_level: parser.log_level()?,
             telemetry: TelemetryOptions::parse(&parser)?,

@@ -347,6 +347,7 @@ impl SettingsParser<'_> {
         Ok(EngineOptions {
             kv_events_disabled: events_disabled,
             fault: self.parse_or_default("fault")?,
+            allow_fault_injection: self.switch("enable-debug-commands")?,
             adapters,
             stall: self.stall_config()?,
         })

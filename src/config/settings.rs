@@ -104,6 +104,9 @@ settings! {
         "otlp-traces-endpoint" "URL" default "<OTEL_EXPORTER_OTLP_TRACES_ENDPOINT or OTEL_EXPORTER_OTLP_ENDPOINT, else none>"
             "OTLP/HTTP endpoint that receives request traces; a URL without a path gets /v1/traces"
             "an http or https URL, for example http://127.0.0.1:4318";
+        "enable-debug-commands" "" default "off"
+            "Accept `starling fault` and `starling debug`, which disrupt this node; for tests only"
+            "on or off; the flag alone means on";
     }
     "Cluster" {
         "bind" "ADDR" default "127.0.0.1:7400" join "<the local address that routes to the first seed, on a free port>"

@@ -284,6 +284,7 @@ impl Node {
         };
         let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;
         admin::serve(mesh, actors.client().clone());
+        admin::serve_debug_commands(mesh, config.enable_debug_commands);
         crate::python::start(config, &data_dir.dir, mesh, actors.dynamic_workers())
             .await
             .map_err(StartError::PythonSocket)?;

@@ -42,6 +42,12 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     });
     let inject_fault = admin_endpoints::inject_fault(mesh);
     serve(&inject_fault, workers, |worker, fault| {
+        if !worker.allow_fault_injection {
+            return Err(RpcError::invalid(format!(
+                "fault injection is disabled; start node {} with --enable-debug-commands",
+                worker.id().node
+            )));
+        }
         let invalid = RpcError::invalid(format!("invalid fault: {fault}"));
         let fault = fault.validated().ok_or(invalid)?;
         worker.set_fault(fault).ok_or_else(|| {

@@ -27,6 +27,8 @@ pub struct EngineOptions {
     pub kv_events_disabled: bool,
     /// Fault injected into simulated engines at startup.
     pub fault: InjectedFault,
+    /// Whether admin requests may inject faults at run time.
+    pub allow_fault_injection: bool,
     /// Names of the available LoRA adapters.
     pub adapters: Vec<String>,
     /// Stall detection thresholds.

@@ -58,6 +58,7 @@ pub struct WorkerContext {
     /// Offload tiers. Each worker has its own disk directory.
     pub(super) tiers: OffloadOptions,
     pub(super) kv_events_disabled: bool,
+    pub(super) allow_fault_injection: bool,
     /// Available LoRA adapters. The lock is held while publishing, to keep updates in order.
     adapters: RwLock<LoraAdapters>,
     /// Fault injection; `None` unless the engine is simulated.
@@ -121,6 +122,7 @@ impl WorkerContext {
             engine_name: config.engine.clone(),
             tiers,
             kv_events_disabled: options.kv_events_disabled,
+            allow_fault_injection: options.allow_fault_injection,
             adapters: RwLock::new(adapters),
             faults,
             engine_handle: Arc::default(),

@@ -207,6 +207,7 @@ impl Cluster {
             .unwrap();
         let mut child = self
             .command_in(namespace, &full_args)
+            .env("STARLING_ENABLE_DEBUG_COMMANDS", "on")
             .stdout(Stdio::piped())
             .stderr(stderr)
             .spawn()
