@@ -154,6 +154,12 @@ pub trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(GenerateError::Unavailable(message))))
     }
 
+    /// Whether any node of the cluster uses API keys. If so, a node without keys reveals no cluster
+    /// state.
+    fn cluster_uses_api_keys(&self) -> bool {
+        false
+    }
+
     /// Whether this node can serve.
     fn readiness(&self) -> Readiness;
 }

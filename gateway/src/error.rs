@@ -57,6 +57,10 @@ pub(crate) enum HttpError {
     },
     #[error("viewing the cluster requires an API key with the scope \"view\"")]
     MissingViewScope,
+    #[error(
+        "viewing the cluster requires an API key with the scope \"view\", which this node cannot verify; use a node that has --api-keys-file"
+    )]
+    UnverifiableViewScope,
     #[error("the origin {0:?} is not allowed; add it to --allowed-origins")]
     OriginNotAllowed(String),
     #[error("the host {0:?} is not allowed; add its name to --allowed-hosts")]
@@ -202,9 +206,9 @@ fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
             (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed")
         }
         HttpError::Unauthorized => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
-        HttpError::Forbidden { .. } | HttpError::MissingViewScope => {
-            (StatusCode::FORBIDDEN, "missing_scope")
-        }
+        HttpError::Forbidden { .. }
+        | HttpError::MissingViewScope
+        | HttpError::UnverifiableViewScope => (StatusCode::FORBIDDEN, "missing_scope"),
         HttpError::OriginNotAllowed(_) => (StatusCode::FORBIDDEN, "origin_not_allowed"),
         HttpError::HostNotAllowed(_) => (StatusCode::FORBIDDEN, "host_not_allowed"),
         HttpError::InvalidHeader { .. } => (StatusCode::BAD_REQUEST, "invalid_header"),

@@ -25,6 +25,7 @@ use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 use starling_router::catalog::Catalog;
 
+use super::cluster_auth::ClusterAuth;
 use super::response_store;
 use crate::admin;
 
@@ -33,6 +34,7 @@ use crate::admin;
 pub(crate) struct ClusterBackend {
     pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
+    pub(crate) auth: ClusterAuth,
     pub(crate) response_store: Option<Arc<ResponseStore>>,
 }
 
@@ -120,6 +122,10 @@ impl Backend for ClusterBackend {
         dashboard_view(self.mesh.clone(), self.client.catalog(), view)
     }
 
+    fn cluster_uses_api_keys(&self) -> bool {
+        self.auth.uses_api_keys()
+    }
+
     fn readiness(&self) -> Readiness {
         if self.client.is_ready() {
             return Readiness::Ready;
@@ -146,6 +152,7 @@ fn dashboard_view(
 pub(crate) struct AdminBackend {
     pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
+    pub(crate) auth: ClusterAuth,
     /// Set once startup completes.
     pub(crate) ready: Arc<AtomicBool>,
 }
@@ -177,6 +184,10 @@ impl Backend for AdminBackend {
 
     fn inspect(&self, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
         dashboard_view(self.mesh.clone(), self.client.catalog(), view)
+    }
+
+    fn cluster_uses_api_keys(&self) -> bool {
+        self.auth.uses_api_keys()
     }
 
     fn readiness(&self) -> Readiness {

@@ -6,6 +6,7 @@
 //! reverse and drains for at most [`Config::drain_timeout`].
 
 pub(crate) mod api_keys_file;
+mod cluster_auth;
 pub mod data_dir;
 pub(crate) mod engine_discovery;
 pub(crate) mod gateway_backend;
@@ -27,6 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use api_keys_file::ApiKeysError;
+use cluster_auth::ClusterAuth;
 use data_dir::{DataDir, DataDirError, NodeFile};
 use gateway_backend::{AdminBackend, ClusterBackend};
 use http_server::{HttpServer, HttpSettings};
@@ -254,6 +256,9 @@ impl Node {
         model: Option<Arc<dyn LoadedModel>>,
         metrics: &PrometheusHandle,
     ) -> Result<(supervision_tree::Node, Option<HttpServer>), StartError> {
+        if config.api_keys_file.is_some() {
+            cluster_auth::announce_api_keys(mesh);
+        }
         let worker = model.map(|model| WorkerConfig {
             model,
             engine: model_loader::engine_label(config.engine).to_owned(),
@@ -429,11 +434,13 @@ async fn start_http(
             response_store: response_store::serve(mesh, &config.limits),
             client,
             mesh: backend_mesh,
+            auth: ClusterAuth::watch(mesh),
         })
     } else {
         Arc::new(AdminBackend {
             client,
             mesh: backend_mesh,
+            auth: ClusterAuth::watch(mesh),
             ready,
         })
     };

@@ -39,6 +39,8 @@ pub struct RecordPatch {
     record_details: Option<RecordDetails>,
     #[serde(default)]
     protocol: Option<(u16, u16)>,
+    #[serde(default)]
+    uses_api_keys: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,6 +141,7 @@ impl RecordPatch {
             summaries: included.iter().map(summarize).collect(),
             record_details: None,
             protocol: record.protocol,
+            uses_api_keys: record.uses_api_keys,
         }
     }
 
@@ -214,6 +217,7 @@ impl RecordPatch {
             instances: instances.into_values().collect(),
             removals,
             partial,
+            uses_api_keys: self.uses_api_keys,
         };
         if encoded_len(&record) > MAX_RECORD_BYTES {
             Err(PatchError::Malformed)

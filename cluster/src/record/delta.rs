@@ -112,6 +112,7 @@ impl RecentChanges {
 /// Returns `None` unless all changes are instance lifecycle transitions or label upserts.
 fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<InstanceChange>> {
     let same_node_fields = before.http == after.http
+        && before.uses_api_keys == after.uses_api_keys
         && before.roles == after.roles
         && before.software == after.software
         && before.protocol == after.protocol

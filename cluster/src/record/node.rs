@@ -147,6 +147,9 @@ pub struct NodeRecord {
     /// Set if only the summary has arrived: labels, cards, bundles, capacities and layouts are
     /// missing.
     pub partial: bool,
+    /// Whether the node authenticates HTTP clients with API keys.
+    #[serde(default)]
+    pub uses_api_keys: bool,
 }
 
 impl NodeRecord {
@@ -165,6 +168,7 @@ impl NodeRecord {
             instances: Vec::new(),
             removals: RemovalLog::default(),
             partial: false,
+            uses_api_keys: false,
         }
     }
 

@@ -29,7 +29,7 @@ pub enum Scope {
     Pin,
     /// Select workers with `x-starling-select` and `x-starling-tolerate`.
     Select,
-    /// Read cluster state through `/ui`.
+    /// Read cluster state through `/ui`, and routing decisions through `x-starling-receipt`.
     View,
 }
 

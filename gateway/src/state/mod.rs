@@ -23,10 +23,10 @@ use tokio::sync::Semaphore;
 use version_affinity::VersionAffinity;
 
 use crate::admission::{AdmissionController, AdmissionPermit};
-use crate::auth::identity::{Caller, is_visible_ascii};
+use crate::auth::identity::{Caller, Scope, is_visible_ascii};
 use crate::error::{ADAPTER_HEADER, HttpError, RequestError};
 use crate::http::connection::OpenRequest;
-use crate::http::routing_headers::RoutingHeaders;
+use crate::http::routing_headers::{DECISION_RECORD_HEADER, RoutingHeaders};
 use crate::openai::validate::invalid_value;
 use crate::request_record::RequestRecord;
 use crate::state::tokenizer_registry::TokenizerRegistry;
@@ -148,6 +148,19 @@ impl AppState {
         matched.cloned().ok_or(HttpError::Unauthorized)
     }
 
+    /// Checks that `caller` may read cluster state. Everyone may if no node uses API keys.
+    pub(crate) fn require_view_scope(&self, caller: &Caller) -> Result<(), HttpError> {
+        if caller.scopes.contains(&Scope::View) {
+            Ok(())
+        } else if !self.config.api_keys.load().is_empty() {
+            Err(HttpError::MissingViewScope)
+        } else if self.backend.cluster_uses_api_keys() {
+            Err(HttpError::UnverifiableViewScope)
+        } else {
+            Ok(())
+        }
+    }
+
     /// Parses the routing headers. With several tenants, also adds the cap on this tenant's share
     /// of concurrent sequences, which the router enforces.
     pub(crate) fn parse_routing_headers(
@@ -156,6 +169,9 @@ impl AppState {
         caller: &Caller,
     ) -> Result<RoutingHeaders, HttpError> {
         let mut routing = RoutingHeaders::parse(headers, &self.config.session_header, caller)?;
+        if routing.constraints.explain && self.require_view_scope(caller).is_err() {
+            caller.require_scope(Scope::View, DECISION_RECORD_HEADER)?;
+        }
         routing.constraints.tenant_slots_percent = self
             .has_other_tenants(caller)
             .then_some(self.config.limits.tenant_slots_percent);

@@ -95,7 +95,7 @@ async fn routing_constraints_require_a_scope() {
     let keys = vec![
         key("key-without", &[]),
         key("key-that-pins", &[Scope::Pin]),
-        key("key-for-all", &[Scope::Pin, Scope::Select]),
+        key("key-for-all", &[Scope::Pin, Scope::Select, Scope::View]),
     ];
     let gateway = TestGateway::with_config(
         &cluster,
@@ -115,7 +115,8 @@ async fn routing_constraints_require_a_scope() {
         ("key-for-all", "x-starling-tolerate", "batch, gpu", 200),
         ("key-for-all", "x-starling-tolerate", "batch,", 400),
         ("key-unknown", "x-starling-worker", "box/0", 401),
-        ("key-without", "x-starling-receipt", "1", 200),
+        ("key-without", "x-starling-receipt", "1", 403),
+        ("key-for-all", "x-starling-receipt", "1", 200),
         ("key-without", "x-starling-receipt", "yes", 400),
         ("key-without", "x-starling-revision", "", 400),
         ("key-without", "x-starling-revision", "2026-11", 200),

@@ -1,8 +1,8 @@
 //! `GET /ui`: the cluster dashboard and its JSON endpoints.
 //!
 //! The assets are embedded in the binary and load nothing from other hosts. The JSON endpoints
-//! return the same cluster state as the CLI. With authentication enabled, the API key needs the
-//! `view` scope.
+//! return the same cluster state as the CLI. Once any node uses API keys, they need the `view`
+//! scope.
 
 mod assets;
 
@@ -14,9 +14,8 @@ use axum::response::Response;
 use axum::routing::get;
 use hyper::HeaderMap;
 
-use crate::auth::identity::Scope;
 use crate::backend::InspectionQuery;
-use crate::error::{HttpError, RequestError};
+use crate::error::HttpError;
 use crate::http::json_response;
 use crate::metrics::Route;
 use crate::state::AppState;
@@ -35,7 +34,7 @@ async fn serve_data(
 ) -> Response {
     let permit = app.admission.begin_request(Route::Ui);
     let result = async {
-        require_view_scope(&app, &headers)?;
+        app.require_view_scope(&app.authenticate(&headers)?)?;
         let unknown = || HttpError::UnknownRoute {
             method: "GET".to_owned(),
             path: format!("/ui/data/{resource:.100}"),
@@ -51,17 +50,6 @@ async fn serve_data(
     match result.await {
         Ok(json) => json_response::ok(json, permit),
         Err(error) => json_response::reject(&error, permit),
-    }
-}
-
-/// Checks that the API key has the `view` scope. Always succeeds if authentication is disabled.
-fn require_view_scope(app: &AppState, headers: &HeaderMap) -> Result<(), RequestError> {
-    let caller = app.authenticate(headers)?;
-    let allowed = app.config.api_keys.load().is_empty() || caller.scopes.contains(&Scope::View);
-    if allowed {
-        Ok(())
-    } else {
-        Err(HttpError::MissingViewScope.into())
     }
 }
 
