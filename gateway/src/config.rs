@@ -1,6 +1,7 @@
 //! Gateway configuration.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use hyper::header::HeaderName;
@@ -21,6 +22,8 @@ use crate::postprocess::tool_parsers::ToolFormat;
 pub struct GatewayConfig {
     /// Listen address. Port 0 selects a free port.
     pub http: SocketAddr,
+    /// Serves HTTPS instead of HTTP. The files are reloaded when they change.
+    pub tls: Option<TlsFiles>,
     /// Bounds on what clients can consume.
     pub limits: Limits,
     /// Total timeout of a request in milliseconds; 0 for none. At most 86,400,000.
@@ -52,10 +55,21 @@ pub struct GatewayConfig {
     pub reasoning_parser: ParserChoice<ReasoningFormat>,
 }
 
+/// The PEM files of an HTTPS listener.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TlsFiles {
+    /// The certificate chain, leaf first.
+    pub cert_file: PathBuf,
+    /// The leaf's unencrypted private key, in PKCS #8, PKCS #1 or SEC1 format.
+    pub key_file: PathBuf,
+}
+
 impl Default for GatewayConfig {
     fn default() -> Self {
         Self {
             http: SocketAddr::from((Ipv4Addr::LOCALHOST, 8000)),
+            tls: None,
             limits: Limits::default(),
             request_timeout_ms: 0,
             stream_idle_timeout_ms: 600_000,

@@ -14,6 +14,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Router, middleware};
+use futures::future::OptionFuture;
 use hyper::header::{CONTENT_TYPE, ORIGIN};
 use hyper::{Method, Request, StatusCode, Uri};
 use starling_metrics::Metric;
@@ -25,6 +26,7 @@ use tower::{Layer as _, ServiceExt as _};
 use crate::admission::AdmissionController;
 use crate::error::HttpError;
 use crate::http::connection::Connections;
+use crate::http::tls::{ServerTls, TlsError};
 use crate::http::{connection, json_response, origin_policy};
 use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
@@ -49,6 +51,9 @@ pub enum GatewayError {
     /// A setting is out of bounds.
     #[error(transparent)]
     Config(#[from] ConfigError),
+    /// The certificate or its key is unusable.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     /// Binding the listener failed.
     #[error("cannot listen on {address}: {source}")]
     Bind {
@@ -69,6 +74,7 @@ pub struct DrainReport {
 /// A bound gateway, ready to serve.
 pub struct Gateway {
     listener: TcpListener,
+    tls: Option<ServerTls>,
     address: SocketAddr,
     app: Arc<AppState>,
     routes: fn(Arc<AppState>) -> Router,
@@ -82,12 +88,17 @@ impl Gateway {
         render_metrics: MetricsRenderer,
     ) -> Result<Self, GatewayError> {
         config.validate()?;
+        let tls = match &config.tls {
+            Some(files) => Some(Box::pin(ServerTls::load(files)).await?),
+            None => None,
+        };
         let address = config.http;
         let bind_error = |source| GatewayError::Bind { address, source };
         let listener = connection::listen(address).map_err(bind_error)?;
         let address = listener.local_addr().map_err(bind_error)?;
         Ok(Self {
             listener,
+            tls,
             address,
             app: build_state(config, backend, render_metrics),
             routes: router,
@@ -113,10 +124,13 @@ impl Gateway {
     /// Serves until `shutdown` resolves, then drains. Returns when the last connection is closed.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> DrainReport {
         let Self { listener, app, .. } = self;
-        let mut connections = Connections::new((self.routes)(app.clone()), app.config.limits);
+        let acceptor = self.tls.as_ref().map(ServerTls::acceptor);
+        let mut connections =
+            Connections::new((self.routes)(app.clone()), app.config.limits, acceptor);
         tokio::select! {
             () = shutdown => {}
             () = connections.accept(&listener) => {}
+            Some(()) = OptionFuture::from(self.tls.as_ref().map(ServerTls::reload_on_change)) => {}
             () = preload_tokenizers(&app) => {}
             () = expire_responses(&app) => {}
         }

@@ -8,13 +8,14 @@ use clap::Args;
 use futures::StreamExt;
 use itertools::Itertools;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use reqwest::{RequestBuilder, Response};
+use reqwest::{ClientBuilder, RequestBuilder, Response};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_backend_remote::sse;
 
 use super::admin_args::find_local_node;
 use super::error::CliError;
+use super::gateway_tls;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -50,6 +51,9 @@ pub(super) struct ChatArgs {
     /// Gateway URL [default: the local node's gateway]
     #[arg(long, value_name = "URL")]
     url: Option<String>,
+    /// PEM file of CA certificates to trust for an HTTPS --url [default: the system's]
+    #[arg(long, value_name = "FILE", requires = "url")]
+    ca_file: Option<PathBuf>,
     /// API key
     #[arg(
         long,
@@ -93,9 +97,19 @@ impl ChatArgs {
         }
     }
 
-    fn gateway_url(&self) -> Result<String, CliError> {
-        if let Some(url) = &self.url {
-            return Ok(base_url(url));
+    /// Returns the gateway's URL and a client that trusts its certificate.
+    fn find_gateway(&self) -> Result<(String, ClientBuilder), CliError> {
+        let client = reqwest::Client::builder();
+        // Plain HTTP needs no root certificates, so skip loading the system's, which may be
+        // missing.
+        let without_roots = |client: ClientBuilder| client.tls_certs_only([]);
+        if let Some(url) = self.url.as_deref().map(base_url) {
+            let client = match &self.ca_file {
+                _ if !url.starts_with("https:") => without_roots(client),
+                Some(path) => gateway_tls::trust_ca(client, path)?,
+                None => client,
+            };
+            return Ok((url, client));
         }
         let node = find_local_node(self.data_dir.clone())?;
         let http = node.http.ok_or_else(|| {
@@ -104,7 +118,13 @@ impl ChatArgs {
                 node.name
             ))
         })?;
-        Ok(format!("http://{http}"))
+        Ok(match &node.tls_cert_file {
+            Some(path) => (
+                format!("https://{http}"),
+                gateway_tls::pin_certificate(client, path)?,
+            ),
+            None => (format!("http://{http}"), without_roots(client)),
+        })
     }
 
     /// Builds the authorization header, marked sensitive to keep it out of logs.
@@ -138,17 +158,13 @@ fn base_url(text: &str) -> String {
 
 impl ChatSession {
     async fn open(options: ChatArgs) -> Result<Self, CliError> {
-        let url = options.gateway_url()?;
-        let mut http = reqwest::Client::builder()
+        let (url, http) = options.find_gateway()?;
+        let http = http
             .no_proxy()
             .connect_timeout(Duration::from_secs(5))
-            .default_headers(options.auth_headers()?);
-        // Plain HTTP needs no root certificates, so skip loading the system's, which may be
-        // missing.
-        if !url.starts_with("https:") {
-            http = http.tls_certs_only([]);
-        }
-        let http = http.build().map_err(CliError::failed)?;
+            .default_headers(options.auth_headers()?)
+            .build()
+            .map_err(CliError::failed)?;
         let model = match &options.model {
             Some(model) => model.clone(),
             None => first_model(&http, &url).await?,

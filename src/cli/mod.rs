@@ -18,6 +18,7 @@ mod drain;
 mod error;
 mod fault;
 mod fetch;
+mod gateway_tls;
 mod instances;
 mod join;
 mod keys;

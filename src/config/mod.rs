@@ -29,7 +29,7 @@ use starling_engine::simulated::TimingModel;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
 use starling_gateway::postprocess::tool_parsers::ToolFormat;
-use starling_gateway::{AllowedHost, AllowedOrigin, Limits, ParserChoice};
+use starling_gateway::{AllowedHost, AllowedOrigin, Limits, ParserChoice, TlsFiles};
 use starling_hub::{HubModel, HubOptions};
 use starling_ids::{ModelId, NodeId};
 use starling_kv_transport::TransportKind;
@@ -165,6 +165,8 @@ pub struct Config {
     pub advertise: Option<SocketAddr>,
     /// HTTP listen address for health, metrics and, on gateways, the API. Port 0 picks a free port.
     pub http: Option<SocketAddr>,
+    /// Certificate and key of the HTTP listener. `None` serves plain HTTP.
+    pub tls: Option<TlsFiles>,
     /// Model to load. Always set for embedded workers.
     pub model: Option<ModelSource>,
     /// Replaces the model's tokenizer.
@@ -321,6 +323,7 @@ impl Config {
             bind: parser.parse_optional("bind")?,
             advertise: parser.advertise()?,
             http: parser.http()?.unwrap_or(gateway_http),
+            tls: parser.tls_files()?,
             model: parser
                 .model("model")?
                 .or_else(|| embedded.then(|| ModelSource::resolve(DEFAULT_MODEL))),

@@ -18,7 +18,7 @@ use starling_cluster::discovery::MAX_LABEL_BYTES;
 use starling_cluster::membership::Seeds;
 use starling_engine::simulated::TimingModel;
 use starling_engine::stall::StallConfig;
-use starling_gateway::{Limits, RequestLimits};
+use starling_gateway::{Limits, RequestLimits, TlsFiles};
 use starling_kv_transport::TransportKind;
 use starling_protocol::pass_through::ProcessingMode;
 use starling_router::policy::{PolicyConfig, PolicyError, Table};
@@ -235,6 +235,19 @@ impl SettingsParser<'_> {
             "tcp" => Ok(Some(TransportKind::Tcp)),
             "tcp-plaintext" => Ok(Some(TransportKind::TcpPlaintext)),
             _ => Err(self.invalid("kv-transport")),
+        }
+    }
+
+    pub(super) fn tls_files(&self) -> Result<Option<TlsFiles>> {
+        match (self.path("tls-cert-file")?, self.path("tls-key-file")?) {
+            (Some(cert_file), Some(key_file)) => Ok(Some(TlsFiles {
+                cert_file,
+                key_file,
+            })),
+            (None, None) => Ok(None),
+            _ => Err(ConfigError::Invalid(
+                "--tls-cert-file and --tls-key-file must be set together".to_owned(),
+            )),
         }
     }
 

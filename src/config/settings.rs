@@ -324,6 +324,12 @@ settings! {
         "http" "ADDR" default "127.0.0.1:8000" join "<a free port on 127.0.0.1 for gateways, otherwise none>"
             "HTTP listen address; serves /health, /live and /metrics, and the OpenAI API on gateways"
             "an address with a port, for example 0.0.0.0:8000, or none";
+        "tls-cert-file" "FILE" default "<none: plain HTTP>"
+            "Certificate chain with which --http serves HTTPS; reloaded on change"
+            "a path to a PEM file, leaf certificate first";
+        "tls-key-file" "FILE" default "<none>"
+            "Private key of --tls-cert-file; reloaded on change"
+            "a path to an unencrypted PEM file";
         "allowed-origins" "LIST" default "<none>"
             "Web origins that may call the HTTP API (CORS), in addition to loopback origins"
             "comma-separated origins such as https://chat.example.com, or *";

@@ -32,6 +32,9 @@ pub struct NodeFile {
     pub address: SocketAddr,
     /// HTTP listen address, if any.
     pub http: Option<SocketAddr>,
+    /// The certificate, if the HTTP listener serves HTTPS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_cert_file: Option<PathBuf>,
     /// Process ID.
     pub pid: u32,
     /// Start time in Unix seconds. Informational only.
@@ -374,6 +377,7 @@ mod tests {
             name: data_dir.name.clone(),
             address: "127.0.0.1:7400".parse().unwrap(),
             http: None,
+            tls_cert_file: None,
             pid: 1,
             started: 0,
             key_file: data_dir.key_file.clone(),

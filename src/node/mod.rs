@@ -452,6 +452,7 @@ async fn start_http(
     };
     let gateway_config = GatewayConfig {
         http,
+        tls: config.tls.clone(),
         drain_timeout_ms,
         limits: Limits {
             max_connections,
@@ -531,6 +532,7 @@ fn startup_summary(
         name: data_dir.name.clone(),
         address: mesh.address(),
         http: http.map(HttpServer::address),
+        tls_cert_file: config.tls.as_ref().map(|tls| tls.cert_file.clone()),
         roles: config.roles,
         model,
         workers: config.workers,
@@ -550,6 +552,11 @@ fn node_file(summary: &StartupSummary, data_dir: &DataDir) -> NodeFile {
         name: summary.name.clone(),
         address: summary.address,
         http: summary.http,
+        // Symlinks stay unresolved, because their targets change when the certificate is renewed.
+        tls_cert_file: summary
+            .tls_cert_file
+            .as_ref()
+            .map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone())),
         pid: std::process::id(),
         started: since_epoch.as_secs(),
         key_file: data_dir.key_file.clone(),

@@ -1,6 +1,7 @@
 //! Formats the startup banner and the machine-readable `ready` line.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 
 use starling_ids::NodeId;
 
@@ -15,6 +16,8 @@ pub struct StartupSummary {
     pub address: SocketAddr,
     /// HTTP listen address, if any.
     pub http: Option<SocketAddr>,
+    /// The certificate, if the HTTP listener serves HTTPS.
+    pub tls_cert_file: Option<PathBuf>,
     /// Enabled components.
     pub roles: NodeRoles,
     /// Served model name, if the node has workers.
@@ -73,7 +76,8 @@ impl StartupSummary {
             lines.push("  KV        unencrypted transports are allowed".to_owned());
         }
         if let (Some(http), true) = (self.http, self.roles.gateway) {
-            let base = format!("http://{}", connect_address(http));
+            let scheme = self.tls_cert_file.as_ref().map_or("http", |_| "https");
+            let base = format!("{scheme}://{}", connect_address(http));
             lines.push(format!(
                 "  API       {base}/v1   (OpenAI), metrics at {base}/metrics"
             ));
@@ -143,6 +147,7 @@ mod tests {
             name: NodeId::new("one").unwrap(),
             address: "127.0.0.1:7400".parse().unwrap(),
             http: Some("0.0.0.0:8000".parse().unwrap()),
+            tls_cert_file: None,
             roles: NodeRoles {
                 worker: true,
                 router: true,

@@ -26,9 +26,11 @@ use request_body::RequestBody;
 use rustix::io::Errno;
 pub(crate) use table::OpenRequest;
 use table::{Connection, ConnectionTable, Registration};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt as _;
 use write_timeout::{MonitoredBody, StreamExecutor, with_write_timeout};
 
@@ -70,12 +72,13 @@ pub(crate) struct Connections {
 struct Server {
     router: Router,
     limits: Limits,
+    tls: Option<TlsAcceptor>,
     builder: Builder<StreamExecutor>,
     closing: watch::Sender<bool>,
 }
 
 impl Connections {
-    pub(crate) fn new(router: Router, limits: Limits) -> Self {
+    pub(crate) fn new(router: Router, limits: Limits, tls: Option<TlsAcceptor>) -> Self {
         let mut builder = Builder::new(StreamExecutor {
             write_timeout: limits.write_timeout,
         });
@@ -98,6 +101,7 @@ impl Connections {
             server: Arc::new(Server {
                 router,
                 limits,
+                tls,
                 builder,
                 closing: watch::Sender::new(false),
             }),
@@ -168,7 +172,13 @@ impl Server {
             tracing::debug!(%error, "failed to set socket options");
         }
         let connection = registration.connection();
-        let serve = pin!(self.serve(stream, connection));
+        let serve = pin!(async {
+            match &self.tls {
+                // Boxing keeps the TLS state out of plain connections' tasks.
+                Some(tls) => Box::pin(self.serve_tls(tls, stream, connection)).await,
+                None => self.serve(stream, connection).await,
+            }
+        });
         tokio::select! {
             biased;
             () = connection.evicted() => tracing::debug!("evicted an idle connection"),
@@ -176,7 +186,30 @@ impl Server {
         }
     }
 
-    async fn serve(self: &Arc<Self>, stream: TcpStream, connection: &Arc<Connection>) {
+    /// The handshake counts toward the header timeout, and the connection can be evicted meanwhile.
+    async fn serve_tls(
+        self: &Arc<Self>,
+        tls: &TlsAcceptor,
+        stream: TcpStream,
+        connection: &Arc<Connection>,
+    ) {
+        let mut closing = self.closing.subscribe();
+        let handshake = tokio::time::timeout(self.limits.header_timeout, tls.accept(stream));
+        let handshake = tokio::select! {
+            result = handshake => result.unwrap_or_else(|elapsed| Err(elapsed.into())),
+            _ = closing.wait_for(|closing| *closing) => return,
+        };
+        match handshake {
+            Ok(stream) => self.serve(stream, connection).await,
+            Err(error) => tracing::debug!(%error, "TLS handshake failed"),
+        }
+    }
+
+    async fn serve(
+        self: &Arc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        connection: &Arc<Connection>,
+    ) {
         let service = service_fn(|request| self.clone().respond(connection.clone(), request));
         let mut http = pin!(self.builder.serve_connection(TokioIo::new(stream), service));
         let mut closing = self.closing.subscribe();
