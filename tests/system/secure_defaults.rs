@@ -1,0 +1,233 @@
+//! Protections that need no configuration: encrypted KV transfer, private disk tiers, the `view`
+//! scope on every node, and disabled debug commands.
+
+use std::fs;
+use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Output;
+
+use serde_json::Value;
+
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, client, fixed_length_request, free_addresses, wait_until,
+};
+
+async fn run_admin(cluster: &Cluster, node: &Node, args: &[&str]) -> Output {
+    let key = cluster.key_path();
+    let target = ["--node", &node.address, "--key-file", key.to_str().unwrap()];
+    cluster.run(&[args, &target].concat()).await
+}
+
+/// Sends long, unique prompts until `consumer` has received more KV blocks over `transport`.
+async fn wait_for_transfer(gateway: &Node, consumer: &Node, transport: &str) {
+    let label = format!("transport=\"{transport}\"");
+    let received = async || {
+        consumer
+            .metric("starling_transfer_bytes_total", &label)
+            .await
+    };
+    let before = received().await;
+    wait_until("KV blocks are transferred", 2 * WAIT_TIMEOUT, async || {
+        let prompt = format!(
+            "{} {}",
+            rand::random::<u64>(),
+            "stone and water, ".repeat(250)
+        );
+        gateway
+            .chat(&fixed_length_request(&consumer.model, &prompt, 4))
+            .await;
+        received().await > before
+    })
+    .await;
+}
+
+async fn join_worker(cluster: &Cluster, seed: &Node, role: &str, args: &[&str]) -> Node {
+    // Each node has its own copy of the key file, as on separate machines.
+    let key = cluster.path().join(format!("{role}.key"));
+    fs::copy(cluster.key_path(), &key).unwrap();
+    let common = [
+        "--worker-role",
+        role,
+        "--http",
+        "127.0.0.1:0",
+        "--key-file",
+        key.to_str().unwrap(),
+    ];
+    cluster
+        .join(role, &[&seed.address], &[args, &common].concat())
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_kv_transfer_uses_the_fixed_port_and_survives_key_rotation() {
+    let cluster = Cluster::new().await;
+    let gateway = cluster.up("front", &["--role", "router,gateway"]).await;
+    let [address] = free_addresses();
+    let port = address.port().to_string();
+    let tcp = ["--kv-transport", "tcp"];
+    let fixed = [&tcp[..], &["--kv-port", &port]].concat();
+    let prefill = join_worker(&cluster, &gateway, "prefill", &fixed).await;
+    let decode = join_worker(&cluster, &gateway, "decode", &tcp).await;
+    assert!(TcpStream::connect(address).is_ok());
+    wait_for_transfer(&gateway, &decode, "tcp").await;
+    assert!(!decode.log_tail().contains("unencrypted"));
+
+    let keys = async |args: &[&str]| {
+        let output = run_admin(&cluster, &gateway, &[&["keys"], args, &["--json"]].concat()).await;
+        assert!(output.status.success(), "{output:?}");
+        serde_json::from_slice::<Value>(&output.stdout).unwrap()
+    };
+    let old = keys(&["list"]).await["nodes"][0]["primary"].take();
+    let new = keys(&["add"]).await["key"].take();
+    keys(&["use", new.as_str().unwrap()]).await;
+    keys(&["remove", old.as_str().unwrap()]).await;
+    wait_for_transfer(&gateway, &decode, "tcp").await;
+
+    // A restarted transfer agent binds the same port, and peers connect with its new keys.
+    let output = run_admin(&cluster, &prefill, &["debug", "panic", "workers/transfer"]).await;
+    assert!(output.status.success(), "{output:?}");
+    wait_for_transfer(&gateway, &decode, "tcp").await;
+    assert!(TcpStream::connect(address).is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unencrypted_kv_transport_needs_the_flag_and_is_reported() {
+    let cluster = Cluster::new().await;
+    for transport in ["ucx", "tcp-plaintext"] {
+        let output = cluster
+            .run(&["up", "--engine", "simulated", "--kv-transport", transport])
+            .await;
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && error.contains("--allow-unencrypted-kv"),
+            "{error}"
+        );
+    }
+    let gateway = cluster.up("front", &["--role", "router,gateway"]).await;
+    let args = ["--kv-transport", "tcp-plaintext", "--allow-unencrypted-kv"];
+    let _prefill = join_worker(&cluster, &gateway, "prefill", &args).await;
+    let decode = join_worker(&cluster, &gateway, "decode", &args).await;
+    assert!(decode.log_tail().contains("--allow-unencrypted-kv is set"));
+    wait_for_transfer(&gateway, &decode, "tcp-plaintext").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disk_tier_is_private_even_if_it_was_world_readable() {
+    let cluster = Cluster::new().await;
+    let root = cluster.path().join("kv");
+    let existing = root.join("one/worker-0");
+    fs::create_dir_all(&existing).unwrap();
+    fs::write(existing.join("blocks"), "").unwrap();
+    for (path, mode) in [(existing.join("blocks"), 0o644), (existing, 0o755)] {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    }
+    let args = ["--workers", "2", "--kv-disk-dir", root.to_str().unwrap()];
+    let _node = cluster.up("one", &args).await;
+    let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    assert_eq!(mode(&root.join("one")), 0o700);
+    for dir in [root.join("one/worker-0"), root.join("one/worker-1")] {
+        assert_eq!(mode(&dir), 0o700);
+        for name in ["blocks", "index", "lock"] {
+            assert_eq!(mode(&dir.join(name)), 0o600, "{name}");
+        }
+    }
+}
+
+/// Returns the statuses of a dashboard query and of a completion that asks for its routing decision.
+async fn view_statuses(node: &Node, model: &str, key: &str) -> [u16; 2] {
+    let data = client().get(node.url("/ui/data/nodes"));
+    let receipt = client()
+        .post(node.url("/v1/chat/completions"))
+        .header("x-starling-receipt", "1")
+        .json(&fixed_length_request(model, "Hello", 1));
+    let mut statuses = [0; 2];
+    for (status, request) in statuses.iter_mut().zip([data, receipt]) {
+        *status = request
+            .bearer_auth(key)
+            .send()
+            .await
+            .unwrap()
+            .status()
+            .as_u16();
+    }
+    statuses
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_state_needs_the_view_scope_once_any_node_has_api_keys() {
+    let cluster = Cluster::new().await;
+    let keyless = cluster.up("keyless", &[]).await;
+    let model = &keyless.model;
+    let wait_for = async |node: &Node, key: &str, expected: [u16; 2]| {
+        let what = format!("{} responds with {expected:?} to {key}", node.name);
+        wait_until(&what, WAIT_TIMEOUT, async || {
+            view_statuses(node, model, key).await == expected
+        })
+        .await;
+    };
+    wait_for(&keyless, "any-key", [200, 200]).await;
+
+    let keys = cluster.path().join("api-keys");
+    fs::write(&keys, "viewer-key scopes=view\nclient-key\n").unwrap();
+    let args = [
+        "--role",
+        "gateway",
+        "--api-keys-file",
+        keys.to_str().unwrap(),
+    ];
+    let keyed = cluster.join("keyed", &[&keyless.address], &args).await;
+    let worker = cluster
+        .join("worker", &[&keyless.address], &["--http", "127.0.0.1:0"])
+        .await;
+    wait_for(&keyed, "viewer-key", [200, 200]).await;
+    wait_for(&keyed, "client-key", [403, 403]).await;
+    wait_for(&keyless, "any-key", [403, 403]).await;
+    wait_for(&worker, "any-key", [403, 404]).await;
+
+    keyed.signal("TERM").await;
+    wait_until("the node with keys has left", WAIT_TIMEOUT, async || {
+        !cluster.lists_instances_of("keyed", &keyless).await
+    })
+    .await;
+    assert_eq!(view_statuses(&keyless, model, "any-key").await, [403, 403]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn debug_commands_are_refused_unless_the_target_enables_them() {
+    let cluster = Cluster::new().await;
+    let defaults = cluster.run(&["config", "--json"]).await;
+    let defaults: Vec<Value> = serde_json::from_slice(&defaults.stdout).unwrap();
+    let setting = defaults
+        .iter()
+        .find(|row| row["name"] == "enable-debug-commands");
+    assert_eq!(setting.unwrap()["value"], "off");
+
+    // The harness enables debug commands on all other nodes.
+    let enabled = cluster.up("enabled", &[]).await;
+    let locked = cluster
+        .join(
+            "locked",
+            &[&enabled.address],
+            &["--enable-debug-commands=off"],
+        )
+        .await;
+    wait_until("the worker is serving", WAIT_TIMEOUT, async || {
+        cluster.serving_workers("locked", &enabled).await == 1
+    })
+    .await;
+    for (node, command) in [
+        (&enabled, ["fault", "locked/0", "hang"]),
+        (&locked, ["debug", "panic", "workers/0"]),
+    ] {
+        let output = run_admin(&cluster, node, &command).await;
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{error}");
+        assert!(
+            error.contains("start node locked with --enable-debug-commands"),
+            "{error}"
+        );
+    }
+    let output = run_admin(&cluster, &locked, &["fault", "enabled/0", "slow=2"]).await;
+    assert!(output.status.success(), "{output:?}");
+}
