@@ -77,6 +77,13 @@ pub(super) fn check_api_keys(config: &Config) -> Option<Finding> {
     }
 }
 
+pub(super) async fn check_certificate(config: &Config) -> Option<Finding> {
+    Some(match config.tls.as_ref()?.validate().await {
+        Ok(()) => Finding::ok("tls", "the key matches the certificate"),
+        Err(error) => Finding::error("tls", error),
+    })
+}
+
 pub(super) fn check_disk_tier(config: &Config) -> Option<Finding> {
     let dir = config.kv_disk_dir.as_deref()?;
     let file_system = match writable_ancestor(dir).and_then(|path| Ok(statvfs(path)?)) {

@@ -47,6 +47,7 @@ pub(crate) async fn diagnose(
     }];
     let keys = files::check_data_dir_and_key(&config, &mut findings);
     findings.extend(files::check_api_keys(&config));
+    findings.extend(files::check_certificate(&config).await);
     findings.extend(network::check(&config, keys.as_ref()).await);
     match &launch {
         Some(launch) => findings.extend(engine::check_managed(&config, launch)),

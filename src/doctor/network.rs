@@ -74,7 +74,9 @@ pub(super) async fn check(config: &Config, keys: Option<&KeyRing>) -> Vec<Findin
 
 /// Holds every port until the last one is bound, which detects two flags with the same port.
 fn check_ports(config: &Config, bind: SocketAddr) -> Vec<Finding> {
-    let tcp_ports = [("--http", config.http)];
+    let has_kv_port = config.roles.worker && config.kv_port != 0;
+    let kv_address = has_kv_port.then(|| SocketAddr::new(bind.ip(), config.kv_port));
+    let tcp_ports = [("--http", config.http), ("--kv-port", kv_address)];
     let cluster_sockets = bind_pair(bind);
     let mut findings = vec![port_finding("--bind", bind, cluster_sockets.as_ref().err())];
     let mut listeners = Vec::new();

@@ -169,6 +169,16 @@ async fn ports_and_seeds_are_checked() {
             "error ports",
             "address of this machine",
         ),
+        (
+            format!("--http {free} --kv-port {}", free.port()),
+            "error ports",
+            "--kv-port",
+        ),
+        (
+            "--tls-cert-file other.key --tls-key-file other.key".into(),
+            "error tls",
+            "PEM",
+        ),
         ("--data-dir seed".into(), "error data-dir", "locked"),
         (free.to_string(), "error seeds", "--bind address"),
         (

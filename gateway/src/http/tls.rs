@@ -36,6 +36,14 @@ struct PemPair {
 }
 
 impl TlsFiles {
+    /// Checks that the files hold a certificate chain and its private key.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or malformed, or if the key does not match.
+    pub async fn validate(&self) -> Result<(), TlsError> {
+        self.parse(&self.read().await?).map(drop)
+    }
+
     fn cert_error(&self, reason: impl ToString) -> TlsError {
         TlsError {
             setting: "tls-cert-file",

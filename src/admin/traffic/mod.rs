@@ -36,7 +36,7 @@ impl TrafficRecorder {
         let history = Arc::new(Mutex::new(TrafficHistory::default()));
         let served = history.clone();
         register(mesh, OP_TRAFFIC_LOCAL, move |_, body| {
-            let response = rmp_serde::from_slice::<usize>(&body)
+            let response = starling_codec::decode::<usize>(&body)
                 .map_err(|_| RpcError::invalid("the body must be a number of samples"))
                 .map(|count| served.lock().latest(count))
                 .and_then(|traffic| encode(&[traffic]));
