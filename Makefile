@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs every test. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines record-engines test-observability test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures
+.PHONY: up test test-clients test-engines record-engines test-observability test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -18,6 +18,9 @@ test-dashboard: ## install Playwright and drive the dashboard in Chromium; ARGS 
 
 test-engines:   ## install pinned vLLM, SGLang and llama.cpp, and test against them; ARGS="-m vllm" is passed to pytest
 	@scripts/test_engines.sh $(ARGS)
+
+test-deploy:    ## install pinned Kubernetes tools, and test the Helm chart and the other files in deploy/; needs root
+	@scripts/test_deploy.sh $(ARGS)
 
 record-engines: ## record the vLLM and SGLang traffic that `make test` replays
 	@scripts/test_engines.sh --record -k test_conformance -m "vllm or sglang"

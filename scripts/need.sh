@@ -40,6 +40,8 @@ for prerequisite in "$@"; do
     cmake) need 'command -v cmake' cmake 'cmake' ;;
     python3) need 'command -v python3' python3 'Python 3.9 or newer' ;;
     npm) need 'command -v npm' npm 'Node.js and npm' ;;
+    openssl) need 'command -v openssl' openssl 'OpenSSL' ;;
+    systemd) need 'command -v systemd-analyze' systemd 'systemd' ;;
     pip) need 'python3 -m pip --version' python3-pip 'pip' ;;
     venv) need 'python3 -c "import venv, ensurepip"' python3-venv 'the Python module venv' ;;
     *) log "need.sh: unknown prerequisite: $prerequisite"; exit 2 ;;

@@ -1,0 +1,195 @@
+{{/* A node's flags. The chart's own take precedence, because ports, volumes and probes depend on them. */}}
+{{- define "starling.nodeFlags" -}}
+{{- $chart := .root.Values }}
+{{- $flags := dict
+  "name" "$(POD_NAME)"
+  "role" .role
+  "seeds" (printf "%s-seeds:%d" (include "starling.fullname" .root) (int $chart.ports.cluster))
+  "bind" (printf "[$(POD_IP)]:%d" (int $chart.ports.cluster))
+  "http" (printf "%s:%d" $chart.httpHost (int $chart.ports.http))
+  "key-file" "/etc/starling/cluster/cluster.key"
+  "drain-timeout-secs" .values.drainTimeoutSeconds
+}}
+{{- if $chart.apiKeys.enabled }}
+{{- $_ := set $flags "api-keys-file" "/etc/starling/api/api-keys" }}
+{{- end }}
+{{- if .values.tlsSecret }}
+{{- $_ := set $flags "tls-cert-file" "/etc/starling/tls/tls.crt" }}
+{{- $_ := set $flags "tls-key-file" "/etc/starling/tls/tls.key" }}
+{{- end }}
+{{- if eq .role "worker" }}
+{{- $_ := set $flags "worker-role" .values.role }}
+{{- $_ := set $flags "kv-port" $chart.ports.kv }}
+{{- with .values.model }}
+{{- $_ := set $flags "served-model-name" . }}
+{{- end }}
+{{- end }}
+{{- $settings := mergeOverwrite (deepCopy $chart.settings) .values.settings }}
+{{- range $name, $_ := $flags }}
+{{- if hasKey $settings $name }}
+{{- fail (printf "the chart sets --%s; remove it from settings and see values.yaml" $name) }}
+{{- end }}
+{{- end }}
+{{- include "starling.flags" (merge $flags $settings) }}
+{{- end }}
+
+{{- define "starling.podSpec" -}}
+{{- $chart := .root.Values }}
+{{- $fullname := include "starling.fullname" .root }}
+{{- $values := .values }}
+{{- $isWorker := eq .role "worker" }}
+{{- $engine := $values.engine | default dict }}
+{{- $scheme := empty $values.tlsSecret | ternary "http" "https" -}}
+# Service links such as STARLING_PORT and VLLM_PORT would be read as settings.
+enableServiceLinks: false
+automountServiceAccountToken: {{ not (empty $values.serviceAccountName) }}
+# A supervised engine has up to 20 s to exit after the drain.
+terminationGracePeriodSeconds: {{ add $values.preStopSeconds $values.drainTimeoutSeconds 25 }}
+{{- if $engine.command }}
+# The pause container reaps the subprocesses of a crashed engine.
+shareProcessNamespace: true
+{{- end }}
+securityContext: {{- toYaml $values.podSecurityContext | nindent 2 }}
+{{- with $chart.imagePullSecrets }}
+imagePullSecrets: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- range $key := list "serviceAccountName" "priorityClassName" "runtimeClassName" "nodeSelector" "tolerations" "affinity" }}
+{{- with get $values $key }}
+{{ $key }}: {{ toJson . }}
+{{- end }}
+{{- end }}
+topologySpreadConstraints:
+{{- with $values.topologySpreadConstraints }}
+  {{- toYaml . | nindent 2 }}
+{{- else }}
+  - maxSkew: 1
+    topologyKey: kubernetes.io/hostname
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels: {{- toYaml .selector | nindent 8 }}
+{{- end }}
+{{- if $engine.image }}
+initContainers:
+  - name: install
+    image: {{ include "starling.image" .root | quote }}
+    imagePullPolicy: {{ $chart.image.pullPolicy }}
+    command: [cp, -R, /opt/starling/bin, /opt/starling/python, /mnt/starling]
+    securityContext: {{- toYaml $values.securityContext | nindent 6 }}
+    resources:
+      requests: {cpu: 100m, memory: 128Mi}
+      limits: {cpu: "1", memory: 128Mi}
+    volumeMounts:
+      - {name: starling, mountPath: /mnt/starling}
+{{- end }}
+containers:
+  - name: starling
+    {{- if $engine.image }}
+    image: {{ $engine.image | quote }}
+    {{- else }}
+    image: {{ include "starling.image" .root | quote }}
+    imagePullPolicy: {{ $chart.image.pullPolicy }}
+    {{- end }}
+    command: [/opt/starling/bin/starling, join]
+    args:
+      {{- include "starling.nodeFlags" . | trim | nindent 6 }}
+      {{- with $engine.command }}
+      - "--"
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+    env:
+      - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+      - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+      {{- /* STARLING_DATA_DIR also lets `kubectl exec` run admin commands. PyTorch needs USER if the image lacks the user. */}}
+      {{- $env := dict "STARLING_DATA_DIR" "/var/lib/starling" }}
+      {{- if $isWorker }}
+      {{- $env = merge $env (dict "HOME" "/var/cache/starling" "USER" "starling") }}
+      {{- end }}
+      {{- if $engine.image }}
+      {{- $_ := set $env "PYTHONPATH" "/opt/starling/python" }}
+      {{- end }}
+      {{- range $values.env }}
+      {{- $_ := unset $env .name }}
+      {{- end }}
+      {{- range $name, $value := $env }}
+      - {name: {{ $name }}, value: {{ $value }}}
+      {{- end }}
+      {{- with $values.env }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+    {{- with $values.envFrom }}
+    envFrom: {{- toYaml . | nindent 6 }}
+    {{- end }}
+    ports:
+      - {name: {{ $scheme }}, containerPort: {{ $chart.ports.http }}}
+      - {name: gossip, containerPort: {{ $chart.ports.cluster }}, protocol: UDP}
+      - {name: links, containerPort: {{ $chart.ports.cluster }}, protocol: TCP}
+      {{- if $isWorker }}
+      - {name: kv, containerPort: {{ $chart.ports.kv }}}
+      {{- end }}
+    startupProbe:
+      {{- /* A gateway is not ready without workers, which is no reason to restart it. */}}
+      httpGet: {path: {{ eq .role "gateway" | ternary "/live" "/health" }}, port: {{ $scheme }}, scheme: {{ upper $scheme }}}
+      periodSeconds: 2
+      timeoutSeconds: 2
+      failureThreshold: {{ div (add1 $values.startupTimeoutSeconds) 2 }}
+    readinessProbe:
+      httpGet: {path: /health, port: {{ $scheme }}, scheme: {{ upper $scheme }}}
+      periodSeconds: 2
+      timeoutSeconds: 2
+    livenessProbe:
+      httpGet: {path: /live, port: {{ $scheme }}, scheme: {{ upper $scheme }}}
+      periodSeconds: 10
+      timeoutSeconds: 5
+      failureThreshold: 6
+    {{- with $values.preStopSeconds }}
+    lifecycle:
+      preStop: {sleep: {seconds: {{ . }}}}
+    {{- end }}
+    terminationMessagePolicy: FallbackToLogsOnError
+    securityContext: {{- toYaml $values.securityContext | nindent 6 }}
+    resources: {{- toYaml $values.resources | nindent 6 }}
+    volumeMounts:
+      - {name: data, mountPath: /var/lib/starling}
+      - {name: tmp, mountPath: /tmp}
+      - {name: cluster-key, mountPath: /etc/starling/cluster, readOnly: true}
+      {{- if $chart.apiKeys.enabled }}
+      - {name: api-keys, mountPath: /etc/starling/api, readOnly: true}
+      {{- end }}
+      {{- if $values.tlsSecret }}
+      - {name: tls, mountPath: /etc/starling/tls, readOnly: true}
+      {{- end }}
+      {{- if $isWorker }}
+      - {name: cache, mountPath: /var/cache/starling}
+      - {name: shm, mountPath: /dev/shm}
+      {{- end }}
+      {{- if $engine.image }}
+      - {name: starling, mountPath: /opt/starling, readOnly: true}
+      {{- end }}
+      {{- with $values.volumeMounts }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+volumes:
+  - {name: data, emptyDir: {}}
+  - {name: tmp, emptyDir: {}}
+  - name: cluster-key
+    secret: {secretName: {{ $chart.clusterKey.existingSecret | default (printf "%s-cluster-key" $fullname) | quote }}, defaultMode: 0440}
+  {{- if $chart.apiKeys.enabled }}
+  - name: api-keys
+    secret: {secretName: {{ $chart.apiKeys.existingSecret | default (printf "%s-api-keys" $fullname) | quote }}, defaultMode: 0440}
+  {{- end }}
+  {{- with $values.tlsSecret }}
+  - name: tls
+    secret: {secretName: {{ quote . }}, defaultMode: 0440}
+  {{- end }}
+  {{- if $isWorker }}
+  - name: cache
+    {{- $values.cacheVolume | default (dict "emptyDir" dict) | toYaml | nindent 4 }}
+  - {name: shm, emptyDir: {medium: Memory, sizeLimit: {{ $values.sharedMemory }}}}
+  {{- end }}
+  {{- if $engine.image }}
+  - {name: starling, emptyDir: {}}
+  {{- end }}
+  {{- with $values.volumes }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,54 @@
+{{- if .Values.networkPolicy.enabled }}
+{{- $fullname := include "starling.fullname" . }}
+{{- $ports := .Values.ports }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $fullname }}
+  labels: {{- include "starling.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "starling.selectorLabels" . | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {{- include "starling.selectorLabels" . | nindent 14 }}
+      ports:
+        - {port: {{ $ports.cluster }}, protocol: UDP}
+        - {port: {{ $ports.cluster }}, protocol: TCP}
+    - from:
+        - podSelector:
+            matchLabels:
+              {{- include "starling.selectorLabels" . | nindent 14 }}
+              app.kubernetes.io/component: worker
+      ports:
+        - {port: {{ $ports.kv }}, protocol: TCP}
+        {{- with .Values.networkPolicy.workerPorts }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    {{- with .Values.networkPolicy.monitoring }}
+    - from: {{- toYaml . | nindent 8 }}
+      ports:
+        - {port: {{ $ports.http }}, protocol: TCP}
+    {{- end }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $fullname }}-gateway
+  labels: {{- include "starling.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "starling.selectorLabels" . | nindent 6 }}
+      app.kubernetes.io/component: gateway
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        - {port: {{ $ports.http }}, protocol: TCP}
+      {{- with .Values.networkPolicy.clients }}
+      from: {{- toYaml . | nindent 8 }}
+      {{- end }}
+{{- end }}

@@ -1,0 +1,15 @@
+# Every node joins the cluster through the routers.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "starling.fullname" . }}-seeds
+  labels: {{- include "starling.labels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "starling.selectorLabels" . | nindent 4 }}
+    app.kubernetes.io/component: router
+  ports:
+    - {name: links, port: {{ .Values.ports.cluster }}}
+{{- include "starling.workload" (dict "root" . "role" "router" "name" "router" "values" .Values.router) }}

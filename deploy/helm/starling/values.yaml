@@ -1,0 +1,129 @@
+# See docs/kubernetes.md. The files in examples/ define worker pools.
+
+image:
+  # An image built from the Dockerfile.
+  repository: starling
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# Flags of every node, without the leading dashes; see docs/reference/settings.md.
+settings:
+  log: json
+
+clusterKey:
+  # A Secret with the entry cluster.key, from `starling keys new`. If empty, the chart generates one.
+  existingSecret: ""
+
+apiKeys:
+  enabled: true
+  # A Secret with the entry api-keys; see docs/tenants.md. If empty, the chart generates one with a single key.
+  existingSecret: ""
+
+ports:
+  # Gossip (UDP) and links (TCP).
+  cluster: 7400
+  # KV transfer between workers.
+  kv: 7401
+  # The API on gateways; probes and metrics on every node.
+  http: 8000
+# Accepts IPv4 and IPv6. Use 0.0.0.0 on machines that boot with ipv6.disable=1.
+httpHost: "[::]"
+
+# Each of gateway, router and workers.NAME accepts every key of podDefaults.
+podDefaults:
+  settings: {}
+  # Time for requests in flight to finish or migrate. The termination grace period is derived from it.
+  drainTimeoutSeconds: 30
+  # Time for the node to become ready or, on gateways, to start.
+  startupTimeoutSeconds: 120
+  # Of the PodDisruptionBudget; null omits the budget.
+  maxUnavailable: 1
+  # Of the Deployment. By default an update adds a pod before it removes one, which needs a spare GPU.
+  strategy: {}
+  env: []
+  envFrom: []
+  resources: {}
+  volumes: []
+  volumeMounts: []
+  podLabels: {}
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  # Defaults to spreading the pods over machines where possible.
+  topologySpreadConstraints: []
+  priorityClassName: ""
+  runtimeClassName: ""
+  serviceAccountName: ""
+  podSecurityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    # Gives the node read access to its keys.
+    fsGroup: 10001
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  securityContext:
+    allowPrivilegeEscalation: false
+    readOnlyRootFilesystem: true
+    capabilities: {drop: [ALL]}
+
+gateway:
+  replicas: 2
+  resources:
+    requests: {cpu: "1", memory: 1Gi}
+    limits: {memory: 4Gi}
+  # A terminating gateway accepts requests for this long, while load balancers remove it.
+  preStopSeconds: 5
+  # A Secret of type kubernetes.io/tls, which enables HTTPS.
+  tlsSecret: ""
+  service:
+    type: ClusterIP
+    port: 8000
+    annotations: {}
+
+router:
+  replicas: 2
+  resources:
+    requests: {cpu: 500m, memory: 512Mi}
+    limits: {memory: 4Gi}
+
+# Worker pools by name. Each accepts every key of workerDefaults and podDefaults.
+workers: {}
+
+workerDefaults:
+  replicas: 1
+  # both (aggregated), prefill or decode.
+  role: both
+  # The model's name in the API. Defaults to the engine's name for it.
+  model: ""
+  engine:
+    # The engine's unmodified image. An init container adds Starling and its vLLM connector.
+    image: ""
+    # The command that the node starts and supervises. If empty, the pool uses the engine in `settings`.
+    command: []
+  # Size of /dev/shm, which engines use between their processes. Usage counts toward the memory limit.
+  sharedMemory: 8Gi
+  # The volume source of the home directory, which holds downloaded models and compiled kernels. Defaults to an emptyDir.
+  cacheVolume: {}
+  # Includes downloading and loading the model.
+  startupTimeoutSeconds: 3600
+
+networkPolicy:
+  enabled: true
+  # Peers that may call the gateways. Empty allows all.
+  clients: []
+  # Peers that may reach the HTTP port of any pod, such as Prometheus. Empty allows none.
+  monitoring: []
+  # Further ports between workers, such as those of an engine's own KV transfer.
+  workerPorts: []
+
+serviceMonitor:
+  # Requires the Prometheus Operator and networkPolicy.monitoring.
+  enabled: false
+  labels: {}
+  interval: 15s
+  # Verifies the gateways' certificate if gateway.tlsSecret is set, for example {serverName: llm.example.com}.
+  tlsConfig: {}
