@@ -119,7 +119,7 @@ settings! {
             "Seed nodes to join; DNS names and seed files are resolved again on every attempt"
             "a comma-separated list of HOST:PORT, [IPV6]:PORT or file:PATH (one seed per line, # starts a comment)";
         "key-file" "FILE" default "<cluster.key in the data directory, generated on first start>" join "<the key of `starling up` on this machine>"
-            "File containing the shared cluster key (mode 0600)"
+            "File containing the shared cluster key (mode 0600, or at most 0640 if root owns it)"
             "a path to a key file";
     }
     "Model" {

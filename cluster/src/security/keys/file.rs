@@ -1,7 +1,7 @@
 //! Loads and stores key files, which hold one cluster key or a key ring (a versioned set of keys).
 //!
-//! Key files must be private to their owner. Writes are atomic and are skipped if the file already
-//! contains a newer ring.
+//! Key files must be private to their owner, except that a group may read a file that root owns.
+//! Writes are atomic and are skipped if the file already contains a newer ring.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -27,13 +27,23 @@ pub enum KeyFileError {
         /// Underlying error.
         source: io::Error,
     },
-    /// The file is accessible to group or others.
-    #[error("key file {path} is readable by others (mode {mode:03o}); run: chmod 600 {path}")]
+    /// The file is accessible to other users.
+    #[error(
+        "key file {path} is accessible to other users (mode {mode:03o}); run `chmod 600 {path}`, or mount a Kubernetes Secret with defaultMode 0440 and an fsGroup"
+    )]
     InsecurePermissions {
         /// Path of the key file.
         path: PathBuf,
         /// Unix permission bits.
         mode: u32,
+    },
+    /// The file cannot be replaced, as with a Kubernetes Secret or a systemd credential.
+    #[error(
+        "key file {path} is read-only; put the new key in the Secret or credential that provides it before you remove the old key"
+    )]
+    ReadOnly {
+        /// Path of the key file.
+        path: PathBuf,
     },
     /// The file contains neither a key nor a ring.
     #[error("key file {path} is {reason}")]
@@ -60,11 +70,11 @@ impl ClusterKey {
 }
 
 impl KeyRing {
-    /// Loads a key or ring, rejecting files accessible to group or others. Later updates are
+    /// Loads a key or ring, rejecting files accessible to other users. Later updates are
     /// persisted to the same file.
     pub fn load(path: &Path) -> Result<Self, KeyFileError> {
-        let (ring, real_path) = Self::read(path)?;
-        Ok(ring.with_file(Some(real_path.into())))
+        let absolute = std::path::absolute(path).map_err(io_error(path))?;
+        Ok(Self::read(path)?.with_file(Some(absolute.into())))
     }
 
     /// Loads a key file, creating it with a new key if missing. Safe to call from several processes
@@ -86,12 +96,23 @@ impl KeyRing {
         let Some(path) = self.file.as_deref() else {
             return Ok(());
         };
-        if Self::read(path).is_ok_and(|(stored, _)| !self.supersedes(&stored)) {
+        if Self::read(path).is_ok_and(|stored| !self.supersedes(&stored)) {
             return Ok(());
         }
+        // Resolve symbolic links on every write, because Kubernetes retargets them when it updates a
+        // Secret.
+        let target = fs::canonicalize(path);
+        let path = target.as_deref().unwrap_or(path);
         let temp = temp_path(path);
-        let replaced =
-            write_private(&temp, &self.to_secret_text()).and_then(|()| fs::rename(&temp, path));
+        let written = write_private(&temp, &self.to_secret_text());
+        if let Err(error) = &written
+            && error.kind() == io::ErrorKind::ReadOnlyFilesystem
+        {
+            return Err(KeyFileError::ReadOnly {
+                path: path.to_path_buf(),
+            });
+        }
+        let replaced = written.and_then(|()| fs::rename(&temp, path));
         if replaced.is_err()
             && let Err(error) = fs::remove_file(&temp)
             && error.kind() != io::ErrorKind::NotFound
@@ -103,20 +124,17 @@ impl KeyRing {
             .map_err(io_error(path))
     }
 
-    /// Returns the ring and the canonical path.
-    fn read(path: &Path) -> Result<(Self, PathBuf), KeyFileError> {
-        let real_path = fs::canonicalize(path).map_err(io_error(path))?;
-        let file = File::open(&real_path).map_err(io_error(path))?;
+    fn read(path: &Path) -> Result<Self, KeyFileError> {
+        let file = File::open(path).map_err(io_error(path))?;
         check_permissions(path, &file.metadata().map_err(io_error(path))?)?;
         let mut text = SecretText(String::with_capacity(4096));
         file.take(MAX_FILE_BYTES)
             .read_to_string(&mut text.0)
             .map_err(io_error(path))?;
-        let ring = Self::parse(text.as_str()).map_err(|reason| KeyFileError::Malformed {
+        Self::parse(text.as_str()).map_err(|reason| KeyFileError::Malformed {
             path: path.to_owned(),
             reason,
-        })?;
-        Ok((ring, real_path))
+        })
     }
 }
 
@@ -162,8 +180,9 @@ fn sync_parent_dir(_path: &Path) -> io::Result<()> {
 
 #[cfg(unix)]
 fn check_permissions(path: &Path, metadata: &fs::Metadata) -> Result<(), KeyFileError> {
-    let mode = std::os::unix::fs::PermissionsExt::mode(&metadata.permissions()) & 0o777;
-    if mode & 0o077 == 0 {
+    use std::os::unix::fs::MetadataExt;
+    let mode = metadata.mode() & 0o777;
+    if is_private(mode, metadata.uid()) {
         Ok(())
     } else {
         Err(KeyFileError::InsecurePermissions {
@@ -171,6 +190,14 @@ fn check_permissions(path: &Path, metadata: &fs::Metadata) -> Result<(), KeyFile
             mode,
         })
     }
+}
+
+/// Root may let a group read the file, because that is how a Kubernetes `fsGroup` and the ACL of a
+/// systemd credential grant access to an unprivileged process.
+#[cfg(unix)]
+fn is_private(mode: u32, owner: u32) -> bool {
+    let forbidden = if owner == 0 { 0o037 } else { 0o077 };
+    mode & forbidden == 0
 }
 
 #[cfg(not(unix))]
@@ -241,6 +268,14 @@ mod tests {
             error.contains("chmod 600") && error.contains("644"),
             "{error}"
         );
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn group_may_read_only_a_file_that_root_owns() {
+        assert!(is_private(0o440, 0) && is_private(0o640, 0) && is_private(0o400, 1000));
+        assert!(!is_private(0o440, 1000));
+        assert!(!is_private(0o660, 0) && !is_private(0o444, 0));
     }
 
     #[cfg(unix)]
