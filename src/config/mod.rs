@@ -320,7 +320,7 @@ impl Config {
             join,
             name: parser.parse_optional("name")?,
             roles,
-            bind: parser.parse_optional("bind")?,
+            bind: parser.socket_address("bind")?,
             advertise: parser.advertise()?,
             http: parser.http()?.unwrap_or(gateway_http),
             tls: parser.tls_files()?,
@@ -810,6 +810,17 @@ mod tests {
             ),
             (8, 2_048)
         );
+    }
+
+    #[test]
+    fn bracketed_address_may_be_of_either_family() {
+        for (text, expected) in [
+            ("[10.0.0.5]:1", "10.0.0.5:1"),
+            ("[fd00::5]:1", "[fd00::5]:1"),
+        ] {
+            let config = parse_config(false, &[("bind", text)]).unwrap();
+            assert_eq!(config.bind.unwrap().to_string(), expected);
+        }
     }
 
     #[test]

@@ -189,12 +189,25 @@ impl SettingsParser<'_> {
     pub(super) fn http(&self) -> Result<Option<Option<SocketAddr>>> {
         match self.value("http") {
             Some(value) if value.text.trim() == "none" => Ok(Some(None)),
-            _ => Ok(self.parse_optional("http")?.map(Some)),
+            _ => Ok(self.socket_address("http")?.map(Some)),
+        }
+    }
+
+    /// Parses `IP:PORT`. An IPv4 address may be bracketed too, so that a template such as
+    /// `[$(POD_IP)]:7400` works for both address families.
+    pub(super) fn socket_address(&self, name: &'static str) -> Result<Option<SocketAddr>> {
+        let bracketed = |text: &str| {
+            let (ip, port) = text.strip_prefix('[')?.split_once("]:")?;
+            Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?))
+        };
+        match bracketed(self.text(name)) {
+            Some(address) => Ok(Some(address)),
+            None => self.parse_optional(name),
         }
     }
 
     pub(super) fn advertise(&self) -> Result<Option<SocketAddr>> {
-        let address: Option<SocketAddr> = self.parse_optional("advertise")?;
+        let address = self.socket_address("advertise")?;
         if address.is_some_and(|a| a.ip().is_unspecified()) {
             Err(self.invalid("advertise"))
         } else {
