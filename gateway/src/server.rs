@@ -32,6 +32,7 @@ use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
 use crate::routes::{dispatch, invocations, messages, models, openapi, responses, tokenize, unary};
+use crate::startup::{self, StartingBackend};
 use crate::state::tokenizer_pool::TokenizerPool;
 use crate::state::tokenizer_registry::TokenizerRegistry;
 use crate::state::{AppState, REQUEST_ID_HEADER, RequestContext};
@@ -113,6 +114,17 @@ impl Gateway {
     ) -> Result<Self, GatewayError> {
         let mut gateway = Self::bind(config, backend, render_metrics).await?;
         gateway.routes = admin_router;
+        Ok(gateway)
+    }
+
+    /// Like [`Self::bind_admin`], for a node that has no backend yet. `/live` succeeds, while
+    /// `/health` and the API return 503.
+    pub async fn bind_starting(
+        config: GatewayConfig,
+        render_metrics: MetricsRenderer,
+    ) -> Result<Self, GatewayError> {
+        let mut gateway = Self::bind(config, Arc::new(StartingBackend), render_metrics).await?;
+        gateway.routes = |app| admin_router(app).fallback(startup::reject);
         Ok(gateway)
     }
 

@@ -7,7 +7,7 @@ use super::node_flags::NodeFlags;
 use crate::config::{Config, MergedSettings};
 use crate::managed_engine::{EngineLaunch, ManagedEngine};
 use crate::node::shutdown_signals::ShutdownSignals;
-use crate::node::{ExitReason, Node, StartError};
+use crate::node::{ExitReason, Node, StartError, systemd};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -127,6 +127,7 @@ async fn run_once(
     let node = tokio::select! {
         node = startup => node.map_err(CliError::Failed)?,
         () = signals.recv() => return Err(CliError::failed("startup interrupted by a signal")),
+        never = systemd::extend_start_timeout() => match never {},
     };
     let node = match node {
         Err(StartError::StaleIncarnation(_)) => return Ok(ExitReason::StaleIncarnation),
@@ -137,6 +138,7 @@ async fn run_once(
         println!("{}", summary.banner());
     }
     println!("{}", summary.ready_line());
+    systemd::notify_ready(&summary.ready_line());
     let reason = Box::pin(node.run_until(signals)).await;
     if !matches!(reason, ExitReason::Forced) {
         crate::node::trace_export::flush().await;

@@ -18,7 +18,9 @@ pub(crate) mod open_file_limit;
 pub mod prometheus;
 mod response_store;
 pub mod shutdown_signals;
+mod startup_server;
 pub mod startup_summary;
+pub(crate) mod systemd;
 pub(crate) mod trace_export;
 
 use std::net::{SocketAddr, UdpSocket};
@@ -51,6 +53,7 @@ use starling_ids::EndpointName;
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
 use starling_kv_transport::{TransportPreference, UcxConfig};
 use starling_sdk::Mesh;
+use startup_server::StartupServer;
 use startup_summary::StartupSummary;
 use thiserror::Error;
 
@@ -150,13 +153,19 @@ impl Node {
         open_file_limit::raise();
         let data_dir = DataDir::acquire(&config)?;
         let keys = load_keys(&data_dir)?;
+        let startup_server = Box::pin(start_startup_server(&config, &metrics)).await?;
         let loading = Box::pin(model_loader::load(&mut config, &data_dir.dir));
         let model = timed_step("model", loading).await?;
         let model_name = model.as_ref().map(|model| model.card().id.to_string());
         let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
         let traffic = admin::TrafficRecorder::serve(&mesh);
         match Box::pin(Self::start_services(
-            &config, &data_dir, &mesh, model, &metrics,
+            &config,
+            &data_dir,
+            &mesh,
+            model,
+            &metrics,
+            startup_server,
         ))
         .await
         {
@@ -204,6 +213,10 @@ impl Node {
             () = self.run_metrics_upkeep() => ExitReason::Fatal,
             () = &mut record_traffic => ExitReason::Fatal,
         };
+        // After a stale incarnation the node starts again in the same process.
+        if reason != ExitReason::StaleIncarnation {
+            systemd::notify_stopping(self.drain_timeout);
+        }
         tracing::info!(
             drain_timeout_secs = self.drain_timeout.as_secs(),
             "shutting down gracefully; send a second signal to exit immediately"
@@ -255,6 +268,7 @@ impl Node {
         mesh: &Mesh,
         model: Option<Arc<dyn LoadedModel>>,
         metrics: &PrometheusHandle,
+        startup_server: StartupServer,
     ) -> Result<(supervision_tree::Node, Option<HttpServer>), StartError> {
         if config.api_keys_file.is_some() {
             cluster_auth::announce_api_keys(mesh);
@@ -294,6 +308,7 @@ impl Node {
             .await
             .map_err(StartError::PythonSocket)?;
         let ready = Arc::new(AtomicBool::new(false));
+        startup_server.stop().await;
         let http = start_http(config, mesh, &actors, metrics, ready.clone()).await?;
         tokio::select! {
             () = timed_step("workers", actors.ready()) => {}
@@ -415,6 +430,58 @@ pub(crate) fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
         .unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
 }
 
+/// Answers probes on the HTTP address until the node's HTTP server takes it over.
+async fn start_startup_server(
+    config: &Config,
+    metrics: &PrometheusHandle,
+) -> Result<StartupServer, StartError> {
+    // No probe can know a port that the kernel has yet to pick.
+    let Some(http) = config.http.filter(|http| http.port() != 0) else {
+        return Ok(StartupServer::default());
+    };
+    StartupServer::start(gateway_config(config, http)?, metrics.clone())
+        .await
+        .map_err(|error| StartError::Http(error.to_string()))
+}
+
+fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, StartError> {
+    let drain_timeout_ms = u64::try_from(config.drain_timeout.as_millis()).unwrap_or(u64::MAX);
+    let max_connections = open_file_limit::max_connections(config.limits.max_connections);
+    let api_keys = match &config.api_keys_file {
+        Some(path) => api_keys_file::read(path)?,
+        None => Vec::new(),
+    };
+    Ok(GatewayConfig {
+        http,
+        tls: config.tls.clone(),
+        drain_timeout_ms,
+        limits: Limits {
+            max_connections,
+            ..config.limits
+        },
+        api_keys: api_keys.into(),
+        allowed_origins: config.allowed_origins.clone(),
+        allowed_hosts: config.allowed_hosts.clone(),
+        session_header: config.session_header.clone(),
+        // A worker's parsers are published with its model and must not affect other models.
+        tool_parser: if config.roles.worker {
+            Default::default()
+        } else {
+            config.tool_call_parser
+        },
+        reasoning_parser: if config.roles.worker {
+            Default::default()
+        } else {
+            config.reasoning_parser
+        },
+        request_timeout_ms: config.request_timeout_secs * 1_000,
+        stream_idle_timeout_ms: config.stream_idle_timeout_secs * 1_000,
+        per_request_metrics: config.per_request_metrics,
+        access_log: config.telemetry.access_log,
+        max_stream_buffer_bytes: config.stream_buffer_size,
+    })
+}
+
 /// Starts the HTTP server if an address is configured. Only gateways serve the OpenAI API.
 async fn start_http(
     config: &Config,
@@ -444,48 +511,13 @@ async fn start_http(
             ready,
         })
     };
-    let drain_timeout_ms = u64::try_from(config.drain_timeout.as_millis()).unwrap_or(u64::MAX);
-    let max_connections = open_file_limit::max_connections(config.limits.max_connections);
-    let api_keys = match &config.api_keys_file {
-        Some(path) => api_keys_file::read(path)?,
-        None => Vec::new(),
-    };
-    let gateway_config = GatewayConfig {
-        http,
-        tls: config.tls.clone(),
-        drain_timeout_ms,
-        limits: Limits {
-            max_connections,
-            ..config.limits
-        },
-        api_keys: api_keys.into(),
-        allowed_origins: config.allowed_origins.clone(),
-        allowed_hosts: config.allowed_hosts.clone(),
-        session_header: config.session_header.clone(),
-        // A worker's parsers are published with its model and must not affect other models.
-        tool_parser: if config.roles.worker {
-            Default::default()
-        } else {
-            config.tool_call_parser
-        },
-        reasoning_parser: if config.roles.worker {
-            Default::default()
-        } else {
-            config.reasoning_parser
-        },
-        request_timeout_ms: config.request_timeout_secs * 1_000,
-        stream_idle_timeout_ms: config.stream_idle_timeout_secs * 1_000,
-        per_request_metrics: config.per_request_metrics,
-        access_log: config.telemetry.access_log,
-        max_stream_buffer_bytes: config.stream_buffer_size,
-    };
     let metrics = metrics.clone();
     let supervisor = mesh
         .supervisor()
         .child_supervisor("gateway", RestartPolicy::default())
         .await?;
     let settings = HttpSettings {
-        config: gateway_config,
+        config: gateway_config(config, http)?,
         keys_file: config.api_keys_file.clone(),
         backend,
         render_metrics: Arc::new(move || metrics.render()),

@@ -49,6 +49,7 @@ mod resource_leaks;
 mod response_store;
 mod rollout;
 mod secure_defaults;
+mod service_manager;
 mod single_node;
 mod supervision;
 mod support;

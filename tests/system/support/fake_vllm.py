@@ -2,7 +2,7 @@
 """A fake `vllm serve` with a subprocess, controlled through files in $HOME.
 
 Each start writes its process IDs and arguments to `engine.json`. While `hold` exists, responses
-pause after their first token.
+pause after their first token. The server does not listen while `loading` exists.
 """
 
 import argparse
@@ -67,4 +67,6 @@ record.write_text(json.dumps({"pids": [os.getpid(), core.pid], **vars(args)}))
 record.rename(record.with_suffix(".json"))
 if args.fail:
     sys.exit("CUDA out of memory")
+while (Path.home() / "loading").exists():
+    time.sleep(0.05)
 ThreadingHTTPServer((args.host, args.port), Handler).serve_forever()

@@ -1,0 +1,34 @@
+//! Serves `/live`, `/health` and `/metrics` while the node waits for its model or engine.
+//!
+//! The supervision tree does not exist yet, so the server is a plain task.
+
+use std::sync::Arc;
+
+use metrics_exporter_prometheus::PrometheusHandle;
+use starling_gateway::{Gateway, GatewayConfig, GatewayError};
+use tokio::task::JoinSet;
+
+/// Stops serving when dropped. The default value serves nothing.
+#[derive(Debug, Default)]
+pub(super) struct StartupServer {
+    task: JoinSet<()>,
+}
+
+impl StartupServer {
+    pub(super) async fn start(
+        config: GatewayConfig,
+        metrics: PrometheusHandle,
+    ) -> Result<Self, GatewayError> {
+        let gateway = Gateway::bind_starting(config, Arc::new(move || metrics.render())).await?;
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            Box::pin(gateway.serve(std::future::pending())).await;
+        });
+        Ok(Self { task })
+    }
+
+    /// Closes the connections and returns once the address is free.
+    pub(super) async fn stop(mut self) {
+        self.task.shutdown().await;
+    }
+}
