@@ -11,6 +11,7 @@ mod actors;
 mod admin_args;
 mod bench_replay;
 mod chat;
+mod completions;
 mod config;
 mod debug_panic;
 mod doctor;
@@ -34,7 +35,7 @@ mod why;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use error::CliError;
 
 const EXAMPLES: &str = "\
@@ -91,6 +92,7 @@ enum CliCommand {
     Chat(chat::ChatArgs),
     Fetch(fetch::FetchArgs),
     Bench(bench_replay::BenchArgs),
+    Completions(completions::CompletionsArgs),
     Config(config::ConfigArgs),
     Doctor(doctor::DoctorArgs),
     Keys(keys::KeysArgs),
@@ -138,6 +140,7 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Bench(bench) => bench.run(),
         CliCommand::Fetch(fetch) => fetch.run().await,
         CliCommand::Chat(chat) => Box::pin(chat.run()).await,
+        CliCommand::Completions(completions) => completions.run(Cli::command()),
         CliCommand::Config(config) => config.run(),
         CliCommand::Doctor(doctor) => doctor.run().await,
         CliCommand::Keys(keys) => keys.run().await,
@@ -149,8 +152,6 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

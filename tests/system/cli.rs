@@ -10,6 +10,20 @@ fn lossy_utf8(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
+#[tokio::test]
+async fn bash_completes_flags() {
+    let cluster = Cluster::new().await;
+    let script = cluster.path().join("starling.bash");
+    std::fs::write(&script, cluster.run(&["completions", "bash"]).await.stdout).unwrap();
+    let complete = r#"source "$0"; COMP_WORDS=(starling up --max-num-s); COMP_CWORD=2
+        _starling starling --max-num-s up; echo "${COMPREPLY[@]}""#;
+    let output = std::process::Command::new("bash")
+        .args(["-c", complete])
+        .arg(script)
+        .output();
+    assert_eq!(lossy_utf8(&output.unwrap().stdout), "--max-num-seqs\n");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_settings_exit_with_2_and_a_one_line_error() {
     let cluster = Cluster::new().await;
