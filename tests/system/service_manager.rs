@@ -37,6 +37,23 @@ async fn node_is_live_but_not_ready_while_it_waits_for_its_engine() {
     }
 }
 
+#[tokio::test]
+async fn worker_is_not_ready_until_it_has_joined() {
+    let cluster = Cluster::new().await;
+    let [seed, http] = free_addresses();
+    let seed = seed.to_string();
+    let flags = ["--http", &http.to_string()];
+    let _worker = cluster.join("worker", &[&seed], &flags).await;
+    assert_eq!(status(http, "/health").await, Some(503));
+
+    let up = ["up", "--bind", &seed, "--http", "127.0.0.1:0"];
+    let _seed = cluster.launch("seed", &up, &[]).ready().await;
+    wait_until("the worker is ready", WAIT_TIMEOUT, async || {
+        status(http, "/health").await == Some(200)
+    })
+    .await;
+}
+
 /// Returns the next notification that contains `state`.
 async fn receive(socket: &UnixDatagram, state: &str) -> String {
     let mut buffer = [0; 1024];
