@@ -7,6 +7,9 @@ help:           ## list the targets
 up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed to `starling up`
 	@scripts/up.sh $(ARGS)
 
+dist:           ## build a stripped binary and a wheel in dist/; PROFILE selects the Cargo profile
+	@PROFILE=$(or $(PROFILE),release) scripts/dist.sh
+
 test:           ## run all tests, including the OpenAI and Anthropic SDK tests
 	@scripts/test.sh $(ARGS)
 

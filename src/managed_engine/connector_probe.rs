@@ -37,7 +37,7 @@ pub(super) async fn check(command: &EngineCommand) -> Result<(), &'static str> {
     match run_probe(command).await {
         Some(0) => Ok(()),
         Some(3) => Err(
-            "starting vLLM without KV transfer and offloading: its environment lacks the `starling` Python package; run `pip install ./python` from Starling's source tree in that environment, or pass --kv-connector off",
+            "starting vLLM without KV transfer and offloading: its environment lacks the `starling` Python package; run `pip install` with Starling's wheel in that environment, or pass --kv-connector off",
         ),
         Some(4) => Err(
             "starting vLLM without KV transfer and offloading: the connector does not support this vLLM version; install the one in docs/engines/vllm-connector.md, or pass --kv-connector off",

@@ -1,0 +1,28 @@
+# docker build -t starling:0.2.0 .                      the image
+# docker build --target dist --output dist .            the binary and the wheel
+
+# Debian 12 keeps the required glibc low enough for the binary to run in the engines' images.
+FROM rust:1-bookworm AS build
+RUN apt-get update && apt-get install -y --no-install-recommends python3-venv
+WORKDIR /src
+COPY . .
+RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target make dist
+
+FROM scratch AS dist
+COPY --from=build /src/dist /
+
+FROM debian:bookworm-slim
+RUN apt-get update \
+    && apt-get install -y --no-install-recommends ca-certificates \
+    && rm -rf /var/lib/apt/lists/* \
+    && useradd --uid 10001 --user-group --no-create-home --home-dir /var/cache/starling starling \
+    && install -d -o starling -g starling /var/lib/starling /var/cache/starling
+# The Helm chart copies both directories into engine containers.
+COPY --from=build /src/dist/starling /opt/starling/bin/
+COPY python/src/starling /opt/starling/python/starling
+COPY LICENSE /opt/starling/
+ENV PATH=/opt/starling/bin:$PATH STARLING_DATA_DIR=/var/lib/starling
+USER 10001:10001
+EXPOSE 8000 7400 7400/udp 7401
+ENTRYPOINT ["starling"]
+CMD ["up", "--http", "0.0.0.0:8000"]
