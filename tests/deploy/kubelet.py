@@ -124,8 +124,8 @@ class Pod(Client):
         log_file = self.kubelet.directory / f"{self.name}.log"
         self.process = Process([*self._sandbox(self.container), *command], {}, log_file)
 
-    def exec(self, *command: str) -> str:
-        return run(*self._sandbox(self.container), *command)
+    def exec(self, *command: str, stdin: str = "") -> str:
+        return run(*self._sandbox(self.container), *command, stdin=stdin)
 
     def volume(self, name: str) -> Path:
         [volume] = [volume for volume in self.spec["volumes"] if volume["name"] == name]

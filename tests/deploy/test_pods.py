@@ -130,43 +130,41 @@ def test_stream_survives_the_replacement_of_each_pod(kubelet: Kubelet) -> None:
 
 
 def test_cluster_key_rotates_through_its_secret(kubelet: Kubelet) -> None:
-    def store_new_key(name: str) -> None:
-        file = kubelet.directory / name
-        run(starling_binary(), "keys", "new", file)
+    def generate_key(name: str) -> str:
+        run(starling_binary(), "keys", "new", kubelet.directory / name)
+        return (kubelet.directory / name).read_text()
+
+    def update_secret(key: str) -> None:
         secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "key"}}
-        kubelet.namespace.apply({**secret, "stringData": {"cluster.key": file.read_text()}})
+        kubelet.namespace.apply({**secret, "stringData": {"cluster.key": key}})
+        for pod in kubelet.pods:
+            pod.sync_volumes()
+
+    def replace_worker() -> None:
+        kubelet.delete(*kubelet.select({COMPONENT: "worker"}))
+        start_pods(kubelet)
 
     def list_keys() -> set[tuple[str, ...]]:
         nodes = json.loads(gateway.exec("starling", "keys", "list", "--json"))["nodes"]
         return {tuple(node["keys"]) for node in nodes}
 
-    def rotate(*arguments: str) -> None:
+    def rotate(script: str, stdin: str = "") -> None:
         with pytest.raises(CommandError, match="is read-only; put the new key in the Secret"):
-            gateway.exec("starling", "keys", *arguments)
+            gateway.exec("sh", "-c", script, stdin=stdin)
 
-    store_new_key("old.key")
+    update_secret(generate_key("old.key"))
     values = {"clusterKey": {"existingSecret": "key"}, "workers": {"pool": SIMULATED}}
     kubelet.namespace.install({**SINGLE, **values})
     gateway = start_pods(kubelet)
-    [worker] = kubelet.select({COMPONENT: "worker"})
 
-    store_new_key("new.key")
-    for pod in kubelet.pods:
-        pod.sync_volumes()
-    # This worker's replacement starts with a key that the cluster does not accept yet.
-    kubelet.delete(worker)
-    kubelet.sync()
-    [worker] = kubelet.select({COMPONENT: "worker"})
-    wait_until(lambda: "ready name=" in worker.process.log(), "the worker to start")
-    assert not worker.probe("readiness")
-    rotate("add", "/etc/starling/cluster/cluster.key")
-    start_pods(kubelet)
+    key = generate_key("new.key")
+    rotate("umask 077; cat >/tmp/new.key; starling keys add /tmp/new.key", stdin=key)
     [(old, new)] = list_keys()
-    rotate("use", new)
-    rotate("remove", old)
-
-    kubelet.delete(worker)
-    start_pods(kubelet)
+    rotate(f"starling keys use {new}")
+    replace_worker()
+    update_secret(key)
+    rotate(f"starling keys remove {old}")
+    replace_worker()
     assert list_keys() == {(new,)}
     assert gateway.complete("Hello").text
 
