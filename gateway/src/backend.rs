@@ -110,10 +110,19 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// Waits a few seconds for a model whose workers are serving but temporarily unreachable.
-    /// Resolves immediately if the model is routable or not expected to become so.
-    fn wait_until_routable(&self, _model: &ModelId) -> BoxFuture<'static, ()> {
-        Box::pin(std::future::ready(()))
+    /// Returns the models that have no routable worker, but get one when a request arrives.
+    fn models_scaled_to_zero(&self) -> Vec<ModelId> {
+        Vec::new()
+    }
+
+    /// Waits for a model that is scaled to zero to start, or a few seconds for one whose workers
+    /// are temporarily unreachable. Resolves immediately if the model is routable or not expected
+    /// to become so. Fails if the request cannot be held until the end of a cold start.
+    fn wait_until_routable(
+        &self,
+        _model: &ModelId,
+    ) -> BoxFuture<'static, Result<(), GenerateError>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     /// Fetches a model's tokenizer and chat template. The gateway caches the result by digest.

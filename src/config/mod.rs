@@ -10,6 +10,7 @@ mod hub;
 mod layers;
 mod native_disagg;
 mod parse;
+mod planner;
 pub mod settings;
 pub(crate) mod simulated_timing;
 mod telemetry;
@@ -21,6 +22,8 @@ use std::time::Duration;
 
 pub(crate) use connector_mode::ConnectorMode;
 pub use layers::{MergedSettings, SettingSource, SettingValue};
+pub use planner::DeploymentTarget;
+use starling_actors::client::ColdStartLimits;
 use starling_actors::planner::PlannerOptions;
 use starling_actors::worker::config::EngineOptions;
 use starling_backend_cpu::{ActivationPrecision, KernelChoice};
@@ -249,8 +252,12 @@ pub struct Config {
     pub limits: Limits,
     /// Router queue limits and ordering.
     pub queue: QueueConfig,
-    /// Autoscaler settings: latency targets, replica limits and the executable that scales workers.
+    /// Autoscaler settings: latency targets, replica limits and the scaling hook.
     pub planner: PlannerOptions,
+    /// Kubernetes Deployments that the planner scales.
+    pub planner_deployments: Vec<DeploymentTarget>,
+    /// Bounds on the requests that the gateway holds for models scaled to zero.
+    pub cold_start: ColdStartLimits,
     /// Thresholds for splitting one model's routing across several routers.
     pub sharding: PartitionConfig,
     /// Initial role of this node's workers in disaggregated serving.
@@ -371,7 +378,9 @@ impl Config {
             reasoning_parser: parser.parse_or_default("reasoning-parser")?,
             limits: parser.limits()?,
             queue: parser.queue()?,
-            planner: parser.planner()?,
+            planner: planner::options(&parser)?,
+            planner_deployments: planner::deployments(&parser)?,
+            cold_start: planner::cold_start_limits(&parser)?,
             sharding: parser.sharding()?,
             worker_role: parser.parse_or_default("worker-role")?,
             engine_options: parser.engine_options()?,
@@ -426,9 +435,7 @@ impl Config {
                 "--kv-transport {transport} sends KV blocks unencrypted; pass --allow-unencrypted-kv if the network is trusted, or use --kv-transport tcp"
             ));
         }
-        if self.planner.config.min_replicas > self.planner.config.max_replicas {
-            return invalid("planner-min-replicas must not exceed planner-max-replicas");
-        }
+        planner::validate(&self.planner, &self.planner_deployments)?;
         if !self.engine_options.adapters.is_empty() && self.engine != EngineKind::Simulated {
             return invalid(
                 "--adapters requires --engine simulated; vLLM and SGLang report their own adapters",
@@ -505,7 +512,6 @@ pub(crate) fn default_data_dir() -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use starling_actors::planner::policy::PlannerMode;
-    use starling_actors::planner::scaling_hook::ScalingHook;
 
     use super::*;
 
@@ -643,8 +649,8 @@ mod tests {
         };
         let default = planner(&[]).unwrap();
         assert_eq!(
-            (default.config.mode, default.hook),
-            (PlannerMode::Advise, None)
+            (default.config.mode, default.scaler.is_some()),
+            (PlannerMode::Advise, false)
         );
         let hook = [
             ("planner", "act"),
@@ -656,17 +662,21 @@ mod tests {
             (acting.config.mode, acting.config.max_replicas),
             (PlannerMode::Act, 8)
         );
-        assert_eq!(
-            acting.hook,
-            Some(ScalingHook {
-                path: "/bin/true".into(),
-                time_limit: Duration::from_secs(5)
-            })
-        );
-        let error = planner(&[("planner-min-replicas", "9")])
-            .unwrap_err()
-            .to_string();
-        assert!(error.contains("planner-max-replicas"), "{error}");
+        assert!(acting.scaler.is_some());
+        let error = |flags: &[(&'static str, &str)]| planner(flags).unwrap_err().to_string();
+        assert!(error(&[("planner-min-replicas", "9")]).contains("planner-max-replicas"));
+        let to_zero = [&hook[..], &[("planner-min-replicas", "0")]].concat();
+        assert!(error(&to_zero).contains("--planner-models"));
+        assert!(planner(&[&to_zero[..], &[("planner-models", "m")]].concat()).is_ok());
+        let deployments = [("planner-deployments", "pool=m")];
+        assert!(error(&[&hook[..], &deployments].concat()).contains("mutually exclusive"));
+        if cfg!(feature = "kubernetes") {
+            assert_eq!(planner(&deployments).unwrap().models.len(), 1);
+            let twice = [("planner-deployments", "a=m,b:both=m")];
+            assert!(error(&twice).contains("one Deployment per model and role"));
+        } else {
+            assert!(error(&deployments).contains("--features kubernetes"));
+        }
     }
 
     #[test]

@@ -3,14 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use starling_actors::planner::PlannerOptions;
-use starling_actors::planner::policy::AutoscalerConfig;
-use starling_actors::planner::scaling_hook::ScalingHook;
 use starling_actors::worker::config::EngineOptions;
 use starling_backend_cpu::{ActivationPrecision, KernelChoice};
 use starling_backend_remote::{EngineProtocol, NativeDisaggOptions, ServerOptions, ServerUrl};
@@ -330,32 +326,6 @@ impl SettingsParser<'_> {
             max_rate: self.number("max-shard-decisions-per-sec", 1..=1_000_000)? as f64,
             ..PartitionConfig::default()
         })
-    }
-
-    pub(super) fn planner(&self) -> Result<PlannerOptions> {
-        let count = |name, range| self.number(name, range).map(narrow::<u32>);
-        let ms = |name, range| count(name, range).map(f64::from);
-        let config = AutoscalerConfig {
-            mode: self.parse_or_default("planner")?,
-            ttft_ms: ms("planner-ttft-ms", 1..=3_600_000)?,
-            itl_ms: ms("planner-itl-ms", 1..=60_000)?,
-            min_replicas: count("planner-min-replicas", 1..=1_024)?,
-            max_replicas: count("planner-max-replicas", 1..=65_536)?,
-            interval: Duration::from_secs(self.number("planner-interval-secs", 1..=3_600)?),
-            predictor: self.parse_or_default("planner-predictor")?,
-            ..AutoscalerConfig::default()
-        };
-        let time_limit = Duration::from_secs(self.number("planner-hook-timeout-secs", 1..=3_600)?);
-        let path = self.path("planner-hook")?;
-        let is_executable = |path: &PathBuf| {
-            let file = std::fs::metadata(path);
-            file.is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
-        };
-        if path.as_ref().is_some_and(|path| !is_executable(path)) {
-            return Err(self.invalid("planner-hook"));
-        }
-        let hook = path.map(|path| ScalingHook { path, time_limit });
-        Ok(PlannerOptions { config, hook })
     }
 
     pub(super) fn engine_options(&self) -> Result<EngineOptions> {

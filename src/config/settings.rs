@@ -302,8 +302,8 @@ settings! {
             "Target inter-token latency (ITL)"
             "an integer from 1 to 60000";
         "planner-min-replicas" "N" default "1"
-            "Minimum number of prefill-capable and of decode-capable workers per model"
-            "an integer from 1 to 1024";
+            "Minimum number of prefill-capable and of decode-capable workers per model; 0 scales idle models to zero"
+            "an integer from 0 to 1024";
         "planner-max-replicas" "N" default "8"
             "Maximum number of workers per model across all roles"
             "an integer from 1 to 65536";
@@ -313,6 +313,21 @@ settings! {
         "planner-predictor" "KIND" default "constant"
             "Load predictor: constant repeats the last interval, and trend uses double exponential smoothing"
             "constant or trend";
+        "planner-deployments" "LIST" default "<none>"
+            "Kubernetes Deployments in the router's namespace that the planner scales; ROLE is both (the default), prefill or decode"
+            "a comma-separated list of DEPLOYMENT[:ROLE]=MODEL";
+        "planner-models" "LIST" default "<the models in --planner-deployments>"
+            "Models that the planner scales even while they have no workers; only these can be scaled to zero"
+            "a comma-separated list of model names";
+        "planner-idle-timeout-secs" "SECS" default "300"
+            "Time without requests after which a model is scaled to zero, if --planner-min-replicas is 0"
+            "an integer from 1 to 604800";
+        "cold-start-timeout-secs" "SECS" default "300"
+            "Maximum time that a gateway holds a request for a model that is scaled to zero"
+            "an integer from 1 to 3600";
+        "cold-start-max-requests" "N" default "256"
+            "Maximum number of requests that a gateway holds for models that are scaled to zero; further ones get 503"
+            "an integer from 0 to 65536";
         "planner-hook" "FILE" default "<none: the worker count is not changed>"
             "Executable that starts and stops workers; receives the desired state as JSON on standard input"
             "a path to an executable file";

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use starling_actors::client;
-use starling_actors::client::ClusterClient;
+use starling_actors::client::{ClusterClient, ColdStartQueue};
 use starling_cluster::discovery::{InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
 use starling_gateway::backend::ByteStream;
@@ -35,6 +35,7 @@ pub(crate) struct ClusterBackend {
     pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
     pub(crate) auth: ClusterAuth,
+    pub(crate) cold_start: Arc<ColdStartQueue>,
     pub(crate) response_store: Option<Arc<ResponseStore>>,
 }
 
@@ -64,10 +65,27 @@ impl Backend for ClusterBackend {
         self.client.is_known_model(model)
     }
 
-    fn wait_until_routable(&self, model: &ModelId) -> BoxFuture<'static, ()> {
+    fn models_scaled_to_zero(&self) -> Vec<ModelId> {
+        let catalog = self.client.catalog();
+        let models = catalog.on_demand.iter();
+        models
+            .filter(|model| !catalog.serves(model))
+            .cloned()
+            .collect()
+    }
+
+    fn wait_until_routable(
+        &self,
+        model: &ModelId,
+    ) -> BoxFuture<'static, Result<(), GenerateError>> {
         let client = self.client.clone();
+        let cold_start = self.cold_start.clone();
         let model = model.clone();
-        async move { client.wait_for_model(&model).await }.boxed()
+        async move {
+            client.wait_for_model(&model).await;
+            cold_start.wait(&model).await
+        }
+        .boxed()
     }
 
     fn bundle(

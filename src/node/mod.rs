@@ -11,6 +11,7 @@ pub mod data_dir;
 pub(crate) mod engine_discovery;
 pub(crate) mod gateway_backend;
 pub(crate) mod http_server;
+mod kubernetes;
 pub mod load_progress;
 pub mod logging;
 pub(crate) mod model_loader;
@@ -34,6 +35,7 @@ use cluster_auth::ClusterAuth;
 use data_dir::{DataDir, DataDirError, NodeFile};
 use gateway_backend::{AdminBackend, ClusterBackend};
 use http_server::{HttpServer, HttpSettings};
+pub use kubernetes::KubernetesError;
 use metrics_exporter_prometheus::PrometheusHandle;
 use shutdown_signals::ShutdownSignals;
 use starling_actors::supervision_tree;
@@ -107,6 +109,9 @@ pub enum StartError {
     /// The socket for Python workers could not be opened.
     #[error("python-socket: {0}")]
     PythonSocket(std::io::Error),
+    /// The planner cannot use Kubernetes.
+    #[error(transparent)]
+    Kubernetes(#[from] KubernetesError),
     /// The HTTP server failed to start.
     #[error("HTTP: {0}")]
     Http(String),
@@ -298,7 +303,7 @@ impl Node {
             },
             queue: config.queue.clone(),
             partitioning: config.sharding,
-            planner: config.planner.clone(),
+            planner: kubernetes::planner_options(config).await?,
             expects_peers: !config.seeds.is_empty(),
         };
         let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;
@@ -498,6 +503,7 @@ async fn start_http(
     let backend_mesh = starling_cluster::mesh::Mesh::clone(mesh);
     let backend: Arc<dyn Backend> = if serve_api {
         Arc::new(ClusterBackend {
+            cold_start: Arc::new(client.cold_start_queue(config.cold_start)),
             response_store: response_store::serve(mesh, &config.limits),
             client,
             mesh: backend_mesh,

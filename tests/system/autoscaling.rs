@@ -1,5 +1,5 @@
 //! Tests of the autoscaler (the planner): switching workers between prefill and decode, the hook
-//! script that starts and stops workers, and leader failover.
+//! script that starts and stops workers, scaling to and from zero, and leader failover.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::support::harness::{Cluster, Node, fixed_length_request, wait_until};
+use crate::support::harness::{Cluster, Node, client, fixed_length_request, wait_until};
 
 /// Allows for the planner's warm-up intervals on a slow machine.
 const PLANNER_TIMEOUT: Duration = Duration::from_secs(90);
@@ -41,14 +41,14 @@ async fn wait_under_load<F: Future<Output = bool>>(
     body: impl Fn(usize, usize) -> Value,
     condition: impl FnMut() -> F,
 ) {
-    let client = async |client_index: usize| {
+    let run_client = async |client_index: usize| {
         for request_index in 0.. {
             let (status, response) = node.chat(&body(client_index, request_index)).await;
             // Queue timeouts on a slow machine are acceptable.
             assert!(status == 200 || status >= 429, "{status}: {response}");
         }
     };
-    let load = join_all((0..clients).map(client));
+    let load = join_all((0..clients).map(run_client));
     tokio::select! {
         _ = wait_until(description, PLANNER_TIMEOUT, condition) => {}
         _ = load => unreachable!("clients loop forever"),
@@ -300,4 +300,165 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
     )
     .await;
     drop((first, second));
+}
+
+/// Waits for the hook to run, and removes its output so that the next run can be detected.
+async fn take_hook_payload(description: &str, files: &[PathBuf]) -> Value {
+    wait_until(description, PLANNER_TIMEOUT, async || {
+        read_hook_payload(files).is_some()
+    })
+    .await;
+    let payload = read_hook_payload(files).unwrap();
+    for file in files.iter().filter(|file| file.exists()) {
+        std::fs::remove_file(file).unwrap();
+    }
+    payload
+}
+
+/// Returns the arguments of a router and gateway that scales the model `m` to zero.
+fn scale_to_zero_args(hook: &std::path::Path) -> Vec<&str> {
+    let args = [
+        "--planner-hook",
+        hook.to_str().unwrap(),
+        "--planner-models",
+        "m",
+        "--planner-min-replicas",
+        "0",
+        "--planner-idle-timeout-secs",
+        "5",
+    ];
+    [&PLANNER_ARGS[..], &args].concat()
+}
+
+const WORKER_ARGS: [&str; 6] = [
+    "--role",
+    "worker",
+    "--workers",
+    "1",
+    "--served-model-name",
+    "m",
+];
+
+async fn assert_ready_and_listed(gateway: &Node) {
+    let get = async |path: &str| client().get(gateway.url(path)).send().await.unwrap();
+    wait_until("the gateway is ready", PLANNER_TIMEOUT, async || {
+        get("/health").await.status() == 200
+    })
+    .await;
+    let list: Value = get("/v1/models").await.json().await.unwrap();
+    assert_eq!(list["data"][0]["id"], "m", "{list}");
+    assert_eq!(get("/v1/models/m").await.status(), 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn model_scales_from_zero_for_held_requests_and_back_when_idle() {
+    let cluster = Cluster::new().await;
+    let (hook, file) = write_hook_script(&cluster, "hook");
+    let files = [file];
+    let router = cluster.up("router", &scale_to_zero_args(&hook)).await;
+    let seeds = [router.address.as_str()];
+    // The gateway has no planner settings and has never seen a worker.
+    let gateway = cluster
+        .join("gateway", &seeds, &["--role", "gateway"])
+        .await;
+    let body = fixed_length_request("m", "hello", 4);
+    for name in ["first", "second"] {
+        assert_ready_and_listed(&gateway).await;
+        let start_worker = async {
+            let payload = take_hook_payload("the hook receives a scale-up", &files).await;
+            assert_eq!(
+                payload["roles"][0],
+                json!({"role": "both", "now": 0, "wanted": 1})
+            );
+            cluster.join(name, &seeds, &WORKER_ARGS).await
+        };
+        let requests = join_all((0..16).map(|_| gateway.chat(&body)));
+        let (responses, worker) = tokio::join!(requests, start_worker);
+        for (status, response) in responses {
+            assert_eq!(status, 200, "{response}");
+        }
+        let payload = take_hook_payload("the hook receives a scale-down", &files).await;
+        assert_eq!(payload["remove"], json!([format!("{name}/0")]));
+        assert_eq!(payload["roles"][0]["wanted"], 0);
+        worker.signal("TERM").await;
+        wait_until("the worker has left", PLANNER_TIMEOUT, async || {
+            !cluster.lists_instances_of(name, &gateway).await
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn held_requests_are_bounded_in_number_and_time() {
+    let cluster = Cluster::new().await;
+    let (hook, _) = write_hook_script(&cluster, "hook");
+    let mut args = scale_to_zero_args(&hook);
+    args.extend([
+        "--cold-start-max-requests",
+        "2",
+        "--cold-start-timeout-secs",
+        "3",
+    ]);
+    let gateway = cluster.up("gateway", &args).await;
+    assert_ready_and_listed(&gateway).await;
+    let body = fixed_length_request("m", "hello", 4);
+    // The second round finds the queue empty again.
+    for _ in 0..2 {
+        let responses = join_all((0..3).map(|_| gateway.chat(&body))).await;
+        let count = |flag: &str| {
+            let errors = responses.iter().filter(|(status, _)| *status == 503);
+            errors
+                .filter(|(_, error)| error.to_string().contains(flag))
+                .count()
+        };
+        assert_eq!(count("--cold-start-timeout-secs"), 2, "{responses:?}");
+        assert_eq!(count("--cold-start-max-requests"), 1, "{responses:?}");
+    }
+    let (status, _) = gateway
+        .chat(&fixed_length_request("other", "hello", 4))
+        .await;
+    assert_eq!(status, 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn next_leader_removes_the_worker_that_a_dead_leader_drained() {
+    let cluster = Cluster::new().await;
+    let (one_hook, one_file) = write_hook_script(&cluster, "one");
+    let (two_hook, two_file) = write_hook_script(&cluster, "two");
+    let files = [one_file, two_file];
+    let seed = cluster.up("seed", &["--role", "gateway"]).await;
+    let seeds = [seed.address.as_str()];
+    let _manual = cluster.join("manual", &seeds, &WORKER_ARGS).await;
+    let _surplus = cluster.join("surplus", &seeds, &WORKER_ARGS).await;
+    let key = cluster.key_path();
+    let drain = [
+        "drain",
+        "manual/0",
+        "--node",
+        &seed.address,
+        "--key-file",
+        key.to_str().unwrap(),
+    ];
+    wait_until("the manual drain succeeds", PLANNER_TIMEOUT, async || {
+        cluster.run(&drain).await.status.success()
+    })
+    .await;
+    let one = cluster
+        .join("one", &seeds, &scale_to_zero_args(&one_hook))
+        .await;
+    let two = cluster
+        .join("two", &seeds, &scale_to_zero_args(&two_hook))
+        .await;
+    // The hooks stop nothing, so the leader dies with its change incomplete.
+    let payload = take_hook_payload("the leader drains a worker", &files).await;
+    assert_eq!(payload["remove"], json!(["surplus/0"]));
+    let (leader, survivor) = if payload["leader"] == "one" {
+        (&one, &two)
+    } else {
+        (&two, &one)
+    };
+    leader.signal("KILL").await;
+    let payload = take_hook_payload("the next leader requests the removal", &files).await;
+    assert_eq!(payload["leader"], survivor.name.as_str());
+    assert_eq!(payload["remove"], json!(["surplus/0"]));
 }

@@ -43,6 +43,11 @@ pub fn router_traffic() -> EndpointName {
     endpoint_name("starling/router/traffic")
 }
 
+/// Tells a planner that requests are waiting for a model that is scaled to zero.
+pub fn planner_activate() -> EndpointName {
+    endpoint_name("starling/planner/activate")
+}
+
 /// Parses the worker index from a generate endpoint. Returns `None` for other endpoints.
 pub fn worker_index(endpoint: &EndpointName) -> Option<u16> {
     let digits = endpoint

@@ -29,6 +29,10 @@ pub const SINGLE_PHASE_LABEL: &str = "single-phase";
 /// spreading the model's requests over router shards.
 pub const PARTITIONS_LABEL_PREFIX: &str = "parts.";
 
+/// Prefix of the router label `on-demand.<model>`, which is present if the router's planner scales
+/// the model to and from zero.
+pub const ON_DEMAND_LABEL_PREFIX: &str = "on-demand.";
+
 /// The SHA-256 digest that addresses a blob in the cluster's blob store.
 pub type Sha256Digest = [u8; 32];
 
@@ -140,6 +144,8 @@ pub struct Catalog {
     pub partitions: BTreeMap<ModelId, u32>,
     /// Models advertised by any worker, routable or not.
     pub announced: BTreeSet<ModelId>,
+    /// Models that a planner scales to and from zero, with or without workers now.
+    pub on_demand: BTreeSet<ModelId>,
     /// LoRA adapters advertised by any worker, routable or not, with their base models.
     pub adapter_parents: BTreeMap<String, BTreeSet<ModelId>>,
     /// Models with a serving worker that should become routable within seconds, once this node has
@@ -197,6 +203,21 @@ impl Catalog {
     /// Returns whether any version of a model is routable.
     pub fn serves(&self, name: &ModelId) -> bool {
         self.versions(name).next().is_some()
+    }
+
+    /// Returns whether a model has no routable worker, but a planner starts one on request.
+    pub fn needs_cold_start(&self, name: &ModelId) -> bool {
+        self.on_demand.contains(name) && !self.serves(name)
+    }
+
+    /// Returns the nodes that may lead a model's planner: healthy routers or, if there are none,
+    /// those suspected to have failed.
+    pub fn live_routers(&self) -> &[NodeId] {
+        if self.routers.is_empty() {
+            &self.suspect_routers
+        } else {
+            &self.routers
+        }
     }
 
     /// Returns whether this version has no routable worker while another version of the model does.

@@ -13,7 +13,9 @@ use starling_ids::{ModelId, WorkerId};
 use starling_protocol::constraints::{Labels, advertised_adapters};
 use starling_protocol::endpoints;
 use starling_protocol::model::{Capabilities, VersionedModel};
-use starling_router::catalog::{Catalog, CatalogModel, CatalogWorker, PARTITIONS_LABEL_PREFIX};
+use starling_router::catalog::{
+    Catalog, CatalogModel, CatalogWorker, ON_DEMAND_LABEL_PREFIX, PARTITIONS_LABEL_PREFIX,
+};
 use starling_router::sharding::partitioning::MAX_PARTITIONS;
 
 /// The local state of a worker's model card.
@@ -61,6 +63,11 @@ pub fn build_catalog(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> CardStat
         };
         list.push(view.record.node.clone());
     }
+    catalog.on_demand = snapshot
+        .instances(InstanceKind::Router)
+        .flat_map(|(_, router)| router.labels.keys())
+        .filter_map(|key| ModelId::new(key.strip_prefix(ON_DEMAND_LABEL_PREFIX)?).ok())
+        .collect();
     catalog
 }
 

@@ -103,10 +103,13 @@ impl CatalogCache {
         catalog
     }
 
-    /// Returns whether a worker announces this model or recently did.
+    /// Returns whether a worker announces this model or recently did, or it is started on demand.
     pub fn is_known_model(self: &Arc<Self>, model: &ModelId) -> bool {
         let now = Instant::now().into_std();
-        self.catalog().announced.contains(model) || self.recent_models.lock().contains(model, now)
+        let catalog = self.catalog();
+        catalog.announced.contains(model)
+            || catalog.on_demand.contains(model)
+            || self.recent_models.lock().contains(model, now)
     }
 
     /// Subscribes to catalog changes.

@@ -6,6 +6,7 @@
 
 mod attempt;
 mod cached_tokens;
+mod cold_start;
 mod dispatcher;
 mod error_classification;
 mod failure_tracker;
@@ -20,6 +21,7 @@ mod tokenizer_cache;
 
 use std::sync::Arc;
 
+pub use cold_start::{ColdStartLimits, ColdStartQueue};
 use failure_tracker::FailureTracker;
 pub use generate_call::GenerateCall;
 pub use response_stream::GenerateStream;
@@ -100,9 +102,15 @@ impl ClusterClient {
             .await;
     }
 
-    /// Returns whether at least one model is routable.
+    /// Creates a queue for requests to models that are scaled to zero.
+    pub fn cold_start_queue(&self, limits: ColdStartLimits) -> ColdStartQueue {
+        ColdStartQueue::new(self.inner.catalog_cache.clone(), limits)
+    }
+
+    /// Returns whether at least one model is routable or started on demand.
     pub fn is_ready(&self) -> bool {
-        !self.catalog().models.is_empty()
+        let catalog = self.catalog();
+        !catalog.models.is_empty() || !catalog.on_demand.is_empty()
     }
 
     /// Fetches a model's tokenizer and chat template. Results are cached by digest, and concurrent

@@ -2,14 +2,15 @@
 //!
 //! Each router node can run a planner, but only one leads a given model: the node ranked first by
 //! rendezvous hashing. The leader makes one change at a time, through worker RPCs or the
-//! [`scaling_hook`] (an operator-supplied executable), and always drains a worker before removing
-//! it. The actor has its own supervisor so that a crash loop cannot stop the router.
+//! [`scaler`], and always drains a worker before removing it. The actor has its own supervisor so
+//! that a crash loop cannot stop the router.
 //!
-//! After a restart or failover, the planner starts with a cooldown and no history. Workers already
-//! drained for removal stay drained and are not passed to the hook again.
+//! After a restart or failover, the planner starts with a cooldown and no history. A worker drained
+//! for scale-down says so in its discovery record, so the next leader completes its removal.
 
 pub mod policy;
 mod rpc;
+pub mod scaler;
 pub mod scaling_hook;
 pub mod status;
 #[cfg(test)]
@@ -22,21 +23,26 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use policy::{
-    Autoscaler, AutoscalerConfig, DeltaTracker, Evaluation, Observation, PlannerMode,
+    Autoscaler, AutoscalerConfig, DeltaTracker, DrainState, Evaluation, Observation, PlannerMode,
     ReplicaCounts, ScalingAction,
 };
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use scaling_hook::{ScaleRequest, ScalingHook};
+use scaler::{ScaleRequest, Scaler};
+use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
+use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskOwner;
-use starling_ids::{ModelId, NodeId};
+use starling_ids::{ModelId, WorkerId};
 use starling_metrics::Metric;
+use starling_protocol::constraints::Labels;
 use starling_protocol::disagg::WorkerRole;
-use starling_router::catalog::Catalog;
+use starling_protocol::endpoints;
+use starling_router::catalog::{Catalog, ON_DEMAND_LABEL_PREFIX};
 use starling_router::sharding::rendezvous;
 use status::{ModelScalingStatus, PlannerStatus};
 use tokio::time::MissedTickBehavior;
 
 use crate::catalog::cache::CatalogCache;
+use crate::catalog::instance_registration::register_instance;
 use crate::router::ShardHandle;
 
 /// Maximum models led by one node, selected in name order.
@@ -45,20 +51,57 @@ const MAX_MODELS: usize = 256;
 /// Planner settings of a node.
 #[derive(Debug, Clone, Default)]
 pub struct PlannerOptions {
-    /// Latency targets and replica limits. `can_scale` is overridden by the presence of `hook`.
+    /// Latency targets and replica limits. `scaler` overrides `can_scale` and `initial_replicas`.
     pub config: AutoscalerConfig,
-    /// Executable that starts and stops workers, if configured.
-    pub hook: Option<ScalingHook>,
+    /// Models that are scaled even while they have no workers. Only these can be scaled to zero.
+    pub models: BTreeSet<ModelId>,
+    /// Starts and stops workers, if configured.
+    pub scaler: Option<Arc<dyn Scaler>>,
+}
+
+impl PlannerOptions {
+    /// Registers the router's discovery entry with a label for each model that this planner starts
+    /// on demand. Must precede the start of the router shard, which updates the entry.
+    pub(crate) fn advertise_on_demand_models(&self, mesh: &Mesh) {
+        let labels: Labels = self
+            .models
+            .iter()
+            .filter(|model| self.model_config(model).min_replicas == 0)
+            .map(|model| (format!("{ON_DEMAND_LABEL_PREFIX}{model}"), "yes".to_owned()))
+            .collect();
+        if !labels.is_empty() {
+            let endpoint = endpoints::router_route();
+            let router = Instance::new(endpoint, InstanceKind::Router, Lifecycle::Warming);
+            register_instance(mesh, Instance { labels, ..router });
+        }
+    }
+
+    /// Adapts the configuration to what the scaler can do for `model`.
+    fn model_config(&self, model: &ModelId) -> AutoscalerConfig {
+        let scaler = self.scaler.as_ref();
+        let initial_replicas = scaler.and_then(|scaler| scaler.initial_replicas(model));
+        let can_cold_start = initial_replicas.is_some()
+            && self.config.mode == PlannerMode::Act
+            && self.models.contains(model);
+        AutoscalerConfig {
+            can_scale: initial_replicas.is_some(),
+            initial_replicas: initial_replicas.unwrap_or(self.config.initial_replicas),
+            min_replicas: self.config.min_replicas.max(u32::from(!can_cold_start)),
+            ..self.config
+        }
+    }
 }
 
 /// State that survives actor restarts.
 pub(crate) struct PlannerShared {
     catalog_cache: Arc<CatalogCache>,
     shard: Arc<ShardHandle>,
-    config: AutoscalerConfig,
-    hook: Option<ScalingHook>,
+    options: PlannerOptions,
     started_at: Instant,
     status: Mutex<PlannerStatus>,
+    /// Models for which a gateway has held a request since their last evaluation. A subset of
+    /// [`PlannerOptions::models`].
+    held_requests: Mutex<BTreeSet<ModelId>>,
 }
 
 impl PlannerShared {
@@ -68,41 +111,49 @@ impl PlannerShared {
         shard: &Arc<ShardHandle>,
         options: PlannerOptions,
     ) -> Arc<Self> {
-        let PlannerOptions { config, hook } = options;
-        let config = AutoscalerConfig {
-            can_scale: hook.is_some(),
-            ..config
-        };
         let shared = Arc::new(Self {
             catalog_cache: catalog_cache.clone(),
             shard: shard.clone(),
-            config,
-            hook,
+            options,
             started_at: Instant::now(),
             status: Mutex::default(),
+            held_requests: Mutex::default(),
         });
         rpc::serve(&shared);
         shared
     }
 
+    fn can_remove(&self, model: &ModelId, worker: &WorkerId) -> bool {
+        let scaler = self.options.scaler.as_ref();
+        scaler.is_some_and(|scaler| scaler.can_remove(model, worker))
+    }
+
+    fn record_held_request(&self, model: ModelId) {
+        if self.options.models.contains(&model) {
+            self.held_requests.lock().insert(model);
+        }
+    }
+
+    fn take_held_requests(&self, model: &ModelId) -> bool {
+        self.held_requests.lock().remove(model)
+    }
+
     pub(crate) fn is_enabled(&self) -> bool {
-        self.config.mode != PlannerMode::Off
+        self.options.config.mode != PlannerMode::Off
     }
 
     /// Returns the status of each model this node leads.
     pub(crate) fn model_statuses(&self) -> Vec<ModelScalingStatus> {
-        self.status.lock().model_statuses(
-            self.catalog_cache.mesh().node(),
-            &self.config,
-            self.started_at.elapsed(),
-        )
+        self.status
+            .lock()
+            .model_statuses(self.catalog_cache.mesh().node(), self.started_at.elapsed())
     }
 }
 
 #[derive(Debug)]
 pub(crate) enum PlannerMsg {
     Tick,
-    HookFinished(ModelId, Result<(), String>),
+    ScaleFinished(ModelId, Result<(), String>),
 }
 
 impl ractor::Message for PlannerMsg {}
@@ -114,8 +165,10 @@ pub(crate) struct PlannerState {
     models: BTreeMap<ModelId, ModelState>,
     /// Set while a tick is queued or running, so ticks never accumulate in the mailbox.
     tick_pending: Arc<AtomicBool>,
-    /// Pending scaling hook invocations, at most one per model. The hook runs for the front entry.
-    scale_requests: VecDeque<(ModelId, ScaleRequest)>,
+    /// Requests waiting for the scaler, at most one per model.
+    scale_requests: VecDeque<ScaleRequest>,
+    /// Whether the scaler is applying a request.
+    is_scaling: bool,
     tasks: TaskOwner,
 }
 
@@ -136,9 +189,10 @@ impl Actor for Planner {
         shared: Arc<PlannerShared>,
     ) -> Result<PlannerState, ActorProcessingErr> {
         *shared.status.lock() = PlannerStatus::default();
-        let tasks = TaskOwner::new(2, &myself);
+        // The ticker, the running scale request, and the previous one while its task exits.
+        let tasks = TaskOwner::new(3, &myself);
         let tick_pending = Arc::<AtomicBool>::default();
-        let ticker = run_ticker(shared.config.interval, tick_pending.clone(), myself);
+        let ticker = run_ticker(shared.options.config.interval, tick_pending.clone(), myself);
         if !tasks.spawner().spawn(ticker) {
             return Err("failed to spawn the planner ticker".into());
         }
@@ -147,6 +201,7 @@ impl Actor for Planner {
             models: BTreeMap::new(),
             tick_pending,
             scale_requests: VecDeque::new(),
+            is_scaling: false,
             tasks,
         })
     }
@@ -161,13 +216,13 @@ impl Actor for Planner {
             PlannerMsg::Tick => {
                 state.reconcile().await;
                 state.tick_pending.store(false, Ordering::SeqCst);
-                state.run_hook(&myself, false);
             }
-            PlannerMsg::HookFinished(model, result) => {
-                state.on_hook_finished(&model, result);
-                state.run_hook(&myself, true);
+            PlannerMsg::ScaleFinished(model, result) => {
+                state.is_scaling = false;
+                state.record_result(&model, result);
             }
         }
+        state.start_next_scale_request(&myself);
         Ok(())
     }
 }
@@ -197,19 +252,16 @@ impl PlannerState {
     /// Evaluates each model this node leads and applies the decisions.
     async fn reconcile(&mut self) {
         let catalog = self.shared.catalog_cache.catalog();
-        let routers = live_routers(&catalog);
-        self.update_leadership(&catalog, &routers);
+        self.update_leadership(&catalog);
         if self.models.is_empty() {
             return;
         }
-        let traffic = rpc::fetch_traffic(self.shared.catalog_cache.mesh(), &routers).await;
+        let mesh = self.shared.catalog_cache.mesh();
+        let traffic = rpc::fetch_traffic(mesh, catalog.live_routers()).await;
         let now = self.now();
         let models: Vec<ModelId> = self.models.keys().cloned().collect();
         for model in models {
-            let Some(snapshot) = rpc::build_snapshot(&self.shared, &catalog, &model, &traffic)
-            else {
-                continue;
-            };
+            let snapshot = rpc::build_snapshot(&self.shared, &catalog, &model, &traffic).await;
             let Some(ModelState {
                 autoscaler,
                 tracker,
@@ -217,11 +269,6 @@ impl PlannerState {
             else {
                 continue;
             };
-            if let Some(worker) = autoscaler.draining_worker().cloned()
-                && rpc::is_drained(self.shared.catalog_cache.mesh(), &worker).await
-            {
-                autoscaler.on_worker_drained(&worker);
-            }
             let Some(observation) = tracker.update(snapshot, now) else {
                 continue;
             };
@@ -236,13 +283,19 @@ impl PlannerState {
     }
 
     /// Adds and removes model state to match the current rendezvous ranking.
-    fn update_leadership(&mut self, catalog: &Catalog, routers: &[NodeId]) {
+    fn update_leadership(&mut self, catalog: &Catalog) {
         let local_node = self.shared.catalog_cache.mesh().node().clone();
         let now = self.now();
         let is_leader = |model: &ModelId| {
-            rendezvous::rank_routers(model, 0, routers.to_vec()).first() == Some(&local_node)
+            let routers = catalog.live_routers().to_vec();
+            rendezvous::rank_routers(model, 0, routers).first() == Some(&local_node)
         };
-        let names: BTreeSet<&ModelId> = catalog.models.keys().map(|model| &model.name).collect();
+        let mut draining = rpc::draining_workers(&self.shared.catalog_cache.mesh().snapshot());
+        draining.retain(|(_, worker)| worker.state != DrainState::External);
+        let mut names: BTreeSet<&ModelId> =
+            catalog.models.keys().map(|model| &model.name).collect();
+        names.extend(&self.shared.options.models);
+        names.extend(draining.iter().map(|(model, _)| model));
         let owned: Vec<ModelId> = names
             .into_iter()
             .filter(|model| is_leader(model))
@@ -260,13 +313,14 @@ impl PlannerState {
             is_owned
         });
         self.scale_requests
-            .retain(|(model, _)| owned.contains(model));
+            .retain(|request| owned.contains(&request.model));
         for model in owned {
             if !self.models.contains_key(&model) {
-                tracing::info!(%model, mode = %self.shared.config.mode, "acquired planner leadership");
-                status.add_model(&model, now);
+                tracing::info!(%model, mode = %self.shared.options.config.mode, "acquired planner leadership");
+                let config = self.shared.options.model_config(&model);
+                status.add_model(&model, config, now);
                 let state = ModelState {
-                    autoscaler: Autoscaler::new(self.shared.config, now),
+                    autoscaler: Autoscaler::new(config, now),
                     tracker: DeltaTracker::default(),
                 };
                 self.models.insert(model, state);
@@ -298,11 +352,18 @@ impl PlannerState {
             ScalingAction::Hold => return,
             ScalingAction::Switch { worker, to, .. } => rpc::set_role(mesh, worker, *to).await,
             ScalingAction::Drain { worker, .. } => rpc::drain(mesh, worker).await.map(|_| ()),
-            ScalingAction::Scale { .. } => {
-                let id = self.shared.status.lock().next_request_id();
-                let request =
-                    ScaleRequest::new(model, mesh.node(), &evaluation.decision, observation, id);
-                self.scale_requests.push_back((model.clone(), request));
+            ScalingAction::Scale { desired, remove } => {
+                let draining = observation.draining.iter();
+                self.scale_requests.push_back(ScaleRequest {
+                    model: model.clone(),
+                    leader: mesh.node().clone(),
+                    sequence: self.shared.status.lock().next_request_id(),
+                    reason: evaluation.decision.reason.clone(),
+                    desired: *desired,
+                    workers: observation.workers.clone(),
+                    draining: draining.map(|worker| worker.id.clone()).collect(),
+                    remove: remove.clone(),
+                });
                 return;
             }
         };
@@ -324,51 +385,29 @@ impl PlannerState {
         self.shared.status.lock().record_result(model, result);
     }
 
-    /// Starts the hook for the next request unless a hook is still running.
-    fn run_hook(&mut self, myself: &ActorRef<PlannerMsg>, previous_finished: bool) {
-        let Some(hook) = self.shared.hook.clone() else {
-            return;
-        };
-        let Some((model, request)) = self.scale_requests.front_mut() else {
-            return;
-        };
-        if request.is_running && !previous_finished {
+    /// Passes the next request to the scaler unless it is still applying one.
+    fn start_next_scale_request(&mut self, myself: &ActorRef<PlannerMsg>) {
+        if self.is_scaling {
             return;
         }
-        request.is_running = true;
-        let model = model.clone();
-        let payload = request.to_json();
+        let Some(scaler) = self.shared.options.scaler.clone() else {
+            return;
+        };
+        let Some(request) = self.scale_requests.pop_front() else {
+            return;
+        };
+        let model = request.model.clone();
         let planner = myself.clone();
-        let task = async move {
-            let result = hook.run(payload).await;
-            let outcome = if result.is_ok() { "ok" } else { "failed" };
-            metrics::counter!(Metric::PlannerHookRuns.name(), "outcome" => outcome).increment(1);
+        self.is_scaling = self.tasks.spawner().spawn(async move {
+            let result = scaler.scale(&request).await;
+            // Sending fails only if the planner has stopped.
             planner
-                .send_message(PlannerMsg::HookFinished(model, result))
+                .send_message(PlannerMsg::ScaleFinished(request.model, result))
                 .ok();
-        };
-        if !self.tasks.spawner().spawn(task)
-            && let Some((model, _)) = self.scale_requests.pop_front()
-        {
-            let error = "failed to start scaling hook: the previous invocation is still running";
-            self.record_result(&model, Err(error.to_owned()));
+        });
+        if !self.is_scaling {
+            self.record_result(&model, Err("failed to spawn the scaling task".to_owned()));
         }
-    }
-
-    fn on_hook_finished(&mut self, model: &ModelId, result: Result<(), String>) {
-        self.scale_requests
-            .retain(|(queued_model, request)| queued_model != model || !request.is_running);
-        self.record_result(model, result);
-    }
-}
-
-/// Returns the leader candidates: healthy routers or, if there are none, those suspected to have
-/// failed.
-fn live_routers(catalog: &Catalog) -> Vec<NodeId> {
-    if catalog.routers.is_empty() {
-        catalog.suspect_routers.clone()
-    } else {
-        catalog.routers.clone()
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use starling_cluster::discovery::{InstanceKind, Snapshot};
+use starling_cluster::discovery::{InstanceKind, Lifecycle, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::{ModelId, NodeId, WorkerId};
@@ -18,9 +18,10 @@ use starling_router::stats::traffic::TrafficSnapshot;
 use starling_sdk::Endpoint;
 
 use super::PlannerShared;
-use super::policy::{CounterSnapshot, WorkerObservation};
+use super::policy::{CounterSnapshot, DrainState, DrainingWorker, WorkerObservation};
 use crate::indexer::handle::WorkerStatus;
 use crate::worker::admin_endpoints;
+use crate::worker::admin_endpoints::SCALE_DOWN_LABEL;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -29,7 +30,7 @@ const MAX_CONCURRENT_RPCS: usize = 16;
 /// Counters by router; `None` if the router did not respond.
 pub(super) type TrafficByRouter = BTreeMap<NodeId, Option<TrafficSnapshot>>;
 
-/// Registers the router traffic and planner status handlers.
+/// Registers the router traffic, activation and planner status handlers.
 pub(super) fn serve(shared: &Arc<PlannerShared>) {
     let mesh = shared.catalog_cache.mesh().clone();
     let planner = shared.clone();
@@ -40,6 +41,13 @@ pub(super) fn serve(shared: &Arc<PlannerShared>) {
             traffic.ok_or_else(|| RpcError::unavailable("the router shard is starting"))
         }
     });
+    let planner = shared.clone();
+    Endpoint::<ModelId, ()>::new(&mesh, endpoints::planner_activate()).serve_unlisted(
+        move |model| {
+            planner.record_held_request(model);
+            std::future::ready(Ok(()))
+        },
+    );
     let planner = shared.clone();
     let status_handler =
         move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
@@ -69,21 +77,24 @@ pub(super) async fn fetch_traffic(mesh: &Mesh, routers: &[NodeId]) -> TrafficByR
         .await
 }
 
-/// Collects a model's counters, or returns `None` if the model is not in the catalog.
-pub(super) fn build_snapshot(
+/// Collects a model's counters and the state of its workers.
+pub(super) async fn build_snapshot(
     shared: &PlannerShared,
     catalog: &Catalog,
     model: &ModelId,
     traffic: &TrafficByRouter,
-) -> Option<CounterSnapshot> {
+) -> CounterSnapshot {
+    let draining = observe_draining(shared.catalog_cache.mesh(), model).await;
     // The planner sizes the model as a whole, across versions.
-    let (_, largest) = catalog
+    let largest = catalog
         .versions(model)
-        .max_by_key(|(_, served)| served.workers.len())?;
+        .max_by_key(|(_, served)| served.workers.len());
     let mut workers: Vec<&CatalogWorker> = catalog
         .versions(model)
         .flat_map(|(_, served)| &served.workers)
         .collect();
+    // The catalog may be older than the list of draining workers.
+    workers.retain(|worker| draining.iter().all(|other| other.id != worker.id));
     workers.sort_by_key(|worker| &worker.id);
     let routers = traffic.iter().map(|(router, counters)| {
         let counters = counters.as_ref().map(|counters| counters.for_model(model));
@@ -94,19 +105,62 @@ pub(super) fn build_snapshot(
         .map(|worker| (&worker.id, worker.incarnation));
     let statuses = shared.shard.index.worker_statuses(incarnations, &[]);
     let snapshot = shared.catalog_cache.mesh().snapshot();
-    let worker = |(worker, status): (&CatalogWorker, _)| observe_worker(&snapshot, worker, status);
+    let worker = |(worker, status): (&CatalogWorker, _)| {
+        let removable =
+            has_dedicated_process(&snapshot, &worker.id) && shared.can_remove(model, &worker.id);
+        observe_worker(worker, status, removable)
+    };
     let workers = workers.iter().copied().zip(statuses).map(worker).collect();
-    Some(CounterSnapshot {
+    CounterSnapshot {
         routers: routers.collect(),
         workers,
-        block_size: largest.card.block_size,
-    })
+        draining,
+        has_held_requests: shared.take_held_requests(model),
+        block_size: largest.map_or(1, |(_, served)| served.card.block_size),
+    }
+}
+
+/// Lists the workers that service discovery shows as draining, with their models. None is
+/// [`DrainState::Complete`], because only the worker knows its number of requests.
+pub(super) fn draining_workers(snapshot: &Snapshot) -> Vec<(ModelId, DrainingWorker)> {
+    let draining = snapshot
+        .instances(InstanceKind::Worker)
+        .filter(|(_, instance)| instance.lifecycle >= Lifecycle::Draining)
+        .filter_map(|(view, instance)| {
+            let id = WorkerId {
+                node: view.record.node.clone(),
+                index: endpoints::worker_index(&instance.endpoint)?,
+            };
+            let state = if instance.labels.contains_key(SCALE_DOWN_LABEL) {
+                DrainState::InProgress
+            } else {
+                DrainState::External
+            };
+            Some((instance.model.clone()?, DrainingWorker { id, state }))
+        });
+    draining.collect()
+}
+
+/// Returns a model's draining workers, asking those selected for scale-down whether they are idle.
+async fn observe_draining(mesh: &Mesh, model: &ModelId) -> Vec<DrainingWorker> {
+    let mut workers = draining_workers(&mesh.snapshot());
+    workers.retain(|(served, _)| served == model);
+    let poll = |(_, mut worker): (ModelId, DrainingWorker)| async move {
+        if worker.state == DrainState::InProgress && drain(mesh, &worker.id).await == Ok(0) {
+            worker.state = DrainState::Complete;
+        }
+        worker
+    };
+    futures::stream::iter(workers.into_iter().map(poll))
+        .buffered(MAX_CONCURRENT_RPCS)
+        .collect()
+        .await
 }
 
 fn observe_worker(
-    snapshot: &Snapshot,
     worker: &CatalogWorker,
     status: Option<WorkerStatus>,
+    removable: bool,
 ) -> WorkerObservation {
     let is_healthy = status.as_ref().is_some_and(|status| status.is_healthy);
     let report = status.and_then(|status| status.report);
@@ -117,7 +171,7 @@ fn observe_worker(
         incarnation: worker.incarnation,
         role: worker.role,
         healthy: is_healthy && report.is_some() && !worker.suspect,
-        removable: has_dedicated_process(snapshot, &worker.id),
+        removable,
         rates: report.and_then(|report| report.rates),
         max_num_seqs: worker.limits.max_num_seqs,
         max_num_batched_tokens: worker.limits.max_num_batched_tokens,
@@ -152,14 +206,10 @@ pub(super) async fn set_role(
     Ok(())
 }
 
-/// Drains a worker and returns its remaining request count.
+/// Drains a worker for removal and returns its remaining request count. Idempotent.
 pub(super) async fn drain(mesh: &Mesh, worker: &WorkerId) -> Result<u64, String> {
-    admin_endpoints::send(admin_endpoints::drain(mesh), worker, (), RPC_TIMEOUT)
+    let command = admin_endpoints::drain_for_removal(mesh);
+    admin_endpoints::send(command, worker, (), RPC_TIMEOUT)
         .await
         .map_err(|error| error.to_string())
-}
-
-/// Returns whether a draining worker is idle or has left the cluster.
-pub(super) async fn is_drained(mesh: &Mesh, worker: &WorkerId) -> bool {
-    mesh.snapshot().node(&worker.node).is_none() || drain(mesh, worker).await == Ok(0)
 }

@@ -9,14 +9,17 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use serde::Serialize;
-use starling_ids::{ModelId, NodeId};
+use futures::future::BoxFuture;
+use serde_json::{Value, json};
+use starling_ids::{ModelId, WorkerId};
+use starling_metrics::Metric;
 use starling_protocol::disagg::WorkerRole;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::policy::{Observation, ReplicaCounts, ScalingAction, ScalingDecision};
+use super::policy::{ReplicaCounts, WorkerObservation};
+use super::scaler::{ScaleRequest, Scaler};
 
 /// JSON schema version. Adding a field keeps the version; changing a field's meaning bumps it.
 pub const VERSION: u32 = 1;
@@ -36,96 +39,46 @@ pub struct ScalingHook {
     pub time_limit: Duration,
 }
 
-/// The hook's input. The JSON field names are an external contract; see [`Self::to_json`].
-#[derive(Debug, Clone, Serialize)]
-pub(super) struct ScaleRequest {
-    version: u32,
-    id: String,
-    model: String,
-    leader: String,
-    reason: String,
-    roles: Vec<RoleReplicas>,
-    remove: Vec<String>,
-    workers: Vec<HookWorker>,
-    #[serde(skip)]
-    pub(super) is_running: bool,
-}
-
-#[derive(Debug, Clone, Serialize)]
-struct RoleReplicas {
-    role: WorkerRole,
-    #[serde(rename = "now")]
-    current: u32,
-    #[serde(rename = "wanted")]
-    desired: u32,
-}
-
-#[derive(Debug, Clone, Serialize)]
-struct HookWorker {
-    worker: String,
-    role: WorkerRole,
-    #[serde(rename = "sound")]
-    healthy: bool,
-}
-
-impl ScaleRequest {
-    pub(super) fn new(
-        model: &ModelId,
-        leader: &NodeId,
-        decision: &ScalingDecision,
-        observation: &Observation,
-        sequence: u64,
-    ) -> Self {
-        let current = ReplicaCounts::from_workers(&observation.workers);
-        let (desired, remove) = match &decision.action {
-            ScalingAction::Scale { desired, remove } => (*desired, remove.as_slice()),
-            _ => (current, &[][..]),
-        };
-        let count = |role: WorkerRole| RoleReplicas {
-            role,
-            current: current.count(role),
-            desired: desired.count(role),
-        };
-        let workers = observation.workers.iter().map(|worker| HookWorker {
-            worker: worker.id.to_string(),
-            role: worker.role,
-            healthy: worker.healthy,
-        });
-        Self {
-            version: VERSION,
-            id: format!("{leader}-{sequence}"),
-            model: model.to_string(),
-            leader: leader.to_string(),
-            reason: decision.reason.clone(),
-            roles: [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode]
-                .map(count)
-                .into(),
-            remove: remove.iter().map(ToString::to_string).collect(),
-            workers: workers.collect(),
-            is_running: false,
-        }
+impl Scaler for ScalingHook {
+    fn initial_replicas(&self, _model: &ModelId) -> Option<ReplicaCounts> {
+        Some(ReplicaCounts::default().with_added(WorkerRole::Both))
     }
 
-    /// Serializes the request.
-    ///
-    /// | field | meaning |
-    /// |---|---|
-    /// | `version` | [`VERSION`] |
-    /// | `id` | request ID, unique until the leader's planner restarts |
-    /// | `model`, `leader` | the model and the deciding node |
-    /// | `reason` | human-readable explanation |
-    /// | `roles` | current (`now`) and desired (`wanted`) replicas for `both`, `prefill`, `decode` |
-    /// | `remove` | drained workers to stop, as `NODE/INDEX`; each has a dedicated process |
-    /// | `workers` | workers accepting requests: `worker`, `role`, `sound` (healthy) |
-    pub(super) fn to_json(&self) -> Result<String, String> {
-        serde_json::to_string(self).map_err(|error| error.to_string())
+    fn can_remove(&self, _model: &ModelId, _worker: &WorkerId) -> bool {
+        true
     }
+
+    fn scale<'a>(&'a self, request: &'a ScaleRequest) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let result = self.run(hook_input(request).to_string()).await;
+            let outcome = if result.is_ok() { "ok" } else { "failed" };
+            metrics::counter!(Metric::PlannerHookRuns.name(), "outcome" => outcome).increment(1);
+            result
+        })
+    }
+}
+
+/// Builds the hook's input. The field names are an external contract; see `docs/autoscaling.md`.
+pub(super) fn hook_input(request: &ScaleRequest) -> Value {
+    let current = request.current();
+    let role = |role: WorkerRole| json!({"role": role, "now": current.count(role), "wanted": request.desired.count(role)});
+    let roles = [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode].map(role);
+    let worker = |worker: &WorkerObservation| json!({"worker": worker.id.to_string(), "role": worker.role, "sound": worker.healthy});
+    json!({
+        "version": VERSION,
+        "id": format!("{}-{}", request.leader, request.sequence),
+        "model": request.model.as_str(),
+        "leader": request.leader.as_str(),
+        "reason": request.reason,
+        "roles": roles,
+        "remove": request.remove.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "workers": request.workers.iter().map(worker).collect::<Vec<_>>(),
+    })
 }
 
 impl ScalingHook {
     /// Runs the hook with `document` on stdin.
-    pub(super) async fn run(&self, document: Result<String, String>) -> Result<(), String> {
-        let document = document?;
+    pub(super) async fn run(&self, document: String) -> Result<(), String> {
         let path = self.path.display();
         // `kill_on_drop` stops the hook on timeout or planner shutdown.
         let child = Command::new(&self.path)

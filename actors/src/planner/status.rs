@@ -36,7 +36,7 @@ pub struct ModelScalingStatus {
     pub max: u32,
     /// Load predictor name.
     pub predictor: String,
-    /// Whether a scaling hook is configured.
+    /// Whether a scaling hook or Kubernetes Deployment is configured for the model.
     pub hook: bool,
     /// Latest evaluation.
     pub evaluation: Option<Evaluation>,
@@ -67,6 +67,7 @@ struct HistoryEntry {
 
 #[derive(Debug)]
 struct ModelEntry {
+    config: AutoscalerConfig,
     leader_since: Duration,
     last_evaluation: Option<(Duration, Evaluation)>,
     /// Newest first.
@@ -80,8 +81,9 @@ pub(super) struct PlannerStatus {
 }
 
 impl PlannerStatus {
-    pub(super) fn add_model(&mut self, model: &ModelId, now: Duration) {
+    pub(super) fn add_model(&mut self, model: &ModelId, config: AutoscalerConfig, now: Duration) {
         let entry = ModelEntry {
+            config,
             leader_since: now,
             last_evaluation: None,
             history: VecDeque::new(),
@@ -140,12 +142,7 @@ impl PlannerStatus {
         }
     }
 
-    pub(super) fn model_statuses(
-        &self,
-        leader: &NodeId,
-        config: &AutoscalerConfig,
-        now: Duration,
-    ) -> Vec<ModelScalingStatus> {
+    pub(super) fn model_statuses(&self, leader: &NodeId, now: Duration) -> Vec<ModelScalingStatus> {
         let ago = |at: Duration| now.saturating_sub(at).as_secs();
         let to_event = |event: &HistoryEntry| ScalingEvent {
             ago_secs: ago(event.at),
@@ -156,16 +153,16 @@ impl PlannerStatus {
         let row = |(model, entry): (&ModelId, &ModelEntry)| ModelScalingStatus {
             model: model.to_string(),
             leader: leader.to_string(),
-            mode: config.mode,
+            mode: entry.config.mode,
             leader_secs: ago(entry.leader_since),
             evaluation_age_secs: entry.last_evaluation.as_ref().map(|(at, _)| ago(*at)),
-            interval_secs: config.interval.as_secs(),
-            ttft_ms: config.ttft_ms,
-            itl_ms: config.itl_ms,
-            min: config.min_replicas,
-            max: config.max_replicas,
-            predictor: config.predictor.to_string(),
-            hook: config.can_scale,
+            interval_secs: entry.config.interval.as_secs(),
+            ttft_ms: entry.config.ttft_ms,
+            itl_ms: entry.config.itl_ms,
+            min: entry.config.min_replicas,
+            max: entry.config.max_replicas,
+            predictor: entry.config.predictor.to_string(),
+            hook: entry.config.can_scale,
             evaluation: entry
                 .last_evaluation
                 .as_ref()

@@ -139,6 +139,7 @@ impl Node {
                 partitioning: options.partitioning,
                 expects_peers: options.expects_peers,
             };
+            options.planner.advertise_on_demand_models(mesh);
             let shard = node.start_router(&catalog_cache, &index, config).await?;
             node.start_planner(&catalog_cache, &shard, options.planner)
                 .await?;

@@ -40,6 +40,11 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
         worker.drain();
         Ok(worker.num_in_flight())
     });
+    let drain_for_removal = admin_endpoints::drain_for_removal(mesh);
+    serve(&drain_for_removal, workers, |worker, ()| {
+        worker.drain_for_removal();
+        Ok(worker.num_in_flight())
+    });
     let inject_fault = admin_endpoints::inject_fault(mesh);
     serve(&inject_fault, workers, |worker, fault| {
         if !worker.allow_fault_injection {

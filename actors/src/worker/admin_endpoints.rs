@@ -25,6 +25,15 @@ pub fn drain(mesh: &Mesh) -> WorkerCommand<(), u64> {
     Endpoint::new(mesh, endpoints::worker_command("drain"))
 }
 
+/// The worker label that [`drain_for_removal`] sets.
+pub const SCALE_DOWN_LABEL: &str = "scale-down";
+
+/// Like [`drain`], but also publishes [`SCALE_DOWN_LABEL`], so that any planner can complete the
+/// removal.
+pub fn drain_for_removal(mesh: &Mesh) -> WorkerCommand<(), u64> {
+    Endpoint::new(mesh, endpoints::worker_command("drain_for_removal"))
+}
+
 /// Injects a fault into a simulated engine. Responds with the previous fault.
 pub fn inject_fault(mesh: &Mesh) -> WorkerCommand<InjectedFault, InjectedFault> {
     Endpoint::new(mesh, endpoints::worker_command("inject_fault"))

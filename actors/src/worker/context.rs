@@ -24,6 +24,7 @@ use starling_router::catalog::{
 };
 use tokio::sync::{Semaphore, watch};
 
+use super::admin_endpoints::SCALE_DOWN_LABEL;
 use super::config::{EngineOptions, WorkerConfig};
 use crate::catalog::instance_registration::{
     deregister_instance, register_instance, replace_labels,
@@ -233,6 +234,14 @@ impl WorkerContext {
             self.publish(Lifecycle::Draining, None);
             self.update_should_migrate();
         }
+    }
+
+    /// Labels the worker as selected for scale-down, then drains it.
+    pub(super) fn drain_for_removal(&self) {
+        let endpoint = endpoints::worker_generate(self.id.index);
+        let labels = Labels::from([(SCALE_DOWN_LABEL.to_owned(), "yes".to_owned())]);
+        replace_labels(&self.mesh, &endpoint, SCALE_DOWN_LABEL, labels);
+        self.drain();
     }
 
     pub(crate) fn num_in_flight(&self) -> u64 {

@@ -331,7 +331,7 @@ pub(super) async fn resolve_model(
     routing: &mut RoutingHeaders,
 ) -> Result<ModelId, RequestError> {
     let model = ModelId::new(name).map_err(|_| app.unserved_model_error(name))?;
-    app.backend.wait_until_routable(&model).await;
+    app.backend.wait_until_routable(&model).await?;
     let Some(parent) = app.adapter_parent(name)? else {
         return Ok(model);
     };
@@ -339,7 +339,7 @@ pub(super) async fn resolve_model(
         let rule = format!("names a different adapter than {ADAPTER_HEADER}; omit the header");
         return Err(invalid_value("model", rule).into());
     }
-    app.backend.wait_until_routable(&parent).await;
+    app.backend.wait_until_routable(&parent).await?;
     Ok(parent)
 }
 

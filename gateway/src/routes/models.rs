@@ -9,6 +9,7 @@ use axum::response::Response;
 use bytes::BytesMut;
 use hyper::HeaderMap;
 use serde_json::{Value, json};
+use starling_ids::ModelId;
 use starling_protocol::model::ModelCard;
 
 use crate::anthropic;
@@ -21,11 +22,31 @@ use crate::state::{AppState, response_buffer};
 
 /// A base model or one of its LoRA adapters.
 struct ModelEntry {
-    card: ModelCard,
+    model: ModelId,
     adapter: Option<String>,
+    /// Unknown while the model is scaled to zero.
+    context_length: Option<u32>,
 }
 
-/// Lists the routable models, each followed by its adapters.
+impl ModelEntry {
+    fn routable(card: &ModelCard, adapter: Option<String>) -> Self {
+        Self {
+            model: card.id.clone(),
+            adapter,
+            context_length: Some(card.context_length),
+        }
+    }
+
+    fn scaled_to_zero(model: ModelId) -> Self {
+        Self {
+            model,
+            adapter: None,
+            context_length: None,
+        }
+    }
+}
+
+/// Lists the routable models, each followed by its adapters, and then the models scaled to zero.
 pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -> Response {
     let permit = app.admission.begin_request(Route::Models);
     if let Err(error) = app.authenticate(&headers) {
@@ -41,11 +62,11 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
         // Omit adapters that `model` cannot select, because their name is taken or ambiguous.
         adapters.retain(|name| matches!(app.adapter_parent(name), Ok(Some(_))));
         let variants = std::iter::once(None).chain(adapters.into_iter().map(Some));
-        variants.map(|adapter| ModelEntry {
-            card: served.card.clone(),
-            adapter,
-        })
+        variants.map(|adapter| ModelEntry::routable(&served.card, adapter))
     });
+    let mut scaled_to_zero = app.backend.models_scaled_to_zero();
+    scaled_to_zero.retain(|model| models.iter().all(|served| served.card.id != *model));
+    let entries = entries.chain(scaled_to_zero.into_iter().map(ModelEntry::scaled_to_zero));
     if headers.contains_key(anthropic::VERSION_HEADER) {
         let data: Vec<_> = entries.map(|entry| anthropic_model(&entry)).collect();
         let list = json!({
@@ -89,41 +110,40 @@ pub(crate) async fn retrieve(
 }
 
 fn find_model(app: &AppState, name: String) -> Result<ModelEntry, RequestError> {
+    let mut scaled_to_zero = app.backend.models_scaled_to_zero().into_iter();
+    if let Some(model) = scaled_to_zero.find(|model| model.as_str() == name) {
+        return Ok(ModelEntry::scaled_to_zero(model));
+    }
     Ok(match app.adapter_parent(&name)? {
-        Some(parent) => ModelEntry {
-            card: app.model_card(parent.as_str())?,
-            adapter: Some(name),
-        },
-        None => ModelEntry {
-            card: app.model_card(&name)?,
-            adapter: None,
-        },
+        Some(parent) => ModelEntry::routable(&app.model_card(parent.as_str())?, Some(name)),
+        None => ModelEntry::routable(&app.model_card(&name)?, None),
     })
 }
 
-fn anthropic_model(ModelEntry { card, adapter }: &ModelEntry) -> Value {
-    let id = adapter.as_deref().unwrap_or(card.id.as_str());
+fn anthropic_model(entry: &ModelEntry) -> Value {
+    let id = entry.adapter.as_deref().unwrap_or(entry.model.as_str());
     json!({
         "type": "model",
         "id": id,
         "display_name": id,
         "created_at": "1970-01-01T00:00:00Z",
         "lifecycle": "active",
-        "max_input_tokens": card.context_length,
+        "max_input_tokens": entry.context_length,
     })
 }
 
-fn write_model(out: &mut BytesMut, ModelEntry { card, adapter }: &ModelEntry) {
+fn write_model(out: &mut BytesMut, entry: &ModelEntry) {
     out.extend_from_slice(b"{\"id\":");
-    if let Some(adapter) = adapter {
+    if let Some(adapter) = &entry.adapter {
         json_writer::write_string(out, adapter);
         out.extend_from_slice(b",\"parent\":");
     }
-    json_writer::write_string(out, card.id.as_str());
+    json_writer::write_string(out, entry.model.as_str());
     // Models have no creation time, but clients require the field.
-    out.extend_from_slice(
-        b",\"object\":\"model\",\"created\":0,\"owned_by\":\"starling\",\"max_model_len\":",
-    );
-    json_writer::write_integer(out, u64::from(card.context_length));
+    out.extend_from_slice(b",\"object\":\"model\",\"created\":0,\"owned_by\":\"starling\"");
+    if let Some(length) = entry.context_length {
+        out.extend_from_slice(b",\"max_model_len\":");
+        json_writer::write_integer(out, u64::from(length));
+    }
     out.extend_from_slice(b"}");
 }

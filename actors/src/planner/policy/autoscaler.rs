@@ -4,25 +4,32 @@
 //! Every replica change, including an external one, starts a cooldown. Switching an existing
 //! worker's role (prefill, decode or both) is preferred to a scale-up if it meets demand. No action
 //! is taken while another is pending or router metrics are missing.
+//!
+//! Removal is level-triggered: the autoscaler removes every worker observed as drained for
+//! scale-down, whichever planner drained it. Removal and scaling from zero ignore the cooldown and
+//! need no router metrics.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use starling_ids::{Incarnation, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 
 use super::capacity::{PhaseReplicas, ReplicaCounts};
 use super::config::{AutoscalerConfig, PlannerMode};
 use super::decision::{Evaluation, LoadMetrics, ScalingAction, ScalingDecision, request_rate};
 use super::load_predictor::LoadPredictor;
-use super::observation::{Observation, WorkerObservation};
+use super::observation::{DrainState, Observation, WorkerObservation};
 use super::replica_estimate;
 use super::replica_estimate::{ReplicaEstimate, RequestProfile};
 
 /// Load ratio (demand divided by capacity) above which capacity is added.
 const SCALE_UP_THRESHOLD: f64 = 1.05;
-/// Maximum projected load ratio after a scale-down.
-const SCALE_DOWN_THRESHOLD: f64 = 0.85;
+/// Maximum projected load ratio after a scale-down. It can be close to 1, because the demand is the
+/// peak of the stabilization window and already includes the headroom of the target utilization.
+const SCALE_DOWN_THRESHOLD: f64 = 0.95;
+/// A replica count that missed a latency target is tried again below this fraction of the request
+/// rate at the time.
+const UNDERPROVISIONED_RATE_FACTOR: f64 = 0.85;
 /// A role switch must reduce the load ratio to at most this fraction of its current value.
 const MAX_SWITCH_LOAD_FACTOR: f64 = 0.8;
 /// Maximum exponential backoff after a failed action, in cooldown periods.
@@ -48,8 +55,7 @@ struct DemandSample {
 struct PendingAction {
     action: ScalingAction,
     started_at: Duration,
-    /// Whether the scaling hook (the executable that starts and stops workers) or the worker RPC
-    /// succeeded.
+    /// Whether the scaler or the worker RPC succeeded.
     acknowledged: bool,
 }
 
@@ -71,11 +77,15 @@ pub struct Autoscaler {
     pending: Option<PendingAction>,
     /// The last role switch: old role, new role and start time.
     last_switch: Option<(WorkerRole, WorkerRole, Duration)>,
-    /// Drained workers awaiting removal.
-    drained: Vec<(WorkerId, Incarnation)>,
-    draining_incarnation: Incarnation,
     failures: u32,
-    retry_at: Duration,
+    /// Earliest time to request the removal of drained workers again.
+    next_removal_at: Duration,
+    /// Earliest time to retry a failed scale from zero.
+    next_cold_start_at: Duration,
+    /// Whether a request was held for a cold start that the scaler has not acknowledged yet.
+    needs_cold_start: bool,
+    /// Start of the current period with workers and without requests.
+    idle_since: Duration,
 }
 
 impl Autoscaler {
@@ -93,17 +103,19 @@ impl Autoscaler {
             cooldown_until: now + config.cooldown(),
             pending: None,
             last_switch: None,
-            drained: Vec::new(),
-            draining_incarnation: Incarnation(0),
             failures: 0,
-            retry_at: Duration::ZERO,
+            next_removal_at: Duration::ZERO,
+            next_cold_start_at: Duration::ZERO,
+            needs_cold_start: false,
+            idle_since: now,
         }
     }
 
     /// Records one interval's metrics and decides on an action.
     pub fn evaluate(&mut self, observation: &Observation, now: Duration) -> Evaluation {
         let replicas = ReplicaCounts::from_healthy(&observation.workers);
-        self.observe_replicas(replicas, &observation.workers, now);
+        self.observe_replicas(replicas, observation, now);
+        self.observe_activity(observation, now);
         let has_metrics = observation.missing.is_empty();
         if has_metrics {
             self.predictor.observe(request_rate(observation));
@@ -139,7 +151,7 @@ impl Autoscaler {
             }
         }
         let decision = self.decide(observation, replicas, &estimate, now);
-        self.begin_action(&decision.action, &observation.workers, now);
+        self.begin_action(&decision.action, now);
         Evaluation {
             current: replicas,
             desired: self.desired_replicas(&decision.action, replicas),
@@ -163,43 +175,43 @@ impl Autoscaler {
 
     /// Clears the pending action and backs off exponentially.
     pub fn on_action_failed(&mut self, now: Duration) {
-        self.pending = None;
         let cooldowns = MAX_BACKOFF_COOLDOWNS.min(1 << self.failures.min(16));
         self.failures = self.failures.saturating_add(1);
-        self.retry_at = now + self.config.cooldown() * cooldowns;
-        self.cooldown_until = self.cooldown_until.max(self.retry_at);
+        let retry_at = now + self.config.cooldown() * cooldowns;
+        let pending = self.pending.take();
+        if pending.is_some_and(|pending| is_removal(&pending.action)) {
+            // A removal that keeps failing must not block scale-ups.
+            self.next_removal_at = retry_at;
+        } else {
+            self.cooldown_until = self.cooldown_until.max(retry_at);
+            // Held requests would time out during a long backoff.
+            self.next_cold_start_at = now + self.config.cooldown();
+        }
     }
 
-    /// Records that the hook or worker acknowledged the pending action.
+    /// Records that the scaler or worker acknowledged the pending action.
     pub fn on_action_succeeded(&mut self, now: Duration) {
         self.failures = 0;
         let Some(pending) = &mut self.pending else {
             return;
         };
         pending.acknowledged = true;
-        if let ScalingAction::Scale { remove, .. } = &pending.action {
+        if is_removal(&pending.action) {
             // Drained workers serve no traffic, so there is no need to wait for them to exit.
-            self.drained.retain(|(worker, _)| !remove.contains(worker));
-            if !remove.is_empty() {
-                self.finish_action(now);
-            }
+            self.next_removal_at = now + self.config.action_timeout();
+            self.finish_action(now);
+        } else {
+            self.needs_cold_start = false;
         }
     }
 
-    /// Marks the draining worker as idle and ready for removal.
-    pub fn on_worker_drained(&mut self, worker: &WorkerId) {
-        if self.draining_worker() == Some(worker) {
-            self.pending = None;
-            self.drained
-                .push((worker.clone(), self.draining_incarnation));
-        }
-    }
-
-    /// Returns the worker being drained, if any.
-    pub fn draining_worker(&self) -> Option<&WorkerId> {
-        match &self.pending.as_ref()?.action {
-            ScalingAction::Drain { worker, .. } => Some(worker),
-            _ => None,
+    /// Tracks the conditions for scaling to and from zero.
+    fn observe_activity(&mut self, observation: &Observation, now: Duration) {
+        let has_workers = !observation.workers.is_empty();
+        self.needs_cold_start =
+            !has_workers && (self.needs_cold_start || observation.has_held_requests);
+        if !has_workers || !observation.is_idle() {
+            self.idle_since = now;
         }
     }
 
@@ -207,18 +219,15 @@ impl Autoscaler {
     fn observe_replicas(
         &mut self,
         replicas: ReplicaCounts,
-        workers: &[WorkerObservation],
+        observation: &Observation,
         now: Duration,
     ) {
-        // A drained worker that restarts serves requests again, which counts as a change.
-        let drained = self.drained.len();
-        self.drained.retain(|(id, incarnation)| {
-            workers
-                .iter()
-                .all(|observed| observed.id != *id || observed.incarnation == *incarnation)
-        });
+        let workers = &observation.workers;
+        if observation.draining_in(DrainState::Complete).count() == 0 {
+            self.next_removal_at = Duration::ZERO;
+        }
         let before = self.last_replicas.replace(replicas);
-        if before.is_some_and(|before| before != replicas) || self.drained.len() != drained {
+        if before.is_some_and(|before| before != replicas) {
             self.cooldown_until = self.cooldown_until.max(now + self.config.cooldown());
             self.violation_streak = 0;
         }
@@ -234,12 +243,11 @@ impl Autoscaler {
                 pending.acknowledged
                     && ReplicaCounts::from_workers(workers).total() >= desired.total()
             }
-            ScalingAction::Drain { .. } => false,
+            ScalingAction::Drain { worker, .. } => {
+                workers.iter().all(|observed| observed.id != *worker)
+            }
         };
-        // Drains never time out; they last as long as the running requests.
-        let is_drain = matches!(pending.action, ScalingAction::Drain { .. });
-        let expired =
-            !is_drain && now.saturating_sub(pending.started_at) >= self.config.action_timeout();
+        let expired = now.saturating_sub(pending.started_at) >= self.config.action_timeout();
         if converged || expired {
             self.finish_action(now);
         }
@@ -250,18 +258,8 @@ impl Autoscaler {
         self.cooldown_until = self.cooldown_until.max(now + self.config.cooldown());
     }
 
-    fn begin_action(
-        &mut self,
-        action: &ScalingAction,
-        workers: &[WorkerObservation],
-        now: Duration,
-    ) {
+    fn begin_action(&mut self, action: &ScalingAction, now: Duration) {
         if self.should_apply(action) {
-            if let ScalingAction::Drain { worker, .. } = action {
-                let observed = workers.iter().find(|observed| observed.id == *worker);
-                self.draining_incarnation =
-                    observed.map_or(Incarnation(0), |observed| observed.incarnation);
-            }
             if let ScalingAction::Switch { from, to, .. } = action {
                 self.last_switch = Some((*from, *to, now));
             }
@@ -295,21 +293,21 @@ impl Autoscaler {
         estimate: &ReplicaEstimate,
         now: Duration,
     ) -> ScalingDecision {
-        if let Some(missing) = observation.missing.first() {
-            return ScalingDecision::hold(missing.clone());
-        }
         if let Some(pending) = &self.pending {
             let secs = now.saturating_sub(pending.started_at).as_secs();
             return ScalingDecision::hold(format!("{} in progress for {secs} s", pending.action));
         }
-        if !self.drained.is_empty() && now >= self.retry_at {
-            let reason = "drain complete; replica is ready for termination".to_owned();
-            let desired = ReplicaCounts::from_workers(&observation.workers);
-            let remove = self.drained.iter().map(|(id, _)| id.clone()).collect();
-            return ScalingDecision {
-                action: ScalingAction::Scale { desired, remove },
-                reason,
-            };
+        if let Some(removal) = self.remove_drained(observation, now) {
+            return removal;
+        }
+        if observation.workers.is_empty() && self.config.min_replicas == 0 {
+            return self.scale_from_zero(now);
+        }
+        if let Some(missing) = observation.missing.first() {
+            return ScalingDecision::hold(missing.clone());
+        }
+        if let Some(worker) = observation.draining_in(DrainState::InProgress).next() {
+            return ScalingDecision::hold(format!("waiting for {worker} to drain"));
         }
         if now < self.cooldown_until {
             let secs = (self.cooldown_until - now).as_secs_f64().ceil();
@@ -319,6 +317,14 @@ impl Autoscaler {
             return ScalingDecision::hold(
                 "waiting for metrics to fill the scale-up stabilization window",
             );
+        }
+        if observation.workers.is_empty() {
+            let reason = "the model has no replicas".to_owned();
+            return ScalingDecision::scale_to(self.config.initial_replicas, reason);
+        }
+        let idle_time = now.saturating_sub(self.idle_since);
+        if self.config.min_replicas == 0 && idle_time >= self.config.idle_timeout {
+            return self.scale_to_zero(observation, idle_time);
         }
         let missing_role = self.role_under_minimum(replicas);
         let min_demand = self.stabilized_demand(
@@ -330,6 +336,47 @@ impl Autoscaler {
             return self.scale_up(observation, now, replicas, estimate, min_demand);
         }
         self.scale_down(observation, replicas)
+    }
+
+    /// Requests the removal of the workers that are drained for scale-down, if that is due.
+    fn remove_drained(&self, observation: &Observation, now: Duration) -> Option<ScalingDecision> {
+        let drained = observation.draining_in(DrainState::Complete);
+        let action = ScalingAction::Scale {
+            desired: ReplicaCounts::from_workers(&observation.workers),
+            remove: drained.cloned().collect(),
+        };
+        let is_due = is_removal(&action) && now >= self.next_removal_at;
+        (is_due && self.should_apply(&action)).then(|| ScalingDecision {
+            action,
+            reason: "drain complete; replica is ready for termination".to_owned(),
+        })
+    }
+
+    fn scale_from_zero(&self, now: Duration) -> ScalingDecision {
+        if !self.needs_cold_start {
+            return ScalingDecision::hold("scaled to zero; the next request starts a replica");
+        }
+        if now < self.next_cold_start_at {
+            return ScalingDecision::hold("waiting to retry a failed scale from zero");
+        }
+        let reason = "requests are waiting for a cold start".to_owned();
+        ScalingDecision::scale_to(self.config.initial_replicas, reason)
+    }
+
+    /// Removes one replica of an idle model. Prefill workers go first, so that the rest can serve
+    /// a request that arrives in between.
+    fn scale_to_zero(&self, observation: &Observation, idle_time: Duration) -> ScalingDecision {
+        let replicas = ReplicaCounts::from_workers(&observation.workers);
+        let role = if replicas.prefill > 0 {
+            WorkerRole::Prefill
+        } else if replicas.decode > 0 {
+            WorkerRole::Decode
+        } else {
+            WorkerRole::Both
+        };
+        let after = replicas.with_removed(role).unwrap_or_default();
+        let reason = format!("no requests for {} s", idle_time.as_secs());
+        self.remove_replica(observation, role, after, reason)
     }
 
     /// Reduces the most recent `intervals` samples with `combine`.
@@ -346,8 +393,11 @@ impl Autoscaler {
     /// Returns the role to add if prefill or decode is under the minimum replica count.
     fn role_under_minimum(&self, replicas: ReplicaCounts) -> Option<WorkerRole> {
         let min = self.config.min_replicas.max(1);
-        // If all workers have one role, they run both phases.
-        let has_one_role = replicas.prefill.max(replicas.decode) == replicas.total();
+        // If all workers have one role, they run both phases. That is only a fallback if the scaler
+        // can start workers for each phase.
+        let initial = self.config.initial_replicas;
+        let has_one_role = replicas.prefill.max(replicas.decode) == replicas.total()
+            && !(initial.is_disaggregated() && initial.meets_minimum(1));
         if replicas.meets_minimum(min) || (has_one_role && replicas.total() >= min) {
             None
         } else if !replicas.is_disaggregated() {
@@ -391,7 +441,7 @@ impl Autoscaler {
                 self.config.max_replicas
             )),
             _ => {
-                // The hook counts processes, so the desired count includes unhealthy workers.
+                // The scaler counts processes, so the desired count includes unhealthy workers.
                 let unhealthy = observation.workers.iter().filter(|worker| !worker.healthy);
                 let grown = self.scale_up_target(replicas, missing_role, min_demand, headroom);
                 let desired =
@@ -522,7 +572,7 @@ impl Autoscaler {
         };
         if let Some((count, rate)) = self.underprovisioned_at
             && after.total() <= count
-            && self.predictor.predict() > rate * SCALE_DOWN_THRESHOLD
+            && self.predictor.predict() > rate * UNDERPROVISIONED_RATE_FACTOR
         {
             return ScalingDecision::hold(format!(
                 "scale-down blocked: {count} replicas missed a latency target at {rate:.1} requests/s"
@@ -535,15 +585,31 @@ impl Autoscaler {
                 self.config.interval.as_secs() * self.config.scale_down_intervals as u64,
             ));
         }
-        if observation.workers.iter().any(|worker| !worker.healthy) {
-            return ScalingDecision::hold("scale-down blocked: a replica is unhealthy");
-        }
         let explanation = format!(
             "load below target for {} intervals: peak demand {:.1} prefill and {:.1} decode replicas (current: {replicas})",
             self.history.len(),
             max_demand.prefill,
             max_demand.decode
         );
+        self.remove_replica(observation, role, after, explanation)
+    }
+
+    /// Drains the least-loaded worker of `role`, or recommends `after` if workers cannot be removed.
+    fn remove_replica(
+        &self,
+        observation: &Observation,
+        role: WorkerRole,
+        after: ReplicaCounts,
+        explanation: String,
+    ) -> ScalingDecision {
+        if observation.workers.iter().any(|worker| !worker.healthy) {
+            return ScalingDecision::hold("scale-down blocked: a replica is unhealthy");
+        }
+        if let Some(worker) = observation.draining_in(DrainState::Complete).next() {
+            return ScalingDecision::hold(format!(
+                "scale-down blocked: drained worker {worker} is still running"
+            ));
+        }
         if !(self.config.mode == PlannerMode::Act && self.config.can_scale) {
             return ScalingDecision::scale_to(after, explanation);
         }
@@ -556,10 +622,14 @@ impl Autoscaler {
                 reason: explanation,
             },
             None => ScalingDecision::hold(format!(
-                "{explanation}; scale-down blocked: no replica runs in a dedicated process"
+                "{explanation}; scale-down blocked: no replica runs in a dedicated process that the scaler manages"
             )),
         }
     }
+}
+
+fn is_removal(action: &ScalingAction) -> bool {
+    matches!(action, ScalingAction::Scale { remove, .. } if !remove.is_empty())
 }
 
 fn least_loaded_worker(

@@ -4,7 +4,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use starling_protocol::disagg::WorkerRole;
 
+use super::capacity::ReplicaCounts;
 use super::load_predictor::PredictorKind;
 
 /// Whether the planner runs and applies its decisions.
@@ -44,14 +46,18 @@ impl FromStr for PlannerMode {
 pub struct AutoscalerConfig {
     /// Whether decisions are applied.
     pub mode: PlannerMode,
-    /// Whether a scaling hook is available to start and stop workers.
+    /// Whether a scaler is available to start and stop workers.
     pub can_scale: bool,
     /// Target time to first token, in milliseconds.
     pub ttft_ms: f64,
     /// Target inter-token latency, in milliseconds.
     pub itl_ms: f64,
-    /// Minimum replicas able to run each phase, at least 1.
+    /// Minimum replicas able to run each phase. At 0, an idle model is scaled to zero.
     pub min_replicas: u32,
+    /// Time without requests before a scale to zero.
+    pub idle_timeout: Duration,
+    /// Replicas to start for a model that has none.
+    pub initial_replicas: ReplicaCounts,
     /// Maximum replicas across all roles.
     pub max_replicas: u32,
     /// Time between evaluations.
@@ -80,6 +86,8 @@ impl Default for AutoscalerConfig {
             ttft_ms: 500.0,
             itl_ms: 50.0,
             min_replicas: 1,
+            idle_timeout: Duration::from_secs(300),
+            initial_replicas: ReplicaCounts::default().with_added(WorkerRole::Both),
             max_replicas: 8,
             interval: Duration::from_secs(10),
             predictor: PredictorKind::default(),

@@ -30,7 +30,7 @@ pub enum ScalingAction {
         /// New role.
         to: WorkerRole,
     },
-    /// Set the replica counts by running the scaling hook, an operator-supplied executable.
+    /// Set the replica counts through the scaler.
     Scale {
         /// Desired replicas, excluding drained workers.
         desired: ReplicaCounts,

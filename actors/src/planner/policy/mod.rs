@@ -18,5 +18,7 @@ pub use autoscaler::Autoscaler;
 pub use capacity::ReplicaCounts;
 pub use config::{AutoscalerConfig, PlannerMode};
 pub use decision::{Evaluation, LoadMetrics, ScalingAction, ScalingDecision};
-pub use observation::{CounterSnapshot, DeltaTracker, Observation, WorkerObservation};
+pub use observation::{
+    CounterSnapshot, DeltaTracker, DrainState, DrainingWorker, Observation, WorkerObservation,
+};
 pub use starling_router::stats::traffic::{TrafficCounters, TrafficSnapshot};

@@ -19,7 +19,7 @@ pub struct WorkerObservation {
     pub role: WorkerRole,
     /// Whether the worker is healthy and reporting load.
     pub healthy: bool,
-    /// Whether the worker has a dedicated process that can safely be terminated.
+    /// Whether the worker has a dedicated process that the scaler can terminate.
     pub removable: bool,
     /// Measured step costs, once available.
     pub rates: Option<StepRates>,
@@ -43,6 +43,26 @@ pub struct WorkerObservation {
     pub generated: u64,
 }
 
+/// A worker that no longer accepts requests, but whose process still runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DrainingWorker {
+    /// Worker identity.
+    pub id: WorkerId,
+    /// Cause and progress of the drain.
+    pub state: DrainState,
+}
+
+/// Cause and progress of a drain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DrainState {
+    /// An operator or a shutdown started the drain, so no planner removes the worker.
+    External,
+    /// A planner started the drain, and requests may still be in flight.
+    InProgress,
+    /// A planner started the drain, and the worker is idle.
+    Complete,
+}
+
 /// A model's cumulative counters at one instant.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CounterSnapshot {
@@ -50,6 +70,10 @@ pub struct CounterSnapshot {
     pub routers: BTreeMap<NodeId, Option<TrafficCounters>>,
     /// Workers that accept requests.
     pub workers: Vec<WorkerObservation>,
+    /// Workers that no longer accept requests.
+    pub draining: Vec<DrainingWorker>,
+    /// Whether a gateway has held a request for a cold start since the previous snapshot.
+    pub has_held_requests: bool,
     /// Tokens in a KV block, at least 1.
     pub block_size: u32,
 }
@@ -65,8 +89,32 @@ pub struct Observation {
     pub missing: Vec<String>,
     /// Workers that accept requests.
     pub workers: Vec<WorkerObservation>,
+    /// Workers that no longer accept requests.
+    pub draining: Vec<DrainingWorker>,
+    /// Whether a gateway held a request for a cold start.
+    pub has_held_requests: bool,
     /// Tokens in a KV block, at least 1.
     pub block_size: u32,
+}
+
+impl Observation {
+    /// Iterates over the draining workers in `state`.
+    pub fn draining_in(&self, state: DrainState) -> impl Iterator<Item = &WorkerId> {
+        let workers = self.draining.iter();
+        workers
+            .filter(move |worker| worker.state == state)
+            .map(|worker| &worker.id)
+    }
+
+    /// Returns whether all routers reported and no request arrived, waited or ran.
+    pub(super) fn is_idle(&self) -> bool {
+        let is_empty = |worker: &WorkerObservation| worker.running == 0 && worker.waiting == 0;
+        self.missing.is_empty()
+            && !self.has_held_requests
+            && self.traffic.arrivals == 0
+            && self.traffic.queue_depth == 0
+            && self.workers.iter().all(is_empty)
+    }
 }
 
 /// Keeps the previous counter values to compute deltas.
@@ -114,6 +162,8 @@ impl DeltaTracker {
             traffic,
             missing,
             workers: snapshot.workers,
+            draining: snapshot.draining,
+            has_held_requests: snapshot.has_held_requests,
             block_size: snapshot.block_size.max(1),
         })
     }

@@ -44,7 +44,10 @@ fn options(workers: u16, router: bool) -> NodeOptions {
         itl_ms,
         ..AutoscalerConfig::default()
     };
-    let planner = PlannerOptions { config, hook: None };
+    let planner = PlannerOptions {
+        config,
+        ..PlannerOptions::default()
+    };
     NodeOptions {
         worker: (workers > 0).then_some(worker_config),
         router,

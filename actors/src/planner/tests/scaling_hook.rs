@@ -6,12 +6,10 @@ use std::time::Duration;
 
 use starling_ids::WorkerId;
 use starling_protocol::disagg::WorkerRole;
-use starling_router::stats::traffic::TrafficCounters;
 
-use crate::planner::policy::{
-    Observation, ReplicaCounts, ScalingAction, ScalingDecision, WorkerObservation,
-};
-use crate::planner::scaling_hook::{ScaleRequest, ScalingHook};
+use crate::planner::policy::{ReplicaCounts, WorkerObservation};
+use crate::planner::scaler::{ScaleRequest, Scaler};
+use crate::planner::scaling_hook::{ScalingHook, hook_input};
 
 fn write_script(dir: &tempfile::TempDir, body: &str) -> PathBuf {
     let path = dir.path().join("hook");
@@ -26,7 +24,7 @@ async fn run(body: &str, time_limit: Duration) -> Result<(), String> {
         path: write_script(&dir, body),
         time_limit,
     }
-    .run(Ok("{}".to_owned()))
+    .run("{}".to_owned())
     .await
 }
 
@@ -58,28 +56,16 @@ fn scale_request() -> ScaleRequest {
         prefill: 1,
         decode: 1,
     };
-    let decision = ScalingDecision {
-        action: ScalingAction::Scale {
-            desired,
-            remove: vec![drained],
-        },
+    ScaleRequest {
+        model: starling_ids::ModelId::new("m").expect("name"),
+        leader: starling_ids::NodeId::new("host-a").expect("name"),
+        sequence: 7,
         reason: "because \"so\"".to_owned(),
-    };
-    let observation = Observation {
-        window: Duration::from_secs(1),
-        traffic: TrafficCounters::default(),
-        missing: Vec::new(),
+        desired,
         workers: vec![worker],
-        block_size: 16,
-    };
-    let model = starling_ids::ModelId::new("m").expect("name");
-    ScaleRequest::new(
-        &model,
-        &starling_ids::NodeId::new("host-a").expect("name"),
-        &decision,
-        &observation,
-        7,
-    )
+        draining: vec![drained.clone()],
+        remove: vec![drained],
+    }
 }
 
 #[test]
@@ -90,7 +76,7 @@ fn scale_request_json_is_stable() {
         r#"{"role":"decode","now":1,"wanted":1}],"remove":["host-b/1"],"#,
         r#""workers":[{"worker":"host-b/0","role":"decode","sound":true}]}"#,
     );
-    assert_eq!(scale_request().to_json().expect("json"), expected);
+    assert_eq!(hook_input(&scale_request()).to_string(), expected);
 }
 
 #[tokio::test]
@@ -102,14 +88,9 @@ async fn hook_receives_json_on_stdin_and_no_arguments() {
         path,
         time_limit: Duration::from_secs(20),
     };
-    hook.run(scale_request().to_json())
-        .await
-        .expect("hook succeeds");
+    hook.scale(&scale_request()).await.expect("hook succeeds");
     let received = std::fs::read_to_string(out).expect("written");
-    assert_eq!(
-        received,
-        format!("{}\n0\n", scale_request().to_json().expect("json"))
-    );
+    assert_eq!(received, format!("{}\n0\n", hook_input(&scale_request())));
 }
 
 #[tokio::test]
@@ -141,7 +122,7 @@ async fn hook_errors_report_exit_status_and_last_stderr_line() {
     };
     assert!(
         missing
-            .run(Ok(String::new()))
+            .run(String::new())
             .await
             .expect_err("missing executable")
             .contains("failed to start")
@@ -160,7 +141,7 @@ async fn background_child_does_not_block_hook_completion() {
         path,
         time_limit: Duration::from_secs(20),
     };
-    assert_eq!(hook.run(Ok("{}".to_owned())).await, Ok(()));
+    assert_eq!(hook.run("{}".to_owned()).await, Ok(()));
     let pid = std::fs::read_to_string(pid_file).expect("written");
     std::process::Command::new("kill")
         .arg(pid.trim())

@@ -9,8 +9,8 @@ use starling_router::stats::traffic::TrafficCounters;
 
 use super::simulated_cluster::{FluidCluster, Workload, idle_worker};
 use crate::planner::policy::{
-    Autoscaler, AutoscalerConfig, CounterSnapshot, DeltaTracker, PlannerMode, ReplicaCounts,
-    ScalingAction,
+    Autoscaler, AutoscalerConfig, CounterSnapshot, DeltaTracker, DrainState, PlannerMode,
+    ReplicaCounts, ScalingAction,
 };
 
 const BUSY: Workload = Workload {
@@ -155,6 +155,8 @@ fn backlog_triggers_scale_up_without_completions() {
             window: config.interval,
             traffic,
             missing: Vec::new(),
+            draining: Vec::new(),
+            has_held_requests: false,
             workers: vec![worker],
             block_size: 16,
         };
@@ -300,22 +302,20 @@ fn drained_worker_removal_is_retried_until_it_succeeds() {
     );
 }
 
+/// Returns a cluster in which one of two workers has just been drained.
+fn cluster_with_drained_worker() -> FluidCluster {
+    let mut cluster = FluidCluster::new(replicas(2, 0, 0), FluidCluster::act_config());
+    let is_drain = |action| matches!(action, ScalingAction::Drain { .. });
+    assert!((0..100).any(|_| is_drain(cluster.tick(IDLE).decision.action)));
+    cluster
+}
+
 #[test]
 fn restarted_drained_worker_is_not_removed() {
-    let mut cluster = FluidCluster::new(replicas(2, 0, 0), FluidCluster::act_config());
-    let drained = |action: &ScalingAction| match action {
-        ScalingAction::Drain { worker, .. } => Some(worker.clone()),
-        _ => None,
-    };
-    let worker = loop {
-        let found = drained(&cluster.tick(IDLE).decision.action);
-        if let Some(worker) = found {
-            break worker;
-        }
-    };
+    let mut cluster = cluster_with_drained_worker();
     let mut observation = cluster.simulate_interval(IDLE);
     let restarted = crate::planner::policy::WorkerObservation {
-        id: worker,
+        id: observation.draining.remove(0).id,
         incarnation: starling_ids::Incarnation(2),
         ..idle_worker(0, WorkerRole::Both)
     };
@@ -324,6 +324,63 @@ fn restarted_drained_worker_is_not_removed() {
     assert_eq!(
         (evaluation.decision.action, evaluation.current.total()),
         (ScalingAction::Hold, 2)
+    );
+}
+
+#[test]
+fn new_leader_removes_drained_worker_without_router_metrics() {
+    let mut cluster = cluster_with_drained_worker();
+    cluster.autoscaler = Autoscaler::new(cluster.config, cluster.now);
+    let mut observation = cluster.simulate_interval(IDLE);
+    observation
+        .missing
+        .push("the old leader is down".to_owned());
+    cluster.evaluate(&observation);
+    assert_eq!(
+        (cluster.replicas().total(), cluster.num_processes()),
+        (1, 1)
+    );
+}
+
+#[test]
+fn busy_and_manually_drained_workers_are_not_removed() {
+    for state in [DrainState::InProgress, DrainState::External] {
+        let mut cluster = cluster_with_drained_worker();
+        for _ in 0..100 {
+            let mut observation = cluster.simulate_interval(IDLE);
+            observation.draining[0].state = state;
+            cluster.evaluate(&observation);
+        }
+        assert_eq!(cluster.changes.len(), 1, "{:?}", cluster.changes);
+    }
+}
+
+#[test]
+fn acknowledged_removal_is_repeated_while_the_worker_runs() {
+    let mut cluster = cluster_with_drained_worker();
+    let draining = cluster.simulate_interval(IDLE).draining;
+    for _ in 0..=cluster.config.action_timeout_intervals {
+        let mut observation = cluster.simulate_interval(IDLE);
+        observation.draining.clone_from(&draining);
+        cluster.evaluate(&observation);
+    }
+    let [_drain, first, second] = &cluster.changes[..] else {
+        panic!("{:?}", cluster.changes);
+    };
+    assert_eq!(first.1, second.1);
+    assert_eq!(second.0 - first.0, cluster.config.action_timeout());
+}
+
+#[test]
+fn failing_removal_does_not_block_scale_up() {
+    let mut cluster = cluster_with_drained_worker();
+    cluster.hook_fails = true;
+    (0..60).for_each(|_| drop(cluster.tick(IDLE)));
+    cluster.hook_fails = false;
+    (0..4).for_each(|_| drop(cluster.tick(BUSY)));
+    assert_eq!(
+        (cluster.replicas().total(), cluster.num_processes()),
+        (2, 3)
     );
 }
 
@@ -341,6 +398,8 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
         CounterSnapshot {
             routers: BTreeMap::from([(router.clone(), Some(traffic))]),
             workers: vec![worker],
+            draining: Vec::new(),
+            has_held_requests: false,
             block_size: 16,
         }
     };

@@ -8,8 +8,8 @@ use starling_protocol::load::StepRates;
 use starling_router::stats::traffic::TrafficCounters;
 
 use crate::planner::policy::{
-    Autoscaler, AutoscalerConfig, Evaluation, Observation, PlannerMode, ReplicaCounts,
-    ScalingAction, WorkerObservation,
+    Autoscaler, AutoscalerConfig, DrainState, DrainingWorker, Evaluation, Observation, PlannerMode,
+    ReplicaCounts, ScalingAction, WorkerObservation,
 };
 
 const STEPS_PER_INTERVAL: u32 = 20;
@@ -170,7 +170,7 @@ impl FluidCluster {
                     .find(|candidate| candidate.id == worker.index)
                     .expect("worker exists")
                     .draining = true;
-                self.autoscaler.on_worker_drained(worker);
+                self.autoscaler.on_action_succeeded(self.now);
             }
         }
     }
@@ -221,11 +221,18 @@ impl FluidCluster {
         }
         self.now += window;
         let workers = self.observe_workers(replicas, prefilled, generated);
+        let drained = self.workers.iter().filter(|worker| worker.draining);
+        let draining = drained.map(|worker| DrainingWorker {
+            id: idle_worker(worker.id, worker.role).id,
+            state: DrainState::Complete,
+        });
         Observation {
             window,
             traffic,
             missing: Vec::new(),
             workers,
+            draining: draining.collect(),
+            has_held_requests: replicas.total() == 0 && load.rate > 0.0,
             block_size: 16,
         }
     }

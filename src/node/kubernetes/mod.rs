@@ -1,0 +1,34 @@
+//! Lets the planner scale Kubernetes Deployments. The API client needs the `kubernetes` feature.
+
+#[cfg(any(feature = "kubernetes", test))]
+mod change;
+#[cfg(feature = "kubernetes")]
+mod scaler;
+
+use starling_actors::planner::PlannerOptions;
+use thiserror::Error;
+
+use crate::config::Config;
+
+/// No usable Kubernetes credentials were found.
+#[derive(Debug, Error)]
+#[error(
+    "planner-deployments: {0}; run the router in a pod that mounts a service account token, or set KUBECONFIG"
+)]
+pub struct KubernetesError(String);
+
+/// Returns the planner's options, with a Kubernetes scaler if this is a router with Deployments to
+/// scale. Sends no request, so that a node can start while the API server is down.
+pub(super) async fn planner_options(config: &Config) -> Result<PlannerOptions, KubernetesError> {
+    #[cfg(feature = "kubernetes")]
+    if config.roles.router && !config.planner_deployments.is_empty() {
+        let client = Box::pin(kube::Client::try_default()).await;
+        let client = client.map_err(|error| KubernetesError(error.to_string()))?;
+        let scaler = scaler::KubernetesScaler::new(client, config.planner_deployments.clone());
+        return Ok(PlannerOptions {
+            scaler: Some(std::sync::Arc::new(scaler)),
+            ..config.planner.clone()
+        });
+    }
+    Ok(config.planner.clone())
+}

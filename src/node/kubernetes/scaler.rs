@@ -1,0 +1,158 @@
+//! Applies scale requests through the Kubernetes API.
+//!
+//! Needs `get` and `patch` on `deployments/scale`, and `list` and `delete` on `pods`.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use kube::{Api, Client, ResourceExt};
+use serde_json::json;
+use starling_actors::planner::policy::ReplicaCounts;
+use starling_actors::planner::scaler::{ScaleRequest, Scaler};
+use starling_ids::{ModelId, WorkerId};
+use thiserror::Error;
+
+use super::change::{DeploymentChange, DeploymentState, PodState, added_workers, is_pod_of};
+use crate::config::DeploymentTarget;
+
+/// Deadline for reading and changing one Deployment.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Error)]
+enum ScaleError {
+    #[error("{}", describe(.0))]
+    Client(#[from] kube::Error),
+    #[error("the API server did not respond within {} s", TIMEOUT.as_secs())]
+    Timeout,
+    #[error("the API server reported no pod selector")]
+    NoSelector,
+    #[error("the drained pod was deleted, but a rollout prevents lowering the replica count")]
+    NotLowered,
+}
+
+fn describe(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Api(status) if status.is_forbidden() => format!(
+            "{}; grant get and patch on deployments/scale, and list and delete on pods",
+            status.message
+        ),
+        kube::Error::Api(status) => status.message.clone(),
+        other => other.to_string(),
+    }
+}
+
+/// Scales Deployments in the client's default namespace.
+#[derive(derive_more::Debug)]
+#[debug("KubernetesScaler({targets:?})")]
+pub(super) struct KubernetesScaler {
+    deployments: Api<Deployment>,
+    pods: Api<Pod>,
+    targets: Vec<DeploymentTarget>,
+}
+
+impl KubernetesScaler {
+    pub(super) fn new(client: Client, targets: Vec<DeploymentTarget>) -> Self {
+        Self {
+            deployments: Api::default_namespaced(client.clone()),
+            pods: Api::default_namespaced(client),
+            targets,
+        }
+    }
+
+    fn targets_of(&self, model: &ModelId) -> Vec<&DeploymentTarget> {
+        let targets = self.targets.iter();
+        targets.filter(|target| target.model == *model).collect()
+    }
+
+    async fn read_state(&self, name: &str) -> Result<DeploymentState, ScaleError> {
+        let scale = self.deployments.get_scale(name).await?;
+        let selector = scale.status.and_then(|status| status.selector);
+        let params = ListParams::default().labels(&selector.ok_or(ScaleError::NoSelector)?);
+        let pods = self.pods.list(&params).await?;
+        // The API server omits a count of zero.
+        let replicas = scale.spec.and_then(|spec| spec.replicas);
+        Ok(DeploymentState {
+            replicas: replicas.map_or(0, i32::unsigned_abs),
+            pods: pods.iter().filter_map(active_pod).collect(),
+        })
+    }
+
+    async fn scale_deployment(
+        &self,
+        name: &str,
+        request: &ScaleRequest,
+        added: u32,
+    ) -> Result<(), ScaleError> {
+        let state = self.read_state(name).await?;
+        let change = DeploymentChange::new(&state, request, added);
+        for pod in &change.delete {
+            match self.pods.delete(pod, &DeleteParams::default()).await {
+                Ok(_) => tracing::info!(deployment = name, pod, "deleted drained pod"),
+                Err(kube::Error::Api(status)) if status.is_not_found() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if change.replicas != state.replicas {
+            let patch = Patch::Merge(json!({"spec": {"replicas": change.replicas}}));
+            let params = PatchParams::default();
+            self.deployments.patch_scale(name, &params, &patch).await?;
+            tracing::info!(
+                deployment = name,
+                from = state.replicas,
+                to = change.replicas,
+                "scaled Deployment"
+            );
+        } else if !change.delete.is_empty() {
+            return Err(ScaleError::NotLowered);
+        }
+        Ok(())
+    }
+}
+
+impl Scaler for KubernetesScaler {
+    fn initial_replicas(&self, model: &ModelId) -> Option<ReplicaCounts> {
+        let roles = self.targets_of(model).into_iter().map(|target| target.role);
+        let replicas = roles.fold(ReplicaCounts::default(), ReplicaCounts::with_added);
+        (replicas.total() > 0).then_some(replicas)
+    }
+
+    fn can_remove(&self, model: &ModelId, worker: &WorkerId) -> bool {
+        let mut targets = self.targets_of(model).into_iter();
+        targets.any(|target| is_pod_of(&target.name, worker.node.as_str()))
+    }
+
+    fn scale<'a>(&'a self, request: &'a ScaleRequest) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let targets = self.targets_of(&request.model);
+            for target in &targets {
+                let added = added_workers(target, &targets, request);
+                let scaling = Box::pin(self.scale_deployment(&target.name, request, added));
+                let result = tokio::time::timeout(TIMEOUT, scaling).await;
+                result
+                    .unwrap_or(Err(ScaleError::Timeout))
+                    .map_err(|error| format!("Deployment {}: {error}", target.name))?;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Returns the pod's state, or `None` if it no longer counts as a replica.
+fn active_pod(pod: &Pod) -> Option<PodState> {
+    let status = pod.status.as_ref();
+    let phase = status.and_then(|status| status.phase.as_deref());
+    if pod.metadata.deletion_timestamp.is_some() || matches!(phase, Some("Succeeded" | "Failed")) {
+        return None;
+    }
+    let conditions = status.and_then(|status| status.conditions.as_deref());
+    let mut conditions = conditions.unwrap_or_default().iter();
+    Some(PodState {
+        name: pod.name_any(),
+        template_hash: pod.labels().get("pod-template-hash").cloned(),
+        is_ready: conditions
+            .any(|condition| condition.type_ == "Ready" && condition.status == "True"),
+    })
+}
