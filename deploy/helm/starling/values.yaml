@@ -95,6 +95,8 @@ workers: {}
 
 workerDefaults:
   replicas: 1
+  # Lets the planner set the number of replicas; see `autoscaling`. Requires `model`.
+  autoscale: false
   # both (aggregated), prefill or decode.
   role: both
   # The model's name in the API. Defaults to the engine's name for it.
@@ -110,6 +112,18 @@ workerDefaults:
   cacheVolume: {}
   # Includes downloading and loading the model.
   startupTimeoutSeconds: 3600
+
+# Applies to each model that has a pool with `autoscale: true`; see docs/autoscaling.md.
+autoscaling:
+  # Workers able to run each phase. 0 scales an idle model to zero.
+  minReplicas: 1
+  # Workers across the model's pools.
+  maxReplicas: 8
+  # Latency targets: time to first token and inter-token latency.
+  ttftMs: 500
+  itlMs: 50
+  # Time without requests before a model is scaled to zero.
+  idleTimeoutSeconds: 300
 
 networkPolicy:
   enabled: true

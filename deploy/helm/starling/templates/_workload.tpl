@@ -25,7 +25,10 @@ metadata:
   name: {{ $name }}
   labels: {{- toYaml $labels | nindent 4 }}
 spec:
+  {{- /* Without the field, an upgrade keeps the planner's count. */}}
+  {{- if not $values.autoscale }}
   replicas: {{ $values.replicas }}
+  {{- end }}
   progressDeadlineSeconds: {{ add $values.startupTimeoutSeconds 600 }}
   {{- with $values.strategy }}
   strategy: {{- toYaml . | nindent 4 }}

@@ -12,4 +12,5 @@ spec:
     app.kubernetes.io/component: router
   ports:
     - {name: links, port: {{ .Values.ports.cluster }}}
-{{- include "starling.workload" (dict "root" . "role" "router" "name" "router" "values" .Values.router) }}
+{{- $values := mergeOverwrite (include "starling.plannerValues" . | fromYaml) (deepCopy .Values.router) }}
+{{- include "starling.workload" (dict "root" . "role" "router" "name" "router" "values" $values) }}

@@ -1,0 +1,219 @@
+"""The planner scales the chart's Deployments on a real API server, under the chart's RBAC.
+
+The routers get their planner flags and service account from the installed chart. The real
+controllers create and delete the worker pods, and the tests run a local node for each.
+"""
+
+import json
+import shutil
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from control_plane import CommandError, Namespace
+from harness import Cluster, Node, wait_until
+
+MODEL = "org/model:8b"
+POOL = {"autoscale": True, "model": MODEL, "settings": {"engine": "simulated"}}
+READY = {"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}}
+# Runs "$@" with the directory $0 mounted where a pod finds its service account.
+WITH_SERVICE_ACCOUNT = """
+mount -t tmpfs tmpfs /var/run
+mkdir -p /var/run/secrets/kubernetes.io
+ln -s "$0" /var/run/secrets/kubernetes.io/serviceaccount
+exec "$@"
+"""
+
+
+class Router(Node):
+    """A node with the in-cluster credentials in the directory $HOME."""
+
+    def spawn(self) -> None:
+        unshare = ["unshare", "--map-root-user", "--mount"]
+        self.command = [
+            *unshare,
+            "sh",
+            "-ec",
+            WITH_SERVICE_ACCOUNT,
+            self.env["HOME"],
+            *self.command,
+        ]
+        super().spawn()
+
+
+def flags(pod_spec: Any, *prefixes: str) -> list[str]:
+    return [flag for flag in pod_spec["containers"][0]["args"] if flag.startswith(prefixes)]
+
+
+class Release:
+    """An installed chart whose nodes run on loopback."""
+
+    def __init__(self, namespace: Namespace, cluster: Cluster) -> None:
+        self.namespace = namespace
+        self.cluster = cluster
+        self.gateway = cluster.up("--role=gateway")
+        self.workers: dict[str, Node] = {}
+        namespace.control_plane.start_controllers()
+
+    def install(self, pools: Mapping[str, Any], **autoscaling: int) -> None:
+        router = {"settings": {"planner-interval-secs": 1}}
+        self.namespace.install({"workers": pools, "autoscaling": autoscaling, "router": router})
+
+    def start_router(self) -> Node:
+        spec = self.namespace.get("deployment", "starling-router")["spec"]["template"]["spec"]
+        assert spec["automountServiceAccountToken"]
+        control_plane = self.namespace.control_plane
+        home = self.cluster.dir / f"account{len(self.cluster.processes)}"
+        home.mkdir()
+        token = self.namespace.kubectl("create", "token", spec["serviceAccountName"])
+        (home / "token").write_text(token.strip())
+        (home / "namespace").write_text(self.namespace.name)
+        shutil.copy(control_plane.ca_file, home / "ca.crt")
+        env = {
+            "HOME": str(home),
+            "KUBECONFIG": "",
+            "KUBERNETES_SERVICE_HOST": "127.0.0.1",
+            "KUBERNETES_SERVICE_PORT": str(control_plane.port),
+        }
+        arguments = flags(spec, "--role", "--planner")
+        return self.cluster.start(Router, "join", self.gateway.address, *arguments, env=env)
+
+    def replicas(self, pool: str) -> int:
+        return int(self.namespace.get("deployment", f"starling-{pool}")["spec"]["replicas"])
+
+    def pods(self) -> dict[str, Any]:
+        pods = self.namespace.get("pods", "--selector=app.kubernetes.io/component=worker")["items"]
+        return {pod["metadata"]["name"]: pod for pod in pods}
+
+    def start_workers(self, total: int) -> None:
+        """Waits until there are `total` worker pods and starts the new ones."""
+        pods = wait_until(lambda: len(pods := self.pods()) == total and pods, f"{total} pods")
+        for name in pods.keys() - self.workers.keys():
+            arguments = flags(pods[name]["spec"], "--role", "--worker", "--served", "--engine")
+            self.workers[name] = self.cluster.join(self.gateway, f"--name={name}", *arguments)
+            patch = ["--subresource=status", "--type=merge", f"--patch={json.dumps(READY)}"]
+            self.namespace.kubectl("patch", "pod", name, *patch)
+
+    def deleted_worker(self) -> str:
+        """Waits until one running pod is deleted and checks that it is the drained one.
+
+        The planner drains no further worker until this one stops.
+        """
+        [name] = wait_until(lambda: self.workers.keys() - self.pods().keys(), "a pod's deletion")
+        assert wait_until(self.draining, "a drained worker") == {name}
+        return name
+
+    def stop_worker(self, name: str) -> None:
+        assert self.workers.pop(name).terminate() == 0
+        wait_until(lambda: name not in self.draining(), f"{name} to leave")
+
+    def draining(self) -> set[str]:
+        rows = self.gateway.cli_json("instances")
+        return {row["node"] for row in rows if row["lifecycle"] in ("draining", "drained")}
+
+    def failed_plan(self, error: str) -> Any:
+        """Waits until `starling plan` reports a change that failed with `error`."""
+
+        def find() -> Any:
+            plans = self.gateway.cli_json("plan")["plans"]
+            return next((plan for plan in plans if error in json.dumps(plan["history"])), None)
+
+        return wait_until(find, f"the error '{error}'")
+
+
+@pytest.fixture
+def release(namespace: Namespace) -> Iterator[Release]:
+    with Cluster() as cluster:
+        yield Release(namespace, cluster)
+        # Captured output appears only if the test failed.
+        for process in cluster.processes:
+            print(f"--- {process.log_file.name}\n{process.log_tail()}")
+
+
+def test_planner_removes_the_drained_pods_down_to_zero_and_restarts_on_request(
+    release: Release,
+) -> None:
+    release.install({"pool": POOL}, minReplicas=0, idleTimeoutSeconds=5)
+    release.namespace.kubectl("scale", "deployment/starling-pool", "--replicas=4")
+    release.start_workers(4)
+    release.start_router()
+    for remaining in (3, 2, 1, 0):
+        name = release.deleted_worker()
+        wait_until(lambda count=remaining: release.replicas("pool") == count, "the lower count")
+        kept = release.workers.keys() - {name}
+        wait_until(lambda kept=kept: release.pods().keys() == kept, "only the serving pods")
+        release.stop_worker(name)
+
+    release.install({"pool": POOL}, minReplicas=0, idleTimeoutSeconds=6)
+    assert release.replicas("pool") == 0, "an upgrade keeps the planner's count"
+    assert release.gateway.model == MODEL
+    assert release.gateway.request("/health").status == 200
+    with ThreadPoolExecutor() as threads:
+        held = threads.submit(release.gateway.complete, "hello")
+        release.start_workers(1)
+        assert held.result().usage["completion_tokens"] > 0
+
+
+def test_planner_adds_each_worker_to_the_deployment_of_its_role(release: Release) -> None:
+    pools = {role: {**POOL, "role": role} for role in ("prefill", "decode")}
+    release.install(pools, minReplicas=2)
+    for pool in pools:
+        release.namespace.kubectl("scale", f"deployment/starling-{pool}", "--replicas=0")
+    wait_until(lambda: not release.pods(), "no pods")
+    release.start_router()
+    wait_until(lambda: [release.replicas(pool) for pool in pools] == [1, 1], "a worker per role")
+    release.start_workers(2)
+    release.start_workers(3)
+    assert [release.replicas(pool) for pool in pools] == [1, 2]
+
+
+def test_next_leader_deletes_the_pod_that_a_dead_leader_drained(release: Release) -> None:
+    release.install({"pool": POOL})
+    release.namespace.kubectl("scale", "deployment/starling-pool", "--replicas=2")
+    release.start_workers(2)
+    # Without its permissions, the leader cannot get past the drain.
+    release.namespace.kubectl("delete", "rolebinding", "starling-planner")
+    routers = {router.name: router for router in (release.start_router(), release.start_router())}
+    plan = release.failed_plan("grant get and patch on deployments/scale")
+    [drained] = release.draining()
+    routers[plan["leader"]].kill()
+
+    release.install({"pool": POOL})
+    assert release.deleted_worker() == drained
+    wait_until(lambda: release.replicas("pool") == 1, "the lower replica count")
+
+
+def test_scale_down_during_a_rollout_deletes_no_serving_pod(release: Release) -> None:
+    release.install({"pool": POOL})
+    release.namespace.kubectl("scale", "deployment/starling-pool", "--replicas=2")
+    release.start_workers(2)
+    # The new pod never starts, so the rollout stalls.
+    release.install({"pool": {**POOL, "podLabels": {"revision": "2"}}})
+    wait_until(lambda: len(release.pods()) == 3, "the rollout")
+    release.start_router()
+    drained = release.deleted_worker()
+    release.failed_plan("a rollout prevents lowering the replica count")
+    assert release.replicas("pool") == 2
+    assert release.workers.keys() - {drained} <= release.pods().keys()
+
+
+def test_service_account_can_scale_only_autoscaled_pools(namespace: Namespace) -> None:
+    namespace.install({"workers": {"pool": POOL, "fixed": {**POOL, "autoscale": False}}})
+    account = f"--as=system:serviceaccount:{namespace.name}:starling-planner"
+    scale = ["--subresource=scale", "--type=merge", '--patch={"spec": {"replicas": 2}}']
+    namespace.kubectl(account, "patch", "deployment/starling-pool", *scale)
+    for command in (
+        ["patch", "deployment/starling-fixed", *scale],
+        ["patch", "deployment/starling-gateway", *scale],
+        ["patch", "deployment/starling-pool", *scale[1:]],
+        ["get", "secrets"],
+    ):
+        with pytest.raises(CommandError, match="forbidden"):
+            namespace.kubectl(account, *command)
+
+
+def test_autoscaled_pool_requires_a_model(namespace: Namespace) -> None:
+    with pytest.raises(CommandError, match=r"requires workers\.pool\.model"):
+        namespace.install({"workers": {"pool": {**POOL, "model": ""}}})
