@@ -1,8 +1,9 @@
 //! Protections that need no configuration: encrypted KV transfer, private disk tiers, the `view`
-//! scope on every node, and disabled debug commands.
+//! scope on every node, disabled debug commands, and no open port beyond the configured ones.
 
 use std::fs;
-use std::net::TcpStream;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Output;
@@ -230,4 +231,55 @@ async fn debug_commands_are_refused_unless_the_target_enables_them() {
     }
     let output = run_admin(&cluster, &locked, &["fault", "enabled/0", "slow=2"]).await;
     assert!(output.status.success(), "{output:?}");
+}
+
+/// Returns the IPv4 addresses on which a node accepts TCP connections.
+fn listening_addresses(node: &Node) -> Vec<SocketAddr> {
+    let descriptors = fs::read_dir(format!("/proc/{}/fd", node.pid)).unwrap();
+    let sockets: Vec<_> = descriptors
+        .filter_map(|entry| fs::read_link(entry.ok()?.path()).ok())
+        .collect();
+    let parse_listener = |line: &str| {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        let is_own = sockets.contains(&format!("socket:[{}]", fields[9]).into());
+        let (ip, port) = fields[1]
+            .split_once(':')
+            .filter(|_| is_own && fields[3] == "0A")?;
+        let ip = Ipv4Addr::from(u32::from_str_radix(ip, 16).ok()?.to_ne_bytes());
+        Some(SocketAddr::from((ip, u16::from_str_radix(port, 16).ok()?)))
+    };
+    let table = fs::read_to_string("/proc/net/tcp").unwrap();
+    table.lines().filter_map(parse_listener).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_unconfigured_port_is_on_loopback_and_opens_no_control_session() {
+    /// The first frame of a `ractor_cluster` handshake, from a node named `a@b`.
+    const HELLO: &[u8] =
+        b"\0\0\0\0\0\0\0\x12\x0a\x10\x0a\x0e\x0a\x03a@b\x12\x02\x08\x01\x1a\x03b:1";
+    const TLS_ALERT: u8 = 0x15;
+
+    let cluster = Cluster::new().await;
+    let [kv] = free_addresses();
+    let node = cluster
+        .up("one", &["--kv-port", &kv.port().to_string()])
+        .await;
+    let configured = [
+        kv,
+        node.address.parse().unwrap(),
+        node.http.parse().unwrap(),
+    ];
+    let mut others = listening_addresses(&node);
+    others.retain(|address| !configured.contains(address));
+    assert!(
+        others.len() == 1 && others[0].ip().is_loopback(),
+        "{others:?}"
+    );
+
+    let mut socket = TcpStream::connect(others[0]).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    socket.write_all(HELLO).unwrap();
+    let mut first = [0];
+    socket.read_exact(&mut first).unwrap();
+    assert_eq!(first, [TLS_ALERT], "the node continued the handshake");
 }

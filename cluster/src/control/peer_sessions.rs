@@ -20,7 +20,7 @@ use starling_metrics::Metric;
 
 use super::SessionsHandle;
 use super::envelope::{parse_session_name, session_name};
-use super::ractor_adapter::{SessionStream, SessionTransport};
+use super::ractor_adapter::{SessionStream, SessionTransport, reject_all_connections};
 use super::rpc::{PendingCall, execute_call, reject};
 use super::session_table::{PeerId, SessionAction, SessionTable};
 use crate::error::RpcError;
@@ -101,8 +101,9 @@ impl Actor for Sessions {
         let (name, host) = session_name(node, incarnation);
         let mode = Some(NodeConnectionMode::Isolated);
         // `NodeServer` always opens a listener, but all connections are passed in from outside, so
-        // bind it to an unadvertised loopback port.
-        let server = NodeServer::new(0, args.cookie.clone(), name, host, None, mode)
+        // bind it to loopback and let no handshake succeed.
+        let encryption = Some(reject_all_connections()?);
+        let server = NodeServer::new(0, args.cookie.clone(), name, host, encryption, mode)
             .with_listen_addr(std::net::Ipv4Addr::LOCALHOST.into())
             .with_max_inbound_frame_size(MAX_FRAME_BYTES);
         let (server, _join_handle) =
