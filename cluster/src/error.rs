@@ -25,8 +25,8 @@ pub enum RpcErrorKind {
     DeadlineExceeded,
     /// The target is temporarily unavailable, for example during an actor restart.
     Unavailable,
-    /// The target failed internally. Its log has the details. Also stands for a kind that a newer
-    /// release added.
+    /// The target failed internally. Its log has the details. An unknown kind from a newer release
+    /// also decodes as this variant.
     #[serde(other)]
     Internal,
 }

@@ -76,7 +76,7 @@ pub enum InspectionQuery {
     Plan,
     /// Recently routed requests (`starling requests`).
     Requests,
-    /// This many of the latest cluster-wide traffic samples. Has no subcommand.
+    /// The given number of latest cluster-wide traffic samples (no CLI equivalent).
     Traffic(u32),
     /// The routing decision for one request (`starling why`).
     Why(RequestId),

@@ -171,7 +171,7 @@ impl RequestError {
         }
     }
 
-    /// Whether a remote engine rejected the prompt, or the prompt plus the output limit, as too long.
+    /// Whether a remote engine rejected the request for exceeding the context length.
     pub(crate) fn is_engine_context_overflow(&self) -> bool {
         matches!(self, Self::Generate(GenerateError::Invalid { message, .. })
             if reports_context_overflow(message))

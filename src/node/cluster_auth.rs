@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 #[derive(Debug)]
 pub(crate) struct ClusterAuth {
     uses_api_keys: Arc<AtomicBool>,
-    /// Aborts the watch on drop.
+    /// Watches the membership, and is aborted on drop.
     _task: JoinSet<()>,
 }
 

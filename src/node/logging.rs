@@ -33,7 +33,7 @@ pub fn init(config: &Config) -> Result<(), String> {
             .boxed(),
     };
     let subscriber = tracing_subscriber::registry().with(layer);
-    // An `Option` layer would not do: `None` has no filter, and so would enable request spans.
+    // Avoid an `Option` layer: `None` has no filter, so it would enable request spans.
     let result = match &config.telemetry.trace_endpoint {
         Some(endpoint) => subscriber
             .with(trace_export::layer(endpoint, config.name.as_ref())?)

@@ -440,7 +440,7 @@ async fn start_startup_server(
     config: &Config,
     metrics: &PrometheusHandle,
 ) -> Result<StartupServer, StartError> {
-    // No probe can know a port that the kernel has yet to pick.
+    // Skip port 0: probes cannot know an ephemeral port before the node reports it.
     let Some(http) = config.http.filter(|http| http.port() != 0) else {
         return Ok(StartupServer::default());
     };

@@ -35,7 +35,7 @@ pub(super) fn notify_stopping(drain_timeout: Duration) {
     ]);
 }
 
-/// Saturates at 71 minutes.
+/// Builds `EXTEND_TIMEOUT_USEC`, which saturates at 71 minutes (`u32::MAX` microseconds).
 fn extend_timeout(duration: Duration) -> NotifyState<'static> {
     NotifyState::ExtendTimeoutUsec(u32::try_from(duration.as_micros()).unwrap_or(u32::MAX))
 }

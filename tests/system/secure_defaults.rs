@@ -135,7 +135,7 @@ async fn disk_tier_is_private_even_if_it_was_world_readable() {
     }
 }
 
-/// Returns the statuses of a dashboard query and of a completion that asks for its routing decision.
+/// Returns the statuses of a dashboard query and of a completion with `x-starling-receipt`.
 async fn view_statuses(node: &Node, model: &str, key: &str) -> [u16; 2] {
     let data = client().get(node.url("/ui/data/nodes"));
     let receipt = client()

@@ -6,7 +6,7 @@
 //! that a crash loop cannot stop the router.
 //!
 //! After a restart or failover, the planner starts with a cooldown and no history. A worker drained
-//! for scale-down says so in its discovery record, so the next leader completes its removal.
+//! for scale-down has a label in its discovery record, so the next leader completes its removal.
 
 pub mod policy;
 mod rpc;
@@ -189,7 +189,7 @@ impl Actor for Planner {
         shared: Arc<PlannerShared>,
     ) -> Result<PlannerState, ActorProcessingErr> {
         *shared.status.lock() = PlannerStatus::default();
-        // The ticker, the running scale request, and the previous one while its task exits.
+        // Three tasks: the ticker, the running scale request, and the previous one as it exits.
         let tasks = TaskOwner::new(3, &myself);
         let tick_pending = Arc::<AtomicBool>::default();
         let ticker = run_ticker(shared.options.config.interval, tick_pending.clone(), myself);

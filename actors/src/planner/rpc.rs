@@ -120,7 +120,7 @@ pub(super) async fn build_snapshot(
     }
 }
 
-/// Lists the workers that service discovery shows as draining, with their models. None is
+/// Lists the workers that service discovery shows as draining, with their models. Never reports
 /// [`DrainState::Complete`], because only the worker knows its number of requests.
 pub(super) fn draining_workers(snapshot: &Snapshot) -> Vec<(ModelId, DrainingWorker)> {
     let draining = snapshot

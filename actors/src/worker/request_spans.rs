@@ -16,7 +16,7 @@ pub(crate) struct RequestSpans {
 }
 
 impl RequestSpans {
-    /// Starts the `generate` span and makes it the parent of what is sent with `context`.
+    /// Starts the `generate` span and sets it as the trace parent in `context`.
     pub(crate) fn start(worker: &WorkerId, context: &mut Context) -> Self {
         let request = request_span!(
             context.trace_parent.as_deref(),

@@ -144,7 +144,7 @@ impl ServerTls {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let current = self.files.read().await;
-            // Two equal readings rule out a pair that is half replaced.
+            // Debounce over two polls, in case only one of the files has been replaced so far.
             if current == previous && current != handled {
                 handled.clone_from(&current);
                 self.apply(current.clone());

@@ -8,7 +8,7 @@ use crate::openai::validate::{ValidationError, invalid_value};
 /// Engines read a `file:` URL, and some a bare path, from their own file system.
 const URL_PREFIXES: [&str; 3] = ["https://", "http://", "data:"];
 
-/// The forwarded fields of a message. An engine may load media from others, such as `images`.
+/// Allowlist of message fields. An engine may load media from other fields, such as `images`.
 const MESSAGE_FIELDS: [&str; 8] = [
     "role",
     "content",

@@ -56,7 +56,7 @@ pub(crate) struct RequestContext {
     pub(crate) request_id: RequestId,
     /// The response's `x-request-id`: the client's value if valid, otherwise `request_id`.
     pub(crate) response_header: HeaderValue,
-    /// The W3C `traceparent` of the request's span. If tracing is off, the client's, if well formed.
+    /// The W3C `traceparent` of the request's span or, if tracing is off, the client's valid one.
     pub(crate) trace_parent: Option<String>,
     /// The client's W3C `baggage` headers, without malformed or excess entries.
     pub(crate) baggage: Baggage,

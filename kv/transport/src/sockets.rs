@@ -144,7 +144,7 @@ pub(crate) fn receive_with_fd(
             net::RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
             _ => None,
         });
-        // A response is sent in one call, and Unix sockets do not split so small a message.
+        // A response is sent in one call, and Unix sockets do not split a message this small.
         if received < RESPONSE_BYTES {
             return Err(TransferError::PeerDisconnected);
         }

@@ -215,7 +215,7 @@ impl TlsSession {
     fn read_records(&mut self) -> io::Result<usize> {
         let received = self.connection.read_tls(&mut self.socket)?;
         if let Err(error) = self.connection.process_new_packets() {
-            // The alert is a courtesy: the connection closes either way.
+            // Sending the TLS alert is best-effort, because the connection closes either way.
             let _result = self.write_records();
             return Err(io::Error::new(ErrorKind::InvalidData, error));
         }

@@ -4,7 +4,7 @@
 //! only over authenticated node-to-node connections, carry the server's public key and the client's
 //! private key. Each side of a connection accepts exactly one key. The server's private key never
 //! leaves the process, so a holder of a descriptor cannot impersonate the host or decrypt other
-//! peers' transfers. No key derives from the cluster key, so rotating that does not affect sessions.
+//! peers' transfers. No key derives from the cluster key, so key rotation does not affect sessions.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ impl TlsCredentials {
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(PinnedKey::new(client.end_entity_cert()?))
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(server)));
-        // A ticket would make the socket readable although no response is pending.
+        // A session ticket would make the socket readable although no response is pending.
         config.send_tls13_tickets = 0;
         Ok((credentials, Arc::new(config)))
     }

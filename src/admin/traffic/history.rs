@@ -12,7 +12,7 @@ use starling_ids::NodeId;
 use super::snapshot::{MetricsSnapshot, Readings, Series};
 
 pub(super) const SAMPLE_INTERVAL_SECS: u64 = 2;
-/// Ten minutes.
+/// Ten minutes of samples.
 const MAX_SAMPLES: usize = 300;
 /// How long after its nominal time every node is expected to have taken a sample.
 const SAMPLING_DELAY: Duration = Duration::from_millis(500);
@@ -116,7 +116,7 @@ pub(super) struct ClusterTraffic {
 }
 
 impl ClusterTraffic {
-    /// Adds up samples of the same time, omitting those that some nodes may not have taken by `now`.
+    /// Sums samples by timestamp, omitting those that some nodes may not have taken by `now`.
     pub(super) fn merge(
         nodes: impl IntoIterator<Item = (NodeId, NodeTraffic)>,
         now: Duration,

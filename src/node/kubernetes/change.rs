@@ -77,8 +77,9 @@ impl PodState {
     }
 }
 
-/// Returns the number of workers that `target`, one of the model's `targets`, must add. A role
-/// without a Deployment falls to the first one; the planner can switch roles afterwards.
+/// Returns the number of workers that `target`, one of the model's `targets`, must add. The first
+/// target also adds the workers of any role that has no Deployment; the planner can switch their
+/// roles afterwards.
 pub(super) fn added_workers(
     target: &DeploymentTarget,
     targets: &[&DeploymentTarget],

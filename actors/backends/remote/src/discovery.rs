@@ -79,7 +79,7 @@ impl ServerMetadata {
     /// Like [`Self::discover`], but without retries.
     ///
     /// # Errors
-    /// Also returns [`DiscoveryError::NotReady`].
+    /// Fails like [`Self::discover`], and with [`DiscoveryError::NotReady`] instead of retrying.
     pub async fn query(
         server: &ServerOptions,
         protocol: Option<EngineProtocol>,

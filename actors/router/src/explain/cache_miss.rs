@@ -8,8 +8,9 @@
 //!                   that was not used
 //! ```
 //!
-//! `cached` comes from the prefix index and `seen` from a [`PromptHistory`]. Both are keyed by block
-//! hashes, which include the cache salt, so one tenant's prompts never explain another's misses.
+//! `cached` comes from the prefix index and `seen` from a [`PromptHistory`]. Both are keyed by
+//! block hashes, which include the cache salt, so one tenant's prompts never explain another's
+//! misses.
 
 use std::fmt;
 
@@ -21,7 +22,8 @@ use crate::request::SchedulingRequest;
 use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::table::{WorkerHealth, WorkerSlot, WorkerTable};
 
-/// 4 MiB per model version. A prompt of 8,192 tokens uses at most 56 entries.
+/// Capacity of a [`PromptHistory`]: 4 MiB per model version. A prompt of 8,192 tokens uses at most
+/// 56 entries.
 const HISTORY_ENTRIES: usize = 1 << 20;
 
 /// Checkpoints per doubling of the prefix length.

@@ -27,8 +27,8 @@ const SCALE_UP_THRESHOLD: f64 = 1.05;
 /// Maximum projected load ratio after a scale-down. It can be close to 1, because the demand is the
 /// peak of the stabilization window and already includes the headroom of the target utilization.
 const SCALE_DOWN_THRESHOLD: f64 = 0.95;
-/// A replica count that missed a latency target is tried again below this fraction of the request
-/// rate at the time.
+/// A scale-down to a replica count that missed a latency target is blocked until the request rate
+/// falls to this fraction of the rate at the miss.
 const UNDERPROVISIONED_RATE_FACTOR: f64 = 0.85;
 /// A role switch must reduce the load ratio to at most this fraction of its current value.
 const MAX_SWITCH_LOAD_FACTOR: f64 = 0.8;
@@ -393,8 +393,8 @@ impl Autoscaler {
     /// Returns the role to add if prefill or decode is under the minimum replica count.
     fn role_under_minimum(&self, replicas: ReplicaCounts) -> Option<WorkerRole> {
         let min = self.config.min_replicas.max(1);
-        // If all workers have one role, they run both phases. That is only a fallback if the scaler
-        // can start workers for each phase.
+        // Workers that all have the same role run both phases. That satisfies the minimum, unless
+        // the scaler can start separate prefill and decode workers.
         let initial = self.config.initial_replicas;
         let has_one_role = replicas.prefill.max(replicas.decode) == replicas.total()
             && !(initial.is_disaggregated() && initial.meets_minimum(1));
@@ -594,7 +594,8 @@ impl Autoscaler {
         self.remove_replica(observation, role, after, explanation)
     }
 
-    /// Drains the least-loaded worker of `role`, or recommends `after` if workers cannot be removed.
+    /// Drains the least-loaded worker of `role`. If workers cannot be removed, only recommends the
+    /// replica counts `after`.
     fn remove_replica(
         &self,
         observation: &Observation,

@@ -105,7 +105,7 @@ struct PrefillRequest {
     outbox: mpsc::Receiver<RequestOutput>,
     admission: Option<AdmissionReceiver>,
     cancel: CancelGuard,
-    /// Ends at the first token.
+    /// The `prefill` span, which ends at the first token.
     span: Span,
 }
 

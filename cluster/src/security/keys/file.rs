@@ -99,8 +99,8 @@ impl KeyRing {
         if Self::read(path).is_ok_and(|stored| !self.supersedes(&stored)) {
             return Ok(());
         }
-        // Resolve symbolic links on every write, because Kubernetes retargets them when it updates a
-        // Secret.
+        // Resolve symbolic links on every write, because Kubernetes retargets them when it updates
+        // a Secret.
         let target = fs::canonicalize(path);
         let path = target.as_deref().unwrap_or(path);
         let temp = temp_path(path);

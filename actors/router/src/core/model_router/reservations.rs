@@ -362,7 +362,7 @@ impl ModelRouter {
         prefill_tokens: u64,
         now: Duration,
     ) -> (Vec<CacheMiss>, Vec<Checkpoint>) {
-        // A migration brings its blocks, and the hashes of a pass-through request are not of tokens.
+        // A migration transfers its KV blocks, and a pass-through request has no token hashes.
         if request.migration_source.is_some() || request.is_pass_through() {
             return (Vec::new(), Vec::new());
         }
