@@ -127,15 +127,21 @@ impl Scaler for KubernetesScaler {
     fn scale<'a>(&'a self, request: &'a ScaleRequest) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let targets = self.targets_of(&request.model);
+            // One failing Deployment must not leave the drained pods of the others running.
+            let mut errors = Vec::new();
             for target in &targets {
                 let added = added_workers(target, &targets, request);
                 let scaling = Box::pin(self.scale_deployment(&target.name, request, added));
                 let result = tokio::time::timeout(TIMEOUT, scaling).await;
-                result
-                    .unwrap_or(Err(ScaleError::Timeout))
-                    .map_err(|error| format!("Deployment {}: {error}", target.name))?;
+                if let Err(error) = result.unwrap_or(Err(ScaleError::Timeout)) {
+                    errors.push(format!("Deployment {}: {error}", target.name));
+                }
             }
-            Ok(())
+            if errors.is_empty() {
+                Ok(())
+            } else {
+                Err(errors.join("; "))
+            }
         })
     }
 }
