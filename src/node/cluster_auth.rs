@@ -1,49 +1,41 @@
-//! Tracks whether any node of the cluster uses API keys.
-
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+//! Tracks whether the cluster uses API keys.
+//!
+//! Every node that learns of API keys republishes the fact and never retracts it, so the failure of
+//! the last node with a key file does not expose cluster state, even on nodes that join later.
 
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
 use tokio::task::JoinSet;
 
-/// Whether this node has ever seen a member that uses API keys. The flag is never cleared, so the
-/// failure of the last such member does not expose cluster state.
-#[derive(Debug)]
-pub(crate) struct ClusterAuth {
-    uses_api_keys: Arc<AtomicBool>,
-    /// Watches the membership, and is aborted on drop.
-    _task: JoinSet<()>,
-}
-
-impl ClusterAuth {
-    pub(crate) fn watch(mesh: &Mesh) -> Self {
-        let mut snapshots = mesh.watch();
-        let uses_api_keys = Arc::new(AtomicBool::new(has_api_keys(&snapshots.borrow())));
-        let flag = uses_api_keys.clone();
-        let mut task = JoinSet::new();
+/// Publishes that the cluster uses API keys: at once if `has_key_file`, and otherwise when any
+/// member does. Dropping the result stops the watch.
+pub(crate) fn propagate(mesh: &Mesh, has_key_file: bool) -> JoinSet<()> {
+    let mut task = JoinSet::new();
+    if has_key_file {
+        announce(mesh);
+    } else {
+        let mesh = mesh.clone();
         task.spawn(async move {
-            let found = snapshots.wait_for(|snapshot| has_api_keys(snapshot)).await;
-            flag.fetch_or(found.is_ok(), Ordering::Relaxed);
+            let mut snapshots = mesh.watch();
+            let found = snapshots
+                .wait_for(|snapshot| uses_api_keys(snapshot))
+                .await
+                .is_ok();
+            if found {
+                announce(&mesh);
+            }
         });
-        Self {
-            uses_api_keys,
-            _task: task,
-        }
     }
-
-    pub(crate) fn uses_api_keys(&self) -> bool {
-        self.uses_api_keys.load(Ordering::Relaxed)
-    }
+    task
 }
 
-fn has_api_keys(snapshot: &Snapshot) -> bool {
+/// Whether any member, including this node, has published that the cluster uses API keys.
+pub(crate) fn uses_api_keys(snapshot: &Snapshot) -> bool {
     snapshot.nodes.iter().any(|node| node.record.uses_api_keys)
 }
 
-/// Tells the other nodes that this node uses API keys.
-pub(crate) fn announce_api_keys(mesh: &Mesh) {
+fn announce(mesh: &Mesh) {
     if let Err(error) = mesh.publish(|record| record.uses_api_keys = true) {
-        tracing::error!(%error, "failed to announce that this node uses API keys");
+        tracing::error!(%error, "failed to announce that the cluster uses API keys");
     }
 }

@@ -25,7 +25,7 @@ use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 use starling_router::catalog::Catalog;
 
-use super::cluster_auth::ClusterAuth;
+use super::cluster_auth;
 use super::response_store;
 use crate::admin;
 
@@ -34,7 +34,6 @@ use crate::admin;
 pub(crate) struct ClusterBackend {
     pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
-    pub(crate) auth: ClusterAuth,
     pub(crate) cold_start: Arc<ColdStartQueue>,
     pub(crate) response_store: Option<Arc<ResponseStore>>,
 }
@@ -141,7 +140,7 @@ impl Backend for ClusterBackend {
     }
 
     fn cluster_uses_api_keys(&self) -> bool {
-        self.auth.uses_api_keys()
+        cluster_auth::uses_api_keys(&self.mesh.snapshot())
     }
 
     fn readiness(&self) -> Readiness {
@@ -170,7 +169,6 @@ fn dashboard_view(
 pub(crate) struct AdminBackend {
     pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
-    pub(crate) auth: ClusterAuth,
     /// Set once startup completes.
     pub(crate) ready: Arc<AtomicBool>,
 }
@@ -205,7 +203,7 @@ impl Backend for AdminBackend {
     }
 
     fn cluster_uses_api_keys(&self) -> bool {
-        self.auth.uses_api_keys()
+        cluster_auth::uses_api_keys(&self.mesh.snapshot())
     }
 
     fn readiness(&self) -> Readiness {

@@ -31,7 +31,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use api_keys_file::ApiKeysError;
-use cluster_auth::ClusterAuth;
 use data_dir::{DataDir, DataDirError, NodeFile};
 use gateway_backend::{AdminBackend, ClusterBackend};
 use http_server::{HttpServer, HttpSettings};
@@ -148,6 +147,7 @@ pub struct Node {
     http: Option<HttpServer>,
     metrics: PrometheusHandle,
     traffic: admin::TrafficRecorder,
+    _api_key_watch: tokio::task::JoinSet<()>,
     drain_timeout: Duration,
 }
 
@@ -158,11 +158,17 @@ impl Node {
         open_file_limit::raise();
         let data_dir = DataDir::acquire(&config)?;
         let keys = load_keys(&data_dir)?;
-        let startup_server = Box::pin(start_startup_server(&config, &metrics)).await?;
+        // Built once, because the API keys file may be a pipe.
+        let gateway = config
+            .http
+            .map(|http| gateway_config(&config, http))
+            .transpose()?;
+        let startup_server = Box::pin(start_startup_server(gateway.clone(), &metrics)).await?;
         let loading = Box::pin(model_loader::load(&mut config, &data_dir.dir));
         let model = timed_step("model", loading).await?;
         let model_name = model.as_ref().map(|model| model.card().id.to_string());
         let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
+        let api_key_watch = cluster_auth::propagate(&mesh, config.api_keys_file.is_some());
         let traffic = admin::TrafficRecorder::serve(&mesh);
         match Box::pin(Self::start_services(
             &config,
@@ -171,6 +177,7 @@ impl Node {
             model,
             &metrics,
             startup_server,
+            gateway,
         ))
         .await
         {
@@ -185,6 +192,7 @@ impl Node {
                     http,
                     metrics,
                     traffic,
+                    _api_key_watch: api_key_watch,
                     drain_timeout: config.drain_timeout,
                 })
             }
@@ -274,10 +282,8 @@ impl Node {
         model: Option<Arc<dyn LoadedModel>>,
         metrics: &PrometheusHandle,
         startup_server: StartupServer,
+        gateway: Option<GatewayConfig>,
     ) -> Result<(supervision_tree::Node, Option<HttpServer>), StartError> {
-        if config.api_keys_file.is_some() {
-            cluster_auth::announce_api_keys(mesh);
-        }
         let worker = model.map(|model| WorkerConfig {
             model,
             engine: model_loader::engine_label(config.engine).to_owned(),
@@ -314,7 +320,7 @@ impl Node {
             .map_err(StartError::PythonSocket)?;
         let ready = Arc::new(AtomicBool::new(false));
         startup_server.stop().await;
-        let http = start_http(config, mesh, &actors, metrics, ready.clone()).await?;
+        let http = start_http(config, gateway, mesh, &actors, metrics, ready.clone()).await?;
         tokio::select! {
             () = timed_step("workers", actors.ready()) => {}
             fatal_error = mesh.failed() => return Err(match fatal_error {
@@ -437,14 +443,14 @@ pub(crate) fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
 
 /// Answers probes on the HTTP address until the node's HTTP server takes it over.
 async fn start_startup_server(
-    config: &Config,
+    gateway: Option<GatewayConfig>,
     metrics: &PrometheusHandle,
 ) -> Result<StartupServer, StartError> {
     // Skip port 0: probes cannot know an ephemeral port before the node reports it.
-    let Some(http) = config.http.filter(|http| http.port() != 0) else {
+    let Some(gateway) = gateway.filter(|gateway| gateway.http.port() != 0) else {
         return Ok(StartupServer::default());
     };
-    StartupServer::start(gateway_config(config, http)?, metrics.clone())
+    StartupServer::start(gateway, metrics.clone())
         .await
         .map_err(|error| StartError::Http(error.to_string()))
 }
@@ -490,12 +496,13 @@ fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, St
 /// Starts the HTTP server if an address is configured. Only gateways serve the OpenAI API.
 async fn start_http(
     config: &Config,
+    gateway: Option<GatewayConfig>,
     mesh: &Mesh,
     actors: &supervision_tree::Node,
     metrics: &PrometheusHandle,
     ready: Arc<AtomicBool>,
 ) -> Result<Option<HttpServer>, StartError> {
-    let Some(http) = config.http else {
+    let Some(gateway) = gateway else {
         return Ok(None);
     };
     let serve_api = config.roles.gateway;
@@ -507,13 +514,11 @@ async fn start_http(
             response_store: response_store::serve(mesh, &config.limits),
             client,
             mesh: backend_mesh,
-            auth: ClusterAuth::watch(mesh),
         })
     } else {
         Arc::new(AdminBackend {
             client,
             mesh: backend_mesh,
-            auth: ClusterAuth::watch(mesh),
             ready,
         })
     };
@@ -523,7 +528,7 @@ async fn start_http(
         .child_supervisor("gateway", RestartPolicy::default())
         .await?;
     let settings = HttpSettings {
-        config: gateway_config(config, http)?,
+        config: gateway,
         keys_file: config.api_keys_file.clone(),
         backend,
         render_metrics: Arc::new(move || metrics.render()),

@@ -192,6 +192,29 @@ async fn cluster_state_needs_the_view_scope_once_any_node_has_api_keys() {
     })
     .await;
     assert_eq!(view_statuses(&keyless, model, "any-key").await, [403, 403]);
+    let late = cluster
+        .join("late", &[&keyless.address], &["--http", "127.0.0.1:0"])
+        .await;
+    wait_for(&late, "any-key", [403, 404]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn api_keys_can_come_from_a_pipe() {
+    let cluster = Cluster::new().await;
+    let pipe = cluster.path().join("api-keys");
+    let created = std::process::Command::new("mkfifo").arg(&pipe).status();
+    assert!(created.unwrap().success());
+    let writer = tokio::spawn(tokio::fs::write(pipe.clone(), "viewer-key scopes=view\n"));
+    // With a fixed port, the node also serves probes during startup.
+    let [http] = free_addresses();
+    let http = http.to_string();
+    let args = ["--http", &http, "--api-keys-file", pipe.to_str().unwrap()];
+    let node = cluster.up("keyed", &args).await;
+    writer.await.unwrap().unwrap();
+    assert_eq!(
+        view_statuses(&node, &node.model, "other-key").await,
+        [401, 401]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
