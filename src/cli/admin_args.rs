@@ -41,7 +41,7 @@ impl AdminArgs {
         if let (Some(node), Some(key)) = (&self.node, &explicit_key) {
             return Ok((node.clone(), key.clone()));
         }
-        let local = find_local_node(self.data_dir.clone().or(env_path("STARLING_DATA_DIR")));
+        let local = find_local_node(self.data_dir.clone());
         match (&self.node, local) {
             (None, Ok(file)) => Ok((
                 file.address.to_string(),
@@ -87,9 +87,10 @@ impl AdminArgs {
     }
 }
 
-/// Returns the first running node under `dir` or the default data directory. Lists any others on
-/// standard error.
+/// Returns the first running node under `dir`, `STARLING_DATA_DIR` or the default data directory.
+/// Lists any others on standard error.
 pub(super) fn find_local_node(dir: Option<PathBuf>) -> Result<data_dir::NodeFile, CliError> {
+    let dir = dir.or_else(|| env_path("STARLING_DATA_DIR"));
     let mut nodes = data_dir::find_running_nodes(dir.as_deref())
         .map_err(|error| CliError::Unreachable(error.to_string()))?;
     let first = nodes.remove(0);

@@ -43,6 +43,10 @@ fn check_ucx(config: &Config, has_rdma: bool) -> Finding {
         Status::Warning
     };
     match ucx.probe() {
+        Ok(_) if has_rdma && !config.allow_unencrypted_kv => Finding::warning(
+            "ucx",
+            "RDMA is unused because UCX is not encrypted; pass --allow-unencrypted-kv on a trusted network",
+        ),
         Ok(version) => Finding::ok("ucx", format!("UCX {version}")),
         Err(error) if is_requested || has_rdma => {
             let message =
