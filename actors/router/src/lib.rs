@@ -5,6 +5,8 @@
 //! and holds requests in a [`queue`] while all workers are saturated. [`explain`] records each
 //! decision and [`sharding`] assigns requests to shards.
 
+#![forbid(unsafe_code)]
+
 pub mod catalog;
 pub mod core;
 pub mod disagg;

@@ -84,7 +84,7 @@ struct AdmittedRequest<R> {
 
 /// The component that renders and tokenizes a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Processor {
+enum ProcessingPath {
     Gateway,
     Engine,
     /// The engine rejected the output limit as larger than the remaining context. Omitting the
@@ -237,18 +237,17 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     ) -> Result<Response, FailedRequest> {
         let arrived_at = permit.arrived_at();
         let mode = served_model.card.processing;
-        let mut processor = if mode.has_tokenizer() {
-            Processor::Gateway
+        let mut path = if mode.has_tokenizer() {
+            ProcessingPath::Gateway
         } else {
-            Processor::Engine
+            ProcessingPath::Engine
         };
         context
             .record
             .update(|summary| summary.model = Some(served_model.card.id.clone()));
         loop {
             let span = request_span!(context.trace_parent.as_deref(), "preprocess");
-            let preprocessing =
-                self.preprocess(app, &mut permit, served_model.card.clone(), processor);
+            let preprocessing = self.preprocess(app, &mut permit, served_model.card.clone(), path);
             let job = app.with_timeout(arrived_at, preprocessing).await;
             drop(span);
             let meta = RequestMeta {
@@ -266,12 +265,14 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 return result;
             };
             let clamps_limit = self.api_adapter.is_some();
-            processor = match processor {
-                Processor::Gateway if pass_through::should_fall_back(mode, &failure.error) => {
-                    Processor::Engine
+            path = match path {
+                ProcessingPath::Gateway if pass_through::should_fall_back(mode, &failure.error) => {
+                    ProcessingPath::Engine
                 }
-                Processor::Engine if clamps_limit && failure.error.is_engine_context_overflow() => {
-                    Processor::EngineWithoutLimit
+                ProcessingPath::Engine
+                    if clamps_limit && failure.error.is_engine_context_overflow() =>
+                {
+                    ProcessingPath::EngineWithoutLimit
                 }
                 _ => return Err(failure),
             };
@@ -301,7 +302,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         app: &AppState,
         permit: &mut AdmissionPermit,
         card: ModelCard,
-        processor: Processor,
+        path: ProcessingPath,
     ) -> Result<PreprocessedRequest, RequestError> {
         let mut request = match self.parsed.take() {
             Some(request) => request,
@@ -310,11 +311,11 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         request.params_mut().cache_salt.clone_from(&self.cache_salt);
         if let Some(limit) = &mut request.params_mut().max_tokens {
             limit.clamp = self.api_adapter.is_some();
-            if processor == Processor::EngineWithoutLimit {
+            if path == ProcessingPath::EngineWithoutLimit {
                 limit.tokens = card.context_length;
             }
         }
-        if processor != Processor::Gateway {
+        if path != ProcessingPath::Gateway {
             let params = request.params_mut().clone();
             let body = self.body.clone();
             return pass_through::preprocess(app, permit, card, R::KIND, body, params).await;
