@@ -204,13 +204,13 @@ async fn api_keys_can_come_from_a_pipe() {
     let pipe = cluster.path().join("api-keys");
     let created = std::process::Command::new("mkfifo").arg(&pipe).status();
     assert!(created.unwrap().success());
-    let writer = tokio::spawn(tokio::fs::write(pipe.clone(), "viewer-key scopes=view\n"));
+    let writing = tokio::fs::write(&pipe, "viewer-key scopes=view\n");
     // With a fixed port, the node also serves probes during startup.
     let [http] = free_addresses();
     let http = http.to_string();
     let args = ["--http", &http, "--api-keys-file", pipe.to_str().unwrap()];
-    let node = cluster.up("keyed", &args).await;
-    writer.await.unwrap().unwrap();
+    let (node, written) = tokio::join!(cluster.up("keyed", &args), writing);
+    written.unwrap();
     assert_eq!(
         view_statuses(&node, &node.model, "other-key").await,
         [401, 401]
