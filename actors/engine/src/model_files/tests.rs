@@ -136,6 +136,24 @@ fn custom_tokenizer_keeps_the_settings_and_template_of_the_model() {
     assert_eq!(metadata.bundle.chat_template.as_deref(), Some("D"));
 }
 
+#[test]
+fn special_tokens_of_a_custom_tokenizer_override_those_of_the_model() {
+    let model = directory(json!({
+        "config.json": {"max_position_embeddings": 9},
+        "special_tokens_map.json": {"bos_token": "old"},
+    }));
+    let custom = directory(json!({
+        "tokenizer.json": {},
+        "tokenizer_config.json": {"bos_token": "new"},
+    }));
+    let overrides = ModelOverrides {
+        tokenizer: Some(custom.path().to_owned()),
+        ..Default::default()
+    };
+    let metadata = read_metadata(model.path(), &overrides).unwrap();
+    assert_eq!(metadata.bundle.bos_token.as_deref(), Some("new"));
+}
+
 fn convert_gguf(model: &str, pre_tokenizer: &str) -> Result<LoadedTokenizer, String> {
     let tokens = ["\u{2581}", "a", "b", "\u{2581}a", "ab"];
     let metadata = [

@@ -45,7 +45,16 @@ impl TokenizerSettings {
             path.map_or(Ok(Value::Null), |path| read_json(&path))
         };
         let config = read("tokenizer_config.json")?;
-        let token_map = read("special_tokens_map.json")?;
+        // The model's token files must not override the configuration of a custom tokenizer.
+        let has_own_config = dirs[0].join("tokenizer_config.json").exists();
+        let read_tokens = |name: &str| {
+            if has_own_config {
+                read_optional_json(&dirs[0].join(name))
+            } else {
+                read(name)
+            }
+        };
+        let token_map = read_tokens("special_tokens_map.json")?;
         // Later entries win. As in `transformers`, the map overrides only an old configuration.
         let mut sources = [&config["extra_special_tokens"], &config, &token_map];
         if config["added_tokens_decoder"].is_object() {
@@ -62,7 +71,7 @@ impl TokenizerSettings {
             templates = ChatTemplates::read(dirs[1])?;
         }
         Ok(Self {
-            legacy_added_tokens: read("added_tokens.json")?,
+            legacy_added_tokens: read_tokens("added_tokens.json")?,
             model_type: read("config.json")?["model_type"]
                 .as_str()
                 .unwrap_or_default()
