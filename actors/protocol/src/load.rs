@@ -46,7 +46,8 @@ pub struct TierRates {
 /// Coefficients of a linear model of a worker's step time.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct StepRates {
-    /// Milliseconds to compute one prompt token.
+    /// Milliseconds to compute one prompt token; 0 if the worker has not computed a prompt of
+    /// significant length, which is normal for a decode worker.
     pub prefill_ms_per_token: f64,
     /// Milliseconds that one more sequence adds to a decode step.
     pub decode_ms_per_sequence: f64,
@@ -66,8 +67,14 @@ impl Default for StepRates {
 }
 
 impl StepRates {
+    /// Returns whether `prefill_ms_per_token` has been measured.
+    pub fn has_prefill_rate(&self) -> bool {
+        self.prefill_ms_per_token > 0.0
+    }
+
     /// Replaces each rate within a factor of two of `baseline` with the baseline value, so that
-    /// measurement noise does not favor one of several identical machines.
+    /// measurement noise does not favor one of several identical machines. An unmeasured prefill
+    /// rate is replaced too.
     #[must_use]
     pub fn snap_to(self, baseline: Self) -> Self {
         let snap = |rate: f64, baseline: f64| {
@@ -78,7 +85,11 @@ impl StepRates {
             }
         };
         Self {
-            prefill_ms_per_token: snap(self.prefill_ms_per_token, baseline.prefill_ms_per_token),
+            prefill_ms_per_token: if self.has_prefill_rate() {
+                snap(self.prefill_ms_per_token, baseline.prefill_ms_per_token)
+            } else {
+                baseline.prefill_ms_per_token
+            },
             decode_ms_per_sequence: snap(
                 self.decode_ms_per_sequence,
                 baseline.decode_ms_per_sequence,

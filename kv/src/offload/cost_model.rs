@@ -67,10 +67,10 @@ pub(super) struct FetchCostModel {
 }
 
 impl Default for FetchCostModel {
-    /// Priors: host 4 GB/s, disk 250 MB/s, prefill 4,000 tokens/s.
+    /// Priors: host 4 GB/s, disk 250 MB/s.
     fn default() -> Self {
         Self {
-            compute: CostEwma::with_prior(0.25),
+            compute: CostEwma::with_prior(0.0),
             host: CostEwma::with_prior(0.25),
             disk: CostEwma::with_prior(4.0),
             last_disk_probe: Duration::ZERO,
@@ -150,15 +150,20 @@ impl FetchCostModel {
 
     /// Returns the prefill time per token, or 0 until measured.
     pub(super) fn compute_ms(&self) -> f64 {
-        if self.compute.measured {
-            self.compute.ms
-        } else {
-            0.0
-        }
+        self.compute.ms
     }
 
     /// Picks the prefix length that saves the most time. Returns `None` if recomputing is faster.
     pub(super) fn plan_fetch(&mut self, query: FetchQuery<'_>) -> Option<FetchPlan> {
+        // Prefill speeds span four orders of magnitude, so there is no useful prior. The first cache
+        // miss measures the speed.
+        if !self.compute.measured {
+            let is_disk_responsive = query.oldest_read_age < MAX_FETCH_TIMEOUT;
+            return (is_disk_responsive && !query.chain.is_empty()).then_some(FetchPlan {
+                blocks: query.chain.len(),
+                deadline: query.now + MAX_FETCH_TIMEOUT,
+            });
+        }
         let compute = self.compute.ms * query.block_size as f64;
         let latency =
             self.disk_wait_ms(query.block_bytes, query.queued_reads, query.oldest_read_age);

@@ -428,7 +428,10 @@ impl RemoteEngine {
                     .max(sequence.sent_at);
                 let is_cache_hit_known = sequence.cached_reported
                     || (self.inventory.len() > 0 && sequence.request.pass_through.is_none());
-                is_cache_hit_known.then_some(StepMeasurement {
+                // Otherwise the time is mostly that of loading KV blocks.
+                let is_mostly_computed =
+                    sequence.num_prefill_tokens() >= sequence.num_loaded_tokens.into();
+                (is_cache_hit_known && is_mostly_computed).then_some(StepMeasurement {
                     duration: now.saturating_duration_since(prefill_start),
                     prefill_tokens: sequence.num_prefill_tokens().max(1),
                     sampled_tokens: num_decoding as u64 + 1,
@@ -477,8 +480,9 @@ impl RemoteEngine {
                 Ok(Some(_cancel)) => {
                     let connector = self.connector_params.remove(&id);
                     let loadable = connector.map_or(0, |params| params.num_loadable_tokens);
-                    let cached = self.estimate_cached_tokens(&request).max(loadable);
-                    let mut sequence = RemoteSequence::new(request, cached, now);
+                    let cached = self.estimate_cached_tokens(&request);
+                    let mut sequence = RemoteSequence::new(request, cached.max(loadable), now);
+                    sequence.num_loaded_tokens = loadable.saturating_sub(cached);
                     sequence.is_prefilled_remotely = has_ticket;
                     self.running
                         .insert(id, InflightRequest { sequence, _cancel });

@@ -21,6 +21,8 @@ pub(crate) struct RemoteSequence {
     pub(crate) num_output_tokens: u32,
     /// Cached prompt tokens, as reported by the server or estimated from KV events.
     pub(crate) num_cached_tokens: u32,
+    /// The cached tokens that the server loads through the KV connector.
+    pub(crate) num_loaded_tokens: u32,
     /// Whether the server reported `num_cached_tokens`.
     pub(crate) cached_reported: bool,
     /// Cached token count that the server has reported but that no `SequenceDelta` has carried yet.
@@ -41,6 +43,7 @@ impl RemoteSequence {
             request,
             num_output_tokens: 0,
             num_cached_tokens,
+            num_loaded_tokens: 0,
             cached_reported: false,
             pending_cached_tokens: None,
             is_prefilled_remotely: false,

@@ -9,6 +9,8 @@ pub(crate) struct MeanRates {
     decode_sum: f64,
     step_sum: f64,
     count: usize,
+    /// Workers that have measured their prefill rate.
+    prefill_count: usize,
 }
 
 impl MeanRates {
@@ -17,16 +19,23 @@ impl MeanRates {
         if let Some(old) = old {
             self.add(old, -1.0);
             self.count = self.count.saturating_sub(1);
+            self.prefill_count = self.prefill_count.saturating_sub(old.has_prefill_rate().into());
         }
         if let Some(new) = new {
             self.add(new, 1.0);
             self.count += 1;
+            self.prefill_count += usize::from(new.has_prefill_rate());
         }
     }
 
     /// Returns the number of workers that have reported rates.
     pub(crate) fn count(&self) -> usize {
         self.count
+    }
+
+    /// Returns the number of workers that have reported a prefill rate.
+    pub(crate) fn prefill_count(&self) -> usize {
+        self.prefill_count
     }
 
     /// Returns the mean, or the default rates if no worker has reported any.
@@ -36,7 +45,10 @@ impl MeanRates {
         }
         let count = self.count as f64;
         StepRates {
-            prefill_ms_per_token: self.prefill_sum / count,
+            prefill_ms_per_token: match self.prefill_count {
+                0 => StepRates::default().prefill_ms_per_token,
+                prefill_count => self.prefill_sum / prefill_count as f64,
+            },
             decode_ms_per_sequence: self.decode_sum / count,
             step_ms: self.step_sum / count,
         }

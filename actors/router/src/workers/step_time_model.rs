@@ -11,6 +11,10 @@
 //! predicted decode time. `overhead` is not reported because every worker pays it, but omitting it
 //! from the fit would let short prompts inflate the per-token rate tenfold. The fit converges
 //! within tens of steps, so a lightly used worker reports the same rates as an identical busy one.
+//!
+//! Short prefills measure only the overhead, so the fitted per-token rate of a worker that mostly
+//! gets cache hits would be noise. The rate is therefore bounded by the time per token of the
+//! longer prefills, and is reported as 0 until there has been one.
 
 use std::time::Duration;
 
@@ -29,6 +33,12 @@ pub struct StepSample {
     /// Output tokens sampled.
     pub sampled_tokens: u64,
 }
+
+/// Tokens from which a prefill says something about the per-token rate.
+const MIN_LONG_PREFILL_TOKENS: u64 = 32;
+
+/// The largest share of a long prefill's time that the fit may attribute to overhead.
+const MAX_OVERHEAD_SHARE: f64 = 0.5;
 
 /// Steps required before rates are reported.
 const MIN_STEPS: u32 = 50;
@@ -72,8 +82,13 @@ impl LinearRegression {
         if intercept >= 0.0 {
             (intercept, slope)
         } else {
-            (0.0, (self.xy / self.xx.max(1e-9)).max(0.0))
+            (0.0, self.slope_through_origin())
         }
+    }
+
+    /// Returns the slope of the fit with no intercept, or 0 without samples.
+    fn slope_through_origin(&self) -> f64 {
+        (self.xy / self.xx.max(1e-9)).max(0.0)
     }
 }
 
@@ -82,6 +97,7 @@ impl LinearRegression {
 pub struct StepTimeModel {
     decode: LinearRegression,
     prefill: LinearRegression,
+    long_prefill: LinearRegression,
     steps: u32,
 }
 
@@ -107,6 +123,9 @@ impl StepTimeModel {
             let (intercept, slope) = self.decode_line();
             let residual_ms = (duration_ms - intercept - slope * sampled_tokens).max(0.0);
             self.prefill.observe(prefill_tokens, residual_ms);
+            if step.prefill_tokens >= MIN_LONG_PREFILL_TOKENS {
+                self.long_prefill.observe(prefill_tokens, residual_ms);
+            }
         }
     }
 
@@ -118,9 +137,10 @@ impl StepTimeModel {
     fn fit_rates(&self) -> StepRates {
         let (step_ms, decode_ms_per_sequence) = self.decode_line();
         // With a constant prompt length, attribute all time to the slope.
-        let (_, prefill_ms_per_token) = self.prefill.fit(|x, y| y / x.max(1.0));
+        let (_, slope) = self.prefill.fit(|x, y| y / x.max(1.0));
+        let max_slope = self.long_prefill.slope_through_origin();
         StepRates {
-            prefill_ms_per_token,
+            prefill_ms_per_token: slope.clamp(max_slope * (1.0 - MAX_OVERHEAD_SHARE), max_slope),
             decode_ms_per_sequence,
             step_ms,
         }
@@ -230,6 +250,31 @@ mod tests {
             (before.prefill_ms_per_token - after.prefill_ms_per_token).abs() < 1e-9,
             "{before:?} {after:?}"
         );
+    }
+
+    /// Simulates cache hits that leave 1 to 31 tokens, with times that fall as the length grows.
+    fn run_cache_hits(model: &mut StepTimeModel, steps: u64) {
+        for index in 0..steps {
+            let prefill_tokens = 1 + index % 31;
+            model.observe(step(80.0 - prefill_tokens as f64, prefill_tokens, 1));
+            model.observe(step(6.0, 0, 1));
+        }
+    }
+
+    #[test]
+    fn short_prefills_alone_leave_prefill_rate_unmeasured() {
+        let mut model = StepTimeModel::default();
+        (0..100).for_each(|_| model.observe(step(50.0, 1, 1)));
+        assert!(!model.rates().expect("enough steps").has_prefill_rate());
+    }
+
+    #[test]
+    fn cache_hits_do_not_erase_prefill_rate() {
+        let mut model = StepTimeModel::default();
+        model.observe(step(1_000.0, 1_000, 1));
+        run_cache_hits(&mut model, 5_000);
+        let rate = model.rates().expect("enough steps").prefill_ms_per_token;
+        assert!((0.49..=1.0).contains(&rate), "{rate}");
     }
 
     #[test]

@@ -385,13 +385,15 @@ impl WorkerTable {
         self.reports[slot] = report;
         self.has_reported[slot] = true;
         if report.rates != old_rates {
+            let had_prefill_rate = self.mean_rates.prefill_count() > 0;
             self.mean_rates.replace(old_rates, report.rates);
+            let is_first_prefill_rate = !had_prefill_rate && self.mean_rates.prefill_count() > 0;
             self.updates_since_smoothing += 1;
             // One report barely moves the mean, so rescan all workers only once per `n` updates,
             // where `n` workers have reported rates. The very first report therefore triggers a
             // rescan; otherwise its worker would look far faster than peers still on the default
             // rates.
-            if self.updates_since_smoothing >= self.mean_rates.count() {
+            if is_first_prefill_rate || self.updates_since_smoothing >= self.mean_rates.count() {
                 self.smooth_all_rates();
             }
             self.smooth_rates(slot);

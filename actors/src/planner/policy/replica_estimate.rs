@@ -351,11 +351,14 @@ fn mean_rates(healthy: &[&WorkerObservation]) -> StepRates {
     if measured.is_empty() {
         return StepRates::default();
     }
-    let mean = |field: fn(&StepRates) -> f64| {
-        measured.iter().map(field).sum::<f64>() / measured.len() as f64
-    };
+    let sum = |field: fn(&StepRates) -> f64| measured.iter().map(field).sum::<f64>();
+    let mean = |field| sum(field) / measured.len() as f64;
+    let num_prefilling = measured.iter().filter(|rates| rates.has_prefill_rate()).count();
     StepRates {
-        prefill_ms_per_token: mean(|rates| rates.prefill_ms_per_token),
+        prefill_ms_per_token: match num_prefilling {
+            0 => StepRates::default().prefill_ms_per_token,
+            count => sum(|rates| rates.prefill_ms_per_token) / count as f64,
+        },
         decode_ms_per_sequence: mean(|rates| rates.decode_ms_per_sequence),
         step_ms: mean(|rates| rates.step_ms),
     }

@@ -30,7 +30,8 @@ impl PullCostModel {
     /// Returns the timeout for pulling `blocks`, or `None` if recomputing is faster. Without
     /// estimates, the router's decision to pull stands.
     pub(crate) fn pull_timeout(&self, blocks: u32) -> Option<Duration> {
-        let (Some(rates), Some(transfer_ms)) = (self.rates, self.link.transfer_ms(blocks)) else {
+        let rates = self.rates.filter(StepRates::has_prefill_rate);
+        let (Some(rates), Some(transfer_ms)) = (rates, self.link.transfer_ms(blocks)) else {
             return Some(MAX_TIMEOUT);
         };
         let tokens = f64::from(blocks) * f64::from(self.block_size);
@@ -133,6 +134,7 @@ mod tests {
             .pull_timeout(64),
             Some(MAX_TIMEOUT)
         );
+        assert_eq!(cost_model(1.0, 0.0).pull_timeout(64), Some(MAX_TIMEOUT));
         assert_eq!(cost_model(0.0, 1.0).pull_timeout(64), Some(MAX_TIMEOUT));
     }
 
