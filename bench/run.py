@@ -62,6 +62,7 @@ GROUPS = {
         "membership": native("membership and discovery with up to 10,000 nodes", "membership-sim"),
     },
     "Comparisons": {
+        "routers": script("latency against load beside sglang-router", "routers.compare", "starling"),
         "compare-engine": script("CPU engine against llama.cpp", "peers.compare_engine", "microbench"),
         "compare-index": script("prefix index against Dynamo", "peers.compare_index", "prefix-index", "dynamo-index"),
         "compare-selection": script(
