@@ -257,6 +257,16 @@ mod tests {
     }
 
     #[test]
+    fn fetches_with_longest_timeout_until_prefill_is_measured() {
+        let query = query(&[Tier::Disk; 8]);
+        let expected = FetchPlan {
+            blocks: 8,
+            deadline: query.now + MAX_FETCH_TIMEOUT,
+        };
+        assert_eq!(FetchCostModel::default().plan_fetch(query), Some(expected));
+    }
+
+    #[test]
     fn disk_backlog_adds_to_fetch_cost() {
         let chain = [Tier::Disk; 2];
         let mut model = trained_model(1, 4);

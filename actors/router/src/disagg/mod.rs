@@ -15,7 +15,7 @@ use peer_pull::{PeerCandidates, plan_pull, plan_pull_to_alternative};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::disagg::WorkerRole;
 
-use super::policy::{LatencyScorer, ScoringContext};
+use super::policy::{LatencyScorer, Scorer, ScoringContext};
 use crate::workers::offloaded_hits::TierReads;
 use crate::workers::table::{WorkerHealth, WorkerSlot};
 
@@ -93,7 +93,8 @@ fn plan_remote_prefill(
     if !has_long_prefill(ctx, selected) {
         return None;
     }
-    let scorer = LatencyScorer::default();
+    let mut scorer = LatencyScorer::default();
+    scorer.prepare(ctx);
     let total_cost_ms = |slot: WorkerSlot| scorer.cost_terms(ctx, slot).total();
     let can_prefill = |slot: &WorkerSlot| can_transfer(ctx, *slot) && role(*slot).can_prefill();
     // Sort by cost; dedicated prefill workers win ties.

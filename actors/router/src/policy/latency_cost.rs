@@ -4,45 +4,47 @@
 //! directly comparable:
 //!
 //! ```text
-//! cost         = ttft + interference + recompute - shared_discount
+//! cost         = ttft + interference + recompute
 //! ttft         = queue + prefill + onboard + slot_wait + kv_wait
 //!
 //! queue        = Q * r + ceil(Q / T) * s
 //! prefill      = P * r + ceil(P / T) * s
 //! slot_wait    = max(0, in_flight + 1 - max_num_seqs) / max_num_seqs * O * s
 //! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * O * s
-//! interference = w_interference * decoding_seqs * P * r / min(O, 64)
-//! recompute    = w_recompute * clamp(2 * best_hit_fraction - 1, 0, 1) * P * r
+//! interference = w_interference * N * P * r
+//! recompute    = w_recompute * N * (P - P_min) * r
 //!
 //! P  tokens to prefill           r  prefill time (ms/token)
 //! Q  queued prefill tokens       s  step time at the current batch size (ms)
 //! O  expected output tokens      T  token budget per step
+//! N  sequences on the worker     P_min  the smallest P among all workers
 //! ```
 //!
-//! See [`super::popular_prefix`] for `shared_discount` and [`crate::workers::offloaded_hits`] for
-//! `onboard`.
+//! Both penalties grow with the worker's load. An idle worker is charged only its TTFT, so a popular
+//! prefix spreads to spare capacity. Under load, recomputation costs more than any ordinary queue,
+//! so requests stay with their prefixes when throughput depends on it.
+//!
+//! See [`crate::workers::offloaded_hits`] for `onboard`.
 
-use super::popular_prefix::PopularPrefixDiscount;
 use super::{Params, PolicyError, Scorer, ScoringContext};
 use crate::request::SchedulingRequest;
 use crate::workers::cost_coefficients::{CostColumns, WorkerCosts, fast_max};
 use crate::workers::table::{WorkerSlot, WorkerTable};
 
-/// Weight of the delay that a prefill adds to running decodes.
-const DEFAULT_INTERFERENCE_WEIGHT: f64 = 0.25;
-/// Weight of the delay that recomputing a conversation's cached prefix adds to future requests.
-/// Without it, conversations move to slightly shorter queues and the extra prefill lengthens every
-/// queue.
-const DEFAULT_RECOMPUTE_WEIGHT: f64 = 2.0;
+/// A prefill delays every sequence in the batch by its own duration. The weight is below 1 because
+/// that delay is spread over a response that is already streaming.
+const DEFAULT_INTERFERENCE_WEIGHT: f64 = 0.125;
+/// Recomputing a prefix that another worker has cached adds work to the cluster, which delays later
+/// requests too, and evicts other prefixes.
+const DEFAULT_RECOMPUTE_WEIGHT: f64 = 1.0;
 
 /// `latency`: scores workers by predicted TTFT plus the delay to other requests, in milliseconds.
 #[derive(Debug, Clone)]
 pub struct LatencyScorer {
     interference_weight: f64,
     recompute_weight: f64,
-    /// `recompute_weight` times the current request's [`continuation_score`].
-    effective_recompute_weight: f64,
-    popular_prefix: PopularPrefixDiscount,
+    /// The fewest tokens that any worker would prefill for the current request.
+    min_prefill_tokens: u32,
 }
 
 impl Default for LatencyScorer {
@@ -66,11 +68,8 @@ pub struct CostTerms {
     pub kv_wait: f64,
     /// Weighted delay to running decodes.
     pub interference: f64,
-    /// Weighted delay to future requests.
+    /// Weighted cost of computing tokens that another worker has cached.
     pub recompute: f64,
-    /// The part of `prefill` and `recompute` amortized over future requests for a popular prefix.
-    /// Lowers the cost but not the TTFT.
-    pub shared_discount: f64,
 }
 
 impl CostTerms {
@@ -87,10 +86,10 @@ impl CostTerms {
 
     /// Returns the total cost in milliseconds.
     pub fn total(&self) -> f64 {
-        self.ttft_ms() + self.interference + self.recompute - self.shared_discount
+        self.ttft_ms() + self.interference + self.recompute
     }
 
-    /// Total cost without onboarding and the discount.
+    /// Total cost without onboarding.
     #[inline(always)]
     fn base_total(&self) -> f64 {
         self.base_ttft_ms() + self.interference + self.recompute
@@ -120,6 +119,7 @@ pub(crate) fn ttft_from_report(
         output_tokens: output_tokens.max(1.0),
         interference_weight: 0.0,
         recompute_weight: 0.0,
+        min_prefill_tokens: 0.0,
         blocks: 0.0,
     };
     factors
@@ -133,6 +133,7 @@ struct RequestFactors {
     output_tokens: f64,
     interference_weight: f64,
     recompute_weight: f64,
+    min_prefill_tokens: f64,
     /// KV blocks for the prompt and the expected output.
     blocks: f64,
 }
@@ -144,8 +145,9 @@ impl RequestFactors {
         let blocks = (tokens / f64::from(request.block_size.max(1))).ceil();
         Self {
             output_tokens,
-            interference_weight: scorer.interference_weight / output_tokens.min(64.0),
-            recompute_weight: scorer.effective_recompute_weight,
+            interference_weight: scorer.interference_weight,
+            recompute_weight: scorer.recompute_weight,
+            min_prefill_tokens: f64::from(scorer.min_prefill_tokens),
             blocks,
         }
     }
@@ -156,6 +158,7 @@ impl RequestFactors {
     fn cost_terms(self, worker: WorkerCosts, prefill_tokens: f64, hits: f64) -> CostTerms {
         let block_shortfall = fast_max(self.blocks - hits, 0.0) - worker.free_blocks;
         let compute_ms = prefill_tokens * worker.prefill_ms_per_token;
+        let recomputed_tokens = fast_max(prefill_tokens - self.min_prefill_tokens, 0.0);
         CostTerms {
             queue: worker.queue_ms,
             prefill: compute_ms + fast_ceil(prefill_tokens / worker.step_tokens) * worker.step_ms,
@@ -163,8 +166,7 @@ impl RequestFactors {
             slot_wait: worker.slot_wait_ms * self.output_tokens,
             kv_wait: fast_max(block_shortfall, 0.0) * worker.block_wait_ms * self.output_tokens,
             interference: worker.interference_ms * prefill_tokens * self.interference_weight,
-            recompute: compute_ms * self.recompute_weight,
-            shared_discount: 0.0,
+            recompute: worker.interference_ms * recomputed_tokens * self.recompute_weight,
         }
     }
 }
@@ -178,23 +180,13 @@ fn fast_ceil(number: f64) -> f64 {
     nearest + if nearest < number { 1.0 } else { 0.0 }
 }
 
-/// Estimates from 0 to 1 whether the prompt continues a conversation. A conversation is almost
-/// fully cached on some worker, whereas a shared system prompt covers only part of the prompt and
-/// is worth replicating.
-fn continuation_score(request: &SchedulingRequest<'_>, max_hit_blocks: u32) -> f64 {
-    let hit_fraction = f64::from(max_hit_blocks) * f64::from(request.block_size)
-        / f64::from(request.prompt_tokens.max(1));
-    (2.0 * hit_fraction - 1.0).clamp(0.0, 1.0)
-}
-
 impl LatencyScorer {
     /// Creates a scorer with the given weights, each from 0 to 10.
     pub fn new(interference_weight: f64, recompute_weight: f64) -> Self {
         Self {
             interference_weight,
             recompute_weight,
-            effective_recompute_weight: 0.0,
-            popular_prefix: PopularPrefixDiscount::default(),
+            min_prefill_tokens: u32::MAX,
         }
     }
 
@@ -205,21 +197,18 @@ impl LatencyScorer {
         Ok(Self::new(interference, recompute))
     }
 
-    /// Returns the cost breakdown for one worker.
+    /// Returns the cost breakdown for one worker. `recompute` is 0 until [`Scorer::prepare`] has run.
     pub fn cost_terms(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> CostTerms {
         let factors = RequestFactors::new(ctx.request, self);
         let onboard = ctx.onboard_plan(slot);
         let hits = ctx.hits[slot];
         let prefill_tokens = ctx.prefill_tokens(slot);
         let worker = ctx.workers.columns.worker(slot);
-        let discounted_tokens = self.popular_prefix.discount_blocks(hits + onboard.blocks)
-            * f64::from(ctx.request.block_size);
         // Pass only the device hits: blocks loaded from host memory or disk still need free KV
         // blocks.
         let terms = factors.cost_terms(worker, f64::from(prefill_tokens), f64::from(hits));
         CostTerms {
             onboard: onboard.duration_ms,
-            shared_discount: discounted_tokens * worker.prefill_ms_per_token,
             ..terms
         }
     }
@@ -235,14 +224,13 @@ impl Scorer for LatencyScorer {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) {
-        let mut max_hit_blocks = ctx.hits.iter().copied().max().unwrap_or_default();
-        for slot in 0..ctx.offloaded.len() {
-            max_hit_blocks = max_hit_blocks.max(ctx.hits[slot] + ctx.onboard_plan(slot).blocks);
-        }
-        self.effective_recompute_weight =
-            self.recompute_weight * continuation_score(ctx.request, max_hit_blocks);
-        self.popular_prefix
-            .update(ctx.hits, self.effective_recompute_weight);
+        let max_hit_blocks = ctx.hits.iter().copied().max().unwrap_or_default();
+        let max_hit_tokens = max_hit_blocks.saturating_mul(ctx.request.block_size);
+        let prompt_tokens = ctx.request.max_prefill_tokens();
+        let min_uncached_tokens = prompt_tokens.saturating_sub(max_hit_tokens).max(1);
+        self.min_prefill_tokens = (0..ctx.offloaded.len())
+            .map(|slot| ctx.prefill_tokens(slot))
+            .fold(min_uncached_tokens, u32::min);
     }
 
     fn add_costs(&self, ctx: &ScoringContext<'_>, weight: f64, costs: &mut [f64]) {
@@ -263,12 +251,6 @@ impl Scorer for LatencyScorer {
             let terms = factors.cost_terms(worker, uncached_tokens(hits), hits);
             weight * terms.base_total()
         });
-        if !self.popular_prefix.is_empty() {
-            let prefill = ctx.workers.columns.prefill_ms_per_token(num_slots);
-            for ((cost, hits), prefill) in costs.iter_mut().zip(hits).zip(prefill) {
-                *cost -= weight * self.popular_prefix.discount_blocks(*hits) * block_size * prefill;
-            }
-        }
         // The vectorized loop ignores offloaded blocks, so recompute the cost of the few workers
         // that have some.
         for (slot, base_cost) in onboarding {
@@ -291,9 +273,6 @@ impl Scorer for LatencyScorer {
         emit("recompute", terms.recompute);
         if terms.onboard > 0.0 {
             emit("load", terms.onboard);
-        }
-        if terms.shared_discount > 0.0 {
-            emit("shared", -terms.shared_discount);
         }
     }
 }

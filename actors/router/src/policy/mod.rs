@@ -13,7 +13,6 @@ mod filters;
 mod latency_cost;
 mod params;
 mod pickers;
-mod popular_prefix;
 
 use std::fmt::Debug;
 

@@ -128,10 +128,6 @@ impl CostColumns {
         }
     }
 
-    pub(crate) fn prefill_ms_per_token(&self, num_slots: usize) -> &[f64] {
-        &self.prefill_ms_per_token[..num_slots]
-    }
-
     /// Adds `cost_fn(worker, hits[slot])` to each `costs[slot]`. The slices must not be longer than
     /// the columns.
     #[inline(always)]

@@ -112,11 +112,16 @@ impl Eligibility {
 
     /// Retains the workers on which the request fits, or none if all have reached the admission
     /// thresholds.
+    ///
+    /// With `may_wait_for_prefix`, a worker that lacks only KV blocks is also retained if it has a
+    /// longer prefix than every worker that fits. Otherwise a full cache would turn away the very
+    /// requests that it can serve cheaply, and their recomputation would fill the other caches.
     pub(crate) fn retain_with_capacity(
         &self,
         request: &SchedulingRequest<'_>,
         workers: &WorkerTable,
         hits: &[u32],
+        may_wait_for_prefix: bool,
         now: Duration,
         eligible: &mut Vec<WorkerSlot>,
     ) {
@@ -135,16 +140,23 @@ impl Eligibility {
             return;
         }
         eligible.retain(|&slot| {
-            let hit_tokens = f64::from(hits.get(slot).copied().unwrap_or(0)) * block_size;
+            columns.free_seqs[slot] >= sequences && !(any_backoff && self.is_backing_off(slot, now))
+        });
+        let hit_blocks = |slot: WorkerSlot| hits.get(slot).copied().unwrap_or(0);
+        let fits = |slot: WorkerSlot| {
             // The last token is always computed to produce logits.
-            let uncached = fast_max(tokens - hit_tokens, 1.0);
+            let uncached = fast_max(tokens - f64::from(hit_blocks(slot)) * block_size, 1.0);
             // A request that has queued too long may go to any unsaturated worker and wait for KV
             // blocks there, so that large prompts do not starve.
-            let fits = uncached <= columns.available_blocks[slot] * block_size
-                || request.overdue && columns.has_capacity[slot];
-            columns.free_seqs[slot] >= sequences
-                && fits
-                && !(any_backoff && self.is_backing_off(slot, now))
+            uncached <= columns.available_blocks[slot] * block_size
+                || request.overdue && columns.has_capacity[slot]
+        };
+        let fitting = eligible.iter().copied().filter(|slot| fits(*slot));
+        let Some(max_fitting_hit) = fitting.map(hit_blocks).max() else {
+            return eligible.clear();
+        };
+        eligible.retain(|&slot| {
+            fits(slot) || may_wait_for_prefix && hit_blocks(slot) > max_fitting_hit
         });
     }
 

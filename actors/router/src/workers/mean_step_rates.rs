@@ -19,7 +19,9 @@ impl MeanRates {
         if let Some(old) = old {
             self.add(old, -1.0);
             self.count = self.count.saturating_sub(1);
-            self.prefill_count = self.prefill_count.saturating_sub(old.has_prefill_rate().into());
+            self.prefill_count = self
+                .prefill_count
+                .saturating_sub(old.has_prefill_rate().into());
         }
         if let Some(new) = new {
             self.add(new, 1.0);

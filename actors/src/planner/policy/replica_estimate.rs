@@ -353,7 +353,10 @@ fn mean_rates(healthy: &[&WorkerObservation]) -> StepRates {
     }
     let sum = |field: fn(&StepRates) -> f64| measured.iter().map(field).sum::<f64>();
     let mean = |field| sum(field) / measured.len() as f64;
-    let num_prefilling = measured.iter().filter(|rates| rates.has_prefill_rate()).count();
+    let num_prefilling = measured
+        .iter()
+        .filter(|rates| rates.has_prefill_rate())
+        .count();
     StepRates {
         prefill_ms_per_token: match num_prefilling {
             0 => StepRates::default().prefill_ms_per_token,

@@ -240,6 +240,25 @@ fn queued_request_uses_cache_state_at_dispatch() {
 }
 
 #[test]
+fn full_kv_cache_accepts_only_requests_for_its_prefixes() {
+    let mut fixture = Fixture::new();
+    for (index, running, blocks_pinned) in [(0, 20, 5_000), (1, 10, 10_890)] {
+        let report = ReportedLoad {
+            running,
+            blocks_pinned,
+            ..ReportedLoad::default()
+        };
+        fixture
+            .router
+            .update_load(&worker(index), INCARNATION, report);
+    }
+    fixture.caches.store(1, &chain(1, 40));
+    fixture.enqueue_prompt(1, &chain(1, 44), ms(0));
+    fixture.enqueue_prompt(2, &chain(2, 44), ms(1));
+    assert_eq!(fixture.dispatch(ms(2)), [(1, 1, 40), (2, 0, 0)]);
+}
+
+#[test]
 fn requests_pinned_to_saturated_worker_do_not_block_others() {
     let mut fixture = Fixture::new();
     fixture.report_load([1_536, 1_536], 0, ms(0));

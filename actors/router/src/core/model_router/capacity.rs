@@ -34,14 +34,14 @@ impl ModelRouter {
 
     /// Returns whether an eligible worker has capacity for the request.
     pub fn has_capacity_for(&mut self, request: &SchedulingRequest<'_>, now: Duration) -> bool {
-        self.collect_available(request, 0, now);
+        self.collect_available(request, false, 0, now);
         !self.eligible.is_empty()
     }
 
     /// Whether an eligible worker can run the request and still keep headroom for new arrivals: a
     /// quarter of its sequence slots and KV blocks, and less than one step of queued prefill.
     pub fn has_spare_capacity(&mut self, request: &SchedulingRequest<'_>, now: Duration) -> bool {
-        self.collect_available(request, 0, now);
+        self.collect_available(request, false, 0, now);
         let workers = &self.workers;
         let sequences = request.num_choices.max(1);
         self.eligible.iter().any(|&slot| {
@@ -267,7 +267,7 @@ mod tests {
         router: &mut ModelRouter,
         request: &SchedulingRequest<'_>,
     ) -> Option<f64> {
-        router.collect_available(request, 0, NOW);
+        router.collect_available(request, false, 0, NOW);
         let ctx = ScoringContext {
             request,
             workers: &router.workers,

@@ -194,7 +194,9 @@ impl ModelRouter {
             .record_exclusions(&request, &mut self.workers, now);
         self.set_hits(&request, hits);
         let seed = mix(self.seed, self.num_decisions);
-        self.collect_available(&request, seed, now);
+        // Only the latency cost prices the wait for KV blocks.
+        let may_wait_for_prefix = self.uses_latency_cost && request.migration_source.is_none();
+        self.collect_available(&request, may_wait_for_prefix, seed, now);
         let ctx = ScoringContext::new(&request, &self.workers, &self.hits, &self.offloaded, seed);
         let selection = self.policy.select(&ctx, &self.eligible, &mut self.scratch);
         let decision = selection.and_then(|selection| {
@@ -286,7 +288,13 @@ impl ModelRouter {
     }
 
     /// Fills `self.eligible` with the eligible workers that have capacity for the request.
-    fn collect_available(&mut self, request: &SchedulingRequest<'_>, seed: u64, now: Duration) {
+    fn collect_available(
+        &mut self,
+        request: &SchedulingRequest<'_>,
+        may_wait_for_prefix: bool,
+        seed: u64,
+        now: Duration,
+    ) {
         if self.exceeds_tenant_cap(request) {
             return self.eligible.clear();
         }
@@ -296,6 +304,7 @@ impl ModelRouter {
             request,
             workers,
             &self.hits,
+            may_wait_for_prefix,
             now,
             &mut self.eligible,
         );

@@ -184,23 +184,46 @@ fn recompute_penalty_keeps_conversation_on_moderately_busy_worker() {
         decision.worker == worker(3)
     };
     assert!(
-        stays_on_worker(0.0) && stays_on_worker(2_240.0 * 2.0),
+        stays_on_worker(0.0) && stays_on_worker(2_240.0 * 8.0),
         "should stay behind a short queue"
     );
-    assert!(!stays_on_worker(2_240.0 * 5.0), "should leave a long queue");
+    assert!(
+        !stays_on_worker(2_240.0 * 12.0),
+        "should leave a long queue"
+    );
 }
 
 #[test]
-fn short_shared_prefix_has_no_recompute_penalty() {
-    let mut fixture = Fixture::new(PolicyName::Starling, 8);
+fn partial_prefix_is_replicated_only_on_idle_workers() {
+    let stays_on_worker = |running_elsewhere: u32| {
+        let mut fixture = Fixture::new(PolicyName::Starling, 8);
+        let rates = fixture.use_large_workers();
+        for index in 0..8 {
+            // Worker 3's queue is longer than the prefix it caches.
+            let report = ReportedLoad {
+                rates: Some(rates),
+                running: if index == 3 { 8 } else { running_elsewhere },
+                prefill_tokens: if index == 3 { 700 } else { 0 },
+                ..ReportedLoad::default()
+            };
+            fixture
+                .router
+                .update_load(&worker(index), Incarnation(1), report);
+        }
+        fixture.route(&hashes(9, 128), &[(3, 32)], None).worker == worker(3)
+    };
+    assert!(stays_on_worker(8));
+    assert!(!stays_on_worker(0));
+}
+
+#[test]
+fn long_prefill_avoids_large_batch_despite_short_queue() {
+    let mut fixture = Fixture::new(PolicyName::Starling, 2);
     let rates = fixture.use_large_workers();
-    for index in 0..8 {
-        // Worker 3's queue is longer than the prefix it caches.
-        let prefill_tokens = if index == 3 { 700 } else { 0 };
+    for (index, running, prefill_tokens) in [(0, 40, 0), (1, 4, 4_000)] {
         let report = ReportedLoad {
-            received_at: fixture.now,
             rates: Some(rates),
-            running: 8,
+            running,
             prefill_tokens,
             ..ReportedLoad::default()
         };
@@ -208,19 +231,30 @@ fn short_shared_prefix_has_no_recompute_penalty() {
             .router
             .update_load(&worker(index), Incarnation(1), report);
     }
-    assert_ne!(
-        fixture.route(&hashes(9, 128), &[(3, 32)], None).worker,
-        worker(3)
-    );
-    let terms = fixture.router.explain(RequestId(1))[0].candidates[0]
-        .terms
-        .clone();
-    assert!(
-        terms
-            .iter()
-            .any(|(name, ms)| *name == "recompute" && *ms == 0.0),
-        "{terms:?}"
-    );
+    assert_eq!(fixture.route(&hashes(1, 4), &[], None).worker, worker(0));
+    assert_eq!(fixture.route(&hashes(2, 500), &[], None).worker, worker(1));
+}
+
+/// Otherwise prefill on a decode worker would look free, and nothing would be disaggregated.
+#[test]
+fn worker_without_prefill_rate_gets_mean_of_the_others() {
+    let mut fixture = Fixture::new(PolicyName::Starling, 3);
+    let rates = fixture.use_large_workers();
+    for (index, prefill_ms_per_token) in [0.0, 0.0, 0.02].into_iter().enumerate() {
+        let report = ReportedLoad {
+            rates: Some(StepRates {
+                prefill_ms_per_token,
+                ..rates
+            }),
+            ..ReportedLoad::default()
+        };
+        fixture
+            .router
+            .update_load(&worker(index), Incarnation(1), report);
+    }
+    for rates in &fixture.router.workers().rates {
+        assert_eq!(rates.prefill_ms_per_token, 0.02);
+    }
 }
 
 #[test]
