@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 pub mod catalog;
+mod checkpoints;
 pub mod core;
 pub mod disagg;
 pub mod explain;

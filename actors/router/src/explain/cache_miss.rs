@@ -17,6 +17,7 @@ use std::fmt;
 use starling_ids::BlockHash;
 use starling_protocol::cache_miss::{CacheMiss, CacheMissReason};
 
+use crate::checkpoints::checkpoint_lengths;
 use crate::integer_hash::mix;
 use crate::request::SchedulingRequest;
 use crate::workers::offloaded_hits::OffloadedHits;
@@ -25,9 +26,6 @@ use crate::workers::table::{WorkerHealth, WorkerSlot, WorkerTable};
 /// Capacity of a [`PromptHistory`]: 4 MiB per model version. A prompt of 8,192 tokens uses at most
 /// 56 entries.
 const HISTORY_ENTRIES: usize = 1 << 20;
-
-/// Checkpoints per doubling of the prefix length.
-const CHECKPOINTS_PER_OCTAVE: usize = 8;
 
 /// The hash of a prompt prefix that a [`PromptHistory`] can record.
 #[derive(Debug, Clone, Copy)]
@@ -64,16 +62,14 @@ impl PromptHistory {
     /// beyond that prefix.
     pub(crate) fn lookup(&self, hashes: &[BlockHash]) -> (u32, Vec<Checkpoint>) {
         let mut unseen = Vec::new();
-        let mut length = hashes.len();
-        while length > 0 {
+        for length in checkpoint_lengths(hashes.len()) {
             let checkpoint = Checkpoint::new(hashes[length - 1]);
             if self.fingerprints.get(checkpoint.index()) == Some(&checkpoint.fingerprint()) {
-                break;
+                return (u32::try_from(length).unwrap_or(u32::MAX), unseen);
             }
             unseen.push(checkpoint);
-            length = checkpoint_at_or_below(length - 1);
         }
-        (u32::try_from(length).unwrap_or(u32::MAX), unseen)
+        (0, unseen)
     }
 
     pub(crate) fn insert(&mut self, checkpoints: &[Checkpoint]) {
@@ -90,11 +86,6 @@ impl fmt::Debug for PromptHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PromptHistory").finish_non_exhaustive()
     }
-}
-
-fn checkpoint_at_or_below(length: usize) -> usize {
-    let stride = 1 << (length / CHECKPOINTS_PER_OCTAVE).max(1).ilog2();
-    length - length % stride
 }
 
 /// The state of the caches when a request was routed.

@@ -1,37 +1,36 @@
 //! Predicts cache hits from in-flight prompts before their KV events reach the index.
 //!
-//! Requests that share a prefix often arrive together. A prompt is tracked from routing until its
-//! request ends, while its blocks are being computed or pinned. Until the first token, its last
-//! prefill chunk does not count, because the next prompt may start in the same step, before those
-//! blocks are cached. Prompts whose blocks come from another worker are not tracked, because
+//! Requests that share a prefix often arrive together, and under load a conversation's next turn can
+//! arrive while the previous one is still queued on its worker. A prompt is tracked from routing
+//! until its request ends. Prompts whose blocks come from another worker are not tracked, because
 //! workers do not hold back other requests until that transfer completes.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 
+use foldhash::fast::RandomState;
 use starling_ids::BlockHash;
 
 use super::table::WorkerSlot;
+use crate::checkpoints::checkpoint_lengths;
 use crate::request::ReservationId;
 
-/// Prompts tracked per first block. The oldest is evicted at the limit.
-pub(crate) const MAX_PROMPTS_PER_ROOT: usize = 32;
-/// Distinct first blocks tracked. New ones are ignored at the limit.
-pub(crate) const MAX_ROOTS: usize = 8_192;
+/// New prompts are ignored at this limit.
+const MAX_PROMPTS: usize = 16_384;
 
 #[derive(Debug)]
 struct InflightPrompt {
-    reservation: ReservationId,
     slot: WorkerSlot,
     /// The prompt's block hashes, in order.
     chain: Box<[BlockHash]>,
-    is_prefilled: bool,
 }
 
-/// In-flight prompts grouped by their first block, the root.
+/// In-flight prompts, indexed by the hashes of their [checkpoints](crate::checkpoints).
 #[derive(Debug, Default)]
 pub(crate) struct InflightPrefixes {
-    roots: HashMap<BlockHash, VecDeque<InflightPrompt>>,
-    root_by_reservation: HashMap<ReservationId, BlockHash>,
+    prompts: HashMap<ReservationId, InflightPrompt>,
+    /// The latest prompt with each prefix.
+    latest_by_prefix: HashMap<BlockHash, ReservationId, RandomState>,
 }
 
 impl InflightPrefixes {
@@ -41,68 +40,51 @@ impl InflightPrefixes {
         slot: WorkerSlot,
         chain: &[BlockHash],
     ) {
-        let Some(root) = chain.first().copied() else {
-            return;
-        };
-        if self.roots.len() >= MAX_ROOTS && !self.roots.contains_key(&root) {
+        if chain.is_empty() || self.prompts.len() >= MAX_PROMPTS {
             return;
         }
-        let siblings = self.roots.entry(root).or_default();
-        if siblings.len() == MAX_PROMPTS_PER_ROOT
-            && let Some(oldest) = siblings.pop_front()
-        {
-            self.root_by_reservation.remove(&oldest.reservation);
-        }
-        siblings.push_back(InflightPrompt {
-            reservation,
-            slot,
-            chain: chain.into(),
-            is_prefilled: false,
-        });
-        self.root_by_reservation.insert(reservation, root);
-    }
-
-    pub(crate) fn mark_prefilled(&mut self, id: ReservationId) {
-        if let Some(root) = self.root_by_reservation.get(&id)
-            && let Some(siblings) = self.roots.get_mut(root)
-            && let Some(prompt) = siblings.iter_mut().find(|prompt| prompt.reservation == id)
-        {
-            prompt.is_prefilled = true;
-        }
+        let prefixes = checkpoint_hashes(chain).map(|hash| (hash, reservation));
+        self.latest_by_prefix.extend(prefixes);
+        let chain = chain.into();
+        self.prompts
+            .insert(reservation, InflightPrompt { slot, chain });
     }
 
     pub(crate) fn remove(&mut self, reservation: ReservationId) {
-        let Some(root) = self.root_by_reservation.remove(&reservation) else {
+        let Some(prompt) = self.prompts.remove(&reservation) else {
             return;
         };
-        if let Some(siblings) = self.roots.get_mut(&root) {
-            siblings.retain(|prompt| prompt.reservation != reservation);
-            if siblings.is_empty() {
-                self.roots.remove(&root);
+        for hash in checkpoint_hashes(&prompt.chain) {
+            if let Entry::Occupied(latest) = self.latest_by_prefix.entry(hash)
+                && *latest.get() == reservation
+            {
+                latest.remove();
             }
         }
     }
 
-    /// Calls `on_hit` with the worker slot and predicted hit blocks of each in-flight prompt that
-    /// shares a prefix with the block hashes in `chain`. A worker may appear more than once.
+    /// Calls `on_hit` with the worker slot and predicted hit blocks of in-flight prompts that share a
+    /// prefix with the block hashes in `chain`. A worker may appear more than once.
     pub(crate) fn for_each_hit(
         &self,
         chain: &[BlockHash],
-        blocks_per_step: impl Fn(WorkerSlot) -> usize,
         mut on_hit: impl FnMut(WorkerSlot, u32),
     ) {
-        let Some(siblings) = chain.first().and_then(|root| self.roots.get(root)) else {
-            return;
-        };
-        for prompt in siblings {
-            let mut depth = common_prefix_len(&prompt.chain, chain);
-            if !prompt.is_prefilled {
-                let last_chunk = blocks_per_step(prompt.slot);
-                depth = depth.min(prompt.chain.len().saturating_sub(last_chunk));
+        let mut previous = None;
+        for hash in checkpoint_hashes(chain) {
+            if let Some(reservation) = self.latest_by_prefix.get(&hash)
+                && previous.replace(reservation) != Some(reservation)
+                && let Some(prompt) = self.prompts.get(reservation)
+            {
+                let depth = common_prefix_len(&prompt.chain, chain);
+                on_hit(prompt.slot, u32::try_from(depth).unwrap_or(u32::MAX));
             }
-            on_hit(prompt.slot, u32::try_from(depth).unwrap_or(u32::MAX));
         }
     }
+}
+
+fn checkpoint_hashes(chain: &[BlockHash]) -> impl Iterator<Item = BlockHash> {
+    checkpoint_lengths(chain.len()).map(|length| chain[length - 1])
 }
 
 /// Each block hash covers its whole prefix, so binary search finds the first mismatch.
@@ -136,14 +118,8 @@ mod tests {
 
     fn find_hits(inflight: &InflightPrefixes, chain: &[BlockHash]) -> Vec<(WorkerSlot, u32)> {
         let mut hits = Vec::new();
-        inflight.for_each_hit(chain, |_| 4, |slot, depth| hits.push((slot, depth)));
+        inflight.for_each_hit(chain, |slot, depth| hits.push((slot, depth)));
         hits
-    }
-
-    impl InflightPrefixes {
-        fn len(&self) -> usize {
-            self.root_by_reservation.len()
-        }
     }
 
     #[test]
@@ -154,34 +130,29 @@ mod tests {
         inflight.insert(ReservationId(1), 3, &chain);
         assert_eq!(find_hits(&inflight, &branch), [(3, 5)]);
         assert_eq!(find_hits(&inflight, &branch[..2]), [(3, 2)]);
-        assert_eq!(
-            find_hits(&inflight, &chain),
-            [(3, 5)],
-            "the last prefill chunk does not count yet"
-        );
-        inflight.mark_prefilled(ReservationId(1));
-        inflight.mark_prefilled(ReservationId(5));
         assert_eq!(find_hits(&inflight, &chain), [(3, 9)]);
-        assert!(
-            find_hits(&inflight, &chain[1..]).is_empty() && find_hits(&inflight, &[]).is_empty()
-        );
+        assert!(find_hits(&inflight, &[]).is_empty());
         inflight.insert(ReservationId(2), 1, &[]);
         inflight.remove(ReservationId(1));
         inflight.remove(ReservationId(1));
-        assert!(find_hits(&inflight, &chain).is_empty() && inflight.len() == 0);
+        assert!(inflight.prompts.is_empty() && inflight.latest_by_prefix.is_empty());
     }
 
     #[test]
-    fn oldest_prompts_are_evicted() {
+    fn next_turn_is_found_among_many_prompts_with_the_same_system_prompt() {
+        let prompt = |conversation: u128, blocks: u128| -> Vec<BlockHash> {
+            let unique = (40..blocks).map(|index| (conversation << 64) + index);
+            (0..40).chain(unique).map(BlockHash).collect()
+        };
         let mut inflight = InflightPrefixes::default();
-        let chain = [BlockHash(7), BlockHash(8)];
-        (0..100).for_each(|index| inflight.insert(ReservationId(index), index as usize, &chain));
-        assert_eq!(
-            (inflight.len(), find_hits(&inflight, &chain).len()),
-            (MAX_PROMPTS_PER_ROOT, MAX_PROMPTS_PER_ROOT)
-        );
-        (0..100).for_each(|index| inflight.remove(ReservationId(index)));
-        assert!(inflight.roots.is_empty() && inflight.len() == 0);
+        for index in 1..=1_000 {
+            inflight.insert(
+                ReservationId(index),
+                index as usize,
+                &prompt(index.into(), 51),
+            );
+        }
+        assert_eq!(find_hits(&inflight, &prompt(1, 70)), [(1, 51), (1_000, 40)]);
     }
 
     /// Two identical workers that support KV transfer, with the default policy.
@@ -238,7 +209,6 @@ mod tests {
             .select_worker(&request, &[], Duration::ZERO)
             .expect("a worker is available");
         let other = [worker(1 - first.worker.index)];
-        // The last 512-token chunk counts only after the first token.
         let second = router
             .select_worker(
                 &SchedulingRequest {
@@ -249,22 +219,7 @@ mod tests {
                 Duration::ZERO,
             )
             .expect("a worker is available");
-        assert_eq!(
-            (&second.worker, second.hit_blocks),
-            (&first.worker, 199 - 32)
-        );
-        router.record_first_token(first.reservation);
-        let third = router
-            .select_worker(
-                &SchedulingRequest {
-                    exclude: &other,
-                    ..request
-                },
-                &[],
-                Duration::ZERO,
-            )
-            .expect("a worker is available");
-        assert_eq!((&third.worker, third.hit_blocks), (&first.worker, 199));
+        assert_eq!((&second.worker, second.hit_blocks), (&first.worker, 199));
         // Another worker cannot fetch these blocks, because no KV event has confirmed them yet.
         let excluded = [first.worker.clone()];
         let elsewhere = router
@@ -278,12 +233,7 @@ mod tests {
             )
             .expect("a worker is available");
         assert_eq!((elsewhere.hit_blocks, elsewhere.source), (0, None));
-        for reservation in [
-            first.reservation,
-            second.reservation,
-            third.reservation,
-            elsewhere.reservation,
-        ] {
+        for reservation in [first.reservation, second.reservation, elsewhere.reservation] {
             assert!(router.release(reservation));
         }
         let later = router

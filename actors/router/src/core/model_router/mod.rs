@@ -244,19 +244,14 @@ impl ModelRouter {
 
     /// Counts the prefixes that running requests are about to cache as hits.
     fn add_inflight_hits(&mut self, request: &SchedulingRequest<'_>) {
-        let blocks_per_step = |slot: WorkerSlot| {
-            let step_tokens = self.workers.limits[slot].max_num_batched_tokens;
-            step_tokens.div_ceil(request.block_size.max(1)) as usize
-        };
-        self.inflight
-            .for_each_hit(request.hashes, blocks_per_step, |slot, depth| {
-                if let Some(hit) = self.hits.get_mut(slot)
-                    && *hit < depth
-                {
-                    self.indexed_hits.push((slot, *hit));
-                    *hit = depth;
-                }
-            });
+        self.inflight.for_each_hit(request.hashes, |slot, depth| {
+            if let Some(hit) = self.hits.get_mut(slot)
+                && *hit < depth
+            {
+                self.indexed_hits.push((slot, *hit));
+                *hit = depth;
+            }
+        });
     }
 
     /// Returns the decode worker and its KV source. Blocks that running requests have yet to

@@ -154,7 +154,6 @@ impl ModelRouter {
         if let Some(pending) = unreported.iter_mut().find(|pending| pending.id == id) {
             pending.admission_seq.get_or_insert(0);
         }
-        self.inflight.mark_prefilled(id);
         for scorer in self.policy.scorers_mut() {
             scorer.on_first_token(reservation.request_id, slot);
         }
