@@ -11,7 +11,7 @@
 //! prefill      = P * r + ceil(P / T) * s
 //! slot_wait    = max(0, in_flight + 1 - max_num_seqs) / max_num_seqs * O * s
 //! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * O * s
-//! interference = w_interference * N * P * r
+//! interference = w_interference * N * min(P, T) * r
 //! recompute    = w_recompute * N * (P - P_min) * r
 //!
 //! P  tokens to prefill           r  prefill time (ms/token)
@@ -28,12 +28,12 @@
 
 use super::{Params, PolicyError, Scorer, ScoringContext};
 use crate::request::SchedulingRequest;
-use crate::workers::cost_coefficients::{CostColumns, WorkerCosts, fast_max};
+use crate::workers::cost_coefficients::{CostColumns, WorkerCosts, fast_max, fast_min};
 use crate::workers::table::{WorkerSlot, WorkerTable};
 
-/// A prefill delays every sequence in the batch by its own duration. The weight is below 1 because
-/// that delay is spread over a response that is already streaming.
-const DEFAULT_INTERFERENCE_WEIGHT: f64 = 0.125;
+/// A prefill stalls every sequence in the batch, for at most one chunk at a time. A higher weight
+/// lowers inter-token latency and raises the TTFT of long prompts.
+const DEFAULT_INTERFERENCE_WEIGHT: f64 = 0.16;
 /// Recomputing a prefix that another worker has cached adds work to the cluster, which delays later
 /// requests too, and evicts other prefixes.
 const DEFAULT_RECOMPUTE_WEIGHT: f64 = 1.0;
@@ -158,6 +158,7 @@ impl RequestFactors {
     fn cost_terms(self, worker: WorkerCosts, prefill_tokens: f64, hits: f64) -> CostTerms {
         let block_shortfall = fast_max(self.blocks - hits, 0.0) - worker.free_blocks;
         let compute_ms = prefill_tokens * worker.prefill_ms_per_token;
+        let chunk_tokens = fast_min(prefill_tokens, worker.step_tokens);
         let recomputed_tokens = fast_max(prefill_tokens - self.min_prefill_tokens, 0.0);
         CostTerms {
             queue: worker.queue_ms,
@@ -165,7 +166,7 @@ impl RequestFactors {
             onboard: 0.0,
             slot_wait: worker.slot_wait_ms * self.output_tokens,
             kv_wait: fast_max(block_shortfall, 0.0) * worker.block_wait_ms * self.output_tokens,
-            interference: worker.interference_ms * prefill_tokens * self.interference_weight,
+            interference: worker.interference_ms * chunk_tokens * self.interference_weight,
             recompute: worker.interference_ms * recomputed_tokens * self.recompute_weight,
         }
     }

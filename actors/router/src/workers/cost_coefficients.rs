@@ -64,7 +64,7 @@ pub(crate) fn fast_max(a: f64, b: f64) -> f64 {
 
 /// [`f64::min`] without NaN handling.
 #[inline(always)]
-fn fast_min(a: f64, b: f64) -> f64 {
+pub(crate) fn fast_min(a: f64, b: f64) -> f64 {
     if a < b { a } else { b }
 }
 
