@@ -5,7 +5,6 @@
 //! disconnect.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use tokio::sync::watch;
@@ -13,7 +12,7 @@ use tokio::sync::watch;
 use crate::Limits;
 use crate::error::HttpError;
 use crate::metrics::{GatewayMetrics, Route, StatusClass};
-use crate::tenant_capacity::{Quota, Reservation, Resource, Tenant};
+use crate::tenant_capacity::{Quota, QuotaError, Reservation, Resource, Tenant};
 
 /// Memory use is rounded down to a multiple of this size before it is charged. Smaller requests
 /// therefore cost nothing and are served even when large ones exhaust the budget.
@@ -24,8 +23,9 @@ const MEMORY_CHARGE_UNIT_BYTES: usize = 16 << 10;
 pub(crate) struct AdmissionController {
     permits: Arc<Quota>,
     memory: Arc<Quota>,
+    cold_starts: Arc<Quota>,
     in_flight: watch::Sender<usize>,
-    draining: AtomicBool,
+    draining: watch::Sender<bool>,
     pub(crate) metrics: GatewayMetrics,
 }
 
@@ -58,8 +58,13 @@ impl AdmissionController {
                 unit: "bytes",
                 flag: "request-memory",
             }),
+            cold_starts: Quota::new(Resource {
+                capacity: limits.max_cold_start_requests,
+                unit: "requests waiting for a cold start",
+                flag: "max-cold-start-requests",
+            }),
             in_flight: watch::Sender::new(0),
-            draining: AtomicBool::new(false),
+            draining: watch::Sender::new(false),
             metrics: GatewayMetrics::new(),
         })
     }
@@ -83,11 +88,18 @@ impl AdmissionController {
 
     /// Stops admitting requests. In-flight requests continue.
     pub(crate) fn drain(&self) {
-        self.draining.store(true, Ordering::Release);
+        self.draining.send_replace(true);
     }
 
     pub(crate) fn is_draining(&self) -> bool {
-        self.draining.load(Ordering::Acquire)
+        *self.draining.borrow()
+    }
+
+    /// Waits until the gateway stops admitting requests.
+    pub(crate) async fn wait_draining(&self) {
+        // The sender lives in `self`, so this cannot fail while it is borrowed.
+        let mut draining = self.draining.subscribe();
+        draining.wait_for(|is_draining| *is_draining).await.ok();
     }
 
     pub(crate) fn in_flight(&self) -> usize {
@@ -123,6 +135,18 @@ impl AdmissionPermit {
         self.concurrency_reservation = Some(self.admission.permits.reserve(tenant, 1)?);
         self.admission.metrics.permits.increment(1.0);
         Ok(())
+    }
+
+    /// Reserves one request from the tenant's share of those that may wait for a cold start.
+    /// Returns `None` if the request was not admitted.
+    pub(crate) fn reserve_cold_start(&self) -> Result<Option<Reservation>, HttpError> {
+        let reserve = |tenant| self.admission.cold_starts.reserve(tenant, 1);
+        let reservation = self.tenant().map(reserve).transpose();
+        reservation.map_err(|error| match error {
+            // With a capacity of zero, the client should still retry.
+            QuotaError::TooLarge(resource) => QuotaError::Exhausted(resource).into(),
+            error => error.into(),
+        })
     }
 
     /// The tenant of an admitted request.

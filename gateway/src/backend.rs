@@ -26,6 +26,9 @@ pub type GenerationStream = BoxStream<'static, Result<GenerateFrame, GenerateErr
 /// The result of a [`StoreRequest`], in chunks.
 pub type ByteStream = BoxStream<'static, io::Result<Bytes>>;
 
+/// Resolves once a model that was scaled to zero can serve requests.
+pub type ColdStart = BoxFuture<'static, ()>;
+
 /// One prompt to complete.
 #[derive(Debug, Clone)]
 pub struct BackendRequest {
@@ -115,14 +118,10 @@ pub trait Backend: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Waits for a model that is scaled to zero to start, or a few seconds for one whose workers
-    /// are temporarily unreachable. Resolves immediately if the model is routable or not expected
-    /// to become so. Fails if the request cannot be held until the end of a cold start.
-    fn wait_until_routable(
-        &self,
-        _model: &ModelId,
-    ) -> BoxFuture<'static, Result<(), GenerateError>> {
-        Box::pin(std::future::ready(Ok(())))
+    /// Waits a few seconds for a model whose workers are temporarily unreachable. If the model is
+    /// scaled to zero, requests a worker and returns the pending cold start.
+    fn activate_model(&self, _model: &ModelId) -> BoxFuture<'static, Option<ColdStart>> {
+        Box::pin(std::future::ready(None))
     }
 
     /// Fetches a model's tokenizer and chat template. The gateway caches the result by digest.

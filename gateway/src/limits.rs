@@ -11,6 +11,10 @@ use thiserror::Error;
 pub struct Limits {
     /// Maximum completion requests in flight.
     pub max_requests: usize,
+    /// Maximum requests held for models that are scaled to zero.
+    pub max_cold_start_requests: usize,
+    /// Time for which a request is held for a model that is scaled to zero.
+    pub cold_start_timeout: Duration,
     /// Maximum connections with a completion request in flight. Idle connections are evicted above
     /// this number.
     pub max_connections: usize,
@@ -73,6 +77,8 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             max_requests: 4096,
+            max_cold_start_requests: 256,
+            cold_start_timeout: Duration::from_secs(300),
             max_connections: 8192,
             max_http2_streams: 256,
             max_header_size: 16 << 10,
@@ -126,6 +132,7 @@ impl Limits {
         check_range("tenant_slots_percent", self.tenant_slots_percent, 1, 100)?;
         check_range("tokenizer_threads", self.tokenizer_threads, 0, 1_024)?;
         let durations = [
+            ("cold_start_timeout", self.cold_start_timeout),
             ("header_timeout", self.header_timeout),
             ("connection_idle_timeout", self.connection_idle_timeout),
             ("body_timeout", self.body_timeout),

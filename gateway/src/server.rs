@@ -18,6 +18,7 @@ use futures::future::OptionFuture;
 use hyper::header::{CONTENT_TYPE, ORIGIN};
 use hyper::{Method, Request, StatusCode, Uri};
 use starling_metrics::Metric;
+use starling_protocol::pass_through::EngineApi;
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -31,7 +32,7 @@ use crate::http::{connection, json_response, origin_policy};
 use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
-use crate::routes::{dispatch, invocations, messages, models, openapi, responses, tokenize, unary};
+use crate::routes::{dispatch, invocations, json_endpoint, messages, models, openapi, responses};
 use crate::startup::{self, StartingBackend};
 use crate::state::tokenizer_pool::TokenizerPool;
 use crate::state::tokenizer_registry::TokenizerRegistry;
@@ -235,10 +236,22 @@ pub(crate) fn router(app: Arc<AppState>) -> Router {
             "/v1/completions",
             post(dispatch::serve::<CompletionRequest>),
         )
-        .route("/v1/embeddings", post(unary::embeddings))
-        .route("/v1/rerank", post(unary::rerank))
-        .route("/tokenize", post(tokenize::tokenize))
-        .route("/detokenize", post(tokenize::detokenize))
+        .route(
+            "/v1/embeddings",
+            json_endpoint::post(Route::Embeddings, EngineApi::Embeddings),
+        )
+        .route(
+            "/v1/rerank",
+            json_endpoint::post(Route::Rerank, EngineApi::Rerank),
+        )
+        .route(
+            "/tokenize",
+            json_endpoint::post(Route::Tokenize, EngineApi::Tokenize),
+        )
+        .route(
+            "/detokenize",
+            json_endpoint::post(Route::Detokenize, EngineApi::Detokenize),
+        )
         .route("/invocations", post(invocations::invoke))
         .route("/ping", get(health).post(health))
         .route("/openapi.json", get(openapi::document))

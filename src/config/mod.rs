@@ -23,7 +23,6 @@ use std::time::Duration;
 pub(crate) use connector_mode::ConnectorMode;
 pub use layers::{MergedSettings, SettingSource, SettingValue};
 pub use planner::DeploymentTarget;
-use starling_actors::client::ColdStartLimits;
 use starling_actors::planner::PlannerOptions;
 use starling_actors::worker::config::EngineOptions;
 use starling_backend_cpu::{ActivationPrecision, KernelChoice};
@@ -256,8 +255,6 @@ pub struct Config {
     pub planner: PlannerOptions,
     /// Kubernetes Deployments that the planner scales.
     pub planner_deployments: Vec<DeploymentTarget>,
-    /// Bounds on the requests that the gateway holds for models scaled to zero.
-    pub cold_start: ColdStartLimits,
     /// Thresholds for splitting one model's routing across several routers.
     pub sharding: PartitionConfig,
     /// Initial role of this node's workers in disaggregated serving.
@@ -380,7 +377,6 @@ impl Config {
             queue: parser.queue()?,
             planner: planner::options(&parser)?,
             planner_deployments: planner::deployments(&parser)?,
-            cold_start: planner::cold_start_limits(&parser)?,
             sharding: parser.sharding()?,
             worker_role: parser.parse_or_default("worker-role")?,
             engine_options: parser.engine_options()?,

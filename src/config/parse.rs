@@ -264,6 +264,8 @@ impl SettingsParser<'_> {
         let seconds = |name| self.number(name, 1..=3_600).map(Duration::from_secs);
         Ok(Limits {
             max_requests: narrow(self.number("max-concurrent-requests", 1..=1_000_000)?),
+            max_cold_start_requests: narrow(self.number("max-cold-start-requests", 0..=65_536)?),
+            cold_start_timeout: seconds("cold-start-timeout-secs")?,
             max_connections: narrow(self.number("max-connections", 1..=1_000_000)?),
             request_memory: narrow(self.bytes("request-memory", 1 << 20..=1 << 40)?),
             response_store_size: narrow(self.bytes("response-store-size", 0..=1 << 40)?),

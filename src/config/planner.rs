@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools;
-use starling_actors::client::ColdStartLimits;
 use starling_actors::planner::PlannerOptions;
 use starling_actors::planner::policy::{AutoscalerConfig, PlannerMode};
 use starling_actors::planner::scaler::Scaler;
@@ -93,13 +92,6 @@ fn hook(parser: &SettingsParser) -> Result<Option<Arc<dyn Scaler>>, ConfigError>
         return Err(parser.invalid("planner-hook"));
     }
     Ok(Some(Arc::new(ScalingHook { path, time_limit })))
-}
-
-pub(super) fn cold_start_limits(parser: &SettingsParser) -> Result<ColdStartLimits, ConfigError> {
-    Ok(ColdStartLimits {
-        timeout: Duration::from_secs(parser.number("cold-start-timeout-secs", 1..=3_600)?),
-        max_requests: narrow(parser.number("cold-start-max-requests", 0..=65_536)?),
-    })
 }
 
 /// Checks the constraints between the autoscaling settings.

@@ -325,8 +325,8 @@ settings! {
         "cold-start-timeout-secs" "SECS" default "300"
             "Maximum time that a gateway holds a request for a model that is scaled to zero"
             "an integer from 1 to 3600";
-        "cold-start-max-requests" "N" default "256"
-            "Maximum number of requests that a gateway holds for models that are scaled to zero; further ones get 503"
+        "max-cold-start-requests" "N" default "256"
+            "Maximum number of requests that a gateway holds for models that are scaled to zero; further ones get 503, or 429 over the tenant share"
             "an integer from 0 to 65536";
         "planner-hook" "FILE" default "<none: the worker count is not changed>"
             "Executable that starts and stops workers; receives the desired state as JSON on standard input"

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use starling_actors::client;
-use starling_actors::client::{ClusterClient, ColdStartQueue};
+use starling_actors::client::{ClusterClient, ModelActivator};
 use starling_cluster::discovery::{InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
-use starling_gateway::backend::ByteStream;
+use starling_gateway::backend::{ByteStream, ColdStart};
 use starling_gateway::response_store::{ResponseStore, StoreRequest};
 use starling_gateway::{
     Backend, BackendRequest, GenerationStream, InspectionQuery, Readiness, RequestIdentity,
@@ -34,7 +34,7 @@ use crate::admin;
 pub(crate) struct ClusterBackend {
     pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
-    pub(crate) cold_start: Arc<ColdStartQueue>,
+    pub(crate) activator: Arc<ModelActivator>,
     pub(crate) response_store: Option<Arc<ResponseStore>>,
 }
 
@@ -73,16 +73,13 @@ impl Backend for ClusterBackend {
             .collect()
     }
 
-    fn wait_until_routable(
-        &self,
-        model: &ModelId,
-    ) -> BoxFuture<'static, Result<(), GenerateError>> {
+    fn activate_model(&self, model: &ModelId) -> BoxFuture<'static, Option<ColdStart>> {
         let client = self.client.clone();
-        let cold_start = self.cold_start.clone();
+        let activator = self.activator.clone();
         let model = model.clone();
         async move {
             client.wait_for_model(&model).await;
-            cold_start.wait(&model).await
+            activator.activate(model).await
         }
         .boxed()
     }

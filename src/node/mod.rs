@@ -510,7 +510,7 @@ async fn start_http(
     let backend_mesh = starling_cluster::mesh::Mesh::clone(mesh);
     let backend: Arc<dyn Backend> = if serve_api {
         Arc::new(ClusterBackend {
-            cold_start: Arc::new(client.cold_start_queue(config.cold_start)),
+            activator: Arc::new(client.model_activator()),
             response_store: response_store::serve(mesh, &config.limits),
             client,
             mesh: backend_mesh,

@@ -394,7 +394,7 @@ async fn held_requests_are_bounded_in_number_and_time() {
     let (hook, _) = write_hook_script(&cluster, "hook");
     let mut args = scale_to_zero_args(&hook);
     args.extend([
-        "--cold-start-max-requests",
+        "--max-cold-start-requests",
         "2",
         "--cold-start-timeout-secs",
         "3",
@@ -412,7 +412,7 @@ async fn held_requests_are_bounded_in_number_and_time() {
                 .count()
         };
         assert_eq!(count("--cold-start-timeout-secs"), 2, "{responses:?}");
-        assert_eq!(count("--cold-start-max-requests"), 1, "{responses:?}");
+        assert_eq!(count("--max-cold-start-requests"), 1, "{responses:?}");
     }
     let (status, _) = gateway
         .chat(&fixed_length_request("other", "hello", 4))

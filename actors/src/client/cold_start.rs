@@ -1,6 +1,6 @@
-//! Holds requests for a model that is scaled to zero until its first worker is routable.
+//! Requests the first worker of a model that is scaled to zero.
 //!
-//! While requests wait, the queue notifies the model's planner leader once per second. The
+//! While requests wait, the activator notifies the model's planner leader once per second. The
 //! repetition covers lost messages and a change of leader.
 
 use std::collections::BTreeMap;
@@ -8,73 +8,47 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use starling_ids::ModelId;
 use starling_protocol::endpoints;
-use starling_protocol::generate::GenerateError;
 use starling_router::sharding::rendezvous;
 use starling_sdk::Endpoint;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::catalog::cache::CatalogCache;
 
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Bounds on the requests that one gateway holds during cold starts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ColdStartLimits {
-    /// Maximum time that a request is held.
-    pub timeout: Duration,
-    /// Maximum held requests across all models.
-    pub max_requests: usize,
-}
-
-/// A gateway's bounded set of requests that wait for a cold start.
+/// Asks planners to start models that are scaled to zero.
 #[derive(Debug)]
-pub struct ColdStartQueue {
+pub struct ModelActivator {
     catalog_cache: Arc<CatalogCache>,
-    limits: ColdStartLimits,
-    permits: Semaphore,
     /// Models whose planner was notified within the last [`NOTIFY_INTERVAL`].
     notified_at: Mutex<BTreeMap<ModelId, Instant>>,
 }
 
-impl ColdStartQueue {
-    pub(super) fn new(catalog_cache: Arc<CatalogCache>, limits: ColdStartLimits) -> Self {
+impl ModelActivator {
+    pub(super) fn new(catalog_cache: Arc<CatalogCache>) -> Self {
         Self {
             catalog_cache,
-            limits,
-            permits: Semaphore::new(limits.max_requests),
             notified_at: Mutex::default(),
         }
     }
 
-    /// If `model` is scaled to zero, requests a worker and waits until one is routable. Otherwise
-    /// returns immediately.
-    ///
-    /// # Errors
-    /// Returns [`GenerateError::Unavailable`] if the queue is full or the timeout expires. The
-    /// worker is requested in both cases.
-    pub async fn wait(&self, model: &ModelId) -> Result<(), GenerateError> {
-        if !self.catalog_cache.catalog().needs_cold_start(model) {
-            return Ok(());
+    /// If `model` is scaled to zero, requests a worker and returns a future that repeats the
+    /// request until the model can serve. The caller must bound that wait.
+    pub async fn activate(self: Arc<Self>, model: ModelId) -> Option<BoxFuture<'static, ()>> {
+        if !self.catalog_cache.catalog().needs_cold_start(&model) {
+            return None;
         }
-        let Ok(_permit) = self.permits.try_acquire() else {
-            self.notify_planner(model).await;
-            return Err(GenerateError::Unavailable(format!(
-                "model `{model}` is starting, and the gateway already holds {} requests (--cold-start-max-requests)",
-                self.limits.max_requests
-            )));
-        };
-        tokio::select! {
-            () = self.wait_until_routable(model) => Ok(()),
-            never = self.keep_notifying(model) => match never {},
-            () = sleep(self.limits.timeout) => Err(GenerateError::Unavailable(format!(
-                "model `{model}` did not start within {} s (--cold-start-timeout-secs)",
-                self.limits.timeout.as_secs()
-            ))),
-        }
+        self.notify_planner(&model).await;
+        Some(Box::pin(async move {
+            tokio::select! {
+                () = self.wait_until_routable(&model) => {}
+                never = self.keep_notifying(&model) => match never {},
+            }
+        }))
     }
 
     /// Keeps waiting if the model is no longer advertised, because its router may be restarting.

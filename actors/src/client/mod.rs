@@ -21,7 +21,7 @@ mod tokenizer_cache;
 
 use std::sync::Arc;
 
-pub use cold_start::{ColdStartLimits, ColdStartQueue};
+pub use cold_start::ModelActivator;
 use failure_tracker::FailureTracker;
 pub use generate_call::GenerateCall;
 pub use response_stream::GenerateStream;
@@ -102,9 +102,9 @@ impl ClusterClient {
             .await;
     }
 
-    /// Creates a queue for requests to models that are scaled to zero.
-    pub fn cold_start_queue(&self, limits: ColdStartLimits) -> ColdStartQueue {
-        ColdStartQueue::new(self.inner.catalog_cache.clone(), limits)
+    /// Creates an activator for models that are scaled to zero.
+    pub fn model_activator(&self) -> ModelActivator {
+        ModelActivator::new(self.inner.catalog_cache.clone())
     }
 
     /// Returns whether at least one model is routable or started on demand.

@@ -20,7 +20,7 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
 use starling_telemetry::request_span;
 
-use super::pass_through;
+use super::{cold_start, pass_through};
 use crate::admission::AdmissionPermit;
 use crate::auth::identity::{Caller, RequestIdentity, header_priority};
 use crate::error::{ADAPTER_HEADER, RequestError};
@@ -135,9 +135,7 @@ impl ReceivedRequest {
         context: &RequestContext,
         mut permit: AdmissionPermit,
     ) -> Response {
-        let arrived_at = permit.arrived_at();
-        let admission = AdmittedRequest::<R>::admit(app, &mut permit, self);
-        let mut admitted = match app.with_timeout(arrived_at, admission).await {
+        let mut admitted = match AdmittedRequest::<R>::admit(app, &mut permit, self).await {
             Ok(admitted) => admitted,
             Err(error) => return json_response::reject(&error, permit),
         };
@@ -162,11 +160,13 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             api_adapter,
             priority,
         } = received;
-        let mut parsed: R = parse(app, permit, body.clone()).await?;
+        let arrived_at = permit.arrived_at();
+        let parsing = parse(app, permit, body.clone());
+        let mut parsed: R = app.with_timeout(arrived_at, parsing).await?;
         let params = parsed.params_mut();
         let identity = caller.request_identity(priority, params.priority)?;
         let cache_salt = caller.cache_salt(params.cache_salt.as_deref());
-        let model = resolve_model(app, &params.model, &mut routing).await?;
+        let model = resolve_model(app, permit, &params.model, &mut routing).await?;
         let conversation = match &routing.session {
             Some(session) => ConversationKey::from_session((&identity.tenant, &model), session),
             None => parsed.conversation_key(&identity.tenant),
@@ -325,14 +325,15 @@ impl<R: ApiRequest> AdmittedRequest<R> {
 }
 
 /// Resolves a request's `model` field to a base model. If the field names a LoRA adapter, selects
-/// the adapter in `routing`.
+/// the adapter in `routing`. Waits for a cold start, under its own timeout.
 pub(super) async fn resolve_model(
     app: &AppState,
+    permit: &AdmissionPermit,
     name: &str,
     routing: &mut RoutingHeaders,
 ) -> Result<ModelId, RequestError> {
     let model = ModelId::new(name).map_err(|_| app.unserved_model_error(name))?;
-    app.backend.wait_until_routable(&model).await?;
+    cold_start::wait_for_model(app, permit, &model).await?;
     let Some(parent) = app.adapter_parent(name)? else {
         return Ok(model);
     };
@@ -340,7 +341,7 @@ pub(super) async fn resolve_model(
         let rule = format!("names a different adapter than {ADAPTER_HEADER}; omit the header");
         return Err(invalid_value("model", rule).into());
     }
-    app.backend.wait_until_routable(&parent).await?;
+    cold_start::wait_for_model(app, permit, &parent).await?;
     Ok(parent)
 }
 

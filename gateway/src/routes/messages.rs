@@ -52,8 +52,7 @@ pub(crate) async fn count_tokens(
         Err(error) => return json_response::reject(&error, permit),
     };
     received.body = translation.body;
-    let counting = count(&app, &context, &mut permit, received);
-    let response = match app.with_timeout(arrived_at, counting).await {
+    let response = match count(&app, &context, &mut permit, received).await {
         Ok(document) => json_response::ok(document, permit),
         Err(error) => json_response::reject(&error, permit),
     };
@@ -85,14 +84,17 @@ async fn count(
     permit: &mut AdmissionPermit,
     mut received: ReceivedRequest,
 ) -> Result<Bytes, RequestError> {
-    let mut request: ChatRequest = dispatch::parse(app, permit, received.body.clone()).await?;
+    let arrived_at = permit.arrived_at();
+    let parsing = dispatch::parse(app, permit, received.body.clone());
+    let mut request: ChatRequest = app.with_timeout(arrived_at, parsing).await?;
     let params = &mut request.params;
     params.cache_salt = received.caller.cache_salt(params.cache_salt.as_deref());
     params.max_tokens = None;
-    let model = dispatch::resolve_model(app, &params.model, &mut received.routing).await?;
+    let model = dispatch::resolve_model(app, permit, &params.model, &mut received.routing).await?;
     let card = app.model_card(model.as_str())?;
     let mode = card.processing;
-    let tokens = match request.preprocess(app, permit, card).await {
+    let preprocessing = request.preprocess(app, permit, card);
+    let tokens = match app.with_timeout(arrived_at, preprocessing).await {
         Err(error) if pass_through::should_fall_back(mode, &error) => {
             let model = Some(model.to_string());
             let document =
@@ -100,7 +102,8 @@ async fn count(
                     .await?;
             let cost = document.len();
             let job = move || serde_json::from_slice::<TokenCount>(&document);
-            let parsed = app.pool.run(permit.tenant(), cost, job).await?;
+            let parsing = app.pool.run(permit.tenant(), cost, job);
+            let parsed = app.with_timeout(arrived_at, parsing).await?;
             parsed.map_err(|_| unary::malformed_response())?.count
         }
         job => job?.specs.iter().map(|spec| spec.prompt.len()).sum(),

@@ -1,13 +1,6 @@
 //! `POST /tokenize` and `POST /detokenize`, in vLLM's format.
 
-use std::sync::Arc;
-
-use axum::Extension;
-use axum::body::Body;
-use axum::extract::State;
-use axum::response::Response;
 use bytes::Bytes;
-use hyper::Request;
 use itertools::Itertools;
 use serde::Serialize;
 use serde_json::json;
@@ -18,19 +11,14 @@ use starling_protocol::pass_through::EngineApi;
 
 use super::dispatch::{ApiRequest, ReceivedRequest, resolve_model};
 use super::{pass_through, unary};
-use crate::RequestLimits;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
-use crate::http::json_response;
-use crate::metrics::Route;
 use crate::openai::generate_spec::check_token_ids;
 use crate::openai::tokenize::{TokenizerInput, TokenizerRequest};
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::preprocess::prompt_options::max_tokenize_len;
 use crate::preprocess::{EncodeOptions, PromptError};
 use crate::state::{AppState, RequestContext};
-
-type Parser = fn(&[u8], &RequestLimits) -> Result<TokenizerRequest, ValidationError>;
 
 #[derive(Serialize)]
 struct TokenizeResponse {
@@ -40,79 +28,39 @@ struct TokenizeResponse {
     tokens: Vec<TokenId>,
 }
 
-pub(crate) async fn tokenize(
-    app: State<Arc<AppState>>,
-    context: Extension<RequestContext>,
-    request: Request<Body>,
-) -> Response {
-    serve(
-        &app,
-        &context,
-        request,
-        Route::Tokenize,
-        TokenizerRequest::parse_tokenize,
-    )
-    .await
-}
-
-pub(crate) async fn detokenize(
-    app: State<Arc<AppState>>,
-    context: Extension<RequestContext>,
-    request: Request<Body>,
-) -> Response {
-    serve(
-        &app,
-        &context,
-        request,
-        Route::Detokenize,
-        TokenizerRequest::parse_detokenize,
-    )
-    .await
-}
-
-async fn serve(
+/// Serves `api`, which is tokenization or detokenization, with the gateway's tokenizer or else the
+/// engine's.
+pub(super) async fn call_tokenizer(
     app: &AppState,
     context: &RequestContext,
-    request: Request<Body>,
-    route: Route,
-    parse: Parser,
-) -> Response {
-    let mut permit = app.admission.begin_request(route);
+    permit: &mut AdmissionPermit,
+    mut received: ReceivedRequest,
+    api: EngineApi,
+) -> Result<Bytes, RequestError> {
     let arrived_at = permit.arrived_at();
-    let handling = async {
-        let mut received = ReceivedRequest::receive(app, &mut permit, request).await?;
-        let limits = app.config.limits.request;
-        let body = received.body.clone();
-        let job = move || parse(&body, &limits);
-        let mut request = app
-            .pool
-            .run(permit.tenant(), permit.body_bytes(), job)
-            .await??;
-        permit.set_memory(request.heap_bytes())?;
-        let name = request.model.take().map_or_else(|| sole_model(app), Ok)?;
-        let model = resolve_model(app, &name, &mut received.routing).await?;
-        let card = app.model_card(model.as_str())?;
-        let cache_salt = received.caller.cache_salt(None);
-        let mode = card.processing;
-        let document = match convert(app, &mut permit, request, card, cache_salt).await {
-            Err(error) if pass_through::should_fall_back(mode, &error) => {
-                let api = if route == Route::Tokenize {
-                    EngineApi::Tokenize
-                } else {
-                    EngineApi::Detokenize
-                };
-                return unary::call_engine(app, context, &mut permit, received, api, Some(name))
-                    .await;
-            }
-            document => document?,
-        };
-        permit.set_memory(document.len())?;
-        Ok(Bytes::from(document))
+    let limits = app.config.limits.request;
+    let body = received.body.clone();
+    let job = move || match api {
+        EngineApi::Tokenize => TokenizerRequest::parse_tokenize(&body, &limits),
+        _ => TokenizerRequest::parse_detokenize(&body, &limits),
     };
-    match app.with_timeout(arrived_at, handling).await {
-        Ok(document) => json_response::ok(document, permit),
-        Err(error) => json_response::reject(&error, permit),
-    }
+    let parsing = app.pool.run(permit.tenant(), permit.body_bytes(), job);
+    let mut request = app.with_timeout(arrived_at, parsing).await??;
+    permit.set_memory(request.heap_bytes())?;
+    let name = request.model.take().map_or_else(|| sole_model(app), Ok)?;
+    let model = resolve_model(app, permit, &name, &mut received.routing).await?;
+    let card = app.model_card(model.as_str())?;
+    let cache_salt = received.caller.cache_salt(None);
+    let mode = card.processing;
+    let converting = convert(app, permit, request, card, cache_salt);
+    let document = match app.with_timeout(arrived_at, converting).await {
+        Err(error) if pass_through::should_fall_back(mode, &error) => {
+            return unary::call_engine(app, context, permit, received, api, Some(name)).await;
+        }
+        document => document?,
+    };
+    permit.set_memory(document.len())?;
+    Ok(Bytes::from(document))
 }
 
 fn sole_model(app: &AppState) -> Result<String, ValidationError> {

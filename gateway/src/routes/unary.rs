@@ -1,15 +1,9 @@
 //! `POST /v1/embeddings`, `POST /v1/rerank`, and other calls that return an engine's JSON document.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use axum::Extension;
-use axum::body::Body;
-use axum::extract::State;
-use axum::response::Response;
 use bytes::Bytes;
 use futures::TryStreamExt;
-use hyper::Request;
 use serde_json::value::{RawValue, to_raw_value};
 use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
@@ -24,62 +18,12 @@ use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::generation::response::SERIALIZE_SPEEDUP;
 use crate::http::routing_headers::RoutingHeaders;
-use crate::http::{json_response, rate_limit_headers};
-use crate::metrics::Route;
 use crate::openai::validate::invalid_value;
 use crate::pass_through::request::{UnaryRequest, body_bytes};
 use crate::state::{AppState, RequestContext};
 
-pub(crate) async fn embeddings(
-    app: State<Arc<AppState>>,
-    context: Extension<RequestContext>,
-    request: Request<Body>,
-) -> Response {
-    serve(
-        &app,
-        &context,
-        Route::Embeddings,
-        EngineApi::Embeddings,
-        request,
-    )
-    .await
-}
-
-pub(crate) async fn rerank(
-    app: State<Arc<AppState>>,
-    context: Extension<RequestContext>,
-    request: Request<Body>,
-) -> Response {
-    serve(&app, &context, Route::Rerank, EngineApi::Rerank, request).await
-}
-
-async fn serve(
-    app: &AppState,
-    context: &RequestContext,
-    route: Route,
-    api: EngineApi,
-    request: Request<Body>,
-) -> Response {
-    let mut permit = app.admission.begin_request(route);
-    let arrived_at = permit.arrived_at();
-    let mut identity = None;
-    let work = async {
-        let received = ReceivedRequest::receive(app, &mut permit, request).await?;
-        identity = Some(received.caller.request_identity(None, None)?);
-        call_engine(app, context, &mut permit, received, api, None).await
-    };
-    let mut response = match app.with_timeout(arrived_at, work).await {
-        Ok(document) => json_response::ok(document, permit),
-        Err(error) => json_response::reject(&error, permit),
-    };
-    if let Some(status) = identity.and_then(|identity| app.backend.rate_limit_status(&identity)) {
-        rate_limit_headers::insert(response.headers_mut(), status);
-    }
-    response
-}
-
-/// Routes a request to an engine and returns the response. The caller enforces the timeout. For
-/// `model`, see [`UnaryRequest::parse`].
+/// Routes a request to an engine and returns the response. For `model`, see
+/// [`UnaryRequest::parse`].
 pub(super) async fn call_engine(
     app: &AppState,
     context: &RequestContext,
@@ -98,17 +42,20 @@ pub(super) async fn call_engine(
     let limits = app.config.limits;
     let cost = body.len();
     let job = move || UnaryRequest::parse(api, &body, model, &limits);
-    let mut request = app.pool.run(permit.tenant(), cost, job).await??;
+    let arrived_at = permit.arrived_at();
+    let parsing = app.pool.run(permit.tenant(), cost, job);
+    let mut request = app.with_timeout(arrived_at, parsing).await??;
     permit.release_body();
     permit.set_memory(request.heap_bytes())?;
     request.cache_salt = caller.cache_salt(request.cache_salt.as_deref());
     let identity = caller.request_identity(priority, request.priority)?;
     let name = std::mem::take(&mut request.model);
-    let model = resolve_model(app, &name, &mut routing).await?;
+    let model = resolve_model(app, permit, &name, &mut routing).await?;
     let card = select_version(app, &model, &routing, api)?;
     context.record.update(|summary| summary.model = Some(model));
     let job = move || request.into_spec(&card);
-    let mut spec = app.pool.run(permit.tenant(), cost, job).await?;
+    let converting = app.pool.run(permit.tenant(), cost, job);
+    let mut spec = app.with_timeout(arrived_at, converting).await?;
     permit.set_memory(body_bytes(&spec))?;
     spec.adapter = routing.adapter;
     let call = BackendRequest {
@@ -123,6 +70,17 @@ pub(super) async fn call_engine(
         constraints: routing.constraints,
         decision_trace: None,
     };
+    app.with_timeout(arrived_at, fetch_document(app, permit, call, name))
+        .await
+}
+
+/// Runs `call` and returns the engine's response, with the model's name replaced by `name`.
+async fn fetch_document(
+    app: &AppState,
+    permit: &mut AdmissionPermit,
+    call: BackendRequest,
+    name: String,
+) -> Result<Bytes, RequestError> {
     let mut frames = app.backend.generate(call).await.map_err(|mut error| {
         if let GenerateError::Invalid { message, .. } = &mut error {
             *message = format!("model `{name}`: {message}");

@@ -6,6 +6,7 @@ mod api;
 mod batches;
 mod browsers;
 mod cancel;
+mod cold_start;
 mod connections;
 mod drain;
 mod extensions;

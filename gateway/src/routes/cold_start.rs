@@ -1,0 +1,40 @@
+//! Holds requests for a model that is scaled to zero until it can serve them.
+
+use std::time::Duration;
+
+use starling_ids::ModelId;
+use starling_protocol::generate::GenerateError;
+use tokio::time::sleep;
+
+use crate::admission::AdmissionPermit;
+use crate::error::{HttpError, RequestError};
+use crate::state::AppState;
+
+/// Waits until `model` can serve, if it is starting. Must not run within
+/// [`AppState::with_timeout`], because a cold start may outlast the stream idle timeout.
+pub(super) async fn wait_for_model(
+    app: &AppState,
+    permit: &AdmissionPermit,
+    model: &ModelId,
+) -> Result<(), RequestError> {
+    let arrived_at = permit.arrived_at();
+    let activation = async { Ok(app.backend.activate_model(model).await) };
+    let Some(cold_start) = app.with_timeout(arrived_at, activation).await? else {
+        return Ok(());
+    };
+    let _reservation = permit.reserve_cold_start()?;
+    let timeout = app.config.limits.cold_start_timeout;
+    let total = app.config.request_timeout().unwrap_or(Duration::MAX);
+    tokio::select! {
+        () = cold_start => Ok(()),
+        // The client can retry on another gateway without losing any work.
+        () = app.admission.wait_draining() => Err(HttpError::Draining.into()),
+        () = sleep(total.saturating_sub(arrived_at.elapsed())) => Err(GenerateError::Deadline.into()),
+        () = sleep(timeout) => {
+            let message = format!(
+                "model `{model}` did not start within {timeout:?} (--cold-start-timeout-secs)"
+            );
+            Err(GenerateError::Unavailable(message).into())
+        }
+    }
+}
