@@ -68,7 +68,7 @@ impl Backend for ClusterBackend {
         let catalog = self.client.catalog();
         let models = catalog.on_demand.iter();
         models
-            .filter(|model| !catalog.serves(model))
+            .filter(|model| !catalog.has_workers(model))
             .cloned()
             .collect()
     }

@@ -8,7 +8,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::support::harness::{Cluster, Node, client, fixed_length_request, wait_until};
+use crate::native_disagg::write_model;
+use crate::support::harness::{Cluster, Node, client, fixed_length_request, post, wait_until};
+use crate::support::strict_engine::{HeldBlocks, StrictEngine};
 
 /// Allows for the planner's warm-up intervals on a slow machine.
 const PLANNER_TIMEOUT: Duration = Duration::from_secs(90);
@@ -385,6 +387,44 @@ async fn model_scales_from_zero_for_held_requests_and_back_when_idle() {
             !cluster.lists_instances_of(name, &gateway).await
         })
         .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_is_held_until_single_phase_workers_cover_both_phases() {
+    for [first, second] in [["prefill", "decode"], ["decode", "prefill"]] {
+        let cluster = Cluster::new().await;
+        let (hook, file) = write_hook_script(&cluster, "hook");
+        let files = [file];
+        let gateway = cluster.up("gateway", &scale_to_zero_args(&hook)).await;
+        assert_ready_and_listed(&gateway).await;
+        let model = write_model(&cluster);
+        let blocks = HeldBlocks::default();
+        let start_worker = async |role: &'static str| {
+            let engine = StrictEngine::start("sglang", role, &blocks).await;
+            let mut args = WORKER_ARGS.to_vec();
+            args.extend(["--engine", "sglang", "--engine-url", &engine.url]);
+            args.extend(["--model", &model, "--worker-role", role]);
+            args.extend(["--native-disaggregation", "main"]);
+            if role == "prefill" {
+                args.extend(["--native-bootstrap-address", "gpu-1:8998"]);
+            }
+            let node = cluster.join(role, &[&gateway.address], &args).await;
+            (engine, node)
+        };
+        let start_workers = async {
+            take_hook_payload("the hook receives a scale-up", &files).await;
+            let worker = start_worker(first).await;
+            let payload = take_hook_payload("the hook is asked for the other phase", &files).await;
+            for role in &payload["roles"].as_array().unwrap()[1..] {
+                assert_eq!(role["wanted"], 1, "{payload}");
+            }
+            (worker, start_worker(second).await)
+        };
+        let url = gateway.url("/v1/completions");
+        let body = json!({"model": "m", "prompt": (vec![9; 300]), "max_tokens": 2});
+        let ((status, response), _workers) = tokio::join!(post(&url, &body), start_workers);
+        assert_eq!(status, 200, "{response}");
     }
 }
 

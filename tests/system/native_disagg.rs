@@ -23,7 +23,7 @@ struct Fixture {
 }
 
 /// Writes a model directory with a byte-level tokenizer.
-fn write_model(cluster: &Cluster) -> String {
+pub(crate) fn write_model(cluster: &Cluster) -> String {
     let options = ModelOptions {
         path: None,
         overrides: Default::default(),

@@ -61,6 +61,11 @@ impl CatalogWorker {
             .get(KV_EVENTS_LABEL)
             .is_some_and(|value| value == "off")
     }
+
+    /// Returns whether the engine runs only the phase of the worker's role.
+    pub fn is_single_phase(&self) -> bool {
+        self.labels.contains_key(SINGLE_PHASE_LABEL)
+    }
 }
 
 /// A model version and its workers.
@@ -95,6 +100,21 @@ impl CatalogModel {
             }
         }
         summary
+    }
+
+    /// Returns whether the workers can run both phases of a request. A single-phase decode worker
+    /// needs a prefill worker in its native disaggregation group.
+    fn can_serve(&self) -> bool {
+        let has_prefill_partner = |decode: &CatalogWorker| {
+            self.workers.iter().any(|other| {
+                other.id != decode.id
+                    && other.role.can_prefill()
+                    && other.labels.get(NATIVE_GROUP_LABEL) == decode.labels.get(NATIVE_GROUP_LABEL)
+            })
+        };
+        self.workers.iter().any(|worker| {
+            !worker.is_single_phase() || (worker.role.can_decode() && has_prefill_partner(worker))
+        })
     }
 
     /// Returns the LoRA adapters that at least one worker has loaded.
@@ -200,12 +220,17 @@ impl Catalog {
         versions
     }
 
-    /// Returns whether any version of a model is routable.
-    pub fn serves(&self, name: &ModelId) -> bool {
+    /// Returns whether any version of a model has a routable worker.
+    pub fn has_workers(&self, name: &ModelId) -> bool {
         self.versions(name).next().is_some()
     }
 
-    /// Returns whether a model has no routable worker, but a planner starts one on request.
+    /// Returns whether any version of a model has routable workers for both prefill and decode.
+    pub fn serves(&self, name: &ModelId) -> bool {
+        self.versions(name).any(|(_, model)| model.can_serve())
+    }
+
+    /// Returns whether a model cannot serve, but a planner starts its workers on request.
     pub fn needs_cold_start(&self, name: &ModelId) -> bool {
         self.on_demand.contains(name) && !self.serves(name)
     }
@@ -222,7 +247,7 @@ impl Catalog {
 
     /// Returns whether this version has no routable worker while another version of the model does.
     pub fn is_superseded(&self, model: &VersionedModel) -> bool {
-        !self.models.contains_key(model) && self.serves(&model.name)
+        !self.models.contains_key(model) && self.has_workers(&model.name)
     }
 
     /// Returns the number of partitions of a model's requests.

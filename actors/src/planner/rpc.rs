@@ -170,6 +170,7 @@ fn observe_worker(
         id: worker.id.clone(),
         incarnation: worker.incarnation,
         role: worker.role,
+        single_phase: worker.is_single_phase(),
         healthy: is_healthy && report.is_some() && !worker.suspect,
         removable,
         rates: report.and_then(|report| report.rates),

@@ -124,6 +124,7 @@ mod tests {
             id: worker_id(node),
             incarnation: Incarnation(1),
             role: WorkerRole::Both,
+            single_phase: false,
             healthy: true,
             removable: true,
             rates: None,

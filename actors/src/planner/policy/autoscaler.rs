@@ -208,8 +208,9 @@ impl Autoscaler {
     /// Tracks the conditions for scaling to and from zero.
     fn observe_activity(&mut self, observation: &Observation, now: Duration) {
         let has_workers = !observation.workers.is_empty();
+        let can_serve = has_workers && observation.missing_phase().is_none();
         self.needs_cold_start =
-            !has_workers && (self.needs_cold_start || observation.has_held_requests);
+            !can_serve && (self.needs_cold_start || observation.has_held_requests);
         if !has_workers || !observation.is_idle() {
             self.idle_since = now;
         }
@@ -300,8 +301,10 @@ impl Autoscaler {
         if let Some(removal) = self.remove_drained(observation, now) {
             return removal;
         }
-        if observation.workers.is_empty() && self.config.min_replicas == 0 {
-            return self.scale_from_zero(now);
+        if self.config.min_replicas == 0
+            && (observation.workers.is_empty() || self.needs_cold_start)
+        {
+            return self.scale_from_zero(observation, now);
         }
         if let Some(missing) = observation.missing.first() {
             return ScalingDecision::hold(missing.clone());
@@ -352,7 +355,8 @@ impl Autoscaler {
         })
     }
 
-    fn scale_from_zero(&self, now: Duration) -> ScalingDecision {
+    /// Starts the first workers, or one for the phase that single-phase workers lack.
+    fn scale_from_zero(&self, observation: &Observation, now: Duration) -> ScalingDecision {
         if !self.needs_cold_start {
             return ScalingDecision::hold("scaled to zero; the next request starts a replica");
         }
@@ -360,11 +364,15 @@ impl Autoscaler {
             return ScalingDecision::hold("waiting to retry a failed scale from zero");
         }
         let reason = "requests are waiting for a cold start".to_owned();
-        ScalingDecision::scale_to(self.config.initial_replicas, reason)
+        let desired = match observation.missing_phase() {
+            Some(role) => ReplicaCounts::from_workers(&observation.workers).with_added(role),
+            None => self.config.initial_replicas,
+        };
+        ScalingDecision::scale_to(desired, reason)
     }
 
     /// Removes one replica of an idle model. Prefill workers go first, so that the rest can serve
-    /// a request that arrives in between.
+    /// a request that arrives in between, unless they are single-phase.
     fn scale_to_zero(&self, observation: &Observation, idle_time: Duration) -> ScalingDecision {
         let replicas = ReplicaCounts::from_workers(&observation.workers);
         let role = if replicas.prefill > 0 {
@@ -494,8 +502,8 @@ impl Autoscaler {
         replicas: ReplicaCounts,
     ) -> Option<(ReplicaCounts, ScalingAction)> {
         // An unhealthy worker's load is unknown, so rebalancing is unsafe.
-        if !replicas.is_disaggregated() || observation.workers.iter().any(|worker| !worker.healthy)
-        {
+        let prevents_switch = |worker: &WorkerObservation| !worker.healthy || worker.single_phase;
+        if !replicas.is_disaggregated() || observation.workers.iter().any(prevents_switch) {
             return None;
         }
         let window = self.config.scale_up_intervals;

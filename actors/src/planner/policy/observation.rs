@@ -17,6 +17,8 @@ pub struct WorkerObservation {
     pub incarnation: Incarnation,
     /// Phases the worker runs.
     pub role: WorkerRole,
+    /// Whether the engine runs only the phase of `role`, which therefore cannot change.
+    pub single_phase: bool,
     /// Whether the worker is healthy and reporting load.
     pub healthy: bool,
     /// Whether the worker has a dedicated process that the scaler can terminate.
@@ -104,6 +106,19 @@ impl Observation {
         workers
             .filter(move |worker| worker.state == state)
             .map(|worker| &worker.id)
+    }
+
+    /// Returns the role without which no request can be served, if all workers are single-phase
+    /// and have the other role.
+    pub(super) fn missing_phase(&self) -> Option<WorkerRole> {
+        let role = self.workers.first()?.role;
+        let runs_only_role =
+            |worker: &WorkerObservation| worker.single_phase && worker.role == role;
+        let other = match role {
+            WorkerRole::Prefill => WorkerRole::Decode,
+            WorkerRole::Decode | WorkerRole::Both => WorkerRole::Prefill,
+        };
+        self.workers.iter().all(runs_only_role).then_some(other)
     }
 
     /// Returns whether all routers reported and no request arrived, waited or ran.

@@ -37,6 +37,7 @@ fn scale_request() -> ScaleRequest {
         },
         incarnation: starling_ids::Incarnation(1),
         role: WorkerRole::Decode,
+        single_phase: false,
         healthy: true,
         removable: true,
         rates: None,

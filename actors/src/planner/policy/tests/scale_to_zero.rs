@@ -101,3 +101,20 @@ fn failed_cold_start_is_retried_after_each_cooldown() {
     let gaps = cluster.changes.windows(2).map(|pair| pair[1].0 - pair[0].0);
     assert_eq!(gaps.collect::<Vec<_>>(), [Duration::from_secs(30); 9]);
 }
+
+#[test]
+fn held_request_restores_the_phase_that_single_phase_workers_lack() {
+    let mut cluster = cluster(DISAGGREGATED);
+    cluster.single_phase = true;
+    run(&mut cluster, 0.0, 31);
+    assert_eq!(
+        (cluster.replicas().prefill, cluster.num_processes()),
+        (0, 1)
+    );
+    run(&mut cluster, 0.1, 1);
+    assert_eq!(cluster.num_processes(), 2, "despite the cooldown");
+    run(&mut cluster, 0.0, 2);
+    assert_eq!(cluster.replicas(), DISAGGREGATED);
+    run(&mut cluster, 0.0, 100);
+    assert_eq!(cluster.num_processes(), 0, "{:?}", cluster.last_evaluation);
+}

@@ -56,6 +56,8 @@ pub(super) struct FluidCluster {
     /// Ratio of actual to reported step time.
     pub(super) slowdown: f64,
     pub(super) hook_fails: bool,
+    /// Whether the engines run only the phase of their role.
+    pub(super) single_phase: bool,
     /// Applied actions and their times.
     pub(super) changes: Vec<(Duration, ScalingAction)>,
     pub(super) last_evaluation: Option<Evaluation>,
@@ -76,6 +78,7 @@ impl FluidCluster {
             startup_intervals: 1,
             slowdown: 1.0,
             hook_fails: false,
+            single_phase: false,
             changes: Vec::new(),
             last_evaluation: None,
         };
@@ -226,13 +229,14 @@ impl FluidCluster {
             id: idle_worker(worker.id, worker.role).id,
             state: DrainState::Complete,
         });
+        let lacks_phase = self.single_phase && !replicas.meets_minimum(1);
         Observation {
             window,
             traffic,
             missing: Vec::new(),
             workers,
             draining: draining.collect(),
-            has_held_requests: replicas.total() == 0 && load.rate > 0.0,
+            has_held_requests: (replicas.total() == 0 || lacks_phase) && load.rate > 0.0,
             block_size: 16,
         }
     }
@@ -278,6 +282,7 @@ impl FluidCluster {
             };
             let queued = self.prefill_backlog_ms / RATES.prefill_ms_per_token / num_prefillers;
             WorkerObservation {
+                single_phase: self.single_phase,
                 running: running.round() as u32,
                 queued_tokens: if worker.role.can_prefill() {
                     queued as u64
@@ -309,6 +314,7 @@ pub(super) fn idle_worker(id: u16, role: WorkerRole) -> WorkerObservation {
         },
         incarnation: Incarnation(1),
         role,
+        single_phase: false,
         healthy: true,
         removable: true,
         rates: Some(RATES),
