@@ -113,6 +113,14 @@ class Release:
         rows = self.gateway.cli_json("instances")
         return {row["node"] for row in rows if row["lifecycle"] in ("draining", "drained")}
 
+    def forbid_changes(self) -> None:
+        """Until the next `install`, the planner can drain a worker but cannot remove it."""
+        kubectl = self.namespace.kubectl
+        account = f"--serviceaccount={self.namespace.name}:starling-planner"
+        kubectl("delete", "rolebinding", "starling-planner")
+        kubectl("create", "role", "read", "--verb=get,list", "--resource=deployments/scale,pods")
+        kubectl("create", "rolebinding", "read", "--role=read", account)
+
     def failed_plan(self, error: str) -> Any:
         """Waits until `starling plan` reports a change that failed with `error`."""
 
@@ -173,8 +181,7 @@ def test_next_leader_deletes_the_pod_that_a_dead_leader_drained(release: Release
     release.install({"pool": POOL})
     release.namespace.kubectl("scale", "deployment/starling-pool", "--replicas=2")
     release.start_workers(2)
-    # Without its permissions, the leader cannot get past the drain.
-    release.namespace.kubectl("delete", "rolebinding", "starling-planner")
+    release.forbid_changes()
     routers = {router.name: router for router in (release.start_router(), release.start_router())}
     plan = release.failed_plan("grant get and patch on deployments/scale")
     [drained] = release.draining()
@@ -185,7 +192,7 @@ def test_next_leader_deletes_the_pod_that_a_dead_leader_drained(release: Release
     wait_until(lambda: release.replicas("pool") == 1, "the lower replica count")
 
 
-def test_scale_down_during_a_rollout_deletes_no_serving_pod(release: Release) -> None:
+def test_scale_down_waits_for_a_stalled_rollout(release: Release) -> None:
     release.install({"pool": POOL})
     release.namespace.kubectl("scale", "deployment/starling-pool", "--replicas=2")
     release.start_workers(2)
@@ -193,10 +200,51 @@ def test_scale_down_during_a_rollout_deletes_no_serving_pod(release: Release) ->
     release.install({"pool": {**POOL, "podLabels": {"revision": "2"}}})
     wait_until(lambda: len(release.pods()) == 3, "the rollout")
     release.start_router()
-    drained = release.deleted_worker()
-    release.failed_plan("a rollout prevents lowering the replica count")
+    release.failed_plan("a rollout is in progress")
+    assert not release.draining()
     assert release.replicas("pool") == 2
-    assert release.workers.keys() - {drained} <= release.pods().keys()
+    assert release.workers.keys() <= release.pods().keys()
+
+    release.install({"pool": POOL})
+    release.deleted_worker()
+    wait_until(lambda: release.replicas("pool") == 1, "the lower replica count")
+
+
+def test_worker_without_a_pod_is_not_drained(release: Release) -> None:
+    release.install({"pool": POOL})
+    release.start_workers(1)
+    # The name fits the Deployment and sorts first, so the planner selects this worker first.
+    name = "--name=starling-pool-0-0"
+    release.cluster.join(
+        release.gateway, name, "--workers=1", "--engine=simulated", f"--served-model-name={MODEL}"
+    )
+    release.start_router()
+    release.failed_plan("no running pod named starling-pool-0-0")
+    release.deleted_worker()
+
+
+def test_drained_pod_is_deleted_after_it_leaves_the_deployment(release: Release) -> None:
+    release.install({"pool": POOL})
+    release.namespace.kubectl("scale", "deployment/starling-pool", "--replicas=2")
+    release.start_workers(2)
+    release.forbid_changes()
+    release.start_router()
+    release.failed_plan("grant get and patch on deployments/scale")
+    [drained] = release.draining()
+    release.namespace.kubectl("label", "pod", drained, "app.kubernetes.io/instance-")
+
+    release.install({"pool": POOL})
+    assert release.deleted_worker() == drained
+
+
+def test_failing_deployment_does_not_block_the_others(release: Release) -> None:
+    release.install({role: {**POOL, "role": role} for role in ("prefill", "decode")})
+    release.namespace.kubectl("scale", "deployment/starling-prefill", "--replicas=0")
+    # The chart lists Deployments by name, so the planner tries this one first.
+    release.namespace.kubectl("delete", "deployment/starling-decode")
+    release.start_router()
+    release.failed_plan("Deployment starling-decode: ")
+    assert release.replicas("prefill") == 1
 
 
 def test_service_account_can_scale_only_autoscaled_pools(namespace: Namespace) -> None:

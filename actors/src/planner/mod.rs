@@ -128,6 +128,16 @@ impl PlannerShared {
         scaler.is_some_and(|scaler| scaler.can_remove(model, worker))
     }
 
+    /// Drains a worker, unless the scaler could not remove it afterwards.
+    async fn drain(&self, model: &ModelId, worker: &WorkerId) -> Result<(), String> {
+        if let Some(scaler) = &self.options.scaler {
+            scaler.check_removal(model, worker).await?;
+        }
+        rpc::drain(self.catalog_cache.mesh(), worker)
+            .await
+            .map(drop)
+    }
+
     fn record_held_request(&self, model: ModelId) {
         if self.options.models.contains(&model) {
             self.held_requests.lock().insert(model);
@@ -351,7 +361,7 @@ impl PlannerState {
         let result = match &evaluation.decision.action {
             ScalingAction::Hold => return,
             ScalingAction::Switch { worker, to, .. } => rpc::set_role(mesh, worker, *to).await,
-            ScalingAction::Drain { worker, .. } => rpc::drain(mesh, worker).await.map(|_| ()),
+            ScalingAction::Drain { worker, .. } => self.shared.drain(model, worker).await,
             ScalingAction::Scale { desired, remove } => {
                 let draining = observation.draining.iter();
                 self.scale_requests.push_back(ScaleRequest {

@@ -15,6 +15,19 @@ pub trait Scaler: Debug + Send + Sync {
     /// Returns whether the scaler can stop the process of `worker`.
     fn can_remove(&self, model: &ModelId, worker: &WorkerId) -> bool;
 
+    /// Checks that `worker` could be removed now, because a drain cannot be undone. Must enforce a
+    /// deadline of a few seconds.
+    ///
+    /// # Errors
+    /// Returns a message for the operator. The planner then does not drain the worker.
+    fn check_removal<'a>(
+        &'a self,
+        _model: &'a ModelId,
+        _worker: &'a WorkerId,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Applies `request` without waiting for workers to start or stop. Must be idempotent and
     /// enforce its own deadline.
     ///

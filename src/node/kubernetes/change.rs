@@ -9,8 +9,9 @@
 
 use itertools::Itertools;
 use starling_actors::planner::scaler::ScaleRequest;
-use starling_ids::WorkerId;
+use starling_ids::{NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
+use thiserror::Error;
 
 use crate::config::DeploymentTarget;
 
@@ -19,6 +20,37 @@ use crate::config::DeploymentTarget;
 pub(super) struct DeploymentState {
     pub(super) replicas: u32,
     pub(super) pods: Vec<PodState>,
+}
+
+/// Why a worker must not be drained.
+#[derive(Debug, PartialEq, Eq, Error)]
+pub(super) enum RemovalError {
+    #[error("a rollout is in progress; scale-down resumes once it is complete or undone")]
+    RollingOut,
+    #[error("it has no running pod named {0}; check the worker's --name and namespace")]
+    NoPod(NodeId),
+}
+
+impl DeploymentState {
+    /// Checks that deleting the pod of `worker` would shrink the Deployment.
+    pub(super) fn check_removal(&self, worker: &WorkerId) -> Result<(), RemovalError> {
+        if !self.has_pod(worker) {
+            Err(RemovalError::NoPod(worker.node.clone()))
+        } else if self.is_rolling_out() {
+            Err(RemovalError::RollingOut)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn has_pod(&self, worker: &WorkerId) -> bool {
+        self.pods.iter().any(|pod| pod.runs_any([worker]))
+    }
+
+    /// During a rollout, a lower count is spread over the ReplicaSets and can hit a serving pod.
+    fn is_rolling_out(&self) -> bool {
+        !self.pods.iter().map(|pod| &pod.template_hash).all_equal()
+    }
 }
 
 #[derive(Debug)]
@@ -50,11 +82,9 @@ impl DeploymentChange {
         };
         let num_workers = count(kept.iter().filter(|pod| is_worker(pod)));
         let num_started = count(kept.iter().filter(|pod| pod.is_ready || is_worker(pod)));
-        // During a rollout, a lower count is spread over the ReplicaSets and can hit a serving pod.
-        let is_rolling_out = !state.pods.iter().map(|pod| &pod.template_hash).all_equal();
         let replicas = if added > 0 {
             state.replicas.max(num_workers.saturating_add(added))
-        } else if drained.is_empty() || is_rolling_out {
+        } else if drained.is_empty() || state.is_rolling_out() {
             state.replicas
         } else {
             state.replicas.min(num_started)
@@ -110,7 +140,7 @@ pub(super) fn is_pod_of(deployment: &str, pod: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use starling_actors::planner::policy::{ReplicaCounts, WorkerObservation};
-    use starling_ids::{Incarnation, ModelId, NodeId};
+    use starling_ids::{Incarnation, ModelId};
 
     use super::*;
 
@@ -214,6 +244,18 @@ mod tests {
             DeploymentChange::new(&state, &request, 0),
             change(&["drained"], 2)
         );
+    }
+
+    #[test]
+    fn worker_is_drained_only_if_its_pod_is_listed_and_no_rollout_runs() {
+        let mut state = deployment(&["a"], &["b"]);
+        assert_eq!(state.check_removal(&worker_id("a")), Ok(()));
+        let unlisted = worker_id("c");
+        let error = RemovalError::NoPod(unlisted.node.clone());
+        assert_eq!(state.check_removal(&unlisted), Err(error));
+        state.pods[1].template_hash = Some("new".to_owned());
+        let error = RemovalError::RollingOut;
+        assert_eq!(state.check_removal(&worker_id("a")), Err(error));
     }
 
     #[test]

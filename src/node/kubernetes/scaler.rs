@@ -12,21 +12,29 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 use starling_actors::planner::policy::ReplicaCounts;
 use starling_actors::planner::scaler::{ScaleRequest, Scaler};
-use starling_ids::{ModelId, WorkerId};
+use starling_ids::{ModelId, NodeId, WorkerId};
 use thiserror::Error;
 
-use super::change::{DeploymentChange, DeploymentState, PodState, added_workers, is_pod_of};
+use super::change::{
+    DeploymentChange, DeploymentState, PodState, RemovalError, added_workers, is_pod_of,
+};
 use crate::config::DeploymentTarget;
 
 /// Deadline for reading and changing one Deployment.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Deadline for the check before a drain, during which the planner evaluates no model.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Error)]
 enum ScaleError {
     #[error("{}", describe(.0))]
     Client(#[from] kube::Error),
-    #[error("the API server did not respond within {} s", TIMEOUT.as_secs())]
-    Timeout,
+    #[error("the API server did not respond within {0:?}")]
+    Timeout(Duration),
+    #[error(transparent)]
+    Removal(#[from] RemovalError),
+    #[error("the drained node {0} has no pod; stop its process")]
+    Unmanaged(NodeId),
     #[error("the API server reported no pod selector")]
     NoSelector,
     #[error("the drained pod was deleted, but a rollout prevents lowering the replica count")]
@@ -67,6 +75,23 @@ impl KubernetesScaler {
         targets.filter(|target| target.model == *model).collect()
     }
 
+    fn target_of(&self, model: &ModelId, worker: &WorkerId) -> Option<&DeploymentTarget> {
+        let mut targets = self.targets_of(model).into_iter();
+        targets.find(|target| is_pod_of(&target.name, worker.node.as_str()))
+    }
+
+    /// Returns whether the pod existed.
+    async fn delete_pod(&self, pod: &str) -> Result<bool, ScaleError> {
+        match self.pods.delete(pod, &DeleteParams::default()).await {
+            Ok(_) => {
+                tracing::info!(pod, "deleted drained pod");
+                Ok(true)
+            }
+            Err(kube::Error::Api(status)) if status.is_not_found() => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     async fn read_state(&self, name: &str) -> Result<DeploymentState, ScaleError> {
         let scale = self.deployments.get_scale(name).await?;
         let selector = scale.status.and_then(|status| status.selector);
@@ -89,11 +114,7 @@ impl KubernetesScaler {
         let state = self.read_state(name).await?;
         let change = DeploymentChange::new(&state, request, added);
         for pod in &change.delete {
-            match self.pods.delete(pod, &DeleteParams::default()).await {
-                Ok(_) => tracing::info!(deployment = name, pod, "deleted drained pod"),
-                Err(kube::Error::Api(status)) if status.is_not_found() => {}
-                Err(error) => return Err(error.into()),
-            }
+            self.delete_pod(pod).await?;
         }
         if change.replicas != state.replicas {
             let patch = Patch::Merge(json!({"spec": {"replicas": change.replicas}}));
@@ -108,6 +129,13 @@ impl KubernetesScaler {
         } else if !change.delete.is_empty() {
             return Err(ScaleError::NotLowered);
         }
+        // A pod whose labels changed after the drain is not a replica any more, but still runs.
+        for worker in &request.remove {
+            let pod = worker.node.as_str();
+            if is_pod_of(name, pod) && !state.has_pod(worker) && !self.delete_pod(pod).await? {
+                return Err(ScaleError::Unmanaged(worker.node.clone()));
+            }
+        }
         Ok(())
     }
 }
@@ -120,8 +148,21 @@ impl Scaler for KubernetesScaler {
     }
 
     fn can_remove(&self, model: &ModelId, worker: &WorkerId) -> bool {
-        let mut targets = self.targets_of(model).into_iter();
-        targets.any(|target| is_pod_of(&target.name, worker.node.as_str()))
+        self.target_of(model, worker).is_some()
+    }
+
+    fn check_removal<'a>(
+        &'a self,
+        model: &'a ModelId,
+        worker: &'a WorkerId,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let target = self.target_of(model, worker);
+            let target = target.ok_or_else(|| format!("no Deployment runs worker {worker}"))?;
+            let checking =
+                async { Ok(self.read_state(&target.name).await?.check_removal(worker)?) };
+            run_for(target, CHECK_TIMEOUT, Box::pin(checking)).await
+        })
     }
 
     fn scale<'a>(&'a self, request: &'a ScaleRequest) -> BoxFuture<'a, Result<(), String>> {
@@ -132,9 +173,11 @@ impl Scaler for KubernetesScaler {
             for target in &targets {
                 let added = added_workers(target, &targets, request);
                 let scaling = Box::pin(self.scale_deployment(&target.name, request, added));
-                let result = tokio::time::timeout(TIMEOUT, scaling).await;
-                if let Err(error) = result.unwrap_or(Err(ScaleError::Timeout)) {
-                    errors.push(format!("Deployment {}: {error}", target.name));
+                errors.extend(run_for(target, TIMEOUT, scaling).await.err());
+            }
+            for worker in &request.remove {
+                if !self.can_remove(&request.model, worker) {
+                    errors.push(ScaleError::Unmanaged(worker.node.clone()).to_string());
                 }
             }
             if errors.is_empty() {
@@ -144,6 +187,17 @@ impl Scaler for KubernetesScaler {
             }
         })
     }
+}
+
+/// Runs `operation` under a deadline, and names the Deployment in its error.
+async fn run_for(
+    target: &DeploymentTarget,
+    limit: Duration,
+    operation: BoxFuture<'_, Result<(), ScaleError>>,
+) -> Result<(), String> {
+    let result = tokio::time::timeout(limit, operation).await;
+    let result = result.unwrap_or(Err(ScaleError::Timeout(limit)));
+    result.map_err(|error| format!("Deployment {}: {error}", target.name))
 }
 
 /// Returns the pod's state, or `None` if it no longer counts as a replica.

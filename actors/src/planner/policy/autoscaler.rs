@@ -9,9 +9,10 @@
 //! scale-down, whichever planner drained it. Removal and scaling from zero ignore the cooldown and
 //! need no router metrics.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use starling_ids::WorkerId;
 use starling_protocol::disagg::WorkerRole;
 
 use super::capacity::{PhaseReplicas, ReplicaCounts};
@@ -80,6 +81,8 @@ pub struct Autoscaler {
     failures: u32,
     /// Earliest time to request the removal of drained workers again.
     next_removal_at: Duration,
+    /// Workers that could not be drained, with the earliest time to select them again.
+    failed_drains: BTreeMap<WorkerId, Duration>,
     /// Earliest time to retry a failed scale from zero.
     next_cold_start_at: Duration,
     /// Whether a request was held for a cold start that the scaler has not acknowledged yet.
@@ -105,6 +108,7 @@ impl Autoscaler {
             last_switch: None,
             failures: 0,
             next_removal_at: Duration::ZERO,
+            failed_drains: BTreeMap::new(),
             next_cold_start_at: Duration::ZERO,
             needs_cold_start: false,
             idle_since: now,
@@ -173,8 +177,16 @@ impl Autoscaler {
         is_supported && self.config.mode == PlannerMode::Act
     }
 
-    /// Clears the pending action and backs off exponentially.
+    /// Clears the pending action and backs off: exponentially, or for a drain, by skipping its
+    /// worker for the action timeout.
     pub fn on_action_failed(&mut self, now: Duration) {
+        let action = self.pending.as_ref().map(|pending| &pending.action);
+        if let Some(ScalingAction::Drain { worker, .. }) = action {
+            // One worker that cannot be removed must block neither the others nor scale-ups.
+            let retry_at = now + self.config.action_timeout();
+            self.failed_drains.insert(worker.clone(), retry_at);
+            return self.finish_action(now);
+        }
         let cooldowns = MAX_BACKOFF_COOLDOWNS.min(1 << self.failures.min(16));
         self.failures = self.failures.saturating_add(1);
         let retry_at = now + self.config.cooldown() * cooldowns;
@@ -224,6 +236,7 @@ impl Autoscaler {
         now: Duration,
     ) {
         let workers = &observation.workers;
+        self.failed_drains.retain(|_, retry_at| now < *retry_at);
         if observation.draining_in(DrainState::Complete).count() == 0 {
             self.next_removal_at = Duration::ZERO;
         }
@@ -550,9 +563,7 @@ impl Autoscaler {
             })
         };
         let (after, from, to) = best(to_dedicated).or_else(|| best(to_aggregated))?;
-        let worker = least_loaded_worker(&observation.workers, from, false)?
-            .id
-            .clone();
+        let worker = least_loaded_worker(&observation.workers, from)?.id.clone();
         Some((after, ScalingAction::Switch { worker, from, to }))
     }
 
@@ -622,7 +633,11 @@ impl Autoscaler {
         if !(self.config.mode == PlannerMode::Act && self.config.can_scale) {
             return ScalingDecision::scale_to(after, explanation);
         }
-        match least_loaded_worker(&observation.workers, role, true) {
+        let candidates = observation
+            .workers
+            .iter()
+            .filter(|worker| worker.removable && !self.failed_drains.contains_key(&worker.id));
+        match least_loaded_worker(candidates, role) {
             Some(worker) => ScalingDecision {
                 action: ScalingAction::Drain {
                     worker: worker.id.clone(),
@@ -630,6 +645,9 @@ impl Autoscaler {
                 },
                 reason: explanation,
             },
+            None if !self.failed_drains.is_empty() => {
+                ScalingDecision::hold(format!("{explanation}; waiting to retry a failed drain"))
+            }
             None => ScalingDecision::hold(format!(
                 "{explanation}; scale-down blocked: no replica runs in a dedicated process that the scaler manages"
             )),
@@ -641,14 +659,13 @@ fn is_removal(action: &ScalingAction) -> bool {
     matches!(action, ScalingAction::Scale { remove, .. } if !remove.is_empty())
 }
 
-fn least_loaded_worker(
-    workers: &[WorkerObservation],
+fn least_loaded_worker<'a>(
+    workers: impl IntoIterator<Item = &'a WorkerObservation>,
     role: WorkerRole,
-    require_removable: bool,
-) -> Option<&WorkerObservation> {
-    let candidates = workers.iter().filter(|worker| {
-        worker.role == role && worker.healthy && (worker.removable || !require_removable)
-    });
+) -> Option<&'a WorkerObservation> {
+    let candidates = workers
+        .into_iter()
+        .filter(|worker| worker.role == role && worker.healthy);
     candidates.min_by_key(|worker| {
         let num_sequences = worker.running + worker.waiting;
         (num_sequences, worker.queued_tokens, &worker.id)

@@ -118,3 +118,19 @@ fn held_request_restores_the_phase_that_single_phase_workers_lack() {
     run(&mut cluster, 0.0, 100);
     assert_eq!(cluster.num_processes(), 0, "{:?}", cluster.last_evaluation);
 }
+
+#[test]
+fn unremovable_worker_blocks_neither_scale_down_nor_scale_up() {
+    let mut cluster = cluster(ReplicaCounts {
+        both: 3,
+        ..AGGREGATED
+    });
+    cluster.unremovable.push(0);
+    run(&mut cluster, 0.0, 200);
+    assert_eq!(cluster.num_processes(), 1, "{:?}", cluster.changes);
+    run(&mut cluster, 40.0, 6);
+    assert!(cluster.num_processes() > 1, "{:?}", cluster.changes);
+    cluster.unremovable.clear();
+    run(&mut cluster, 0.0, 200);
+    assert_eq!(cluster.num_processes(), 0, "{:?}", cluster.changes);
+}

@@ -56,6 +56,8 @@ pub(super) struct FluidCluster {
     /// Ratio of actual to reported step time.
     pub(super) slowdown: f64,
     pub(super) hook_fails: bool,
+    /// Indices of the workers that the scaler refuses to remove.
+    pub(super) unremovable: Vec<u16>,
     /// Whether the engines run only the phase of their role.
     pub(super) single_phase: bool,
     /// Applied actions and their times.
@@ -78,6 +80,7 @@ impl FluidCluster {
             startup_intervals: 1,
             slowdown: 1.0,
             hook_fails: false,
+            unremovable: Vec::new(),
             single_phase: false,
             changes: Vec::new(),
             last_evaluation: None,
@@ -166,6 +169,9 @@ impl FluidCluster {
                 });
                 self.scale_up_to(*desired, self.startup_intervals);
                 self.autoscaler.on_action_succeeded(self.now);
+            }
+            ScalingAction::Drain { worker, .. } if self.unremovable.contains(&worker.index) => {
+                self.autoscaler.on_action_failed(self.now);
             }
             ScalingAction::Drain { worker, .. } => {
                 self.workers
