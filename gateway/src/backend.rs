@@ -156,7 +156,7 @@ pub trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(None)))
     }
 
-    /// Returns cluster state as JSON.
+    /// Returns cluster state as JSON. Succeeds only once [`Self::cluster_uses_api_keys`] is conclusive.
     fn inspect(&self, _query: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
         let message = "this node does not support cluster inspection".to_owned();
         Box::pin(std::future::ready(Err(GenerateError::Unavailable(message))))

@@ -3,13 +3,21 @@
 //! Every node that learns of API keys republishes the fact and never retracts it, so the failure of
 //! the last node with a key file does not expose cluster state, even on nodes that join later.
 
-use starling_cluster::discovery::Snapshot;
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_cluster::discovery::{NodeState, NodeView, Snapshot};
 use starling_cluster::mesh::Mesh;
+use starling_ids::NodeId;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
+
+/// Maximum wait for the records of members that gossip has just reported.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Publishes that the cluster uses API keys: at once if `has_key_file`, and otherwise when any
 /// member does. Dropping the result stops the watch.
-pub(crate) fn propagate(mesh: &Mesh, has_key_file: bool) -> JoinSet<()> {
+pub(crate) fn publish_api_key_use(mesh: &Mesh, has_key_file: bool) -> JoinSet<()> {
     let mut task = JoinSet::new();
     if has_key_file {
         announce(mesh);
@@ -34,8 +42,73 @@ pub(crate) fn uses_api_keys(snapshot: &Snapshot) -> bool {
     snapshot.nodes.iter().any(|node| node.record.uses_api_keys)
 }
 
+/// Waits for the records of live members, and returns whether [`uses_api_keys`] is conclusive.
+/// Gossip reports a member's name before its record says whether the cluster uses API keys.
+pub(crate) async fn wait_until_known(
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
+    local: &NodeId,
+) -> bool {
+    let has_record = |node: &NodeView| node.record.version > 0;
+    // Nodes republish the use of API keys, so one peer's record suffices if others do not arrive.
+    let is_known = |snapshot: &Snapshot| {
+        let nodes = snapshot.nodes.iter();
+        let mut peers = nodes.filter(|node| node.record.node != *local).peekable();
+        uses_api_keys(snapshot) || peers.peek().is_none() || peers.any(has_record)
+    };
+    let is_synced = |snapshot: &Arc<Snapshot>| {
+        let mut live = snapshot
+            .nodes
+            .iter()
+            .filter(|node| node.state == NodeState::Alive);
+        uses_api_keys(snapshot) || (is_known(snapshot) && live.all(has_record))
+    };
+    let syncing = async { snapshots.wait_for(is_synced).await.is_ok() };
+    tokio::time::timeout(SYNC_TIMEOUT, syncing).await == Ok(true) || is_known(&snapshots.borrow())
+}
+
 fn announce(mesh: &Mesh) {
     if let Err(error) = mesh.publish(|record| record.uses_api_keys = true) {
         tracing::error!(%error, "failed to announce that the cluster uses API keys");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use starling_cluster::discovery::NodeRecord;
+    use starling_ids::Incarnation;
+
+    use super::*;
+
+    /// Builds a snapshot from node names and record versions.
+    fn snapshot(members: &[(&str, u64)]) -> Arc<Snapshot> {
+        let view = |(name, version): &(&str, u64)| {
+            let address = "127.0.0.1:7400".parse().unwrap();
+            let mut record = NodeRecord::new(NodeId::new(name).unwrap(), Incarnation(1), address);
+            record.version = *version;
+            NodeView {
+                record: Arc::new(record),
+                state: NodeState::Alive,
+            }
+        };
+        let nodes = members.iter().map(view).collect();
+        Arc::new(Snapshot { nodes })
+    }
+
+    #[tokio::test]
+    async fn api_key_use_is_unknown_until_records_of_members_arrive() {
+        let local = NodeId::new("a").unwrap();
+        let snapshots = watch::Sender::new(snapshot(&[("a", 1)]));
+        let is_known = || wait_until_known(snapshots.subscribe(), &local);
+        assert_eq!(is_known().now_or_never(), Some(true));
+
+        snapshots.send_replace(snapshot(&[("a", 1), ("b", 0), ("c", 0)]));
+        assert!(!is_known().await);
+
+        snapshots.send_replace(snapshot(&[("a", 1), ("b", 1), ("c", 0)]));
+        let mut waiting = Box::pin(is_known());
+        assert_eq!((&mut waiting).now_or_never(), None);
+        snapshots.send_replace(snapshot(&[("a", 1), ("b", 1), ("c", 1)]));
+        assert_eq!(waiting.now_or_never(), Some(true));
     }
 }

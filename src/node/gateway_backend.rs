@@ -154,9 +154,13 @@ fn dashboard_view(
     view: InspectionQuery,
 ) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
     async move {
-        admin::dashboard_json(&mesh, &catalog, view)
-            .await
-            .map_err(|error| GenerateError::Unavailable(error.to_string()))
+        let json = admin::dashboard_json(&mesh, &catalog, view).await;
+        // Checked last, because the query may have reached members that joined while it ran.
+        if !cluster_auth::wait_until_known(mesh.watch(), mesh.node()).await {
+            let message = "this node is still joining the cluster; retry".to_owned();
+            return Err(GenerateError::Unavailable(message));
+        }
+        json.map_err(|error| GenerateError::Unavailable(error.to_string()))
     }
     .boxed()
 }

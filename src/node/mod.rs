@@ -168,7 +168,8 @@ impl Node {
         let model = timed_step("model", loading).await?;
         let model_name = model.as_ref().map(|model| model.card().id.to_string());
         let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
-        let api_key_watch = cluster_auth::propagate(&mesh, config.api_keys_file.is_some());
+        let api_key_watch =
+            cluster_auth::publish_api_key_use(&mesh, config.api_keys_file.is_some());
         let traffic = admin::TrafficRecorder::serve(&mesh);
         match Box::pin(Self::start_services(
             &config,

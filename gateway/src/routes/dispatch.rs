@@ -167,6 +167,8 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         let identity = caller.request_identity(priority, params.priority)?;
         let cache_salt = caller.cache_salt(params.cache_salt.as_deref());
         let model = resolve_model(app, permit, &params.model, &mut routing).await?;
+        // A joining node may have learned of API keys while it waited for the model.
+        app.check_decision_record_access(&routing, &caller)?;
         let conversation = match &routing.session {
             Some(session) => ConversationKey::from_session((&identity.tenant, &model), session),
             None => parsed.conversation_key(&identity.tenant),

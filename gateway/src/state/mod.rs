@@ -169,13 +169,23 @@ impl AppState {
         caller: &Caller,
     ) -> Result<RoutingHeaders, HttpError> {
         let mut routing = RoutingHeaders::parse(headers, &self.config.session_header, caller)?;
-        if routing.constraints.explain && self.require_view_scope(caller).is_err() {
-            caller.require_scope(Scope::View, DECISION_RECORD_HEADER)?;
-        }
+        self.check_decision_record_access(&routing, caller)?;
         routing.constraints.tenant_slots_percent = self
             .has_other_tenants(caller)
             .then_some(self.config.limits.tenant_slots_percent);
         Ok(routing)
+    }
+
+    /// Checks that `caller` may read the routing decisions, if the request asks for them.
+    pub(crate) fn check_decision_record_access(
+        &self,
+        routing: &RoutingHeaders,
+        caller: &Caller,
+    ) -> Result<(), HttpError> {
+        if routing.constraints.explain && self.require_view_scope(caller).is_err() {
+            caller.require_scope(Scope::View, DECISION_RECORD_HEADER)?;
+        }
+        Ok(())
     }
 
     fn has_other_tenants(&self, caller: &Caller) -> bool {

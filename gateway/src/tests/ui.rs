@@ -1,11 +1,12 @@
 //! Tests for the dashboard and its access control.
 
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 use axum::body::Body;
 use hyper::Request;
 
-use super::harness::TestGateway;
+use super::harness::{TestGateway, chat_body};
 use crate::fixtures::cluster::{MockCluster, MockResponse};
 use crate::{ApiKey, Caller, GatewayConfig, Scope};
 
@@ -137,4 +138,19 @@ async fn data_requires_the_view_scope() {
     }
     // The page itself contains no data and prompts for the key.
     assert_eq!(gateway.get("/ui").await.status, 200);
+}
+
+#[tokio::test]
+async fn cluster_state_is_withheld_if_api_keys_are_discovered_during_the_request() {
+    let cluster = MockCluster::new(|_| MockResponse::frames(vec![]));
+    let gateway = TestGateway::new(&cluster);
+    for request in [
+        Request::get("/ui/data/nodes").body(Body::empty()),
+        Request::post("/v1/chat/completions")
+            .header("x-starling-receipt", "1")
+            .body(chat_body(serde_json::json!({})).into()),
+    ] {
+        cluster.checks_until_api_keys.store(1, Ordering::Relaxed);
+        assert_eq!(gateway.send(request.unwrap()).await.status, 403);
+    }
 }

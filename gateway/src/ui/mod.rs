@@ -34,7 +34,8 @@ async fn serve_data(
 ) -> Response {
     let permit = app.admission.begin_request(Route::Ui);
     let result = async {
-        app.require_view_scope(&app.authenticate(&headers)?)?;
+        let caller = app.authenticate(&headers)?;
+        app.require_view_scope(&caller)?;
         let unknown = || HttpError::UnknownRoute {
             method: "GET".to_owned(),
             path: format!("/ui/data/{resource:.100}"),
@@ -43,7 +44,10 @@ async fn serve_data(
         app.with_timeout(permit.arrived_at(), async {
             // The semaphore is never closed.
             let _query_permit = app.inspection_permits.acquire().await.ok();
-            Ok(app.backend.inspect(query).await?)
+            let json = app.backend.inspect(query).await;
+            // A joining node may have learned of API keys during the query.
+            app.require_view_scope(&caller)?;
+            Ok(json?)
         })
         .await
     };
