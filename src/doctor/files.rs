@@ -49,10 +49,7 @@ pub(super) fn check_data_dir_and_key(
 
 fn check_data_dir(dir: &Path) -> Finding {
     if let Err(error) = writable_ancestor(dir) {
-        let message = format!(
-            "cannot write to {}: {error}; change its owner, or pass another --data-dir",
-            dir.display()
-        );
+        let message = describe_unwritable(dir, &error, "--data-dir");
         return Finding::error("data-dir", message);
     }
     if let Err(error) = data_dir::check_unlocked(dir) {
@@ -89,10 +86,7 @@ pub(super) fn check_disk_tier(config: &Config) -> Option<Finding> {
     let file_system = match writable_ancestor(dir).and_then(|path| Ok(statvfs(path)?)) {
         Ok(file_system) => file_system,
         Err(error) => {
-            let message = format!(
-                "cannot write to {}: {error}; change its owner, or pass another --kv-disk-dir",
-                dir.display()
-            );
+            let message = describe_unwritable(dir, &error, "--kv-disk-dir");
             return Some(Finding::error("kv-disk", message));
         }
     };
@@ -122,6 +116,17 @@ fn writable_ancestor(dir: &Path) -> io::Result<PathBuf> {
     }
     access(existing, Access::WRITE_OK | Access::EXEC_OK)?;
     Ok(existing.to_owned())
+}
+
+/// Explains an error of [`writable_ancestor`] for the directory that `flag` sets.
+fn describe_unwritable(dir: &Path, error: &io::Error, flag: &str) -> String {
+    let remedy = match error.kind() {
+        io::ErrorKind::PermissionDenied => "change its owner, or ",
+        io::ErrorKind::NotADirectory => "move the file that is in its path, or ",
+        _ => "",
+    };
+    let dir = dir.display();
+    format!("cannot write to {dir}: {error}; {remedy}pass another {flag}")
 }
 
 /// Sums the disk space of the block files at most `depth` levels below `dir`.

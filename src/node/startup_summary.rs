@@ -121,11 +121,21 @@ impl StartupSummary {
             "stream": true,
             "messages": [{"role": "user", "content": "Why is the sky blue?"}],
         });
-        let body = body.to_string().replace('\'', "'\\''");
+        let body = shell_quote(&body.to_string());
+        let cacert = self
+            .tls_cert_file
+            .as_ref()
+            .map_or_else(String::new, |path| {
+                format!(" --cacert {}", shell_quote(&path.to_string_lossy()))
+            });
         format!(
-            "  curl -N {base}/v1/chat/completions -H 'content-type: application/json' -d '{body}'"
+            "  curl -N{cacert} {base}/v1/chat/completions -H 'content-type: application/json' -d {body}"
         )
     }
+}
+
+fn shell_quote(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "'\\''"))
 }
 
 /// Replaces an unspecified listen address with loopback.
@@ -190,5 +200,14 @@ mod tests {
             banner.contains("target/release/starling join 127.0.0.1:7400 --key-file /k"),
             "{banner}"
         );
+    }
+
+    #[test]
+    fn https_curl_example_trusts_the_certificate() {
+        let mut summary = summary(None);
+        summary.tls_cert_file = Some("my tls.crt".into());
+        let banner = summary.banner();
+        let expected = "curl -N --cacert 'my tls.crt' https://127.0.0.1:8000/";
+        assert!(banner.contains(expected), "{banner}");
     }
 }

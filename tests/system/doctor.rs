@@ -124,6 +124,7 @@ async fn settings_files_and_limits_are_checked() {
         ("--api-keys-file empty", "error api-keys", "one per line"),
         ("--http 0.0.0.0:0", "warning api-keys", "--api-keys-file"),
         ("--data-dir empty/data", "error data-dir", "--data-dir"),
+        ("--data-dir empty", "error data-dir", "move the file"),
         ("--data-dir corrupt", "error data-dir", "write a number"),
         ("--kv-disk-dir empty", "error kv-disk", "--kv-disk-dir"),
         (

@@ -210,7 +210,7 @@ async fn connector_is_skipped_if_the_engine_cannot_use_it() {
             "0.32.0",
             "",
             "--fail --disable-log-stats",
-            "hides its block size",
+            "hides vLLM's block size",
         ),
     ] {
         let cluster = Cluster::new().await;
