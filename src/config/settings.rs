@@ -98,9 +98,9 @@ settings! {
         "log-level" "LEVEL" default "info"
             "Log level (error, warn, info, debug, trace) or a filter such as info,starling_cluster=debug"
             "a level or a comma-separated filter";
-        "access-log" "on|off" default "off"
+        "access-log" "" default "off"
             "Log one line per API request, without prompts or keys"
-            "on or off";
+            "on or off; the flag alone means on";
         "otlp-traces-endpoint" "URL" default "<OTEL_EXPORTER_OTLP_TRACES_ENDPOINT or OTEL_EXPORTER_OTLP_ENDPOINT, else none>"
             "OTLP/HTTP endpoint that receives request traces; a URL without a path gets /v1/traces"
             "an http or https URL, for example http://127.0.0.1:4318";
@@ -424,9 +424,9 @@ settings! {
         "stream-idle-timeout-secs" "SECS" default "600"
             "Maximum wait for the first or next token of any request"
             "an integer from 1 to 86400";
-        "per-request-metrics" "on|off" default "off"
+        "per-request-metrics" "" default "off"
             "Add a `metrics` object with queueing and generation times to completion responses"
-            "on or off";
+            "on or off; the flag alone means on";
         "header-timeout-secs" "SECS" default "30"
             "Seconds for a new connection to send its first request's headers"
             "an integer from 1 to 3600";

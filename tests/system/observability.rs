@@ -231,7 +231,7 @@ async fn unreachable_collector_is_reported_and_fails_no_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn access_log_has_one_line_per_request_without_prompts_or_keys() {
     let cluster = Cluster::new().await;
-    let flags = ["--access-log", "on", "--log", "json", "--log-level", "warn"];
+    let flags = ["--access-log", "--log", "json", "--log-level", "warn"];
     let mut node = up_with_tenants(&cluster, &flags).await;
     let send = async |key: &str, body: &Value| {
         let request = chat(&node, body).bearer_auth(key);
