@@ -227,7 +227,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
     );
     assert_eq!(
         payload["roles"][0],
-        json!({"role": "both", "now": 1, "wanted": 2}),
+        json!({"role": "both", "current": 1, "desired": 2}),
         "{payload}"
     );
     assert_eq!(
@@ -260,7 +260,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
     let payload = read_hook_payload(&files).unwrap();
     assert_eq!(
         payload["roles"][0],
-        json!({"role": "both", "now": 1, "wanted": 1}),
+        json!({"role": "both", "current": 1, "desired": 1}),
         "{payload}"
     );
     let drained = payload["remove"][0]
@@ -370,7 +370,7 @@ async fn model_scales_from_zero_for_held_requests_and_back_when_idle() {
             let payload = take_hook_payload("the hook receives a scale-up", &files).await;
             assert_eq!(
                 payload["roles"][0],
-                json!({"role": "both", "now": 0, "wanted": 1})
+                json!({"role": "both", "current": 0, "desired": 1})
             );
             cluster.join(name, &seeds, &WORKER_ARGS).await
         };
@@ -381,7 +381,7 @@ async fn model_scales_from_zero_for_held_requests_and_back_when_idle() {
         }
         let payload = take_hook_payload("the hook receives a scale-down", &files).await;
         assert_eq!(payload["remove"], json!([format!("{name}/0")]));
-        assert_eq!(payload["roles"][0]["wanted"], 0);
+        assert_eq!(payload["roles"][0]["desired"], 0);
         worker.signal("TERM").await;
         wait_until("the worker has left", PLANNER_TIMEOUT, async || {
             !cluster.lists_instances_of(name, &gateway).await
@@ -417,7 +417,7 @@ async fn request_is_held_until_single_phase_workers_cover_both_phases() {
             let worker = start_worker(first).await;
             let payload = take_hook_payload("the hook is asked for the other phase", &files).await;
             for role in &payload["roles"].as_array().unwrap()[1..] {
-                assert_eq!(role["wanted"], 1, "{payload}");
+                assert_eq!(role["desired"], 1, "{payload}");
             }
             (worker, start_worker(second).await)
         };

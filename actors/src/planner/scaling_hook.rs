@@ -61,9 +61,9 @@ impl Scaler for ScalingHook {
 /// Builds the hook's input. The field names are an external contract; see `docs/autoscaling.md`.
 pub(super) fn hook_input(request: &ScaleRequest) -> Value {
     let current = request.current();
-    let role = |role: WorkerRole| json!({"role": role, "now": current.count(role), "wanted": request.desired.count(role)});
+    let role = |role: WorkerRole| json!({"role": role, "current": current.count(role), "desired": request.desired.count(role)});
     let roles = [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode].map(role);
-    let worker = |worker: &WorkerObservation| json!({"worker": worker.id.to_string(), "role": worker.role, "sound": worker.healthy});
+    let worker = |worker: &WorkerObservation| json!({"worker": worker.id.to_string(), "role": worker.role, "healthy": worker.healthy});
     json!({
         "version": VERSION,
         "id": format!("{}-{}", request.leader, request.sequence),

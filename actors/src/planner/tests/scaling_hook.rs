@@ -73,9 +73,9 @@ fn scale_request() -> ScaleRequest {
 fn scale_request_json_is_stable() {
     let expected = concat!(
         r#"{"version":1,"id":"host-a-7","model":"m","leader":"host-a","reason":"because \"so\"","roles":["#,
-        r#"{"role":"both","now":0,"wanted":0},{"role":"prefill","now":0,"wanted":1},"#,
-        r#"{"role":"decode","now":1,"wanted":1}],"remove":["host-b/1"],"#,
-        r#""workers":[{"worker":"host-b/0","role":"decode","sound":true}]}"#,
+        r#"{"role":"both","current":0,"desired":0},{"role":"prefill","current":0,"desired":1},"#,
+        r#"{"role":"decode","current":1,"desired":1}],"remove":["host-b/1"],"#,
+        r#""workers":[{"worker":"host-b/0","role":"decode","healthy":true}]}"#,
     );
     assert_eq!(hook_input(&scale_request()).to_string(), expected);
 }
