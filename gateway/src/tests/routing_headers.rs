@@ -231,6 +231,11 @@ async fn decision_records_are_returned_on_request() {
         ),
         (1, 3, 9)
     );
+    let header = response.headers["x-starling-receipt"]
+        .to_str()
+        .expect("ASCII");
+    let id = format!(r#""request":"{}""#, records[0].request);
+    assert!(header.contains(&id), "the ID is a string: {header}");
     let chosen = &records[0].candidates[records[0].chosen];
     assert_eq!(
         chosen.worker.to_string(),
