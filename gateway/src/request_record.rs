@@ -147,7 +147,7 @@ impl SharedRecord {
             (None, Some(route)) => format!("{} {route}", self.method),
             (None, None) => self.method.to_owned(),
         };
-        starling_telemetry::rename(span, name);
+        starling_telemetry::set_span_name(span, name);
         if let Some(usage) = summary.usage {
             for (field, tokens) in [
                 ("gen_ai.usage.input_tokens", usage.prompt_tokens),

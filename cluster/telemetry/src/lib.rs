@@ -72,7 +72,7 @@ pub fn record_error(span: &Span, kind: &'static str) {
 }
 
 /// Renames a span. Unlike the `otel.name` field, this works after the span has children.
-pub fn rename(span: &Span, name: String) {
+pub fn set_span_name(span: &Span, name: String) {
     span.context().span().update_name(name);
 }
 

@@ -16,7 +16,7 @@ use crate::checksum::page_checksum;
 use crate::deadline_io::WaitContext;
 use crate::error::TransferError;
 use crate::region::{Region, RegionGuard, page_range};
-use crate::stream::Stream;
+use crate::stream::MaybeTlsStream;
 
 /// Pages as (offset, length), in stream order.
 pub(crate) type PageList<'a> = &'a [(u64, u32)];
@@ -51,7 +51,7 @@ fn segment_ranges(pages: PageList<'_>, segment: &Segment) -> Vec<Range<u64>> {
 
 /// Sends `header` followed by one segment.
 pub(crate) fn send_segment(
-    stream: &Stream,
+    stream: &MaybeTlsStream,
     header: &[u8],
     region: &Region,
     pages: PageList<'_>,
@@ -105,7 +105,7 @@ impl<'a> PageReceiver<'a> {
     /// Receives and verifies one segment. Returns the number of pages verified so far.
     pub(crate) fn receive_segment(
         &mut self,
-        stream: &Stream,
+        stream: &MaybeTlsStream,
         segment: &Segment,
         wait: &impl WaitContext,
     ) -> Result<usize, TransferError> {
@@ -158,7 +158,7 @@ fn page_bytes<'a>(
 }
 
 /// Discards incoming data until the peer closes the connection.
-pub(crate) fn drain(stream: &Stream, wait: &impl WaitContext) -> Result<(), TransferError> {
+pub(crate) fn drain(stream: &MaybeTlsStream, wait: &impl WaitContext) -> Result<(), TransferError> {
     let mut scratch = vec![0; 64 << 10];
     loop {
         stream.receive(&mut scratch, wait)?;

@@ -27,7 +27,7 @@ use crate::region::{Region, RegionGuard};
 use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};
 use crate::server_state::{Host, ServerWaitContext};
 use crate::sockets;
-use crate::stream::Stream;
+use crate::stream::MaybeTlsStream;
 
 /// Maximum concurrent data connections per host.
 pub const MAX_CONNECTIONS: usize = 512;
@@ -146,7 +146,7 @@ fn spawn_connection(mut connection: Connection, num_connections: &Arc<AtomicUsiz
 
 struct Connection {
     host: Arc<Host>,
-    stream: Stream,
+    stream: MaybeTlsStream,
     /// Unix sockets can pass file descriptors.
     is_unix: bool,
     /// `None` for a Unix socket, whose peer is authenticated by its user ID.

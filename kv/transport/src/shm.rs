@@ -27,7 +27,7 @@ use crate::in_process::copy_pages;
 use crate::protocol::{Op, RESPONSE_BYTES, decode_response};
 use crate::region::Region;
 use crate::session::{Session, TransportClient};
-use crate::stream::Stream;
+use crate::stream::MaybeTlsStream;
 use crate::tcp::{control_request, read_response, send_request};
 use crate::transfer_handle::TransferProgress;
 use crate::{Transport, sockets};
@@ -96,7 +96,7 @@ const MAX_SPECULATIVE_BYTES: u64 = 1 << 20;
 
 struct ShmClient {
     socket_name: String,
-    socket: Option<Stream>,
+    socket: Option<MaybeTlsStream>,
     /// Encoded `End` request for the last batch, not yet sent.
     deferred_end: Option<Vec<u8>>,
     /// Whether the response to a deferred `End` is still unread.
@@ -159,7 +159,7 @@ impl TransportClient for ShmClient {
 impl ShmClient {
     fn discard_pending_response(
         &mut self,
-        socket: &Stream,
+        socket: &MaybeTlsStream,
         progress: &TransferProgress,
     ) -> Result<(), TransferError> {
         if std::mem::take(&mut self.response_pending) {
@@ -172,7 +172,7 @@ impl ShmClient {
     /// Copies while authorization is pending.
     fn copy_speculatively(
         &mut self,
-        socket: &Stream,
+        socket: &MaybeTlsStream,
         batch: &Batch,
         remote: &Region,
         progress: &TransferProgress,
@@ -193,7 +193,7 @@ impl ShmClient {
     /// Maps the peer's region using the batch's grant, and caches the mapping.
     fn map_region(
         &mut self,
-        socket: &Stream,
+        socket: &MaybeTlsStream,
         batch: &Batch,
         progress: &TransferProgress,
     ) -> Result<Region, TransferError> {
@@ -212,7 +212,7 @@ impl ShmClient {
 
 /// Control protocol for a batch in which the client accesses the peer's memory directly.
 pub(crate) struct OneSidedTransfer<'a> {
-    socket: &'a Stream,
+    socket: &'a MaybeTlsStream,
     batch: &'a Batch,
     progress: &'a TransferProgress,
     /// Last known expiry. The owner may have renewed the lease since.
@@ -222,7 +222,7 @@ pub(crate) struct OneSidedTransfer<'a> {
 impl<'a> OneSidedTransfer<'a> {
     /// Requests authorization and waits for it. The owner verifies `checksums` at the end.
     pub(crate) fn begin(
-        socket: &'a Stream,
+        socket: &'a MaybeTlsStream,
         batch: &'a Batch,
         checksums: Checksums,
         progress: &'a TransferProgress,
@@ -232,7 +232,7 @@ impl<'a> OneSidedTransfer<'a> {
 
     /// Sends the request only. Follow with [`OneSidedTransfer::wait_authorized`].
     fn send_begin(
-        socket: &'a Stream,
+        socket: &'a MaybeTlsStream,
         batch: &'a Batch,
         checksums: Checksums,
         progress: &'a TransferProgress,

@@ -22,12 +22,12 @@ const READ_BUFFER_BYTES: usize = 128 << 10;
 const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 /// A byte stream to a peer. After an error, it must be dropped.
-pub(crate) struct Stream {
+pub(crate) struct MaybeTlsStream {
     socket: Socket,
     tls: Option<Box<RefCell<TlsSession>>>,
 }
 
-impl From<OwnedFd> for Stream {
+impl From<OwnedFd> for MaybeTlsStream {
     /// Wraps a non-blocking socket, without encryption.
     fn from(fd: OwnedFd) -> Self {
         Self {
@@ -37,13 +37,13 @@ impl From<OwnedFd> for Stream {
     }
 }
 
-impl AsFd for Stream {
+impl AsFd for MaybeTlsStream {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.0.as_fd()
     }
 }
 
-impl Stream {
+impl MaybeTlsStream {
     /// Opens a TCP connection, which is encrypted if `tls` is given.
     pub(crate) fn connect(
         address: SocketAddr,

@@ -19,7 +19,7 @@ use crate::error::{PeerRejection, TransferError};
 use crate::page_io::{PageList, PageReceiver, send_segment, split_segments};
 use crate::protocol::{Op, RESPONSE_BYTES, Request, decode_response};
 use crate::session::{Session, TransportClient};
-use crate::stream::Stream;
+use crate::stream::MaybeTlsStream;
 use crate::transfer_handle::TransferProgress;
 
 /// Transport that streams pages over TCP.
@@ -60,7 +60,7 @@ impl Transport for TcpTransport {
 struct TcpClient {
     address: SocketAddr,
     tls: Option<Arc<ClientConfig>>,
-    socket: Option<Stream>,
+    socket: Option<MaybeTlsStream>,
 }
 
 impl TransportClient for TcpClient {
@@ -68,7 +68,7 @@ impl TransportClient for TcpClient {
         let cached_socket = self.socket.take();
         let socket = match cached_socket.filter(|socket| !is_closed(socket.as_fd())) {
             Some(socket) => socket,
-            None => Stream::connect(self.address, self.tls.as_ref(), progress)?,
+            None => MaybeTlsStream::connect(self.address, self.tls.as_ref(), progress)?,
         };
         transfer_batch(&socket, batch, progress)?;
         self.socket = Some(socket);
@@ -90,7 +90,7 @@ pub(crate) fn control_request(op: Op, batch: &Batch, progress: &TransferProgress
 
 /// Sends a request for the batch's pages, with the `checksums` for the peer to verify.
 pub(crate) fn send_request(
-    socket: &Stream,
+    socket: &MaybeTlsStream,
     op: Op,
     batch: &Batch,
     checksums: Checksums,
@@ -105,7 +105,7 @@ pub(crate) fn send_request(
 }
 
 pub(crate) fn read_response(
-    socket: &Stream,
+    socket: &MaybeTlsStream,
     wait: &impl WaitContext,
 ) -> Result<u32, TransferError> {
     let mut response = [0; RESPONSE_BYTES];
@@ -114,7 +114,7 @@ pub(crate) fn read_response(
 }
 
 fn transfer_batch(
-    socket: &Stream,
+    socket: &MaybeTlsStream,
     batch: &Batch,
     progress: &TransferProgress,
 ) -> Result<(), TransferError> {
@@ -132,7 +132,7 @@ fn transfer_batch(
 }
 
 fn pull(
-    socket: &Stream,
+    socket: &MaybeTlsStream,
     batch: &Batch,
     local: PageList<'_>,
     progress: &TransferProgress,
@@ -149,7 +149,7 @@ fn pull(
 }
 
 fn push(
-    socket: &Stream,
+    socket: &MaybeTlsStream,
     batch: &Batch,
     local: PageList<'_>,
     progress: &TransferProgress,

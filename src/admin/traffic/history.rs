@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
 
-use super::snapshot::{MetricsSnapshot, Readings, Series};
+use super::snapshot::{MetricValues, MetricsSnapshot, Series};
 
 pub(super) const SAMPLE_INTERVAL_SECS: u64 = 2;
 /// Ten minutes of samples.
@@ -57,8 +57,8 @@ impl TrafficHistory {
                     nodes: 1,
                     values: sample_values(&snapshot.node, Some(&previous.node), elapsed),
                 });
-                let workers = snapshot.workers.iter().map(|(index, readings)| {
-                    let values = sample_values(readings, previous.workers.get(index), elapsed);
+                let workers = snapshot.workers.iter().map(|(index, values)| {
+                    let values = sample_values(values, previous.workers.get(index), elapsed);
                     (index.clone(), values)
                 });
                 self.workers = workers.collect();
@@ -79,7 +79,11 @@ impl TrafficHistory {
 
 /// Returns the gauges and counter rates that are not zero. A histogram with observations keeps its
 /// empty buckets, because quantile interpolation needs their bounds.
-fn sample_values(current: &Readings, previous: Option<&Readings>, elapsed: Duration) -> Series {
+fn sample_values(
+    current: &MetricValues,
+    previous: Option<&MetricValues>,
+    elapsed: Duration,
+) -> Series {
     let rates = current.counters.iter().map(|(name, total)| {
         let before = previous.and_then(|previous| previous.counters.get(name));
         let increase = total - before.unwrap_or(&0.0);

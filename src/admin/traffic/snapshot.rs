@@ -43,17 +43,17 @@ const INFERENCE_ROUTES: &[&str] = &[
 
 /// Counters and gauges at one instant.
 #[derive(Debug, Default)]
-pub(super) struct Readings {
+pub(super) struct MetricValues {
     pub(super) counters: Series,
     pub(super) gauges: Series,
 }
 
-/// A node's readings in total and for each of its workers.
+/// A node's values in total and for each of its workers.
 #[derive(Debug, Default)]
 pub(super) struct MetricsSnapshot {
-    pub(super) node: Readings,
+    pub(super) node: MetricValues,
     /// Keyed by worker index.
-    pub(super) workers: BTreeMap<String, Readings>,
+    pub(super) workers: BTreeMap<String, MetricValues>,
 }
 
 impl MetricsSnapshot {
@@ -63,15 +63,15 @@ impl MetricsSnapshot {
             if snapshot.node.add(&line)
                 && let Some(worker) = line.label("worker")
             {
-                let readings = snapshot.workers.entry(worker.to_owned()).or_default();
-                readings.add(&line);
+                let values = snapshot.workers.entry(worker.to_owned()).or_default();
+                values.add(&line);
             }
         }
         snapshot
     }
 }
 
-impl Readings {
+impl MetricValues {
     /// Adds `line` to its series. Returns whether it belongs to one.
     fn add(&mut self, line: &MetricLine<'_>) -> bool {
         let (series, name) = if let Some(name) = series_name(GAUGES, line.name) {

@@ -814,7 +814,7 @@ fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
     let wait = host.shutdown.wait_context(Some(batch.timeout));
     let address = descriptor.socket_addr(TransportKind::Tcp).unwrap();
     let tls = descriptor.tls_config().unwrap();
-    let stream = crate::stream::Stream::connect(address, Some(&tls), &wait).unwrap();
+    let stream = crate::stream::MaybeTlsStream::connect(address, Some(&tls), &wait).unwrap();
     let request = crate::protocol::Request {
         op: crate::protocol::Op::Pull,
         region: batch.remote,

@@ -9,7 +9,7 @@ use super::peer_process::token;
 use crate::protocol::{Op, RESPONSE_BYTES, Request, decode_response};
 use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};
 use crate::server_state::{Host, ServerWaitContext};
-use crate::stream::Stream;
+use crate::stream::MaybeTlsStream;
 use crate::*;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -63,7 +63,7 @@ impl Drop for FailingWorker {
 struct Fixture {
     host: Arc<Host>,
     region: RegionId,
-    stream: Stream,
+    stream: MaybeTlsStream,
     in_flight_at_drop: mpsc::Receiver<usize>,
 }
 
@@ -95,7 +95,7 @@ impl Fixture {
         server::start(&host, Some(tcp), None, Some(backend)).unwrap();
         let tls = credentials.client_config().unwrap();
         let wait = host.shutdown.wait_context(Some(TIMEOUT));
-        let stream = Stream::connect(address, Some(&tls), &wait).unwrap();
+        let stream = MaybeTlsStream::connect(address, Some(&tls), &wait).unwrap();
         Self {
             host,
             region,

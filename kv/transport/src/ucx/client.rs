@@ -31,7 +31,7 @@ use crate::region::RegionGuard;
 use crate::server_state::PROBE_REGION;
 use crate::session::TransportClient;
 use crate::shm::OneSidedTransfer;
-use crate::stream::Stream;
+use crate::stream::MaybeTlsStream;
 use crate::tcp::read_response;
 use crate::transfer_handle::TransferProgress;
 
@@ -57,7 +57,7 @@ pub(super) struct UcxConnection {
     pub(super) endpoint: Endpoint,
     pub(super) worker: Worker,
     pub(super) receiver: Rc<MessageReceiver>,
-    pub(super) socket: Stream,
+    pub(super) socket: MaybeTlsStream,
 }
 
 impl UcxConnection {
@@ -87,7 +87,7 @@ impl UcxClient {
     }
 
     fn connect(&self, progress: &TransferProgress) -> Result<UcxConnection, TransferError> {
-        let socket = Stream::connect(self.control, Some(&self.tls), progress)?;
+        let socket = MaybeTlsStream::connect(self.control, Some(&self.tls), progress)?;
         let worker = Worker::new(&self.backend.context).map_err(local_error)?;
         let receiver = Rc::<MessageReceiver>::default();
         let (local_address, windows) = if self.use_messages {
@@ -126,7 +126,7 @@ impl UcxClient {
     /// mode.
     fn open_remote_worker(
         &self,
-        socket: &Stream,
+        socket: &MaybeTlsStream,
         local_address: &[u8],
         progress: &TransferProgress,
     ) -> Result<Vec<u8>, TransferError> {
