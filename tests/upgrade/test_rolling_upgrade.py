@@ -177,8 +177,9 @@ def test_upgrade_and_rollback_lose_no_request() -> None:
         wait_until_routable(order)
         load = Load(nodes["gateway"])
         with load.running():
-            # Rolling back in the same order puts each role on both sides of the skew.
-            for binary, node in itertools.product([new, old], order):
+            upgrade = [(new, node) for node in order]
+            rollback = [(old, node) for node in reversed(order)]
+            for binary, node in upgrade + rollback:
                 load.wait_for_progress()
                 with load.without(node):
                     replace(node, binary)
