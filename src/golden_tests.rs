@@ -1,5 +1,7 @@
 //! Golden fixtures of control messages, block hashes and the data directory.
 
+use starling_actors::planner::policy::{PlannerMode, ScalingAction};
+use starling_actors::planner::status::ModelScalingStatus;
 use starling_actors::rate_limit::quota::{LeaseRequest, QuotaLease};
 use starling_cluster::membership::boot_counter;
 use starling_engine::identity::KvIdentity;
@@ -59,6 +61,39 @@ fn control_messages() {
         let lease = json!({"tokens": 1, "retry_after_ms": 2, "remaining": 3});
         fixtures.named::<QuotaLease>("quota_lease", lease);
         fixtures.positional::<Vec<StoreRequest>>("store_requests", store_requests.collect());
+    });
+}
+
+#[test]
+fn planner_status() {
+    let metrics = json!({
+        "rate": 1.5, "forecast": 2.5, "waiting": 3, "prompt_tokens": 4.5, "output_tokens": 5.5,
+        "cached": 0.5, "ttft_p50_ms": 6.5, "ttft_p99_ms": 7.5, "itl_p50_ms": 8.5, "itl_p99_ms": 9.5,
+        "wait_p99_ms": 10.5, "prefill_utilization": 0.25, "decode_utilization": 0.75,
+        "kv_utilization": 0.125,
+    });
+    let replicas = |first: u32| json!({"both": first, "prefill": first + 1, "decode": first + 2});
+    let evaluation = json!({
+        "decision": {"action": "Hold", "reason": "a"}, "current": replicas(1),
+        "desired": replicas(4), "demand": {"prefill": 7.5, "decode": 8.5}, "load_ratio": 9.5,
+        "metrics": metrics, "cooldown_remaining": {"secs": 10, "nanos": 11},
+    });
+    let status = json!({
+        "model": "m", "leader": "a", "mode": "act", "leader_secs": 1, "evaluation_age_secs": 2,
+        "interval_secs": 3, "ttft_ms": 4.5, "itl_ms": 5.5, "min": 6, "max": 7, "predictor": "b",
+        "hook": true, "evaluation": evaluation,
+        "history": [{"ago_secs": 8, "action": "c", "reason": "d", "outcome": "e"}],
+    });
+    let worker = json!({"node": "a", "index": 1});
+    let actions = json!([
+        {"Switch": {"worker": worker, "from": "prefill", "to": "decode"}},
+        {"Scale": {"desired": replicas(2), "remove": [worker]}},
+        {"Drain": {"worker": worker, "role": "both"}},
+    ]);
+    Fixtures::check("planner", |fixtures| {
+        fixtures.named::<Vec<ModelScalingStatus>>("statuses", json!([status]));
+        fixtures.named::<Vec<ScalingAction>>("actions", actions);
+        fixtures.named::<Vec<PlannerMode>>("modes", json!(["off", "advise", "act"]));
     });
 }
 

@@ -182,7 +182,34 @@ fn relay_error(error: RpcError) -> RpcError {
 
 #[cfg(test)]
 mod tests {
+    use starling_golden::{Fixtures, json};
+
     use super::*;
+
+    #[test]
+    fn golden_native_prefill_messages() {
+        let sampling = json!({
+            "temperature": 0.5, "top_p": 0.75, "top_k": 11, "min_p": 0.25, "seed": 12,
+            "repetition_penalty": 1.5, "presence_penalty": 0.125, "frequency_penalty": 0.375,
+            "logit_bias": [], "prompt_logprobs": null, "extra": {},
+        });
+        let spec = json!({
+            "model": "m", "prompt": [1], "choices": 2, "sampling": sampling,
+            "stop": {"max_tokens": 3, "min_tokens": 4, "token_ids": [5], "ignore_eos": true},
+            "logprobs": 6, "cache_salt": "salt", "adapter": "lora", "adapter_digest": "digest",
+            "partial_outputs": [], "structured_output": null, "version": 7, "pass_through": null,
+        });
+        let request = json!({
+            "spec": spec, "worker": {"node": "a", "index": 8}, "incarnation": 9, "source": null,
+            "migrate_from": null, "supports_migration": false,
+        });
+        Fixtures::check("native_prefill", |fixtures| {
+            let request = json!({"request": request, "choice": 10, "group": "b"});
+            fixtures.positional::<PrefillRequest>("request", request);
+            let ticket = json!({"params": "a", "lease": {"secs": 1, "nanos": 2}});
+            fixtures.positional::<TicketFrame>("ticket", ticket);
+        });
+    }
 
     #[test]
     fn prefill_rejections_keep_their_kind() {

@@ -79,7 +79,7 @@ impl SendError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct WireMessage {
+pub(crate) struct WireMessage {
     /// Context of the inbound request that the sender was handling, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     context: Option<Context>,

@@ -4,6 +4,7 @@ mod actors;
 mod calls;
 mod context;
 mod discovery;
+mod golden;
 mod groups;
 mod linked_actors;
 mod load_balancing;
