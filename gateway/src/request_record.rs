@@ -85,7 +85,7 @@ impl RequestRecord {
         if span.is_disabled() && !access_log {
             return Self(None);
         }
-        starling_telemetry::propagate(&span, trace_parent);
+        starling_telemetry::inject_trace_parent(&span, trace_parent);
         Self(Some(Arc::new(SharedRecord {
             request_id,
             method: method_name(request.method()),

@@ -92,7 +92,7 @@ pub(crate) async fn pull_blocks(
         starling.kv.blocks = Empty,
         starling.kv.bytes = Empty,
     );
-    starling_telemetry::propagate(&span, &mut context.trace_parent);
+    starling_telemetry::inject_trace_parent(&span, &mut context.trace_parent);
     let request = PullRequest {
         context: &context,
         ..*request

@@ -25,7 +25,7 @@ impl RequestSpans {
             starling.worker = %worker,
             starling.attempt = i64::from(context.attempt.0),
         );
-        starling_telemetry::propagate(&request, &mut context.trace_parent);
+        starling_telemetry::inject_trace_parent(&request, &mut context.trace_parent);
         Self {
             phase: Span::none(),
             awaits_first_token: !request.is_disabled(),

@@ -54,7 +54,7 @@ pub fn set_remote_parent(span: &Span, trace_parent: Option<&str>) {
 
 /// Makes `span` the parent of downstream spans. If tracing is off, `trace_parent` is unchanged, so
 /// the caller's trace continues downstream.
-pub fn propagate(span: &Span, trace_parent: &mut Option<String>) {
+pub fn inject_trace_parent(span: &Span, trace_parent: &mut Option<String>) {
     if span.is_disabled() {
         return;
     }
@@ -134,7 +134,7 @@ mod tests {
         let field = || -> i64 { panic!("the field was evaluated") };
         let span = request_span!(Some(SAMPLED), "request", value = field());
         let mut trace_parent = Some(SAMPLED.to_owned());
-        propagate(&span, &mut trace_parent);
+        inject_trace_parent(&span, &mut trace_parent);
         assert_eq!(trace_parent.as_deref(), Some(SAMPLED));
     }
 }

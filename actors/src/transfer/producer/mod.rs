@@ -123,7 +123,7 @@ impl PrefillRequest {
             otel.kind = "server",
             starling.worker = %task.kv.peer_id.worker,
         );
-        starling_telemetry::propagate(&span, &mut trace_parent);
+        starling_telemetry::inject_trace_parent(&span, &mut trace_parent);
         let engine_request = EngineRequest {
             key,
             adapter: spec.adapter.clone(),

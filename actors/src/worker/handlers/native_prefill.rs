@@ -48,7 +48,7 @@ async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
         otel.kind = "server",
         starling.worker = %shared.id,
     );
-    starling_telemetry::propagate(&span, &mut context.trace_parent);
+    starling_telemetry::inject_trace_parent(&span, &mut context.trace_parent);
     let result = tokio::select! {
         _ = tx.cancelled() => return,
         result = prefill(&shared, &context, &incoming.body, &tx) => result,
