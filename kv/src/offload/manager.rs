@@ -11,7 +11,6 @@ use starling_ids::BlockHash;
 
 use super::cost_model::{FetchCostModel, FetchPlan, FetchQuery};
 use super::disk_format::IndexRecord;
-use super::frequency_sketch::FrequencySketch;
 use super::tier_slots::{SlotAllocation, SlotEntry, SlotId, TierSlots};
 use super::{
     FetchId, FetchResult, OffloadBlockSpec, OffloadStats, OffloadedBlock, TierInventory, TierUsage,
@@ -68,7 +67,6 @@ pub(super) struct OffloadManager {
     /// Start times by read ID.
     inflight_reads: BTreeMap<u64, Duration>,
     last_read_id: u64,
-    sketch: FrequencySketch,
     pub(super) cost_model: FetchCostModel,
     writes_paused_until: Duration,
     events: Vec<KvEvent>,
@@ -80,7 +78,6 @@ impl OffloadManager {
         let bytes_per_block = (spec.block_bytes + 4 * spec.block_size).max(1);
         let host =
             TierSlots::new(u32::try_from(host_bytes / bytes_per_block as u64).unwrap_or(u32::MAX));
-        let blocks = host.capacity() as usize + disk.capacity() as usize;
         Self {
             spec,
             host,
@@ -92,7 +89,6 @@ impl OffloadManager {
             read_queue: VecDeque::new(),
             inflight_reads: BTreeMap::new(),
             last_read_id: 0,
-            sketch: FrequencySketch::new(blocks),
             cost_model: FetchCostModel::default(),
             writes_paused_until: Duration::ZERO,
             events: Vec::new(),
@@ -105,10 +101,9 @@ impl OffloadManager {
 
     // Read path.
 
-    /// Updates the frequency and recency of a request's blocks.
+    /// Updates the recency of a request's blocks.
     pub(super) fn record_access(&mut self, chain: &[BlockHash]) {
         for hash in chain.iter().rev() {
-            self.sketch.increment(*hash);
             self.host.touch(*hash);
             self.disk.touch(*hash);
         }
@@ -302,7 +297,7 @@ impl OffloadManager {
     /// disk.
     pub(super) fn offload(&mut self, block: Arc<OffloadedBlock>, now: Duration) {
         let hash = block.hash;
-        let slot = match self.host.allocate(hash, &self.sketch) {
+        let slot = match self.host.allocate(hash) {
             SlotAllocation::Free(slot) => slot,
             SlotAllocation::Replaced(slot, evicted) => {
                 self.stats.host.evicted += 1;
@@ -369,7 +364,7 @@ impl OffloadManager {
             let Some(block) = self.pending_writes.get(&hash).cloned() else {
                 continue;
             };
-            let (slot, evicted) = match self.disk.allocate(hash, &self.sketch) {
+            let (slot, evicted) = match self.disk.allocate(hash) {
                 SlotAllocation::Free(slot) => (slot, None),
                 SlotAllocation::Replaced(slot, evicted) => {
                     self.stats.disk.evicted += 1;

@@ -12,7 +12,6 @@ mod aligned_buffer;
 mod cost_model;
 mod disk;
 mod disk_format;
-mod frequency_sketch;
 mod manager;
 mod reader;
 mod store;
@@ -121,7 +120,7 @@ pub struct TierUsage {
     pub fetched: u64,
     /// Blocks evicted.
     pub evicted: u64,
-    /// Blocks rejected by TinyLFU admission.
+    /// Blocks rejected because every eviction candidate was being read.
     pub rejected: u64,
     /// Blocks dropped because the write queue was full or a write recently failed.
     pub dropped: u64,

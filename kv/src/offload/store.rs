@@ -140,7 +140,7 @@ impl OffloadStore {
         self.shared.now()
     }
 
-    /// Updates the frequency and recency of `chain`, a request's block hashes in prompt order.
+    /// Updates the recency of `chain`, a request's block hashes in prompt order.
     pub fn record_access(&self, chain: &[BlockHash]) {
         self.shared.lock().manager.record_access(chain);
     }

@@ -1,4 +1,7 @@
-//! Slot allocator for one offload tier, with LRU eviction and TinyLFU admission.
+//! Slot allocator for one offload tier, with LRU eviction.
+//!
+//! Every block is admitted. A block is useless without its predecessors, so an admission filter that
+//! rejects single blocks also wastes the rest of their prompt.
 //!
 //! A slot is the storage for one KV block. It is never reused while it is being written or is
 //! pinned by a reader. Removing a pinned block defers freeing its slot until the last reader unpins
@@ -8,7 +11,6 @@ use std::collections::{BTreeSet, HashMap};
 
 use starling_ids::BlockHash;
 
-use super::frequency_sketch::FrequencySketch;
 use crate::hash::BuildFoldHasher;
 
 pub(super) type SlotId = u32;
@@ -63,8 +65,7 @@ pub(super) enum SlotAllocation {
     Free(SlotId),
     /// The slot was obtained by evicting the given block.
     Replaced(SlotId, BlockHash),
-    /// The block is already stored, the block it would evict is accessed more often, or all
-    /// eviction candidates are pinned.
+    /// The block is already stored, or all eviction candidates are pinned.
     Rejected,
 }
 
@@ -167,10 +168,8 @@ impl TierSlots {
         }
     }
 
-    /// Reserves a slot for a new block, evicting the LRU block if none is free. If the LRU block is
-    /// accessed more often than the new one, it becomes most recently used instead and the new
-    /// block is rejected.
-    pub(super) fn allocate(&mut self, hash: BlockHash, sketch: &FrequencySketch) -> SlotAllocation {
+    /// Reserves a slot for a new block, evicting the LRU block if none is free.
+    pub(super) fn allocate(&mut self, hash: BlockHash) -> SlotAllocation {
         if self.by_hash.contains_key(&hash) {
             return SlotAllocation::Rejected;
         }
@@ -184,10 +183,6 @@ impl TierSlots {
         let Some((victim, _)) = unpinned else {
             return SlotAllocation::Rejected;
         };
-        if sketch.estimate(victim) > sketch.estimate(hash) {
-            self.touch(victim);
-            return SlotAllocation::Rejected;
-        }
         self.remove(victim);
         match self.allocate_free(hash) {
             Some(slot) => SlotAllocation::Replaced(slot, victim),
@@ -343,8 +338,8 @@ mod tests {
         BlockHash(u128::from(n.wrapping_mul(0x9e37_79b9_7f4a_7c15)) * 0x1_0000_0001_0000_0001)
     }
 
-    fn put(slots: &mut TierSlots, n: u64, sketch: &FrequencySketch) -> SlotAllocation {
-        let allocation = slots.allocate(block(n), sketch);
+    fn put(slots: &mut TierSlots, n: u64) -> SlotAllocation {
+        let allocation = slots.allocate(block(n));
         if let SlotAllocation::Free(slot) | SlotAllocation::Replaced(slot, _) = allocation {
             assert!(slots.commit_write(slot, None, n));
         }
@@ -352,49 +347,37 @@ mod tests {
     }
 
     #[test]
-    fn lru_block_is_evicted_unless_more_frequent() {
-        let mut sketch = FrequencySketch::new(4);
+    fn lru_block_is_evicted() {
         let mut slots = TierSlots::new(2);
-        put(&mut slots, 1, &sketch);
-        put(&mut slots, 2, &sketch);
+        put(&mut slots, 1);
+        put(&mut slots, 2);
         slots.touch(block(1));
         assert!(
-            matches!(put(&mut slots, 3, &sketch), SlotAllocation::Replaced(_, evicted) if evicted == block(2))
-        );
-        (0..4).for_each(|_| sketch.increment(block(1)));
-        assert_eq!(put(&mut slots, 4, &sketch), SlotAllocation::Rejected);
-        assert!(
-            matches!(put(&mut slots, 5, &sketch), SlotAllocation::Replaced(_, evicted) if evicted == block(3)),
-            "block 1 became most recently used"
+            matches!(put(&mut slots, 3), SlotAllocation::Replaced(_, evicted) if evicted == block(2))
         );
         slots.check_invariants().expect("invariants hold");
     }
 
     #[test]
     fn pinned_slot_is_not_reused() {
-        let sketch = FrequencySketch::new(4);
         let mut slots = TierSlots::new(1);
-        put(&mut slots, 1, &sketch);
+        put(&mut slots, 1);
         let pinned = slots.pin(block(1)).expect("block is stored");
-        assert_eq!(put(&mut slots, 2, &sketch), SlotAllocation::Rejected);
+        assert_eq!(put(&mut slots, 2), SlotAllocation::Rejected);
         assert!(slots.remove(block(1)));
         assert_eq!(
-            put(&mut slots, 2, &sketch),
+            put(&mut slots, 2),
             SlotAllocation::Rejected,
             "the slot is still pinned"
         );
         slots.check_invariants().expect("invariants hold");
         slots.unpin(pinned.slot);
-        assert_eq!(
-            put(&mut slots, 2, &sketch),
-            SlotAllocation::Free(pinned.slot)
-        );
+        assert_eq!(put(&mut slots, 2), SlotAllocation::Free(pinned.slot));
         assert_eq!(slots.num_busy(), 0);
     }
 
     #[test]
     fn restore_skips_duplicate_and_out_of_range_slots() {
-        let sketch = FrequencySketch::new(4);
         let entry = |slot, checksum| SlotEntry {
             slot,
             parent: None,
@@ -413,10 +396,10 @@ mod tests {
         assert_eq!(slots.get(block(4)), None, "block 4 duplicates a slot");
         assert_eq!(slots.get(block(2)), Some(entry(1, 4)));
         assert_eq!(slots.len(), 2);
-        put(&mut slots, 5, &sketch);
-        put(&mut slots, 6, &sketch);
+        put(&mut slots, 5);
+        put(&mut slots, 6);
         assert!(
-            matches!(put(&mut slots, 7, &sketch), SlotAllocation::Replaced(2, evicted) if evicted == block(3))
+            matches!(put(&mut slots, 7), SlotAllocation::Replaced(2, evicted) if evicted == block(3))
         );
     }
 
@@ -426,14 +409,13 @@ mod tests {
             num_slots in 1u32..6,
             steps in prop::collection::vec((0u64..12, 0u8..7), 1..120),
         ) {
-            let mut sketch = FrequencySketch::new(4);
             let mut slots = TierSlots::new(num_slots);
             let mut model = std::collections::HashMap::new();
             let mut writing: Vec<(SlotId, u64)> = Vec::new();
             let mut pinned: Vec<SlotId> = Vec::new();
             for (n, kind) in steps {
                 match kind {
-                    0 | 1 => match slots.allocate(block(n), &sketch) {
+                    0 | 1 => match slots.allocate(block(n)) {
                         SlotAllocation::Free(slot) => writing.push((slot, n)),
                         SlotAllocation::Replaced(slot, evicted) => {
                             prop_assert!(model.remove(&evicted).is_some());
@@ -453,7 +435,6 @@ mod tests {
                     5 => pinned.extend(slots.pin(block(n)).map(|stored| stored.slot)),
                     _ => {
                         pinned.pop().into_iter().for_each(|slot| slots.unpin(slot));
-                        sketch.increment(block(n));
                         slots.touch(block(n));
                     }
                 }

@@ -271,19 +271,15 @@ fn open_checks_lock_capacity_and_spec() {
 }
 
 #[test]
-fn hot_blocks_survive_a_scan() {
+fn full_tier_admits_a_whole_chain_over_frequently_used_blocks() {
     let dir = tempfile::tempdir().expect("temp dir");
     let store = open(&options(dir.path(), 0, 4));
-    let hot = chain(0, 2);
-    (0..5).for_each(|_| store.record_access(&hot));
-    offload_chain(&store, 0, 2);
+    offload_chain(&store, 0, 4);
     wait_idle(&store);
-    for from in (100..200).step_by(10) {
-        offload_chain(&store, from, 2);
-        wait_idle(&store);
-    }
-    assert_intact(&fetch(&store, 1, &hot), 0);
-    assert!(store.stats().disk.rejected > 0);
+    (0..5).for_each(|_| store.record_access(&chain(0, 4)));
+    offload_chain(&store, 100, 4);
+    wait_idle(&store);
+    assert_intact(&fetch(&store, 1, &chain(100, 4)), 100);
 }
 
 #[test]
