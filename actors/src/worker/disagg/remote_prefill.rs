@@ -13,8 +13,8 @@ use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::FinishReason;
+use starling_router::workers::pull_policy::PullCostModel;
 
-use super::pull_policy::PullCostModel;
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};

@@ -16,20 +16,23 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Local estimates of transfer and prefill speed.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PullCostModel {
-    pub(crate) link: KvTransferRate,
+pub struct PullCostModel {
+    /// The block size and inbound bandwidth.
+    pub link: KvTransferRate,
     /// `None` until measured.
-    pub(crate) rates: Option<StepRates>,
-    pub(crate) block_size: u32,
-    pub(crate) max_num_batched_tokens: u32,
+    pub rates: Option<StepRates>,
+    /// Tokens per block.
+    pub block_size: u32,
+    /// The token budget per step.
+    pub max_num_batched_tokens: u32,
     /// Expected time for the peer to read its offload tiers, which overlaps with the transfer.
-    pub(crate) onboard_ms: u32,
+    pub onboard_ms: u32,
 }
 
 impl PullCostModel {
     /// Returns the timeout for pulling `blocks`, or `None` if recomputing is faster. Without
     /// estimates, the router's decision to pull stands.
-    pub(crate) fn pull_timeout(&self, blocks: u32) -> Option<Duration> {
+    pub fn pull_timeout(&self, blocks: u32) -> Option<Duration> {
         let rates = self.rates.filter(StepRates::has_prefill_rate);
         let (Some(rates), Some(transfer_ms)) = (rates, self.link.transfer_ms(blocks)) else {
             return Some(MAX_TIMEOUT);
