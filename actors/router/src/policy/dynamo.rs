@@ -4,7 +4,8 @@
 //!
 //! ```text
 //! decay   = 1 / (1 + w_decay * ((A - A_min) / B) / ceil(ISL / B))
-//! prefill = w_prefill * max(0, (A + ISL) / B - w_overlap * decay * cached_blocks)
+//! credit  = w_overlap * decay * device_blocks + w_host * host_blocks + w_disk * disk_blocks
+//! prefill = w_prefill * max(0, (A + ISL) / B - credit)
 //! cost    = prefill + D + w_request * N
 //! ```
 //!
@@ -27,6 +28,10 @@ struct DynamoWeights {
     overlap: f64,
     /// How fast the credit decays with a worker's excess prefill backlog; 0 disables decay.
     overlap_decay: f64,
+    /// Credit per block in host memory.
+    host: f64,
+    /// Credit per block on disk.
+    disk: f64,
     /// Weight of prefill against decode.
     prefill: f64,
     /// Cost per active request, in blocks.
@@ -41,6 +46,8 @@ struct WorkerLoad {
     blocks: u32,
     /// Active blocks that the current prompt shares.
     shared_blocks: u32,
+    /// The current prompt's credit for offloaded blocks, at most one per block.
+    offloaded_blocks: f64,
 }
 
 #[derive(Debug)]
@@ -67,6 +74,8 @@ impl DynamoScorer {
             weights: DynamoWeights {
                 overlap: params.number("overlap", 0.0..=1e6, 1.0)?,
                 overlap_decay: params.number("overlap-decay", 0.0..=1e6, 0.0)?,
+                host: params.number("host", 0.0..=1e6, 0.75)?,
+                disk: params.number("disk", 0.0..=1e6, 0.25)?,
                 prefill: params.number("prefill", 0.0..=1e6, 1.0)?,
                 request: params.number("request", 0.0..=1e6, 0.0)?,
             },
@@ -117,8 +126,11 @@ impl Scorer for DynamoScorer {
         let slots = ctx.workers.occupied_slots();
         let backlogs = slots.map(|slot| self.loads[slot].prefill_tokens);
         self.min_prefill_tokens = backlogs.min().unwrap_or(0);
-        for load in &mut self.loads {
+        for (slot, load) in self.loads.iter_mut().enumerate() {
+            let offloaded = ctx.offloaded.get(slot).copied().unwrap_or_default();
             load.shared_blocks = 0;
+            load.offloaded_blocks = self.weights.host.min(1.0) * f64::from(offloaded.host)
+                + self.weights.disk.min(1.0) * f64::from(offloaded.disk);
         }
         let hashes = ctx.request.hashes.iter();
         for ref_counts in hashes.filter_map(|hash| self.ref_counts.get(hash)) {
@@ -139,11 +151,13 @@ impl Scorer for DynamoScorer {
             / (1.0
                 + self.weights.overlap_decay * excess_backlog_blocks
                     / request_blocks.ceil().max(1.0));
-        let cached = f64::from(ctx.hits[slot]);
+        let offloaded = ctx.offloaded.get(slot).copied().unwrap_or_default();
+        let credit = self.weights.overlap * decay * f64::from(ctx.hits[slot])
+            + self.weights.host * f64::from(offloaded.host)
+            + self.weights.disk * f64::from(offloaded.disk);
         let pending_blocks =
             (load.prefill_tokens as f64 + f64::from(request.prompt_tokens)) / block_size;
-        let prefill = self.weights.prefill
-            * (pending_blocks - self.weights.overlap * decay * cached).max(0.0);
+        let prefill = self.weights.prefill * (pending_blocks - credit).max(0.0);
         let full_blocks = request.hashes.len();
         let new_blocks = full_blocks.saturating_sub(load.shared_blocks as usize);
         // A trailing partial block is never shared.
@@ -154,9 +168,10 @@ impl Scorer for DynamoScorer {
     }
 
     fn on_reserve(&mut self, request: &SchedulingRequest<'_>, slot: WorkerSlot, hit_blocks: u32) {
-        let cached = u64::from(hit_blocks) * u64::from(request.block_size);
-        let tokens = u64::from(request.prompt_tokens).saturating_sub(cached);
         let load = self.load_mut(slot);
+        let cached_blocks = u64::from(hit_blocks) + load.offloaded_blocks as u64;
+        let cached = cached_blocks * u64::from(request.block_size);
+        let tokens = u64::from(request.prompt_tokens).saturating_sub(cached);
         load.prefill_tokens += tokens;
         load.requests += 1;
         for hash in request.hashes {

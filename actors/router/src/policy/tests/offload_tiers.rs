@@ -217,16 +217,15 @@ fn tiers_without_reported_rates_are_ignored() {
 }
 
 #[test]
-fn dynamo_cost_ignores_offload_tiers() {
+fn dynamo_cost_credits_offloaded_blocks() {
     let chain = hashes(5, 64);
-    let mut fixture = IndexedFixture::new(PolicyName::Dynamo, [Some(TIERS); 2]);
-    fixture.store(0, Tier::Host, &chain);
-    let (_, candidate) = fixture.route(&chain, 0);
-    let (_, other) = fixture.route(&chain, 1);
-    assert_eq!(
-        (candidate.cost, term(&candidate, "load")),
-        (other.cost, None)
-    );
+    for (tier, credit) in [(Tier::Host, 48.0), (Tier::Disk, 16.0)] {
+        let mut fixture = IndexedFixture::new(PolicyName::Dynamo, [Some(TIERS); 2]);
+        fixture.store(0, tier, &chain);
+        let (_, candidate) = fixture.route(&chain, 0);
+        let (_, other) = fixture.route(&chain, 1);
+        assert_eq!(other.cost - candidate.cost, credit);
+    }
 }
 
 #[test]
