@@ -4,6 +4,7 @@ use starling_ids::{BlockHash, RequestId, WorkerId};
 use starling_protocol::constraints::{Labels, RoutingConstraints};
 
 use crate::tenant_concurrency::TenantCap;
+use crate::workers::offloaded_hits::PeerPull;
 
 /// A borrowed view of a request for filters and scorers.
 #[derive(Debug, Clone, Copy)]
@@ -22,6 +23,8 @@ pub struct SchedulingRequest<'a> {
     pub max_output_tokens: u32,
     /// The predicted output length, filled in by the model router.
     pub expected_output_tokens: f64,
+    /// The peer pulls that candidates would make, filled in by the model router for scoring.
+    pub peer_pulls: &'a [PeerPull],
     /// The client's session affinity key.
     pub session: Option<&'a str>,
     /// Workers that rejected or failed this request and must not be selected.
@@ -73,6 +76,7 @@ impl Default for SchedulingRequest<'_> {
             num_choices: 1,
             max_output_tokens: 1,
             expected_output_tokens: 0.0,
+            peer_pulls: &[],
             session: None,
             exclude: &[],
             failed: &[],

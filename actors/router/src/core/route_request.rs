@@ -66,6 +66,7 @@ impl Schedulable for PendingRoute {
             num_choices: request.choices,
             max_output_tokens: request.max_output_tokens,
             expected_output_tokens: 0.0,
+            peer_pulls: &[],
             session: request.session.as_deref(),
             exclude: &request.exclude,
             failed: &request.failed,

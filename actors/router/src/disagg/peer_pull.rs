@@ -3,10 +3,13 @@
 //! Reads from the peer's offload tiers are pipelined with the transfer, so a pull takes
 //! `max(transfer, read) + disk wait + OVERHEAD_MS` milliseconds. Three prefix lengths are
 //! considered per peer: its device blocks only, those plus host memory, and those plus disk.
+//!
+//! Pulls are planned for the least loaded candidates before a worker is selected, so that a prefix
+//! cached anywhere in the cluster costs them its transfer time instead of its prefill time.
 
 use super::{KvSourcePlan, MIN_TRANSFER_TOKENS, OVERHEAD_MS, can_transfer};
 use crate::policy::{LatencyScorer, ScoringContext};
-use crate::workers::offloaded_hits::OffloadedHits;
+use crate::workers::offloaded_hits::{OffloadedHits, PeerPull};
 use crate::workers::table::WorkerSlot;
 
 /// A pull must beat recomputation by this factor.
@@ -14,6 +17,57 @@ const MIN_PULL_SPEEDUP: f64 = 1.5;
 
 /// Workers considered as alternatives to the selected one.
 const MAX_ALTERNATIVES: usize = 4;
+
+/// Candidates for which a pull is planned before selection. Bounds the cost of a decision in a large
+/// cluster.
+const MAX_PULL_CANDIDATES: usize = 16;
+
+impl ScoringContext<'_> {
+    /// Returns the pulls that the least loaded of the `eligible` workers would make. The hits must
+    /// not include blocks that are still being computed.
+    pub(crate) fn plan_peer_pulls(&self, eligible: &[WorkerSlot]) -> Vec<PeerPull> {
+        let request = self.request;
+        if request.is_pass_through()
+            || request.num_choices > 1
+            || request.migration_source.is_some()
+        {
+            return Vec::new();
+        }
+        let Some(peers) = PeerCandidates::find(self) else {
+            return Vec::new();
+        };
+        let plan = |consumer| {
+            let source = plan_pull(self, &peers, consumer)?;
+            Some(PeerPull {
+                consumer,
+                depth: source.blocks,
+                duration_ms: source.cost_ms,
+            })
+        };
+        let candidates = least_loaded(self, eligible.iter().copied(), MAX_PULL_CANDIDATES);
+        candidates.into_iter().filter_map(plan).collect()
+    }
+}
+
+/// Returns the `count` workers with the fewest sequences, then the shortest prefill backlog.
+fn least_loaded(
+    ctx: &ScoringContext<'_>,
+    slots: impl Iterator<Item = WorkerSlot>,
+    count: usize,
+) -> Vec<WorkerSlot> {
+    let load = |slot: WorkerSlot| (ctx.workers.in_flight(slot), ctx.workers.queued_tokens(slot));
+    let mut best: Vec<WorkerSlot> = Vec::with_capacity(count + 1);
+    for slot in slots {
+        let cutoff = best.get(count - 1);
+        if cutoff.is_some_and(|cutoff| load(slot) >= load(*cutoff)) {
+            continue;
+        }
+        let index = best.partition_point(|other| load(*other) <= load(slot));
+        best.insert(index, slot);
+        best.truncate(count);
+    }
+    best
+}
 
 /// The two workers with the longest prefix on the device, and the two across all tiers. Lower load
 /// breaks ties.
@@ -180,18 +234,8 @@ pub(super) fn plan_pull_to_alternative(
     if selected_ms <= (OVERHEAD_MS + workers.rates[selected].step_ms) * MIN_PULL_SPEEDUP {
         return None;
     }
-    // Consider only the least loaded workers.
-    let mut alternatives: Vec<WorkerSlot> = Vec::with_capacity(MAX_ALTERNATIVES + 1);
-    let load = |slot: WorkerSlot| (workers.in_flight(slot), workers.queued_tokens(slot));
-    for slot in eligible.iter().copied().filter(|slot| *slot != selected) {
-        let cutoff = alternatives.get(MAX_ALTERNATIVES - 1);
-        if cutoff.is_some_and(|cutoff| load(slot) >= load(*cutoff)) {
-            continue;
-        }
-        let index = alternatives.partition_point(|other| load(*other) <= load(slot));
-        alternatives.insert(index, slot);
-        alternatives.truncate(MAX_ALTERNATIVES);
-    }
+    let others = eligible.iter().copied().filter(|slot| *slot != selected);
+    let mut alternatives = least_loaded(ctx, others, MAX_ALTERNATIVES);
     let mut hits = ctx.hits.to_vec();
     let mut best: Option<(WorkerSlot, KvSourcePlan)> = None;
     alternatives.retain(|slot| can_transfer(ctx, *slot));

@@ -225,6 +225,25 @@ fn idle_worker_pulls_prefix_from_backlogged_worker() {
 }
 
 #[test]
+fn selection_prices_a_peer_prefix_at_its_transfer_time() {
+    let mut router = new_router(&[WorkerRole::Both, WorkerRole::Both]);
+    // Prefilling the 1,488 cached tokens would take longer than worker 0's backlog.
+    report_load(&mut router, 0, 1_000);
+    let decision = router
+        .select_worker(&request(3_000), &[(0, 93)], Duration::ZERO)
+        .expect("a worker is available");
+    assert_eq!(decision.worker, worker(1));
+    assert_eq!(decision.source.expect("prefix is pulled").blocks, 93);
+    assert_eq!(router.workers().queued_tokens(1), 3_000 - 1_488);
+    let record = router.decision_record(decision.reservation);
+    let candidates = record.expect("decision is recorded").candidates;
+    let selected = candidates.iter().find(|score| score.worker == worker(1));
+    let terms = &selected.expect("worker is a candidate").terms;
+    let (_, load_ms) = terms.iter().find(|(name, _)| name == "load").unwrap();
+    assert!((load_ms - (93.0 * 368_640.0 / 2e6 + OVERHEAD_MS)).abs() < 1e-6);
+}
+
+#[test]
 fn idle_worker_with_cache_hit_keeps_request() {
     let mut router = new_router(&[WorkerRole::Both, WorkerRole::Both]);
     let decision = router

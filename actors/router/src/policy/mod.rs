@@ -86,16 +86,29 @@ impl<'a> ScoringContext<'a> {
         tokens.saturating_sub(hit_tokens).max(1)
     }
 
-    /// Returns the tokens left to compute after onboarding (loading blocks from host memory or
-    /// disk); at least 1.
+    /// Returns the tokens left to compute after onboarding (loading blocks from host memory, disk
+    /// or a peer); at least 1.
     pub fn prefill_tokens(&self, slot: WorkerSlot) -> u32 {
         let blocks = self.onboard_plan(slot).blocks;
         let onboarded = blocks.saturating_mul(self.request.block_size);
         self.uncached_tokens(slot).saturating_sub(onboarded).max(1)
     }
 
-    /// Returns the offloaded blocks that a worker can onboard faster than it can recompute them.
+    /// Returns the blocks that a worker can load faster than it can recompute them, from a peer or
+    /// else from its own offload tiers.
     pub fn onboard_plan(&self, slot: WorkerSlot) -> OnboardPlan {
+        let mut pulls = self.request.peer_pulls.iter();
+        match pulls.find(|pull| pull.consumer == slot && pull.depth > self.hits[slot]) {
+            Some(pull) => OnboardPlan {
+                blocks: pull.depth - self.hits[slot],
+                duration_ms: pull.duration_ms,
+            },
+            None => self.local_onboard_plan(slot),
+        }
+    }
+
+    /// Returns the offloaded blocks that a worker can onboard faster than it can recompute them.
+    pub(crate) fn local_onboard_plan(&self, slot: WorkerSlot) -> OnboardPlan {
         let offloaded = self.offloaded.get(slot).copied().unwrap_or_default();
         let tiers = self.workers.reports[slot].tiers;
         let Some(rates) = tiers.filter(|_| offloaded.has_blocks()) else {
@@ -281,6 +294,13 @@ impl Policy {
         for (weight, scorer) in &mut self.scorers {
             scorer.prepare(ctx);
             scorer.add_costs(ctx, *weight, costs);
+        }
+        // Vectorized scoring ignores peer pulls, so rescore the few workers that have one.
+        for pull in ctx.request.peer_pulls {
+            let scorers = self.scorers.iter();
+            costs[pull.consumer] = scorers
+                .map(|(weight, scorer)| weight * scorer.cost(ctx, pull.consumer))
+                .sum();
         }
         candidate_costs.clear();
         let indexed = slots.iter().enumerate();

@@ -7,6 +7,8 @@
 
 use starling_protocol::load::TierRates;
 
+use super::table::WorkerSlot;
+
 /// The lengths in blocks of a cached prefix's consecutive segments, by tier.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OffloadedHits {
@@ -18,12 +20,23 @@ pub struct OffloadedHits {
     pub disk: u32,
 }
 
-/// The offloaded blocks that are faster to onboard than to recompute.
+/// The blocks that are faster to load, from an offload tier or a peer, than to recompute.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct OnboardPlan {
     /// The number of blocks to onboard.
     pub blocks: u32,
     /// The predicted onboarding time.
+    pub duration_ms: f64,
+}
+
+/// A prefix that a worker would pull from a peer if it were selected.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct PeerPull {
+    /// The slot of the worker that pulls.
+    pub consumer: WorkerSlot,
+    /// The prefix length in blocks after the pull.
+    pub depth: u32,
+    /// The predicted duration of the pull.
     pub duration_ms: f64,
 }
 

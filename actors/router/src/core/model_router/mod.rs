@@ -33,7 +33,7 @@ use crate::workers::circuit_breaker::BreakerState;
 use crate::workers::cost_coefficients::OwnerSlotCache;
 use crate::workers::eligibility::Eligibility;
 use crate::workers::inflight_prefixes::InflightPrefixes;
-use crate::workers::offloaded_hits::OffloadedHits;
+use crate::workers::offloaded_hits::{OffloadedHits, PeerPull};
 use crate::workers::rebalance::Rebalancer;
 use crate::workers::saturation_thresholds::AdmissionThresholds;
 use crate::workers::table::{WorkerHealth, WorkerLimits, WorkerSlot, WorkerTable};
@@ -197,11 +197,16 @@ impl ModelRouter {
         // Only the latency cost prices the wait for KV blocks.
         let may_wait_for_prefix = self.uses_latency_cost && request.migration_source.is_none();
         self.collect_available(&request, may_wait_for_prefix, seed, now);
-        let ctx = ScoringContext::new(&request, &self.workers, &self.hits, &self.offloaded, seed);
+        let peer_pulls = self.plan_peer_pulls(&request);
+        let scored = SchedulingRequest {
+            peer_pulls: &peer_pulls,
+            ..request
+        };
+        let ctx = ScoringContext::new(&scored, &self.workers, &self.hits, &self.offloaded, seed);
         let selection = self.policy.select(&ctx, &self.eligible, &mut self.scratch);
         let decision = selection.and_then(|selection| {
             let (slot, source) = self.plan_kv_source(&request, selection, seed);
-            self.log_decision(&request, selection, source.is_some(), now, seed);
+            self.log_decision(&scored, selection, source.is_some(), now, seed);
             self.reserve(&request, Selection { slot, ..selection }, source, now)
         });
         if let Some(decision) = &decision
@@ -254,32 +259,56 @@ impl ModelRouter {
         });
     }
 
-    /// Returns the decode worker and its KV source. Blocks that running requests have yet to
-    /// compute cannot be transferred, so during planning they count as hits only on the selected
-    /// worker.
+    /// Runs `plan` on the hits of the prefix index. Blocks that running requests have yet to compute
+    /// cannot be transferred, so they count as hits only on `selected`.
+    fn with_indexed_hits<T>(
+        &mut self,
+        selected: Option<WorkerSlot>,
+        plan: impl FnOnce(&Self) -> T,
+    ) -> T {
+        for (slot, saved_depth) in self.indexed_hits.iter_mut().rev() {
+            if Some(*slot) != selected {
+                std::mem::swap(saved_depth, &mut self.hits[*slot]);
+            }
+        }
+        let result = plan(self);
+        for (slot, saved_depth) in &mut self.indexed_hits {
+            if Some(*slot) != selected {
+                std::mem::swap(saved_depth, &mut self.hits[*slot]);
+            }
+        }
+        result
+    }
+
+    /// Returns the pulls that the available workers would make, if the policy prices them.
+    fn plan_peer_pulls(&mut self, request: &SchedulingRequest<'_>) -> Vec<PeerPull> {
+        if !self.uses_latency_cost {
+            return Vec::new();
+        }
+        self.with_indexed_hits(None, |router| {
+            ScoringContext::new(request, &router.workers, &router.hits, &router.offloaded, 0)
+                .plan_peer_pulls(&router.eligible)
+        })
+    }
+
+    /// Returns the decode worker and its KV source.
     fn plan_kv_source(
         &mut self,
         request: &SchedulingRequest<'_>,
         selection: Selection,
         seed: u64,
     ) -> (WorkerSlot, Option<disagg::KvSourcePlan>) {
-        let mut relies_on_inflight = false;
-        for (slot, saved_depth) in self.indexed_hits.iter_mut().rev() {
-            if *slot == selection.slot {
-                relies_on_inflight = true;
-            } else {
-                std::mem::swap(saved_depth, &mut self.hits[*slot]);
-            }
-        }
-        let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, seed);
-        let may_reselect = self.uses_latency_cost && !relies_on_inflight;
-        let placement = disagg::plan_kv_source(&ctx, &self.eligible, selection.slot, may_reselect);
-        for (slot, saved_depth) in &mut self.indexed_hits {
-            if *slot != selection.slot {
-                std::mem::swap(saved_depth, &mut self.hits[*slot]);
-            }
-        }
-        placement
+        self.with_indexed_hits(Some(selection.slot), |router| {
+            let ctx = ScoringContext::new(
+                request,
+                &router.workers,
+                &router.hits,
+                &router.offloaded,
+                seed,
+            );
+            // The selection has already priced peer pulls.
+            disagg::plan_kv_source(&ctx, &router.eligible, selection.slot, false)
+        })
     }
 
     /// Fills `self.eligible` with the eligible workers that have capacity for the request.
@@ -518,7 +547,7 @@ fn offload_summary(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> Option<Offload
     Some(OffloadEstimate {
         host_blocks: offloaded.host,
         disk_blocks: offloaded.disk,
-        loaded: ctx.onboard_plan(slot).blocks,
+        loaded: ctx.local_onboard_plan(slot).blocks,
         rates: ctx.workers.reports[slot].tiers?,
     })
 }

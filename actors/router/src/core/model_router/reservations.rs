@@ -303,7 +303,11 @@ impl ModelRouter {
         // Prefill tokens are charged to the prefill worker; the decode worker still needs the
         // blocks.
         let remote_prefill = source.filter(|source| source.remote_prefill);
-        let tokens = if remote_prefill.is_some() { 1 } else { tokens };
+        let tokens = if remote_prefill.is_some() {
+            1
+        } else {
+            prefill_tokens
+        };
         let id = self.add_reservation(request.id, slot, sequences, tokens, blocks, now);
         let output_tokens = request.expected_output_tokens * f64::from(sequences);
         self.workers.record_work(slot, tokens, output_tokens, now);
@@ -325,8 +329,10 @@ impl ModelRouter {
         if self.uses_latency_cost && source.is_none() {
             self.inflight.insert(id, slot, request.hashes);
         }
+        let pull = source.filter(|source| !source.remote_prefill);
+        let reused_blocks = pull.map_or(hit_blocks, |pull| pull.blocks);
         for scorer in self.policy.scorers_mut() {
-            scorer.on_reserve(request, slot, hit_blocks);
+            scorer.on_reserve(request, slot, reused_blocks);
         }
         let source = source.and_then(|source| {
             let (worker, incarnation) = self.workers.identity(source.slot)?.clone();
