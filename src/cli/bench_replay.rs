@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use starling_router::policy::PolicyName;
-use starling_sim::config::{FaultSchedule, SimConfig};
+use starling_router::policy::{PolicyName, Value};
+use starling_sim::config::{FaultSchedule, KvConfig, SimConfig};
 use starling_sim::plot::render_svg;
 use starling_sim::report::{Quantiles, Slo};
 use starling_sim::sweep::{ArrivalMode, Sweep, SweepPoint};
@@ -29,6 +29,8 @@ Examples:
   starling bench replay TRACE --workers 8,32 --policy starling,dynamo --load 0.8,1.0 --json out.json --svg out.svg
   starling bench replay TRACE --speedup 1,2 --requests 3000
   starling bench replay TRACE --concurrency 256
+  starling bench replay TRACE --host-gib 192 --transfer-gb-per-sec 10 --dynamo-weights prefill=8,overlap=2
+  starling bench replay TRACE --prefill-workers 4 --transfer-gb-per-sec 10
   starling bench replay --sessions 20000 --rate 50 --turns 4 --workers 32 --gateways 1,8
   starling bench replay --agentic 500 --rate 2 --workers 8
   starling bench replay --sessions 20000 --rate 50 --gateways 8 --kill-owner-at 60 --freeze-gateway-at 90:60
@@ -45,6 +47,9 @@ Columns (times in milliseconds):
   cov        coefficient of variation of worker busy time
   regret     mean TTFT saving of the best alternative worker
   fallbacks  decisions made without a router shard
+
+With offloading or KV transfers, a second table splits the hit rate by source and
+compares it with that of an unbounded cache shared by all workers.
 
 Load is relative to the saturation throughput of the `dynamo` policy.
 
@@ -120,6 +125,9 @@ struct ReplayArgs {
     #[arg(long, value_name = "P,..", value_delimiter = ',', value_parser = PolicyName::from_str,
         default_value = "starling,dynamo,p2c,round-robin,prefix-hash", help_heading = "Cluster")]
     policy: Vec<PolicyName>,
+    /// Weights of the dynamo policy: overlap, overlap-decay, host, disk, prefill, request
+    #[arg(long, value_name = "NAME=W,..", value_delimiter = ',', value_parser = parse_weight, help_heading = "Cluster")]
+    dynamo_weights: Vec<(String, Value)>,
     /// Arrival rates as fractions of capacity [default for a trace: 0.5,0.7,0.8,0.9,1.0,1.2]
     #[arg(long, value_name = "L,..", value_delimiter = ',', conflicts_with_all = ["speedup", "concurrency"], help_heading = "Workload")]
     load: Vec<f64>,
@@ -226,6 +234,52 @@ struct ReplayArgs {
     /// Plot TTFT against load as SVG
     #[arg(long, value_name = "FILE", help_heading = "Report")]
     svg: Option<PathBuf>,
+    #[command(flatten)]
+    kv: KvArgs,
+}
+
+/// Offload tiers and KV transfers of the simulated workers.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Offloading and KV transfer")]
+struct KvArgs {
+    /// KV cache size of one token; the default is Llama 3 8B with an FP8 cache
+    #[arg(long, value_name = "KIB", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    kv_kib_per_token: u32,
+    /// Host memory tier per worker
+    #[arg(long, value_name = "GIB", default_value_t = 0)]
+    host_gib: u32,
+    /// Disk tier per worker
+    #[arg(long, value_name = "GIB", default_value_t = 0)]
+    disk_gib: u32,
+    /// Bandwidth from host memory to the device
+    #[arg(long, value_name = "GB/S", default_value_t = 25.0, value_parser = parse_bandwidth)]
+    host_gb_per_sec: f64,
+    /// Disk bandwidth, shared by reads and writes
+    #[arg(long, value_name = "GB/S", default_value_t = 5.0, value_parser = parse_bandwidth)]
+    disk_gb_per_sec: f64,
+    /// Enable peer pulls, with this bandwidth per worker and direction
+    #[arg(long, value_name = "GB/S", value_parser = parse_bandwidth)]
+    transfer_gb_per_sec: Option<f64>,
+    /// Disaggregate: N of the workers only prefill, and the others only decode
+    #[arg(long, value_name = "N", requires = "transfer_gb_per_sec")]
+    prefill_workers: Option<usize>,
+}
+
+impl KvArgs {
+    fn config(&self) -> KvConfig {
+        KvConfig {
+            bytes_per_token: u64::from(self.kv_kib_per_token) << 10,
+            host_bytes: u64::from(self.host_gib) << 30,
+            disk_bytes: u64::from(self.disk_gib) << 30,
+            host_bandwidth: self.host_gb_per_sec * 1e9,
+            disk_bandwidth: self.disk_gb_per_sec * 1e9,
+            network_bandwidth: self.transfer_gb_per_sec.map(|rate| rate * 1e9),
+        }
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.host_gib > 0 || self.disk_gib > 0 || self.transfer_gb_per_sec.is_some()
+    }
 }
 
 /// Contents of the `--json` file.
@@ -259,6 +313,9 @@ impl ReplayArgs {
                 let sweep = Sweep::new(&workload, self.sim_config(*workers, *gateways)?, slo);
                 let sweep_points = self.run_sweep(&sweep)?;
                 print_results(&sweep_points);
+                if self.kv.is_enabled() {
+                    print_hit_sources(&sweep_points);
+                }
                 points.extend(sweep_points);
             }
         }
@@ -356,7 +413,10 @@ impl ReplayArgs {
         Ok(SimConfig {
             workers,
             gateways,
+            prefill_workers: self.kv.prefill_workers.unwrap_or(0),
+            dynamo_weights: self.dynamo_weights.iter().cloned().collect(),
             kv_blocks: self.blocks,
+            kv: self.kv.config(),
             max_num_seqs: self.max_num_seqs.max(1),
             max_num_batched_tokens: self.max_num_batched_tokens.max(16),
             timing: load_timing(&self.timing).map_err(CliError::Usage)?,
@@ -456,6 +516,49 @@ fn parse_freeze(text: &str) -> Result<(f64, f64), String> {
         .split_once(':')
         .and_then(|(at, duration)| Some((number(at)?, number(duration)?)));
     parts.ok_or_else(|| "must be SECS:FOR, for example 90:60".to_owned())
+}
+
+fn parse_weight(text: &str) -> Result<(String, Value), String> {
+    let weight = text
+        .split_once('=')
+        .and_then(|(name, weight)| Some((name.to_owned(), Value::Float(weight.parse().ok()?))));
+    weight.ok_or_else(|| "must be NAME=NUMBER, for example prefill=8".to_owned())
+}
+
+fn parse_bandwidth(text: &str) -> Result<f64, String> {
+    let rate = text.parse().ok().filter(|rate| (1e-3..=1e6).contains(rate));
+    rate.ok_or_else(|| "must be a number from 0.001 to 1000000".to_owned())
+}
+
+fn print_hit_sources(points: &[SweepPoint]) {
+    let mut out = table::with_columns(&[
+        "policy",
+        "rate",
+        "device",
+        "host",
+        "disk",
+        "peer",
+        "hit",
+        "unbounded",
+        "remote prefills",
+    ]);
+    for point in points {
+        let summary = &point.summary;
+        let sources = summary.hit_sources;
+        let ratios = [
+            sources.device,
+            sources.host,
+            sources.disk,
+            sources.peer,
+            summary.hit_rate,
+            summary.hit_rate_ideal,
+        ];
+        let mut row = vec![point.policy.clone(), format!("{:.1}", point.rate)];
+        row.extend(ratios.map(|ratio| format!("{ratio:.3}")));
+        row.push(summary.remote_prefills.to_string());
+        out.add_row(row);
+    }
+    table::print(out);
 }
 
 fn print_results(points: &[SweepPoint]) {

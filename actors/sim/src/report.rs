@@ -51,6 +51,19 @@ pub struct TailBreakdown {
     pub uncached: f64,
 }
 
+/// Fractions of prompt tokens by where their KV blocks were found.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct HitSources {
+    /// The worker's device.
+    pub device: f64,
+    /// The worker's host memory.
+    pub host: f64,
+    /// The worker's disk.
+    pub disk: f64,
+    /// Any tier of another worker.
+    pub peer: f64,
+}
+
 /// Aggregate results of a simulation. Latencies are in milliseconds.
 #[derive(Debug, Clone, Serialize)]
 pub struct SimSummary {
@@ -74,6 +87,12 @@ pub struct SimSummary {
     pub slowest: TailBreakdown,
     /// Fraction of prompt tokens served from cache.
     pub hit_rate: f64,
+    /// The parts of `hit_rate`.
+    pub hit_sources: HitSources,
+    /// Hit rate of an unbounded cache that all workers share.
+    pub hit_rate_ideal: f64,
+    /// Requests that a prefill worker passed to a decode worker.
+    pub remote_prefills: usize,
     /// Hit rate predicted by the router.
     pub predicted_rate: f64,
     /// Hit rate of follow-up requests (later turns of a conversation); 0 if there are none.
@@ -112,9 +131,9 @@ pub fn summarize(
     completed
         .iter()
         .for_each(|request| request_counts[request.worker] += 1.0);
+    let ideal_hit = |request: &RequestStats| ideal_cached.get(request.index).copied().unwrap_or(0);
     let ideal = |request: &RequestStats| {
-        let cached = ideal_cached.get(request.index).copied().unwrap_or(0);
-        config.unloaded_ttft_ms(request.prompt_tokens.saturating_sub(cached))
+        config.unloaded_ttft_ms(request.prompt_tokens.saturating_sub(ideal_hit(request)))
     };
     let follow_ups = || completed.iter().filter(|request| request.parent_tokens > 0);
     let multi_token = completed.iter().filter(|request| request.output_tokens > 1);
@@ -130,6 +149,14 @@ pub fn summarize(
         e2e: quantiles(completed.iter().map(|request| ms(request.e2e))),
         slowest: tail_breakdown(completed, config),
         hit_rate: prompt_fraction(completed, |request| request.cached_tokens),
+        hit_sources: HitSources {
+            device: prompt_fraction(completed, RequestStats::device_tokens),
+            host: prompt_fraction(completed, |request| request.host_tokens),
+            disk: prompt_fraction(completed, |request| request.disk_tokens),
+            peer: prompt_fraction(completed, |request| request.peer_tokens),
+        },
+        hit_rate_ideal: prompt_fraction(completed, ideal_hit),
+        remote_prefills: result.remote_prefills,
         predicted_rate: prompt_fraction(completed, |request| request.predicted_cached_tokens),
         follow_up_share: prompt_fraction(follow_ups(), |request| request.cached_tokens),
         follow_up_ideal: prompt_fraction(follow_ups(), |request| {

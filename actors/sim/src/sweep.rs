@@ -94,7 +94,7 @@ impl<'a> Sweep<'a> {
     /// Simulates one policy at one load level.
     ///
     /// # Errors
-    /// Fails on an invalid configuration or an engine error.
+    /// Fails on an invalid configuration or an index error.
     pub fn run(
         &self,
         policy: PolicyName,

@@ -11,6 +11,8 @@ use super::trace::{PromptSegment, TraceRequest, ideal_cached_tokens, read_moonca
 use super::workload::{AgentWorkload, SessionWorkload, generate_agents, generate_sessions};
 use crate::config::{FaultSchedule, SimConfig};
 
+mod kv_tiers;
+
 fn small_config() -> SimConfig {
     SimConfig {
         workers: 4,

@@ -109,7 +109,7 @@ impl OffloadManager {
         }
     }
 
-    fn tier_of(&self, hash: BlockHash) -> Option<Tier> {
+    pub(super) fn tier_of(&self, hash: BlockHash) -> Option<Tier> {
         if self.host.get(hash).is_some() || self.pending_writes.contains_key(&hash) {
             return Some(Tier::Host);
         }

@@ -14,6 +14,7 @@ mod disk;
 mod disk_format;
 mod manager;
 mod reader;
+mod simulated;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -28,6 +29,7 @@ pub use disk::{BlockFile, DiskError, create_private_dir};
 pub use manager::MAX_WRITE_QUEUE_BYTES;
 pub use reader::{BlockReadStream, TierReader};
 use serde::{Deserialize, Serialize};
+pub use simulated::SimulatedTiers;
 use starling_ids::{BlockHash, TokenId};
 pub use store::{OffloadStore, TierWriter};
 

@@ -1,6 +1,6 @@
 //! Step latency models for the simulated engine.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -188,6 +188,23 @@ impl TimingModel {
             start += count;
         }
         time
+    }
+
+    /// Returns the duration of a step that computes these token positions, one range per sequence,
+    /// on an engine whose KV cache holds `cache_tokens`.
+    pub fn batch_time(
+        &self,
+        chunks: impl IntoIterator<Item = Range<usize>>,
+        cache_tokens: usize,
+    ) -> Duration {
+        let mut work = StepWork {
+            cache_tokens,
+            ..StepWork::default()
+        };
+        for chunk in chunks {
+            work.add(chunk.start, chunk.len());
+        }
+        self.step_time(work)
     }
 
     pub(super) fn step_time(&self, work: StepWork) -> Duration {

@@ -1,7 +1,9 @@
 //! Simulation events. Requests, workers, routers and gateways are identified by index.
 
-use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
+use starling_kv::offload::{FetchId, TierInventory};
+use starling_kv::pool::BlockId;
+use starling_protocol::disagg::KvSource;
 use starling_protocol::load::LoadReport;
 
 #[derive(Debug)]
@@ -25,6 +27,11 @@ pub(super) enum Event {
         request: usize,
     },
     StepFinished {
+        worker: usize,
+    },
+    /// A command reaches the worker at this index.
+    Command(usize, Command),
+    Heartbeat {
         worker: usize,
     },
     WorkerUpdate {
@@ -53,6 +60,19 @@ pub(super) enum Event {
     },
     SnapshotReceived {
         worker: usize,
-        blocks: Vec<(Option<BlockHash>, BlockHash)>,
+        tiers: Vec<TierInventory>,
     },
+}
+
+/// An operation that a worker applies between steps.
+#[derive(Debug)]
+pub(super) enum Command {
+    /// This many blocks have been read from the worker's offload tiers.
+    CompleteFetch(FetchId, usize),
+    OpenTransfer(usize, KvSource),
+    PinPrefix(usize),
+    OnboardPrefix(usize),
+    SubmitPrefill(usize),
+    ImportBlocks(usize),
+    ReleaseBlocks(Vec<BlockId>),
 }

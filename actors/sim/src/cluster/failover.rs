@@ -6,9 +6,8 @@
 
 use std::time::Duration;
 
-use starling_engine::Engine;
-use starling_ids::BlockHash;
-use starling_kv::index::{IndexLimits, PrefixIndex};
+use starling_kv::index::{CacheId, IndexLimits, PrefixIndex};
+use starling_kv::offload::TierInventory;
 
 use super::{Event, RouterState, SimCluster, SimError, SubscriptionState, WORKER_INCARNATION};
 use crate::trace::mix;
@@ -76,21 +75,28 @@ impl SimCluster<'_> {
     }
 
     pub(super) fn send_snapshot(&mut self, worker: usize) {
-        let blocks = self.workers[worker].engine.inventory();
-        let transfer_time = Duration::from_secs_f64(
-            blocks.len() as f64 * SNAPSHOT_ENTRY_BYTES / LINK_BYTES_PER_SEC,
-        );
+        let tiers = self.workers[worker].inventory();
+        let blocks: usize = tiers.iter().map(|(_, blocks)| blocks.len()).sum();
+        let transfer_time =
+            Duration::from_secs_f64(blocks as f64 * SNAPSHOT_ENTRY_BYTES / LINK_BYTES_PER_SEC);
         let delay = self.config.network_latency + transfer_time;
-        self.schedule(delay, Event::SnapshotReceived { worker, blocks });
+        self.schedule(delay, Event::SnapshotReceived { worker, tiers });
     }
 
     pub(super) fn apply_snapshot(
         &mut self,
         worker: usize,
-        blocks: &[(Option<BlockHash>, BlockHash)],
+        tiers: &[TierInventory],
     ) -> Result<(), SimError> {
         let id = self.workers[worker].id.clone();
-        self.index.reset(&id, WORKER_INCARNATION, blocks)?;
+        for (tier, blocks) in tiers {
+            let cache = CacheId {
+                rank: 0,
+                tier: *tier,
+            };
+            self.index
+                .reset_cache(&id, WORKER_INCARNATION, cache, blocks)?;
+        }
         let previous =
             std::mem::replace(&mut self.subscriptions[worker], SubscriptionState::Synced);
         if let SubscriptionState::Syncing(events) = previous {

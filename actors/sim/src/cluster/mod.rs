@@ -8,27 +8,29 @@ mod events;
 mod failover;
 mod routing;
 mod shard;
+mod transfers;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use events::Event;
+use events::{Command, Event};
 use starling_engine::simulated::SimulatedModel;
-use starling_engine::{EngineError, LoadError, LoadedModel, ModelOptions};
+use starling_engine::{LoadError, LoadedModel, ModelOptions};
 use starling_ids::{BlockHash, NameError, NodeId, TokenId, WorkerId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
 use starling_kv::index::{IndexError, IndexLimits, PrefixIndex};
-use starling_protocol::disagg::WorkerRole;
+use starling_protocol::disagg::{KvSource, WorkerRole};
 use starling_protocol::load::LoadReport;
-use starling_protocol::model::{EngineLimits, ModelCard, VersionedModel};
+use starling_protocol::model::{Capabilities, EngineLimits, ModelCard, VersionedModel};
 use starling_protocol::routing::RequestProgress;
 use starling_router::catalog::{Catalog, CatalogModel, CatalogWorker};
 use starling_router::core::RouterCore;
 use starling_router::policy::PolicyError;
 use thiserror::Error;
+use transfers::Transfers;
 
 use super::trace::TraceRequest;
 use super::worker::{SimWorker, WORKER_INCARNATION};
@@ -46,9 +48,6 @@ pub enum SimError {
     /// The simulated model failed to load.
     #[error(transparent)]
     Model(#[from] LoadError),
-    /// An engine failed.
-    #[error(transparent)]
-    Engine(#[from] EngineError),
     /// The KV index rejected an update.
     #[error(transparent)]
     Index(#[from] IndexError),
@@ -75,8 +74,14 @@ pub struct RequestStats {
     pub itl_mean: Duration,
     /// Tokens in the prompt.
     pub prompt_tokens: u32,
-    /// Prompt tokens served from the prefix cache.
+    /// Prompt tokens served from any cache. With remote prefill, these are the prefill worker's hits.
     pub cached_tokens: u32,
+    /// The cached tokens that were onboarded from the worker's host memory.
+    pub host_tokens: u32,
+    /// The cached tokens that were onboarded from the worker's disk.
+    pub disk_tokens: u32,
+    /// The cached tokens that were pulled from any tier of another worker.
+    pub peer_tokens: u32,
     /// Prompt tokens the router expected to be cached.
     pub predicted_cached_tokens: u32,
     /// Prompt tokens repeated from the prompt and output of the conversation's previous turn.
@@ -87,6 +92,23 @@ pub struct RequestStats {
     pub worker: usize,
     /// Index of the request in the trace.
     pub index: usize,
+}
+
+impl RequestStats {
+    /// Returns the cached tokens that were already on the worker's device.
+    pub fn device_tokens(&self) -> u32 {
+        self.cached_tokens - self.host_tokens - self.disk_tokens - self.peer_tokens
+    }
+
+    /// Sets the engine's hit count. Loaded blocks that were evicted before use are not hits.
+    fn set_cached_tokens(&mut self, tokens: u32) {
+        self.cached_tokens = tokens;
+        self.host_tokens = self.host_tokens.min(tokens);
+        self.disk_tokens = self.disk_tokens.min(tokens - self.host_tokens);
+        self.peer_tokens = self
+            .peer_tokens
+            .min(tokens - self.host_tokens - self.disk_tokens);
+    }
 }
 
 /// Raw measurements of one simulation.
@@ -100,6 +122,10 @@ pub struct SimResult {
     pub fallbacks: usize,
     /// Number of times a request entered the router queue.
     pub num_queued: usize,
+    /// Requests that a prefill worker passed to a decode worker.
+    pub remote_prefills: usize,
+    /// Device blocks still pinned or reserved at the end; 0 unless requests failed.
+    pub pinned_blocks: u32,
     /// Time each worker spent computing.
     pub busy_time: Vec<Duration>,
     /// Virtual time from the first arrival to the last token.
@@ -123,6 +149,8 @@ struct RequestState {
     pending_dependencies: usize,
     gateway: usize,
     shard: Option<usize>,
+    /// The peer that supplies KV blocks, until the request reaches its worker.
+    source: Option<KvSource>,
     has_first_token: bool,
     done: bool,
     stats: RequestStats,
@@ -173,6 +201,9 @@ pub struct SimCluster<'a> {
     index: PrefixIndex,
     subscriptions: Vec<SubscriptionState>,
     workers: Vec<SimWorker>,
+    /// Commands that wait for each worker's running step to end.
+    commands: Vec<Vec<Command>>,
+    transfers: Transfers,
     /// Each worker's latest load report and its arrival time.
     load_reports: Vec<Option<(Duration, LoadReport)>>,
     requests: Vec<RequestState>,
@@ -197,13 +228,17 @@ impl<'a> SimCluster<'a> {
             .map(|request| request.prompt_tokens + request.output_tokens + 1)
             .fold(1_024, u32::max);
         let model = SimulatedModel::with_timing(&model_options(config), config.timing)?
-            .with_context_length(context_length)
-            .with_blocks(config.kv_blocks);
+            .with_context_length(context_length);
+        let capabilities = Capabilities {
+            card: model.card().clone(),
+            layout_digest: model.layout().digest(),
+            limits: engine_limits(config),
+        };
         let mut workers = Vec::with_capacity(config.workers);
         for number in 0..config.workers {
             let node = NodeId::new(&format!("w{number}"))?;
             let id = WorkerId { node, index: 0 };
-            workers.push(SimWorker::new(id, model.core_engine()));
+            workers.push(SimWorker::new(id, &capabilities, config));
         }
         let nodes: Vec<NodeId> = (0..config.gateways)
             .map(|index| NodeId::new(&format!("g{index}")))
@@ -227,6 +262,8 @@ impl<'a> SimCluster<'a> {
             index: PrefixIndex::new(IndexLimits::default()),
             subscriptions: vec![SubscriptionState::Synced; config.workers],
             load_reports: vec![None; config.workers],
+            commands: workers.iter().map(|_| Vec::new()).collect(),
+            transfers: Transfers::new(config),
             workers,
             requests: vec![RequestState::default(); trace.len()],
             next_arrival: 0,
@@ -237,6 +274,10 @@ impl<'a> SimCluster<'a> {
             is_queue_timer_armed: false,
         };
         cluster.init_routing()?;
+        if config.kv.network_bandwidth.is_some() {
+            // Routers learn from load reports that a worker can transfer blocks.
+            (0..config.workers).for_each(|worker| cluster.send_worker_update(worker));
+        }
         cluster.link_dependencies();
         cluster.schedule_faults();
         Ok(cluster)
@@ -272,7 +313,7 @@ impl<'a> SimCluster<'a> {
     /// time.
     ///
     /// # Errors
-    /// Propagates engine, index and policy errors.
+    /// Propagates index and policy errors.
     pub fn run(mut self, mut progress: impl FnMut(usize, Duration)) -> Result<SimResult, SimError> {
         for _ in 0..self.config.concurrency.unwrap_or(1) {
             self.schedule_next_arrival();
@@ -293,6 +334,8 @@ impl<'a> SimCluster<'a> {
         let last = result.completion_times.last().copied().unwrap_or_default();
         result.duration = last.saturating_sub(first_arrival.unwrap_or_default());
         result.busy_time = self.workers.iter().map(|worker| worker.busy_time).collect();
+        let loads = self.workers.iter().map(|worker| worker.scheduler.load());
+        result.pinned_blocks = loads.map(|load| load.blocks_pinned).sum();
         let completed = self.requests.into_iter().filter(|state| state.done);
         result.completed = completed.map(|state| state.stats).collect();
         result.failed = self.trace.len() - result.completed.len();
@@ -345,14 +388,10 @@ impl<'a> SimCluster<'a> {
                 attempt,
             } => self.on_route_request(request, router, attempt),
             Event::TickQueues { shard } => self.tick_queues(shard),
-            Event::Submit { worker, request } => {
-                self.submit(worker, request);
-                self.step(worker)?;
-            }
-            Event::StepFinished { worker } => {
-                self.on_step_finished(worker);
-                self.step(worker)?;
-            }
+            Event::Submit { worker, request } => self.submit(worker, request),
+            Event::StepFinished { worker } => self.on_step_finished(worker),
+            Event::Command(worker, command) => self.on_command(worker, command),
+            Event::Heartbeat { worker } => self.send_worker_update(worker),
             Event::WorkerUpdate {
                 worker,
                 events,
@@ -370,26 +409,38 @@ impl<'a> SimCluster<'a> {
             Event::RouterDown { gateway, router } => self.on_router_down(gateway, router),
             Event::StartFailover { router } => self.start_failover(router)?,
             Event::SnapshotRequested { worker } => self.send_snapshot(worker),
-            Event::SnapshotReceived { worker, blocks } => self.apply_snapshot(worker, &blocks)?,
+            Event::SnapshotReceived { worker, tiers } => self.apply_snapshot(worker, &tiers)?,
         }
         Ok(())
     }
 }
 
+fn engine_limits(config: &SimConfig) -> EngineLimits {
+    EngineLimits {
+        max_num_seqs: config.max_num_seqs,
+        max_waiting: MAX_WAITING,
+        max_num_batched_tokens: config.max_num_batched_tokens,
+        kv_blocks: config.kv_blocks,
+    }
+}
+
 fn build_catalog(config: &SimConfig, card: &ModelCard, workers: &[SimWorker]) -> Catalog {
-    let workers = workers.iter().map(|worker| CatalogWorker {
-        id: worker.id.clone(),
-        incarnation: WORKER_INCARNATION,
-        limits: EngineLimits {
-            max_num_seqs: config.max_num_seqs,
-            max_waiting: MAX_WAITING,
-            max_num_batched_tokens: config.max_num_batched_tokens,
-            kv_blocks: config.kv_blocks,
-        },
-        role: WorkerRole::default(),
-        suspect: false,
-        labels: Arc::default(),
-    });
+    let role = |index| match config.prefill_workers {
+        0 => WorkerRole::Both,
+        count if index < count => WorkerRole::Prefill,
+        _ => WorkerRole::Decode,
+    };
+    let workers = workers
+        .iter()
+        .enumerate()
+        .map(|(index, worker)| CatalogWorker {
+            id: worker.id.clone(),
+            incarnation: WORKER_INCARNATION,
+            limits: engine_limits(config),
+            role: role(index),
+            suspect: false,
+            labels: Arc::default(),
+        });
     let model = CatalogModel {
         card: card.clone(),
         bundle: None,
@@ -421,6 +472,12 @@ fn validate(config: &SimConfig, trace: &[TraceRequest]) -> Result<(), SimError> 
     }
     if config.gateways == 1 && config.faults != FaultSchedule::default() {
         return invalid("fault injection requires at least two gateways");
+    }
+    if config.prefill_workers >= config.workers {
+        return invalid("at least one worker must decode; use fewer prefill workers");
+    }
+    if config.prefill_workers > 0 && config.kv.network_bandwidth.is_none() {
+        return invalid("prefill workers need a network bandwidth for KV transfers");
     }
     let length = |request: &TraceRequest| request.prompt_tokens + request.output_tokens + 1;
     let (longest, number) = trace

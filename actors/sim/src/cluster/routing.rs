@@ -7,17 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_balance::PickStrategy;
-use starling_engine::Engine;
-use starling_ids::TokenId;
+use starling_ids::{TokenId, WorkerId};
 use starling_kv::hash::block_hashes;
 use starling_router::core::decision::RoutingDecision;
 use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 
 use super::{Event, RequestState, RequestStats, RouterState, SimCluster};
-use crate::config::BLOCK_SIZE;
+use crate::config::{BLOCK_SIZE, VOCAB_SIZE};
 use crate::trace::{mix, write_tokens};
 
-const VOCAB_SIZE: u32 = 256;
 const MAX_ROUTE_ATTEMPTS: usize = 2;
 /// Time until the load balancer stops sending requests to a frozen gateway.
 const GATEWAY_EJECTION_DELAY: Duration = Duration::from_secs(2);
@@ -145,13 +143,15 @@ impl SimCluster<'_> {
         }
     }
 
+    pub(super) fn worker_index(&self, id: &WorkerId) -> usize {
+        let index = self.workers.iter().position(|worker| worker.id == *id);
+        index.unwrap_or_default()
+    }
+
     pub(super) fn on_routed(&mut self, request: usize, decision: &RoutingDecision) {
-        let worker = self
-            .workers
-            .iter()
-            .position(|worker| worker.id == decision.worker)
-            .unwrap_or_default();
+        let worker = self.worker_index(&decision.worker);
         let state = &mut self.requests[request];
+        state.source.clone_from(&decision.source);
         state.stats.worker = worker;
         state.stats.predicted_cached_tokens = decision.hit_blocks * BLOCK_SIZE;
         if request.is_multiple_of(REGRET_SAMPLE_INTERVAL) {
@@ -172,7 +172,7 @@ impl SimCluster<'_> {
             } else {
                 Duration::ZERO
             };
-            let queued = u32::try_from(worker.engine.load().prefill_tokens).unwrap_or(u32::MAX);
+            let queued = u32::try_from(worker.scheduler.load().prefill_tokens).unwrap_or(u32::MAX);
             let uncached = stats.prompt_tokens.saturating_sub(hit).max(1);
             let prefill_tokens = uncached.saturating_add(queued);
             step_remaining.as_secs_f64() * 1e3 + self.config.unloaded_ttft_ms(prefill_tokens)
