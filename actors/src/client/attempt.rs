@@ -1,12 +1,12 @@
 //! One attempt at a request: the worker's response stream and the router reservation held for it.
 
-use starling_cluster::transport::stream::StreamRx;
 use starling_ids::{AttemptId, Incarnation, WorkerId};
 
+use super::environment::Environment;
 use super::routing::ReservationGuard;
 
-pub(super) struct Attempt {
-    pub(super) rx: StreamRx,
+pub(super) struct Attempt<E: Environment> {
+    pub(super) rx: E::Rx,
     pub(super) worker: WorkerId,
     pub(super) incarnation: Incarnation,
     pub(super) id: AttemptId,
@@ -16,6 +16,6 @@ pub(super) struct Attempt {
     pub(super) hit_blocks: u32,
     /// Prompt tokens that the worker has cached according to its KV events.
     pub(super) predicted_cached_tokens: u32,
-    pub(super) reservation: Option<ReservationGuard>,
+    pub(super) reservation: Option<ReservationGuard<E>>,
     pub(super) has_first_token: bool,
 }

@@ -5,11 +5,12 @@
 //! tokens received so far. Sampling depends only on the seed and position, so the output is
 //! unchanged.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_cluster::transport::stream::{Context, OpenedStream, RpcErrorKind, StreamError};
+use starling_cluster::transport::stream::{Context, RpcErrorKind, StreamError};
 use starling_ids::{AttemptId, Incarnation, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::constraints::REVISION_LABEL;
@@ -20,9 +21,10 @@ use starling_protocol::generate::{
     AdmissionAck, GenerateError, GenerateFrame, GenerateSpec, MigrationSource, PartialOutput,
 };
 use starling_protocol::routing::{RequestProgress, RouteReply, RouteRequest};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::Instant;
 
 use super::attempt::Attempt;
+use super::environment::{ClientStream, Environment, FrameSender, timeout_at};
 use super::error_classification::{AttemptHistory, is_worker_failure};
 use super::route_request::RouteRequestBuilder;
 use super::routing::{ReservationGuard, WorkerAssignment, route};
@@ -51,8 +53,8 @@ const REQUEST_OVERHEAD_BYTES: usize = 512;
 
 /// The state needed to send a request and later resume it on another worker.
 #[derive(Debug)]
-pub(super) struct RequestDispatcher {
-    pub(super) client: Arc<ClientState>,
+pub(super) struct RequestDispatcher<E> {
+    pub(super) client: Arc<ClientState<E>>,
     pub(super) route_request: RouteRequest,
     route_builder: RouteRequestBuilder,
     pub(super) spec: GenerateSpec,
@@ -77,9 +79,9 @@ struct WorkerRequestRef<'a> {
     supports_migration: bool,
 }
 
-impl RequestDispatcher {
+impl<E: Environment> RequestDispatcher<E> {
     pub(super) fn new(
-        client: Arc<ClientState>,
+        client: Arc<ClientState<E>>,
         route_request: RouteRequest,
         route_builder: RouteRequestBuilder,
         spec: GenerateSpec,
@@ -93,7 +95,7 @@ impl RequestDispatcher {
             spec,
             context,
             deadline,
-            started_at: Instant::now(),
+            started_at: E::now(),
             num_failovers: 0,
             trace: None,
             failovers_without_progress: 0,
@@ -102,10 +104,10 @@ impl RequestDispatcher {
     }
 
     /// Finds a worker that accepts the request before its deadline and returns the open stream.
-    pub(super) async fn dispatch(&mut self) -> Result<Attempt, GenerateError> {
+    pub(super) async fn dispatch(&mut self) -> Result<Attempt<E>, GenerateError> {
         self.client.failures.record_request();
-        let dispatched = timeout_at(self.deadline, self.dispatch_or_wait()).await;
-        let dispatched = dispatched.map_err(|_| GenerateError::Deadline)??;
+        let dispatched = timeout_at::<E, _>(self.deadline, pin!(self.dispatch_or_wait())).await;
+        let dispatched = dispatched.ok_or(GenerateError::Deadline)??;
         // Best-effort requests are rejected instead of queued. Once accepted, a request must be
         // able to queue for failover or migration.
         self.route_request.best_effort = false;
@@ -114,22 +116,20 @@ impl RequestDispatcher {
 
     /// Dispatches the request. If all of the model's workers are unreachable, waits briefly for
     /// their nodes to reconnect.
-    async fn dispatch_or_wait(&mut self) -> Result<Attempt, GenerateError> {
-        let wait_deadline = Instant::now() + MODEL_WAIT_TIMEOUT;
+    async fn dispatch_or_wait(&mut self) -> Result<Attempt<E>, GenerateError> {
+        let wait_deadline = E::now() + MODEL_WAIT_TIMEOUT;
         loop {
             let dispatched = self.dispatch_with_retries(AttemptHistory::default()).await;
             let is_unavailable = matches!(dispatched, Err(GenerateError::Unavailable(_)));
-            let catalog_cache = self.client.catalog_cache.clone();
+            let env = &self.client.env;
             if !is_unavailable
-                || !catalog_cache.catalog().is_pending(&self.spec.model)
-                || Instant::now() >= wait_deadline
+                || !env.catalog().is_pending(&self.spec.model)
+                || E::now() >= wait_deadline
             {
                 return dispatched;
             }
-            catalog_cache
-                .wait_for_model(&self.spec.model, wait_deadline)
-                .await;
-            let catalog = catalog_cache.catalog();
+            env.wait_for_model(&self.spec.model, wait_deadline).await;
+            let catalog = env.catalog();
             if !catalog.models.contains_key(&self.route_request.model)
                 || !self.client.failures.try_acquire_retry()
             {
@@ -158,7 +158,7 @@ impl RequestDispatcher {
         &mut self,
         worker: &WorkerId,
         error: &StreamError,
-    ) -> Option<Attempt> {
+    ) -> Option<Attempt<E>> {
         // Pass-through output has no token IDs to resume from.
         let would_restart =
             self.spec.pass_through.is_some() && !self.spec.partial_outputs.is_empty();
@@ -173,21 +173,21 @@ impl RequestDispatcher {
         }
         tracing::info!(request = %self.route_request.request, %worker, %error, "worker lost; failing over request");
         self.route_request.is_resumed = true;
-        let wait_deadline = self.deadline.min(Instant::now() + FAILOVER_TIMEOUT);
-        let outcome = timeout_at(wait_deadline, async {
+        let wait_deadline = self.deadline.min(E::now() + FAILOVER_TIMEOUT);
+        let resume = pin!(async {
             loop {
                 let mut history = AttemptHistory::default();
                 history.failed.push(worker.clone());
                 match self.dispatch_with_retries(history).await {
                     Ok(dispatched) => return Some(dispatched),
                     Err(GenerateError::Unavailable(_) | GenerateError::Overloaded { .. }) => {
-                        tokio::time::sleep(FAILOVER_RETRY_INTERVAL).await;
+                        E::sleep(FAILOVER_RETRY_INTERVAL).await;
                     }
                     Err(_) => return None,
                 }
             }
         });
-        let outcome = outcome.await.ok().flatten();
+        let outcome = timeout_at::<E, _>(wait_deadline, resume).await.flatten();
         count_failover(outcome.as_ref().map_or("failed", |_| "resumed"));
         outcome
     }
@@ -211,7 +211,7 @@ impl RequestDispatcher {
         fork
     }
 
-    pub(super) async fn open_migration_target(mut self) -> Option<Attempt> {
+    pub(super) async fn open_migration_target(mut self) -> Option<Attempt<E>> {
         let history = AttemptHistory::excluding(self.route_request.migrate_from.as_ref());
         let dispatched = self.dispatch_with_retries(history).await;
         if let Err(error) = &dispatched {
@@ -237,7 +237,7 @@ impl RequestDispatcher {
     async fn dispatch_with_retries(
         &mut self,
         mut history: AttemptHistory,
-    ) -> Result<Attempt, GenerateError> {
+    ) -> Result<Attempt<E>, GenerateError> {
         let mut attempt = 0;
         let mut num_requeues = 0;
         self.route_builder
@@ -247,7 +247,7 @@ impl RequestDispatcher {
                 metrics::counter!(Metric::GatewayRetriesDenied.name()).increment(1);
                 break;
             }
-            self.context.time_left = self.deadline.saturating_duration_since(Instant::now());
+            self.context.time_left = self.deadline.saturating_duration_since(E::now());
             self.route_request.exclude.clone_from(&history.exclude);
             self.route_request.failed.clone_from(&history.failed);
             let WorkerAssignment { reply, reservation } =
@@ -272,7 +272,7 @@ impl RequestDispatcher {
                 Ok(opened) => return Ok(self.start_attempt(id, opened, reply, reservation)),
                 Err(error) => error,
             };
-            if is_worker_failure(&error) && Instant::now() < self.deadline {
+            if is_worker_failure(&error) && E::now() < self.deadline {
                 self.record_worker_failure(worker, reply.incarnation, Some(&reservation));
             }
             // If a router shard picked an overloaded worker, its view of the load was stale. Queue
@@ -298,10 +298,10 @@ impl RequestDispatcher {
     fn start_attempt(
         &mut self,
         id: AttemptId,
-        opened: OpenedStream,
+        opened: ClientStream<E>,
         routed: RouteReply,
-        reservation: ReservationGuard,
-    ) -> Attempt {
+        reservation: ReservationGuard<E>,
+    ) -> Attempt<E> {
         self.pin_revision(&routed.worker);
         let predicted_cached_tokens = self.predict_cached_tokens(&routed).unwrap_or(0);
         if let (Some(trace), Some(record)) = (&self.trace, routed.record) {
@@ -335,7 +335,7 @@ impl RequestDispatcher {
         if routed.hit_blocks == 0 || self.spec.pass_through.is_some() {
             return None;
         }
-        let catalog = self.client.catalog_cache.catalog();
+        let catalog = self.client.env.catalog();
         let model = catalog.models.get(&self.route_request.model)?;
         let index = model
             .workers
@@ -352,7 +352,7 @@ impl RequestDispatcher {
     /// Matching on the model card is not enough, because two revisions of a custom model may have
     /// identical cards.
     fn pin_revision(&mut self, worker: &WorkerId) {
-        let catalog = self.client.catalog_cache.catalog();
+        let catalog = self.client.env.catalog();
         if let Some(model) = catalog.models.get(&self.route_request.model)
             && let Ok(index) = model.workers.binary_search_by(|other| other.id.cmp(worker))
         {
@@ -367,7 +367,7 @@ impl RequestDispatcher {
         &self,
         worker: &WorkerId,
         incarnation: Incarnation,
-        reservation: Option<&ReservationGuard>,
+        reservation: Option<&ReservationGuard<E>>,
     ) {
         if let Some(reservation) = reservation {
             reservation.report_progress(RequestProgress::Failed);
@@ -375,7 +375,7 @@ impl RequestDispatcher {
         self.client.failures.record_failure(worker, incarnation);
     }
 
-    async fn open(&self, routed: &RouteReply) -> Result<OpenedStream, StreamError> {
+    async fn open(&self, routed: &RouteReply) -> Result<ClientStream<E>, StreamError> {
         let is_migration = self.migrate_from.is_some();
         let request = WorkerRequestRef {
             spec: &self.spec,
@@ -390,13 +390,13 @@ impl RequestDispatcher {
         rmp_serde::encode::write(&mut body, &request)
             .map_err(|error| StreamError::Broken(error.to_string()))?;
         let endpoint = endpoints::worker_generate(routed.worker.index);
-        let mesh = self.client.catalog_cache.mesh();
+        let env = &self.client.env;
         let node = &routed.worker.node;
         let context = self.context.clone();
-        let opening = mesh.open(node, routed.incarnation, &endpoint, context, body.into());
-        timeout(ACCEPT_TIMEOUT, opening)
+        let opening = pin!(env.open(node, routed.incarnation, &endpoint, context, body.into()));
+        timeout_at::<E, _>(E::now() + ACCEPT_TIMEOUT, opening)
             .await
-            .map_err(|_| StreamError::Deadline)?
+            .ok_or(StreamError::Deadline)?
     }
 }
 

@@ -4,12 +4,13 @@
 //! and the client selects a worker itself.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_balance::{RetryBudget, RetryBudgetConfig};
 use starling_ids::{Incarnation, WorkerId};
 use starling_router::workers::circuit_breaker::CircuitBreaker;
+use tokio::time::Instant;
 
 /// All breakers are reset when this many workers are tracked.
 const MAX_TRACKED_WORKERS: usize = 1_024;
@@ -22,24 +23,24 @@ struct TrackerState {
 
 #[derive(Debug)]
 pub(super) struct FailureTracker {
+    clock: fn() -> Instant,
     created_at: Instant,
     state: Mutex<TrackerState>,
 }
 
-impl Default for FailureTracker {
-    fn default() -> Self {
+impl FailureTracker {
+    pub(super) fn new(clock: fn() -> Instant) -> Self {
         let state = TrackerState {
             breakers: HashMap::new(),
             retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE),
         };
         Self {
-            created_at: Instant::now(),
+            clock,
+            created_at: clock(),
             state: Mutex::new(state),
         }
     }
-}
 
-impl FailureTracker {
     /// Returns whether the worker's circuit breaker admits a request.
     pub(super) fn allows(&self, worker: &WorkerId, incarnation: Incarnation) -> bool {
         let now = self.now();
@@ -78,7 +79,7 @@ impl FailureTracker {
     }
 
     fn now(&self) -> Duration {
-        self.created_at.elapsed()
+        (self.clock)() - self.created_at
     }
 }
 
@@ -91,7 +92,7 @@ mod tests {
 
     #[test]
     fn new_incarnation_starts_with_a_closed_breaker() {
-        let tracker = FailureTracker::default();
+        let tracker = FailureTracker::new(Instant::now);
         let worker = WorkerId {
             node: NodeId::new("n").expect("name"),
             index: 0,

@@ -1,6 +1,7 @@
 //! Starts a request: selects a model version, charges the rate limit and dispatches it to a worker.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 
 use starling_cluster::transport::stream::Context;
@@ -10,25 +11,26 @@ use starling_protocol::generate::{GenerateError, NO_DEADLINE};
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::version_selection;
 use starling_router::catalog::Catalog;
-use tokio::time::{Instant, timeout_at};
 use twox_hash::XxHash3_64;
 
 use super::dispatcher::RequestDispatcher;
+use super::environment::{Environment, timeout_at};
 use super::generate_call::GenerateCall;
 use super::response_stream::GenerateStream;
 use super::route_request::RouteRequestBuilder;
 use super::state::ClientState;
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
-use crate::rate_limit::limiter::ChargeRequest;
+use crate::rate_limit::limiter::{ChargeRequest, RateLimiter};
 
-pub(super) async fn generate(
-    client: &Arc<ClientState>,
+pub(crate) async fn generate<E: Environment>(
+    client: &Arc<ClientState<E>>,
+    rate_limiter: Option<&Arc<RateLimiter>>,
     mut call: GenerateCall,
 ) -> Result<GenerateStream, GenerateError> {
-    let deadline = Instant::now() + call.time_left.min(NO_DEADLINE);
-    let wait_deadline = deadline.min(Instant::now() + MODEL_WAIT_TIMEOUT);
+    let deadline = E::now() + call.time_left.min(NO_DEADLINE);
+    let wait_deadline = deadline.min(E::now() + MODEL_WAIT_TIMEOUT);
     client
-        .catalog_cache
+        .env
         .wait_for_model(&call.spec.model, wait_deadline)
         .await;
     let card = pin_version(client, &mut call)?;
@@ -39,8 +41,12 @@ pub(super) async fn generate(
         part: &call.part,
         context_length: card.context_length,
     };
-    let charged = timeout_at(deadline, client.rate_limiter.admit(request)).await;
-    let charge = charged.map_err(|_| GenerateError::Deadline)??;
+    let charge = match rate_limiter {
+        Some(limiter) => timeout_at::<E, _>(deadline, pin!(limiter.admit(request)))
+            .await
+            .ok_or(GenerateError::Deadline)??,
+        None => None,
+    };
     let route_builder = RouteRequestBuilder::new(&call.spec, &card);
     let route_request = route_builder.build(&call);
     let is_pass_through = call.spec.pass_through.is_some();
@@ -76,10 +82,13 @@ pub(super) async fn generate(
 
 /// Selects the model version that the request specifies, or else one whose context length fits the
 /// prompt. Pins the request to that version and to one digest of its adapter.
-fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCard, GenerateError> {
+fn pin_version<E: Environment>(
+    client: &ClientState<E>,
+    call: &mut GenerateCall,
+) -> Result<ModelCard, GenerateError> {
     let spec = &call.spec;
     let name = &spec.model;
-    let catalog = client.catalog_cache.catalog();
+    let catalog = client.env.catalog();
     let constraints = RoutingConstraints {
         adapter: spec.adapter.clone(),
         ..call.constraints.clone()
@@ -88,7 +97,7 @@ fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCar
     candidates.retain(|served| spec.version.is_none_or(|version| version == served.version));
     let context_length = |served: &ServedModel| served.card.context_length as usize;
     let Some(max_context_length) = candidates.iter().map(context_length).max() else {
-        return Err(if client.catalog_cache.is_known_model(name) {
+        return Err(if client.env.is_known_model(name) {
             GenerateError::Unavailable(format!(
                 "the workers for `{name}` are starting or shutting down"
             ))

@@ -4,6 +4,7 @@
 //! source stream stays open until it reports the cutover, the point at which the target takes over.
 //! A request has at most one migration in progress.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -11,30 +12,30 @@ use starling_cluster::transport::stream::StreamError;
 use starling_ids::WorkerId;
 use starling_metrics::Metric;
 use starling_protocol::generate::{MigrationEvent, MigrationSource, WorkerMessage};
-use tokio::time::timeout;
 
 use super::attempt::Attempt;
 use super::dispatcher::RequestDispatcher;
+use super::environment::{Environment, FrameReceiver, timeout_at};
 
 const TARGET_SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub(super) enum MigrationState {
+pub(super) enum MigrationState<E: Environment> {
     /// No migration is in progress.
     #[default]
     Idle,
     /// The request is being routed and sent to a target.
-    Searching(BoxFuture<'static, Option<Attempt>>),
+    Searching(BoxFuture<'static, Option<Attempt<E>>>),
     /// The target accepted the request and sends no output before the cutover.
-    AwaitingCutover(Box<Attempt>),
+    AwaitingCutover(Box<Attempt<E>>),
     /// The target sent its first message. Holds the output position at which it resumed, if any.
-    Resumed(Box<Attempt>, Option<usize>),
+    Resumed(Box<Attempt<E>>, Option<usize>),
 }
 
-impl MigrationState {
+impl<E: Environment> MigrationState<E> {
     /// Starts searching for a target unless a migration is already in progress. Pass-through
     /// requests never migrate.
-    pub(super) fn start(&mut self, dispatcher: &mut RequestDispatcher, attempt: &Attempt) {
+    pub(super) fn start(&mut self, dispatcher: &mut RequestDispatcher<E>, attempt: &Attempt<E>) {
         if !matches!(self, Self::Idle) || dispatcher.spec.pass_through.is_some() {
             return;
         }
@@ -45,8 +46,9 @@ impl MigrationState {
         };
         let fork = dispatcher.fork_for_migration(source);
         *self = Self::Searching(Box::pin(async move {
-            let search = timeout(TARGET_SEARCH_TIMEOUT, fork.open_migration_target());
-            search.await.ok().flatten()
+            let search = pin!(fork.open_migration_target());
+            let deadline = E::now() + TARGET_SEARCH_TIMEOUT;
+            timeout_at::<E, _>(deadline, search).await.flatten()
         }));
     }
 
@@ -93,7 +95,7 @@ impl MigrationState {
     }
 
     /// Ends the migration. Returns the target if it resumed at exactly `num_output_tokens`.
-    pub(super) fn take_resumed_target(&mut self, num_output_tokens: usize) -> Option<Attempt> {
+    pub(super) fn take_resumed_target(&mut self, num_output_tokens: usize) -> Option<Attempt<E>> {
         match std::mem::take(self) {
             Self::Resumed(target, position) if position == Some(num_output_tokens) => Some(*target),
             _ => None,

@@ -8,24 +8,23 @@ mod attempt;
 mod cached_tokens;
 mod cold_start;
 mod dispatcher;
+pub(crate) mod environment;
 mod error_classification;
 mod failure_tracker;
-mod generate;
+pub(crate) mod generate;
 mod generate_call;
 mod migration;
 mod response_stream;
 mod route_request;
 mod routing;
-mod state;
+pub(crate) mod state;
 mod tokenizer_cache;
 
 use std::sync::Arc;
 
 pub use cold_start::ModelActivator;
-use failure_tracker::FailureTracker;
 pub use generate_call::GenerateCall;
 pub use response_stream::GenerateStream;
-use starling_balance::InFlightCounts;
 use starling_ids::ModelId;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ServedModel};
@@ -43,23 +42,19 @@ use crate::rate_limit::limiter::RateLimiter;
 /// Submits generation requests to the cluster. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ClusterClient {
-    inner: Arc<ClientState>,
+    inner: Arc<ClientState<Arc<CatalogCache>>>,
+    tokenizers: Arc<TokenizerCache>,
+    rate_limiter: Arc<RateLimiter>,
 }
 
 impl ClusterClient {
     /// Creates a client. `index` supplies load reports for fallback routing when no router shard
     /// responds.
     pub fn new(catalog_cache: Arc<CatalogCache>, index: Option<Arc<IndexHandle>>) -> Self {
-        let inner = ClientState {
-            rate_limiter: RateLimiter::new(catalog_cache.clone()),
-            catalog_cache,
-            index,
-            tokenizers: TokenizerCache::default(),
-            in_flight: InFlightCounts::default(),
-            failures: FailureTracker::default(),
-        };
         Self {
-            inner: Arc::new(inner),
+            tokenizers: Arc::default(),
+            rate_limiter: RateLimiter::new(catalog_cache.clone()),
+            inner: ClientState::new(catalog_cache, index),
         }
     }
 
@@ -74,18 +69,18 @@ impl ClusterClient {
 
     /// Returns this node's current view of the routable workers.
     pub fn catalog(&self) -> Arc<Catalog> {
-        self.inner.catalog_cache.catalog()
+        self.inner.env.catalog()
     }
 
     /// Returns whether a worker announces this model or recently did, even if none is routable now.
     pub fn is_known_model(&self, model: &ModelId) -> bool {
-        self.inner.catalog_cache.is_known_model(model)
+        self.inner.env.is_known_model(model)
     }
 
     /// Returns this client's view of a tenant's token rate limit, or `None` if the tenant is
     /// unlimited.
     pub fn rate_limit_status(&self, tenant: &str, per_minute: u64) -> Option<RateLimitStatus> {
-        self.inner.rate_limiter.status(tenant, per_minute)
+        self.rate_limiter.status(tenant, per_minute)
     }
 
     /// Returns the number of partitions that a model's routing is sharded into.
@@ -97,14 +92,14 @@ impl ClusterClient {
     /// routable or has no workers.
     pub async fn wait_for_model(&self, model: &ModelId) {
         self.inner
-            .catalog_cache
+            .env
             .wait_for_model(model, Instant::now() + MODEL_WAIT_TIMEOUT)
             .await;
     }
 
     /// Creates an activator for models that are scaled to zero.
     pub fn model_activator(&self) -> ModelActivator {
-        ModelActivator::new(self.inner.catalog_cache.clone())
+        ModelActivator::new(self.inner.env.clone())
     }
 
     /// Returns whether at least one model is routable or started on demand.
@@ -119,15 +114,12 @@ impl ClusterClient {
         &self,
         card: &ModelCard,
     ) -> Result<Arc<TokenizerBundle>, GenerateError> {
-        self.inner
-            .tokenizers
-            .get(&self.inner.catalog_cache, card)
-            .await
+        self.tokenizers.get(&self.inner.env, card).await
     }
 
     /// Routes a request and returns its output stream once a worker accepts it. Dropping the future
     /// or the stream cancels the request.
     pub async fn generate(&self, call: GenerateCall) -> Result<GenerateStream, GenerateError> {
-        generate::generate(&self.inner, call).await
+        generate::generate(&self.inner, Some(&self.rate_limiter), call).await
     }
 }

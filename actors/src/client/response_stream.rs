@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::attempt::Attempt;
 use super::cached_tokens::CachedTokens;
 use super::dispatcher::RequestDispatcher;
+use super::environment::{Environment, FrameReceiver};
 use super::error_classification::{is_prefill_failure, is_worker_failure, to_generate_error};
 use super::migration::{MigrationState, count_migration};
 use super::routing::ReservationGuard;
@@ -58,9 +59,9 @@ impl GenerateStream {
     }
 
     /// Streams the output of `attempt`, charging it to the tenant's rate limit if there is one.
-    pub(super) fn new(
-        attempt: Attempt,
-        dispatcher: RequestDispatcher,
+    pub(super) fn new<E: Environment>(
+        attempt: Attempt<E>,
+        dispatcher: RequestDispatcher<E>,
         charge: Option<QuotaCharge>,
     ) -> Self {
         let worker = attempt.worker.clone();
@@ -93,7 +94,7 @@ impl GenerateStream {
     }
 }
 
-impl Drop for ResponseReader {
+impl<E: Environment> Drop for ResponseReader<E> {
     /// Reports the outcome of a stream that is dropped early, for example on a stop string match.
     fn drop(&mut self) {
         if self.outcome.output_tokens > 0 {
@@ -111,11 +112,11 @@ struct MigrationPause {
     migrated: bool,
 }
 
-struct ResponseReader {
-    attempt: Attempt,
-    migration: MigrationState,
+struct ResponseReader<E: Environment> {
+    attempt: Attempt<E>,
+    migration: MigrationState<E>,
     pause: MigrationPause,
-    dispatcher: RequestDispatcher,
+    dispatcher: RequestDispatcher<E>,
     num_unfinished: u32,
     /// Indexed by choice.
     cached_tokens: Vec<CachedTokens>,
@@ -123,7 +124,7 @@ struct ResponseReader {
     failed: bool,
 }
 
-impl ResponseReader {
+impl<E: Environment> ResponseReader<E> {
     async fn next(&mut self) -> Option<Result<GenerateFrame, GenerateError>> {
         while !self.failed {
             let received = tokio::select! {
@@ -215,7 +216,7 @@ impl ResponseReader {
         }
         if !self.attempt.has_first_token
             && is_worker_failure(&error)
-            && Instant::now() < self.dispatcher.deadline
+            && E::now() < self.dispatcher.deadline
         {
             self.dispatcher.record_worker_failure(
                 &self.attempt.worker,
@@ -244,7 +245,7 @@ impl ResponseReader {
     /// `cached_tokens` is ignored, because it could count blocks that this request computed itself.
     /// This holds even if the previous worker reported no count, as remote engines report it only
     /// at the end.
-    fn switch_to(&mut self, attempt: Attempt) {
+    fn switch_to(&mut self, attempt: Attempt<E>) {
         let outputs = &self.dispatcher.spec.partial_outputs;
         for (cached, output) in self.cached_tokens.iter_mut().zip(outputs) {
             if !output.tokens.is_empty() {
@@ -276,15 +277,15 @@ impl ResponseReader {
         if !frame.has_output() {
             return;
         }
-        let previous = self.pause.last_token.replace(Instant::now());
+        let previous = self.pause.last_token.replace(E::now());
         if std::mem::take(&mut self.pause.migrated)
             && let Some(previous) = previous
         {
             metrics::histogram!(Metric::GatewayMigrationPauseSeconds.name())
-                .record(previous.elapsed().as_secs_f64());
+                .record((E::now() - previous).as_secs_f64());
         }
         if self.outcome.output_tokens == 0 {
-            self.outcome.ttft_ms = elapsed_ms(self.dispatcher.started_at);
+            self.outcome.ttft_ms = elapsed_ms::<E>(self.dispatcher.started_at);
         }
         if !self.attempt.has_first_token {
             self.attempt.has_first_token = true;
@@ -305,7 +306,7 @@ impl ResponseReader {
         self.migration = MigrationState::Idle;
         if let Some(reservation) = self.attempt.reservation.take() {
             let outcome = RequestOutcome {
-                total_ms: elapsed_ms(self.dispatcher.started_at),
+                total_ms: elapsed_ms::<E>(self.dispatcher.started_at),
                 resumed: self.dispatcher.num_failovers,
                 cached_tokens: self.cached_tokens.iter().map(CachedTokens::count).sum(),
                 ..self.outcome
@@ -326,13 +327,13 @@ impl ResponseReader {
 }
 
 /// Resolves when the router requests a migration.
-async fn migration_requested(reservation: &mut Option<ReservationGuard>) {
+async fn migration_requested<E: Environment>(reservation: &mut Option<ReservationGuard<E>>) {
     match reservation {
         Some(reservation) => reservation.migration_requested().await,
         None => std::future::pending().await,
     }
 }
 
-fn elapsed_ms(since: Instant) -> f64 {
-    since.elapsed().as_secs_f64() * 1e3
+fn elapsed_ms<E: Environment>(since: Instant) -> f64 {
+    (E::now() - since).as_secs_f64() * 1e3
 }

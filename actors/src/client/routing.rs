@@ -4,13 +4,12 @@
 //! The shard reserves capacity on the selected worker for as long as the stream to the shard stays
 //! open. Dropping the [`WorkerAssignment`] closes the stream.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use starling_balance::{InFlightGuard, PickStrategy};
-use starling_cluster::transport::stream::{
-    Context, OpenedStream, RpcError, RpcErrorKind, StreamError, StreamRx, StreamTx,
-};
+use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind, StreamError};
 use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::endpoints;
@@ -18,8 +17,8 @@ use starling_protocol::routing::{CONSTRAINTS_PARAM, RequestProgress, RouteReply,
 use starling_router::catalog::{Catalog, CatalogWorker};
 use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 use starling_router::workers::saturation_thresholds::best_effort_limit;
-use tokio::time::timeout;
 
+use super::environment::{ClientStream, Environment, FrameReceiver, FrameSender, timeout_at};
 use super::state::ClientState;
 use crate::indexer::handle::WorkerStatus;
 use crate::router::MIGRATE_FRAME;
@@ -40,36 +39,37 @@ const RESUBMIT_DELAY: Duration = Duration::from_millis(150);
 
 /// The selected worker and the capacity reserved on it.
 #[derive(Debug)]
-pub(super) struct WorkerAssignment {
+pub(super) struct WorkerAssignment<E: Environment> {
     pub(super) reply: RouteReply,
-    pub(super) reservation: ReservationGuard,
+    pub(super) reservation: ReservationGuard<E>,
 }
 
 /// Releases the router reservation and the local in-flight count on drop.
 #[derive(Debug)]
-pub(super) struct ReservationGuard {
+pub(super) struct ReservationGuard<E: Environment> {
     /// `None` if the request was routed locally.
-    stream: Option<RouteStream>,
+    stream: Option<RouteStream<E>>,
     _in_flight: InFlightGuard<(WorkerId, Incarnation)>,
 }
 
 /// An open stream to a router shard, closed gracefully on drop.
 #[derive(Debug)]
-struct RouteStream {
-    tx: Option<StreamTx>,
-    rx: StreamRx,
+struct RouteStream<E: Environment> {
+    tx: Option<E::Tx>,
+    rx: E::Rx,
 }
 
-impl RouteStream {
+impl<E: Environment> RouteStream<E> {
     /// Waits for a queued request's reply. Fails if keepalives stop.
     async fn wait_for_reply(&mut self) -> Result<Bytes, StreamError> {
         loop {
-            let frame = timeout(QUEUE_KEEPALIVE_TIMEOUT, self.rx.recv()).await;
-            let timed_out = |_| StreamError::Inactive(QUEUE_KEEPALIVE_TIMEOUT.as_millis() as u64);
+            let deadline = E::now() + QUEUE_KEEPALIVE_TIMEOUT;
+            let frame = timeout_at::<E, _>(deadline, pin!(self.rx.recv())).await;
+            let timed_out = StreamError::Inactive(QUEUE_KEEPALIVE_TIMEOUT.as_millis() as u64);
             let closed = || {
                 StreamError::Broken("the router shard closed the stream without a reply".to_owned())
             };
-            let frame = frame.map_err(timed_out)?.ok_or_else(closed)??;
+            let frame = frame.ok_or(timed_out)?.ok_or_else(closed)??;
             if !frame.is_empty() {
                 return Ok(frame);
             }
@@ -77,7 +77,7 @@ impl RouteStream {
     }
 }
 
-impl Drop for RouteStream {
+impl<E: Environment> Drop for RouteStream<E> {
     fn drop(&mut self) {
         if let Some(tx) = self.tx.take() {
             tx.end();
@@ -85,7 +85,7 @@ impl Drop for RouteStream {
     }
 }
 
-impl ReservationGuard {
+impl<E: Environment> ReservationGuard<E> {
     /// Resolves when the shard requests a migration. Cancel safe.
     pub(super) async fn migration_requested(&mut self) {
         if let Some(stream) = &mut self.stream {
@@ -112,39 +112,39 @@ impl ReservationGuard {
         if let Some(tx) = self.stream.as_ref().and_then(|stream| stream.tx.as_ref())
             && let Ok(bytes) = rmp_serde::to_vec(&progress)
         {
-            tx.try_send(bytes.into()).ok();
+            tx.send_or_drop(bytes.into());
         }
     }
 }
 
 /// Selects a worker for one attempt.
-pub(super) async fn route(
-    client: &ClientState,
+pub(super) async fn route<E: Environment>(
+    client: &ClientState<E>,
     request: &RouteRequest,
     context: &Context,
-) -> Result<WorkerAssignment, RpcError> {
+) -> Result<WorkerAssignment<E>, RpcError> {
     for num_resubmits in 0..=MAX_RESUBMITS {
         match query_shards(client, request, context).await {
             ShardOutcome::Routed(routed) => return Ok(*routed),
             ShardOutcome::Rejected(rejection) => return Err(rejection),
             ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable
-                if client.catalog_cache.catalog().is_superseded(&request.model) =>
+                if client.env.catalog().is_superseded(&request.model) =>
             {
                 break;
             }
             // Wait for the shard to restart. The request was queued because the workers are
             // saturated, so routing all such requests locally would overload them.
             ShardOutcome::QueueEntryLost if num_resubmits < MAX_RESUBMITS => {
-                tokio::time::sleep(RESUBMIT_DELAY).await
+                E::sleep(RESUBMIT_DELAY).await
             }
             ShardOutcome::Unavailable if num_resubmits > 0 && num_resubmits < MAX_RESUBMITS => {
-                tokio::time::sleep(RESUBMIT_DELAY).await
+                E::sleep(RESUBMIT_DELAY).await
             }
             ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable => break,
         }
     }
     metrics::counter!(Metric::RouterFallbacks.name()).increment(1);
-    if let Some(reply) = route_locally(client, &client.catalog_cache.catalog(), request) {
+    if let Some(reply) = route_locally(client, &client.env.catalog(), request) {
         return Ok(new_assignment(client, reply, None));
     }
     let mut message = format!("no worker is available for `{}`", request.model);
@@ -154,8 +154,8 @@ pub(super) async fn route(
     Err(RpcError::not_found(message))
 }
 
-enum ShardOutcome {
-    Routed(Box<WorkerAssignment>),
+enum ShardOutcome<E: Environment> {
+    Routed(Box<WorkerAssignment<E>>),
     Rejected(RpcError),
     /// The shard failed while the request was queued.
     QueueEntryLost,
@@ -163,12 +163,12 @@ enum ShardOutcome {
     Unavailable,
 }
 
-async fn query_shards(
-    client: &ClientState,
+async fn query_shards<E: Environment>(
+    client: &ClientState<E>,
     request: &RouteRequest,
     context: &Context,
-) -> ShardOutcome {
-    let catalog = client.catalog_cache.catalog();
+) -> ShardOutcome<E> {
+    let catalog = client.env.catalog();
     let model = &request.model.name;
     let partition = partition_for(
         request.session.as_deref(),
@@ -208,30 +208,28 @@ async fn query_shards(
     ShardOutcome::Unavailable
 }
 
-async fn query_shard(
-    client: &ClientState,
+async fn query_shard<E: Environment>(
+    client: &ClientState<E>,
     shard: &NodeId,
     request: &RouteRequest,
     context: &Context,
     was_queued: &mut bool,
-) -> Result<(RouteReply, RouteStream), StreamError> {
-    let mesh = client.catalog_cache.mesh();
+) -> Result<(RouteReply, RouteStream<E>), StreamError> {
+    let env = &client.env;
     let codec_error = |error: &dyn std::fmt::Display| {
         StreamError::Broken(format!("invalid route message: {error}"))
     };
-    let snapshot = mesh.snapshot();
-    let node = snapshot
-        .node(shard)
+    let incarnation = env
+        .incarnation(shard)
         .ok_or_else(|| StreamError::UnknownNode(shard.clone()))?;
-    let incarnation = node.record.incarnation;
     let body = rmp_serde::to_vec(request).map_err(|error| codec_error(&error))?;
     let endpoint = endpoints::router_route();
-    let opening = mesh.open(shard, incarnation, &endpoint, context.clone(), body.into());
-    let opened = timeout(SHARD_TIMEOUT, opening)
+    let opening = pin!(env.open(shard, incarnation, &endpoint, context.clone(), body.into()));
+    let opened = timeout_at::<E, _>(E::now() + SHARD_TIMEOUT, opening)
         .await
-        .map_err(|_| StreamError::Deadline)?;
-    let OpenedStream { mut reply, tx, rx } = opened?;
-    let mut stream = RouteStream { tx: Some(tx), rx };
+        .ok_or(StreamError::Deadline)?;
+    let ClientStream { mut reply, tx, rx } = opened?;
+    let mut stream = RouteStream::<E> { tx: Some(tx), rx };
     if reply.is_empty() {
         *was_queued = true;
         reply = stream.wait_for_reply().await?;
@@ -242,8 +240,8 @@ async fn query_shard(
 
 /// Fallback routing by power of two choices. Workers whose node is suspected to have failed or
 /// whose circuit breaker is open are a last resort.
-fn route_locally(
-    client: &ClientState,
+fn route_locally<E: Environment>(
+    client: &ClientState<E>,
     catalog: &Catalog,
     request: &RouteRequest,
 ) -> Option<RouteReply> {
@@ -283,7 +281,7 @@ fn route_locally(
         .zip(statuses)
         .map(|(worker, status)| in_flight(worker).max(reported_load(status)))
         .collect();
-    let strategy = PickStrategy::PowerOfTwoChoices(rand::random());
+    let strategy = PickStrategy::PowerOfTwoChoices(E::random());
     let chosen = workers.get(strategy.pick(loads.len(), |index| loads[index])?)?;
     Some(RouteReply {
         worker: chosen.id.clone(),
@@ -302,11 +300,11 @@ fn reported_load(status: Option<WorkerStatus>) -> u32 {
     }
 }
 
-fn new_assignment(
-    client: &ClientState,
+fn new_assignment<E: Environment>(
+    client: &ClientState<E>,
     reply: RouteReply,
-    stream: Option<RouteStream>,
-) -> WorkerAssignment {
+    stream: Option<RouteStream<E>>,
+) -> WorkerAssignment<E> {
     let key = (reply.worker.clone(), reply.incarnation);
     let reservation = ReservationGuard {
         stream,

@@ -5,19 +5,26 @@ use std::sync::Arc;
 use starling_balance::InFlightCounts;
 use starling_ids::{Incarnation, WorkerId};
 
+use super::environment::Environment;
 use super::failure_tracker::FailureTracker;
-use super::tokenizer_cache::TokenizerCache;
-use crate::catalog::cache::CatalogCache;
 use crate::indexer::handle::IndexHandle;
-use crate::rate_limit::limiter::RateLimiter;
 
 #[derive(Debug)]
-pub(super) struct ClientState {
-    pub(super) catalog_cache: Arc<CatalogCache>,
+pub(crate) struct ClientState<E> {
+    pub(super) env: E,
     /// The node's KV index, if it runs an indexer. Supplies load reports for fallback routing.
     pub(super) index: Option<Arc<IndexHandle>>,
-    pub(super) tokenizers: TokenizerCache,
-    pub(super) in_flight: InFlightCounts<(WorkerId, Incarnation)>,
+    pub(crate) in_flight: InFlightCounts<(WorkerId, Incarnation)>,
     pub(super) failures: FailureTracker,
-    pub(super) rate_limiter: Arc<RateLimiter>,
+}
+
+impl<E: Environment> ClientState<E> {
+    pub(crate) fn new(env: E, index: Option<Arc<IndexHandle>>) -> Arc<Self> {
+        Arc::new(Self {
+            env,
+            index,
+            in_flight: InFlightCounts::default(),
+            failures: FailureTracker::new(E::now),
+        })
+    }
 }

@@ -73,8 +73,9 @@ pub(crate) type ReceivedReport = (WorkerId, Incarnation, Duration, LoadReport);
 /// Read access to the prefix index and worker status. Remains valid across indexer restarts.
 #[derive(Debug)]
 pub struct IndexHandle {
+    clock: fn() -> Instant,
     created_at: Instant,
-    pub(super) index: PrefixIndex,
+    pub(crate) index: PrefixIndex,
     pub(super) statuses: watch::Sender<HashMap<WorkerId, PublishedStatus>>,
     /// Coalescing queue from the indexer to the router: the workers whose latest load report is
     /// unread.
@@ -84,20 +85,26 @@ pub struct IndexHandle {
 
 impl Default for IndexHandle {
     fn default() -> Self {
+        Self::with_clock(Instant::now)
+    }
+}
+
+impl IndexHandle {
+    /// Creates an empty index that reads the time from `clock`.
+    pub(crate) fn with_clock(clock: fn() -> Instant) -> Self {
         Self {
-            created_at: Instant::now(),
+            clock,
+            created_at: clock(),
             index: PrefixIndex::new(IndexLimits::default()),
             statuses: watch::Sender::default(),
             unread_reports: Mutex::default(),
             indexer: Arc::default(),
         }
     }
-}
 
-impl IndexHandle {
     /// Returns the time since the handle was created. All index timestamps use this clock.
     pub fn now(&self) -> Duration {
-        self.created_at.elapsed()
+        (self.clock)() - self.created_at
     }
 
     /// Returns each worker's status for a prompt, in input order, using one index lookup. Untracked

@@ -33,7 +33,7 @@ const APPROXIMATE_CACHE: CacheId = CacheId {
 /// Why an event could not be applied. Every error except `StaleSubscription` requires
 /// resubscribing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ApplyError {
+pub(crate) enum ApplyError {
     #[error("the subscription was replaced or the worker was removed")]
     StaleSubscription,
     #[error("expected event {expected}, got {actual}")]
@@ -67,7 +67,7 @@ struct TrackedWorker {
 
 /// The only writer of the prefix index, owned by the indexer actor.
 #[derive(Debug)]
-pub(super) struct IndexWriter {
+pub(crate) struct IndexWriter {
     handle: Arc<IndexHandle>,
     workers: HashMap<WorkerId, TrackedWorker>,
     last_token: SubscriptionToken,
@@ -75,7 +75,7 @@ pub(super) struct IndexWriter {
 
 impl IndexWriter {
     /// Takes over `handle`, discarding whatever a previous writer left in it.
-    pub(super) fn new(handle: Arc<IndexHandle>) -> Self {
+    pub(crate) fn new(handle: Arc<IndexHandle>) -> Self {
         handle.statuses.send_modify(HashMap::clear);
         handle.index.clear();
         let writer = Self {
@@ -88,7 +88,7 @@ impl IndexWriter {
     }
 
     /// Adds a worker and returns the token of its first subscription.
-    pub(super) fn add_worker(
+    pub(crate) fn add_worker(
         &mut self,
         worker: &WorkerId,
         incarnation: Incarnation,
@@ -124,7 +124,7 @@ impl IndexWriter {
     }
 
     /// Removes a worker and its blocks.
-    pub(super) fn remove_worker(&mut self, worker: &WorkerId) {
+    pub(crate) fn remove_worker(&mut self, worker: &WorkerId) {
         self.workers.remove(worker);
         self.handle.statuses.send_modify(|statuses| {
             statuses.remove(worker);
@@ -134,7 +134,7 @@ impl IndexWriter {
     }
 
     /// Marks the worker's stream as open.
-    pub(super) fn mark_connected(
+    pub(crate) fn mark_connected(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,
@@ -146,7 +146,7 @@ impl IndexWriter {
 
     /// Ends a subscription and returns the token for the next one. Indexed blocks and the cursor
     /// are kept.
-    pub(super) fn disconnect(
+    pub(crate) fn disconnect(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,
@@ -163,7 +163,7 @@ impl IndexWriter {
 
     /// Applies one event. Returns the buckets to request from the worker if its digests differ from
     /// the index.
-    pub(super) fn apply(
+    pub(crate) fn apply(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,
@@ -181,7 +181,7 @@ impl IndexWriter {
 
     /// Returns the position at which the next subscription resumes, or `None` if it needs a
     /// snapshot.
-    pub(super) fn resume_position(
+    pub(crate) fn resume_position(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,

@@ -12,7 +12,7 @@
 mod actor;
 mod handle;
 mod message;
-mod rejection;
+pub(crate) mod rejection;
 mod route_spans;
 mod route_stream;
 mod shard_ownership;

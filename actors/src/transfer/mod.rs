@@ -8,11 +8,11 @@
 
 mod agent;
 mod consumer;
-mod lease;
-mod producer;
+pub(crate) mod lease;
+pub(crate) mod producer;
 #[cfg(test)]
 mod tests;
-mod wire;
+pub(crate) mod wire;
 
 pub(crate) use agent::TransferAgent;
 pub(crate) use agent::connector::{KvConnector, TransferAgentHandle};

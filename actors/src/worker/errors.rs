@@ -9,7 +9,7 @@ use super::context::WorkerContext;
 /// Retry delay suggested to clients on overload.
 const RETRY_AFTER_MS: u64 = 1_000;
 
-pub(super) fn admission_error(error: &SubmitError) -> RpcError {
+pub(crate) fn admission_error(error: &SubmitError) -> RpcError {
     match error {
         SubmitError::QueueFull { .. } => overloaded(&error.to_string()),
         SubmitError::EmptyPrompt
@@ -29,7 +29,7 @@ pub(super) fn invalid(message: String, param: &str) -> RpcError {
     }
 }
 
-pub(super) fn overloaded(message: &str) -> RpcError {
+pub(crate) fn overloaded(message: &str) -> RpcError {
     RpcError::overloaded(message).retry_after_ms(RETRY_AFTER_MS)
 }
 
@@ -37,6 +37,6 @@ pub(super) fn draining(shared: &WorkerContext) -> RpcError {
     RpcError::draining(format!("worker {} is draining", shared.id))
 }
 
-pub(super) fn restarting() -> RpcError {
+pub(crate) fn restarting() -> RpcError {
     RpcError::unavailable("the worker is starting")
 }

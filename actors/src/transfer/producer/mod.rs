@@ -290,7 +290,7 @@ async fn issue_grant(
 }
 
 /// Computes each block's checksum. Pinned blocks are not written to, so the checksums stay valid.
-fn checksum_blocks(
+pub(crate) fn checksum_blocks(
     memory: &KvMemory,
     first_block: usize,
     block_ids: &[BlockId],

@@ -4,13 +4,16 @@
 //! prefix. Missing blocks are recomputed locally, so a source failure never fails the request or
 //! duplicates a token.
 
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_cluster::transport::stream::RpcError;
+use starling_engine::LoadedModel;
 use starling_ids::TokenId;
+use starling_kv::hash::block_hashes;
 use starling_metrics::Metric;
-use starling_protocol::disagg::KvSource;
+use starling_protocol::disagg::{KvSource, KvTransferRate};
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::FinishReason;
 use starling_router::workers::pull_policy::PullCostModel;
@@ -20,14 +23,14 @@ use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
 use crate::transfer::{LeaseOutcome, PullEvent, pull_blocks};
-use crate::worker::context::WorkerContext;
-use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
+use crate::worker::remote_kv::{LocalRequest, RemoteKvRequest, send_command, wait_for_admission};
 
+/// What a request has obtained from the local cache and from its source so far.
 #[derive(Default)]
-struct PulledPrefix {
+pub(crate) struct PulledPrefix {
     cached: Option<BlockGuard>,
     first_block: usize,
-    received: Option<BlockGuard>,
+    pub(crate) received: Option<BlockGuard>,
     /// The token sampled by the source, and whether it finished the request.
     first_token: Option<(TokenId, bool)>,
     /// The sequence's tokens and its number of computed tokens, if the source migrated it after
@@ -35,16 +38,43 @@ struct PulledPrefix {
     cutover: Option<(Vec<TokenId>, usize)>,
 }
 
+impl PulledPrefix {
+    /// Records the source's progress, and forwards its first token to the client.
+    pub(crate) fn record_event(&mut self, request: &LocalRequest<'_>, event: PullEvent) {
+        match event {
+            PullEvent::Frame(frame) if self.first_token.is_none() => {
+                self.first_token = forward_first_token(request, frame)
+            }
+            PullEvent::Frame(_) | PullEvent::CutoverRequested | PullEvent::Finished => {}
+            PullEvent::Cutover {
+                tokens,
+                num_computed_tokens,
+                ..
+            } => self.cutover = Some((tokens, num_computed_tokens)),
+        }
+    }
+}
+
+/// The blocks to pull from the source.
+pub(crate) struct PullPlan {
+    /// Their indices in the sequence.
+    pub(crate) blocks: Range<usize>,
+    /// Their destination.
+    pub(crate) reserved: BlockGuard,
+    /// How long to wait before recomputing instead. `None` for a remote prefill.
+    pub(crate) timeout: Option<Duration>,
+}
+
 /// Returns whether a request can use remote KV. Other requests are prefilled locally.
-pub(crate) fn is_eligible(shared: &WorkerContext, spec: &GenerateSpec, kv_blocks: u32) -> bool {
-    let card = shared.model.card();
+pub(crate) fn is_eligible(model: &dyn LoadedModel, spec: &GenerateSpec, kv_blocks: u32) -> bool {
+    let card = model.card();
     let tokens = spec.prompt.len();
     let block_size = card.block_size as usize;
     let valid_tokens = spec.prompt.iter().all(|id| *id < card.vocab_size);
     let fits_in_pool = tokens < card.context_length as usize
         && tokens / block_size.max(1) + 2 < kv_blocks as usize;
     spec.choices == 1
-        && shared.model.transfer_support(spec).blocks
+        && model.transfer_support(spec).blocks
         && spec.partial_outputs.is_empty()
         && valid_tokens
         && fits_in_pool
@@ -61,7 +91,7 @@ pub(crate) async fn run(request: RemoteKvRequest, source: KvSource) {
         () = outbox.closed() => return,
         pulled = pull_prefix(&request, &source, &prompt) => pulled,
     };
-    if let Err(error) = submit_to_engine(request, prompt, pulled).await {
+    if let Err(error) = submit_to_engine(&request.local(), prompt, pulled).await {
         outbox.try_send(RequestOutput::Fail(error)).ok();
     }
 }
@@ -71,8 +101,33 @@ async fn pull_prefix(
     source: &KvSource,
     prompt: &Arc<[TokenId]>,
 ) -> PulledPrefix {
-    let engine = &request.kv.engine;
-    let mut hashes = request.block_hashes(prompt);
+    let local = request.local();
+    let (mut pulled, plan) = plan_pull(&local, source, prompt, request.kv.link_estimate()).await;
+    let Some(plan) = plan else {
+        return pulled;
+    };
+    let mut pull = request.pull_from(source, plan.blocks);
+    pull.deadline = plan.timeout.map(|timeout| Instant::now() + timeout);
+    let on_event = |event| pulled.record_event(&local, event);
+    let (received, outcome) = pull_blocks(&pull, plan.reserved, on_event).await;
+    record_outcome(source, outcome.label());
+    if outcome != LeaseOutcome::Complete {
+        tracing::info!(request = %request.context.request, source = %source.worker, outcome = outcome.label(), "KV pull incomplete; recomputing missing blocks");
+    }
+    PulledPrefix { received, ..pulled }
+}
+
+/// Pins the locally cached prefix and reserves blocks for the rest. Returns no plan if there is
+/// nothing to pull, no room for it, or recomputing is faster.
+pub(crate) async fn plan_pull(
+    request: &LocalRequest<'_>,
+    source: &KvSource,
+    prompt: &Arc<[TokenId]>,
+    link: KvTransferRate,
+) -> (PulledPrefix, Option<PullPlan>) {
+    let engine = request.engine;
+    let block_size = request.model.card().block_size;
+    let mut hashes = block_hashes(request.seed, prompt, block_size as usize);
     if !source.compute {
         hashes.truncate(source.blocks as usize);
     }
@@ -83,64 +138,50 @@ async fn pull_prefix(
         engine.reserve_blocks(hashes, prompt.clone(), extra).await
     else {
         record_outcome(source, "no_capacity");
-        return PulledPrefix::default();
+        return (PulledPrefix::default(), None);
     };
-    let mut pulled = PulledPrefix {
+    let pulled = PulledPrefix {
         first_block: cached.block_ids().len(),
         cached: Some(cached),
         ..PulledPrefix::default()
     };
-    let mut pull = request.pull_from(source, pulled.first_block..max_blocks);
+    let mut timeout = None;
     if !source.compute {
         if reserved.block_ids().is_empty() {
             // The whole prefix is already cached locally.
-            return pulled;
+            return (pulled, None);
         }
-        let num_blocks = u32::try_from(reserved.block_ids().len()).unwrap_or(u32::MAX);
-        let Some(timeout) = pull_cost_model(request, source).pull_timeout(num_blocks) else {
-            record_outcome(source, "recompute_faster");
-            return pulled;
+        let limits = engine.limits.get();
+        let cost_model = PullCostModel {
+            link,
+            rates: engine.load.borrow().rates,
+            block_size,
+            max_num_batched_tokens: limits.map_or(1, |limits| limits.max_num_batched_tokens),
+            onboard_ms: source.read_ms,
         };
-        pull.deadline = Some(Instant::now() + timeout);
-    }
-    let (received, outcome) = pull_blocks(&pull, reserved, |event| match event {
-        PullEvent::Frame(frame) if pulled.first_token.is_none() => {
-            pulled.first_token = forward_first_token(request, frame)
+        let num_blocks = u32::try_from(reserved.block_ids().len()).unwrap_or(u32::MAX);
+        timeout = cost_model.pull_timeout(num_blocks);
+        if timeout.is_none() {
+            record_outcome(source, "recompute_faster");
+            return (pulled, None);
         }
-        PullEvent::Frame(_) | PullEvent::CutoverRequested | PullEvent::Finished => {}
-        PullEvent::Cutover {
-            tokens,
-            num_computed_tokens,
-            ..
-        } => pulled.cutover = Some((tokens, num_computed_tokens)),
-    })
-    .await;
-    record_outcome(source, outcome.label());
-    if outcome != LeaseOutcome::Complete {
-        tracing::info!(request = %request.context.request, source = %source.worker, outcome = outcome.label(), "KV pull incomplete; recomputing missing blocks");
     }
-    PulledPrefix { received, ..pulled }
-}
-
-fn pull_cost_model(request: &RemoteKvRequest, source: &KvSource) -> PullCostModel {
-    let limits = request.kv.engine.limits.get();
-    PullCostModel {
-        link: request.kv.link_estimate(),
-        rates: request.kv.engine.load.borrow().rates,
-        block_size: request.shared.model.card().block_size,
-        max_num_batched_tokens: limits.map_or(1, |limits| limits.max_num_batched_tokens),
-        onboard_ms: source.read_ms,
-    }
+    let plan = PullPlan {
+        blocks: pulled.first_block..max_blocks,
+        reserved,
+        timeout,
+    };
+    (pulled, Some(plan))
 }
 
 /// Sends the first token to the client. Returns the token and whether it finished the request, or
 /// `None` if the local engine samples the first token itself.
 fn forward_first_token(
-    request: &RemoteKvRequest,
+    request: &LocalRequest<'_>,
     mut frame: GenerateFrame,
 ) -> Option<(TokenId, bool)> {
-    let model = &request.shared.model;
-    if !model.transfer_support(&request.spec).first_token {
+    let model = request.model;
+    if !model.transfer_support(request.spec).first_token {
         // Forward only the cached token count. The local engine would report the transferred
         // blocks as cached, although they were computed for this request.
         frame.tokens.clear();
@@ -163,8 +204,8 @@ fn forward_first_token(
 }
 
 /// Imports the received blocks and submits the request unless it has already finished.
-async fn submit_to_engine(
-    request: RemoteKvRequest,
+pub(crate) async fn submit_to_engine(
+    request: &LocalRequest<'_>,
     prompt: Arc<[TokenId]>,
     pulled: PulledPrefix,
 ) -> Result<(), RpcError> {
@@ -174,11 +215,7 @@ async fn submit_to_engine(
         Some((token, _)) => prompt.iter().copied().chain([token]).collect(),
         None => prompt.clone(),
     };
-    let samples_locally = !request
-        .shared
-        .model
-        .transfer_support(&request.spec)
-        .first_token;
+    let samples_locally = !request.model.transfer_support(request.spec).first_token;
     let cutover = pulled.cutover.filter(|(migrated, _)| match first_token {
         Some(_) => !finished && **migrated == *tokens,
         None => samples_locally && migrated.starts_with(&tokens),
@@ -192,8 +229,8 @@ async fn submit_to_engine(
         request.key,
         request.seed,
         vec![choice],
-        request.spec,
-        &request.context,
+        request.spec.clone(),
+        request.context,
         request.outbox.clone(),
     );
     let command = match (cutover, pulled.cached) {
@@ -219,7 +256,7 @@ async fn submit_to_engine(
             engine_request: (!finished).then(|| Box::new(engine_request)),
         })),
     };
-    send_command(&request.kv.engine, command)?;
+    send_command(request.engine, command)?;
     if finished {
         request.outbox.try_send(RequestOutput::End).ok();
         return Ok(());

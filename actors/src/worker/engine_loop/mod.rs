@@ -22,7 +22,7 @@ use starling_engine::simulated::faults::{FaultSwitch, FaultyEngine};
 use starling_engine::stall::report_progress;
 use starling_engine::{
     Engine, IncomingBlocks, LoadedModel, SequenceDelta, SequenceError, SequenceId, SequenceRequest,
-    SubmitError,
+    StepOutput, SubmitError,
 };
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::{OffloadOptions, OffloadStats};
@@ -103,7 +103,9 @@ pub(super) fn run(args: EngineArgs, stop: &AtomicBool) {
     (args.notify)(EngineLoopEvent::Exited(reason));
 }
 
-struct EngineLoop<'a> {
+/// The engine and its requests. The `pub(crate)` methods never block, so a simulation can call them
+/// on virtual time.
+pub(crate) struct EngineLoop<'a> {
     args: &'a EngineArgs,
     engine: Box<dyn Engine>,
     requests: RequestTable<mpsc::Sender<RequestOutput>>,
@@ -121,7 +123,7 @@ struct EngineLoop<'a> {
 }
 
 impl<'a> EngineLoop<'a> {
-    fn new(args: &'a EngineArgs) -> Self {
+    pub(crate) fn new(args: &'a EngineArgs) -> Self {
         let mut engine = args.model.create_worker_engine(args.worker.index);
         if let Some(switch) = &args.faults {
             engine = Box::new(FaultyEngine::new(engine, switch.clone()));
@@ -149,6 +151,11 @@ impl<'a> EngineLoop<'a> {
             reported_available: None,
             reported_kv_pool: false,
         }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn engine(&self) -> &dyn Engine {
+        &*self.engine
     }
 
     /// Notifies the actor once the engine has a KV pool.
@@ -201,49 +208,14 @@ impl<'a> EngineLoop<'a> {
         let mut step_end = Instant::now();
         let mut step_time = Duration::ZERO;
         while self.drain_commands(stop) {
-            // Sequences can be handed to another worker only between steps.
-            self.outbound
-                .advance(&mut *self.engine, &mut self.requests, step_end);
+            self.advance_migrations(step_end);
             self.wait_for_migrations(step_time, stop);
             let step_start = Instant::now();
-            let output = self.engine.step().map_err(|error| error.to_string())?;
+            let output = self.start_step(step_start)?;
             let idle = output.idle;
-            let simulated_time = output.simulated_time;
-            if let Some(adapters) = output.adapters {
-                (self.args.notify)(EngineLoopEvent::Adapters(adapters));
-            }
-            self.report_kv_pool();
-            self.report_availability();
-            self.publisher.publish(output.events);
-            if !idle {
-                self.publisher.mark_dirty();
-            }
-            self.publish_digests_if_due();
-            self.wait_until(step_start + simulated_time, stop);
+            self.wait_until(step_start + output.simulated_time, stop);
             step_end = Instant::now();
-            for delta in output.deltas {
-                self.deliver(delta, step_start);
-            }
-            let elapsed = if simulated_time.is_zero() {
-                step_start.elapsed()
-            } else {
-                simulated_time
-            };
-            let timed_locally = output.measurements.is_none() && !idle;
-            for step in output.measurements.iter().flatten() {
-                self.load_metrics.observe_remote_step(step);
-            }
-            step_time = if idle { Duration::ZERO } else { elapsed };
-            if let Some(stats) = self.engine.tier_stats() {
-                self.load_metrics.observe_tiers(&stats);
-                self.args.tier_stats_tx.send_replace(Some(stats));
-            }
-            self.load_metrics.observe(
-                &self.args.load,
-                self.engine.load(),
-                self.admitted,
-                timed_locally.then_some(elapsed),
-            );
+            step_time = self.finish_step(output, step_start);
             if idle && !self.wait_for_command() {
                 break;
             }
@@ -251,8 +223,57 @@ impl<'a> EngineLoop<'a> {
         Ok(())
     }
 
-    fn publish_digests_if_due(&mut self) {
-        let now = Instant::now();
+    /// Advances outbound migrations. Sequences can be handed to another worker only between steps.
+    pub(crate) fn advance_migrations(&mut self, step_end: Instant) {
+        self.outbound
+            .advance(&mut *self.engine, &mut self.requests, step_end);
+    }
+
+    /// Runs a step and publishes its KV events.
+    pub(crate) fn start_step(&mut self, now: Instant) -> Result<StepOutput, String> {
+        let mut output = self.engine.step().map_err(|error| error.to_string())?;
+        if let Some(adapters) = output.adapters.take() {
+            (self.args.notify)(EngineLoopEvent::Adapters(adapters));
+        }
+        self.report_kv_pool();
+        self.report_availability();
+        self.publisher.publish(std::mem::take(&mut output.events));
+        if !output.idle {
+            self.publisher.mark_dirty();
+        }
+        self.publish_digests_if_due(now);
+        Ok(output)
+    }
+
+    /// Delivers a step's output and reports the load. Returns the step's duration, or zero if the
+    /// engine was idle.
+    pub(crate) fn finish_step(&mut self, output: StepOutput, step_start: Instant) -> Duration {
+        for delta in output.deltas {
+            self.deliver(delta, step_start);
+        }
+        let elapsed = if output.simulated_time.is_zero() {
+            step_start.elapsed()
+        } else {
+            output.simulated_time
+        };
+        let timed_locally = output.measurements.is_none() && !output.idle;
+        for step in output.measurements.iter().flatten() {
+            self.load_metrics.observe_remote_step(step);
+        }
+        if let Some(stats) = self.engine.tier_stats() {
+            self.load_metrics.observe_tiers(&stats);
+            self.args.tier_stats_tx.send_replace(Some(stats));
+        }
+        self.load_metrics.observe(
+            &self.args.load,
+            self.engine.load(),
+            self.admitted,
+            timed_locally.then_some(elapsed),
+        );
+        if output.idle { Duration::ZERO } else { elapsed }
+    }
+
+    fn publish_digests_if_due(&mut self, now: Instant) {
         if self.publisher.time_until_digests(now) == Some(Duration::ZERO) {
             self.publisher.publish(self.engine.take_events());
             let device = self.engine.inventory();
@@ -262,7 +283,7 @@ impl<'a> EngineLoop<'a> {
     }
 
     /// Applies all queued commands. Returns `false` if the thread should stop.
-    fn drain_commands(&mut self, stop: &AtomicBool) -> bool {
+    pub(crate) fn drain_commands(&mut self, stop: &AtomicBool) -> bool {
         loop {
             report_progress();
             if stop.load(Ordering::Acquire) {
@@ -277,14 +298,19 @@ impl<'a> EngineLoop<'a> {
         }
     }
 
+    /// Returns how long an idle engine may wait for a command, or `None` if there is no limit.
+    pub(crate) fn idle_timeout(&self, now: Instant) -> Option<Duration> {
+        if self.requests.len() > 0 {
+            return Some(IDLE_POLL_INTERVAL);
+        }
+        self.publisher.time_until_digests(now)
+    }
+
     /// Blocks while the engine is idle. Returns `false` if the command channel has closed.
     fn wait_for_command(&mut self) -> bool {
-        let command = if self.requests.len() > 0 {
-            self.args.commands.recv_timeout(IDLE_POLL_INTERVAL)
-        } else if let Some(delay) = self.publisher.time_until_digests(Instant::now()) {
-            self.args.commands.recv_timeout(delay)
-        } else {
-            self.args.commands.recv().map_err(RecvTimeoutError::from)
+        let command = match self.idle_timeout(Instant::now()) {
+            Some(timeout) => self.args.commands.recv_timeout(timeout),
+            None => self.args.commands.recv().map_err(RecvTimeoutError::from),
         };
         match command {
             Ok(command) => self.apply(command),
@@ -329,7 +355,7 @@ impl<'a> EngineLoop<'a> {
         }
     }
 
-    fn apply(&mut self, command: EngineCommand) {
+    pub(crate) fn apply(&mut self, command: EngineCommand) {
         match command {
             EngineCommand::Submit(engine_request) => self.submit(*engine_request),
             EngineCommand::SubmitPrefill(engine_request) => self

@@ -160,7 +160,7 @@ async fn admit(
             "no prefill worker is available in this --native-disaggregation group",
         ));
     } else if let Some((source, kv)) = request.source.zip(kv)
-        && remote_prefill::is_eligible(shared, &spec, kv_blocks)
+        && remote_prefill::is_eligible(&*shared.model, &spec, kv_blocks)
     {
         if !source.compute {
             spans.start_prefill();
@@ -253,7 +253,7 @@ fn encode_accepted(shared: &WorkerContext, admission_seq: u64) -> Result<Bytes, 
 }
 
 /// Returns the unfinished choices with their previous output.
-pub(super) fn choice_inputs(spec: &GenerateSpec) -> Vec<ChoiceInput> {
+pub(crate) fn choice_inputs(spec: &GenerateSpec) -> Vec<ChoiceInput> {
     let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
     let start = |choice| {
         let (output, unfinished) = spec.choice_progress(choice);
@@ -347,7 +347,7 @@ fn check_cache_isolation(
 }
 
 /// Returns an upper bound on a request's outputs: one per token, plus a finish frame per choice.
-pub(super) fn outbox_capacity(spec: &GenerateSpec) -> usize {
+pub(crate) fn outbox_capacity(spec: &GenerateSpec) -> usize {
     // The context length is no bound, because a remote engine may restart with a longer one. Unused
     // capacity is never allocated.
     let mut tokens = spec.stop.max_tokens as usize;
