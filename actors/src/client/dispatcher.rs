@@ -266,6 +266,8 @@ impl<E: Environment> RequestDispatcher<E> {
             if attempt + num_requeues > 0 {
                 metrics::counter!(Metric::GatewayRetries.name()).increment(1);
             }
+            // The request may have waited in the router's queue.
+            self.context.time_left = self.deadline.saturating_duration_since(E::now());
             let opened = self.open(&reply).await;
             let id = self.reserve_attempt_ids(1);
             let error = match opened {

@@ -4,11 +4,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
+use starling_cluster::transport::stream::{IncomingStream, StreamHandler};
 use starling_ids::{NodeId, WorkerId};
 use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateError;
 use starling_router::queue::QueueConfig;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::client::{GenerateCall, GenerateStream};
@@ -62,6 +65,41 @@ async fn excess_requests_queue_and_complete() {
     for response in with_timeout("all are served", responses).await {
         assert_eq!(response.expect("no request is rejected").len(), 8);
     }
+    harness.shutdown().await;
+}
+
+/// Records the time that the latest request had left when it reached a worker.
+struct TimeLeftRecorder {
+    inner: Arc<dyn StreamHandler>,
+    time_left: watch::Sender<Duration>,
+}
+
+impl StreamHandler for TimeLeftRecorder {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
+        self.time_left.send_replace(incoming.context.time_left);
+        self.inner.open(incoming)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queue_time_counts_toward_the_deadline_on_the_worker() {
+    let harness = TestNode::start_ready("queue-deadline", single_sequence_model(5), 1).await;
+    let running = saturate(&harness).await;
+    let (time_left, recorded) = watch::channel(Duration::MAX);
+    let registry = harness.mesh.endpoints();
+    let endpoint = endpoints::worker_generate(0);
+    let inner = registry.get(&endpoint).expect("a worker");
+    registry.serve(endpoint, Arc::new(TimeLeftRecorder { inner, time_left }));
+    let call = call(&harness, "", 0);
+    let timeout = call.time_left;
+    let mut tasks = JoinSet::new();
+    spawn_request(&mut tasks, &harness, call);
+    eventually("the request is queued", || harness.node.num_queued() == 1).await;
+    let queue_time = Duration::from_millis(100);
+    tokio::time::sleep(queue_time).await;
+    drop(running);
+    with_timeout("the request completes", tasks.join_all()).await;
+    assert!(*recorded.borrow() <= timeout - queue_time);
     harness.shutdown().await;
 }
 
