@@ -272,6 +272,14 @@ impl IndexWriter {
         let cursor = tracked.cursor.as_ref().ok_or(ApplyError::MissingSnapshot)?;
         let next_seq = cursor.next_seq();
         let incarnation = tracked.incarnation;
+        // Digests follow the events that they cover. If the worker has gone idle, no later batch
+        // would reveal that some are missing.
+        if reported.incarnation == incarnation && reported.seq > next_seq {
+            return Err(ApplyError::Gap {
+                expected: next_seq,
+                actual: reported.seq,
+            });
+        }
         // A full index evicts blocks, so its digests are expected to differ. Resyncing those blocks
         // would only evict others.
         let is_full =

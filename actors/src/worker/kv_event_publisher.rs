@@ -54,7 +54,7 @@ pub(crate) struct KvEventPublisher {
     next_seq: u64,
     subscribers: Vec<Subscriber>,
     last_subscriber_id: u64,
-    /// Whether the cache may have changed since the last digest.
+    /// Whether a subscriber may lack digests of the current cache.
     dirty: bool,
     last_digest_at: Option<Instant>,
     digest_interval: Duration,
@@ -109,6 +109,8 @@ impl KvEventPublisher {
         for (_, frame) in missed {
             sender.try_send(frame.clone()).ok()?;
         }
+        // Digests are not replayed, and the subscriber may have missed the last ones.
+        self.dirty = true;
         Some((self.add_subscriber(sender, options), queue))
     }
 
@@ -210,7 +212,7 @@ impl KvEventPublisher {
     }
 
     /// Returns the time until the next digests are due, or `None` if no subscriber requested
-    /// digests or the engine has been idle since the last ones.
+    /// digests or all have received current ones.
     pub(crate) fn time_until_digests(&self, now: Instant) -> Option<Duration> {
         let needed = self.dirty && self.subscribers.iter().any(|subscriber| subscriber.digests);
         let elapsed = self.last_digest_at.map_or(Duration::MAX, |sent_at| {
@@ -525,6 +527,19 @@ mod tests {
             (3, false, Vec::new())
         );
         assert!(read(&mut queue).is_none() && read(&mut plain).is_none());
+    }
+
+    #[test]
+    fn idle_worker_repeats_digests_for_a_resumed_subscription() {
+        let mut publisher = publisher();
+        let now = Instant::now();
+        publisher.publish_digests(&[], &[], now);
+        let resumed = publisher.resume(SubscribeRequest {
+            digests: true,
+            resume_from: Some(EventPosition { epoch: 3, seq: 0 }),
+        });
+        assert!(resumed.is_some());
+        assert_eq!(publisher.time_until_digests(now), Some(DIGEST_INTERVAL));
     }
 
     #[test]

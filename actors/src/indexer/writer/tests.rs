@@ -376,6 +376,27 @@ fn buckets(seq: u64, cached: &HashSet<BlockHash>, request: ResyncRequest) -> Vec
 }
 
 #[test]
+fn digests_reveal_the_loss_of_the_last_batch() {
+    let (mut writer, token) = connected_writer();
+    writer
+        .apply_snapshot(&worker(), token, part(5, &[1]))
+        .expect("current token");
+    let cached: HashSet<BlockHash> = [1, 2].map(BlockHash).into();
+    assert_eq!(
+        writer.compare_digests(&worker(), token, &digests(4, &cached)),
+        Ok(None),
+        "outdated digests are ignored"
+    );
+    assert_eq!(
+        writer.compare_digests(&worker(), token, &digests(6, &cached)),
+        Err(ApplyError::Gap {
+            expected: 5,
+            actual: 6
+        })
+    );
+}
+
+#[test]
 fn digest_mismatch_resyncs_only_the_affected_bucket() {
     let (mut writer, token) = connected_writer();
     let other_bucket_hash = 9u128 << 122;
@@ -391,11 +412,6 @@ fn digest_mismatch_resyncs_only_the_affected_bucket() {
     // The worker evicts one block and stores another without publishing events.
     cached.remove(&BlockHash(2));
     cached.insert(BlockHash(3));
-    assert_eq!(
-        writer.compare_digests(&worker(), token, &digests(7, &cached)),
-        Ok(None),
-        "digests for a different sequence number are ignored"
-    );
     let request = writer
         .compare_digests(&worker(), token, &digests(0, &cached))
         .expect("current token")
