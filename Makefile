@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs every test. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines record-engines test-observability test-gpu chaos valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
+.PHONY: up test test-clients test-engines record-engines test-observability test-gpu chaos simulate valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -43,6 +43,10 @@ golden-fixtures: ## rewrite this version's wire and disk fixtures
 chaos:          ## kill, terminate and freeze nodes under streaming load: 3 seeds, 75 s each
 	for seed in 1 2 3; do STARLING_CHAOS_SEED=$$seed STARLING_CHAOS_SECONDS=75 \
 		cargo test --locked --workspace --test system -- --nocapture chaos:: || exit 1; done
+
+simulate:       ## simulate a cluster under faults for 10,000 seeds; SEEDS=500 runs fewer, and SEED=7 prints one seed's history
+	STARLING_SIMULATION_SEEDS=$(or $(SEEDS),10000) $(if $(SEED),STARLING_SIMULATION_SEED=$(SEED)) \
+		cargo test --locked --workspace --lib -- --nocapture simulation::tests::invariants_hold
 
 UNSAFE_TESTS = tests::memory:: thread_pool::
 
