@@ -8,9 +8,12 @@ use starling_cluster::transport::stream::{
 use starling_ids::{Incarnation, RequestId};
 use starling_protocol::generate::{GenerateError, WorkerRequest};
 use starling_protocol::sampling::FinishReason;
+use starling_protocol::worker_events::{SubscribeRequest, WorkerEvent};
 use starling_router::queue::QueueConfig;
+use tokio::sync::oneshot;
 
 use super::*;
+use crate::engine_handle::command::EngineCommand;
 use crate::test_harness::{
     ERROR_TOKEN, PANIC_TOKEN, TestModel, TestNode, collect_frames, eventually, prompt, spec,
     with_timeout,
@@ -481,5 +484,32 @@ async fn request_fails_at_deadline() {
         .await
         .expect("accepted");
     assert_eq!(collect_frames(stream).await, Err(GenerateError::Deadline));
+    harness.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kv_transfer_without_a_step_is_followed_by_digests() {
+    let harness = TestNode::start_ready("transfer-digests", TestModel::new(), 1).await;
+    let worker = &harness.node.workers()[0];
+    let engine = worker.engine_handle.get().expect("the worker is running");
+    let options = SubscribeRequest {
+        digests: true,
+        resume_from: None,
+    };
+    let (reply, subscribed) = oneshot::channel();
+    let subscribe = EngineCommand::Subscribe(options, reply);
+    assert!(engine.commands.try_send(subscribe).is_ok());
+    let (_, mut frames) = subscribed.await.expect("a reply").expect("subscribed");
+    let reserved = engine.reserve_blocks(Vec::new(), Vec::new().into(), 1);
+    assert!(reserved.await.is_ok());
+    with_timeout("digests are published", async {
+        loop {
+            let frame = frames.recv().await.expect("the subscription is open");
+            if let Ok(WorkerEvent::Digests(_)) = starling_codec::decode(&frame) {
+                break;
+            }
+        }
+    })
+    .await;
     harness.shutdown().await;
 }

@@ -356,6 +356,15 @@ impl<'a> EngineLoop<'a> {
     }
 
     pub(crate) fn apply(&mut self, command: EngineCommand) {
+        if matches!(
+            command,
+            EngineCommand::ReserveBlocks(_)
+                | EngineCommand::ImportBlocks(_)
+                | EngineCommand::MigrateIn(_)
+        ) {
+            // These evict or store blocks, and no step may follow.
+            self.publisher.mark_dirty();
+        }
         match command {
             EngineCommand::Submit(engine_request) => self.submit(*engine_request),
             EngineCommand::SubmitPrefill(engine_request) => self
