@@ -11,7 +11,7 @@
 //! Cached blocks can be pulled between workers of any role. A worker that failed the request is
 //! never a source.
 
-use peer_pull::{PeerCandidates, plan_pull, plan_pull_to_alternative};
+use peer_pull::{PeerCandidates, plan_pull};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::disagg::WorkerRole;
 
@@ -44,13 +44,11 @@ pub struct KvSourcePlan {
     pub reads: TierReads,
 }
 
-/// Returns the decode worker and its KV source, if any. With `may_reselect`, another worker
-/// replaces `selected` if pulling cached blocks makes it faster.
+/// Returns the decode worker and its KV source, if any.
 pub fn plan_kv_source(
     ctx: &ScoringContext<'_>,
     eligible: &[WorkerSlot],
     selected: WorkerSlot,
-    may_reselect: bool,
 ) -> (WorkerSlot, Option<KvSourcePlan>) {
     if ctx.request.is_pass_through() {
         return (selected, None);
@@ -73,11 +71,6 @@ pub fn plan_kv_source(
     let Some(peers) = PeerCandidates::find(ctx) else {
         return (selected, None);
     };
-    if may_reselect
-        && let Some((slot, source)) = plan_pull_to_alternative(ctx, &peers, eligible, selected)
-    {
-        return (slot, Some(source));
-    }
     (selected, plan_pull(ctx, &peers, selected))
 }
 

@@ -8,15 +8,12 @@
 //! cached anywhere in the cluster costs them its transfer time instead of its prefill time.
 
 use super::{KvSourcePlan, MIN_TRANSFER_TOKENS, OVERHEAD_MS, can_transfer};
-use crate::policy::{LatencyScorer, ScoringContext};
+use crate::policy::ScoringContext;
 use crate::workers::offloaded_hits::{OffloadedHits, PeerPull};
 use crate::workers::table::WorkerSlot;
 
 /// A pull must beat recomputation by this factor.
 const MIN_PULL_SPEEDUP: f64 = 1.5;
-
-/// Workers considered as alternatives to the selected one.
-const MAX_ALTERNATIVES: usize = 4;
 
 /// Candidates for which a pull is planned before selection. Bounds the cost of a decision in a large
 /// cluster.
@@ -216,43 +213,4 @@ fn local_prefill_ms(ctx: &ScoringContext<'_>, selected: WorkerSlot, blocks: u32)
     let steps =
         (prefill_tokens / f64::from(workers.limits[selected].max_num_batched_tokens.max(1))).ceil();
     prefill_tokens * rates.prefill_ms_per_token + steps * rates.step_ms + onboard.duration_ms
-}
-
-/// Looks for a less loaded worker that beats the selected one by pulling the prefix, often from the
-/// selected worker itself. [`MIN_PULL_SPEEDUP`] leaves a margin for prediction error.
-pub(super) fn plan_pull_to_alternative(
-    ctx: &ScoringContext<'_>,
-    peers: &PeerCandidates,
-    eligible: &[WorkerSlot],
-    selected: WorkerSlot,
-) -> Option<(WorkerSlot, KvSourcePlan)> {
-    let scorer = LatencyScorer::default();
-    let workers = ctx.workers;
-    let selected_ms = scorer.cost_terms(ctx, selected).total();
-    // Even a pull that costs only the fixed overhead and one step would not reach the required
-    // speedup.
-    if selected_ms <= (OVERHEAD_MS + workers.rates[selected].step_ms) * MIN_PULL_SPEEDUP {
-        return None;
-    }
-    let others = eligible.iter().copied().filter(|slot| *slot != selected);
-    let mut alternatives = least_loaded(ctx, others, MAX_ALTERNATIVES);
-    let mut hits = ctx.hits.to_vec();
-    let mut best: Option<(WorkerSlot, KvSourcePlan)> = None;
-    alternatives.retain(|slot| can_transfer(ctx, *slot));
-    for slot in alternatives {
-        let local_blocks = hits[slot];
-        for option in pull_options(ctx, peers, slot) {
-            hits[slot] = option.blocks;
-            let after_pull = ScoringContext {
-                hits: &hits,
-                ..*ctx
-            };
-            let cost_ms = option.cost_ms + scorer.cost_terms(&after_pull, slot).total();
-            if best.is_none_or(|(_, best_source)| cost_ms < best_source.cost_ms) {
-                best = Some((slot, KvSourcePlan { cost_ms, ..option }));
-            }
-        }
-        hits[slot] = local_blocks;
-    }
-    best.filter(|(_, source)| source.cost_ms * MIN_PULL_SPEEDUP < selected_ms)
 }

@@ -306,8 +306,7 @@ impl ModelRouter {
                 &router.offloaded,
                 seed,
             );
-            // The selection has already priced peer pulls.
-            disagg::plan_kv_source(&ctx, &router.eligible, selection.slot, false)
+            disagg::plan_kv_source(&ctx, &router.eligible, selection.slot)
         })
     }
 
