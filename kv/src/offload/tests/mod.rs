@@ -457,7 +457,6 @@ fn hung_disk_does_not_block_callers() {
     offload_chain(&store, 0, 8);
     wait_idle(&store);
     let hashes = chain(0, 8);
-    (0..5).for_each(|_| store.record_access(&hashes));
     file.set(FaultMode::Hangs);
     assert!(store.plan_fetch(&hashes).is_some());
     store.fetch(FetchId(1), &hashes);
@@ -491,13 +490,14 @@ fn hung_disk_does_not_block_callers() {
     file.set(FaultMode::Healthy);
     wait_until("reads resume", || store.stats().pending_reads == 0);
     assert_eq!(store.stats().timeouts, 1);
-    assert_intact(&fetch(&store, 2, &hashes[..1]), 0);
-    wait_until("pending writes complete", || {
-        store.stats().pending_writes == 0
-    });
+    wait_idle(&store);
+    // The queued writes have evicted the first chain.
+    offload_chain(&store, 500, 1);
+    wait_idle(&store);
+    assert_intact(&fetch(&store, 2, &chain(500, 1)), 500);
     store.check_invariants().expect("invariants hold");
     file.set(FaultMode::Hangs);
-    store.fetch(FetchId(3), &hashes);
+    store.fetch(FetchId(3), &chain(500, 1));
     wait_until("readers hang", || store.stats().pending_reads > 0);
     // Closing and dropping the store must return despite the hung disk.
     store.close(Duration::from_millis(50));
