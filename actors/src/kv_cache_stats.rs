@@ -29,7 +29,7 @@ pub struct CacheTierStats {
     pub stored: u64,
     /// Blocks evicted.
     pub evicted: u64,
-    /// Blocks rejected by the admission policy or dropped because too many writes were pending.
+    /// Blocks dropped because too many writes were pending.
     pub rejected: u64,
     /// Blocks that were corrupt or failed to be read or written.
     pub errors: u64,

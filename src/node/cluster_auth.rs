@@ -44,7 +44,7 @@ pub(crate) fn uses_api_keys(snapshot: &Snapshot) -> bool {
 
 /// Waits for the records of live members, and returns whether [`uses_api_keys`] is conclusive.
 /// Gossip reports a member's name before its record says whether the cluster uses API keys.
-pub(crate) async fn wait_until_known(
+pub(crate) async fn wait_for_auth_state(
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
     local: &NodeId,
 ) -> bool {
@@ -99,7 +99,7 @@ mod tests {
     async fn api_key_use_is_unknown_until_records_of_members_arrive() {
         let local = NodeId::new("a").unwrap();
         let snapshots = watch::Sender::new(snapshot(&[("a", 1)]));
-        let is_known = || wait_until_known(snapshots.subscribe(), &local);
+        let is_known = || wait_for_auth_state(snapshots.subscribe(), &local);
         assert_eq!(is_known().now_or_never(), Some(true));
 
         snapshots.send_replace(snapshot(&[("a", 1), ("b", 0), ("c", 0)]));

@@ -156,7 +156,7 @@ fn dashboard_view(
     async move {
         let json = admin::dashboard_json(&mesh, &catalog, view).await;
         // Checked last, because the query may have reached members that joined while it ran.
-        if !cluster_auth::wait_until_known(mesh.watch(), mesh.node()).await {
+        if !cluster_auth::wait_for_auth_state(mesh.watch(), mesh.node()).await {
             let message = "this node is still joining the cluster; retry".to_owned();
             return Err(GenerateError::Unavailable(message));
         }

@@ -222,7 +222,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
     let payload = read_hook_payload(&files).unwrap();
     assert_eq!(
         (&payload["version"], &payload["model"]),
-        (&json!(1), &json!(model)),
+        (&json!(2), &json!(model)),
         "{payload}"
     );
     assert_eq!(

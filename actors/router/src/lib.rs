@@ -8,12 +8,12 @@
 #![forbid(unsafe_code)]
 
 pub mod catalog;
-mod checkpoints;
 pub mod core;
 pub mod disagg;
 pub mod explain;
 mod integer_hash;
 pub mod policy;
+mod prefix_lengths;
 pub mod queue;
 pub mod recent_models;
 pub mod request;

@@ -15,7 +15,7 @@ use starling_kv::pool::BlockId;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::{EngineLoad, LoadReport};
 use starling_protocol::model::Capabilities;
-use starling_router::workers::pull_policy::PullCostModel;
+use starling_router::workers::pull_cost_model::PullCostModel;
 use starling_router::workers::step_time_model::{StepSample, StepTimeModel};
 
 use crate::config::{BLOCK_SIZE, SimConfig, VOCAB_SIZE};

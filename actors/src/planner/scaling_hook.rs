@@ -22,7 +22,7 @@ use super::policy::{ReplicaCounts, WorkerObservation};
 use super::scaler::{ScaleRequest, Scaler};
 
 /// JSON schema version. Adding a field keeps the version; changing a field's meaning bumps it.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// Bytes of standard error that are logged.
 pub const MAX_STDERR_BYTES: u64 = 16 * 1024;

@@ -27,7 +27,7 @@ pub(super) struct DeploymentState {
 pub(super) enum RemovalError {
     #[error("a rollout is in progress; scale-down resumes once it is complete or undone")]
     RollingOut,
-    #[error("it has no running pod named {0}; check the worker's --name and namespace")]
+    #[error("the Deployment has no running pod named {0}; check the worker's --name and namespace")]
     NoPod(NodeId),
 }
 

@@ -34,7 +34,7 @@ enum ScaleError {
     #[error(transparent)]
     Removal(#[from] RemovalError),
     #[error("the drained node {0} has no pod; stop its process")]
-    Unmanaged(NodeId),
+    PodNotFound(NodeId),
     #[error("the API server reported no pod selector")]
     NoSelector,
     #[error("the drained pod was deleted, but a rollout prevents lowering the replica count")]
@@ -133,7 +133,7 @@ impl KubernetesScaler {
         for worker in &request.remove {
             let pod = worker.node.as_str();
             if is_pod_of(name, pod) && !state.has_pod(worker) && !self.delete_pod(pod).await? {
-                return Err(ScaleError::Unmanaged(worker.node.clone()));
+                return Err(ScaleError::PodNotFound(worker.node.clone()));
             }
         }
         Ok(())
@@ -161,7 +161,7 @@ impl Scaler for KubernetesScaler {
             let target = target.ok_or_else(|| format!("no Deployment runs worker {worker}"))?;
             let checking =
                 async { Ok(self.read_state(&target.name).await?.check_removal(worker)?) };
-            run_for(target, CHECK_TIMEOUT, Box::pin(checking)).await
+            with_timeout(target, CHECK_TIMEOUT, Box::pin(checking)).await
         })
     }
 
@@ -173,11 +173,11 @@ impl Scaler for KubernetesScaler {
             for target in &targets {
                 let added = added_workers(target, &targets, request);
                 let scaling = Box::pin(self.scale_deployment(&target.name, request, added));
-                errors.extend(run_for(target, TIMEOUT, scaling).await.err());
+                errors.extend(with_timeout(target, TIMEOUT, scaling).await.err());
             }
             for worker in &request.remove {
                 if !self.can_remove(&request.model, worker) {
-                    errors.push(ScaleError::Unmanaged(worker.node.clone()).to_string());
+                    errors.push(ScaleError::PodNotFound(worker.node.clone()).to_string());
                 }
             }
             if errors.is_empty() {
@@ -190,7 +190,7 @@ impl Scaler for KubernetesScaler {
 }
 
 /// Runs `operation` under a deadline, and names the Deployment in its error.
-async fn run_for(
+async fn with_timeout(
     target: &DeploymentTarget,
     limit: Duration,
     operation: BoxFuture<'_, Result<(), ScaleError>>,

@@ -7,7 +7,7 @@ use starling_protocol::disagg::WorkerRole;
 
 use super::{DISAGG_COST_TOLERANCE, KvSourcePlan, has_long_prefill, tolerates_taints};
 use crate::catalog::{NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL};
-use crate::policy::{LatencyScorer, ScoringContext};
+use crate::policy::{LatencyScorer, Scorer, ScoringContext};
 use crate::workers::offloaded_hits::TierReads;
 use crate::workers::table::{WorkerHealth, WorkerSlot, WorkerTable};
 
@@ -59,7 +59,8 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
             && tolerates_taints(ctx, slot)
             && has_adapter(slot)
     };
-    let scorer = LatencyScorer::default();
+    let mut scorer = LatencyScorer::default();
+    scorer.prepare(ctx);
     let total_cost_ms = |slot| scorer.cost_terms(ctx, slot).total();
     let (cost_ms, slot) = (0..workers.num_slots())
         .filter(is_partner)

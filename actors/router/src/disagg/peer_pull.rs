@@ -37,7 +37,7 @@ impl ScoringContext<'_> {
             let source = plan_pull(self, &peers, consumer)?;
             Some(PeerPull {
                 consumer,
-                depth: source.blocks,
+                prefix_blocks: source.blocks,
                 duration_ms: source.cost_ms,
             })
         };

@@ -46,8 +46,8 @@ struct WorkerLoad {
     blocks: u32,
     /// Active blocks that the current prompt shares.
     shared_blocks: u32,
-    /// The current prompt's credit for offloaded blocks, at most one per block.
-    offloaded_blocks: f64,
+    /// The current prompt's blocks on the device, plus at most one per offloaded block.
+    credited_blocks: f64,
 }
 
 #[derive(Debug)]
@@ -129,7 +129,8 @@ impl Scorer for DynamoScorer {
         for (slot, load) in self.loads.iter_mut().enumerate() {
             let offloaded = ctx.offloaded.get(slot).copied().unwrap_or_default();
             load.shared_blocks = 0;
-            load.offloaded_blocks = self.weights.host.min(1.0) * f64::from(offloaded.host)
+            load.credited_blocks = f64::from(offloaded.device)
+                + self.weights.host.min(1.0) * f64::from(offloaded.host)
                 + self.weights.disk.min(1.0) * f64::from(offloaded.disk);
         }
         let hashes = ctx.request.hashes.iter();
@@ -169,7 +170,7 @@ impl Scorer for DynamoScorer {
 
     fn on_reserve(&mut self, request: &SchedulingRequest<'_>, slot: WorkerSlot, hit_blocks: u32) {
         let load = self.load_mut(slot);
-        let cached_blocks = u64::from(hit_blocks) + load.offloaded_blocks as u64;
+        let cached_blocks = u64::from(hit_blocks).max(load.credited_blocks as u64);
         let cached = cached_blocks * u64::from(request.block_size);
         let tokens = u64::from(request.prompt_tokens).saturating_sub(cached);
         load.prefill_tokens += tokens;

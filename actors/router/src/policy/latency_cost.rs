@@ -17,7 +17,7 @@
 //! P  tokens to prefill           r  prefill time (ms/token)
 //! Q  queued prefill tokens       s  step time at the current batch size (ms)
 //! O  expected output tokens      T  token budget per step
-//! N  sequences on the worker     P_min  the smallest P among all workers
+//! N  the worker's batch size     P_min  the smallest P among all workers
 //! ```
 //!
 //! Both penalties grow with the worker's load. An idle worker is charged only its TTFT, so a popular
@@ -166,8 +166,8 @@ impl RequestFactors {
             onboard: 0.0,
             slot_wait: worker.slot_wait_ms * self.output_tokens,
             kv_wait: fast_max(block_shortfall, 0.0) * worker.block_wait_ms * self.output_tokens,
-            interference: worker.interference_ms * chunk_tokens * self.interference_weight,
-            recompute: worker.interference_ms * recomputed_tokens * self.recompute_weight,
+            interference: worker.batch_delay_ms_per_token * chunk_tokens * self.interference_weight,
+            recompute: worker.batch_delay_ms_per_token * recomputed_tokens * self.recompute_weight,
         }
     }
 }

@@ -98,9 +98,9 @@ impl<'a> ScoringContext<'a> {
     /// else from its own offload tiers.
     pub fn onboard_plan(&self, slot: WorkerSlot) -> OnboardPlan {
         let mut pulls = self.request.peer_pulls.iter();
-        match pulls.find(|pull| pull.consumer == slot && pull.depth > self.hits[slot]) {
+        match pulls.find(|pull| pull.consumer == slot && pull.prefix_blocks > self.hits[slot]) {
             Some(pull) => OnboardPlan {
-                blocks: pull.depth - self.hits[slot],
+                blocks: pull.prefix_blocks - self.hits[slot],
                 duration_ms: pull.duration_ms,
             },
             None => self.local_onboard_plan(slot),

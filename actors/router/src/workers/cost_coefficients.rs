@@ -81,7 +81,7 @@ pub(crate) struct CostColumns {
     /// Wait for a batch slot, per expected output token.
     slot_wait_ms: Vec<f64>,
     /// Total delay to running decodes, per prefill token.
-    interference_ms: Vec<f64>,
+    batch_delay_ms_per_token: Vec<f64>,
     /// Negative if overcommitted; `f64::MAX` if the pool size is unknown.
     free_blocks: Vec<f64>,
     /// Wait per missing KV block and expected output token.
@@ -109,7 +109,7 @@ pub(crate) struct WorkerCosts {
     pub(crate) step_ms: f64,
     pub(crate) step_tokens: f64,
     pub(crate) slot_wait_ms: f64,
-    pub(crate) interference_ms: f64,
+    pub(crate) batch_delay_ms_per_token: f64,
     pub(crate) free_blocks: f64,
     pub(crate) block_wait_ms: f64,
 }
@@ -122,7 +122,7 @@ impl CostColumns {
             step_ms: self.step_ms[slot],
             step_tokens: self.step_tokens[slot],
             slot_wait_ms: self.slot_wait_ms[slot],
-            interference_ms: self.interference_ms[slot],
+            batch_delay_ms_per_token: self.batch_delay_ms_per_token[slot],
             free_blocks: self.free_blocks[slot],
             block_wait_ms: self.block_wait_ms[slot],
         }
@@ -150,7 +150,7 @@ impl CostColumns {
         let step_ms = &self.step_ms[..num_slots];
         let step_tokens = &self.step_tokens[..num_slots];
         let slot_wait_ms = &self.slot_wait_ms[..num_slots];
-        let interference_ms = &self.interference_ms[..num_slots];
+        let batch_delay_ms_per_token = &self.batch_delay_ms_per_token[..num_slots];
         let free_blocks = &self.free_blocks[..num_slots];
         let block_wait_ms = &self.block_wait_ms[..num_slots];
         for index in 0..num_slots {
@@ -160,7 +160,7 @@ impl CostColumns {
                 step_ms: step_ms[index],
                 step_tokens: step_tokens[index],
                 slot_wait_ms: slot_wait_ms[index],
-                interference_ms: interference_ms[index],
+                batch_delay_ms_per_token: batch_delay_ms_per_token[index],
                 free_blocks: free_blocks[index],
                 block_wait_ms: block_wait_ms[index],
             };
@@ -239,7 +239,7 @@ impl CostColumns {
             &mut self.prefill_ms_per_token,
             &mut self.step_ms,
             &mut self.slot_wait_ms,
-            &mut self.interference_ms,
+            &mut self.batch_delay_ms_per_token,
             &mut self.free_blocks,
             &mut self.block_wait_ms,
         ] {
@@ -295,7 +295,7 @@ impl CostColumns {
         } else {
             0.0
         };
-        self.interference_ms[slot] = decoding * rates.prefill_ms_per_token;
+        self.batch_delay_ms_per_token[slot] = decoding * rates.prefill_ms_per_token;
         self.free_blocks[slot] = if total_blocks > 0.0 {
             total_blocks - used_blocks
         } else {

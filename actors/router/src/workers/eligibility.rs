@@ -113,15 +113,15 @@ impl Eligibility {
     /// Retains the workers on which the request fits, or none if all have reached the admission
     /// thresholds.
     ///
-    /// With `may_wait_for_prefix`, a worker that lacks only KV blocks is also retained if it has a
-    /// longer prefix than every worker that fits. Otherwise a full cache would turn away the very
-    /// requests that it can serve cheaply, and their recomputation would fill the other caches.
+    /// With `allow_kv_overcommit`, a worker that lacks only KV blocks is also retained if it has a
+    /// longer prefix than every worker that fits. Otherwise a full cache would reject requests
+    /// with cache hits, and their recomputation would fill the other caches.
     pub(crate) fn retain_with_capacity(
         &self,
         request: &SchedulingRequest<'_>,
         workers: &WorkerTable,
         hits: &[u32],
-        may_wait_for_prefix: bool,
+        allow_kv_overcommit: bool,
         now: Duration,
         eligible: &mut Vec<WorkerSlot>,
     ) {
@@ -156,7 +156,7 @@ impl Eligibility {
             return eligible.clear();
         };
         eligible.retain(|&slot| {
-            fits(slot) || may_wait_for_prefix && hit_blocks(slot) > max_fitting_hit
+            fits(slot) || allow_kv_overcommit && hit_blocks(slot) > max_fitting_hit
         });
     }
 

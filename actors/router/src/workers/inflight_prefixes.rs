@@ -12,7 +12,7 @@ use foldhash::fast::RandomState;
 use starling_ids::BlockHash;
 
 use super::table::WorkerSlot;
-use crate::checkpoints::checkpoint_lengths;
+use crate::prefix_lengths::sampled_lengths;
 use crate::request::ReservationId;
 
 /// New prompts are ignored at this limit.
@@ -25,7 +25,7 @@ struct InflightPrompt {
     chain: Box<[BlockHash]>,
 }
 
-/// In-flight prompts, indexed by the hashes of their [checkpoints](crate::checkpoints).
+/// In-flight prompts, indexed by the hashes of their [sampled prefixes](crate::prefix_lengths).
 #[derive(Debug, Default)]
 pub(crate) struct InflightPrefixes {
     prompts: HashMap<ReservationId, InflightPrompt>,
@@ -43,7 +43,7 @@ impl InflightPrefixes {
         if chain.is_empty() || self.prompts.len() >= MAX_PROMPTS {
             return;
         }
-        let prefixes = checkpoint_hashes(chain).map(|hash| (hash, reservation));
+        let prefixes = sampled_hashes(chain).map(|hash| (hash, reservation));
         self.latest_by_prefix.extend(prefixes);
         let chain = chain.into();
         self.prompts
@@ -54,7 +54,7 @@ impl InflightPrefixes {
         let Some(prompt) = self.prompts.remove(&reservation) else {
             return;
         };
-        for hash in checkpoint_hashes(&prompt.chain) {
+        for hash in sampled_hashes(&prompt.chain) {
             if let Entry::Occupied(latest) = self.latest_by_prefix.entry(hash)
                 && *latest.get() == reservation
             {
@@ -71,7 +71,7 @@ impl InflightPrefixes {
         mut on_hit: impl FnMut(WorkerSlot, u32),
     ) {
         let mut previous = None;
-        for hash in checkpoint_hashes(chain) {
+        for hash in sampled_hashes(chain) {
             if let Some(reservation) = self.latest_by_prefix.get(&hash)
                 && previous.replace(reservation) != Some(reservation)
                 && let Some(prompt) = self.prompts.get(reservation)
@@ -83,8 +83,8 @@ impl InflightPrefixes {
     }
 }
 
-fn checkpoint_hashes(chain: &[BlockHash]) -> impl Iterator<Item = BlockHash> {
-    checkpoint_lengths(chain.len()).map(|length| chain[length - 1])
+fn sampled_hashes(chain: &[BlockHash]) -> impl Iterator<Item = BlockHash> {
+    sampled_lengths(chain.len()).map(|length| chain[length - 1])
 }
 
 /// Each block hash covers its whole prefix, so binary search finds the first mismatch.

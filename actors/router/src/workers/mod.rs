@@ -9,7 +9,7 @@ pub(crate) mod inflight_prefixes;
 mod mean_step_rates;
 pub mod offloaded_hits;
 pub mod prefix_hits;
-pub mod pull_policy;
+pub mod pull_cost_model;
 pub mod rebalance;
 pub mod saturation_thresholds;
 pub mod step_time_model;

@@ -35,7 +35,7 @@ pub struct PeerPull {
     /// The slot of the worker that pulls.
     pub consumer: WorkerSlot,
     /// The prefix length in blocks after the pull.
-    pub depth: u32,
+    pub prefix_blocks: u32,
     /// The predicted duration of the pull.
     pub duration_ms: f64,
 }

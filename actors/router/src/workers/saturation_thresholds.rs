@@ -3,8 +3,8 @@
 //! Requests are routed immediately while any worker is below the soft thresholds. Otherwise they
 //! wait in the router's queue, where they are ordered fairly and not yet bound to a worker. The
 //! selected worker must also be within its hard limits, beyond which it would reject the request or
-//! stall it for KV blocks. Both checks use the worker's last load report plus the routed requests
-//! that it does not include yet.
+//! stall it for KV blocks; only a longer cached prefix justifies such a stall. Both checks use the
+//! worker's last load report plus the routed requests that it does not include yet.
 
 use serde::{Deserialize, Serialize};
 

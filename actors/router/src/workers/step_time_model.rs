@@ -34,7 +34,7 @@ pub struct StepSample {
     pub sampled_tokens: u64,
 }
 
-/// Tokens from which a prefill says something about the per-token rate.
+/// Minimum prefill length for estimating the per-token rate.
 const MIN_LONG_PREFILL_TOKENS: u64 = 32;
 
 /// The largest share of a long prefill's time that the fit may attribute to overhead.

@@ -182,7 +182,7 @@ impl Autoscaler {
     pub fn on_action_failed(&mut self, now: Duration) {
         let action = self.pending.as_ref().map(|pending| &pending.action);
         if let Some(ScalingAction::Drain { worker, .. }) = action {
-            // One worker that cannot be removed must block neither the others nor scale-ups.
+            // Only the ordinary cooldown applies to other workers and to scale-ups.
             let retry_at = now + self.config.action_timeout();
             self.failed_drains.insert(worker.clone(), retry_at);
             return self.finish_action(now);

@@ -72,7 +72,7 @@ fn scale_request() -> ScaleRequest {
 #[test]
 fn scale_request_json_is_stable() {
     let expected = concat!(
-        r#"{"version":1,"id":"host-a-7","model":"m","leader":"host-a","reason":"because \"so\"","roles":["#,
+        r#"{"version":2,"id":"host-a-7","model":"m","leader":"host-a","reason":"because \"so\"","roles":["#,
         r#"{"role":"both","current":0,"desired":0},{"role":"prefill","current":0,"desired":1},"#,
         r#"{"role":"decode","current":1,"desired":1}],"remove":["host-b/1"],"#,
         r#""workers":[{"worker":"host-b/0","role":"decode","healthy":true}]}"#,

@@ -16,7 +16,7 @@ use starling_metrics::Metric;
 use starling_protocol::disagg::{KvSource, KvTransferRate};
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::FinishReason;
-use starling_router::workers::pull_policy::PullCostModel;
+use starling_router::workers::pull_cost_model::PullCostModel;
 
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};

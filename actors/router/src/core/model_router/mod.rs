@@ -194,9 +194,9 @@ impl ModelRouter {
             .record_exclusions(&request, &mut self.workers, now);
         self.set_hits(&request, hits);
         let seed = mix(self.seed, self.num_decisions);
-        // Only the latency cost prices the wait for KV blocks.
-        let may_wait_for_prefix = self.uses_latency_cost && request.migration_source.is_none();
-        self.collect_available(&request, may_wait_for_prefix, seed, now);
+        // Only the latency cost includes the wait for KV blocks.
+        let allow_kv_overcommit = self.uses_latency_cost && request.migration_source.is_none();
+        self.collect_available(&request, allow_kv_overcommit, seed, now);
         let peer_pulls = self.plan_peer_pulls(&request);
         let scored = SchedulingRequest {
             peer_pulls: &peer_pulls,
@@ -280,7 +280,7 @@ impl ModelRouter {
         result
     }
 
-    /// Returns the pulls that the available workers would make, if the policy prices them.
+    /// Returns the pulls that the available workers would make, if the cost includes them.
     fn plan_peer_pulls(&mut self, request: &SchedulingRequest<'_>) -> Vec<PeerPull> {
         if !self.uses_latency_cost {
             return Vec::new();
@@ -314,7 +314,7 @@ impl ModelRouter {
     fn collect_available(
         &mut self,
         request: &SchedulingRequest<'_>,
-        may_wait_for_prefix: bool,
+        allow_kv_overcommit: bool,
         seed: u64,
         now: Duration,
     ) {
@@ -327,7 +327,7 @@ impl ModelRouter {
             request,
             workers,
             &self.hits,
-            may_wait_for_prefix,
+            allow_kv_overcommit,
             now,
             &mut self.eligible,
         );
