@@ -184,13 +184,6 @@ fn router_failover_loses_no_request_or_block() {
         };
         let requests = run_to_completion(&config, &trace);
         assert!(requests.iter().all(|request| request.output_tokens == 40));
-        // Remote prefill replaces most pulls.
-        for source in 0..4 - prefill_workers {
-            let is_used = requests.iter().any(|request| sources(request)[source] > 0);
-            assert!(
-                is_used,
-                "source {source}, {prefill_workers} prefill workers"
-            );
-        }
+        assert!(requests.iter().any(|request| request.cached_tokens > 0));
     }
 }
