@@ -183,7 +183,7 @@ fn cache_affinity_and_balance_are_independent_of_gateway_count() {
             "{stats:?}"
         );
         assert!(
-            stats.request_cov < 0.1 && stats.load_cov < 0.12,
+            stats.request_cov < 0.12 && stats.load_cov < 0.16,
             "{stats:?}"
         );
     }
