@@ -4,7 +4,6 @@ use starling_ids::{BlockHash, RequestId, WorkerId};
 use starling_protocol::constraints::{Labels, RoutingConstraints};
 
 use crate::tenant_concurrency::TenantCap;
-use crate::workers::offloaded_hits::PeerPull;
 
 /// A borrowed view of a request for filters and scorers.
 #[derive(Debug, Clone, Copy)]
@@ -104,4 +103,15 @@ pub(super) fn uncached_demand(request: &SchedulingRequest<'_>, hit_blocks: u32) 
         uncached(request.max_prefill_tokens()),
         uncached(request.prompt_tokens).div_ceil(u64::from(request.block_size.max(1))),
     )
+}
+
+/// A prefix that a worker would pull from a peer if it were selected.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct PeerPull {
+    /// The slot of the worker that pulls.
+    pub consumer: usize,
+    /// The prefix length in blocks after the pull.
+    pub prefix_blocks: u32,
+    /// The predicted duration of the pull.
+    pub duration_ms: f64,
 }

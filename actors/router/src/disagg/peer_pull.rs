@@ -9,7 +9,8 @@
 
 use super::{KvSourcePlan, MIN_TRANSFER_TOKENS, OVERHEAD_MS, can_transfer};
 use crate::policy::ScoringContext;
-use crate::workers::offloaded_hits::{OffloadedHits, PeerPull};
+use crate::request::PeerPull;
+use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::table::WorkerSlot;
 
 /// A pull must beat recomputation by this factor.

@@ -7,8 +7,6 @@
 
 use starling_protocol::load::TierRates;
 
-use super::table::WorkerSlot;
-
 /// The lengths in blocks of a cached prefix's consecutive segments, by tier.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OffloadedHits {
@@ -26,17 +24,6 @@ pub struct OnboardPlan {
     /// The number of blocks to onboard.
     pub blocks: u32,
     /// The predicted onboarding time.
-    pub duration_ms: f64,
-}
-
-/// A prefix that a worker would pull from a peer if it were selected.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct PeerPull {
-    /// The slot of the worker that pulls.
-    pub consumer: WorkerSlot,
-    /// The prefix length in blocks after the pull.
-    pub prefix_blocks: u32,
-    /// The predicted duration of the pull.
     pub duration_ms: f64,
 }
 
