@@ -8,6 +8,7 @@
 
 mod agent;
 mod consumer;
+mod inflight_pulls;
 pub(crate) mod lease;
 pub(crate) mod producer;
 #[cfg(test)]

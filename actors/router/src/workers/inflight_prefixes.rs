@@ -2,8 +2,8 @@
 //!
 //! Requests that share a prefix often arrive together, and under load a conversation's next turn can
 //! arrive while the previous one is still queued on its worker. A prompt is tracked from routing
-//! until its request ends. Prompts whose blocks come from another worker are not tracked, because
-//! workers do not hold back other requests until that transfer completes.
+//! until its request ends. Prompts whose blocks come from another worker are not tracked: later
+//! requests need a source too, in case that transfer fails. The worker coalesces their pulls.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

@@ -16,6 +16,7 @@ use super::lease_guards::{ConsumerLease, ProducerLease};
 use super::message::{AgentMsg, OpenProducer};
 use crate::engine_handle::block_guards::{BlockGuard, KvPoolInfo};
 use crate::engine_handle::handle::EngineHandle;
+use crate::transfer::inflight_pulls::InflightPulls;
 use crate::transfer::lease::TransferPeer;
 use crate::transfer::lease::consumer::ConsumerLeaseSpec;
 use crate::transfer::lease::producer::LeaseRequest;
@@ -114,6 +115,7 @@ pub(crate) struct KvConnector {
     pub(crate) pool: KvPoolInfo,
     /// Limits concurrent reads of offloaded prefixes.
     pub(crate) onboard_permits: Semaphore,
+    pub(crate) inflight_pulls: InflightPulls,
     pub(crate) engine: Arc<EngineHandle>,
     pub(crate) agent: Arc<TransferAgentHandle>,
     lease_permits: Arc<Semaphore>,
@@ -129,6 +131,7 @@ impl KvConnector {
         Self {
             peer_id,
             pool,
+            inflight_pulls: InflightPulls::default(),
             onboard_permits: Semaphore::new(MAX_CONCURRENT_ONBOARDS),
             engine,
             agent,

@@ -337,9 +337,10 @@ async fn pulled_prefix_produces_same_output() {
         &router
     };
     wait_until_released(consumer).await;
+    // At most the unshared prompt, and each request's partial last block.
     let computed = prefilled(consumer);
     assert!(
-        computed < 1_800,
+        computed <= 900 + 24 * (900 % u64::from(card.block_size)),
         "{computed} tokens prefilled; pulled blocks must not be recomputed"
     );
     wait_until_released(&router).await;

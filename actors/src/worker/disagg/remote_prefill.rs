@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use starling_cluster::transport::stream::RpcError;
 use starling_engine::LoadedModel;
-use starling_ids::TokenId;
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::block_hashes;
 use starling_metrics::Metric;
 use starling_protocol::disagg::{KvSource, KvTransferRate};
@@ -85,15 +85,33 @@ pub(crate) fn is_eligible(model: &dyn LoadedModel, spec: &GenerateSpec, kv_block
 pub(crate) async fn run(request: RemoteKvRequest, source: KvSource) {
     let outbox = request.outbox.clone();
     let prompt: Arc<[TokenId]> = request.spec.prompt.as_slice().into();
-    let pulled = tokio::select! {
+    let pull = async {
+        let inflight = match pulled_prefix_hash(&request.local(), &source) {
+            Some(prefix) => request.kv.inflight_pulls.register_or_wait(prefix).await,
+            None => None,
+        };
+        (pull_prefix(&request, &source, &prompt).await, inflight)
+    };
+    // Waiting requests resume after the blocks are imported, and then find them cached.
+    let (pulled, _inflight) = tokio::select! {
         biased;
         // The client disconnected; the guards release all blocks.
         () = outbox.closed() => return,
-        pulled = pull_prefix(&request, &source, &prompt) => pulled,
+        pulled = pull => pulled,
     };
     if let Err(error) = submit_to_engine(&request.local(), prompt, pulled).await {
         outbox.try_send(RequestOutput::Fail(error)).ok();
     }
+}
+
+/// Returns the hash of the last block to pull, or `None` for a remote prefill.
+fn pulled_prefix_hash(request: &LocalRequest<'_>, source: &KvSource) -> Option<BlockHash> {
+    if source.compute {
+        return None;
+    }
+    let block_size = request.model.card().block_size as usize;
+    let hashes = block_hashes(request.seed, &request.spec.prompt, block_size);
+    hashes.into_iter().take(source.blocks as usize).next_back()
 }
 
 async fn pull_prefix(
