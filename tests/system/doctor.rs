@@ -1,4 +1,4 @@
-//! `starling doctor` reports each planted misconfiguration with its remedy, and nothing else.
+//! `starling doctor` reports each misconfiguration with its remedy, and nothing else.
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};

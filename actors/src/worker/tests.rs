@@ -501,7 +501,8 @@ async fn kv_transfer_without_a_step_is_followed_by_digests() {
     assert!(engine.commands.try_send(subscribe).is_ok());
     let (_, mut frames) = subscribed.await.expect("a reply").expect("subscribed");
     let reserved = engine.reserve_blocks(Vec::new(), Vec::new().into(), 1);
-    assert!(reserved.await.is_ok());
+    // The test engine has no KV pool, but the command still runs between steps.
+    assert!(reserved.await.expect("the engine responds").is_none());
     with_timeout("digests are published", async {
         loop {
             let frame = frames.recv().await.expect("the subscription is open");

@@ -131,6 +131,9 @@ mod tests {
 
     #[test]
     fn disabled_span_evaluates_no_fields_and_keeps_the_callers_context() {
+        // With `tracing`'s `log` feature and no subscriber at all, fields are passed to `log`.
+        let _subscriber =
+            tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new());
         let field = || -> i64 { panic!("the field was evaluated") };
         let span = request_span!(Some(SAMPLED), "request", value = field());
         let mut trace_parent = Some(SAMPLED.to_owned());

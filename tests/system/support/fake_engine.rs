@@ -115,9 +115,7 @@ impl FakeEngine {
 
     /// Starts a server on a previous instance's ports to simulate a restart.
     pub(crate) fn start_on_ports(ports: [u16; 3]) -> Self {
-        Self::from_listeners(
-            ports.map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).unwrap()),
-        )
+        Self::from_listeners(ports.map(rebind))
     }
 
     fn from_listeners(listeners: [std::net::TcpListener; 3]) -> Self {
@@ -278,6 +276,18 @@ fn bind_free_port() -> std::net::TcpListener {
         if let Ok(listener) = std::net::TcpListener::bind(("127.0.0.1", port)) {
             return listener;
         }
+    }
+}
+
+/// Binds a dropped server's port. That server's runtime closes its listeners in the background.
+fn rebind(port: u16) -> std::net::TcpListener {
+    let deadline = std::time::Instant::now() + Duration::from_secs(30);
+    loop {
+        match std::net::TcpListener::bind(("127.0.0.1", port)) {
+            Ok(listener) => return listener,
+            Err(error) => assert!(std::time::Instant::now() < deadline, "port {port}: {error}"),
+        }
+        std::thread::sleep(Duration::from_millis(5));
     }
 }
 
