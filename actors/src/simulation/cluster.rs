@@ -13,7 +13,9 @@ use tokio::sync::oneshot;
 
 use super::executor::{self, chance, now, sleep, sleep_until, spawn, timeout};
 use super::gateway::run_request;
-use super::history::{self, CounterRecorder, Defect, History, Invariant, record, record_violation};
+use super::history::{
+    self, CounterRecorder, History, InjectedBug, Invariant, record, record_violation,
+};
 use super::invariants::check_idle;
 use super::membership::{GOSSIP_INTERVAL, Membership};
 use super::network::{Network, NodeIndex};
@@ -28,8 +30,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 const SETTLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Simulates `seed` on the current thread.
-pub(super) fn simulate(seed: u64, defect: Option<Defect>) -> History {
-    history::start(defect);
+pub(super) fn simulate(seed: u64, bug: Option<InjectedBug>) -> History {
+    history::start(bug);
     let schedule = metrics::with_local_recorder(&CounterRecorder, || {
         catch_unwind(|| executor::run(seed, run_scenario()))
     });

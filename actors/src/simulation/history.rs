@@ -1,4 +1,4 @@
-//! The record of one run: notable events, invariant violations and the planted defect, if any.
+//! The record of one run: notable events, invariant violations and the injected bug, if any.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::{self, Display};
@@ -20,7 +20,7 @@ const RECORDED_COUNTERS: [Metric; 5] = [
 
 thread_local! {
     static HISTORY: RefCell<History> = RefCell::default();
-    static DEFECT: Cell<Option<Defect>> = const { Cell::new(None) };
+    static INJECTED_BUG: Cell<Option<InjectedBug>> = const { Cell::new(None) };
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,9 +49,9 @@ pub(super) struct Violation {
     pub(super) detail: String,
 }
 
-/// A bug planted in the harness to show that an invariant detects it.
+/// A bug injected into the harness to show that an invariant detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Defect {
+pub(super) enum InjectedBug {
     /// The shard releases a reservation only if its route stream ends cleanly.
     LeakReservation,
     /// The producer does not unpin the blocks of a lease that failed.
@@ -92,17 +92,17 @@ impl Display for History {
     }
 }
 
-pub(super) fn start(defect: Option<Defect>) {
+pub(super) fn start(bug: Option<InjectedBug>) {
     HISTORY.take();
-    DEFECT.set(defect);
+    INJECTED_BUG.set(bug);
 }
 
 pub(super) fn finish() -> History {
     HISTORY.take()
 }
 
-pub(super) fn is_planted(defect: Defect) -> bool {
-    DEFECT.get() == Some(defect)
+pub(super) fn is_injected(bug: InjectedBug) -> bool {
+    INJECTED_BUG.get() == Some(bug)
 }
 
 pub(super) fn record(kind: impl Display, detail: impl Display) {

@@ -13,7 +13,7 @@ use starling_protocol::endpoints;
 use starling_protocol::worker_events::{SubscribeRequest, WorkerEvent};
 
 use super::executor::{Process, TaskSet, sleep, timeout};
-use super::history::{Defect, is_planted, record};
+use super::history::{InjectedBug, is_injected, record};
 use super::mesh::SimulatedMesh;
 use super::network::{decode, encode};
 use crate::client::environment::{Environment, FrameReceiver};
@@ -119,7 +119,7 @@ impl Subscription {
             let resync = resync.inspect_err(|error| record("event gap", error))?;
             self.backoff = MIN_BACKOFF;
             if let Some(request) = resync
-                && !is_planted(Defect::SkipResync)
+                && !is_injected(InjectedBug::SkipResync)
             {
                 stream.tx.send(encode(&request));
             }

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use super::executor::{
     FaultWindow, TaskId, current_task, now, random, random_ms, sleep_until, spawn, wake_at,
 };
-use super::history::{Defect, is_planted};
+use super::history::{InjectedBug, is_injected};
 use crate::client::environment::{FrameReceiver, FrameSender};
 
 pub(super) type NodeIndex = usize;
@@ -313,7 +313,7 @@ impl Network {
         let (server_tx, mut rx) = self.new_pipe(to, from);
         if !request.context.subscription {
             rx.inactivity_timeout = Some(STREAM_INACTIVITY_TIMEOUT);
-            if !is_planted(Defect::IgnoreDeadline) {
+            if !is_injected(InjectedBug::IgnoreDeadline) {
                 rx.deadline = Some(now() + request.context.time_left);
             }
         }

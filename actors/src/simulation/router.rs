@@ -12,7 +12,7 @@ use starling_protocol::routing::{RouteReply, RouteRequest};
 use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouteInput, RouterCore};
 
 use super::executor::{Process, TaskSet, random, sleep};
-use super::history::{Defect, is_planted, record};
+use super::history::{InjectedBug, is_injected, record};
 use super::mesh::SimulatedMesh;
 use super::network::{Incoming, Sender, decode, encode};
 use super::scenario::RouterConfig;
@@ -77,7 +77,7 @@ impl Shard {
         while let Some(frame) = rx.recv().await {
             match frame {
                 Ok(frame) => self.update(|core, now| core.record_progress(id, decode(&frame), now)),
-                Err(_) if is_planted(Defect::LeakReservation) => return,
+                Err(_) if is_injected(InjectedBug::LeakReservation) => return,
                 Err(_) if self.streams.borrow().contains_key(&id) => {
                     record("route stream broken", id.0);
                 }

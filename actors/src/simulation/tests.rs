@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::cluster::simulate;
-use super::history::{Defect, History, Invariant};
+use super::history::{History, InjectedBug, Invariant};
 
 const DEFAULT_SEEDS: u64 = 200;
 
@@ -162,39 +162,39 @@ fn a_seed_determines_the_history() {
     }
 }
 
-/// Asserts that the first of the default seeds to fail with `defect` violates `invariant`.
-fn assert_detected(defect: Defect, invariant: Invariant) {
-    let violation = (0..DEFAULT_SEEDS).find_map(|seed| simulate(seed, Some(defect)).violation);
-    let violation = violation.expect("no seed detected the defect");
+/// Asserts that the first of the default seeds to fail with `bug` violates `invariant`.
+fn assert_detected(bug: InjectedBug, invariant: Invariant) {
+    let violation = (0..DEFAULT_SEEDS).find_map(|seed| simulate(seed, Some(bug)).violation);
+    let violation = violation.expect("no seed detected the bug");
     assert_eq!(violation.invariant, invariant, "{}", violation.detail);
 }
 
 #[test]
-fn planted_reservation_leak_is_detected() {
-    assert_detected(Defect::LeakReservation, Invariant::ReservationsReturn);
+fn injected_reservation_leak_is_detected() {
+    assert_detected(InjectedBug::LeakReservation, Invariant::ReservationsReturn);
 }
 
 #[test]
-fn planted_block_leak_is_detected() {
-    assert_detected(Defect::LeakBlocks, Invariant::BlocksReturn);
+fn injected_block_leak_is_detected() {
+    assert_detected(InjectedBug::LeakBlocks, Invariant::BlocksReturn);
 }
 
 #[test]
-fn planted_lease_leak_is_detected() {
-    assert_detected(Defect::LeakLease, Invariant::LeasesEnd);
+fn injected_lease_leak_is_detected() {
+    assert_detected(InjectedBug::LeakLease, Invariant::LeasesEnd);
 }
 
 #[test]
-fn planted_repeated_token_is_detected() {
-    assert_detected(Defect::RepeatToken, Invariant::TokensMatch);
+fn injected_repeated_token_is_detected() {
+    assert_detected(InjectedBug::RepeatToken, Invariant::TokensMatch);
 }
 
 #[test]
-fn planted_index_drift_is_detected() {
-    assert_detected(Defect::SkipResync, Invariant::IndexConverges);
+fn injected_index_drift_is_detected() {
+    assert_detected(InjectedBug::SkipResync, Invariant::IndexConverges);
 }
 
 #[test]
-fn planted_missed_deadline_is_detected() {
-    assert_detected(Defect::IgnoreDeadline, Invariant::RequestsEnd);
+fn injected_missed_deadline_is_detected() {
+    assert_detected(InjectedBug::IgnoreDeadline, Invariant::RequestsEnd);
 }

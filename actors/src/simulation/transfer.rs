@@ -23,7 +23,7 @@ use super::engine::model_card;
 use super::executor::{
     FaultWindow, Interval, TaskSet, chance, instant, now, random_index, sleep, sleep_until, timeout,
 };
-use super::history::{Defect, is_planted, record};
+use super::history::{InjectedBug, is_injected, record};
 use super::mesh::SimulatedMesh;
 use super::network::{Incoming, Sender, decode, encode};
 use crate::client::environment::{Environment, FrameReceiver};
@@ -101,7 +101,7 @@ struct ConsumerGuard<'a>(&'a TransferAgent, ConsumerLeaseId);
 
 impl Drop for ConsumerGuard<'_> {
     fn drop(&mut self) {
-        if !is_planted(Defect::LeakLease) {
+        if !is_injected(InjectedBug::LeakLease) {
             self.0
                 .update_consumer(|core| core.close(self.1, LeaseOutcome::Aborted));
         }
@@ -310,7 +310,8 @@ impl TransferAgent {
                     has_failed = outcome != LeaseOutcome::Complete;
                     self.producer_tasks.borrow_mut().remove(&lease_id);
                 }
-                ProducerEffect::Release { .. } if has_failed && is_planted(Defect::LeakBlocks) => {}
+                ProducerEffect::Release { .. }
+                    if has_failed && is_injected(InjectedBug::LeakBlocks) => {}
                 ProducerEffect::Release { block_ids, .. } => {
                     self.args.engine.release_queue.push(&block_ids);
                 }

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::engine::{EngineType, LossyModel, model_card};
 use super::executor::{FaultWindow, Interval, Process, TaskSet, instant, random, sleep};
-use super::history::{Defect, Invariant, is_planted, record, record_violation};
+use super::history::{InjectedBug, Invariant, is_injected, record, record_violation};
 use super::mesh::SimulatedMesh;
 use super::network::{Incoming, Sender, decode, encode};
 use super::transfer::{AgentArgs, BLOCK_BYTES, BYTES_PER_MS, KvPools, TransferAgent};
@@ -210,7 +210,7 @@ impl Worker {
         let mut expiry = sleep(context.time_left);
         let mut request: WorkerRequest = decode(&incoming.request.body);
         if let Some(output) = request.spec.partial_outputs.first_mut()
-            && is_planted(Defect::RepeatToken)
+            && is_injected(InjectedBug::RepeatToken)
         {
             output.tokens.pop();
         }
