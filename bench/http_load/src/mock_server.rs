@@ -1,7 +1,8 @@
 //! Mock OpenAI-compatible backend for gateways that reach their workers over HTTP.
 //!
-//! Streams one SSE event per token, each in a separate write, paced by `--step-ms`. Other routes
-//! return static metadata.
+//! Streams one SSE event per token, each in a separate write, paced by `--step-ms`.
+//! `/v1/completions` returns token IDs as vLLM does, for Starling's workers. Other routes return
+//! static metadata.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -24,6 +25,58 @@ use tokio::time::{Instant, Sleep};
 use crate::BoxError;
 
 type MockResponse = Response<Either<Full<Bytes>, TokenStream>>;
+
+/// The SSE events of one API.
+#[derive(Debug, Clone, Copy)]
+struct Events {
+    token: &'static str,
+    /// Sent after the last token.
+    end: &'static str,
+}
+
+macro_rules! sse_event {
+    ($object:literal, $choice:literal) => {
+        concat!(
+            r#"data: {"id":"cmpl-mock","object":""#,
+            $object,
+            r#"","created":1700000000,"model":"mock","choices":[{"index":0,"logprobs":null,"#,
+            $choice,
+            "}]}\n\n"
+        )
+    };
+}
+
+const CHAT_EVENTS: Events = Events {
+    token: sse_event!(
+        "chat.completion.chunk",
+        r#""delta":{"content":" word"},"finish_reason":null"#
+    ),
+    end: concat!(
+        sse_event!(
+            "chat.completion.chunk",
+            r#""delta":{},"finish_reason":"length""#
+        ),
+        "data: [DONE]\n\n"
+    ),
+};
+
+/// 2229 is " word" in the default model's vocabulary.
+const COMPLETION_EVENTS: Events = Events {
+    token: sse_event!(
+        "text_completion",
+        r#""text":" word","token_ids":[2229],"finish_reason":null"#
+    ),
+    end: concat!(
+        sse_event!(
+            "text_completion",
+            r#""text":"","token_ids":[],"finish_reason":"length""#
+        ),
+        "data: [DONE]\n\n"
+    ),
+};
+
+const METRICS: &str = "vllm:num_requests_running 0\nvllm:num_requests_waiting 0\n\
+    vllm:kv_cache_usage_perc 0\nvllm:cache_config_info{block_size=\"16\",num_gpu_blocks=\"65536\"} 1\n";
 
 /// Serves until it is killed.
 pub(crate) async fn serve(address: SocketAddr, step_ms: u64) -> Result<(), BoxError> {
@@ -68,11 +121,15 @@ async fn handle_request(
     let body = request.into_body().collect().await?.to_bytes();
     let json_response =
         |value: Value| Response::new(Either::Left(Full::new(value.to_string().into())));
+    if path == "/metrics" {
+        return Ok(Response::new(Either::Left(METRICS.into())));
+    }
     if !path.ends_with("/completions") {
         let model =
-            json!({"id": "mock", "object": "model", "owned_by": "mock", "max_model_len": 32_768});
+            json!({"id": "mock", "object": "model", "owned_by": "vllm", "max_model_len": 32_768});
         return Ok(json_response(match path.as_str() {
             "/v1/models" => json!({"object": "list", "data": [model]}),
+            "/version" => json!({"version": "0.32.0"}),
             _ => json!({"model_path": "mock", "served_model_name": "mock", "status": "ok"}),
         }));
     }
@@ -83,7 +140,11 @@ async fn handle_request(
         .find_map(|name| params[name].as_u64());
     let tokens = tokens.unwrap_or(16) as usize;
     let mut response = if params["stream"] == true {
-        Response::new(Either::Right(TokenStream::new(tokens, clock)))
+        let events = match path.as_str() {
+            "/v1/completions" => COMPLETION_EVENTS,
+            _ => CHAT_EVENTS,
+        };
+        Response::new(Either::Right(TokenStream::new(events, tokens, clock)))
     } else {
         let message = json!({"role": "assistant", "content": " word".repeat(tokens)});
         let choice =
@@ -110,6 +171,7 @@ async fn handle_request(
 /// The SSE body of one response.
 #[derive(Debug)]
 struct TokenStream {
+    events: Events,
     remaining: usize,
     clock: StepClock,
     /// `None` if the stream is unpaced.
@@ -118,10 +180,11 @@ struct TokenStream {
 }
 
 impl TokenStream {
-    fn new(tokens: usize, clock: StepClock) -> Self {
+    fn new(events: Events, tokens: usize, clock: StepClock) -> Self {
         let step_timer =
             (!clock.step.is_zero()).then(|| Box::pin(tokio::time::sleep_until(clock.next_step())));
         Self {
+            events,
             remaining: tokens + 1,
             clock,
             step_timer,
@@ -138,14 +201,6 @@ impl hyper::body::Body for TokenStream {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        const EVENT: &[u8] =
-            b"data: {\"id\":\"chatcmpl-mock\",\"object\":\"chat.completion.chunk\",\"created\":1700000000,\
-            \"model\":\"mock\",\"choices\":[{\"index\":0,\"delta\":{\"content\":\" word\"},\"logprobs\":null,\
-            \"finish_reason\":null}]}\n\n";
-        const END: &[u8] =
-            b"data: {\"id\":\"chatcmpl-mock\",\"object\":\"chat.completion.chunk\",\"created\":1700000000,\
-            \"model\":\"mock\",\"choices\":[{\"index\":0,\"delta\":{},\"logprobs\":null,\
-            \"finish_reason\":\"length\"}]}\n\ndata: [DONE]\n\n";
         if self.remaining == 0 {
             return Poll::Ready(None);
         }
@@ -160,8 +215,10 @@ impl hyper::body::Body for TokenStream {
         }
         self.needs_flush = true;
         self.remaining -= 1;
-        Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(
-            if self.remaining == 0 { END } else { EVENT },
-        )))))
+        let event = match self.remaining {
+            0 => self.events.end,
+            _ => self.events.token,
+        };
+        Poll::Ready(Some(Ok(Frame::data(event.into()))))
     }
 }
