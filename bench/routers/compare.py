@@ -82,12 +82,12 @@ def start_engines(args, token_ids):
 
 
 @contextlib.contextmanager
-def start_starling(args, engines, policy=None):
+def start_starling(args, engines, config):
     with Cluster(args.binary, "--engine", "vllm", "--model", args.model_dir) as cluster:
         flags = []
-        if policy:
-            (cluster.directory / "policy.toml").write_text(policy)
-            flags = ["--config", cluster.directory / "policy.toml"]
+        if config:
+            (cluster.directory / "router.toml").write_text(config)
+            flags = ["--config", cluster.directory / "router.toml"]
         gateways = [cluster.add_gateway(*flags)]
         gateways += [cluster.add_node(f"gateway{index}", "--role", "gateway") for index in range(1, args.gateways)]
         for index, engine in enumerate(engines):
@@ -117,7 +117,7 @@ def start_sglang(args, engines):
 
 
 ROUTERS = {
-    "starling": start_starling,
+    "starling": lambda args, engines: start_starling(args, engines, args.config and args.config.read_text()),
     "sglang": start_sglang,
     "dynamo": lambda args, engines: start_starling(args, engines, TUNED_DYNAMO_POLICY),
 }
@@ -194,6 +194,7 @@ def main():
     parser.add_argument("--slow", type=int, default=0, help=f"engines that are {SLOWDOWN} times slower")
     parser.add_argument("--blocks", type=int, default=8_192, help="KV blocks of 32 tokens per engine")
     parser.add_argument("--gateways", type=int, default=1)
+    parser.add_argument("--config", type=Path, help="configuration file for Starling's router")
     parser.add_argument("--sglang-flags", default="", help="additional flags for sglang-router")
     parser.add_argument("--plot", type=Path, help="output file, such as routing.svg")
     args = parser.parse_args()
