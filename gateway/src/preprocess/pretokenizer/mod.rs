@@ -1,18 +1,21 @@
 //! Fast path for byte-level BPE: pretokenization with a per-word token cache.
 //!
 //! The `tokenizers` crate tracks offsets and strings for every token, which costs more than the
-//! merges. This encoder splits text with the tokenizer's own regexes and calls the crate only on
-//! cache misses. It is enabled only for supported pipelines (see [`CachedBpeEncoder::new`]) that
+//! merges. This encoder splits text with the tokenizer's own regexes and calls the crate only for
+//! unusual words. It is enabled only for supported pipelines (see [`CachedBpeEncoder::new`]) that
 //! pass a self-test against the crate.
 //!
-//! Each concurrent call uses its own cache of at most `MAX_CACHED_WORDS` words.
+//! Each concurrent call uses its own cache of at most `MAX_CACHED_WORDS` words. Clients choose the
+//! keys, so the hash function is randomly seeded.
 
+mod merges;
 mod split_patterns;
 
 use std::collections::HashMap;
 
 use fancy_regex::Regex;
 use foldhash::quality::RandomState;
+use merges::MergeTable;
 use parking_lot::Mutex;
 use serde_json::Value as Json;
 use split_patterns::{BYTE_LEVEL, PatternFamily};
@@ -24,7 +27,7 @@ use crate::postprocess::token_table::byte_to_char;
 
 /// Capacity of one word cache. A full cache is cleared.
 const MAX_CACHED_WORDS: usize = 1 << 15;
-const MAX_CACHED_WORD_BYTES: usize = 64;
+const MAX_CACHED_WORD_TOKENS: usize = 3;
 /// Word caches kept for reuse. Concurrent calls beyond this number use a temporary cache.
 const MAX_POOLED_CACHES: usize = 16;
 
@@ -43,11 +46,30 @@ enum Splitter {
     KnownPattern(Box<Regex>, PatternFamily),
 }
 
-#[derive(Debug, Default)]
-struct WordCache {
-    /// Start and length of each word's tokens in `ids`.
-    spans: HashMap<Box<str>, (u32, u32), RandomState>,
-    ids: Vec<TokenId>,
+/// Keys and tokens are stored inline, so that a hit reads one cache line. See [`cache_key`].
+type WordCache = HashMap<u128, CachedTokens, RandomState>;
+
+#[derive(Debug, Clone, Copy)]
+struct CachedTokens {
+    ids: [TokenId; MAX_CACHED_WORD_TOKENS],
+    len: u8,
+}
+
+impl CachedTokens {
+    /// Returns `None` if there are too many tokens.
+    fn new(tokens: &[TokenId]) -> Option<Self> {
+        let mut ids = [0; MAX_CACHED_WORD_TOKENS];
+        ids.get_mut(..tokens.len())?.copy_from_slice(tokens);
+        let len = tokens.len() as u8;
+        Some(Self { ids, len })
+    }
+}
+
+/// Packs a word of at most 15 bytes into an integer.
+fn cache_key(word: &str) -> Option<u128> {
+    let pack = |key, byte| key << 8 | u128::from(byte);
+    // The leading 1 tells leading NUL bytes from padding.
+    (word.len() < 16).then(|| word.bytes().fold(1, pack))
 }
 
 /// Encodes text that contains no added tokens.
@@ -59,6 +81,9 @@ pub struct CachedBpeEncoder {
     ascii_only: bool,
     /// The character that stands for each byte in a byte-level BPE vocabulary.
     alphabet: [char; 256],
+    merges: MergeTable,
+    /// Set if a word that is in the vocabulary becomes that token without merging.
+    ignore_merges: bool,
     caches: Mutex<Vec<WordCache>>,
 }
 
@@ -84,6 +109,8 @@ impl CachedBpeEncoder {
             splitters,
             ascii_only,
             alphabet: std::array::from_fn(|byte| byte_to_char(byte as u8)),
+            merges: MergeTable::new(bpe)?,
+            ignore_merges: bpe.ignore_merges,
             caches: Mutex::default(),
         };
         let ascii_text = SELF_TEST_TEXT.replace(|c: char| !c.is_ascii(), "");
@@ -191,24 +218,44 @@ impl CachedBpeEncoder {
         word: &str,
         ids: &mut Vec<TokenId>,
     ) -> Result<(), PromptError> {
-        if let Some(&(start, count)) = cache.spans.get(word) {
-            ids.extend_from_slice(&cache.ids[start as usize..][..count as usize]);
+        let start = ids.len();
+        let key = cache_key(word);
+        if let Some(cached) = key.and_then(|key| cache.get(&key)) {
+            // A fixed-size copy avoids a call to `memcpy`.
+            ids.extend_from_slice(&cached.ids);
+            ids.truncate(start + usize::from(cached.len));
             return Ok(());
         }
-        let mapped: String = word
-            .bytes()
-            .map(|byte| self.alphabet[byte as usize])
-            .collect();
-        let tokens = tokenizer.get_model().tokenize(&mapped);
-        let tokens = tokens.map_err(PromptError::untokenizable)?;
-        ids.extend(tokens.iter().map(|token| token.id));
-        if word.len() <= MAX_CACHED_WORD_BYTES {
-            if cache.spans.len() >= MAX_CACHED_WORDS {
-                *cache = WordCache::default();
+        self.encode_uncached_word(tokenizer, word, ids)?;
+        if let Some((key, tokens)) = key.zip(CachedTokens::new(&ids[start..])) {
+            if cache.len() >= MAX_CACHED_WORDS {
+                cache.clear();
             }
-            let span = (cache.ids.len() as u32, tokens.len() as u32);
-            cache.ids.extend(tokens.iter().map(|token| token.id));
-            cache.spans.insert(word.into(), span);
+            cache.insert(key, tokens);
+        }
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn encode_uncached_word(
+        &self,
+        tokenizer: &Tokenizer,
+        word: &str,
+        ids: &mut Vec<TokenId>,
+    ) -> Result<(), PromptError> {
+        let model = tokenizer.get_model();
+        let spelling = || -> String {
+            let to_char = |byte| self.alphabet[usize::from(byte)];
+            word.bytes().map(to_char).collect()
+        };
+        if self.ignore_merges
+            && let Some(id) = model.token_to_id(&spelling())
+        {
+            ids.push(id);
+        } else if !self.merges.encode(word, ids) {
+            let tokens = model.tokenize(&spelling());
+            let tokens = tokens.map_err(PromptError::untokenizable)?;
+            ids.extend(tokens.iter().map(|token| token.id));
         }
         Ok(())
     }
@@ -361,9 +408,12 @@ mod tests {
     fn cache_overflow_does_not_change_output() {
         let tokenizer = &families()[0];
         let encoder = CachedBpeEncoder::new(tokenizer).expect("tokenizer should be supported");
-        let text: String = (0..MAX_CACHED_WORDS + 10)
-            .map(|number| format!(" {number}"))
-            .collect();
+        // Three-letter words have at most three tokens, so all of them are cached.
+        let letters = || ('a'..='z').chain('A'..='Z');
+        let words = letters().flat_map(|a| {
+            letters().flat_map(move |b| letters().map(move |c| format!("{a}{b}{c}.")))
+        });
+        let text: String = words.take(MAX_CACHED_WORDS + 10).collect();
         let expected = tokenizer
             .encode_fast(text.as_str(), false)
             .expect("encodes")
@@ -372,6 +422,13 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(encoder.encode(tokenizer, &text), Ok(expected.clone()));
         }
+    }
+
+    #[test]
+    fn cache_keys_distinguish_leading_nul_bytes() {
+        assert_ne!(cache_key("\0!"), cache_key("!"));
+        assert_ne!(cache_key(&"\0".repeat(15)), cache_key(&"\0".repeat(14)));
+        assert_eq!(cache_key(&"a".repeat(16)), None);
     }
 
     #[test]
@@ -388,6 +445,35 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn merges_match_the_tokenizers_crate(
+            pairs in prop::collection::vec(any::<[prop::sample::Index; 2]>(), 0..40),
+            ignore_merges: bool,
+            words in prop::collection::vec("[abc]{1,6}|[abcd]{1,70}", 1..20),
+        ) {
+            // `d` is missing from the vocabulary.
+            let mut tokens = ["a", "b", "c", "Ġ"].map(str::to_owned).to_vec();
+            let mut merges = Vec::new();
+            for pair in pairs {
+                let [left, right] = pair.map(|index| index.get(&tokens).clone());
+                let merged = format!("{left}{right}");
+                if merged.len() <= 8 {
+                    merges.push([left, right]);
+                    if !tokens.contains(&merged) {
+                        tokens.push(merged);
+                    }
+                }
+            }
+            let vocab: HashMap<String, u32> = tokens.into_iter().zip(0..).collect();
+            let model = json!({"type": "BPE", "ignore_merges": ignore_merges, "vocab": vocab, "merges": merges});
+            let config = json!({"pre_tokenizer": byte_level(true), "model": model});
+            let tokenizer: Tokenizer = config.to_string().parse().expect("a valid tokenizer");
+            let encoder = CachedBpeEncoder::new(&tokenizer).expect("tokenizer should be supported");
+            let text = words.join(" ").repeat(2);
+            let expected = tokenizer.encode_fast(text.as_str(), false).expect("encodes");
+            prop_assert_eq!(encoder.encode(&tokenizer, &text).expect("encodes"), expected.get_ids());
+        }
+
         #[test]
         fn matches_the_tokenizers_crate(
             text in prop_oneof![
