@@ -4,8 +4,9 @@
   venv/bin/python bench/run.py routers --trace multi-turn --rates 50,80,110
   venv/bin/python bench/run.py routers --trace conversation_trace.jsonl --plot docs/images/routing.svg
 
---trace is `multi-turn`, `shared-documents` or a file in Mooncake's format. `dynamo` is Starling with Dynamo's published
-cost function and tuned weights, not Dynamo itself. Each run takes about a minute; the table shows medians over seeds.
+--trace is `multi-turn`, `shared-documents` or a file in Mooncake's format. `dynamo-policy` is Starling with Dynamo's
+published cost function and tuned weights, not Dynamo itself.
+Each run takes about a minute; the table shows medians over seeds.
 """
 
 import asyncio
@@ -43,7 +44,7 @@ from routers import mock_engine, workloads
 TUNED_DYNAMO_POLICY = '[policy]\nscorers = [{ name = "dynamo", prefill = 8.0, overlap = 2.0 }]\n'
 SLOWDOWN = 2.5
 REQUEST_TIMEOUT_SECONDS = 120
-LABELS = {"starling": "Starling", "sglang": "sglang-router", "dynamo": "Dynamo's formula, tuned"}
+LABELS = {"starling": "Starling", "sglang": "sglang-router", "dynamo-policy": "Dynamo's formula, tuned"}
 
 
 class Result(NamedTuple):
@@ -119,7 +120,7 @@ def start_sglang(args, engines):
 ROUTERS = {
     "starling": lambda args, engines: start_starling(args, engines, args.config and args.config.read_text()),
     "sglang": start_sglang,
-    "dynamo": lambda args, engines: start_starling(args, engines, TUNED_DYNAMO_POLICY),
+    "dynamo-policy": lambda args, engines: start_starling(args, engines, TUNED_DYNAMO_POLICY),
 }
 
 

@@ -24,7 +24,8 @@ pub(crate) struct InflightPullGuard<'a> {
 
 impl InflightPulls {
     /// Registers a pull of `prefix`. If one is already in progress, waits for it to end and returns
-    /// `None`. A request waits at most once, so failed pulls do not add up their timeouts.
+    /// `None`. A request waits at most once: if that pull fails, the waiting requests pull in
+    /// parallel instead of timing out one after another.
     pub(crate) async fn register_or_wait(
         &self,
         prefix: BlockHash,

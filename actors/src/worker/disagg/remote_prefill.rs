@@ -57,9 +57,9 @@ impl PulledPrefix {
 
 /// The blocks to pull from the source.
 pub(crate) struct PullPlan {
-    /// Their indices in the sequence.
+    /// Block indices in the sequence.
     pub(crate) blocks: Range<usize>,
-    /// Their destination.
+    /// Destination blocks.
     pub(crate) reserved: BlockGuard,
     /// How long to wait before recomputing instead. `None` for a remote prefill.
     pub(crate) timeout: Option<Duration>,
