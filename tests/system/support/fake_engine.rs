@@ -280,6 +280,7 @@ fn bind_free_port() -> std::net::TcpListener {
 }
 
 /// Binds a dropped server's port. That server's runtime closes its listeners in the background.
+#[expect(clippy::disallowed_methods, reason = "polls with a deadline")]
 fn rebind(port: u16) -> std::net::TcpListener {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     loop {
