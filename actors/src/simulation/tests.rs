@@ -162,7 +162,7 @@ fn a_seed_determines_the_history() {
     }
 }
 
-/// Asserts that the first of the default seeds to fail with `bug` violates `invariant`.
+/// Injects `bug` and asserts that the first failing seed violates `invariant`.
 fn assert_detected(bug: InjectedBug, invariant: Invariant) {
     let violation = (0..DEFAULT_SEEDS).find_map(|seed| simulate(seed, Some(bug)).violation);
     let violation = violation.expect("no seed detected the bug");

@@ -33,7 +33,7 @@ pub(super) struct MergeTable {
 }
 
 impl MergeTable {
-    /// Returns `None` if the model marks the starts or ends of words.
+    /// Returns `None` if the model has a `continuing_subword_prefix` or `end_of_word_suffix`.
     pub(super) fn new(bpe: &BPE) -> Option<Self> {
         #[derive(Deserialize)]
         struct SerializedModel {

@@ -2,11 +2,11 @@
 //!
 //! The `tokenizers` crate tracks offsets and strings for every token, which costs more than the
 //! merges. This encoder splits text with the tokenizer's own regexes and calls the crate only for
-//! unusual words. It is enabled only for supported pipelines (see [`CachedBpeEncoder::new`]) that
-//! pass a self-test against the crate.
+//! words that are over 64 bytes or have a byte outside the vocabulary. It is enabled only for
+//! supported pipelines (see [`CachedBpeEncoder::new`]) that pass a self-test against the crate.
 //!
-//! Each concurrent call uses its own cache of at most `MAX_CACHED_WORDS` words. Clients choose the
-//! keys, so the hash function is randomly seeded.
+//! Each concurrent call uses its own cache of at most `MAX_CACHED_WORDS` words. Keys come from
+//! untrusted prompts, so the hasher is randomly seeded against hash flooding.
 
 mod merges;
 mod split_patterns;
@@ -68,7 +68,7 @@ impl CachedTokens {
 /// Packs a word of at most 15 bytes into an integer.
 fn cache_key(word: &str) -> Option<u128> {
     let pack = |key, byte| key << 8 | u128::from(byte);
-    // The leading 1 tells leading NUL bytes from padding.
+    // A sentinel 1 bit distinguishes leading NUL bytes from zero padding.
     (word.len() < 16).then(|| word.bytes().fold(1, pack))
 }
 
