@@ -78,7 +78,8 @@ impl GenerateStream {
             outcome: RequestOutcome::default(),
             failed: false,
         };
-        let frames = stream::unfold(reader, |mut reader| async move {
+        // `unfold` moves its state for every frame.
+        let frames = stream::unfold(Box::new(reader), |mut reader| async move {
             let item = reader.next().await?;
             Some((item, reader))
         });
@@ -147,7 +148,8 @@ impl<E: Environment> ResponseReader<E> {
                 },
                 // The worker failed after every choice had finished.
                 Some(Err(_)) if self.num_unfinished == 0 => break,
-                Some(Err(error)) => match self.fail_over(error).await {
+                // Rare paths are boxed to keep the per-frame future small.
+                Some(Err(error)) => match Box::pin(self.fail_over(error)).await {
                     Ok(()) => continue,
                     Err(error) => Err(error),
                 },
@@ -179,7 +181,7 @@ impl<E: Environment> ResponseReader<E> {
                 None
             }
             Ok(WorkerMessage::Migration(MigrationEvent::Completed)) => {
-                self.complete_migration().await.err().map(Err)
+                Box::pin(self.complete_migration()).await.err().map(Err)
             }
             Ok(WorkerMessage::Migration(MigrationEvent::ResumedAt(_))) => None,
         }

@@ -7,13 +7,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, OnceLock};
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use starling_cluster::supervision::TaskSpawner;
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::offload::OffloadStats;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::EngineLimits;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::block_guards::BlockReleaser;
 use super::command::{BlockReservation, EngineCommand, ReserveRequest};
@@ -37,6 +38,8 @@ pub(crate) struct EngineHandle {
     pub(crate) pending_migrations: Arc<PendingMigrations>,
     /// Spawns the worker's stream tasks, which are aborted when the worker actor stops.
     pub(crate) tasks: TaskSpawner,
+    /// Takes the futures that forward each request's output. One task runs them all.
+    pub(crate) response_streams: mpsc::Sender<BoxFuture<'static, ()>>,
     pub(crate) next_request_id: AtomicU64,
     /// Requests eligible for migration.
     pub(crate) active_requests: Arc<ActiveRequests>,

@@ -36,6 +36,7 @@ use handlers::generate::GenerateHandler;
 use handlers::kv_events::KvEventsHandler;
 use handlers::kv_transfer::KvTransferHandler;
 use handlers::native_prefill::NativePrefillHandler;
+use handlers::response_stream::run_streams;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::supervision::TaskOwner;
@@ -43,7 +44,7 @@ use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::endpoints;
 use starling_protocol::load::{EngineLoad, LoadReport};
 use starling_protocol::model::ModelVersion;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use crate::engine_handle::block_guards::BlockReleaser;
 use crate::engine_handle::command::MAX_QUEUED_COMMANDS;
@@ -130,6 +131,7 @@ impl Actor for Worker {
         let (commands, inbox) = sync_channel(MAX_QUEUED_COMMANDS);
         let (load_sender, load) = watch::channel(initial_load_report(&shared));
         let (tier_stats_tx, tier_stats_rx) = watch::channel(None);
+        let (response_streams, new_streams) = mpsc::channel(MAX_STREAMS);
         let engine = Arc::new(EngineHandle {
             commands: commands.clone(),
             cancels: Arc::new(CancelQueue::default()),
@@ -140,11 +142,13 @@ impl Actor for Worker {
             release_queue: BlockReleaser::new(commands.clone()),
             pending_migrations: Arc::default(),
             tasks: tasks.spawner(),
+            response_streams,
             next_request_id: AtomicU64::new(0),
             active_requests: Arc::default(),
         });
         let watchdog = report_stall(engine.clone(), shared.stall_timeout, myself.clone());
         engine.tasks.spawn(watchdog);
+        engine.tasks.spawn(run_streams(new_streams, MAX_STREAMS));
         let args = EngineArgs {
             worker: shared.id.clone(),
             incarnation: shared.incarnation,

@@ -135,6 +135,8 @@ async fn stream_response(
     let logprob_bytes = request.parser.num_prompt_logprobs() * LOGPROB_JSON_BYTES;
     let mut decoder = SseDecoder::with_extra_bytes(logprob_bytes);
     let mut events = Vec::new();
+    // Batching starts after the first token, so that it does not add to TTFT.
+    let mut is_decoding = false;
     'stream: while let Some(bytes) = response.chunk().await? {
         decoder
             .push(&bytes, &mut events)
@@ -154,7 +156,12 @@ async fn stream_response(
                 return Ok(chunk);
             }
             *has_output |= !chunk.tokens.is_empty();
-            sender.send(IoEvent::Chunk(request.id, chunk)).await;
+            if is_decoding {
+                sender.send_batched(IoEvent::Chunk(request.id, chunk)).await;
+            } else {
+                is_decoding = chunk.has_new_tokens();
+                sender.send(IoEvent::Chunk(request.id, chunk)).await;
+            }
         }
     }
     let chunk = request.parser.finish();

@@ -404,16 +404,20 @@ impl RemoteEngine {
         tokens: usize,
         now: Instant,
     ) -> Option<StepMeasurement> {
+        let sequence = &mut self.running.get_mut(&id)?.sequence;
+        let previous_token_at = sequence.last_token_at.replace(now);
+        // Return before scanning the batch, which must not happen for every token.
+        if previous_token_at.is_some() && self.running.keys().next() != Some(&id) {
+            return None;
+        }
         let is_decoding = |inflight: &&InflightRequest| inflight.sequence.last_token_at.is_some();
         let num_decoding = self.running.values().filter(is_decoding).count();
-        let all_decoding = num_decoding == self.running.len();
-        let is_oldest = self.running.keys().next() == Some(&id);
-        let sequence = &mut self.running.get_mut(&id)?.sequence;
-        match sequence.last_token_at.replace(now) {
+        let sequence = &self.running.get(&id)?.sequence;
+        match previous_token_at {
             Some(last) => {
                 let elapsed = now.saturating_duration_since(last)
                     / u32::try_from(tokens).unwrap_or(u32::MAX).max(1);
-                (all_decoding && is_oldest).then_some(StepMeasurement {
+                (num_decoding == self.running.len()).then_some(StepMeasurement {
                     duration: elapsed,
                     prefill_tokens: 0,
                     sampled_tokens: num_decoding as u64,
@@ -434,7 +438,7 @@ impl RemoteEngine {
                 (is_cache_hit_known && is_mostly_computed).then_some(StepMeasurement {
                     duration: now.saturating_duration_since(prefill_start),
                     prefill_tokens: sequence.num_prefill_tokens().max(1),
-                    sampled_tokens: num_decoding as u64 + 1,
+                    sampled_tokens: num_decoding as u64,
                 })
             }
         }

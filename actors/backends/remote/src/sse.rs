@@ -32,12 +32,16 @@ impl SseDecoder {
     /// Consumes `bytes` and appends the payload of each completed event to `out`.
     pub fn push(&mut self, bytes: &[u8], out: &mut Vec<Vec<u8>>) -> Result<(), EventTooLarge> {
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
-            self.line.extend_from_slice(part);
-            if self.line.len() + self.data.len() > MAX_EVENT_BYTES + self.extra_bytes {
+            if self.line.len() + part.len() + self.data.len() > MAX_EVENT_BYTES + self.extra_bytes {
                 return Err(EventTooLarge);
             }
-            if part.ends_with(b"\n") {
-                let line = std::mem::take(&mut self.line);
+            if !part.ends_with(b"\n") {
+                self.line.extend_from_slice(part);
+            } else if self.line.is_empty() {
+                self.end_line(part, out);
+            } else {
+                let mut line = std::mem::take(&mut self.line);
+                line.extend_from_slice(part);
                 self.end_line(&line, out);
             }
         }

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_engine::{SequenceId, SequenceRequest, Waker};
@@ -19,6 +20,10 @@ use crate::protocol::EngineProtocol;
 use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseParser};
 use crate::server_metrics::ServerLoad;
 use crate::tokenizer::TextCodec;
+
+/// A server writes the tokens of one step to its connections one by one. Collecting them for this
+/// long replaces a thread wakeup and a network write per token with one per batch.
+const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Model metadata fetched when the server becomes available.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -104,6 +109,25 @@ impl TaskContext {
 pub(crate) struct EngineNotifier {
     pub(crate) notified: AtomicBool,
     pub(crate) waker: OnceLock<Waker>,
+    has_batched_events: Notify,
+}
+
+impl EngineNotifier {
+    fn wake(&self) {
+        if !self.notified.swap(true, Ordering::SeqCst) {
+            self.waker.get().inspect(|wake| wake());
+        }
+    }
+
+    /// Wakes the engine for batched events, at most once per [`BATCH_INTERVAL`]. An event that
+    /// follows a quiet interval is not delayed.
+    pub(crate) async fn flush_batches(self: Arc<Self>) {
+        loop {
+            self.has_batched_events.notified().await;
+            self.wake();
+            tokio::time::sleep(BATCH_INTERVAL).await;
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -115,10 +139,15 @@ pub(crate) struct EventSender {
 impl EventSender {
     /// Sends an event and wakes the engine. Waits while the channel is full.
     pub(crate) async fn send(&self, event: IoEvent) {
-        if self.events.send(event).await.is_ok()
-            && !self.notifier.notified.swap(true, Ordering::SeqCst)
-        {
-            self.notifier.waker.get().inspect(|wake| wake());
+        if self.events.send(event).await.is_ok() {
+            self.notifier.wake();
+        }
+    }
+
+    /// Like [`Self::send`], but may delay the wakeup by [`BATCH_INTERVAL`].
+    pub(crate) async fn send_batched(&self, event: IoEvent) {
+        if self.events.send(event).await.is_ok() {
+            self.notifier.has_batched_events.notify_one();
         }
     }
 }

@@ -66,14 +66,13 @@ async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
         return;
     };
     let cancel = admitted.cancel;
-    let tasks = cancel.engine.tasks.clone();
+    let response_streams = cancel.engine.response_streams.clone();
     let migration = admitted.allow_migration.then(|| {
         let active_requests = &cancel.engine.active_requests;
         let registration = active_requests.register(context.request, context.attempt, cancel.key);
         (MigrationTrigger::new(&shared), registration)
     });
-    // If the worker has stopped, the dropped guards cancel the request and fail the stream.
-    tasks.spawn(forward_outputs(RequestStream {
+    let stream = forward_outputs(RequestStream {
         outbox: admitted.outbox,
         tx: StreamTxGuard::new(tx),
         rx,
@@ -82,7 +81,9 @@ async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
         deadline: Instant::now().checked_add(context.time_left),
         migration,
         spans,
-    }));
+    });
+    // If the worker has stopped, the dropped guards cancel the request and fail the stream.
+    response_streams.try_send(stream.boxed()).ok();
 }
 
 struct AdmittedRequest {

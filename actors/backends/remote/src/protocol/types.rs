@@ -53,6 +53,13 @@ impl ResponseChunk {
             ..Self::default()
         }
     }
+
+    pub(crate) fn has_new_tokens(&self) -> bool {
+        match &self.pass_through {
+            Some(output) => output.new_tokens > 0,
+            None => !self.tokens.is_empty(),
+        }
+    }
 }
 
 /// Stateful parser for one response stream.
