@@ -151,7 +151,7 @@ def set_up(prerequisite):
 
 def list_tests(*arguments):
     command = ["cargo", "nextest", "list", "--locked", "--workspace", "--cargo-quiet", "--message-format", "json"]
-    suites = json.loads(subprocess.check_output([*command, *arguments]))["rust-suites"]
+    suites = json.loads(subprocess.check_output([*command, "--ignore-default-filter", *arguments]))["rust-suites"]
     return [
         f"{binary} {name}"
         for binary, suite in suites.items()

@@ -19,7 +19,7 @@ Examples:
 
 Shows the lowest-cost candidates of each routing decision, with their predicted
 cache hits, load and cost breakdown (milliseconds under the default policy),
-followed by the reasons for cache misses and the actual outcome. The `load` term
+followed by the reasons for cache misses and the actual outcome. The `kv-load` term
 is the time to load offloaded blocks or to pull them from a peer. Each router
 retains its last 1,024 decisions per model.
 

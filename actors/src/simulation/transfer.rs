@@ -42,7 +42,7 @@ use crate::transfer::wire::{ConsumerMsg, ProducerMsg};
 use crate::transfer::{KvTransferRequest, LeaseOutcome, PullEvent, TransferPeer};
 use crate::worker::disagg::remote_prefill::{PullPlan, PulledPrefix};
 use crate::worker::handlers::generate::choice_inputs;
-use crate::worker::remote_kv::LocalRequest;
+use crate::worker::remote_kv::EngineRequestView;
 
 pub(super) const BLOCK_BYTES: u64 = 512;
 /// Slow enough that faults hit transfers in progress, and faster than recomputing.
@@ -322,7 +322,7 @@ impl TransferAgent {
     /// Runs the consumer's side of a lease, and adds what it received to `pulled`.
     pub(super) async fn pull(
         self: &Rc<Self>,
-        request: &LocalRequest<'_>,
+        request: &EngineRequestView<'_>,
         source: &KvSource,
         plan: PullPlan,
         pulled: &mut PulledPrefix,
@@ -380,7 +380,7 @@ impl TransferAgent {
 
     async fn receive_blocks(
         self: &Rc<Self>,
-        request: &LocalRequest<'_>,
+        request: &EngineRequestView<'_>,
         transfer: &KvTransferRequest,
         mut events: mpsc::UnboundedReceiver<ConsumerEvent>,
         pulled: &mut PulledPrefix,

@@ -29,12 +29,12 @@ use crate::engine_handle::command::{EngineCommand, MAX_QUEUED_COMMANDS};
 use crate::engine_handle::handle::{CancelGuard, EngineHandle};
 use crate::engine_handle::request::{EngineRequest, EngineRequestId, RequestOutput};
 use crate::transfer::TransferPeer;
-use crate::worker::disagg::remote_prefill::{is_eligible, plan_pull, submit_to_engine};
+use crate::worker::disagg::remote_prefill::{is_eligible, prepare_pull, submit_to_engine};
 use crate::worker::engine_loop::{EngineArgs, EngineLoop};
 use crate::worker::errors::{admission_error, overloaded, restarting};
 use crate::worker::handlers::generate::{choice_inputs, outbox_capacity};
 use crate::worker::handlers::kv_events::LOAD_REPORT_INTERVAL;
-use crate::worker::remote_kv::LocalRequest;
+use crate::worker::remote_kv::EngineRequestView;
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -304,7 +304,7 @@ impl Worker {
         key: EngineRequestId,
         outbox: mpsc::Sender<RequestOutput>,
     ) {
-        let request = LocalRequest {
+        let request = EngineRequestView {
             model: &*self.model,
             engine: &self.engine,
             spec: &spec,
@@ -315,7 +315,7 @@ impl Worker {
         };
         let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
         let pull = async {
-            let (mut pulled, plan) = plan_pull(&request, &source, &prompt, TRANSFER_RATE).await;
+            let (mut pulled, plan) = prepare_pull(&request, &source, &prompt, TRANSFER_RATE).await;
             if let Some(plan) = plan {
                 let transfers = &self.transfers;
                 let outcome = transfers.pull(&request, &source, plan, &mut pulled).await;

@@ -34,7 +34,7 @@ pub(crate) struct RemoteKvRequest {
 }
 
 /// The parts of a [`RemoteKvRequest`] that concern only the local engine.
-pub(crate) struct LocalRequest<'a> {
+pub(crate) struct EngineRequestView<'a> {
     pub(crate) model: &'a dyn LoadedModel,
     pub(crate) engine: &'a EngineHandle,
     pub(crate) spec: &'a GenerateSpec,
@@ -45,8 +45,8 @@ pub(crate) struct LocalRequest<'a> {
 }
 
 impl RemoteKvRequest {
-    pub(super) fn local(&self) -> LocalRequest<'_> {
-        LocalRequest {
+    pub(super) fn local(&self) -> EngineRequestView<'_> {
+        EngineRequestView {
             model: &*self.shared.model,
             engine: &self.kv.engine,
             spec: &self.spec,

@@ -151,3 +151,38 @@ impl EventSender {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::JoinSet;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn burst_of_batched_events_wakes_the_engine_once() {
+        let (events, mut received) = mpsc::channel(16);
+        let sender = EventSender {
+            events,
+            notifier: Arc::default(),
+        };
+        let woken = Arc::new(Notify::new());
+        let signal = woken.clone();
+        let waker: Waker = Arc::new(move || signal.notify_one());
+        sender.notifier.waker.get_or_init(|| waker);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(sender.notifier.clone().flush_batches());
+
+        // The later bursts arrive within the batch interval of the previous one.
+        for _ in 0..3 {
+            for _ in 0..10 {
+                let event = IoEvent::Load(ServerLoad::default());
+                sender.send_batched(event).await;
+                assert!(!sender.notifier.notified.load(Ordering::SeqCst));
+            }
+            let wakeup = tokio::time::timeout(Duration::from_secs(30), woken.notified());
+            wakeup.await.expect("the engine should be woken");
+            sender.notifier.notified.store(false, Ordering::SeqCst);
+            assert_eq!(std::iter::from_fn(|| received.try_recv().ok()).count(), 10);
+        }
+    }
+}

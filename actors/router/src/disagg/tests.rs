@@ -239,7 +239,7 @@ fn selection_prices_a_peer_prefix_at_its_transfer_time() {
     let candidates = record.expect("decision is recorded").candidates;
     let selected = candidates.iter().find(|score| score.worker == worker(1));
     let terms = &selected.expect("worker is a candidate").terms;
-    let (_, load_ms) = terms.iter().find(|(name, _)| name == "load").unwrap();
+    let (_, load_ms) = terms.iter().find(|(name, _)| name == "kv-load").unwrap();
     assert!((load_ms - (93.0 * 368_640.0 / 2e6 + OVERHEAD_MS)).abs() < 1e-6);
 }
 

@@ -18,7 +18,7 @@ use starling_ids::BlockHash;
 use starling_protocol::cache_miss::{CacheMiss, CacheMissReason};
 
 use crate::integer_hash::mix;
-use crate::prefix_lengths::sampled_lengths;
+use crate::prefix_lengths::geometric_prefix_lengths;
 use crate::request::SchedulingRequest;
 use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::table::{WorkerHealth, WorkerSlot, WorkerTable};
@@ -62,7 +62,7 @@ impl PromptHistory {
     /// beyond that prefix.
     pub(crate) fn lookup(&self, hashes: &[BlockHash]) -> (u32, Vec<Checkpoint>) {
         let mut unseen = Vec::new();
-        for length in sampled_lengths(hashes.len()) {
+        for length in geometric_prefix_lengths(hashes.len()) {
             let checkpoint = Checkpoint::new(hashes[length - 1]);
             if self.fingerprints.get(checkpoint.index()) == Some(&checkpoint.fingerprint()) {
                 return (u32::try_from(length).unwrap_or(u32::MAX), unseen);

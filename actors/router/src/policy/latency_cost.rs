@@ -11,7 +11,7 @@
 //! prefill      = P * r + ceil(P / T) * s
 //! slot_wait    = max(0, in_flight + 1 - max_num_seqs) / max_num_seqs * O * s
 //! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * O * s
-//! interference = w_interference * N * min(P, T) * r
+//! interference = w_interference * N * min(P, T, 4096) * r
 //! recompute    = w_recompute * N * (P - P_min) * r
 //!
 //! P  tokens to prefill           r  prefill time (ms/token)
@@ -34,6 +34,9 @@ use crate::workers::table::{WorkerSlot, WorkerTable};
 /// A prefill stalls every sequence in the batch, for at most one chunk at a time. A higher weight
 /// lowers inter-token latency and raises the TTFT of long prompts.
 const DEFAULT_INTERFERENCE_WEIGHT: f64 = 0.16;
+/// The most prefill tokens that count as interference. The longest prompts set the tail TTFT, and a
+/// larger penalty would send them to small batches even behind long queues.
+const MAX_INTERFERENCE_TOKENS: f64 = 4_096.0;
 /// Recomputing a prefix that another worker has cached adds work to the cluster, which delays later
 /// requests too, and evicts other prefixes.
 const DEFAULT_RECOMPUTE_WEIGHT: f64 = 1.0;
@@ -158,7 +161,10 @@ impl RequestFactors {
     fn cost_terms(self, worker: WorkerCosts, prefill_tokens: f64, hits: f64) -> CostTerms {
         let block_shortfall = fast_max(self.blocks - hits, 0.0) - worker.free_blocks;
         let compute_ms = prefill_tokens * worker.prefill_ms_per_token;
-        let chunk_tokens = fast_min(prefill_tokens, worker.step_tokens);
+        let chunk_tokens = fast_min(
+            fast_min(prefill_tokens, MAX_INTERFERENCE_TOKENS),
+            worker.step_tokens,
+        );
         let recomputed_tokens = fast_max(prefill_tokens - self.min_prefill_tokens, 0.0);
         CostTerms {
             queue: worker.queue_ms,
@@ -201,7 +207,7 @@ impl LatencyScorer {
     /// Returns the cost breakdown for one worker. `recompute` is 0 until [`Scorer::prepare`] has run.
     pub fn cost_terms(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> CostTerms {
         let factors = RequestFactors::new(ctx.request, self);
-        let onboard = ctx.onboard_plan(slot);
+        let onboard = ctx.kv_load_plan(slot);
         let hits = ctx.hits[slot];
         let prefill_tokens = ctx.prefill_tokens(slot);
         let worker = ctx.workers.columns.worker(slot);
@@ -273,7 +279,7 @@ impl Scorer for LatencyScorer {
         emit("interference", terms.interference);
         emit("recompute", terms.recompute);
         if terms.onboard > 0.0 {
-            emit("load", terms.onboard);
+            emit("kv-load", terms.onboard);
         }
     }
 }

@@ -89,14 +89,14 @@ impl<'a> ScoringContext<'a> {
     /// Returns the tokens left to compute after onboarding (loading blocks from host memory, disk
     /// or a peer); at least 1.
     pub fn prefill_tokens(&self, slot: WorkerSlot) -> u32 {
-        let blocks = self.onboard_plan(slot).blocks;
+        let blocks = self.kv_load_plan(slot).blocks;
         let onboarded = blocks.saturating_mul(self.request.block_size);
         self.uncached_tokens(slot).saturating_sub(onboarded).max(1)
     }
 
     /// Returns the blocks that a worker can load faster than it can recompute them, from a peer or
     /// else from its own offload tiers.
-    pub fn onboard_plan(&self, slot: WorkerSlot) -> OnboardPlan {
+    pub fn kv_load_plan(&self, slot: WorkerSlot) -> OnboardPlan {
         let mut pulls = self.request.peer_pulls.iter();
         match pulls.find(|pull| pull.consumer == slot && pull.prefix_blocks > self.hits[slot]) {
             Some(pull) => OnboardPlan {

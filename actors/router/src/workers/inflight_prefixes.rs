@@ -12,7 +12,7 @@ use foldhash::fast::RandomState;
 use starling_ids::BlockHash;
 
 use super::table::WorkerSlot;
-use crate::prefix_lengths::sampled_lengths;
+use crate::prefix_lengths::geometric_prefix_lengths;
 use crate::request::ReservationId;
 
 /// New prompts are ignored at this limit.
@@ -84,7 +84,7 @@ impl InflightPrefixes {
 }
 
 fn sampled_hashes(chain: &[BlockHash]) -> impl Iterator<Item = BlockHash> {
-    sampled_lengths(chain.len()).map(|length| chain[length - 1])
+    geometric_prefix_lengths(chain.len()).map(|length| chain[length - 1])
 }
 
 /// Each block hash covers its whole prefix, so binary search finds the first mismatch.

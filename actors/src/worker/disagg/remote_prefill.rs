@@ -23,7 +23,9 @@ use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
 use crate::transfer::{LeaseOutcome, PullEvent, pull_blocks};
-use crate::worker::remote_kv::{LocalRequest, RemoteKvRequest, send_command, wait_for_admission};
+use crate::worker::remote_kv::{
+    EngineRequestView, RemoteKvRequest, send_command, wait_for_admission,
+};
 
 /// What a request has obtained from the local cache and from its source so far.
 #[derive(Default)]
@@ -40,7 +42,7 @@ pub(crate) struct PulledPrefix {
 
 impl PulledPrefix {
     /// Records the source's progress, and forwards its first token to the client.
-    pub(crate) fn record_event(&mut self, request: &LocalRequest<'_>, event: PullEvent) {
+    pub(crate) fn record_event(&mut self, request: &EngineRequestView<'_>, event: PullEvent) {
         match event {
             PullEvent::Frame(frame) if self.first_token.is_none() => {
                 self.first_token = forward_first_token(request, frame)
@@ -105,7 +107,7 @@ pub(crate) async fn run(request: RemoteKvRequest, source: KvSource) {
 }
 
 /// Returns the hash of the last block to pull, or `None` for a remote prefill.
-fn pulled_prefix_hash(request: &LocalRequest<'_>, source: &KvSource) -> Option<BlockHash> {
+fn pulled_prefix_hash(request: &EngineRequestView<'_>, source: &KvSource) -> Option<BlockHash> {
     if source.compute {
         return None;
     }
@@ -120,7 +122,7 @@ async fn pull_prefix(
     prompt: &Arc<[TokenId]>,
 ) -> PulledPrefix {
     let local = request.local();
-    let (mut pulled, plan) = plan_pull(&local, source, prompt, request.kv.link_estimate()).await;
+    let (mut pulled, plan) = prepare_pull(&local, source, prompt, request.kv.link_estimate()).await;
     let Some(plan) = plan else {
         return pulled;
     };
@@ -137,8 +139,8 @@ async fn pull_prefix(
 
 /// Pins the locally cached prefix and reserves blocks for the rest. Returns no plan if there is
 /// nothing to pull, no room for it, or recomputing is faster.
-pub(crate) async fn plan_pull(
-    request: &LocalRequest<'_>,
+pub(crate) async fn prepare_pull(
+    request: &EngineRequestView<'_>,
     source: &KvSource,
     prompt: &Arc<[TokenId]>,
     link: KvTransferRate,
@@ -195,7 +197,7 @@ pub(crate) async fn plan_pull(
 /// Sends the first token to the client. Returns the token and whether it finished the request, or
 /// `None` if the local engine samples the first token itself.
 fn forward_first_token(
-    request: &LocalRequest<'_>,
+    request: &EngineRequestView<'_>,
     mut frame: GenerateFrame,
 ) -> Option<(TokenId, bool)> {
     let model = request.model;
@@ -223,7 +225,7 @@ fn forward_first_token(
 
 /// Imports the received blocks and submits the request unless it has already finished.
 pub(crate) async fn submit_to_engine(
-    request: &LocalRequest<'_>,
+    request: &EngineRequestView<'_>,
     prompt: Arc<[TokenId]>,
     pulled: PulledPrefix,
 ) -> Result<(), RpcError> {

@@ -192,7 +192,7 @@ fn min_prefill_ms(ctx: &ScoringContext<'_>, free_blocks: &[f64]) -> Option<f64> 
             && f64::from(ctx.uncached_tokens(slot)) <= free_blocks.get(slot)? * block_size;
         let rate = ctx.workers.rates[slot].prefill_ms_per_token;
         fits.then(|| {
-            f64::from(ctx.prefill_tokens(slot)) * rate + ctx.onboard_plan(slot).duration_ms
+            f64::from(ctx.prefill_tokens(slot)) * rate + ctx.kv_load_plan(slot).duration_ms
         })
     };
     let min_ms = (0..ctx.offloaded.len())
@@ -277,7 +277,7 @@ mod tests {
         };
         let ms = |slot: &WorkerSlot| {
             let rate = router.workers.rates[*slot].prefill_ms_per_token;
-            f64::from(ctx.prefill_tokens(*slot)) * rate + ctx.onboard_plan(*slot).duration_ms
+            f64::from(ctx.prefill_tokens(*slot)) * rate + ctx.kv_load_plan(*slot).duration_ms
         };
         router.eligible.iter().map(ms).min_by(f64::total_cmp)
     }

@@ -523,7 +523,7 @@ impl ModelRouter {
             let others = candidates.iter().filter(|other| !is_selected(other));
             let work = |slot| PrefillWork {
                 prefill_tokens: ctx.prefill_tokens(slot),
-                onboard_ms: ctx.onboard_plan(slot).duration_ms,
+                onboard_ms: ctx.kv_load_plan(slot).duration_ms,
             };
             let others = others.map(|(slot, _)| (*slot, work(*slot)));
             self.regret_estimator.track(

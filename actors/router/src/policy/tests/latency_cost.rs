@@ -235,6 +235,24 @@ fn long_prefill_avoids_large_batch_despite_short_queue() {
     assert_eq!(fixture.route(&hashes(2, 500), &[], None).worker, worker(1));
 }
 
+#[test]
+fn longest_prompts_do_not_wait_behind_a_long_queue_for_a_smaller_batch() {
+    let mut fixture = Fixture::new(PolicyName::Starling, 2);
+    let rates = fixture.use_large_workers();
+    for (index, running, prefill_tokens) in [(0, 24, 0), (1, 4, 20_000)] {
+        let report = ReportedLoad {
+            rates: Some(rates),
+            running,
+            prefill_tokens,
+            ..ReportedLoad::default()
+        };
+        fixture
+            .router
+            .update_load(&worker(index), Incarnation(1), report);
+    }
+    assert_eq!(fixture.route(&hashes(1, 512), &[], None).worker, worker(0));
+}
+
 /// Otherwise prefill on a decode worker would look free, and nothing would be disaggregated.
 #[test]
 fn worker_without_prefill_rate_gets_mean_of_the_others() {

@@ -123,7 +123,7 @@ fn offloaded_hit_attracts_request() {
             );
             // The last block is always recomputed.
             assert!(
-                (term(&candidate, "load").expect("present in the decision record") - onboard_ms)
+                (term(&candidate, "kv-load").expect("present in the decision record") - onboard_ms)
                     .abs()
                     < 1e-9,
                 "{candidate:?}"
@@ -151,7 +151,7 @@ fn offloaded_hit_attracts_request() {
             let summed: f64 = candidate.terms.iter().map(|(_, ms)| ms).sum();
             assert!((summed - candidate.cost).abs() < 1e-6, "{candidate:?}");
             let (_, other) = fixture.route(&chain, 1 - owner);
-            assert_eq!((term(&other, "load"), other.offloaded), (None, None));
+            assert_eq!((term(&other, "kv-load"), other.offloaded), (None, None));
         }
     }
 }
@@ -192,7 +192,7 @@ fn stalled_disk_gives_no_advantage() {
     let (_, candidate) = fixture.route(&chain, 0);
     assert_eq!(
         (
-            term(&candidate, "load"),
+            term(&candidate, "kv-load"),
             candidate.offloaded.map(|offloaded| offloaded.loaded)
         ),
         (None, Some(0))
@@ -211,7 +211,7 @@ fn tiers_without_reported_rates_are_ignored() {
     fixture.store(0, Tier::Host, &chain);
     let (_, candidate) = fixture.route(&chain, 0);
     assert_eq!(
-        (term(&candidate, "load"), candidate.offloaded),
+        (term(&candidate, "kv-load"), candidate.offloaded),
         (None, None)
     );
 }
