@@ -78,7 +78,7 @@ impl GenerateStream {
             outcome: RequestOutcome::default(),
             failed: false,
         };
-        // `unfold` moves its state for every frame.
+        // Box the reader, because `unfold` moves its state on every frame.
         let frames = stream::unfold(Box::new(reader), |mut reader| async move {
             let item = reader.next().await?;
             Some((item, reader))

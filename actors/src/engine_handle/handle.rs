@@ -7,19 +7,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, OnceLock};
 
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use starling_cluster::supervision::TaskSpawner;
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::offload::OffloadStats;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::EngineLimits;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use super::block_guards::BlockReleaser;
 use super::command::{BlockReservation, EngineCommand, ReserveRequest};
 use super::migration::{ActiveRequests, PendingMigrations};
 use super::request::EngineRequestId;
+use super::response_streams::ResponseStreams;
 use super::watchdog::Watchdog;
 
 /// Handle to a running engine. Each worker restart creates a new one.
@@ -36,10 +36,9 @@ pub(crate) struct EngineHandle {
     pub(crate) release_queue: Arc<BlockReleaser>,
     /// Requests that are migrating to this engine.
     pub(crate) pending_migrations: Arc<PendingMigrations>,
-    /// Spawns the worker's stream tasks, which are aborted when the worker actor stops.
+    /// Spawns the worker's tasks, which are aborted when the worker actor stops.
     pub(crate) tasks: TaskSpawner,
-    /// Takes the futures that forward each request's output. One task runs them all.
-    pub(crate) response_streams: mpsc::Sender<BoxFuture<'static, ()>>,
+    pub(crate) response_streams: ResponseStreams,
     pub(crate) next_request_id: AtomicU64,
     /// Requests eligible for migration.
     pub(crate) active_requests: Arc<ActiveRequests>,

@@ -6,4 +6,5 @@ pub(crate) mod command;
 pub(crate) mod handle;
 pub(crate) mod migration;
 pub(crate) mod request;
+pub(crate) mod response_streams;
 pub(crate) mod watchdog;

@@ -109,7 +109,7 @@ impl Worker {
             limits: Arc::default(),
             pending_migrations: Arc::default(),
             tasks: TaskSpawner::closed(0),
-            response_streams: mpsc::channel(1).0,
+            response_streams: Default::default(),
             next_request_id: Default::default(),
             active_requests: Arc::default(),
         });

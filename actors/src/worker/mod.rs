@@ -36,7 +36,6 @@ use handlers::generate::GenerateHandler;
 use handlers::kv_events::KvEventsHandler;
 use handlers::kv_transfer::KvTransferHandler;
 use handlers::native_prefill::NativePrefillHandler;
-use handlers::response_stream::run_streams;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::supervision::TaskOwner;
@@ -44,16 +43,18 @@ use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::endpoints;
 use starling_protocol::load::{EngineLoad, LoadReport};
 use starling_protocol::model::ModelVersion;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use crate::engine_handle::block_guards::BlockReleaser;
 use crate::engine_handle::command::MAX_QUEUED_COMMANDS;
 use crate::engine_handle::handle::{CancelQueue, EngineHandle};
+use crate::engine_handle::response_streams::ResponseStreams;
 use crate::handle_slot::SlotGuard;
 use crate::transfer::{KvConnector, TransferPeer};
 
-/// Limit on a worker's streams, including requests and subscriptions.
-const MAX_STREAMS: usize = 16_384;
+/// Limit on a worker's tasks, such as KV event subscriptions and KV transfers.
+const MAX_TASKS: usize = 16_384;
+const MAX_RESPONSE_STREAMS: usize = 16_384;
 
 /// Registers a worker's stream endpoints. They stay registered across restarts.
 pub(crate) fn register_endpoints(shared: &Arc<WorkerContext>) {
@@ -127,11 +128,11 @@ impl Actor for Worker {
         if !shared.draining.load(Ordering::SeqCst) {
             shared.publish(Lifecycle::Warming, None);
         }
-        let tasks = TaskOwner::new(MAX_STREAMS, &myself);
+        let tasks = TaskOwner::new(MAX_TASKS, &myself);
         let (commands, inbox) = sync_channel(MAX_QUEUED_COMMANDS);
         let (load_sender, load) = watch::channel(initial_load_report(&shared));
         let (tier_stats_tx, tier_stats_rx) = watch::channel(None);
-        let (response_streams, new_streams) = mpsc::channel(MAX_STREAMS);
+        let (response_streams, stream_driver) = ResponseStreams::new(MAX_RESPONSE_STREAMS);
         let engine = Arc::new(EngineHandle {
             commands: commands.clone(),
             cancels: Arc::new(CancelQueue::default()),
@@ -148,7 +149,7 @@ impl Actor for Worker {
         });
         let watchdog = report_stall(engine.clone(), shared.stall_timeout, myself.clone());
         engine.tasks.spawn(watchdog);
-        engine.tasks.spawn(run_streams(new_streams, MAX_STREAMS));
+        engine.tasks.spawn(stream_driver);
         let args = EngineArgs {
             worker: shared.id.clone(),
             incarnation: shared.incarnation,

@@ -45,7 +45,7 @@ pub(crate) struct EngineRequestView<'a> {
 }
 
 impl RemoteKvRequest {
-    pub(super) fn local(&self) -> EngineRequestView<'_> {
+    pub(super) fn engine_view(&self) -> EngineRequestView<'_> {
         EngineRequestView {
             model: &*self.shared.model,
             engine: &self.kv.engine,

@@ -406,7 +406,7 @@ impl RemoteEngine {
     ) -> Option<StepMeasurement> {
         let sequence = &mut self.running.get_mut(&id)?.sequence;
         let previous_token_at = sequence.last_token_at.replace(now);
-        // Return before scanning the batch, which must not happen for every token.
+        // Only a first token or the oldest sequence yields a sample, so skip the scan otherwise.
         if previous_token_at.is_some() && self.running.keys().next() != Some(&id) {
             return None;
         }

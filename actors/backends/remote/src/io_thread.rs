@@ -124,7 +124,7 @@ async fn serve(
     event_sender: EventSender,
 ) {
     let mut tasks = JoinSet::new();
-    tasks.spawn(event_sender.notifier.clone().flush_batches());
+    tasks.spawn(event_sender.notifier.clone().run_wakeup_throttle());
     tasks.spawn(health::monitor(context.clone(), event_sender.clone()));
     tasks.spawn(subscriber::run(context.clone(), event_sender.clone()));
     if context.protocol == EngineProtocol::Trtllm {

@@ -21,8 +21,8 @@ use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseParser};
 use crate::server_metrics::ServerLoad;
 use crate::tokenizer::TextCodec;
 
-/// A server writes the tokens of one step to its connections one by one. Collecting them for this
-/// long replaces a thread wakeup and a network write per token with one per batch.
+/// Minimum interval between engine wakeups for decode tokens. A server sends the tokens of one step
+/// one by one; batching them amortizes the thread wakeups and the network write.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Model metadata fetched when the server becomes available.
@@ -109,7 +109,7 @@ impl TaskContext {
 pub(crate) struct EngineNotifier {
     pub(crate) notified: AtomicBool,
     pub(crate) waker: OnceLock<Waker>,
-    has_batched_events: Notify,
+    wakeup_requested: Notify,
 }
 
 impl EngineNotifier {
@@ -119,11 +119,11 @@ impl EngineNotifier {
         }
     }
 
-    /// Wakes the engine for batched events, at most once per [`BATCH_INTERVAL`]. An event that
-    /// follows a quiet interval is not delayed.
-    pub(crate) async fn flush_batches(self: Arc<Self>) {
+    /// Wakes the engine for batched events, at most once per [`BATCH_INTERVAL`]. The first event
+    /// after an idle period wakes the engine immediately.
+    pub(crate) async fn run_wakeup_throttle(self: Arc<Self>) {
         loop {
-            self.has_batched_events.notified().await;
+            self.wakeup_requested.notified().await;
             self.wake();
             tokio::time::sleep(BATCH_INTERVAL).await;
         }
@@ -144,22 +144,24 @@ impl EventSender {
         }
     }
 
-    /// Like [`Self::send`], but may delay the wakeup by [`BATCH_INTERVAL`].
+    /// Like [`Self::send`], but may delay the wakeup by [`BATCH_INTERVAL`] plus one timer tick.
     pub(crate) async fn send_batched(&self, event: IoEvent) {
         if self.events.send(event).await.is_ok() {
-            self.notifier.has_batched_events.notify_one();
+            self.notifier.wakeup_requested.notify_one();
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use tokio::task::JoinSet;
 
     use super::*;
 
     #[tokio::test]
-    async fn burst_of_batched_events_wakes_the_engine_once() {
+    async fn wakeups_for_batched_events_are_throttled_but_not_lost() {
         let (events, mut received) = mpsc::channel(16);
         let sender = EventSender {
             events,
@@ -170,8 +172,9 @@ mod tests {
         let waker: Waker = Arc::new(move || signal.notify_one());
         sender.notifier.waker.get_or_init(|| waker);
         let mut tasks = JoinSet::new();
-        tasks.spawn(sender.notifier.clone().flush_batches());
+        tasks.spawn(sender.notifier.clone().run_wakeup_throttle());
 
+        let start = Instant::now();
         // The later bursts arrive within the batch interval of the previous one.
         for _ in 0..3 {
             for _ in 0..10 {
@@ -184,5 +187,6 @@ mod tests {
             sender.notifier.notified.store(false, Ordering::SeqCst);
             assert_eq!(std::iter::from_fn(|| received.try_recv().ok()).count(), 10);
         }
+        assert!(start.elapsed() >= 2 * BATCH_INTERVAL);
     }
 }

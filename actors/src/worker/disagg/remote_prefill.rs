@@ -88,7 +88,7 @@ pub(crate) async fn run(request: RemoteKvRequest, source: KvSource) {
     let outbox = request.outbox.clone();
     let prompt: Arc<[TokenId]> = request.spec.prompt.as_slice().into();
     let pull = async {
-        let inflight = match pulled_prefix_hash(&request.local(), &source) {
+        let inflight = match pulled_prefix_hash(&request.engine_view(), &source) {
             Some(prefix) => request.kv.inflight_pulls.register_or_wait(prefix).await,
             None => None,
         };
@@ -101,7 +101,7 @@ pub(crate) async fn run(request: RemoteKvRequest, source: KvSource) {
         () = outbox.closed() => return,
         pulled = pull => pulled,
     };
-    if let Err(error) = submit_to_engine(&request.local(), prompt, pulled).await {
+    if let Err(error) = submit_to_engine(&request.engine_view(), prompt, pulled).await {
         outbox.try_send(RequestOutput::Fail(error)).ok();
     }
 }
@@ -121,7 +121,7 @@ async fn pull_prefix(
     source: &KvSource,
     prompt: &Arc<[TokenId]>,
 ) -> PulledPrefix {
-    let local = request.local();
+    let local = request.engine_view();
     let (mut pulled, plan) = prepare_pull(&local, source, prompt, request.kv.link_estimate()).await;
     let Some(plan) = plan else {
         return pulled;

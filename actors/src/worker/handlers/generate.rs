@@ -66,7 +66,7 @@ async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
         return;
     };
     let cancel = admitted.cancel;
-    let response_streams = cancel.engine.response_streams.clone();
+    let engine = cancel.engine.clone();
     let migration = admitted.allow_migration.then(|| {
         let active_requests = &cancel.engine.active_requests;
         let registration = active_requests.register(context.request, context.attempt, cancel.key);
@@ -83,7 +83,7 @@ async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
         spans,
     });
     // If the worker has stopped, the dropped guards cancel the request and fail the stream.
-    response_streams.try_send(stream.boxed()).ok();
+    engine.response_streams.push(stream.boxed());
 }
 
 struct AdmittedRequest {

@@ -7,13 +7,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
-use futures::{StreamExt, stream};
 use serde::Serialize;
 use starling_cluster::transport::stream::{RpcError, StreamRx, StreamTx};
 use starling_protocol::generate::{MigrationEvent, NO_DEADLINE};
 use tokio::sync::{mpsc, watch};
-use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
 use crate::engine_handle::handle::CancelGuard;
@@ -103,20 +100,6 @@ pub(crate) struct RequestStream {
     /// `None` if the request cannot migrate.
     pub(crate) migration: Option<(MigrationTrigger, ActiveRequestGuard)>,
     pub(crate) spans: RequestSpans,
-}
-
-/// Runs up to `max_streams` response streams of a worker in the calling task.
-///
-/// With a task per stream, tokio would run the connection's writer after each one, which costs a
-/// TLS record and a system call per token. Here the writer runs after a whole engine step is queued.
-pub(crate) async fn run_streams(
-    mut new_streams: mpsc::Receiver<BoxFuture<'static, ()>>,
-    max_streams: usize,
-) {
-    let streams = stream::poll_fn(|cx| new_streams.poll_recv(cx));
-    // `for_each_concurrent` yields after one pass over the ready streams. tokio's task budget would
-    // run out in the middle of a pass, and the remaining streams would be polled in vain.
-    unconstrained(streams.for_each_concurrent(max_streams, |stream| stream)).await;
 }
 
 /// Forwards outputs until the request ends, the client disconnects or the deadline passes.
