@@ -1,6 +1,6 @@
-//! BPE merges over token IDs, for the short words that miss the word cache.
+//! BPE merges over token IDs, for the words that miss the word cache.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use foldhash::quality::RandomState;
 use serde::Deserialize;
@@ -10,8 +10,9 @@ use tokenizers::models::bpe::BPE;
 
 use crate::postprocess::token_table::byte_to_char;
 
-/// The merge loop is quadratic in the word's length.
-const MAX_WORD_BYTES: usize = 64;
+/// Longer words fall back to `tokenizers`, because the merge loop is O(n²). With a lower limit,
+/// prompts could fill the word cache of `tokenizers`, which takes up to 80 MB per thread.
+const MAX_WORD_BYTES: usize = 255;
 
 /// Lower ranks merge first.
 #[derive(Debug, Clone, Copy)]
@@ -33,7 +34,8 @@ pub(super) struct MergeTable {
 }
 
 impl MergeTable {
-    /// Returns `None` if the model has a `continuing_subword_prefix` or `end_of_word_suffix`.
+    /// Returns `None` if the model has a `continuing_subword_prefix` or `end_of_word_suffix`, or if
+    /// two tokens share an ID.
     pub(super) fn new(bpe: &BPE) -> Option<Self> {
         #[derive(Deserialize)]
         struct SerializedModel {
@@ -44,7 +46,11 @@ impl MergeTable {
         if affixes.into_iter().flatten().any(|affix| !affix.is_empty()) {
             return None;
         }
-        // The crate exposes its merges only through serialization, in rank order.
+        let ids: HashSet<TokenId> = bpe.get_vocab().into_values().collect();
+        if ids.len() != bpe.get_vocab_size() {
+            return None;
+        }
+        // `tokenizers` exposes its merges only through serialization, in rank order.
         let model: SerializedModel = serde_json::from_slice(&serde_json::to_vec(bpe).ok()?).ok()?;
         let to_entry = |(rank, (left, right)): (u32, (String, String))| {
             let pair = (bpe.token_to_id(&left)?, bpe.token_to_id(&right)?);
@@ -61,7 +67,7 @@ impl MergeTable {
 
     /// Appends the tokens of `word` to `ids`. Returns false and appends nothing if the word is
     /// empty, too long, or has a byte that is not in the vocabulary.
-    pub(super) fn encode(&self, word: &str, ids: &mut Vec<TokenId>) -> bool {
+    pub(super) fn try_encode(&self, word: &str, ids: &mut Vec<TokenId>) -> bool {
         let mut len = word.len();
         if !(1..=MAX_WORD_BYTES).contains(&len) {
             return false;

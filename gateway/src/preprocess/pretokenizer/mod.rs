@@ -1,12 +1,13 @@
 //! Fast path for byte-level BPE: pretokenization with a per-word token cache.
 //!
 //! The `tokenizers` crate tracks offsets and strings for every token, which costs more than the
-//! merges. This encoder splits text with the tokenizer's own regexes and calls the crate only for
-//! words that are over 64 bytes or have a byte outside the vocabulary. It is enabled only for
-//! supported pipelines (see [`CachedBpeEncoder::new`]) that pass a self-test against the crate.
+//! merges. This encoder splits text with the tokenizer's own regexes and calls `tokenizers` only for
+//! words that are over 255 bytes or have a byte outside the vocabulary. It is enabled only for
+//! supported pipelines (see [`CachedBpeEncoder::new`]) that pass a self-test.
 //!
 //! Each concurrent call uses its own cache of at most `MAX_CACHED_WORDS` words. Keys come from
-//! untrusted prompts, so the hasher is randomly seeded against hash flooding.
+//! untrusted prompts, so the hasher is randomly seeded against hash flooding. The caches are shared
+//! between tenants; a hit saves well under a microsecond and reveals no word order.
 
 mod merges;
 mod split_patterns;
@@ -46,7 +47,7 @@ enum Splitter {
     KnownPattern(Box<Regex>, PatternFamily),
 }
 
-/// Keys and tokens are stored inline, so that a hit reads one cache line. See [`cache_key`].
+/// Keys and token IDs are stored inline to avoid pointer chasing. See [`cache_key`].
 type WordCache = HashMap<u128, CachedTokens, RandomState>;
 
 #[derive(Debug, Clone, Copy)]
@@ -80,7 +81,7 @@ pub struct CachedBpeEncoder {
     /// only ASCII text, which NFC leaves unchanged.
     ascii_only: bool,
     /// The character that stands for each byte in a byte-level BPE vocabulary.
-    alphabet: [char; 256],
+    byte_chars: [char; 256],
     merges: MergeTable,
     /// Set if a word that is in the vocabulary becomes that token without merging.
     ignore_merges: bool,
@@ -90,7 +91,7 @@ pub struct CachedBpeEncoder {
 impl CachedBpeEncoder {
     /// Returns `None` unless the tokenizer is BPE without dropout, its normalizer is none or NFC,
     /// and its pretokenizer consists of `Digits` and regex `Split` steps followed by `ByteLevel`
-    /// without a prefix space.
+    /// without a prefix space. Also returns `None` for subword affixes or if the self-test fails.
     pub fn new(tokenizer: &Tokenizer) -> Option<Self> {
         let ModelWrapper::BPE(bpe) = tokenizer.get_model() else {
             return None;
@@ -108,18 +109,18 @@ impl CachedBpeEncoder {
         let encoder = Self {
             splitters,
             ascii_only,
-            alphabet: std::array::from_fn(|byte| byte_to_char(byte as u8)),
+            byte_chars: std::array::from_fn(|byte| byte_to_char(byte as u8)),
             merges: MergeTable::new(bpe)?,
             ignore_merges: bpe.ignore_merges,
             caches: Mutex::default(),
         };
         let ascii_text = SELF_TEST_TEXT.replace(|c: char| !c.is_ascii(), "");
-        let agrees = [SELF_TEST_TEXT, &ascii_text].into_iter().all(|text| {
+        let passes_self_test = [SELF_TEST_TEXT, &ascii_text].into_iter().all(|text| {
             let encoding = tokenizer.encode_fast(text, false).ok();
             let expected = encoding.map(|encoding| encoding.get_ids().to_vec());
             !encoder.supports(text) || encoder.encode(tokenizer, text).ok() == expected
         });
-        agrees.then_some(encoder)
+        passes_self_test.then_some(encoder)
     }
 
     /// Whether the fast path applies to `text`.
@@ -244,16 +245,17 @@ impl CachedBpeEncoder {
         ids: &mut Vec<TokenId>,
     ) -> Result<(), PromptError> {
         let model = tokenizer.get_model();
-        let spelling = || -> String {
-            let to_char = |byte| self.alphabet[usize::from(byte)];
+        let byte_level_word = || -> String {
+            let to_char = |byte| self.byte_chars[usize::from(byte)];
             word.bytes().map(to_char).collect()
         };
         if self.ignore_merges
-            && let Some(id) = model.token_to_id(&spelling())
+            && !word.is_empty()
+            && let Some(id) = model.token_to_id(&byte_level_word())
         {
             ids.push(id);
-        } else if !self.merges.encode(word, ids) {
-            let tokens = model.tokenize(&spelling());
+        } else if !self.merges.try_encode(word, ids) {
+            let tokens = model.tokenize(&byte_level_word());
             let tokens = tokens.map_err(PromptError::untokenizable)?;
             ids.extend(tokens.iter().map(|token| token.id));
         }
@@ -449,7 +451,7 @@ mod tests {
         fn merges_match_the_tokenizers_crate(
             pairs in prop::collection::vec(any::<[prop::sample::Index; 2]>(), 0..40),
             ignore_merges: bool,
-            words in prop::collection::vec("[abc]{1,6}|[abcd]{1,70}", 1..20),
+            words in prop::collection::vec("[abc]{1,6}|[abcd]{1,70}|[abc]{250,260}", 1..20),
         ) {
             // `d` is missing from the vocabulary.
             let mut tokens = ["a", "b", "c", "Ġ"].map(str::to_owned).to_vec();
