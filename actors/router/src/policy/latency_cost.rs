@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! cost         = ttft + interference + recompute
-//! ttft         = queue + prefill + onboard + slot_wait + kv_wait
+//! ttft         = queue + prefill + kv_load + slot_wait + kv_wait
 //!
 //! queue        = Q * r + ceil(Q / T) * s
 //! prefill      = P * r + ceil(P / T) * s
@@ -24,7 +24,7 @@
 //! prefix spreads to spare capacity. Under load, recomputation costs more than any ordinary queue,
 //! so requests stay with their prefixes when throughput depends on it.
 //!
-//! See [`crate::workers::offloaded_hits`] for `onboard`.
+//! See [`crate::workers::offloaded_hits`] for `kv_load`.
 
 use super::{Params, PolicyError, Scorer, ScoringContext};
 use crate::request::SchedulingRequest;
@@ -34,8 +34,8 @@ use crate::workers::table::{WorkerSlot, WorkerTable};
 /// A prefill stalls every sequence in the batch, for at most one chunk at a time. A higher weight
 /// lowers inter-token latency and raises the TTFT of long prompts.
 const DEFAULT_INTERFERENCE_WEIGHT: f64 = 0.16;
-/// The most prefill tokens that count as interference. The longest prompts set the tail TTFT, and a
-/// larger penalty would send them to small batches even behind long queues.
+/// Cap on the prefill tokens in the interference term. Without it, the longest prompts are routed to
+/// workers with small batches but long queues, which raises tail TTFT.
 const MAX_INTERFERENCE_TOKENS: f64 = 4_096.0;
 /// Recomputing a prefix that another worker has cached adds work to the cluster, which delays later
 /// requests too, and evicts other prefixes.
@@ -63,8 +63,8 @@ pub struct CostTerms {
     pub queue: f64,
     /// Time to prefill the tokens that are neither cached nor onboarded.
     pub prefill: f64,
-    /// Time to load cached blocks from the worker's host memory or disk onto the device.
-    pub onboard: f64,
+    /// Time to load cached blocks from a peer, host memory or disk onto the device.
+    pub kv_load: f64,
     /// Wait for a sequence slot in a full batch.
     pub slot_wait: f64,
     /// Wait for free KV blocks.
@@ -78,7 +78,7 @@ pub struct CostTerms {
 impl CostTerms {
     /// Returns the predicted time to first token.
     pub fn ttft_ms(&self) -> f64 {
-        self.base_ttft_ms() + self.onboard
+        self.base_ttft_ms() + self.kv_load
     }
 
     /// TTFT without onboarding.
@@ -161,7 +161,7 @@ impl RequestFactors {
     fn cost_terms(self, worker: WorkerCosts, prefill_tokens: f64, hits: f64) -> CostTerms {
         let block_shortfall = fast_max(self.blocks - hits, 0.0) - worker.free_blocks;
         let compute_ms = prefill_tokens * worker.prefill_ms_per_token;
-        let chunk_tokens = fast_min(
+        let interference_tokens = fast_min(
             fast_min(prefill_tokens, MAX_INTERFERENCE_TOKENS),
             worker.step_tokens,
         );
@@ -169,10 +169,12 @@ impl RequestFactors {
         CostTerms {
             queue: worker.queue_ms,
             prefill: compute_ms + fast_ceil(prefill_tokens / worker.step_tokens) * worker.step_ms,
-            onboard: 0.0,
+            kv_load: 0.0,
             slot_wait: worker.slot_wait_ms * self.output_tokens,
             kv_wait: fast_max(block_shortfall, 0.0) * worker.block_wait_ms * self.output_tokens,
-            interference: worker.batch_delay_ms_per_token * chunk_tokens * self.interference_weight,
+            interference: worker.batch_delay_ms_per_token
+                * interference_tokens
+                * self.interference_weight,
             recompute: worker.batch_delay_ms_per_token * recomputed_tokens * self.recompute_weight,
         }
     }
@@ -207,7 +209,7 @@ impl LatencyScorer {
     /// Returns the cost breakdown for one worker. `recompute` is 0 until [`Scorer::prepare`] has run.
     pub fn cost_terms(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> CostTerms {
         let factors = RequestFactors::new(ctx.request, self);
-        let onboard = ctx.kv_load_plan(slot);
+        let kv_load = ctx.kv_load_plan(slot);
         let hits = ctx.hits[slot];
         let prefill_tokens = ctx.prefill_tokens(slot);
         let worker = ctx.workers.columns.worker(slot);
@@ -215,7 +217,7 @@ impl LatencyScorer {
         // blocks.
         let terms = factors.cost_terms(worker, f64::from(prefill_tokens), f64::from(hits));
         CostTerms {
-            onboard: onboard.duration_ms,
+            kv_load: kv_load.duration_ms,
             ..terms
         }
     }
@@ -278,8 +280,8 @@ impl Scorer for LatencyScorer {
         emit("blocks", terms.kv_wait);
         emit("interference", terms.interference);
         emit("recompute", terms.recompute);
-        if terms.onboard > 0.0 {
-            emit("kv-load", terms.onboard);
+        if terms.kv_load > 0.0 {
+            emit("kv-load", terms.kv_load);
         }
     }
 }

@@ -35,7 +35,7 @@ pub use pickers::{BalancedPicker, LowestCostPicker, PowerOfTwoChoices, Softmin};
 use starling_ids::{BlockHash, RequestId};
 
 use crate::request::SchedulingRequest;
-use crate::workers::offloaded_hits::{OffloadedHits, OnboardPlan};
+use crate::workers::offloaded_hits::{KvLoadPlan, OffloadedHits};
 use crate::workers::table::{WorkerSlot, WorkerTable};
 
 /// The inputs of one worker selection.
@@ -96,10 +96,10 @@ impl<'a> ScoringContext<'a> {
 
     /// Returns the blocks that a worker can load faster than it can recompute them, from a peer or
     /// else from its own offload tiers.
-    pub fn kv_load_plan(&self, slot: WorkerSlot) -> OnboardPlan {
+    pub fn kv_load_plan(&self, slot: WorkerSlot) -> KvLoadPlan {
         let mut pulls = self.request.peer_pulls.iter();
         match pulls.find(|pull| pull.consumer == slot && pull.prefix_blocks > self.hits[slot]) {
-            Some(pull) => OnboardPlan {
+            Some(pull) => KvLoadPlan {
                 blocks: pull.prefix_blocks - self.hits[slot],
                 duration_ms: pull.duration_ms,
             },
@@ -108,11 +108,11 @@ impl<'a> ScoringContext<'a> {
     }
 
     /// Returns the offloaded blocks that a worker can onboard faster than it can recompute them.
-    pub(crate) fn local_onboard_plan(&self, slot: WorkerSlot) -> OnboardPlan {
+    pub(crate) fn local_onboard_plan(&self, slot: WorkerSlot) -> KvLoadPlan {
         let offloaded = self.offloaded.get(slot).copied().unwrap_or_default();
         let tiers = self.workers.reports[slot].tiers;
         let Some(rates) = tiers.filter(|_| offloaded.has_blocks()) else {
-            return OnboardPlan::default();
+            return KvLoadPlan::default();
         };
         let hits = self.hits[slot];
         let block_size = self.request.block_size.max(1);

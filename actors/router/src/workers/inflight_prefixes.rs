@@ -43,7 +43,7 @@ impl InflightPrefixes {
         if chain.is_empty() || self.prompts.len() >= MAX_PROMPTS {
             return;
         }
-        let prefixes = sampled_hashes(chain).map(|hash| (hash, reservation));
+        let prefixes = geometric_prefix_hashes(chain).map(|hash| (hash, reservation));
         self.latest_by_prefix.extend(prefixes);
         let chain = chain.into();
         self.prompts
@@ -54,7 +54,7 @@ impl InflightPrefixes {
         let Some(prompt) = self.prompts.remove(&reservation) else {
             return;
         };
-        for hash in sampled_hashes(&prompt.chain) {
+        for hash in geometric_prefix_hashes(&prompt.chain) {
             if let Entry::Occupied(latest) = self.latest_by_prefix.entry(hash)
                 && *latest.get() == reservation
             {
@@ -71,7 +71,7 @@ impl InflightPrefixes {
         mut on_hit: impl FnMut(WorkerSlot, u32),
     ) {
         let mut previous = None;
-        for hash in sampled_hashes(chain) {
+        for hash in geometric_prefix_hashes(chain) {
             if let Some(reservation) = self.latest_by_prefix.get(&hash)
                 && previous.replace(reservation) != Some(reservation)
                 && let Some(prompt) = self.prompts.get(reservation)
@@ -83,7 +83,7 @@ impl InflightPrefixes {
     }
 }
 
-fn sampled_hashes(chain: &[BlockHash]) -> impl Iterator<Item = BlockHash> {
+fn geometric_prefix_hashes(chain: &[BlockHash]) -> impl Iterator<Item = BlockHash> {
     geometric_prefix_lengths(chain.len()).map(|length| chain[length - 1])
 }
 

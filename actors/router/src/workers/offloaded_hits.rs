@@ -20,7 +20,7 @@ pub struct OffloadedHits {
 
 /// The blocks that are faster to load, from an offload tier or a peer, than to recompute.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct OnboardPlan {
+pub struct KvLoadPlan {
     /// The number of blocks to onboard.
     pub blocks: u32,
     /// The predicted onboarding time.
@@ -92,10 +92,10 @@ impl OffloadedHits {
 
     /// Plans to onboard up to `max_blocks`, using each tier only if it beats recomputing at
     /// `block_ms` per block.
-    pub fn plan_onboard(self, rates: TierRates, block_ms: f64, max_blocks: u32) -> OnboardPlan {
+    pub fn plan_onboard(self, rates: TierRates, block_ms: f64, max_blocks: u32) -> KvLoadPlan {
         let host = self.host.min(max_blocks);
         let disk = self.disk.min(max_blocks - host);
-        let mut plan = OnboardPlan::default();
+        let mut plan = KvLoadPlan::default();
         let mut add_if_faster = |blocks: u32, duration_ms: f64| {
             // A NaN rate fails these comparisons, so its tier is skipped.
             if blocks > 0 && duration_ms >= 0.0 && duration_ms < f64::from(blocks) * block_ms {
@@ -131,20 +131,20 @@ mod tests {
         };
         assert_eq!(
             hits.plan_onboard(RATES, 2.0, 99),
-            OnboardPlan {
+            KvLoadPlan {
                 blocks: 30,
                 duration_ms: 1.0 + 25.0
             }
         );
         assert_eq!(
             hits.plan_onboard(RATES, 1.1, 99),
-            OnboardPlan {
+            KvLoadPlan {
                 blocks: 10,
                 duration_ms: 1.0
             },
             "reading takes 25 ms but recomputing 22 ms"
         );
-        assert_eq!(hits.plan_onboard(RATES, 0.05, 99), OnboardPlan::default());
+        assert_eq!(hits.plan_onboard(RATES, 0.05, 99), KvLoadPlan::default());
         assert_eq!(
             hits.plan_onboard(
                 TierRates {
@@ -172,7 +172,7 @@ mod tests {
         );
         assert_eq!(
             hits.plan_onboard(RATES, 2.0, 12),
-            OnboardPlan {
+            KvLoadPlan {
                 blocks: 10,
                 duration_ms: 1.0
             },
