@@ -10,7 +10,7 @@ up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed 
 dist:           ## build a stripped binary and a wheel in dist/; PROFILE selects the Cargo profile
 	@PROFILE=$(or $(PROFILE),release) scripts/dist.sh
 
-test:           ## run the Rust, Python and SDK tests; the slower suites below have their own targets
+test:           ## run the Rust, Python and SDK tests, except those of test-network
 	@scripts/test.sh $(ARGS)
 
 test-network:   ## partition, freeze and restart nodes in network namespaces; needs root
