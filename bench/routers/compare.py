@@ -1,12 +1,11 @@
 """Replays a trace through real routers in front of the same mock engines, and plots latency against load.
 
-  python3 -m venv venv && venv/bin/pip install -r bench/routers/requirements.txt
-  venv/bin/python bench/run.py routers --trace multi-turn --rates 50,80,110
-  venv/bin/python bench/run.py routers --trace conversation_trace.jsonl --plot docs/images/routing.svg
+  bench/run.py routers --trace multi-turn --rates 50,80,110
+  bench/run.py routers --trace conversation_trace.jsonl --plot docs/images/routing.svg
 
---trace is `multi-turn`, `shared-documents` or a file in Mooncake's format. `dynamo-policy` is Starling with Dynamo's
-published cost function and tuned weights, not Dynamo itself.
-Each run takes about a minute; the table shows medians over seeds.
+See bench/README.md for the setup and the trace. `dynamo-policy` is Starling with Dynamo's published cost function and
+tuned weights, not Dynamo itself. Each combination of router, rate and seed takes about a minute, so the defaults take
+about 30 minutes.
 """
 
 import asyncio
@@ -186,11 +185,11 @@ def plot(path, rates, medians):
 
 def main():
     parser = serving_parser(__doc__)
-    parser.add_argument("--trace", default="multi-turn")
-    parser.add_argument("--routers", default=",".join(ROUTERS))
+    parser.add_argument("--trace", default="multi-turn", help="multi-turn, shared-documents or a Mooncake trace file")
+    parser.add_argument("--routers", default=",".join(ROUTERS), help="default: %(default)s")
     parser.add_argument("--rates", default="36,46,54", help="requests per second")
     parser.add_argument("--seconds", type=int, default=50, help="duration of the arrivals")
-    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--seeds", type=int, default=3, help="the table shows medians over this many runs")
     parser.add_argument("--engines", type=int, default=8)
     parser.add_argument("--slow", type=int, default=0, help=f"engines that are {SLOWDOWN} times slower")
     parser.add_argument("--blocks", type=int, default=8_192, help="KV blocks of 32 tokens per engine")
@@ -202,6 +201,8 @@ def main():
     medians = {router: [] for router in args.routers.split(",")}
     if unknown := medians.keys() - ROUTERS.keys():
         parser.error(f"--routers: unknown router {min(unknown)}; expected {', '.join(ROUTERS)}")
+    if args.trace not in workloads.SYNTHETIC and not Path(args.trace).is_file():
+        parser.error(f"--trace: {args.trace} is neither a file nor a synthetic trace; see bench/README.md")
     args.model_dir = Path(run(args.binary, "fetch", args.model, "--engine", "vllm").strip())
     token_ids = single_token_words(args.model_dir)
     rates = [int(rate) for rate in args.rates.split(",")]
