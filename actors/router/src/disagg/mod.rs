@@ -88,12 +88,12 @@ fn plan_remote_prefill(
     }
     let mut scorer = LatencyScorer::default();
     scorer.prepare(ctx);
-    let total_cost_ms = |slot: WorkerSlot| scorer.cost_terms(ctx, slot).total();
+    let prefill_cost_ms = |slot: WorkerSlot| scorer.cost_terms(ctx, slot).prefill_cost_ms();
     let can_prefill = |slot: &WorkerSlot| can_transfer(ctx, *slot) && role(*slot).can_prefill();
     // Sort by cost; dedicated prefill workers win ties.
     let mut prefill_workers: Vec<(f64, WorkerSlot)> = (0..workers.num_slots())
         .filter(can_prefill)
-        .map(|slot| (total_cost_ms(slot), slot))
+        .map(|slot| (prefill_cost_ms(slot), slot))
         .collect();
     let rank = |slot: &WorkerSlot| role(*slot) != WorkerRole::Prefill;
     prefill_workers
@@ -136,7 +136,7 @@ fn plan_remote_prefill(
         }
     }
     let (cost_ms, decode, slot) = best?;
-    let is_worthwhile = cost_ms <= total_cost_ms(selected) * DISAGG_COST_TOLERANCE + OVERHEAD_MS;
+    let is_worthwhile = cost_ms <= prefill_cost_ms(selected) * DISAGG_COST_TOLERANCE + OVERHEAD_MS;
     let plan = KvSourcePlan {
         slot,
         remote_prefill: true,

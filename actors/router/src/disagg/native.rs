@@ -61,10 +61,10 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
     };
     let mut scorer = LatencyScorer::default();
     scorer.prepare(ctx);
-    let total_cost_ms = |slot| scorer.cost_terms(ctx, slot).total();
+    let prefill_cost_ms = |slot| scorer.cost_terms(ctx, slot).prefill_cost_ms();
     let (cost_ms, slot) = (0..workers.num_slots())
         .filter(is_partner)
-        .map(|slot| (total_cost_ms(slot), slot))
+        .map(|slot| (prefill_cost_ms(slot), slot))
         .min_by(|a, b| {
             has_failed(a.1)
                 .cmp(&has_failed(b.1))
@@ -77,5 +77,5 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
         cost_ms,
         reads: TierReads::default(),
     };
-    (is_required || cost_ms <= total_cost_ms(decode) * DISAGG_COST_TOLERANCE).then_some(plan)
+    (is_required || cost_ms <= prefill_cost_ms(decode) * DISAGG_COST_TOLERANCE).then_some(plan)
 }

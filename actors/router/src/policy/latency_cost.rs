@@ -4,7 +4,7 @@
 //! directly comparable:
 //!
 //! ```text
-//! cost         = ttft + interference + recompute
+//! cost         = ttft + interference + recompute + decode
 //! ttft         = queue + prefill + kv_load + slot_wait + kv_wait
 //!
 //! queue        = Q * r + ceil(Q / T) * s
@@ -13,16 +13,21 @@
 //! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * O * s
 //! interference = w_interference * N * min(P, T, 4096) * r
 //! recompute    = w_recompute * N * (P - P_min) * r
+//! decode       = (1 - P_min / L) * O * max(0, N - 16) * d
 //!
 //! P  tokens to prefill           r  prefill time (ms/token)
 //! Q  queued prefill tokens       s  step time at the current batch size (ms)
 //! O  expected output tokens      T  token budget per step
 //! N  the worker's batch size     P_min  the smallest P among all workers
+//! L  prompt tokens               d  step time per running sequence (ms)
 //! ```
 //!
-//! Both penalties grow with the worker's load. An idle worker is charged only its TTFT, so a popular
-//! prefix spreads to spare capacity. Under load, recomputation costs more than any ordinary queue,
-//! so requests stay with their prefixes when throughput depends on it.
+//! The last three terms grow with the worker's load. An idle worker is charged only its TTFT, so a
+//! popular prefix spreads to spare capacity. Under load, recomputation costs more than any ordinary
+//! queue, so requests stay with their prefixes when throughput depends on it.
+//!
+//! `interference` balances uncached prompts. A cached prompt causes almost none, so `decode`, the
+//! time that a large batch adds to the request's generation, applies in proportion to its cached share.
 //!
 //! See [`crate::workers::offloaded_hits`] for `kv_load`.
 
@@ -73,6 +78,8 @@ pub struct CostTerms {
     pub interference: f64,
     /// Weighted cost of computing tokens that another worker has cached.
     pub recompute: f64,
+    /// Generation time added by a large batch, weighted by the prompt's cached share.
+    pub decode: f64,
 }
 
 impl CostTerms {
@@ -89,13 +96,18 @@ impl CostTerms {
 
     /// Returns the total cost in milliseconds.
     pub fn total(&self) -> f64 {
+        self.prefill_cost_ms() + self.decode
+    }
+
+    /// Returns the cost of running only the prefill on the worker.
+    pub fn prefill_cost_ms(&self) -> f64 {
         self.ttft_ms() + self.interference + self.recompute
     }
 
     /// Total cost without onboarding.
     #[inline(always)]
     fn base_total(&self) -> f64 {
-        self.base_ttft_ms() + self.interference + self.recompute
+        self.base_ttft_ms() + self.interference + self.recompute + self.decode
     }
 }
 
@@ -123,6 +135,7 @@ pub(crate) fn ttft_from_report(
         interference_weight: 0.0,
         recompute_weight: 0.0,
         min_prefill_tokens: 0.0,
+        cached_share: 0.0,
         blocks: 0.0,
     };
     factors
@@ -137,6 +150,8 @@ struct RequestFactors {
     interference_weight: f64,
     recompute_weight: f64,
     min_prefill_tokens: f64,
+    /// The fraction of the prompt that the best worker does not have to prefill.
+    cached_share: f64,
     /// KV blocks for the prompt and the expected output.
     blocks: f64,
 }
@@ -146,11 +161,14 @@ impl RequestFactors {
         let output_tokens = request.expected_output_tokens.max(1.0);
         let tokens = f64::from(request.prompt_tokens) + request.expected_output_tokens;
         let blocks = (tokens / f64::from(request.block_size.max(1))).ceil();
+        let min_prefill_tokens = f64::from(scorer.min_prefill_tokens);
+        let prompt_tokens = f64::from(request.max_prefill_tokens().max(1));
         Self {
             output_tokens,
             interference_weight: scorer.interference_weight,
             recompute_weight: scorer.recompute_weight,
-            min_prefill_tokens: f64::from(scorer.min_prefill_tokens),
+            min_prefill_tokens,
+            cached_share: (1.0 - min_prefill_tokens / prompt_tokens).max(0.0),
             blocks,
         }
     }
@@ -176,6 +194,7 @@ impl RequestFactors {
                 * interference_tokens
                 * self.interference_weight,
             recompute: worker.batch_delay_ms_per_token * recomputed_tokens * self.recompute_weight,
+            decode: worker.batch_decode_ms * self.output_tokens * self.cached_share,
         }
     }
 }
@@ -206,7 +225,8 @@ impl LatencyScorer {
         Ok(Self::new(interference, recompute))
     }
 
-    /// Returns the cost breakdown for one worker. `recompute` is 0 until [`Scorer::prepare`] has run.
+    /// Returns the cost breakdown for one worker. `recompute` and `decode` are 0 until
+    /// [`Scorer::prepare`] has run.
     pub fn cost_terms(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> CostTerms {
         let factors = RequestFactors::new(ctx.request, self);
         let kv_load = ctx.kv_load_plan(slot);
@@ -280,6 +300,7 @@ impl Scorer for LatencyScorer {
         emit("blocks", terms.kv_wait);
         emit("interference", terms.interference);
         emit("recompute", terms.recompute);
+        emit("decode", terms.decode);
         if terms.kv_load > 0.0 {
             emit("kv-load", terms.kv_load);
         }

@@ -68,6 +68,9 @@ pub(crate) fn fast_min(a: f64, b: f64) -> f64 {
     if a < b { a } else { b }
 }
 
+/// Differences in decode time between batches up to this size are not worth a cache miss.
+const SMALL_BATCH_SEQS: f64 = 16.0;
+
 /// Cost and capacity columns, indexed by worker slot.
 #[derive(Debug, Default)]
 pub(crate) struct CostColumns {
@@ -82,6 +85,8 @@ pub(crate) struct CostColumns {
     slot_wait_ms: Vec<f64>,
     /// Total delay to running decodes, per prefill token.
     batch_delay_ms_per_token: Vec<f64>,
+    /// The step time added by the sequences beyond [`SMALL_BATCH_SEQS`].
+    batch_decode_ms: Vec<f64>,
     /// Negative if overcommitted; `f64::MAX` if the pool size is unknown.
     free_blocks: Vec<f64>,
     /// Wait per missing KV block and expected output token.
@@ -110,6 +115,7 @@ pub(crate) struct WorkerCosts {
     pub(crate) step_tokens: f64,
     pub(crate) slot_wait_ms: f64,
     pub(crate) batch_delay_ms_per_token: f64,
+    pub(crate) batch_decode_ms: f64,
     pub(crate) free_blocks: f64,
     pub(crate) block_wait_ms: f64,
 }
@@ -123,6 +129,7 @@ impl CostColumns {
             step_tokens: self.step_tokens[slot],
             slot_wait_ms: self.slot_wait_ms[slot],
             batch_delay_ms_per_token: self.batch_delay_ms_per_token[slot],
+            batch_decode_ms: self.batch_decode_ms[slot],
             free_blocks: self.free_blocks[slot],
             block_wait_ms: self.block_wait_ms[slot],
         }
@@ -151,6 +158,7 @@ impl CostColumns {
         let step_tokens = &self.step_tokens[..num_slots];
         let slot_wait_ms = &self.slot_wait_ms[..num_slots];
         let batch_delay_ms_per_token = &self.batch_delay_ms_per_token[..num_slots];
+        let batch_decode_ms = &self.batch_decode_ms[..num_slots];
         let free_blocks = &self.free_blocks[..num_slots];
         let block_wait_ms = &self.block_wait_ms[..num_slots];
         for index in 0..num_slots {
@@ -161,6 +169,7 @@ impl CostColumns {
                 step_tokens: step_tokens[index],
                 slot_wait_ms: slot_wait_ms[index],
                 batch_delay_ms_per_token: batch_delay_ms_per_token[index],
+                batch_decode_ms: batch_decode_ms[index],
                 free_blocks: free_blocks[index],
                 block_wait_ms: block_wait_ms[index],
             };
@@ -240,6 +249,7 @@ impl CostColumns {
             &mut self.step_ms,
             &mut self.slot_wait_ms,
             &mut self.batch_delay_ms_per_token,
+            &mut self.batch_decode_ms,
             &mut self.free_blocks,
             &mut self.block_wait_ms,
         ] {
@@ -296,6 +306,8 @@ impl CostColumns {
             0.0
         };
         self.batch_delay_ms_per_token[slot] = decoding * rates.prefill_ms_per_token;
+        self.batch_decode_ms[slot] =
+            (decoding - SMALL_BATCH_SEQS).max(0.0) * rates.decode_ms_per_sequence;
         self.free_blocks[slot] = if total_blocks > 0.0 {
             total_blocks - used_blocks
         } else {

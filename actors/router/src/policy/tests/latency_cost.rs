@@ -217,6 +217,24 @@ fn partial_prefix_is_replicated_only_on_idle_workers() {
 }
 
 #[test]
+fn fully_cached_prefix_spreads_from_a_large_batch_to_an_idle_worker() {
+    let stays_on_worker = |running: u32| {
+        let mut fixture = Fixture::new(PolicyName::Starling, 2);
+        let report = ReportedLoad {
+            rates: Some(fixture.use_large_workers()),
+            running,
+            ..ReportedLoad::default()
+        };
+        fixture
+            .router
+            .update_load(&worker(0), Incarnation(1), report);
+        fixture.route(&hashes(1, 500), &[(0, 499)], None).worker == worker(0)
+    };
+    assert!(stays_on_worker(4));
+    assert!(!stays_on_worker(60));
+}
+
+#[test]
 fn long_prefill_avoids_large_batch_despite_short_queue() {
     let mut fixture = Fixture::new(PolicyName::Starling, 2);
     let rates = fixture.use_large_workers();
