@@ -234,11 +234,12 @@ fn fully_cached_prefix_spreads_from_a_large_batch_to_an_idle_worker() {
     assert!(!stays_on_worker(60));
 }
 
-#[test]
-fn long_prefill_avoids_large_batch_despite_short_queue() {
+/// Returns a fixture in which worker 0 has a batch of `batch_size` and no queue, and worker 1 has a
+/// batch of 4 and `queued_tokens` to prefill.
+fn large_batch_and_queue(batch_size: u32, queued_tokens: u64) -> Fixture {
     let mut fixture = Fixture::new(PolicyName::Starling, 2);
     let rates = fixture.use_large_workers();
-    for (index, running, prefill_tokens) in [(0, 40, 0), (1, 4, 4_000)] {
+    for (index, running, prefill_tokens) in [(0, batch_size, 0), (1, 4, queued_tokens)] {
         let report = ReportedLoad {
             rates: Some(rates),
             running,
@@ -249,25 +250,19 @@ fn long_prefill_avoids_large_batch_despite_short_queue() {
             .router
             .update_load(&worker(index), Incarnation(1), report);
     }
+    fixture
+}
+
+#[test]
+fn long_prefill_avoids_large_batch_despite_short_queue() {
+    let mut fixture = large_batch_and_queue(40, 4_000);
     assert_eq!(fixture.route(&hashes(1, 4), &[], None).worker, worker(0));
     assert_eq!(fixture.route(&hashes(2, 500), &[], None).worker, worker(1));
 }
 
 #[test]
 fn longest_prompts_do_not_wait_behind_a_long_queue_for_a_smaller_batch() {
-    let mut fixture = Fixture::new(PolicyName::Starling, 2);
-    let rates = fixture.use_large_workers();
-    for (index, running, prefill_tokens) in [(0, 24, 0), (1, 4, 20_000)] {
-        let report = ReportedLoad {
-            rates: Some(rates),
-            running,
-            prefill_tokens,
-            ..ReportedLoad::default()
-        };
-        fixture
-            .router
-            .update_load(&worker(index), Incarnation(1), report);
-    }
+    let mut fixture = large_batch_and_queue(24, 20_000);
     assert_eq!(fixture.route(&hashes(1, 512), &[], None).worker, worker(0));
 }
 
