@@ -26,7 +26,7 @@ struct State {
     driver: Option<Waker>,
 }
 
-/// A bounded set of response streams. The default value accepts none.
+/// A bounded set of response streams. `Default` creates a closed set.
 #[derive(Default)]
 pub(crate) struct ResponseStreams {
     state: Arc<Mutex<State>>,
@@ -76,7 +76,7 @@ struct Driver {
 }
 
 impl Driver {
-    /// Makes at most one pass over the streams that are ready.
+    /// Polls the woken streams. Yields after one pass, or when a stream ends.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.state.lock();
         state.driver = Some(cx.waker().clone());
@@ -92,8 +92,8 @@ impl Driver {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        // Queued streams keep the engine handle, and so this state, alive. Their guards run after
-        // the lock is released.
+        // Break the reference cycle from queued streams through `EngineHandle` to this state. The
+        // streams are dropped outside the lock.
         let state = std::mem::take(&mut *self.state.lock());
         drop(state);
     }

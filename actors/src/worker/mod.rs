@@ -92,7 +92,7 @@ pub(crate) struct Worker;
 
 /// The worker actor's state. Field order sets the drop order: the shared handles are withdrawn
 /// first, then stopping the engine closes the requests' output channels, and finally the remaining
-/// stream tasks are aborted.
+/// tasks and response streams are aborted.
 pub(crate) struct WorkerState {
     _handle_guard: SlotGuard<EngineHandle>,
     _connector: Option<SlotGuard<KvConnector>>,

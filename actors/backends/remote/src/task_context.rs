@@ -21,8 +21,8 @@ use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseParser};
 use crate::server_metrics::ServerLoad;
 use crate::tokenizer::TextCodec;
 
-/// Minimum interval between engine wakeups for decode tokens. A server sends the tokens of one step
-/// one by one; batching them amortizes the thread wakeups and the network write.
+/// Minimum interval between engine wakeups for decode tokens. The tokens of one engine step arrive on
+/// separate connections; batching them amortizes the thread wakeup and the network write.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Model metadata fetched when the server becomes available.

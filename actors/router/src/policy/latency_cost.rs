@@ -26,8 +26,9 @@
 //! popular prefix spreads to spare capacity. Under load, recomputation costs more than any ordinary
 //! queue, so requests stay with their prefixes when throughput depends on it.
 //!
-//! `interference` balances uncached prompts. A cached prompt causes almost none, so `decode`, the
-//! time that a large batch adds to the request's generation, applies in proportion to its cached share.
+//! `interference` is near zero for a cached prompt, so it cannot balance requests that share a
+//! prefix. `decode` balances them: it is the generation time that a large batch adds, scaled by the
+//! cached fraction of the prompt. The constants 4096 and 16 are empirical.
 //!
 //! See [`crate::workers::offloaded_hits`] for `kv_load`.
 
