@@ -72,6 +72,7 @@ class Fixture:
     def start_save(self, num_in_flight_tokens: int) -> Any:
         self.scheduler.add_request(self.request)
         self.scheduler.on_blocks_allocated(self.request, 0)
+        self.scheduler.step()
         self.request.num_computed_tokens = 13
         self.request.num_in_flight_tokens = num_in_flight_tokens
         self.scheduler.step()

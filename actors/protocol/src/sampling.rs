@@ -38,6 +38,10 @@ pub struct SamplingParams {
     pub prompt_logprobs: Option<u8>,
     /// Engine-specific parameters.
     pub extra: ExtraParams,
+    /// Whether `seed` was generated because the client gave none. Remote engines do not receive
+    /// such a seed: seeded requests take a slower sampling path.
+    #[serde(default)]
+    pub is_seed_generated: bool,
 }
 
 impl SamplingParams {
@@ -55,6 +59,7 @@ impl SamplingParams {
             logit_bias: Vec::new(),
             prompt_logprobs: None,
             extra: ExtraParams::default(),
+            is_seed_generated: false,
         }
     }
 }

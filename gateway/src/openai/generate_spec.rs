@@ -65,6 +65,7 @@ pub fn build_spec(
             top_k: params.sampling.top_k.unwrap_or(0),
             min_p: params.sampling.min_p.unwrap_or(0.0),
             seed: params.seed.unwrap_or(seed),
+            is_seed_generated: params.seed.is_none(),
             repetition_penalty: params.sampling.repetition_penalty.unwrap_or(1.0),
             presence_penalty: params.presence_penalty,
             frequency_penalty: params.frequency_penalty,

@@ -55,6 +55,7 @@ pub(crate) fn build_generation_specs(
         // Choice `i` samples with `seed + i`.
         let distinct_seed = seed.wrapping_add(index * u64::from(params.choices));
         spec.sampling.seed = params.seed.unwrap_or(distinct_seed);
+        spec.sampling.is_seed_generated = params.seed.is_none();
     }
     Ok(specs)
 }

@@ -20,6 +20,9 @@ pub const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 /// Maximum tokens per engine block.
 pub const MAX_BLOCK_SIZE: usize = 4096;
 
+/// KV cache kinds that retain the full prefix, unlike sliding windows and Mamba states.
+const FULL_ATTENTION_KINDS: [&str; 3] = ["full_attention", "mla_attention", "sink_full_attention"];
+
 /// An engine's block hash: a 64-bit integer, or the xxh3-128 of a byte string with the top bit set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct EngineHash(pub u128);
@@ -37,7 +40,8 @@ pub struct StoredBlocks {
     pub hashes: Vec<EngineHash>,
     /// Parent of the first block; `None` at the start of a sequence.
     pub parent: Option<EngineHash>,
-    /// Token IDs, `hashes.len() * block_size` in total.
+    /// Token IDs, `hashes.len() * block_size` in total for a full-attention group. Other groups
+    /// list the tokens of the whole range, but only the hashes of the blocks that they retain.
     pub tokens: Vec<TokenId>,
     /// Tokens per block, from 1 to [`MAX_BLOCK_SIZE`].
     pub block_size: usize,
@@ -53,6 +57,14 @@ pub struct StoredBlocks {
     pub group: Option<u32>,
     /// KV cache kind of the group, such as `full_attention` or `sliding_window`.
     pub kind: Option<String>,
+}
+
+impl StoredBlocks {
+    /// Returns whether the event's group retains every block. The other groups are ignored.
+    pub(super) fn is_full_attention(&self) -> bool {
+        let kind = self.kind.as_deref();
+        kind.is_none_or(|kind| FULL_ATTENTION_KINDS.contains(&kind))
+    }
 }
 
 /// A LoRA adapter identified only by an engine-local ID.
@@ -119,16 +131,18 @@ pub enum EventDecodeError {
 /// Decodes a message's payload (its third frame).
 ///
 /// # Errors
-/// Fails if the payload is oversized, malformed or inconsistent.
+/// Fails if the payload is oversized or malformed, or a full-attention event is inconsistent.
 pub fn decode(payload: &[u8]) -> Result<EngineBatch, EventDecodeError> {
     if payload.len() > MAX_PAYLOAD_BYTES {
         return Err(EventDecodeError::TooLong(payload.len()));
     }
     #[expect(clippy::disallowed_methods, reason = "engines define this format")]
     let batch: EngineBatch = rmp_serde::from_slice(payload)?;
+
     for event in &batch.events {
-        let EngineEvent::Stored(stored) = event else {
-            continue;
+        let stored = match event {
+            EngineEvent::Stored(stored) if stored.is_full_attention() => stored,
+            _ => continue,
         };
         let block_size = stored.block_size;
         let blocks = stored.hashes.len();

@@ -33,9 +33,6 @@ use crate::tier::Tier;
 
 const NUM_TIERS: usize = Tier::ALL.len();
 
-/// KV cache kinds that retain the full prefix, unlike sliding windows and Mamba states.
-const FULL_ATTENTION_KINDS: [&str; 3] = ["full_attention", "mla_attention", "sink_full_attention"];
-
 /// Cumulative counts of skipped blocks and events, by reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SkipCounts {
@@ -139,7 +136,7 @@ impl EventTranslator {
     /// Translates `event` and appends the result to `out`.
     ///
     /// # Errors
-    /// Fails without changing state if the block sizes are incompatible.
+    /// Fails if the tracked group's block size is incompatible with the router's.
     pub fn apply(
         &mut self,
         event: &EngineEvent,
@@ -174,6 +171,12 @@ impl EventTranslator {
         stored: &StoredBlocks,
         out: &mut Vec<KvEvent>,
     ) -> Result<(), BlockSizeMismatch> {
+        let count = stored.hashes.len() as u64;
+        if !self.tracks_group(stored) {
+            self.skipped.ignored_group += count;
+            return Ok(());
+        }
+
         let engine_block_size = stored.block_size;
         let router_block_size = self.block_size;
         if engine_block_size == 0
@@ -185,11 +188,7 @@ impl EventTranslator {
                 router_block_size,
             });
         }
-        let count = stored.hashes.len() as u64;
-        if !self.tracks_group(stored.group, stored.kind.as_deref()) {
-            self.skipped.ignored_group += count;
-            return Ok(());
-        }
+
         let Some(tier) = tier_for_medium(stored.medium.as_deref()) else {
             self.skipped.unknown_medium += count;
             return Ok(());
@@ -197,6 +196,7 @@ impl EventTranslator {
         let Some(mut cursor) = self.start_cursor(stored) else {
             return Ok(());
         };
+
         let mut parent = stored.parent;
         let mut chain = StoredEventBuilder::new(tier);
         let blocks = stored.tokens.chunks_exact(engine_block_size);
@@ -222,12 +222,9 @@ impl EventTranslator {
 
     /// Returns whether to translate events of this KV cache group. Only the first full-attention
     /// group seen is tracked.
-    fn tracks_group(&mut self, group: Option<u32>, kind: Option<&str>) -> bool {
-        if kind.is_some_and(|kind| !FULL_ATTENTION_KINDS.contains(&kind)) {
-            return false;
-        }
-        let Some(group) = group else { return true };
-        *self.group.get_or_insert(group) == group
+    fn tracks_group(&mut self, stored: &StoredBlocks) -> bool {
+        let is_first = |group: u32| *self.group.get_or_insert(group) == group;
+        stored.is_full_attention() && stored.group.is_none_or(is_first)
     }
 
     /// Returns the hashing state before the event's first block, or counts the blocks as skipped.

@@ -469,6 +469,33 @@ fn only_first_full_attention_group_is_tracked() {
 }
 
 #[test]
+fn events_of_other_groups_do_not_discard_the_batch() {
+    let store = |group: u32, kind: &str, block_size: usize, hashes: &[u64]| {
+        serde_json::json!({"type": "BlockStored", "block_hashes": hashes, "token_ids": [1, 2, 3, 4],
+            "block_size": block_size, "group_idx": group, "kv_cache_spec_kind": kind})
+    };
+    // Windows and states list only the blocks that they retain, and have their own block size.
+    let events = [
+        store(0, "sliding_window", 2, &[6]),
+        store(1, "mamba", 3, &[]),
+        store(2, "full_attention", 2, &[5, 6]),
+    ];
+    let batch = decode(&pack(&serde_json::json!([1.0, events]))).unwrap();
+
+    let mut translator = EventTranslator::new(SEED, 2, 100);
+    let mut out = Vec::new();
+    for event in &batch.events {
+        translator.apply(event, &mut out).unwrap();
+    }
+
+    let expected = KvEvent::Stored {
+        parent: None,
+        blocks: block_hashes(SEED, &[1, 2, 3, 4], 2),
+    };
+    assert_eq!(out, [expected]);
+}
+
+#[test]
 fn blocks_over_the_limit_are_skipped() {
     let mut translator = EventTranslator::new(SEED, 2, 3);
     let store = serde_json::json!([

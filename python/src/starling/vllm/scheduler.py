@@ -1,7 +1,12 @@
 """Scheduler side of the connector: decides which blocks the node saves and loads.
 
-A job holds a reference to its blocks, so that vLLM cannot reuse them while the node copies. If the
-node stops responding, the session is aborted and requests recompute their prompts:
+A job holds a reference to its blocks, so that vLLM cannot reuse them while the node copies.
+
+vLLM adds blocks to its prefix cache when it schedules them, so a request can be admitted with a hit
+on blocks that are not written yet. Steps run in order, so a request saves nothing until one of its
+own steps has completed since it was last admitted.
+
+If the node stops responding, the session is aborted and requests recompute their prompts:
 
 - The blocks of a save are released at once. The node checks for an abort after copying and then
   discards the copy.
@@ -58,6 +63,8 @@ class _RequestState:
     num_saved_blocks: int = 0
     # False while a load is pending, when `num_computed_tokens` includes blocks that are not loaded.
     has_started: bool = False
+    # `num_computed_tokens` when the request last started or resumed, set at the end of that step.
+    num_tokens_at_start: int | None = None
 
 
 @dataclass
@@ -134,8 +141,10 @@ class ConnectorScheduler:
         state = self._requests.get(request.request_id)
         if state is None:
             return
+
         state.num_loadable_blocks = 0
         state.has_started = num_external_tokens == 0
+        state.num_tokens_at_start = None
         if num_external_tokens > 0:
             first = state.num_local_blocks
             end = first + math.ceil(num_external_tokens / self._block_size)
@@ -157,7 +166,10 @@ class ConnectorScheduler:
                 self._complete_job(session.replies.popleft(), results)
         self._abandon_failed_jobs(now, results)
         self._release_abandoned_loads(now)
+
         for state in self._requests.values():
+            if state.has_started and state.num_tokens_at_start is None:
+                state.num_tokens_at_start = state.request.num_computed_tokens
             self._save_new_blocks(state)
         return results
 
@@ -168,13 +180,17 @@ class ConnectorScheduler:
         request = state.request
         # vLLM counts tokens as computed when it schedules them, including speculative ones.
         num_written = request.num_computed_tokens - request.num_in_flight_tokens
+        if state.num_tokens_at_start is None or num_written <= state.num_tokens_at_start:
+            return
+
         num_to_save = min(num_written, request.num_tokens - 1)
         if not (state.is_prefill_only and num_to_save == request.num_prompt_tokens):
             num_to_save -= num_to_save % self._block_size
         end = math.ceil(num_to_save / self._block_size)
         first = state.num_saved_blocks
-        if end <= first or not state.has_started or not self._can_submit(state):
+        if end <= first or not self._can_submit(state):
             return
+
         output_start = max(first * self._block_size, request.num_prompt_tokens)
         output = request.all_token_ids[output_start:num_to_save]
         self._submit(state, {"type": "save", "output_tokens": output}, first, end)

@@ -10,7 +10,8 @@ use serde_json::Value;
 use starling_cuda::CudaAllocation;
 use starling_ids::TokenId;
 
-pub(super) const PROTOCOL_VERSION: u8 = 1;
+/// Part of the layout digest, so blocks saved under another version are never loaded.
+pub(super) const PROTOCOL_VERSION: u8 = 2;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Hello {

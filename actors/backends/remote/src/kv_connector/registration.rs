@@ -9,7 +9,7 @@ use starling_kv_transport::{EngineMemory, MAX_PAGE_BYTES, Region, SharedEngineMe
 use starling_protocol::model::hash_fields;
 
 use super::block_copier::{BlockCopier, RankCache, TRAILER_BYTES};
-use super::messages::{CacheDescription, MemoryHandle, PageLayout, WeightSource};
+use super::messages::{CacheDescription, MemoryHandle, PROTOCOL_VERSION, PageLayout, WeightSource};
 use crate::checkpoint_identity::identify_weights;
 
 const MIN_HOST_BLOCKS: u64 = 8;
@@ -103,7 +103,9 @@ impl Registrar {
         if weights.is_none() && revision.is_none() {
             return Err("cannot identify the engine's weights; start the node with --label revision=NAME, and change NAME whenever the weights change".to_owned());
         }
+
         let mut fields = vec![
+            PROTOCOL_VERSION.to_string(),
             weights.unwrap_or_default(),
             revision.unwrap_or_default(),
             cache.block_size.to_string(),

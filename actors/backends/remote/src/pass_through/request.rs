@@ -39,7 +39,9 @@ pub(crate) fn build_request(
             // A canceled request never receives the final usage, but must still be charged.
             body["stream_options"]["continuous_usage_stats"] = json!(true);
         }
-        body["seed"] = json!(sequence.sampling.seed & (u64::MAX >> 1));
+        if !sequence.sampling.is_seed_generated {
+            body["seed"] = json!(sequence.sampling.seed & (u64::MAX >> 1));
+        }
     }
     if protocol == EngineProtocol::LlamaCpp {
         body["cache_prompt"] = json!(!context.has_salted_prompts);

@@ -76,13 +76,14 @@ pub(super) fn remaining_min_tokens(request: &SequenceRequest) -> u32 {
     remaining.min(stop.max_tokens)
 }
 
-/// Returns a 63-bit sampling seed, or `None` for greedy decoding.
+/// Returns the client's seed in 63 bits, or `None` if there is none or decoding is greedy.
 fn sampling_seed(request: &SequenceRequest) -> Option<u64> {
     // The server restarts its RNG for a resumed request. Offset the seed so that it does not repeat
     // the random numbers used for the earlier output.
     let offset = u64::from(request.resumed_tokens).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let seed = request.sampling.seed.wrapping_add(offset);
-    (request.sampling.temperature > 0.0).then_some(seed & (u64::MAX >> 1))
+    let sampling = &request.sampling;
+    let seed = sampling.seed.wrapping_add(offset);
+    (sampling.temperature > 0.0 && !sampling.is_seed_generated).then_some(seed & (u64::MAX >> 1))
 }
 
 pub(super) fn parse_token_id(value: &Value) -> Result<TokenId, String> {

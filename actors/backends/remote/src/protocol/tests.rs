@@ -240,6 +240,24 @@ fn adapter_is_selected_by_name() {
 }
 
 #[test]
+fn only_a_seed_from_the_client_is_sent() {
+    for (protocol, field) in [
+        (EngineProtocol::Vllm, "/seed"),
+        (EngineProtocol::Sglang, "/sampling_params/sampling_seed"),
+        (EngineProtocol::Trtllm, "/seed"),
+        (EngineProtocol::LlamaCpp, "/seed"),
+        (EngineProtocol::OpenAi, "/seed"),
+    ] {
+        let mut request = full_request();
+        let seeded = body(protocol, &request);
+        assert!(seeded.pointer(field).is_some(), "{protocol}");
+
+        request.sampling.is_seed_generated = true;
+        assert_eq!(body(protocol, &request).pointer(field), None, "{protocol}");
+    }
+}
+
+#[test]
 fn resumed_request_does_not_repeat_the_random_stream() {
     for (protocol, field) in [
         (EngineProtocol::Vllm, "/seed"),
