@@ -59,7 +59,7 @@ GROUPS = {
     },
     "Simulations": {
         "replay": native("routing policies on a request trace", "starling", "bench", "replay"),
-        "membership": native("membership and discovery with up to 10,000 nodes", "membership-sim"),
+        "membership": native("membership and discovery with up to 10,000 nodes", "membership-scale"),
     },
     "Comparisons": {
         "routers": script("latency against load beside sglang-router", "routers.compare", "starling"),

@@ -5,7 +5,7 @@ use starling_actors::planner::status::ModelScalingStatus;
 use starling_actors::rate_limit::quota::{LeaseRequest, QuotaLease};
 use starling_cluster::membership::boot_counter;
 use starling_engine::identity::KvIdentity;
-use starling_gateway::response_store::StoreRequest;
+use starling_gateway::responses::store::StoreRequest;
 use starling_golden::{Fixtures, json};
 use starling_ids::{Incarnation, ModelId};
 use starling_kv::hash::{SetDigest, block_hashes};

@@ -337,11 +337,10 @@ pub mod admin;
 pub mod cli;
 pub mod config;
 mod doctor;
+mod engines;
 #[cfg(test)]
 mod golden_tests;
-mod managed_engine;
 pub mod node;
-mod python;
 pub mod routing;
 pub mod worker;
 

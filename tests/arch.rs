@@ -69,10 +69,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("gateway", &["ids", "metrics", "telemetry", "protocol"]),
     (
-        "sim",
+        "replay",
         &["ids", "balance", "kv", "protocol", "router", "engine"],
     ),
-    ("membership-sim", &["ids", "cluster"]),
+    ("membership-scale", &["ids", "cluster"]),
 ];
 
 /// Crates that must not depend on `RUNTIME_CRATES`: the router and its workspace dependencies.
@@ -91,24 +91,24 @@ const RUNTIME_CRATES: &[&str] = &[
 /// Files and folders that must use neither [`RUNTIME_CRATES`] nor [`IO_PATHS`], so that they can be
 /// simulated and tested deterministically.
 const IO_FREE: &[&str] = &[
-    "actors/backends/remote/src/kv_events",
-    "actors/backends/remote/src/native_disagg/cache_epochs.rs",
-    "actors/backends/remote/src/protocol",
-    "actors/backends/remote/src/sequence.rs",
-    "actors/backends/remote/src/server_metrics.rs",
-    "actors/backends/remote/src/sse.rs",
-    "actors/backends/remote/src/tokenizer.rs",
-    "actors/engine/src/sampling",
-    "actors/engine/src/scheduler",
+    "actors/engines/remote/src/kv_events",
+    "actors/engines/remote/src/native_disagg/cache_epochs.rs",
+    "actors/engines/remote/src/protocol",
+    "actors/engines/remote/src/sequence.rs",
+    "actors/engines/remote/src/server_metrics.rs",
+    "actors/engines/remote/src/sse.rs",
+    "actors/engines/remote/src/tokenizer.rs",
+    "actors/engines/engine/src/sampling",
+    "actors/engines/engine/src/scheduler",
     "actors/protocol",
     "actors/router",
     "actors/src/planner/policy",
     "actors/src/rate_limit/quota",
     "actors/src/transfer/lease",
-    "cluster/balance",
-    "cluster/codec",
-    "cluster/ids",
-    "cluster/metrics",
+    "cluster/common/balance",
+    "cluster/common/codec",
+    "cluster/common/ids",
+    "cluster/common/metrics",
     "cluster/sdk/src/client/picker.rs",
     "cluster/sdk/src/discovery/instances.rs",
     "cluster/sdk/src/error.rs",
@@ -122,6 +122,7 @@ const IO_FREE: &[&str] = &[
     "cluster/src/transport/wire",
     "gateway/src/openai",
     "gateway/src/output_constraint",
+    "gateway/src/pass_through/decoder.rs",
     "gateway/src/postprocess",
     "gateway/src/preprocess",
     "gateway/src/translate",
@@ -140,15 +141,15 @@ const IO_FREE: &[&str] = &[
     "src/admin/traffic/snapshot.rs",
     "src/config/layers.rs",
     "src/config/settings.rs",
-    "src/managed_engine/plan",
+    "src/engines/managed/plan",
 ];
 
 /// Files under [`IO_FREE`] that are exempt.
 const IO_FREE_EXCEPTIONS: &[&str] = &[
     // Owns the ZeroMQ sockets.
-    "actors/backends/remote/src/kv_events/subscriber.rs",
+    "actors/engines/remote/src/kv_events/subscriber.rs",
     // Polls for events over HTTP.
-    "actors/backends/remote/src/kv_events/trtllm.rs",
+    "actors/engines/remote/src/kv_events/trtllm.rs",
     // These two do the file I/O and run the threads for KV cache offloading.
     "kv/src/offload/disk.rs",
     "kv/src/offload/store.rs",

@@ -17,10 +17,10 @@ pub mod kv_cache_stats;
 pub mod planner;
 pub mod rate_limit;
 pub mod router;
-#[cfg(test)]
-mod simulation;
 pub mod supervision_tree;
 #[cfg(test)]
 mod test_harness;
+#[cfg(test)]
+mod tests;
 mod transfer;
 pub mod worker;

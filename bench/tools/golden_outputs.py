@@ -15,7 +15,7 @@ from pathlib import Path
 from harness import ROOT, argument_parser, json_lines
 from peers import llama_cpp
 
-GOLDEN = ROOT / "actors/backends/cpu/src/testdata/greedy.jsonl"
+GOLDEN = ROOT / "actors/engines/cpu/src/testdata/greedy.jsonl"
 
 
 def cached_f32_model(directory):

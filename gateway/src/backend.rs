@@ -1,6 +1,5 @@
 //! The gateway's interface to the cluster.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,14 +16,10 @@ use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 
 use crate::auth::identity::RequestIdentity;
-use crate::response_store::{ResponseStore, StoreRequest};
 
 /// The output of one request, as frames that each carry new tokens of one choice. It is an error
 /// for the stream to end before every choice has finished. Dropping it cancels the request.
 pub type GenerationStream = BoxStream<'static, Result<GenerateFrame, GenerateError>>;
-
-/// The result of a [`StoreRequest`], in chunks.
-pub type ByteStream = BoxStream<'static, io::Result<Bytes>>;
 
 /// Resolves once a model that was scaled to zero can serve requests.
 pub type ColdStart = BoxFuture<'static, ()>;
@@ -140,20 +135,6 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns this node's view of the tenant's rate limit, if it has one.
     fn rate_limit_status(&self, _identity: &RequestIdentity) -> Option<RateLimitStatus> {
         None
-    }
-
-    /// Returns this node's store for the Responses API, or `None` if responses are not stored.
-    fn response_store(&self) -> Option<Arc<ResponseStore>> {
-        None
-    }
-
-    /// Runs `request` on the node that owns the response. Resolves to `None` if the response or the
-    /// node no longer exists.
-    fn call_remote_store(
-        &self,
-        _request: StoreRequest,
-    ) -> BoxFuture<'static, io::Result<Option<ByteStream>>> {
-        Box::pin(std::future::ready(Ok(None)))
     }
 
     /// Returns cluster state as JSON. Succeeds only once [`Self::cluster_uses_api_keys`] is conclusive.

@@ -3,8 +3,8 @@
 //! A request passes through these modules in order: `http` accepts the connection, `routes`
 //! authenticates and admits the request, [`openai`] validates it, [`preprocess`] tokenizes it,
 //! `generation` runs it on the [`Backend`], and [`postprocess`] turns the output tokens into text.
-//! `responses` and `anthropic` translate other APIs to and from Chat Completions.
-//! The gateway accesses the cluster only through [`Backend`].
+//! [`responses`] and `anthropic` translate other APIs to and from Chat Completions.
+//! The gateway accesses the cluster only through [`Backend`] and [`responses::ResponseStorage`].
 #![forbid(unsafe_code)]
 
 mod anthropic;
@@ -19,8 +19,8 @@ mod parser_choice;
 mod pass_through;
 pub mod postprocess;
 pub mod preprocess;
-pub mod response_store;
-mod responses;
+mod preprocessed;
+pub mod responses;
 mod routes;
 mod translate;
 

@@ -32,7 +32,8 @@ use crate::http::{connection, json_response, origin_policy};
 use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
-use crate::routes::{dispatch, invocations, json_endpoint, messages, models, openapi, responses};
+use crate::responses::{self, ResponseStorage};
+use crate::routes::{dispatch, invocations, json_endpoint, messages, models, openapi};
 use crate::startup::{self, StartingBackend};
 use crate::state::tokenizer_pool::TokenizerPool;
 use crate::state::tokenizer_registry::TokenizerRegistry;
@@ -79,7 +80,8 @@ pub struct Gateway {
     tls: Option<ServerTls>,
     address: SocketAddr,
     app: Arc<AppState>,
-    routes: fn(Arc<AppState>) -> Router,
+    storage: ResponseStorage,
+    routes: fn(Arc<AppState>, ResponseStorage) -> Router,
 }
 
 impl Gateway {
@@ -103,6 +105,7 @@ impl Gateway {
             tls,
             address,
             app: build_state(config, backend, render_metrics),
+            storage: ResponseStorage::default(),
             routes: router,
         })
     }
@@ -114,7 +117,7 @@ impl Gateway {
         render_metrics: MetricsRenderer,
     ) -> Result<Self, GatewayError> {
         let mut gateway = Self::bind(config, backend, render_metrics).await?;
-        gateway.routes = admin_router;
+        gateway.routes = |app, _| admin_router(app);
         Ok(gateway)
     }
 
@@ -125,8 +128,14 @@ impl Gateway {
         render_metrics: MetricsRenderer,
     ) -> Result<Self, GatewayError> {
         let mut gateway = Self::bind(config, Arc::new(StartingBackend), render_metrics).await?;
-        gateway.routes = |app| admin_router(app).fallback(startup::reject);
+        gateway.routes = |app, _| admin_router(app).fallback(startup::reject);
         Ok(gateway)
+    }
+
+    /// Lets the Responses API store and retrieve responses.
+    #[must_use]
+    pub fn with_response_storage(self, storage: ResponseStorage) -> Self {
+        Self { storage, ..self }
     }
 
     /// Returns the bound address.
@@ -138,14 +147,14 @@ impl Gateway {
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> DrainReport {
         let Self { listener, app, .. } = self;
         let acceptor = self.tls.as_ref().map(ServerTls::acceptor);
-        let mut connections =
-            Connections::new((self.routes)(app.clone()), app.config.limits, acceptor);
+        let routes = (self.routes)(app.clone(), self.storage.clone());
+        let mut connections = Connections::new(routes, app.config.limits, acceptor);
         tokio::select! {
             () = shutdown => {}
             () = connections.accept(&listener) => {}
             Some(()) = OptionFuture::from(self.tls.as_ref().map(ServerTls::reload_on_change)) => {}
             () = preload_tokenizers(&app) => {}
-            () = expire_responses(&app) => {}
+            () = expire_responses(&self.storage) => {}
         }
         app.admission.drain();
         let drained = async {
@@ -184,8 +193,8 @@ async fn preload_tokenizers(app: &AppState) {
     }
 }
 
-async fn expire_responses(app: &AppState) {
-    let Some(store) = app.backend.response_store() else {
+async fn expire_responses(storage: &ResponseStorage) {
+    let Some(store) = &storage.local else {
         return std::future::pending().await;
     };
     loop {
@@ -218,17 +227,8 @@ pub(crate) fn build_state(
     })
 }
 
-pub(crate) fn router(app: Arc<AppState>) -> Router {
-    let api = Router::new()
-        .route("/v1/responses", post(responses::create))
-        .route(
-            "/v1/responses/{id}",
-            get(responses::retrieve).delete(responses::delete),
-        )
-        .route(
-            "/v1/responses/{id}/input_items",
-            get(responses::input_items),
-        )
+pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
+    let api = responses::routes::routes(storage)
         .route("/v1/messages", post(messages::create))
         .route("/v1/messages/count_tokens", post(messages::count_tokens))
         .route("/v1/chat/completions", post(dispatch::serve::<ChatRequest>))

@@ -1,6 +1,6 @@
 //! `starling bench`: replays a trace or synthetic workload on a simulated cluster.
 //!
-//! Runs a [`starling_sim`] parameter sweep on a virtual clock and reports it as a table, JSON or
+//! Runs a [`starling_replay`] parameter sweep on a virtual clock and reports it as a table, JSON or
 //! SVG.
 
 use std::io::IsTerminal;
@@ -10,13 +10,15 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
+use starling_replay::config::{FaultSchedule, KvConfig, ReplayConfig};
+use starling_replay::plot::render_svg;
+use starling_replay::report::{Quantiles, Slo};
+use starling_replay::sweep::{ArrivalMode, Sweep, SweepPoint};
+use starling_replay::trace::{TraceRequest, read_mooncake};
+use starling_replay::workload::{
+    AgentWorkload, SessionWorkload, generate_agents, generate_sessions,
+};
 use starling_router::policy::{PolicyName, Value};
-use starling_sim::config::{FaultSchedule, KvConfig, SimConfig};
-use starling_sim::plot::render_svg;
-use starling_sim::report::{Quantiles, Slo};
-use starling_sim::sweep::{ArrivalMode, Sweep, SweepPoint};
-use starling_sim::trace::{TraceRequest, read_mooncake};
-use starling_sim::workload::{AgentWorkload, SessionWorkload, generate_agents, generate_sessions};
 
 use super::error::CliError;
 use super::table;
@@ -310,7 +312,7 @@ impl ReplayArgs {
         let mut points = Vec::new();
         for workers in &self.workers {
             for gateways in &self.gateways {
-                let sweep = Sweep::new(&workload, self.sim_config(*workers, *gateways)?, slo);
+                let sweep = Sweep::new(&workload, self.replay_config(*workers, *gateways)?, slo);
                 let sweep_points = self.run_sweep(&sweep)?;
                 print_results(&sweep_points);
                 if self.kv.is_enabled() {
@@ -408,9 +410,9 @@ impl ReplayArgs {
         }
     }
 
-    fn sim_config(&self, workers: usize, gateways: usize) -> Result<SimConfig, CliError> {
+    fn replay_config(&self, workers: usize, gateways: usize) -> Result<ReplayConfig, CliError> {
         let seconds = Duration::from_secs_f64;
-        Ok(SimConfig {
+        Ok(ReplayConfig {
             workers,
             gateways,
             prefill_workers: self.kv.prefill_workers.unwrap_or(0),
@@ -429,7 +431,7 @@ impl ReplayArgs {
                     .freeze_gateway_at
                     .map(|(at, duration)| (seconds(at), seconds(duration))),
             },
-            ..SimConfig::default()
+            ..ReplayConfig::default()
         })
     }
 

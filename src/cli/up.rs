@@ -5,7 +5,7 @@ use clap::Args;
 use super::error::CliError;
 use super::node_flags::NodeFlags;
 use crate::config::{Config, MergedSettings};
-use crate::managed_engine::{EngineLaunch, ManagedEngine};
+use crate::engines::managed::{EngineLaunch, ManagedEngine};
 use crate::node::shutdown_signals::ShutdownSignals;
 use crate::node::{ExitReason, Node, StartError, systemd};
 

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::finding::Finding;
 use crate::config::{Config, EngineKind, env_var};
-use crate::managed_engine::EngineLaunch;
+use crate::engines::managed::EngineLaunch;
 use crate::node::engine_discovery;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -13,7 +13,7 @@ mod network;
 pub(crate) use finding::{Finding, Status};
 
 use crate::config::{Config, ConfigError, MergedSettings};
-use crate::managed_engine::EngineLaunch;
+use crate::engines::managed::EngineLaunch;
 
 /// Runs every check that applies. `join` and `engine_command` are those of `up` and `join`.
 pub(crate) async fn diagnose(

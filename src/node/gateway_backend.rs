@@ -1,7 +1,6 @@
 //! Adapts the cluster client to the gateway's [`Backend`] trait.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,8 +11,7 @@ use starling_actors::client;
 use starling_actors::client::{ClusterClient, ModelActivator};
 use starling_cluster::discovery::{InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
-use starling_gateway::backend::{ByteStream, ColdStart};
-use starling_gateway::response_store::{ResponseStore, StoreRequest};
+use starling_gateway::backend::ColdStart;
 use starling_gateway::{
     Backend, BackendRequest, GenerationStream, InspectionQuery, Readiness, RequestIdentity,
 };
@@ -26,7 +24,6 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use starling_router::catalog::Catalog;
 
 use super::cluster_auth;
-use super::response_store;
 use crate::admin;
 
 /// Backend for nodes with the gateway role.
@@ -35,7 +32,6 @@ pub(crate) struct ClusterBackend {
     pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
     pub(crate) activator: Arc<ModelActivator>,
-    pub(crate) response_store: Option<Arc<ResponseStore>>,
 }
 
 impl Backend for ClusterBackend {
@@ -119,17 +115,6 @@ impl Backend for ClusterBackend {
     fn rate_limit_status(&self, identity: &RequestIdentity) -> Option<RateLimitStatus> {
         self.client
             .rate_limit_status(&identity.tenant, identity.tokens_per_minute)
-    }
-
-    fn response_store(&self) -> Option<Arc<ResponseStore>> {
-        self.response_store.clone()
-    }
-
-    fn call_remote_store(
-        &self,
-        request: StoreRequest,
-    ) -> BoxFuture<'static, io::Result<Option<ByteStream>>> {
-        response_store::call(self.mesh.clone(), request).boxed()
     }
 
     fn inspect(&self, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {

@@ -13,6 +13,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use starling_cluster::supervision::{
     FailureSignal, Handle, Restart, SupervisorError, SupervisorHandle, child,
 };
+use starling_gateway::responses::ResponseStorage;
 use starling_gateway::{
     Backend, DrainReport, Gateway, GatewayConfig, GatewayError, MetricsRenderer,
 };
@@ -28,8 +29,8 @@ pub(crate) struct HttpSettings {
     pub(crate) keys_file: Option<PathBuf>,
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) render_metrics: MetricsRenderer,
-    /// Whether to serve the OpenAI API in addition to health and metrics.
-    pub(crate) serve_api: bool,
+    /// `None` on a node that serves only health and metrics.
+    pub(crate) response_storage: Option<ResponseStorage>,
 }
 
 impl HttpSettings {
@@ -37,8 +38,9 @@ impl HttpSettings {
         let config = self.config.clone();
         let backend = self.backend.clone();
         let render_metrics = self.render_metrics.clone();
-        if self.serve_api {
-            Gateway::bind(config, backend, render_metrics).await
+        if let Some(storage) = &self.response_storage {
+            let gateway = Gateway::bind(config, backend, render_metrics).await?;
+            Ok(gateway.with_response_storage(storage.clone()))
         } else {
             Gateway::bind_admin(config, backend, render_metrics).await
         }

@@ -316,7 +316,7 @@ impl Node {
         let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;
         admin::serve(mesh, actors.client().clone());
         admin::serve_debug_commands(mesh, config.enable_debug_commands);
-        crate::python::start(config, &data_dir.dir, mesh, actors.dynamic_workers())
+        crate::engines::python::start(config, &data_dir.dir, mesh, actors.dynamic_workers())
             .await
             .map_err(StartError::PythonSocket)?;
         let ready = Arc::new(AtomicBool::new(false));
@@ -512,7 +512,6 @@ async fn start_http(
     let backend: Arc<dyn Backend> = if serve_api {
         Arc::new(ClusterBackend {
             activator: Arc::new(client.model_activator()),
-            response_store: response_store::serve(mesh, &config.limits),
             client,
             mesh: backend_mesh,
         })
@@ -533,7 +532,7 @@ async fn start_http(
         keys_file: config.api_keys_file.clone(),
         backend,
         render_metrics: Arc::new(move || metrics.render()),
-        serve_api,
+        response_storage: serve_api.then(|| response_store::start(mesh, &config.limits)),
     };
     let result = timed_step("http", HttpServer::start(&supervisor, settings)).await;
     let server = result.map_err(|error| StartError::Http(error.to_string()))?;

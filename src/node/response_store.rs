@@ -12,8 +12,9 @@ use starling_cluster::transport::stream::{
     Context, IncomingStream, OpenedStream, RpcError, RpcErrorKind, StreamError, StreamHandler,
 };
 use starling_gateway::Limits;
-use starling_gateway::backend::ByteStream;
-use starling_gateway::response_store::{ResponseStore, StoreRequest};
+use starling_gateway::responses::store::{
+    ByteStream, ResponseStorage, ResponseStore, StoreRequest,
+};
 use starling_ids::{EndpointName, RequestId};
 use tokio::time::{timeout, timeout_at};
 
@@ -25,8 +26,17 @@ fn endpoint() -> EndpointName {
     EndpointName::new("starling/gateway/responses").expect("the name is valid")
 }
 
+/// Connects this gateway to its own store and to those of the other gateways.
+pub(super) fn start(mesh: &Mesh, limits: &Limits) -> ResponseStorage {
+    let mesh = mesh.clone();
+    ResponseStorage {
+        local: serve(&mesh, limits),
+        remote: Some(Arc::new(move |request| call(mesh.clone(), request).boxed())),
+    }
+}
+
 /// Creates this node's store and serves it to other gateways. Returns `None` if it is disabled.
-pub(super) fn serve(mesh: &Mesh, limits: &Limits) -> Option<Arc<ResponseStore>> {
+fn serve(mesh: &Mesh, limits: &Limits) -> Option<Arc<ResponseStore>> {
     if limits.response_store_size == 0 {
         return None;
     }
@@ -72,7 +82,7 @@ async fn reply(store: Arc<ResponseStore>, incoming: IncomingStream) {
 
 /// Runs `request` on the node that owns the response. Returns `None` if that node does not have the
 /// response or is no longer a member.
-pub(super) async fn call(mesh: Mesh, request: StoreRequest) -> io::Result<Option<ByteStream>> {
+async fn call(mesh: Mesh, request: StoreRequest) -> io::Result<Option<ByteStream>> {
     let snapshot = mesh.snapshot();
     let mut records = snapshot.nodes.iter().map(|view| &view.record);
     let Some(owner) = records.find(|record| request.id.is_owned_by(&record.node)) else {

@@ -134,6 +134,6 @@ def test_promtool_accepts_the_rules(command: str) -> None:
 
 
 def test_rules_use_only_exported_metrics() -> None:
-    table = (ROOT / "cluster/metrics/src/lib.rs").read_text()
+    table = (ROOT / "cluster/common/metrics/src/lib.rs").read_text()
     used = re.findall(r"starling_\w+", (DEPLOY / "alerts.yaml").read_text())
     assert [name for name in used if f'"{name.removesuffix("_bucket")}"' not in table] == []

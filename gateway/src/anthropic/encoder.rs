@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::error::error_object;
 use crate::error::ApiError;
 use crate::generation::encoder::{ApiAdapter, ResponseEncoder};
-use crate::openai::response::ResponseMetadata;
+use crate::openai::completion_writer::ResponseMetadata;
 use crate::postprocess::{AggregatedOutput, ChoiceDelta, ChoiceFinishReason, Usage};
 use crate::translate::blocks::{Block, BlockEvent, BlockSplitter, into_delta};
 use crate::translate::object_writer::ObjectWriter;

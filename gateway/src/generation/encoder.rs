@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 
 use crate::error::ApiError;
-use crate::openai::response::{ResponseMetadata, ResponseWriter};
+use crate::openai::completion_writer::{ResponseMetadata, ResponseWriter};
 use crate::postprocess::{AggregatedOutput, ChoiceDelta, Usage};
 
 /// Serializes one response, either as a JSON document or as server-sent events.

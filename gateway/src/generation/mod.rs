@@ -4,5 +4,5 @@ pub(crate) mod batch;
 pub(crate) mod encoder;
 pub(crate) mod output_stream;
 pub(crate) mod read_ahead;
-pub(crate) mod response;
+pub(crate) mod respond;
 pub(crate) mod sse;

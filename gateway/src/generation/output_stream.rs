@@ -22,10 +22,10 @@ use crate::auth::identity::RequestIdentity;
 use crate::error::RequestError;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::metrics::StatusClass;
-use crate::openai::response::buffered_bytes;
+use crate::openai::completion_writer::buffered_bytes;
 use crate::openai::structured_output;
 use crate::openai::validate::ValidationError;
-use crate::postprocess::pass_through::PassThroughDecoder;
+use crate::pass_through::decoder::PassThroughDecoder;
 use crate::postprocess::{
     AggregatedOutput, ChoiceDelta, FrameDecoder, PostprocessConfig, PromptOutput, RequestTiming,
     Usage,

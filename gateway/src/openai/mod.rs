@@ -1,5 +1,6 @@
 //! OpenAI API request validation and response serialization.
 
+pub mod completion_writer;
 pub mod extensions;
 pub mod field_policy;
 pub mod field_reader;
@@ -9,7 +10,6 @@ pub mod json_writer;
 pub mod logprobs;
 pub mod messages;
 pub mod request;
-pub mod response;
 pub mod sampling_fields;
 pub mod structured_output;
 pub mod template_params;

@@ -1,8 +1,12 @@
-//! Builds the requests that an engine renders, tokenizes and parses itself.
+//! Pass-through: requests that an engine renders, tokenizes and parses itself.
 
 mod content;
+pub(crate) mod decoder;
 mod fields;
+mod preprocess;
 pub(crate) mod request;
 mod routing_key;
 #[cfg(test)]
 mod tests;
+
+pub(crate) use preprocess::{preprocess, should_fall_back};

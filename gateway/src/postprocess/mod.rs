@@ -9,7 +9,6 @@ pub mod delta;
 pub mod detokenize;
 pub mod message_parser;
 pub mod output_options;
-pub mod pass_through;
 pub mod prompt_output;
 pub mod reasoning_parser;
 pub mod stop_strings;

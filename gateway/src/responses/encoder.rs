@@ -11,12 +11,12 @@ use bytes::BytesMut;
 use serde_json::json;
 
 use super::output_item::{EventSequence, ItemKind, OutputItem};
+use super::store::{ItemLog, ResponseId, ResponseStore, StoredResponse};
 use super::tools::ToolTable;
 use crate::error::ApiError;
 use crate::generation::encoder::{ApiAdapter, ResponseEncoder};
-use crate::openai::response::ResponseMetadata;
+use crate::openai::completion_writer::ResponseMetadata;
 use crate::postprocess::{AggregatedOutput, ChoiceDelta, ChoiceFinishReason, Usage};
-use crate::response_store::{ItemLog, ResponseId, ResponseStore, StoredResponse};
 use crate::state::unix_time_secs;
 use crate::translate::blocks::{Block, BlockEvent, BlockSplitter, into_delta};
 use crate::translate::object_writer::ObjectWriter;

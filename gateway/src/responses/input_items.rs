@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
+use super::store::ResponseId;
 use crate::openai::validate::invalid_value;
-use crate::response_store::ResponseId;
 use crate::translate::Result;
 
 /// The query parameters of `GET /v1/responses/{id}/input_items`.

@@ -1,8 +1,12 @@
 //! OpenAI's Responses API, translated to and from Chat Completions.
 
-pub(crate) mod encoder;
+mod encoder;
 mod input;
-pub(crate) mod input_items;
+mod input_items;
 mod output_item;
-pub(crate) mod request;
+mod request;
+pub(crate) mod routes;
+pub mod store;
 mod tools;
+
+pub use store::ResponseStorage;

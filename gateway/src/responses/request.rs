@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 
 use super::encoder::{ResponseContext, ResponseTarget};
 use super::input::translate_item;
+use super::store::ItemLog;
 use super::tools::ToolTable;
 use crate::RequestLimits;
 use crate::openai::field_reader::{FieldReader, type_error};
 use crate::openai::json_parser::{ValueBudget, heap_bytes};
 use crate::openai::validate::{ValidationError, invalid_value};
-use crate::response_store::ItemLog;
 use crate::translate::chat_builder::{ChatBuilder, Role, text_part};
 use crate::translate::object_writer::to_json;
 use crate::translate::{Result, Translation, reject_field};

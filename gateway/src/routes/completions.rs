@@ -6,15 +6,15 @@ use super::dispatch::ApiRequest;
 use super::prompt_output::{self, PromptTexts};
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
-use crate::generation::response::PreprocessedRequest;
 use crate::metrics::Route;
+use crate::openai::completion_writer::CompletionKind;
 use crate::openai::generate_spec::build_spec;
 use crate::openai::request::{CompletionRequest, PromptInput};
-use crate::openai::response::CompletionKind;
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::postprocess::MessageParserConfig;
 use crate::preprocess::prompt_options::{PromptOptions, PromptTokens};
 use crate::preprocess::{EncodeOptions, ModelTokenizer};
+use crate::preprocessed::PreprocessedRequest;
 use crate::state::AppState;
 use crate::state::version_affinity::ConversationKey;
 

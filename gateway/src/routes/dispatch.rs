@@ -20,19 +20,21 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
 use starling_telemetry::request_span;
 
-use super::{cold_start, pass_through};
+use super::cold_start;
 use crate::admission::AdmissionPermit;
 use crate::auth::identity::{Caller, RequestIdentity, header_priority};
 use crate::error::{ADAPTER_HEADER, RequestError};
 use crate::generation::encoder::ApiAdapter;
 use crate::generation::output_stream::{FailedRequest, RequestMeta};
-use crate::generation::response::{PreprocessedRequest, respond};
+use crate::generation::respond::respond;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
+use crate::openai::completion_writer::CompletionKind;
 use crate::openai::request::ParsedRequest;
-use crate::openai::response::CompletionKind;
 use crate::openai::validate::invalid_value;
+use crate::pass_through;
+use crate::preprocessed::PreprocessedRequest;
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, RequestContext};
 
@@ -58,10 +60,10 @@ pub(crate) trait ApiRequest: ParsedRequest + Send + 'static {
 }
 
 /// An authenticated request whose body has been read but not parsed.
-pub(super) struct ReceivedRequest {
-    pub(super) caller: Caller,
+pub(crate) struct ReceivedRequest {
+    pub(crate) caller: Caller,
     pub(super) routing: RoutingHeaders,
-    pub(super) body: Bytes,
+    pub(crate) body: Bytes,
     pub(super) api_adapter: Option<Box<dyn ApiAdapter>>,
     pub(super) priority: Option<i32>,
 }
@@ -108,7 +110,7 @@ pub(crate) async fn serve<R: ApiRequest>(
 }
 
 impl ReceivedRequest {
-    pub(super) async fn receive(
+    pub(crate) async fn receive(
         app: &AppState,
         permit: &mut AdmissionPermit,
         request: Request<Body>,

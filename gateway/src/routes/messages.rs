@@ -12,13 +12,14 @@ use serde_json::json;
 use starling_protocol::pass_through::EngineApi;
 
 use super::dispatch::{self, ApiRequest, ReceivedRequest};
-use super::{pass_through, translated, unary};
+use super::{translated, unary};
 use crate::admission::AdmissionPermit;
 use crate::anthropic;
 use crate::error::RequestError;
 use crate::http::json_response;
 use crate::metrics::Route;
 use crate::openai::request::ChatRequest;
+use crate::pass_through;
 use crate::state::{AppState, RequestContext};
 use crate::translate::Translation;
 

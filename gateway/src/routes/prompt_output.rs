@@ -4,10 +4,10 @@ use starling_protocol::sampling::MAX_PROMPT_LOGPROBS;
 
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
+use crate::openai::completion_writer::TOKEN_ID_BYTES;
 use crate::openai::json_writer::escaped_len;
 use crate::openai::logprobs::LOGPROB_BYTES;
 use crate::openai::request::{CommonParams, ResponseMode};
-use crate::openai::response::TOKEN_ID_BYTES;
 use crate::openai::validate::invalid_value;
 use crate::postprocess::{PromptDetails, PromptOutput};
 use crate::preprocess::prompt_options::PromptTokens;

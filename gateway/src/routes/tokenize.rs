@@ -10,12 +10,13 @@ use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::EngineApi;
 
 use super::dispatch::{ApiRequest, ReceivedRequest, resolve_model};
-use super::{pass_through, unary};
+use super::unary;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::openai::generate_spec::check_token_ids;
 use crate::openai::tokenize::{TokenizerInput, TokenizerRequest};
 use crate::openai::validate::{ValidationError, invalid_value};
+use crate::pass_through;
 use crate::preprocess::prompt_options::max_tokenize_len;
 use crate::preprocess::{EncodeOptions, PromptError};
 use crate::state::{AppState, RequestContext};

@@ -12,7 +12,7 @@ use crate::state::{AppState, RequestContext};
 use crate::translate::Translation;
 use crate::translate::field_paths::FieldPaths;
 
-pub(super) async fn generate(
+pub(crate) async fn generate(
     app: &AppState,
     context: &RequestContext,
     mut permit: AdmissionPermit,

@@ -16,7 +16,7 @@ use super::dispatch::{ReceivedRequest, resolve_model};
 use crate::BackendRequest;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
-use crate::generation::response::SERIALIZE_SPEEDUP;
+use crate::generation::respond::SERIALIZE_SPEEDUP;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::openai::validate::invalid_value;
 use crate::pass_through::request::{UnaryRequest, body_bytes};

@@ -129,7 +129,10 @@ async fn preflight_needs_no_key_and_errors_carry_cors_headers() {
 #[tokio::test]
 async fn keyless_loopback_listeners_reject_foreign_hosts() {
     let app = TestGateway::new(&cluster()).app;
-    for router in [server::router(app.clone()), server::admin_router(app)] {
+    for router in [
+        server::router(app.clone(), Default::default()),
+        server::admin_router(app),
+    ] {
         for (host, status) in [
             ("LOCALHOST:8000", 200),
             ("[::1]:8000", 200),

@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
 use crate::fixtures::cluster::MockCluster;
+use crate::responses::ResponseStorage;
 use crate::state::AppState;
 use crate::{DrainReport, Gateway, GatewayConfig, server};
 
@@ -124,9 +125,13 @@ impl TestGateway {
     }
 
     pub(super) fn with_config(cluster: &Arc<MockCluster>, config: GatewayConfig) -> Self {
+        let storage = ResponseStorage {
+            local: Some(cluster.store.clone()),
+            remote: None,
+        };
         let app = server::build_state(config, cluster.clone(), Arc::new(|| "metrics\n".into()));
         Self {
-            router: server::router(app.clone()),
+            router: server::router(app.clone(), storage),
             app,
         }
     }

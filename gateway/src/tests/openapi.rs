@@ -23,7 +23,10 @@ async fn document_lists_exactly_the_routed_operations() {
     let documented = document["paths"].as_object().expect("paths");
 
     // axum exposes a router's paths only through `Debug`.
-    let router = format!("{:?}", server::router(gateway.app.clone()));
+    let router = format!(
+        "{:?}",
+        server::router(gateway.app.clone(), Default::default())
+    );
     let routed: BTreeSet<_> = router
         .split('"')
         .filter(|text| {

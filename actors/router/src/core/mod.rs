@@ -1,7 +1,7 @@
 //! The state machine of one router shard (one of the router instances that share a cluster's
 //! requests).
 //!
-//! A driver (the shard actor or the trace simulator) feeds [`RouterCore`] requests, load reports
+//! A driver (the shard actor or trace replay) feeds [`RouterCore`] requests, load reports
 //! and timer ticks, then drains the resulting [`Effect`]s. Time is an argument and the prefix index
 //! is read through [`CacheIndex`].
 

@@ -76,7 +76,7 @@ fn generate(
 }
 
 pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
-    let fallback = PathBuf::from("actors/backends/cpu/src/testdata/greedy.jsonl");
+    let fallback = PathBuf::from("actors/engines/cpu/src/testdata/greedy.jsonl");
     let golden = std::fs::read_to_string(parse_flag(arguments, "--golden", fallback)?)?;
     let golden = golden
         .lines()

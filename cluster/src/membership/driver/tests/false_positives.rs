@@ -2,15 +2,15 @@
 
 use foca::{Header, Message};
 
-use super::simulator::*;
+use super::harness::*;
 use super::*;
 
 /// Checks that the given nodes all list each other. The error is the first `(observer, missing)`
 /// pair.
-fn all_listed(sim: &Sim, others: &[usize]) -> Result<(), (usize, usize)> {
+fn all_listed(cluster: &TestCluster, others: &[usize]) -> Result<(), (usize, usize)> {
     for observer in others {
         for other in others.iter().filter(|other| *other != observer) {
-            listed_incarnation(&sim.nodes[*observer], &format!("n{other}"))
+            listed_incarnation(&cluster.nodes[*observer], &format!("n{other}"))
                 .ok_or((*observer, *other))?;
         }
     }
@@ -23,30 +23,30 @@ fn all_listed(sim: &Sim, others: &[usize]) -> Result<(), (usize, usize)> {
 fn healed_partition_causes_no_false_positives() {
     for seed in 100..103 {
         for outbound in [true, false] {
-            let mut sim = Sim::joined(seed, 0.0, 10);
+            let mut cluster = TestCluster::joined(seed, 0.0, 10);
             let blocked = if outbound {
-                &mut sim.outbound_blocked
+                &mut cluster.outbound_blocked
             } else {
-                &mut sim.inbound_blocked
+                &mut cluster.inbound_blocked
             };
             blocked.insert(address(9));
             let others: Vec<usize> = (0..9).collect();
-            sim.run(15 * SECOND + Duration::from_millis(37 * (seed - 100)));
-            sim.outbound_blocked.clear();
-            sim.inbound_blocked.clear();
+            cluster.run(15 * SECOND + Duration::from_millis(37 * (seed - 100)));
+            cluster.outbound_blocked.clear();
+            cluster.inbound_blocked.clear();
             for step in 0..120 {
-                sim.run(SECOND / 40);
+                cluster.run(SECOND / 40);
                 assert_eq!(
-                    all_listed(&sim, &others),
+                    all_listed(&cluster, &others),
                     Ok(()),
                     "seed {seed}, outbound blocked {outbound}, step {step}"
                 );
             }
-            sim.run_until(10 * SECOND, "healed", Sim::is_converged);
+            cluster.run_until(10 * SECOND, "healed", TestCluster::is_converged);
             assert!(
                 others
                     .iter()
-                    .all(|observer| sim.nodes[*observer].driver.identity().generation == 0),
+                    .all(|observer| cluster.nodes[*observer].driver.identity().generation == 0),
                 "seed {seed}"
             );
         }
@@ -56,9 +56,9 @@ fn healed_partition_causes_no_false_positives() {
 #[test]
 fn down_report_is_confirmed_with_the_member() {
     for seed in 110..114 {
-        let mut sim = Sim::joined(seed, 0.05, 10);
+        let mut cluster = TestCluster::joined(seed, 0.05, 10);
         let [sender, receiver, reported] =
-            [1, 2, 5].map(|node: usize| sim.nodes[node].driver.identity().clone());
+            [1, 2, 5].map(|node: usize| cluster.nodes[node].driver.identity().clone());
         let header = Header {
             src: sender.clone(),
             src_incarnation: 0,
@@ -67,22 +67,26 @@ fn down_report_is_confirmed_with_the_member() {
         };
         let packet =
             message::build_packet(&header, Some(&Member::down(reported))).expect("encodes");
-        sim.deliver(
+        cluster.deliver(
             sender.address(),
             receiver.address(),
             message::encode_swim(&packet),
         );
         let all: Vec<usize> = (0..10).collect();
         for step in 0..100 {
-            sim.run(SECOND / 40);
-            assert_eq!(all_listed(&sim, &all), Ok(()), "seed {seed}, step {step}");
+            cluster.run(SECOND / 40);
+            assert_eq!(
+                all_listed(&cluster, &all),
+                Ok(()),
+                "seed {seed}, step {step}"
+            );
         }
         assert_eq!(
-            sim.nodes[5].driver.identity().generation,
+            cluster.nodes[5].driver.identity().generation,
             1,
             "seed {seed}: the reported member must rejoin"
         );
-        assert!(sim.is_converged());
+        assert!(cluster.is_converged());
     }
 }
 

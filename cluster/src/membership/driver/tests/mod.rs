@@ -1,25 +1,25 @@
 //! Cluster-level SWIM driver tests on a virtual clock. Failures report their random seed.
 
 mod false_positives;
-mod simulator;
+mod harness;
 
-use simulator::*;
+use harness::*;
 
 use super::*;
 
 #[test]
 fn frozen_node_rejoins_within_five_seconds() {
     for (seed, n) in [(11, 10), (12, 30)] {
-        let mut sim = Sim::cluster(seed, 0.0, n);
-        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
-        sim.freeze(4);
-        sim.run_until(6 * SECOND, "freeze detected", Sim::is_converged);
-        sim.run(24 * SECOND);
-        sim.thaw(4);
-        let elapsed = sim.run_until(5 * SECOND, "thawed node back", Sim::is_converged);
-        sim.run(10 * SECOND);
+        let mut cluster = TestCluster::started(seed, 0.0, n);
+        cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+        cluster.freeze(4);
+        cluster.run_until(6 * SECOND, "freeze detected", TestCluster::is_converged);
+        cluster.run(24 * SECOND);
+        cluster.thaw(4);
+        let elapsed = cluster.run_until(5 * SECOND, "thawed node back", TestCluster::is_converged);
+        cluster.run(10 * SECOND);
         assert!(
-            sim.is_converged(),
+            cluster.is_converged(),
             "seed {seed}: the thawed node must not declare peers down"
         );
         println!("seed {seed}: {n} nodes: back after {elapsed:?}");
@@ -29,23 +29,26 @@ fn frozen_node_rejoins_within_five_seconds() {
 #[test]
 fn isolated_node_rejoins_with_and_without_seeds() {
     for (seed, isolated) in [(21, 2), (22, 0), (23, 5)] {
-        let mut sim = Sim::new(seed, 0.0);
-        sim.start("n0", 0, 1, &[]);
+        let mut cluster = TestCluster::new(seed, 0.0);
+        cluster.start("n0", 0, 1, &[]);
         for node in 1..6 {
-            sim.start(&format!("n{node}"), node, 1, &[0]);
+            cluster.start(&format!("n{node}"), node, 1, &[0]);
         }
-        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
-        sim.partitioned.insert(address(isolated));
-        sim.run(60 * SECOND);
+        cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+        cluster.partitioned.insert(address(isolated));
+        cluster.run(60 * SECOND);
         assert!(
-            sim.nodes[isolated].driver.members().is_empty(),
+            cluster.nodes[isolated].driver.members().is_empty(),
             "seed {seed}: the isolated node must list no peers"
         );
-        sim.partitioned.clear();
-        let healed = sim.run_until(30 * SECOND, "healed", Sim::is_converged);
+        cluster.partitioned.clear();
+        let healed = cluster.run_until(30 * SECOND, "healed", TestCluster::is_converged);
         println!("seed {seed}: node {isolated} back after {healed:?}");
         assert!(
-            sim.nodes.iter().all(|node| node.name_conflict.is_none()),
+            cluster
+                .nodes
+                .iter()
+                .all(|node| node.name_conflict.is_none()),
             "seed {seed}"
         );
     }
@@ -53,43 +56,43 @@ fn isolated_node_rejoins_with_and_without_seeds() {
 
 #[test]
 fn partitioned_halves_merge() {
-    let mut sim = Sim::cluster(25, 0.02, 12);
-    sim.run_until(10 * SECOND, "joined", Sim::is_converged);
-    sim.partitioned.extend((0..6).map(address));
-    sim.run(40 * SECOND);
-    sim.partitioned.clear();
-    let healed = sim.run_until(30 * SECOND, "healed", Sim::is_converged);
+    let mut cluster = TestCluster::started(25, 0.02, 12);
+    cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+    cluster.partitioned.extend((0..6).map(address));
+    cluster.run(40 * SECOND);
+    cluster.partitioned.clear();
+    let healed = cluster.run_until(30 * SECOND, "healed", TestCluster::is_converged);
     println!("seed 25: halves merged after {healed:?}");
 }
 
 #[test]
 fn seeds_may_start_late_and_in_any_order() {
     for seed in 31..34 {
-        let mut sim = Sim::new(seed, 0.0);
+        let mut cluster = TestCluster::new(seed, 0.0);
         for node in [3, 4, 5] {
-            sim.start(&format!("n{node}"), node, 1, &[0, 1]);
+            cluster.start(&format!("n{node}"), node, 1, &[0, 1]);
         }
-        sim.run(20 * SECOND);
+        cluster.run(20 * SECOND);
         for node in [1, 0] {
-            sim.start(&format!("n{node}"), node, 1, &[0, 1]);
+            cluster.start(&format!("n{node}"), node, 1, &[0, 1]);
         }
-        sim.run_until(5 * SECOND, "joined", Sim::is_converged);
+        cluster.run_until(5 * SECOND, "joined", TestCluster::is_converged);
     }
 }
 
 #[test]
 fn restart_on_another_port_replaces_old_incarnation() {
     for seed in 41..44 {
-        let mut sim = Sim::cluster(seed, 0.0, 8);
-        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
-        sim.nodes[5].running = false;
-        sim.run(Duration::from_millis(300));
-        sim.start("n5", 25, 2, &[0, 1]);
-        let replaced = sim.run_until(3 * SECOND, "restart known", Sim::is_converged);
+        let mut cluster = TestCluster::started(seed, 0.0, 8);
+        cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+        cluster.nodes[5].running = false;
+        cluster.run(Duration::from_millis(300));
+        cluster.start("n5", 25, 2, &[0, 1]);
+        let replaced = cluster.run_until(3 * SECOND, "restart known", TestCluster::is_converged);
         println!("seed {seed}: new incarnation propagated after {replaced:?}");
-        sim.run(20 * SECOND);
+        cluster.run(20 * SECOND);
         assert!(
-            sim.is_converged(),
+            cluster.is_converged(),
             "seed {seed}: stale updates must not affect the new incarnation"
         );
     }
@@ -97,14 +100,14 @@ fn restart_on_another_port_replaces_old_incarnation() {
 
 #[test]
 fn address_reused_under_new_name_leaves_one_entry() {
-    let mut sim = Sim::cluster(45, 0.0, 6);
-    sim.run_until(10 * SECOND, "joined", Sim::is_converged);
-    sim.nodes[5].running = false;
-    sim.start("renamed", 5, 1, &[0]);
-    sim.run_until(6 * SECOND, "old name down", Sim::is_converged);
-    assert_eq!(listed_incarnation(&sim.nodes[0], "n5"), None);
+    let mut cluster = TestCluster::started(45, 0.0, 6);
+    cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+    cluster.nodes[5].running = false;
+    cluster.start("renamed", 5, 1, &[0]);
+    cluster.run_until(6 * SECOND, "old name down", TestCluster::is_converged);
+    assert_eq!(listed_incarnation(&cluster.nodes[0], "n5"), None);
     assert_eq!(
-        listed_incarnation(&sim.nodes[0], "renamed"),
+        listed_incarnation(&cluster.nodes[0], "renamed"),
         Some(Incarnation(1))
     );
 }
@@ -112,22 +115,22 @@ fn address_reused_under_new_name_leaves_one_entry() {
 #[test]
 fn name_conflict_stops_exactly_one_node() {
     for (seed, incarnations) in [(51, (1, 1)), (52, (3, 1)), (53, (1, 3))] {
-        let mut sim = Sim::cluster(seed, 0.0, 6);
-        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
-        let one = sim.start("w", 20, incarnations.0, &[0]);
-        let two = sim.start("w", 21, incarnations.1, &[1]);
-        sim.run_until(10 * SECOND, "conflict resolved", |sim| {
-            sim.nodes[one].name_conflict.is_some() != sim.nodes[two].name_conflict.is_some()
-                && sim.is_converged()
+        let mut cluster = TestCluster::started(seed, 0.0, 6);
+        cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+        let one = cluster.start("w", 20, incarnations.0, &[0]);
+        let two = cluster.start("w", 21, incarnations.1, &[1]);
+        cluster.run_until(10 * SECOND, "conflict resolved", |cluster| {
+            cluster.nodes[one].name_conflict.is_some() != cluster.nodes[two].name_conflict.is_some()
+                && cluster.is_converged()
         });
-        sim.run(20 * SECOND);
-        assert!(sim.is_converged(), "seed {seed}");
+        cluster.run(20 * SECOND);
+        assert!(cluster.is_converged(), "seed {seed}");
         let loser = if incarnations.0 <= incarnations.1 {
             one
         } else {
             two
         };
-        let conflict = sim.nodes[loser]
+        let conflict = cluster.nodes[loser]
             .name_conflict
             .clone()
             .expect("name conflict");
@@ -140,16 +143,16 @@ fn name_conflict_stops_exactly_one_node() {
 
 #[test]
 fn lost_boot_counter_conflicts_with_tombstone() {
-    let mut sim = Sim::cluster(55, 0.0, 4);
-    sim.start("w", 20, 7, &[0]);
-    sim.run_until(10 * SECOND, "joined", Sim::is_converged);
-    sim.nodes[4].running = false;
-    sim.run_until(6 * SECOND, "down", Sim::is_converged);
-    let restarted = sim.start("w", 20, 1, &[0]);
-    sim.run_until(5 * SECOND, "conflict detected", |sim| {
-        sim.nodes[restarted].name_conflict.is_some()
+    let mut cluster = TestCluster::started(55, 0.0, 4);
+    cluster.start("w", 20, 7, &[0]);
+    cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+    cluster.nodes[4].running = false;
+    cluster.run_until(6 * SECOND, "down", TestCluster::is_converged);
+    let restarted = cluster.start("w", 20, 1, &[0]);
+    cluster.run_until(5 * SECOND, "conflict detected", |cluster| {
+        cluster.nodes[restarted].name_conflict.is_some()
     });
-    let conflict = sim.nodes[restarted]
+    let conflict = cluster.nodes[restarted]
         .name_conflict
         .clone()
         .expect("name conflict");
@@ -163,33 +166,34 @@ fn lost_boot_counter_conflicts_with_tombstone() {
 
 #[test]
 fn leave_propagates_quickly_and_node_can_rejoin() {
-    let mut sim = Sim::cluster(71, 0.0, 8);
-    sim.run_until(10 * SECOND, "joined", Sim::is_converged);
-    let now = sim.now;
-    sim.nodes[3].driver.leave(now);
-    sim.apply_effects(3);
-    sim.nodes[3].running = false;
-    let elapsed = sim.run_until(SECOND, "leave propagated", Sim::is_converged);
+    let mut cluster = TestCluster::started(71, 0.0, 8);
+    cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+    let now = cluster.now;
+    cluster.nodes[3].driver.leave(now);
+    cluster.apply_effects(3);
+    cluster.nodes[3].running = false;
+    let elapsed = cluster.run_until(SECOND, "leave propagated", TestCluster::is_converged);
     println!("leave propagated after {elapsed:?}");
-    sim.start("n3", 3, 2, &[0]);
-    sim.run_until(3 * SECOND, "rejoined", Sim::is_converged);
+    cluster.start("n3", 3, 2, &[0]);
+    cluster.run_until(3 * SECOND, "rejoined", TestCluster::is_converged);
 }
 
 #[test]
 fn leave_reaches_survivors_of_mass_failure() {
     for seed in 73..76 {
-        let mut sim = Sim::cluster(seed, 0.0, 30);
-        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
+        let mut cluster = TestCluster::started(seed, 0.0, 30);
+        cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
         for dead in 3..29 {
-            sim.nodes[dead].running = false;
+            cluster.nodes[dead].running = false;
         }
-        let now = sim.now;
-        sim.nodes[29].driver.leave(now);
-        sim.apply_effects(29);
-        sim.nodes[29].running = false;
-        let unknown =
-            |sim: &Sim| (0..3).all(|node| listed_incarnation(&sim.nodes[node], "n29").is_none());
-        sim.run_until(SECOND / 2, "leave propagated", unknown);
+        let now = cluster.now;
+        cluster.nodes[29].driver.leave(now);
+        cluster.apply_effects(29);
+        cluster.nodes[29].running = false;
+        let unknown = |cluster: &TestCluster| {
+            (0..3).all(|node| listed_incarnation(&cluster.nodes[node], "n29").is_none())
+        };
+        cluster.run_until(SECOND / 2, "leave propagated", unknown);
     }
 }
 
@@ -227,15 +231,15 @@ fn leave_with_mismatched_identity_is_ignored() {
 #[test]
 fn new_node_at_seed_address_is_discovered() {
     for seed in 35..38 {
-        let mut sim = Sim::new(seed, 0.0);
+        let mut cluster = TestCluster::new(seed, 0.0);
         for node in [0, 3, 4, 5] {
-            sim.start(&format!("n{node}"), node, 1, &[0]);
+            cluster.start(&format!("n{node}"), node, 1, &[0]);
         }
-        sim.run_until(10 * SECOND, "joined", Sim::is_converged);
-        sim.nodes[0].running = false;
-        sim.run(20 * SECOND);
-        sim.start("successor", 0, 1, &[]);
-        let found = sim.run_until(6 * SECOND, "found", Sim::is_converged);
+        cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+        cluster.nodes[0].running = false;
+        cluster.run(20 * SECOND);
+        cluster.start("successor", 0, 1, &[]);
+        let found = cluster.run_until(6 * SECOND, "found", TestCluster::is_converged);
         println!("seed {seed}: found after {found:?}");
     }
 }
@@ -281,44 +285,54 @@ fn repeated_rejoins_leave_one_entry() {
 
 #[test]
 fn record_broadcast_reaches_all_nodes_within_two_seconds() {
-    let mut sim = Sim::cluster(81, 0.0, 20);
-    sim.run_until(10 * SECOND, "joined", Sim::is_converged);
-    sim.nodes[7].driver.announce_version(42, None);
-    let all_received = |sim: &Sim| {
+    let mut cluster = TestCluster::started(81, 0.0, 20);
+    cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+    cluster.nodes[7].driver.announce_version(42, None);
+    let all_received = |cluster: &TestCluster| {
         let received = |node: &Node| {
             node.broadcasts
                 .iter()
                 .any(|broadcast| broadcast.version == 42)
         };
-        sim.live().all(|(i, node)| i == 7 || received(node))
+        cluster.live().all(|(i, node)| i == 7 || received(node))
     };
-    let elapsed = sim.run_until(2 * SECOND, "broadcast propagated", all_received);
+    let elapsed = cluster.run_until(2 * SECOND, "broadcast propagated", all_received);
     println!("broadcast reached 20 nodes after {elapsed:?}");
 }
 
-fn total_rejoins(sim: &Sim) -> u32 {
-    sim.nodes
+fn total_rejoins(cluster: &TestCluster) -> u32 {
+    cluster
+        .nodes
         .iter()
         .map(|node| node.driver.identity().generation)
         .sum()
 }
 
 /// Mean bytes per second sent by a node, including encryption overhead and UDP/IP headers.
-fn measure_traffic(sim: &mut Sim, time: Duration) -> f64 {
-    let packets = sim.sent;
-    let bytes = sim.nodes.iter().map(|node| node.bytes_sent).sum::<u64>();
-    sim.run(time);
-    let bytes = sim.nodes.iter().map(|node| node.bytes_sent).sum::<u64>() - bytes;
-    let overhead = (crate::security::SEAL_OVERHEAD as u64 + 28) * (sim.sent - packets);
-    (bytes + overhead) as f64 / time.as_secs_f64() / sim.nodes.len() as f64
+fn measure_traffic(cluster: &mut TestCluster, time: Duration) -> f64 {
+    let packets = cluster.sent;
+    let bytes = cluster
+        .nodes
+        .iter()
+        .map(|node| node.bytes_sent)
+        .sum::<u64>();
+    cluster.run(time);
+    let bytes = cluster
+        .nodes
+        .iter()
+        .map(|node| node.bytes_sent)
+        .sum::<u64>()
+        - bytes;
+    let overhead = (crate::security::SEAL_OVERHEAD as u64 + 28) * (cluster.sent - packets);
+    (bytes + overhead) as f64 / time.as_secs_f64() / cluster.nodes.len() as f64
 }
 
 #[test]
 fn join_propagates_within_a_second_in_small_clusters() {
     for (seed, n) in [(1, 3), (2, 10), (3, 10)] {
-        let mut sim = Sim::joined(seed, 0.0, n - 1);
-        sim.start("late", 90, 1, &[0]);
-        let elapsed = sim.run_until(SECOND, "join known", Sim::is_converged);
+        let mut cluster = TestCluster::joined(seed, 0.0, n - 1);
+        cluster.start("late", 90, 1, &[0]);
+        let elapsed = cluster.run_until(SECOND, "join known", TestCluster::is_converged);
         println!("seed {seed}: {n} nodes: join known after {elapsed:?}");
     }
 }
@@ -332,55 +346,67 @@ fn process_and_host_failures_are_detected_in_time() {
         (7, 50, 0.0, 5),
         (8, 50, 0.2, 6),
     ] {
-        let mut sim = Sim::joined(seed, loss, n);
-        sim.kill(n - 1);
-        let killed = sim.run_until(
+        let mut cluster = TestCluster::joined(seed, loss, n);
+        cluster.kill(n - 1);
+        let killed = cluster.run_until(
             limit * SECOND,
             "process failure detected",
-            Sim::is_converged,
+            TestCluster::is_converged,
         );
-        sim.run(5 * SECOND);
-        sim.power_off(n - 2);
-        let unplugged = sim.run_until(limit * SECOND, "host failure detected", Sim::is_converged);
+        cluster.run(5 * SECOND);
+        cluster.power_off(n - 2);
+        let unplugged = cluster.run_until(
+            limit * SECOND,
+            "host failure detected",
+            TestCluster::is_converged,
+        );
         println!("seed {seed}: {n} nodes, loss {loss}: killed {killed:?}, unplugged {unplugged:?}");
-        assert_eq!(total_rejoins(&sim), 0, "seed {seed}");
+        assert_eq!(total_rejoins(&cluster), 0, "seed {seed}");
     }
 }
 
 #[test]
 fn hundred_nodes_converge_and_detect_failure_at_20_percent_loss() {
-    let mut sim = Sim::cluster(9, 0.2, 100);
-    let joined = sim.run_until(10 * SECOND, "joined", Sim::is_converged);
-    sim.run(5 * SECOND);
-    sim.power_off(50);
-    let elapsed = sim.run_until(6 * SECOND, "host failure detected", Sim::is_converged);
+    let mut cluster = TestCluster::started(9, 0.2, 100);
+    let joined = cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+    cluster.run(5 * SECOND);
+    cluster.power_off(50);
+    let elapsed = cluster.run_until(
+        6 * SECOND,
+        "host failure detected",
+        TestCluster::is_converged,
+    );
     println!("seed 9: joined {joined:?}, death known {elapsed:?}");
-    assert_eq!(total_rejoins(&sim), 0);
+    assert_eq!(total_rejoins(&cluster), 0);
 }
 
 #[test]
 fn link_failure_hint_detects_crash_within_a_second() {
     for (seed, n) in [(10, 5), (11, 10)] {
-        let mut sim = Sim::joined(seed, 0.0, n);
-        sim.kill(0);
-        let now = sim.now;
-        sim.nodes[1]
+        let mut cluster = TestCluster::joined(seed, 0.0, n);
+        cluster.kill(0);
+        let now = cluster.now;
+        cluster.nodes[1]
             .driver
             .suspect_hint(&name("n0"), Incarnation(1), now);
-        sim.apply_effects(1);
-        let elapsed = sim.run_until(SECOND, "process failure detected", Sim::is_converged);
+        cluster.apply_effects(1);
+        let elapsed = cluster.run_until(
+            SECOND,
+            "process failure detected",
+            TestCluster::is_converged,
+        );
         println!("seed {seed}: {n} nodes: known after {elapsed:?}");
         // Reporting a connection failure for a healthy node, or for the wrong incarnation of it,
         // must not get that node declared down.
         for incarnation in [1, 7] {
-            let now = sim.now;
-            sim.nodes[1]
+            let now = cluster.now;
+            cluster.nodes[1]
                 .driver
                 .suspect_hint(&name("n2"), Incarnation(incarnation), now);
-            sim.apply_effects(1);
+            cluster.apply_effects(1);
         }
-        sim.run(5 * SECOND);
-        assert!(sim.is_converged() && total_rejoins(&sim) == 0);
+        cluster.run(5 * SECOND);
+        assert!(cluster.is_converged() && total_rejoins(&cluster) == 0);
     }
 }
 
@@ -388,20 +414,24 @@ fn link_failure_hint_detects_crash_within_a_second() {
 fn mass_failure_is_detected() {
     for (seed, n, dead, limit) in [(12, 16, 8, 8), (13, 30, 27, 12)] {
         for host_up in [true, false] {
-            let mut sim = Sim::joined(seed, 0.0, n);
+            let mut cluster = TestCluster::joined(seed, 0.0, n);
             for node in n - dead..n {
                 if host_up {
-                    sim.kill(node)
+                    cluster.kill(node)
                 } else {
-                    sim.power_off(node)
+                    cluster.power_off(node)
                 }
             }
-            let elapsed = sim.run_until(limit * SECOND, "all failures detected", Sim::is_converged);
+            let elapsed = cluster.run_until(
+                limit * SECOND,
+                "all failures detected",
+                TestCluster::is_converged,
+            );
             println!(
                 "seed {seed}: {dead} of {n} failed, host up {host_up}: detected after {elapsed:?}"
             );
             assert_eq!(
-                total_rejoins(&sim),
+                total_rejoins(&cluster),
                 0,
                 "seed {seed}: no survivor may be declared down"
             );
@@ -412,30 +442,30 @@ fn mass_failure_is_detected() {
 #[test]
 fn asymmetric_partition_does_not_affect_healthy_nodes() {
     for (seed, outbound) in [(14, true), (15, false)] {
-        let mut sim = Sim::joined(seed, 0.0, 10);
+        let mut cluster = TestCluster::joined(seed, 0.0, 10);
         if outbound {
-            sim.outbound_blocked.insert(address(4))
+            cluster.outbound_blocked.insert(address(4))
         } else {
-            sim.inbound_blocked.insert(address(4))
+            cluster.inbound_blocked.insert(address(4))
         };
         let others: Vec<usize> = (0..10).filter(|node| *node != 4).collect();
         for _ in 0..300 {
-            sim.run(SECOND);
+            cluster.run(SECOND);
             for one in &others {
                 for other in others.iter().filter(|other| *other != one) {
                     assert!(
-                        listed_incarnation(&sim.nodes[*one], &format!("n{other}")).is_some(),
+                        listed_incarnation(&cluster.nodes[*one], &format!("n{other}")).is_some(),
                         "seed {seed}: {one} lost {other}"
                     );
                 }
                 assert_eq!(
-                    sim.nodes[*one].driver.identity().generation,
+                    cluster.nodes[*one].driver.identity().generation,
                     0,
                     "seed {seed}: {one} had to rejoin"
                 );
             }
         }
-        let generation = sim.nodes[4].driver.identity().generation;
+        let generation = cluster.nodes[4].driver.identity().generation;
         assert!(
             generation <= 2,
             "seed {seed}: the partitioned node rejoined {generation} times"
@@ -443,18 +473,18 @@ fn asymmetric_partition_does_not_affect_healthy_nodes() {
         assert!(
             others
                 .iter()
-                .all(|one| listed_incarnation(&sim.nodes[*one], "n4").is_none()),
+                .all(|one| listed_incarnation(&cluster.nodes[*one], "n4").is_none()),
             "seed {seed}"
         );
-        sim.outbound_blocked.clear();
-        sim.inbound_blocked.clear();
-        let healed = sim.run_until(10 * SECOND, "healed", Sim::is_converged);
-        sim.run(5 * SECOND);
+        cluster.outbound_blocked.clear();
+        cluster.inbound_blocked.clear();
+        let healed = cluster.run_until(10 * SECOND, "healed", TestCluster::is_converged);
+        cluster.run(5 * SECOND);
         assert!(
-            sim.is_converged()
+            cluster.is_converged()
                 && others
                     .iter()
-                    .all(|one| sim.nodes[*one].driver.identity().generation == 0)
+                    .all(|one| cluster.nodes[*one].driver.identity().generation == 0)
         );
         println!("seed {seed}, outbound blocked {outbound}: healed after {healed:?}");
     }
@@ -463,19 +493,23 @@ fn asymmetric_partition_does_not_affect_healthy_nodes() {
 #[test]
 fn frozen_node_keeps_members_and_causes_no_false_positives() {
     for seed in [16, 17] {
-        let mut sim = Sim::joined(seed, 0.0, 10);
-        sim.freeze(4);
-        sim.run(60 * SECOND);
-        assert_eq!(sim.nodes[4].driver.member_count(), 9);
-        sim.thaw(4);
-        let elapsed = sim.run_until(5 * SECOND, "resumed node rejoined", Sim::is_converged);
+        let mut cluster = TestCluster::joined(seed, 0.0, 10);
+        cluster.freeze(4);
+        cluster.run(60 * SECOND);
+        assert_eq!(cluster.nodes[4].driver.member_count(), 9);
+        cluster.thaw(4);
+        let elapsed = cluster.run_until(
+            5 * SECOND,
+            "resumed node rejoined",
+            TestCluster::is_converged,
+        );
         for _ in 0..40 {
-            sim.run(SECOND / 2);
-            assert!(sim.is_converged(), "seed {seed}");
+            cluster.run(SECOND / 2);
+            assert!(cluster.is_converged(), "seed {seed}");
         }
-        let frozen_rejoins = sim.nodes[4].driver.identity().generation;
+        let frozen_rejoins = cluster.nodes[4].driver.identity().generation;
         assert_eq!(
-            total_rejoins(&sim),
+            total_rejoins(&cluster),
             frozen_rejoins,
             "seed {seed}: only the frozen node may rejoin"
         );
@@ -485,15 +519,15 @@ fn frozen_node_keeps_members_and_causes_no_false_positives() {
 
 #[test]
 fn one_second_pause_is_tolerated() {
-    let mut sim = Sim::joined(18, 0.0, 10);
+    let mut cluster = TestCluster::joined(18, 0.0, 10);
     for node in [3, 5, 7] {
-        sim.freeze(node);
-        sim.run(Duration::from_millis(1200));
-        sim.thaw(node);
-        sim.run(2 * SECOND);
-        assert!(sim.is_converged());
+        cluster.freeze(node);
+        cluster.run(Duration::from_millis(1200));
+        cluster.thaw(node);
+        cluster.run(2 * SECOND);
+        assert!(cluster.is_converged());
     }
-    assert_eq!(total_rejoins(&sim), 0);
+    assert_eq!(total_rejoins(&cluster), 0);
 }
 
 #[test]
@@ -504,15 +538,15 @@ fn packet_loss_causes_no_false_positives_or_excess_traffic() {
         (63, 20, 0.2, 1500.0),
         (64, 60, 0.2, 1500.0),
     ] {
-        let mut sim = Sim::cluster(seed, loss, n);
-        sim.run_until(20 * SECOND, "joined", Sim::is_converged);
-        sim.run(20 * SECOND);
-        let bytes = measure_traffic(&mut sim, if n > 20 { 20 * SECOND } else { 60 * SECOND });
+        let mut cluster = TestCluster::started(seed, loss, n);
+        cluster.run_until(20 * SECOND, "joined", TestCluster::is_converged);
+        cluster.run(20 * SECOND);
+        let bytes = measure_traffic(&mut cluster, if n > 20 { 20 * SECOND } else { 60 * SECOND });
         println!("seed {seed}: {n} nodes, loss {loss}: {bytes:.0} bytes a second");
         assert!(bytes < max_bytes, "seed {seed}: {bytes} bytes a second");
-        assert!(sim.is_converged());
+        assert!(cluster.is_converged());
         assert_eq!(
-            total_rejoins(&sim),
+            total_rejoins(&cluster),
             0,
             "seed {seed}: a healthy node was declared down"
         );
@@ -522,20 +556,20 @@ fn packet_loss_causes_no_false_positives_or_excess_traffic() {
 #[test]
 fn name_conflict_is_reported_to_both_nodes() {
     for seed in [65, 66] {
-        let mut sim = Sim::joined(seed, 0.0, 6);
-        let first = sim.start("w", 20, 2, &[0]);
-        sim.run_until(5 * SECOND, "joined", Sim::is_converged);
-        let second = sim.start("w", 21, 1, &[1]);
-        sim.run_until(5 * SECOND, "both notified", |sim| {
-            let loser = &sim.nodes[second];
+        let mut cluster = TestCluster::joined(seed, 0.0, 6);
+        let first = cluster.start("w", 20, 2, &[0]);
+        cluster.run_until(5 * SECOND, "joined", TestCluster::is_converged);
+        let second = cluster.start("w", 21, 1, &[1]);
+        cluster.run_until(5 * SECOND, "both notified", |cluster| {
+            let loser = &cluster.nodes[second];
             loser.name_conflict.is_some()
-                && sim.nodes[first]
+                && cluster.nodes[first]
                     .duplicates
                     .iter()
                     .any(|duplicate| duplicate == loser.driver.identity())
         });
-        sim.run(5 * SECOND);
-        assert!(sim.is_converged() && sim.nodes[first].name_conflict.is_none());
+        cluster.run(5 * SECOND);
+        assert!(cluster.is_converged() && cluster.nodes[first].name_conflict.is_none());
     }
 }
 
@@ -639,13 +673,13 @@ fn push_pull_delivers_down_state_without_recirculating_tombstones() {
 
 #[test]
 fn joining_node_syncs_immediately() {
-    let mut sim = Sim::joined(91, 0.0, 40);
-    let joiner = sim.start("late", 60, 1, &[0]);
-    let knows_all = |sim: &Sim| sim.nodes[joiner].driver.member_count() == 40;
-    let elapsed = sim.run_until(SECOND / 2, "joining node lists all members", knows_all);
-    let propagated = sim.run_until(2 * SECOND, "joiner known", Sim::is_converged);
+    let mut cluster = TestCluster::joined(91, 0.0, 40);
+    let joiner = cluster.start("late", 60, 1, &[0]);
+    let knows_all = |cluster: &TestCluster| cluster.nodes[joiner].driver.member_count() == 40;
+    let elapsed = cluster.run_until(SECOND / 2, "joining node lists all members", knows_all);
+    let propagated = cluster.run_until(2 * SECOND, "joiner known", TestCluster::is_converged);
     println!("the joiner knew all after {elapsed:?} and was known after {propagated:?}");
-    assert!(sim.push_pull_bytes > 0);
+    assert!(cluster.push_pull_bytes > 0);
 }
 
 #[test]

@@ -1,0 +1,500 @@
+//! Simulated cluster state and the event loop that advances its virtual clock.
+//!
+//! A shard is a running `RouterCore`. Either one active router holds the shard for all gateways, or
+//! each gateway has its own.
+
+mod engine_steps;
+mod events;
+mod failover;
+mod routing;
+mod shard;
+mod transfers;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use events::{Command, Event};
+use starling_engine::simulated::SimulatedModel;
+use starling_engine::{LoadError, LoadedModel, ModelOptions};
+use starling_ids::{BlockHash, NameError, NodeId, TokenId, WorkerId};
+use starling_kv::events::KvEvent;
+use starling_kv::hash::HashSeed;
+use starling_kv::index::{IndexError, IndexLimits, PrefixIndex};
+use starling_protocol::disagg::{KvSource, WorkerRole};
+use starling_protocol::load::LoadReport;
+use starling_protocol::model::{Capabilities, EngineLimits, ModelCard, VersionedModel};
+use starling_protocol::routing::RequestProgress;
+use starling_router::catalog::{Catalog, CatalogModel, CatalogWorker};
+use starling_router::core::RouterCore;
+use starling_router::policy::PolicyError;
+use thiserror::Error;
+use transfers::Transfers;
+
+use super::trace::TraceRequest;
+use super::worker::{ReplayWorker, WORKER_INCARNATION};
+use crate::config::{BLOCK_SIZE, FaultSchedule, ReplayConfig};
+
+/// Worker queue limit, high enough that no request is rejected.
+const MAX_WAITING: u32 = u32::MAX / 2;
+
+/// An error in configuring or running a replay.
+#[derive(Debug, Error)]
+pub enum ReplayError {
+    /// The routing policy is invalid.
+    #[error(transparent)]
+    Policy(#[from] PolicyError),
+    /// The simulated model failed to load.
+    #[error(transparent)]
+    Model(#[from] LoadError),
+    /// The KV index rejected an update.
+    #[error(transparent)]
+    Index(#[from] IndexError),
+    /// A node name is invalid.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// The configuration is invalid or cannot serve the trace.
+    #[error("{0}")]
+    InvalidConfig(String),
+}
+
+/// Per-request measurements. Latencies are relative to the request's arrival.
+#[derive(Debug, Clone, Default)]
+pub struct RequestStats {
+    /// Arrival time since the start of the trace.
+    pub arrived_at: Duration,
+    /// Time to first token.
+    pub ttft: Duration,
+    /// End-to-end latency.
+    pub e2e: Duration,
+    /// Time until the request first entered a batch.
+    pub queue_time: Duration,
+    /// Mean inter-token latency; zero for single-token outputs.
+    pub itl_mean: Duration,
+    /// Tokens in the prompt.
+    pub prompt_tokens: u32,
+    /// Prompt tokens served from any cache. With remote prefill, these are the prefill worker's hits.
+    pub cached_tokens: u32,
+    /// The cached tokens that were onboarded from the worker's host memory.
+    pub host_tokens: u32,
+    /// The cached tokens that were onboarded from the worker's disk.
+    pub disk_tokens: u32,
+    /// The cached tokens that were pulled from any tier of another worker.
+    pub peer_tokens: u32,
+    /// Prompt tokens the router expected to be cached.
+    pub predicted_cached_tokens: u32,
+    /// Prompt tokens repeated from the prompt and output of the conversation's previous turn.
+    pub parent_tokens: u32,
+    /// Tokens generated.
+    pub output_tokens: u32,
+    /// Index of the serving worker.
+    pub worker: usize,
+    /// Index of the request in the trace.
+    pub index: usize,
+}
+
+impl RequestStats {
+    /// Returns the cached tokens that were already on the worker's device.
+    pub fn device_tokens(&self) -> u32 {
+        self.cached_tokens - self.host_tokens - self.disk_tokens - self.peer_tokens
+    }
+
+    /// Sets the engine's hit count. Loaded blocks that were evicted before use are not hits.
+    fn set_cached_tokens(&mut self, tokens: u32) {
+        self.cached_tokens = tokens;
+        self.host_tokens = self.host_tokens.min(tokens);
+        self.disk_tokens = self.disk_tokens.min(tokens - self.host_tokens);
+        self.peer_tokens = self
+            .peer_tokens
+            .min(tokens - self.host_tokens - self.disk_tokens);
+    }
+}
+
+/// Raw measurements of one replay.
+#[derive(Debug, Default)]
+pub struct ReplayResult {
+    /// Completed requests, in trace order.
+    pub completed: Vec<RequestStats>,
+    /// Number of requests that never completed.
+    pub failed: usize,
+    /// Requests for which the gateway picked a worker itself, because no router was available.
+    pub fallbacks: usize,
+    /// Number of times a request entered the router queue.
+    pub num_queued: usize,
+    /// Requests that a prefill worker passed to a decode worker.
+    pub remote_prefills: usize,
+    /// Device blocks still pinned or reserved at the end; 0 unless requests failed.
+    pub pinned_blocks: u32,
+    /// Time each worker spent computing.
+    pub busy_time: Vec<Duration>,
+    /// Virtual time from the first arrival to the last token.
+    pub duration: Duration,
+    /// Total wall-clock time spent routing, including index lookups.
+    pub routing_time: Duration,
+    /// For sampled decisions, the TTFT that the best worker would have saved, given the actual
+    /// queues and caches.
+    pub regrets_ms: Vec<f64>,
+    /// Virtual time of each completion, in ascending order.
+    pub completion_times: Vec<Duration>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct RequestState {
+    tokens: Option<Arc<[TokenId]>>,
+    hashes: Arc<[BlockHash]>,
+    /// Retained while dependent requests need it for their prompts.
+    output: Vec<TokenId>,
+    dependents: Vec<usize>,
+    pending_dependencies: usize,
+    gateway: usize,
+    shard: Option<usize>,
+    /// The peer that supplies KV blocks, until the request reaches its worker.
+    source: Option<KvSource>,
+    has_first_token: bool,
+    done: bool,
+    stats: RequestStats,
+}
+
+/// A gateway's view of the live routers and its in-flight request count per worker.
+#[derive(Debug, Clone)]
+struct Gateway {
+    routers: Vec<NodeId>,
+    inflight: Vec<u32>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RouterState {
+    /// Does not route and receives no KV events until it takes over from a failed router.
+    Standby,
+    /// Waiting for the workers' KV snapshots.
+    Rebuilding,
+    /// Routes with the shard at this index.
+    Active(usize),
+    Dead,
+}
+
+/// State of the index's subscription to a worker's KV events.
+#[derive(Debug, Clone)]
+enum SubscriptionState {
+    Synced,
+    /// Buffers events until the snapshot arrives.
+    Syncing(Vec<KvEvent>),
+    Unsubscribed,
+}
+
+/// Simulated gateways, routers and workers that replay one trace.
+pub struct ReplayCluster<'a> {
+    config: &'a ReplayConfig,
+    trace: &'a [TraceRequest],
+    now: Duration,
+    /// Pending events by time, then by insertion order for determinism.
+    queue: BTreeMap<(Duration, u64), Event>,
+    next_seq: u64,
+    model: VersionedModel,
+    catalog: Arc<Catalog>,
+    gateways: Vec<Gateway>,
+    nodes: Vec<NodeId>,
+    routers: Vec<RouterState>,
+    /// Every shard started so far; `None` once its router is killed.
+    shards: Vec<Option<RouterCore>>,
+    index: PrefixIndex,
+    subscriptions: Vec<SubscriptionState>,
+    workers: Vec<ReplayWorker>,
+    /// Commands that wait for each worker's running step to end.
+    commands: Vec<Vec<Command>>,
+    transfers: Transfers,
+    /// Each worker's latest load report and its arrival time.
+    load_reports: Vec<Option<(Duration, LoadReport)>>,
+    requests: Vec<RequestState>,
+    next_arrival: usize,
+    seed: HashSeed,
+    context_length: u32,
+    result: ReplayResult,
+    /// The gateway to freeze and the interval of the freeze.
+    frozen: Option<(usize, Range<Duration>)>,
+    is_queue_timer_armed: bool,
+}
+
+impl<'a> ReplayCluster<'a> {
+    /// Creates an idle cluster for `trace`.
+    ///
+    /// # Errors
+    /// Fails if the policy, model options or configuration are invalid.
+    pub fn new(config: &'a ReplayConfig, trace: &'a [TraceRequest]) -> Result<Self, ReplayError> {
+        validate(config, trace)?;
+        let context_length = trace
+            .iter()
+            .map(|request| request.prompt_tokens + request.output_tokens + 1)
+            .fold(1_024, u32::max);
+        let model = SimulatedModel::with_timing(&model_options(config), config.timing)?
+            .with_context_length(context_length);
+        let capabilities = Capabilities {
+            card: model.card().clone(),
+            layout_digest: model.layout().digest(),
+            limits: engine_limits(config),
+        };
+        let mut workers = Vec::with_capacity(config.workers);
+        for number in 0..config.workers {
+            let node = NodeId::new(&format!("w{number}"))?;
+            let id = WorkerId { node, index: 0 };
+            workers.push(ReplayWorker::new(id, &capabilities, config));
+        }
+        let nodes: Vec<NodeId> = (0..config.gateways)
+            .map(|index| NodeId::new(&format!("g{index}")))
+            .collect::<Result<_, _>>()?;
+        let gateway = Gateway {
+            routers: nodes.clone(),
+            inflight: vec![0; config.workers],
+        };
+        let mut cluster = Self {
+            config,
+            trace,
+            now: Duration::ZERO,
+            queue: BTreeMap::new(),
+            next_seq: 0,
+            model: VersionedModel::from_card(model.card()),
+            catalog: Arc::new(build_catalog(config, model.card(), &workers)),
+            gateways: vec![gateway; config.gateways],
+            routers: vec![RouterState::Standby; config.gateways],
+            nodes,
+            shards: Vec::new(),
+            index: PrefixIndex::new(IndexLimits::default()),
+            subscriptions: vec![SubscriptionState::Synced; config.workers],
+            load_reports: vec![None; config.workers],
+            commands: workers.iter().map(|_| Vec::new()).collect(),
+            transfers: Transfers::new(config),
+            workers,
+            requests: vec![RequestState::default(); trace.len()],
+            next_arrival: 0,
+            seed: model.card().hash_seed,
+            context_length,
+            result: ReplayResult::default(),
+            frozen: None,
+            is_queue_timer_armed: false,
+        };
+        cluster.init_routing()?;
+        if config.kv.network_bandwidth.is_some() {
+            // Routers learn from load reports that a worker can transfer blocks.
+            (0..config.workers).for_each(|worker| cluster.send_worker_update(worker));
+        }
+        cluster.link_dependencies();
+        cluster.schedule_faults();
+        Ok(cluster)
+    }
+
+    /// Registers the workers in the index and starts the router shards.
+    fn init_routing(&mut self) -> Result<(), ReplayError> {
+        for worker in &self.workers {
+            self.index
+                .add_worker(worker.id.clone(), WORKER_INCARNATION)?;
+        }
+        if self.config.per_gateway_routing {
+            for _ in 0..self.config.gateways {
+                self.start_shard()?;
+            }
+        } else {
+            let owner = self.ranked_routers(0).first().copied().unwrap_or_default();
+            self.routers[owner] = RouterState::Active(self.start_shard()?);
+        }
+        Ok(())
+    }
+
+    fn link_dependencies(&mut self) {
+        for (index, request) in self.trace.iter().enumerate() {
+            self.requests[index].pending_dependencies = request.dependencies.len();
+            for dependency in &request.dependencies {
+                self.requests[*dependency].dependents.push(index);
+            }
+        }
+    }
+
+    /// Replays the trace, periodically calling `progress` with the completion count and virtual
+    /// time.
+    ///
+    /// # Errors
+    /// Propagates index and policy errors.
+    pub fn run(
+        mut self,
+        mut progress: impl FnMut(usize, Duration),
+    ) -> Result<ReplayResult, ReplayError> {
+        for _ in 0..self.config.concurrency.unwrap_or(1) {
+            self.schedule_next_arrival();
+        }
+        let mut first_arrival = None;
+        while let Some(((at, _), event)) = self.queue.pop_first() {
+            self.now = at;
+            if matches!(event, Event::Arrive(_)) {
+                first_arrival.get_or_insert(at);
+            }
+            let is_completion = matches!(event, Event::Completed(_));
+            self.handle_event(event)?;
+            if is_completion && self.result.completion_times.len().is_multiple_of(256) {
+                progress(self.result.completion_times.len(), self.now);
+            }
+        }
+        let mut result = self.result;
+        let last = result.completion_times.last().copied().unwrap_or_default();
+        result.duration = last.saturating_sub(first_arrival.unwrap_or_default());
+        result.busy_time = self.workers.iter().map(|worker| worker.busy_time).collect();
+        let loads = self.workers.iter().map(|worker| worker.scheduler.load());
+        result.pinned_blocks = loads.map(|load| load.blocks_pinned).sum();
+        let completed = self.requests.into_iter().filter(|state| state.done);
+        result.completed = completed.map(|state| state.stats).collect();
+        result.failed = self.trace.len() - result.completed.len();
+        Ok(result)
+    }
+
+    fn schedule(&mut self, delay: Duration, event: Event) {
+        self.next_seq += 1;
+        self.queue.insert((self.now + delay, self.next_seq), event);
+    }
+
+    /// Schedules the arrival of a message that takes `hops` network hops.
+    fn send(&mut self, hops: u32, event: Event) {
+        self.schedule(self.config.network_latency * hops, event);
+    }
+
+    /// Schedules the next request that has no dependencies.
+    fn schedule_next_arrival(&mut self) {
+        while let Some(request) = self.trace.get(self.next_arrival)
+            && !request.dependencies.is_empty()
+        {
+            self.next_arrival += 1;
+        }
+        let Some(request) = self.trace.get(self.next_arrival) else {
+            return;
+        };
+        let delay = match self.config.concurrency {
+            Some(_) => Duration::ZERO,
+            None => request.arrival_offset.saturating_sub(self.now),
+        };
+        self.schedule(delay, Event::Arrive(self.next_arrival));
+        self.next_arrival += 1;
+    }
+
+    fn handle_event(&mut self, event: Event) -> Result<(), ReplayError> {
+        match event {
+            Event::Arrive(request) => {
+                self.on_arrival(request);
+                if self.config.concurrency.is_none() && self.trace[request].dependencies.is_empty()
+                {
+                    self.schedule_next_arrival();
+                }
+            }
+            Event::SendRouteRequest { request, attempt } => {
+                self.send_route_request(request, attempt)
+            }
+            Event::RouteRequestReceived {
+                request,
+                router,
+                attempt,
+            } => self.on_route_request(request, router, attempt),
+            Event::TickQueues { shard } => self.tick_queues(shard),
+            Event::Submit { worker, request } => self.submit(worker, request),
+            Event::StepFinished { worker } => self.on_step_finished(worker),
+            Event::Command(worker, command) => self.on_command(worker, command),
+            Event::Heartbeat { worker } => self.send_worker_update(worker),
+            Event::WorkerUpdate {
+                worker,
+                events,
+                report,
+            } => self.on_worker_update(worker, events, report)?,
+            Event::Admitted { request, seq } => {
+                self.record_progress(request, RequestProgress::Admitted(seq))
+            }
+            Event::Prefilled(request) => self.record_progress(request, RequestProgress::Prefilled),
+            Event::Completed(request) => {
+                self.on_completed(request);
+                self.release(request);
+            }
+            Event::KillActiveRouter => self.kill_active_router(),
+            Event::RouterDown { gateway, router } => self.on_router_down(gateway, router),
+            Event::StartFailover { router } => self.start_failover(router)?,
+            Event::SnapshotRequested { worker } => self.send_snapshot(worker),
+            Event::SnapshotReceived { worker, tiers } => self.apply_snapshot(worker, &tiers)?,
+        }
+        Ok(())
+    }
+}
+
+fn engine_limits(config: &ReplayConfig) -> EngineLimits {
+    EngineLimits {
+        max_num_seqs: config.max_num_seqs,
+        max_waiting: MAX_WAITING,
+        max_num_batched_tokens: config.max_num_batched_tokens,
+        kv_blocks: config.kv_blocks,
+    }
+}
+
+fn build_catalog(config: &ReplayConfig, card: &ModelCard, workers: &[ReplayWorker]) -> Catalog {
+    let role = |index| match config.prefill_workers {
+        0 => WorkerRole::Both,
+        count if index < count => WorkerRole::Prefill,
+        _ => WorkerRole::Decode,
+    };
+    let workers = workers
+        .iter()
+        .enumerate()
+        .map(|(index, worker)| CatalogWorker {
+            id: worker.id.clone(),
+            incarnation: WORKER_INCARNATION,
+            limits: engine_limits(config),
+            role: role(index),
+            suspect: false,
+            labels: Arc::default(),
+        });
+    let model = CatalogModel {
+        card: card.clone(),
+        bundle: None,
+        workers: workers.collect(),
+    };
+    Catalog {
+        models: [(VersionedModel::from_card(card), model)].into(),
+        ..Catalog::default()
+    }
+}
+
+fn model_options(config: &ReplayConfig) -> ModelOptions {
+    ModelOptions {
+        path: None,
+        overrides: Default::default(),
+        served_name: None,
+        kv_bytes: 0,
+        max_num_seqs: config.max_num_seqs,
+        max_waiting: MAX_WAITING,
+        max_num_batched_tokens: config.max_num_batched_tokens,
+        identity: Default::default(),
+    }
+}
+
+fn validate(config: &ReplayConfig, trace: &[TraceRequest]) -> Result<(), ReplayError> {
+    let invalid = |reason: &str| Err(ReplayError::InvalidConfig(reason.to_owned()));
+    if config.workers == 0 || config.gateways == 0 {
+        return invalid("at least one worker and one gateway are needed");
+    }
+    if config.gateways == 1 && config.faults != FaultSchedule::default() {
+        return invalid("fault injection requires at least two gateways");
+    }
+    if config.prefill_workers >= config.workers {
+        return invalid("at least one worker must decode; use fewer prefill workers");
+    }
+    if config.prefill_workers > 0 && config.kv.network_bandwidth.is_none() {
+        return invalid("prefill workers need a network bandwidth for KV transfers");
+    }
+    let length = |request: &TraceRequest| request.prompt_tokens + request.output_tokens + 1;
+    let (longest, number) = trace
+        .iter()
+        .map(length)
+        .zip(1usize..)
+        .max()
+        .unwrap_or_default();
+    let needed = longest.div_ceil(BLOCK_SIZE);
+    let blocks = config.kv_blocks;
+    if needed > blocks {
+        return invalid(&format!(
+            "request {number} needs {needed} KV blocks, but each worker has only {blocks}"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,84 @@
+//! Decides when the engine processes a generation request, and prepares the request for it.
+
+use bytes::Bytes;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::model::ModelCard;
+use starling_protocol::pass_through::{EngineApi, ProcessingMode};
+
+use super::request::{body_bytes, build_generation_specs};
+use crate::admission::AdmissionPermit;
+use crate::error::RequestError;
+use crate::openai::completion_writer::CompletionKind;
+use crate::openai::request::CommonParams;
+use crate::openai::validate::invalid_value;
+use crate::postprocess::MessageParserConfig;
+use crate::preprocess::PromptError;
+use crate::preprocessed::PreprocessedRequest;
+use crate::state::AppState;
+
+/// Returns whether the engine should process a request on which the gateway failed with `error`.
+pub(crate) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bool {
+    use PromptError::{Media, Model, NoTemplate, NoTokenizer, UnsupportedToolFormat};
+    match error {
+        _ if mode == ProcessingMode::Gateway => false,
+        RequestError::Prompt(error) => {
+            matches!(
+                error,
+                Media | Model { .. } | NoTemplate | NoTokenizer | UnsupportedToolFormat
+            )
+        }
+        // The worker rejected a constraint that the engine's chat endpoint may support. Every
+        // engine accepts `response_format` and tools, and vLLM can apply a Lark grammar after
+        // reasoning.
+        RequestError::Generate(GenerateError::Invalid {
+            param: Some(param), ..
+        }) => {
+            param.starts_with("response_format")
+                || param.starts_with("tool")
+                || param.ends_with("grammar")
+        }
+        _ => false,
+    }
+}
+
+/// Prepares the request in `body`, from which `params` were parsed.
+pub(crate) async fn preprocess(
+    app: &AppState,
+    permit: &mut AdmissionPermit,
+    card: ModelCard,
+    kind: CompletionKind,
+    body: Bytes,
+    params: CommonParams,
+) -> Result<PreprocessedRequest, RequestError> {
+    if card.processing == ProcessingMode::Pooling {
+        let rule = format!(
+            "is `{}`, which does not generate text; use /v1/embeddings or /v1/rerank",
+            card.id
+        );
+        return Err(invalid_value("model", rule).into());
+    }
+    let (api, prompt_field) = match kind {
+        CompletionKind::Chat => (EngineApi::Chat, "messages"),
+        CompletionKind::Text => (EngineApi::Completions, "prompt"),
+    };
+    let limits = app.config.limits;
+    let cost = body.len();
+    let job = move || {
+        build_generation_specs(api, &body, &params, &card, &limits, rand::random())
+            .map(|specs| (specs, params))
+    };
+    let (specs, params) = app.pool.run(permit.tenant(), cost, job).await??;
+    let sizes = specs
+        .iter()
+        .map(|spec| params.generation_bytes(spec.prompt.len()) + body_bytes(spec));
+    permit.set_memory(sizes.sum())?;
+    Ok(PreprocessedRequest {
+        tokenizer: None,
+        params,
+        specs,
+        prompt_field,
+        kind,
+        parser_config: MessageParserConfig::default(),
+        prompt_outputs: Vec::new(),
+    })
+}
