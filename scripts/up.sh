@@ -1,8 +1,8 @@
 #!/bin/sh
-# Checks prerequisites, builds in release mode and runs `starling up` with the given arguments.
+# Checks prerequisites, builds the binary and runs `starling up` with the given arguments.
 set -eu
 cd "$(dirname "$0")/.."
 
 scripts/need.sh cargo cc
-cargo build --release --locked --bin starling
-exec "${CARGO_TARGET_DIR:-target}/release/starling" up "$@"
+cargo build --locked --bin starling --features workspace-hack
+exec "${CARGO_TARGET_DIR:-target}/debug/starling" up "$@"

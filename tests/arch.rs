@@ -24,6 +24,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("metrics", &[]),
     ("telemetry", &[]),
     ("balance", &[]),
+    ("workspace-hack", &[]),
     ("hub", &[]),
     ("ucx-sys", &[]),
     ("cluster", &["ids", "codec", "metrics"]),

@@ -3,8 +3,8 @@
 use std::io::IsTerminal;
 
 use starling_telemetry::{ACCESS_LOG_TARGET, SPAN_TARGET};
+use tracing::subscriber::set_global_default;
 use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use super::trace_export;
@@ -14,7 +14,8 @@ use crate::config::{Config, LogFormat, env_var};
 /// A user filter that names these crates takes precedence.
 const BASE_FILTER: &str = "ractor=error,ractor_cluster=error";
 
-/// Installs the global subscriber.
+/// Installs the global subscriber. Records of the `log` crate are not forwarded, because
+/// `tokenizers` logs prompt text through it.
 pub fn init(config: &Config) -> Result<(), String> {
     let mut directives = format!("{BASE_FILTER},{SPAN_TARGET}=off,{}", config.log_level);
     if config.telemetry.access_log {
@@ -35,10 +36,10 @@ pub fn init(config: &Config) -> Result<(), String> {
     let subscriber = tracing_subscriber::registry().with(layer);
     // Avoid an `Option` layer: `None` has no filter, so it would enable request spans.
     let result = match &config.telemetry.trace_endpoint {
-        Some(endpoint) => subscriber
-            .with(trace_export::layer(endpoint, config.name.as_ref())?)
-            .try_init(),
-        None => subscriber.try_init(),
+        Some(endpoint) => set_global_default(
+            subscriber.with(trace_export::layer(endpoint, config.name.as_ref())?),
+        ),
+        None => set_global_default(subscriber),
     };
     result.map_err(|e| e.to_string())
 }
