@@ -1,4 +1,4 @@
-"""The connector's timeouts and compatibility checks, which do not need vLLM."""
+"""The connector's saves, timeouts and compatibility checks, which do not need vLLM."""
 
 import json
 import os
@@ -69,14 +69,34 @@ class Fixture:
         self.request.num_computed_tokens = 3 * BLOCK_SIZE
         return json.loads(self.node_socket.recv(4096))
 
-    def start_save(self, num_in_flight_tokens: int) -> Any:
-        self.scheduler.add_request(self.request)
+    def admit(self, num_cached_tokens: int) -> None:
+        """Schedules the rest of the prompt, in the order in which vLLM calls and updates."""
         self.scheduler.on_blocks_allocated(self.request, 0)
+        self.request.num_computed_tokens = num_cached_tokens
         self.scheduler.step()
         self.request.num_computed_tokens = 13
-        self.request.num_in_flight_tokens = num_in_flight_tokens
+        self.request.num_in_flight_tokens += 13 - num_cached_tokens
+
+    def complete_step(self, num_tokens: int) -> None:
+        self.request.num_in_flight_tokens -= num_tokens
         self.scheduler.step()
-        return json.loads(self.node_socket.recv(4096))
+
+    def preempt(self) -> None:
+        self.request.num_computed_tokens = 0
+        self.scheduler.step()
+
+    def start_save(self, num_written_tokens: int) -> None:
+        self.scheduler.add_request(self.request)
+        self.admit(0)
+        self.complete_step(num_written_tokens)
+
+    def saved_blocks(self) -> list[int]:
+        """Returns the blocks that the node was asked to save since the previous call."""
+        try:
+            messages = map(json.loads, self.node_socket.recv(4096).splitlines())
+        except BlockingIOError:
+            return []
+        return [block for each in messages if each["type"] == "save" for block in each["block_ids"]]
 
     def step_after(self, seconds: float) -> LoadResults:
         self.now += seconds
@@ -111,15 +131,65 @@ def test_load_leaves_room_to_recompute_the_prompt(fixture: Fixture) -> None:
 
 
 def test_timed_out_save_is_revoked_and_releases_its_blocks(fixture: Fixture) -> None:
-    fixture.start_save(0)
-    assert fixture.held == [10, 11, 12]
+    fixture.start_save(13)
+    assert fixture.held == fixture.saved_blocks() == [10, 11, 12]
     fixture.step_after(TIMEOUT)
     assert not fixture.held
     assert fixture.node_socket.recv(1) == b""
 
 
 def test_blocks_of_a_step_in_flight_are_not_saved(fixture: Fixture) -> None:
-    assert fixture.start_save(num_in_flight_tokens=6)["block_ids"] == [10]
+    fixture.start_save(num_written_tokens=7)
+    assert fixture.saved_blocks() == [10]
+
+
+def test_prefix_hit_is_saved_only_after_a_step_of_the_request(fixture: Fixture) -> None:
+    """The hit may be on blocks that another request writes in the same step."""
+    fixture.scheduler.add_request(fixture.request)
+    fixture.admit(3 * BLOCK_SIZE)
+    # Async scheduling starts the next step before this one completes.
+    fixture.scheduler.step()
+    assert fixture.saved_blocks() == []
+
+    fixture.complete_step(1)
+    assert fixture.saved_blocks() == [10, 11, 12]
+
+
+def test_request_aborted_during_its_first_step_saves_nothing(fixture: Fixture) -> None:
+    fixture.scheduler.add_request(fixture.request)
+    fixture.admit(2 * BLOCK_SIZE)
+    fixture.scheduler.finish_request(fixture.request)
+    assert fixture.saved_blocks() == []
+
+
+@pytest.mark.parametrize("num_stale_tokens", [0, 1])
+def test_prefix_hit_after_preemption_waits_for_another_step(
+    fixture: Fixture, num_stale_tokens: int
+) -> None:
+    fixture.start_save(num_written_tokens=BLOCK_SIZE)
+    assert fixture.saved_blocks() == [10]
+    fixture.request.num_in_flight_tokens = num_stale_tokens
+    fixture.preempt()
+
+    fixture.admit(3 * BLOCK_SIZE)
+    # The step that was in flight at the preemption does not count.
+    fixture.complete_step(num_stale_tokens)
+    assert fixture.saved_blocks() == []
+
+    fixture.complete_step(1)
+    assert fixture.saved_blocks() == [11, 12]
+
+
+def test_prefix_hit_after_a_failed_load_waits_for_a_step(fixture: Fixture) -> None:
+    job = fixture.start_load()["job"]
+    fixture.session.replies.append({"job": job, "num_loaded": 0})
+    fixture.scheduler.step()
+
+    fixture.admit(2 * BLOCK_SIZE)
+    assert fixture.saved_blocks() == []
+
+    fixture.complete_step(5)
+    assert fixture.saved_blocks() == [10, 11, 12]
 
 
 def test_request_aborted_during_a_load_saves_nothing(fixture: Fixture) -> None:

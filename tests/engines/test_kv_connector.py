@@ -15,20 +15,21 @@ import pytest
 
 from harness import Cluster, Completion, Vllm, wait_until
 from harness.kv_connector import (
+    BLOCK_SIZE,
+    FORCED_OUTPUT,
     Deployment,
     SimulatedVllm,
     Worker,
     connector_flags,
+    logprobs,
     prompt_tokens,
     random_prompt,
 )
 
-BLOCK_SIZE = 32
 # Every prompt has this prefix in full blocks. The router transfers nothing shorter.
 PREFIX_TOKENS = 256
 # Rounding depends on how a prompt is split into steps.
 LOGPROB_TOLERANCE = 2e-3
-PARAMS = {"logprobs": 1, "ignore_eos": True, "stream": True}
 
 
 @pytest.fixture(scope="module", params=[SimulatedVllm, pytest.param(Vllm, marks=pytest.mark.vllm)])
@@ -56,12 +57,7 @@ def prompt(seed: int) -> list[int]:
 def reference(deployment: Deployment, seed: int, **params: Any) -> Completion:
     """Asks one engine directly, which bypasses the connector."""
     engine = deployment.workers[0].engine
-    return engine.complete(prompt(seed), cache_salt="reference", **PARAMS, **params)
-
-
-def logprobs(completion: Completion) -> list[float]:
-    choices = [choice for choice in completion.choices if choice.get("logprobs")]
-    return [value for choice in choices for value in choice["logprobs"]["token_logprobs"]]
+    return engine.complete(prompt(seed), cache_salt="reference", **FORCED_OUTPUT, **params)
 
 
 def assert_same_output(deployment: Deployment, actual: Completion, expected: Completion) -> None:
@@ -75,7 +71,9 @@ def check_output(
     deployment: Deployment, seed: int, salt: str, worker: Worker | None = None, **params: Any
 ) -> Completion:
     pin = worker.node.pin if worker else None
-    actual = deployment.gateway.complete(prompt(seed), pin, cache_salt=salt, **PARAMS, **params)
+    actual = deployment.gateway.complete(
+        prompt(seed), pin, cache_salt=salt, **FORCED_OUTPUT, **params
+    )
     assert_same_output(deployment, actual, reference(deployment, seed, **params))
     return actual
 
@@ -121,7 +119,7 @@ def test_next_turn_reuses_a_block_that_prefill_began_and_decode_completed(
     deployment.restart_nodes(("prefill", "decode"))
     prefill, decode = deployment.workers
     first_turn = random_prompt(0, PREFIX_TOKENS + partial_tokens)
-    params = {**PARAMS, "max_tokens": BLOCK_SIZE - partial_tokens + 2}
+    params = {**FORCED_OUTPUT, "max_tokens": BLOCK_SIZE - partial_tokens + 2}
     expected = prefill.engine.complete(first_turn, return_token_ids=True, **params)
     with expect_loads(decode, len(first_turn) - 1):
         actual = deployment.gateway.complete(first_turn, cache_salt=salt, **params)
@@ -131,15 +129,16 @@ def test_next_turn_reuses_a_block_that_prefill_began_and_decode_completed(
     assert prefill.node.terminate() == 0
     decode.clear_engine_cache()
     with expect_loads(decode, PREFIX_TOKENS + BLOCK_SIZE):
-        actual = deployment.gateway.complete(next_turn, cache_salt=salt, **PARAMS)
-    assert_same_output(deployment, actual, prefill.engine.complete(next_turn, **PARAMS))
+        actual = deployment.gateway.complete(next_turn, cache_salt=salt, **FORCED_OUTPUT)
+    assert_same_output(deployment, actual, prefill.engine.complete(next_turn, **FORCED_OUTPUT))
 
 
 def test_disaggregation_preserves_seeded_sampling_and_penalties(
     deployment: Deployment, salt: str
 ) -> None:
     deployment.restart_nodes(("prefill", "decode"))
-    params = {"temperature": 1, "seed": 7, "presence_penalty": 1.5, "min_tokens": 4, **PARAMS}
+    params = {**FORCED_OUTPUT, "logit_bias": None}
+    params |= {"temperature": 1, "seed": 7, "presence_penalty": 1.5, "min_tokens": 4}
     expected = deployment.workers[0].engine.complete(prompt(0), cache_salt="reference", **params)
     with expect_loads(deployment.workers[1], PREFIX_TOKENS):
         actual = deployment.gateway.complete(prompt(0), cache_salt=salt, **params)
@@ -211,7 +210,7 @@ def test_drain_migrates_streams_and_recomputes_at_most_one_block_each(
         # Every stream starts on the source, because the target joins later.
         assert target.node.terminate() == 0
         stream = functools.partial(
-            deployment.gateway.stream, cache_salt=salt, max_tokens=max_tokens, **PARAMS
+            deployment.gateway.stream, cache_salt=salt, max_tokens=max_tokens, **FORCED_OUTPUT
         )
         streams = list(pool.map(stream, map(prompt, range(8))))
     for stream in streams:
@@ -253,10 +252,10 @@ def test_tensor_parallel_engine_loads_every_rank(cluster: Cluster) -> None:
     flags = ["--tensor-parallel-size", 3, *connector_flags(socket)]
     engine = cluster.vllm(*flags, env={"VLLM_SERVER_DEV_MODE": "1"})
     worker = Worker(engine, cluster.up(*engine.node_flags, "--kv-connector-socket", socket))
-    expected = worker.node.complete(prompt(1), **PARAMS)
+    expected = worker.node.complete(prompt(1), **FORCED_OUTPUT)
     worker.clear_engine_cache()
     with expect_loads(worker, PREFIX_TOKENS):
-        actual = worker.node.complete(prompt(1), **PARAMS)
+        actual = worker.node.complete(prompt(1), **FORCED_OUTPUT)
     assert logprobs(actual) == pytest.approx(logprobs(expected), abs=LOGPROB_TOLERANCE)
     assert actual.text == expected.text
 

@@ -99,6 +99,16 @@ def test_batch_is_split_by_prompt_and_choice(gateway: Node, server: ScriptedServ
     assert sent == [("a", 5), ("a", 6), ("b", 5), ("b", 6)]
 
 
+@pytest.mark.parametrize("processing", ["engine", "gateway"])
+def test_engine_gets_a_seed_only_from_the_client(cluster: Cluster, processing: str) -> None:
+    with ScriptedServer(owner="other") as server:
+        node = start_node(cluster, server, "--model", model_dir(), "--processing", processing)
+        for seed in [None, 5]:
+            node.complete("Hi", temperature=1, n=2, seed=seed)
+        seeds = [request.get("seed") for request in server.requests]
+        assert (seeds[:2], sorted(seeds[2:])) == ([None, None], [5, 6])
+
+
 def test_responses_and_messages_apis_pass_through(gateway: Node, server: ScriptedServer) -> None:
     content = [{"type": "input_image", "image_url": "data:image/png;base64,AAAA"}]
     body = {"model": "ours", "input": [{"role": "user", "content": content}], "store": False}

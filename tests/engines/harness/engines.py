@@ -75,8 +75,15 @@ class Vllm(Engine):
     custom_python = os.environ.get("STARLING_TEST_VLLM_PYTHON")
 
     @classmethod
+    def python(cls) -> str:
+        return cls.custom_python or str(installed(cls.kind, "bin/python"))
+
+    @classmethod
+    def checkpoint(cls) -> str:
+        return str(model_dir())
+
+    @classmethod
     def base_command(cls) -> list[str]:
-        python = cls.custom_python or str(installed(cls.kind, "bin/python"))
         flags = (
             f"--served-model-name {SERVED_NAME} --max-model-len {CONTEXT_LENGTH} "
             f"--block-size {cls.block_size} --dtype float32 --enforce-eager "
@@ -84,11 +91,11 @@ class Vllm(Engine):
             "--gpu-memory-utilization 0.05 --enable-prompt-tokens-details"
         )
         return [
-            python,
+            cls.python(),
             "-m",
             "vllm.entrypoints.cli.main",
             "serve",
-            str(model_dir()),
+            cls.checkpoint(),
             *flags.split(),
         ]
 

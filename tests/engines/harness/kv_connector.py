@@ -1,5 +1,6 @@
 """A frontend and two workers whose engines run Starling's KV connector."""
 
+import heapq
 import json
 import mmap
 import random
@@ -8,11 +9,22 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from .client import Client, HttpError
-from .cluster import Cluster
+from .client import Client, Completion, HttpError
+from .cluster import Cluster, Env
 from .engines import Engine, Vllm
 from .node import Node
 from .process import wait_until
+
+BLOCK_SIZE = Vllm.block_size
+# The bias forces the output, which would otherwise depend on rounding wherever two tokens are
+# close. Log probabilities are reported without the bias, so they still reveal wrong KV values.
+FORCED_OUTPUT = {
+    "logit_bias": {5000: 100},
+    "logprobs": 2,
+    "return_tokens_as_token_ids": True,
+    "ignore_eos": True,
+    "stream": True,
+}
 
 
 class SimulatedVllm(Engine):
@@ -38,6 +50,15 @@ def random_prompt(seed: int, num_tokens: int) -> list[int]:
     return random.Random(seed).choices(range(1000, 20000), k=num_tokens)
 
 
+def logprobs(completion: Completion) -> list[float]:
+    """Returns the log probabilities of the output and the two highest ones at each position."""
+    values = []
+    for entry in filter(None, (choice.get("logprobs") for choice in completion.choices)):
+        for chosen, top in zip(entry["token_logprobs"], entry["top_logprobs"], strict=True):
+            values += [chosen, *heapq.nlargest(2, top.values())]
+    return values
+
+
 def prompt_tokens(engine: Client, source: str) -> float:
     """Reads the engine's own count of prompt tokens that it computed, had cached or loaded."""
     return engine.metric("vllm:prompt_tokens_by_source_total", source=source)
@@ -61,9 +82,13 @@ class Worker:
         self.wait_idle()
         self.engine.request("/reset_prefix_cache", {}).read()
 
+    @property
+    def block_bytes(self) -> int:
+        return int(re.findall(r"block_bytes=(\d+)", self.node.log())[-1])
+
     def corrupt_host_cache(self, rng: random.Random) -> None:
         """Overwrites 8 bytes in about half of the blocks."""
-        block_bytes = int(re.findall(r"block_bytes=(\d+)", self.node.log())[-1])
+        block_bytes = self.block_bytes
         for fd in Path(f"/proc/{self.node.child.pid}/fd").iterdir():
             try:
                 target = str(fd.readlink())
@@ -81,10 +106,15 @@ class Worker:
 
 class Deployment:
     def __init__(
-        self, cluster: Cluster, kind: type[Engine], *engine_flags: object, disk: bool = False
+        self,
+        cluster: Cluster,
+        kind: type[Engine],
+        *engine_flags: object,
+        disk: bool = False,
+        node_env: Env = None,
     ) -> None:
-        self.is_real = kind is Vllm
-        self.gateway = cluster.up("--role", "router,gateway")
+        self.is_real = issubclass(kind, Vllm)
+        self.gateway = cluster.up("--role", "router,gateway", env=node_env)
         self.workers = []
         for name in "ab":
             socket = cluster.dir / f"{name}.sock"
@@ -93,7 +123,8 @@ class Deployment:
             flags = ["--role", "worker", *engine.node_flags, "--kv-connector-socket", socket]
             if disk:
                 flags += ["--kv-disk-dir", cluster.dir / name, "--kv-disk-size", "2GiB"]
-            self.workers.append(Worker(engine, cluster.join(self.gateway, *flags, wait=False)))
+            node = cluster.join(self.gateway, *flags, env=node_env, wait=False)
+            self.workers.append(Worker(engine, node))
         self.wait_ready()
 
     def wait_ready(self, *workers: Worker) -> None:
