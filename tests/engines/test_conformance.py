@@ -172,9 +172,11 @@ def test_cache_salt_isolates_hits_and_predictions(backend: Backend, node: Node) 
 @pytest.mark.backends(ALL - {"openai"})
 def test_usage_reports_cached_tokens_after_a_stop_string(backend: Backend, node: Node) -> None:
     prompt = "B" + "2" * CACHED_TOKENS
+    # A cache hit changes rounding, so only a forced token is certain to be repeated.
+    bias = {COMMA_ID: 100}
     with backend.indexing():
-        stop = node.complete(prompt, max_tokens=1).text
-    repeat = node.complete(prompt, max_tokens=14, stop=[stop])
+        stop = node.complete(prompt, max_tokens=1, logit_bias=bias).text
+    repeat = node.complete(prompt, max_tokens=14, stop=[stop], logit_bias=bias)
     assert (repeat.finish_reason, repeat.cached_tokens) == ("stop", CACHED_TOKENS)
 
 

@@ -15,6 +15,9 @@ pytestmark = pytest.mark.vllm
 
 LEASE_SECS = 30
 PROMPT_TOKENS = 264
+# In the output for these prompts, every token leads by a logit of 1 or more. Other seeds come as
+# close as 0.001, where rounding could change the output.
+WIDE_MARGIN_SEEDS = [2, 3, 4, 6, 7, 9, 10, 11, 13, 14, 17, 18, 21, 24, 26, 28, 29, 30, 33, 35]
 TOKENS_BY_SOURCE = "vllm:prompt_tokens_by_source_total"
 PREFILLS = "starling_worker_remote_kv_requests_total"
 RECOMPUTES = "starling_engine_native_recomputes_total"
@@ -84,7 +87,7 @@ def test_output_is_unchanged_and_decode_server_skips_the_prefill(deployment: Dep
     decode = deployment.decode
     loaded = decode.metric(TOKENS_BY_SOURCE, source="external_kv_transfer")
     computed = decode.metric(TOKENS_BY_SOURCE, source="local_compute")
-    prompts = [make_prompt(seed) for seed in range(20)]
+    prompts = [make_prompt(seed) for seed in WIDE_MARGIN_SEEDS]
     outputs = [deployment.gateway.complete(prompt).text for prompt in prompts]
     loaded = decode.metric(TOKENS_BY_SOURCE, source="external_kv_transfer") - loaded
     computed = decode.metric(TOKENS_BY_SOURCE, source="local_compute") - computed

@@ -15,7 +15,6 @@ from harness import (
     Node,
     Sglang,
     Vllm,
-    model_dir,
     wait_until,
 )
 
@@ -23,8 +22,8 @@ from harness import (
 def start_vllm(cluster: Cluster, model: str, *flags: str) -> Engine:
     class Server(Vllm):
         @classmethod
-        def base_command(cls) -> list[str]:
-            return [model if part == str(model_dir()) else part for part in super().base_command()]
+        def checkpoint(cls) -> str:
+            return model
 
     return cluster.start(Server, "--max-model-len", 256, *flags)
 
@@ -65,8 +64,9 @@ def test_image(cluster: Cluster) -> None:
             {"type": "text", "text": "What color is this? Answer with one word."},
         ]
         messages = [{"role": "user", "content": content}]
+        # A cache hit would change rounding, and with it the order of close tokens.
         actual, expected = (
-            client.chat("", messages=messages, logprobs=True, top_logprobs=2)
+            client.chat("", messages=messages, logprobs=True, top_logprobs=2, cache_salt="cold")
             for client in (node, engine)
         )
         assert (actual.text, actual.finish_reason) == (expected.text, expected.finish_reason)
@@ -112,13 +112,12 @@ def test_rerank(cluster: Cluster) -> None:
 def test_engine_mode(cluster: Cluster, kind: type[Engine]) -> None:
     engine = cluster.start(kind)
     node = connect(cluster, engine, "--processing", "engine")
-    actual = node.chat("What is the capital of France?")
-    # A cache hit changes llama.cpp's rounding, and with it the greedy output.
-    expected = engine.chat("What is the capital of France?", cache_prompt=False)
+    # The model continues these prompts with a wide margin, so rounding does not change the output.
+    actual, expected = (client.chat("Hi", max_tokens=3) for client in (node, engine))
     assert actual.text == expected.text
     assert actual.usage["total_tokens"] == expected.usage["total_tokens"]
     actual = node.complete("1, 2, 3,", stop="6")
-    assert actual.text == engine.complete("1, 2, 3,", stop="6", cache_prompt=False).text
+    assert actual.text == engine.complete("1, 2, 3,", stop="6").text
     if kind is Vllm:
         actual, expected = (
             client.complete("1, 2,", echo=True, logprobs=1) for client in (node, engine)
