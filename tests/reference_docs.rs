@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use starling::config::settings::{SETTINGS, Setting};
+use starling::config::settings::{DefaultValue, SETTINGS, Setting};
 use starling_metrics::Metric;
 
 const SETTINGS_HEADER: &str = "\
@@ -39,25 +39,21 @@ fn check_page(name: &str, body: &str) -> std::io::Result<()> {
     Ok(())
 }
 
-fn format_default(text: &str) -> String {
-    if text.starts_with('<') {
-        text.trim_matches(['<', '>']).to_owned()
-    } else {
-        format!("`{text}`")
+fn format_default(default: DefaultValue) -> String {
+    match default {
+        DefaultValue::Fixed(value) => format!("`{value}`"),
+        DefaultValue::Unset(description) => description.to_owned(),
     }
 }
 
 fn format_setting(setting: &Setting) -> String {
     let mut default = format_default(setting.up);
-    if setting.join != setting.up {
-        default += &format!("; for `join`: {}", format_default(setting.join));
+    if let Some(join) = setting.join {
+        default += &format!("; for `join`: {}", format_default(join));
     }
+
     let mut description = format!("{}. Must be {}.", setting.help, setting.rule);
-    description.extend(
-        setting
-            .aliases()
-            .map(|alias| format!(" Alias: `--{alias}`.")),
-    );
+    description.extend(setting.alias.map(|alias| format!(" Alias: `--{alias}`.")));
     format!("| `--{}` | {default} | {description} |\n", setting.name)
 }
 

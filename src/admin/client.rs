@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use starling_cluster::security::KeyRing;
-use starling_cluster::transport::link::ControlClient;
+use starling_cluster::security::{KeyFileError, KeyRing};
+use starling_cluster::transport::link::{ClientError, ControlClient};
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use thiserror::Error;
 
@@ -13,11 +13,23 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 pub enum AdminError {
     /// The key file is unreadable or invalid.
-    #[error("{0}")]
-    Key(String),
-    /// The node is unavailable, timed out or does not accept the key.
-    #[error("{0}")]
-    Unreachable(String),
+    #[error(transparent)]
+    Key(#[from] KeyFileError),
+    /// The node's address cannot be resolved.
+    #[error(transparent)]
+    Resolve(#[from] std::io::Error),
+    /// The node's host name has no address.
+    #[error("host name resolved to no addresses")]
+    NoAddress,
+    /// The node refused the connection or the key.
+    #[error(transparent)]
+    Connect(#[from] ClientError),
+    /// Connecting took longer than the call's timeout.
+    #[error("connection timed out")]
+    ConnectTimeout,
+    /// The call timed out, or the node became unavailable.
+    #[error("{}", .0.message)]
+    Unavailable(RpcError),
     /// The node returned an error.
     #[error("{0}")]
     Rejected(RpcError),
@@ -31,17 +43,16 @@ pub async fn call(
     body: Vec<u8>,
     timeout: Duration,
 ) -> Result<Bytes, AdminError> {
-    let keys = KeyRing::load(key_file).map_err(|error| AdminError::Key(error.to_string()))?;
+    let keys = KeyRing::load(key_file)?;
     let started = Instant::now();
     let connecting = tokio::time::timeout(timeout, connect(address, &keys));
-    let client = connecting
-        .await
-        .map_err(|_| AdminError::Unreachable("connection timed out".to_owned()))??;
+    let client = connecting.await.map_err(|_| AdminError::ConnectTimeout)??;
+
     let remaining = timeout.saturating_sub(started.elapsed());
     let response = client.call(op, Bytes::from(body), remaining).await;
     response.map_err(|error| match error.kind {
         RpcErrorKind::DeadlineExceeded | RpcErrorKind::Unavailable => {
-            AdminError::Unreachable(error.message)
+            AdminError::Unavailable(error)
         }
         _ => AdminError::Rejected(error),
     })
@@ -49,14 +60,12 @@ pub async fn call(
 
 /// Resolves `address` and tries each result in order.
 async fn connect(address: &str, keys: &KeyRing) -> Result<ControlClient, AdminError> {
-    let resolved = tokio::net::lookup_host(address).await;
-    let resolved = resolved.map_err(|error| AdminError::Unreachable(error.to_string()))?;
-    let mut reason = "host name resolved to no addresses".to_owned();
-    for address in resolved {
+    let mut failure = AdminError::NoAddress;
+    for address in tokio::net::lookup_host(address).await? {
         match ControlClient::connect(address, keys).await {
             Ok(client) => return Ok(client),
-            Err(error) => reason = error.to_string(),
+            Err(error) => failure = error.into(),
         }
     }
-    Err(AdminError::Unreachable(reason))
+    Err(failure)
 }

@@ -74,10 +74,8 @@ impl AdminArgs {
         let response = admin::call(&address, &key, op, body, timeout).await;
         let bytes = response.map_err(|error| match error {
             admin::AdminError::Rejected(error) => CliError::Failed(format!("{address}: {error}")),
-            admin::AdminError::Key(reason) => CliError::Usage(reason),
-            admin::AdminError::Unreachable(reason) => {
-                CliError::Unreachable(format!("request to {address} failed: {reason}"))
-            }
+            admin::AdminError::Key(error) => CliError::usage(error),
+            error => CliError::Unreachable(format!("request to {address} failed: {error}")),
         })?;
         starling_codec::decode(&bytes).map_err(|e| {
             CliError::Failed(format!(

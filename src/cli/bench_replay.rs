@@ -421,7 +421,7 @@ impl ReplayArgs {
             kv: self.kv.config(),
             max_num_seqs: self.max_num_seqs.max(1),
             max_num_batched_tokens: self.max_num_batched_tokens.max(16),
-            timing: load_timing(&self.timing).map_err(CliError::Usage)?,
+            timing: load_timing(&self.timing)?,
             network_latency: Duration::from_micros(self.link_us),
             max_gossip_delay: Duration::from_millis(self.gossip_ms),
             seed: self.seed,

@@ -54,7 +54,7 @@ struct SettingRow {
     value: Option<String>,
     source: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    derived: Option<&'static str>,
+    derived: Option<String>,
     help: &'static str,
 }
 
@@ -64,9 +64,9 @@ impl ConfigArgs {
         // Check only that each value parses. Skip the other startup checks, because they depend on
         // the machine that will run the node.
         Config::from_layers(self.join, &merged)?;
+
         let rows = SETTINGS.iter().map(|setting| {
-            let configured = merged.get(setting.name);
-            let derived = if self.join { setting.join } else { setting.up };
+            let configured = merged.get(&setting.key);
             SettingRow {
                 name: setting.name,
                 value: configured.map(|value| redact_credentials(&value.text)),
@@ -74,18 +74,19 @@ impl ConfigArgs {
                     .map_or_else(|| "default".to_owned(), |value| value.source.to_string()),
                 derived: configured
                     .is_none()
-                    .then(|| derived.trim_matches(['<', '>'])),
+                    .then(|| setting.default_value(self.join).to_string()),
                 help: setting.help,
             }
         });
         if self.json {
             return print_json(&rows.collect::<Vec<_>>());
         }
+
         let mut out = table::with_columns(&["setting", "value", "source"]);
         for row in rows {
             let value = row
                 .value
-                .unwrap_or_else(|| format!("({})", row.derived.unwrap_or("-")));
+                .unwrap_or_else(|| format!("({})", row.derived.unwrap_or_default()));
             out.add_row([row.name.to_owned(), value, row.source]);
         }
         table::print(out);

@@ -19,6 +19,10 @@ impl CliError {
         Self::Failed(error.to_string())
     }
 
+    pub(super) fn usage(error: impl std::fmt::Display) -> Self {
+        Self::Usage(error.to_string())
+    }
+
     pub(super) fn exit_code(&self) -> u8 {
         match self {
             Self::Failed(_) => 1,
@@ -30,6 +34,6 @@ impl CliError {
 
 impl From<crate::config::ConfigError> for CliError {
     fn from(error: crate::config::ConfigError) -> Self {
-        Self::Usage(error.to_string())
+        Self::usage(error)
     }
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::error::CliError;
-use crate::config::{Config, DEFAULT_MODEL};
+use crate::config::{Config, DEFAULT_MODEL, Key};
 use crate::node::load_progress::LoadProgress;
 use crate::node::model_loader;
 
@@ -42,9 +42,9 @@ impl FetchArgs {
             "simulated"
         };
         let flags = [
-            ("model", self.model),
-            ("role", "worker".to_owned()),
-            ("engine", engine.to_owned()),
+            (Key::model, self.model),
+            (Key::roles, "worker".to_owned()),
+            (Key::engine, engine.to_owned()),
         ];
         let config = Config::load(false, None, &flags)?;
         crate::node::logging::init(&config).map_err(CliError::failed)?;

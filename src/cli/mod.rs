@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn former_flag_names_are_hidden_aliases() {
         for setting in crate::config::settings::SETTINGS {
-            for alias in setting.aliases() {
+            if let Some(alias) = setting.alias {
                 let mut up = Cli::command().find_subcommand("up").unwrap().clone();
                 assert!(
                     !up.render_long_help()

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use itertools::Itertools;
 
-use crate::config::settings::{SETTINGS, Setting};
+use crate::config::settings::{Key, SETTINGS, Setting};
 
 /// Parsed flags as `(setting, value)` pairs. The help shows the defaults of `starling join` if
 /// `JOIN` is set, and those of `starling up` otherwise.
 #[derive(Debug, Default)]
 pub(super) struct NodeFlags<const JOIN: bool> {
     pub(super) file: Option<PathBuf>,
-    pub(super) values: Vec<(&'static str, String)>,
+    pub(super) values: Vec<(Key, String)>,
 }
 
 impl<const JOIN: bool> NodeFlags<JOIN> {
@@ -21,36 +21,36 @@ impl<const JOIN: bool> NodeFlags<JOIN> {
         if members.is_empty() {
             return;
         }
-        let position = self.values.iter().position(|(name, _)| *name == "seeds");
+        let position = self.values.iter().position(|(key, _)| *key == Key::seeds);
         let flag_seeds = position.map(|index| self.values.swap_remove(index).1);
         let seeds = members.into_iter().chain(flag_seeds).join(",");
-        self.values.push(("seeds", seeds));
+        self.values.push((Key::seeds, seeds));
     }
 
     fn build_arg(setting: &'static Setting) -> Arg {
-        let default = if JOIN { setting.join } else { setting.up };
-        let default = default.trim_matches(['<', '>']);
+        let default = setting.default_value(JOIN);
         let long_help = format!(
             "{}.\n\nMust be {}. Default: {default}. Environment: {}.",
             setting.help,
             setting.rule,
             setting.env_var()
         );
+
         let arg = Arg::new(setting.name)
             .long(setting.name)
-            .aliases(setting.aliases())
-            .value_name(setting.value)
+            .aliases(setting.alias)
             .help(format!("{} [default: {default}]", setting.help))
             .long_help(long_help)
             .help_heading(setting.topic)
-            .action(if matches!(setting.name, "role" | "label") {
+            .action(if matches!(setting.key, Key::roles | Key::labels) {
                 ArgAction::Append
             } else {
                 ArgAction::Set
             });
-        if !setting.value.is_empty() {
-            return arg;
+        if let Some(placeholder) = setting.placeholder {
+            return arg.value_name(placeholder);
         }
+
         // Without `require_equals`, the flag would consume a seed of `starling join`.
         arg.value_name("on|off")
             .num_args(0..=1)
@@ -85,7 +85,7 @@ impl<const JOIN: bool> FromArgMatches for NodeFlags<JOIN> {
         self.file = matches.get_one::<PathBuf>("config").cloned();
         for setting in SETTINGS {
             if let Some(mut occurrences) = matches.get_many::<String>(setting.name) {
-                self.values.push((setting.name, occurrences.join(",")));
+                self.values.push((setting.key, occurrences.join(",")));
             }
         }
         Ok(())

@@ -72,13 +72,15 @@ pub(super) async fn run(
         let mut signals = init_process(&config)?;
         return exit_result(run_node(&config, None, &mut signals).await?);
     }
+
     let launch = EngineLaunch::prepare(engine_command, settings)
         .await
-        .map_err(CliError::Usage)?;
+        .map_err(CliError::usage)?;
     let config = Config::from_layers(join, launch.settings())?.validate()?;
-    EngineLaunch::check_role(&config).map_err(CliError::Usage)?;
+    EngineLaunch::check_role(&config).map_err(CliError::usage)?;
     let mut signals = init_process(&config)?;
-    let mut engine = launch.start().await.map_err(CliError::Failed)?;
+
+    let mut engine = launch.start().await.map_err(CliError::failed)?;
     let result = run_node(&config, Some(&mut engine), &mut signals).await;
     if !matches!(result, Ok(ExitReason::Forced)) {
         tokio::select! {
@@ -125,10 +127,11 @@ async fn run_once(
         }
     };
     let node = tokio::select! {
-        node = startup => node.map_err(CliError::Failed)?,
+        node = startup => node.map_err(CliError::failed)?,
         () = signals.recv() => return Err(CliError::failed("startup interrupted by a signal")),
         never = systemd::extend_start_timeout() => match never {},
     };
+
     let node = match node {
         Err(StartError::StaleIncarnation(_)) => return Ok(ExitReason::StaleIncarnation),
         node => node.map_err(CliError::failed)?,
@@ -139,6 +142,7 @@ async fn run_once(
     }
     println!("{}", summary.ready_line());
     systemd::notify_ready(&summary.ready_line());
+
     let reason = Box::pin(node.run_until(signals)).await;
     if !matches!(reason, ExitReason::Forced) {
         crate::node::trace_export::flush().await;

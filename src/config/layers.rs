@@ -1,13 +1,13 @@
 //! Merges the configuration layers: defaults, file, environment and flags.
 //!
-//! Values stay unparsed and keep their source, so that [`super::parse`] can report where an invalid
-//! one was set.
+//! Values stay unparsed and keep their source, so that errors can report where one was set.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use super::ConfigError;
-use super::settings::{SETTINGS, Setting, env_var_name, setting, suggest};
+use super::parsers::Parser;
+use super::settings::{DefaultValue, SETTINGS, env_var_name, setting, suggest};
+use super::{ConfigError, ConfigFileError, Key};
 
 /// The layer that supplied a value, in increasing order of precedence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
@@ -38,8 +38,8 @@ pub struct SettingValue {
     pub source: SettingSource,
 }
 
-/// Effective values by setting name. A setting is absent if it is unset and has no fixed default.
-pub type MergedSettings = BTreeMap<&'static str, SettingValue>;
+/// Effective values by setting. A setting is absent if it is unset and has no fixed default.
+pub type MergedSettings = BTreeMap<Key, SettingValue>;
 
 /// Merges all layers. `file` holds the path and contents of the configuration file. Empty
 /// environment variables count as unset.
@@ -47,20 +47,24 @@ pub(super) fn merge(
     join: bool,
     file: Option<(PathBuf, String)>,
     env_var: &dyn Fn(&str) -> Option<String>,
-    flags: &[(&'static str, String)],
+    flags: &[(Key, String)],
 ) -> Result<MergedSettings, ConfigError> {
     let mut values = MergedSettings::new();
-    let mut set = |name, text, source| values.insert(name, SettingValue { text, source });
+    let mut set = |key, text, source| values.insert(key, SettingValue { text, source });
+
     for setting in SETTINGS {
-        if let Some(text) = setting.default_value(join) {
-            set(setting.name, text.to_owned(), SettingSource::Default);
+        if let DefaultValue::Fixed(text) = setting.default_value(join) {
+            set(setting.key, text.to_owned(), SettingSource::Default);
         }
     }
+
     if let Some((path, text)) = file {
-        for (setting, text) in parse_file(&path, &text)? {
-            set(setting.name, text, SettingSource::File(path.clone()));
+        let entries = parse_file(&text).map_err(|error| ConfigError::File(path.clone(), error))?;
+        for (key, text) in entries {
+            set(key, text, SettingSource::File(path.clone()));
         }
     }
+
     for setting in SETTINGS {
         let mut defined = setting.names().map(env_var_name).filter_map(|name| {
             let text = env_var(&name).filter(|text| !text.is_empty())?;
@@ -70,54 +74,62 @@ pub(super) fn merge(
             continue;
         };
         if let Some((alias, _)) = defined.find(|(_, other)| *other != text) {
-            return Err(ConfigError::Invalid(format!(
-                "{name} conflicts with its alias {alias}; unset {alias}"
-            )));
+            return Err(ConfigError::AliasConflict(name, alias));
         }
-        set(setting.name, text, SettingSource::Environment(name));
+        set(setting.key, text, SettingSource::Environment(name));
     }
-    for (name, text) in flags {
-        let name = setting(name).map_or(*name, |definition| definition.name);
-        set(name, text.clone(), SettingSource::Flag);
+
+    for (key, text) in flags {
+        set(*key, text.clone(), SettingSource::Flag);
     }
     Ok(values)
 }
 
-/// Parses a TOML file into settings, rejecting unknown keys.
-fn parse_file(path: &Path, text: &str) -> Result<Vec<(&'static Setting, String)>, ConfigError> {
-    let malformed = |reason: String| ConfigError::File {
-        path: path.to_owned(),
-        reason,
+/// Parses one setting. The error names the setting, its source and the valid values.
+pub(super) fn parse_setting<T>(
+    merged: &MergedSettings,
+    key: Key,
+    parser: &dyn Parser<Value = T>,
+) -> Result<T, ConfigError> {
+    let parsed = match merged.get(&key) {
+        Some(value) => parser.parse(&value.text),
+        None => parser.unset(),
     };
-    let table: toml::Table = text
-        .parse()
-        .map_err(|e: toml::de::Error| malformed(e.to_string().trim_end().to_owned()))?;
+    parsed.ok_or_else(|| invalid_value(merged, key))
+}
+
+fn invalid_value(merged: &MergedSettings, key: Key) -> ConfigError {
+    let value = merged.get(&key);
+    ConfigError::Value {
+        key,
+        text: format!("{:.120}", value.map_or("", |value| &value.text)),
+        origin: value.map_or(SettingSource::Default, |value| value.source.clone()),
+    }
+}
+
+/// Parses a TOML file into settings, rejecting unknown keys.
+fn parse_file(text: &str) -> Result<Vec<(Key, String)>, ConfigFileError> {
+    let table = text.parse::<toml::Table>();
+    let table = table.map_err(|error| ConfigFileError::Syntax(Box::new(error)))?;
+
     let mut values = Vec::with_capacity(table.len());
-    for (key, value) in &table {
-        let Some(definition) = setting(key) else {
-            let hint = suggest(key).map_or_else(
-                || "`starling config` lists all keys".to_owned(),
-                |suggestion| format!("did you mean `{suggestion}`?"),
-            );
-            return Err(malformed(format!("unknown key `{key}`: {hint}")));
-        };
-        if key != definition.name && table.contains_key(definition.name) {
-            return Err(malformed(format!(
-                "`{}` conflicts with its alias `{key}`; remove `{key}`",
-                definition.name
-            )));
+    for (name, value) in &table {
+        let setting = setting(name).ok_or_else(|| match suggest(name) {
+            Some(suggestion) => ConfigFileError::MisspelledKey(name.clone(), suggestion),
+            None => ConfigFileError::UnknownKey(name.clone()),
+        })?;
+        if name != setting.name && table.contains_key(setting.name) {
+            return Err(ConfigFileError::AliasConflict(setting.key, name.clone()));
         }
+
         let text = match value {
             // Only `policy` may be a table. Its contents are validated later.
-            toml::Value::Table(_) if definition.name == "policy" => Some(value.to_string()),
-            _ => value_to_text(value),
+            toml::Value::Table(_) if setting.key == Key::policy => value.to_string(),
+            _ => value_to_text(value).ok_or_else(|| {
+                ConfigFileError::Type(name.clone(), value.type_str(), setting.key)
+            })?,
         };
-        let text = text.ok_or_else(|| {
-            let kind = value.type_str();
-            let rule = definition.rule;
-            malformed(format!("key `{key}` is a {kind}; it must be {rule}"))
-        })?;
-        values.push((definition, text));
+        values.push((setting.key, text));
     }
     Ok(values)
 }
@@ -160,27 +172,30 @@ mod tests {
             false,
             file("workers = 4\nkv-cache-memory-mib = 64\nthreads = 3"),
             &env,
-            &[("workers", "6".into())],
+            &[(Key::workers, "6".into())],
         )
         .unwrap();
         assert_eq!(
-            (values["workers"].text.as_str(), &values["workers"].source),
+            (
+                values[&Key::workers].text.as_str(),
+                &values[&Key::workers].source
+            ),
             ("6", &SettingSource::Flag)
         );
         assert_eq!(
-            values["kv-cache-memory-mib"].source,
+            values[&Key::kv_cache_memory_mib].source,
             SettingSource::Environment("STARLING_KV_CACHE_MEMORY_MIB".into())
         );
         assert_eq!(
-            values["threads"].source,
+            values[&Key::threads].source,
             SettingSource::File("/etc/starling.toml".into())
         );
         assert_eq!(
-            values["max-num-waiting-seqs"].source,
+            values[&Key::max_num_waiting_seqs].source,
             SettingSource::Default
         );
         assert!(
-            !values.contains_key("model"),
+            !values.contains_key(&Key::model),
             "derived settings must stay unset"
         );
     }
@@ -207,7 +222,7 @@ mod tests {
     fn policy_table_is_serialized_inline() {
         let text = "[policy]\nscorers = [\"latency\", { name = \"load\", weight = 2 }]\n[policy.picker]\nname = \"softmin\"";
         let values = merge(false, file(text), &empty_env, &[]).unwrap();
-        let line = &values["policy"].text;
+        let line = &values[&Key::policy].text;
         assert!(
             line.starts_with('{') && !line.contains('\n') && line.contains("weight = 2"),
             "{line}"
@@ -224,20 +239,19 @@ mod tests {
     fn lists_are_joined_and_empty_variables_ignored() {
         let empty = |_: &str| Some(String::new());
         let values = merge(true, file("role = [\"router\", \"gateway\"]"), &empty, &[]).unwrap();
-        assert_eq!(values["role"].text, "router,gateway");
+        assert_eq!(values[&Key::roles].text, "router,gateway");
     }
 
     #[test]
-    fn aliases_work_in_every_layer() {
+    fn aliases_work_in_the_file_and_the_environment() {
         for setting in SETTINGS {
-            for alias in setting.aliases() {
+            if let Some(alias) = setting.alias {
                 let env = |name: &str| (name == env_var_name(alias)).then(|| "77".to_owned());
                 for values in [
                     merge(false, file(&format!("{alias} = 77")), &empty_env, &[]),
                     merge(false, None, &env, &[]),
-                    merge(false, None, &empty_env, &[(alias, "77".into())]),
                 ] {
-                    assert_eq!(values.unwrap()[setting.name].text, "77", "{alias}");
+                    assert_eq!(values.unwrap()[&setting.key].text, "77", "{alias}");
                 }
             }
         }
@@ -245,7 +259,7 @@ mod tests {
 
     #[test]
     fn conflicting_name_and_alias_are_rejected() {
-        let alias = setting("max-num-seqs").unwrap().aliases().next().unwrap();
+        let alias = Key::max_num_seqs.setting().alias.unwrap();
         let both_keys = file(&format!("max-num-seqs = 1\n{alias} = 2"));
         let distinct_values = |name: &str| Some(name.to_owned());
         for result in [

@@ -1,291 +1,88 @@
 //! Node configuration. Flags override environment variables, which override the TOML file and the
 //! defaults.
 //!
-//! [`settings`] defines the settings, and [`Config`] holds their parsed, validated values. This is
-//! the only module that reads environment variables. Loading a configuration opens no sockets and
-//! creates no files.
+//! [`settings`] declares the settings, and [`Config`] adds the values that depend on several of
+//! them. This is the only module that reads environment variables. Loading a configuration opens no
+//! sockets and creates no files.
 
-mod connector_mode;
+mod error;
 mod hub;
 mod layers;
-mod native_disagg;
-mod parse;
+mod options;
+mod parsers;
 mod planner;
+mod remote_engine;
 pub mod settings;
 pub(crate) mod simulated_timing;
 mod telemetry;
+mod values;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::sync::Arc;
 
-pub(crate) use connector_mode::ConnectorMode;
+use error::require;
+pub use error::{ConfigError, ConfigFileError, TimingFileError};
 pub use layers::{MergedSettings, SettingSource, SettingValue};
-pub use planner::DeploymentTarget;
-use starling_actors::planner::PlannerOptions;
+pub use settings::{Key, Settings};
 use starling_actors::worker::config::EngineOptions;
-use starling_backend_cpu::{ActivationPrecision, KernelChoice};
 use starling_backend_remote::{EngineProtocol, ServerOptions};
 use starling_engine::simulated::TimingModel;
 use starling_engine::simulated::faults::InjectedFault;
-use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
-use starling_gateway::postprocess::tool_parsers::ToolFormat;
-use starling_gateway::{AllowedHost, AllowedOrigin, Limits, ParserChoice, TlsFiles};
-use starling_hub::{HubModel, HubOptions};
-use starling_ids::{ModelId, NodeId};
-use starling_kv_transport::TransportKind;
-use starling_protocol::disagg::WorkerRole;
+use starling_gateway::TlsFiles;
+use starling_hub::HubOptions;
 use starling_router::policy::PolicyConfig;
-use starling_router::queue::QueueConfig;
-use starling_router::sharding::partitioning::PartitionConfig;
-pub use telemetry::{TelemetryOptions, TraceEndpoint};
-use thiserror::Error;
+pub use telemetry::TraceEndpoint;
+pub use values::{
+    ConnectorMode, DeploymentTarget, EngineKind, HttpListener, LogFormat, ModelSource, NodeRoles,
+};
 
 /// The default model: a small chat model under the Apache-2.0 license.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 
-/// The backend that runs the model.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EngineKind {
-    /// The in-process CPU backend.
-    Embedded,
-    /// A mock engine that produces synthetic output with modeled step latency.
-    Simulated,
-    /// An external inference server, such as vLLM, reached through the given protocol.
-    Remote(EngineProtocol),
-    /// An external inference server whose protocol is detected at startup.
-    Auto,
-}
-
-/// The location of a model.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ModelSource {
-    /// A local GGUF file or model directory.
-    Path(PathBuf),
-    /// A Hugging Face Hub repository.
-    Hub(HubModel),
-}
-
-impl ModelSource {
-    /// Treats `text` as a path if it exists, ends in `.gguf` or is not a valid Hub model ID.
-    pub fn resolve(text: &str) -> Self {
-        let path = PathBuf::from(text);
-        let is_gguf = path.extension() == Some("gguf".as_ref());
-        match text.parse() {
-            Ok(model) if !path.exists() && !is_gguf => Self::Hub(model),
-            _ => Self::Path(path),
-        }
-    }
-}
-
-/// An invalid configuration.
-#[derive(Debug, Error)]
-pub enum ConfigError {
-    /// The configuration file is unreadable or malformed.
-    #[error("{path}: {reason}")]
-    File {
-        /// Path of the configuration file.
-        path: PathBuf,
-        /// Description of the read or parse error.
-        reason: String,
-    },
-    /// A setting has an invalid value.
-    #[error("{name} = {text:?} ({origin}): must be {rule}")]
-    Value {
-        /// Name of the setting.
-        name: &'static str,
-        /// The value, truncated to 120 characters.
-        text: String,
-        /// Where the value was set: a flag, an environment variable, the file or the default.
-        origin: String,
-        /// Description of the valid values.
-        rule: &'static str,
-    },
-    /// The routing policy is invalid.
-    #[error("{reason} ({origin})")]
-    Policy {
-        /// Where the policy was set: a flag, an environment variable, the file or the default.
-        origin: String,
-        /// The invalid key and its expected value.
-        reason: String,
-    },
-    /// Settings conflict, or a required setting or file is missing or unusable.
-    #[error("{0}")]
-    Invalid(String),
-}
-
-/// The components that a node runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct NodeRoles {
-    /// Runs inference engines.
-    pub worker: bool,
-    /// Routes requests to workers and indexes their KV caches.
-    pub router: bool,
-    /// Serves the OpenAI API.
-    pub gateway: bool,
-}
-
-impl NodeRoles {
-    /// Returns the names of the enabled roles, sorted.
-    pub fn names(self) -> Vec<String> {
-        let all = [
-            (self.gateway, "gateway"),
-            (self.router, "router"),
-            (self.worker, "worker"),
-        ];
-        all.into_iter()
-            .filter(|(enabled, _)| *enabled)
-            .map(|(_, name)| name.to_owned())
-            .collect()
-    }
-}
-
-/// Log output format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LogFormat {
-    /// Human-readable text.
-    Human,
-    /// One JSON object per line.
-    Json,
-}
-
 /// The effective configuration of one node, checked by [`Config::validate`].
-#[derive(Debug, Clone)]
+///
+/// Dereferences to the [`Settings`]. A field here hides the setting of the same name, because it
+/// also reflects other settings, the environment and what a remote engine reported.
+#[derive(Debug, Clone, derive_more::Deref)]
 pub struct Config {
     /// Whether the node was started by `starling join` rather than `starling up`.
     pub join: bool,
-    /// Node name. `None` uses the name stored in the data directory.
-    pub name: Option<NodeId>,
-    /// Components to run.
-    pub roles: NodeRoles,
-    /// UDP and TCP listen address for cluster traffic. `None` uses the local address that routes to
-    /// the first seed.
-    pub bind: Option<SocketAddr>,
-    /// Address advertised to peers. `None` uses the bind address. Port 0 is replaced by the port
-    /// actually bound.
-    pub advertise: Option<SocketAddr>,
+    #[deref(forward)]
+    settings: Arc<Settings>,
     /// HTTP listen address for health, metrics and, on gateways, the API. Port 0 picks a free port.
     pub http: Option<SocketAddr>,
     /// Certificate and key of the HTTP listener. `None` serves plain HTTP.
     pub tls: Option<TlsFiles>,
     /// Model to load. Always set for embedded workers.
     pub model: Option<ModelSource>,
-    /// Replaces the model's tokenizer.
-    pub tokenizer: Option<ModelSource>,
-    /// Jinja source that replaces the model's chat templates.
-    pub chat_template: Option<String>,
-    /// Limits the model's context length, in tokens.
-    pub max_model_len: Option<u32>,
     /// Hugging Face Hub options. `None` if no cache directory can be determined.
     pub hub: Option<HubOptions>,
-    /// Model name exposed by the API. `None` derives it from the model.
-    pub served_model_name: Option<ModelId>,
     /// Inference engine of this node's workers.
     pub engine: EngineKind,
     /// Connection options. Set only for a remote engine.
     pub remote_engine: Option<ServerOptions>,
-    /// SIMD kernels of the embedded engine.
-    pub kernel: KernelChoice,
-    /// Activation precision of the embedded engine.
-    pub activations: ActivationPrecision,
-    /// Step latency model of the simulated engine.
-    pub timing: TimingModel,
-    /// Workers in this process, 1 to 64; 0 without the worker role.
-    pub workers: u16,
-    /// Compute threads of the process, 0 to 1024; 0 is one per core.
-    pub threads: usize,
-    /// KV cache size per worker in bytes.
-    pub kv_cache_bytes: usize,
-    /// Host offload tier size per worker in bytes; 0 disables the tier.
-    pub kv_host_size: u64,
-    /// Directory of the disk offload tier; `None` disables the tier.
-    pub kv_disk_dir: Option<PathBuf>,
-    /// Disk offload tier size per worker in bytes.
-    pub kv_disk_size: u64,
-    /// Transport for KV transfer between processes. `None` picks the fastest.
-    pub kv_transport: Option<TransportKind>,
-    /// Whether KV blocks may cross the network in plaintext.
-    pub allow_unencrypted_kv: bool,
-    /// TCP port of the KV transfer listener; 0 picks a free port.
-    pub kv_port: u16,
-    /// Path to a UCX library that overrides the system one.
-    pub ucx_lib: Option<PathBuf>,
-    /// Transports that UCX may use, in `UCX_TLS` syntax.
-    pub ucx_tls: Option<String>,
-    /// Maximum sequences per batch, 1 to 1024. `None` uses the engine's default.
-    pub max_num_seqs: Option<u32>,
-    /// Maximum queued sequences per worker, 1 to 65,536.
-    pub max_num_waiting_seqs: u32,
-    /// Maximum tokens per engine step, 16 to 65,536. `None` uses the engine's default.
-    pub max_num_batched_tokens: Option<u32>,
-    /// Grace period for in-flight requests at shutdown, up to one day.
-    pub drain_timeout: Duration,
-    /// Total timeout of a request; 0 for none.
-    pub request_timeout_secs: u64,
-    /// How long a request may wait for its first or next token.
-    pub stream_idle_timeout_secs: u64,
-    /// Whether completion responses include a `metrics` object with their timing.
-    pub per_request_metrics: bool,
-    /// Bytes of output that the gateway buffers for slow readers.
-    pub stream_buffer_size: usize,
-    /// Data directory. `None` lets [`crate::node::data_dir`] choose one.
-    pub data_dir: Option<PathBuf>,
-    /// Socket for Python workers. Defaults to `python.sock` in the data directory.
-    pub python_socket: Option<PathBuf>,
-    /// Cluster key file. Defaults to `cluster.key` in the data directory of `starling up`.
-    pub key_file: Option<PathBuf>,
-    /// Web origins that may call the HTTP API, in addition to loopback origins.
-    pub allowed_origins: Vec<AllowedOrigin>,
-    /// Accepted `Host` names, in addition to `localhost` and IP addresses.
-    pub allowed_hosts: Vec<AllowedHost>,
-    /// Routing policy.
-    pub policy: PolicyConfig,
-    /// Lowercase name of the session affinity header.
-    pub session_header: String,
-    /// Parser that extracts tool calls from model output.
-    pub tool_call_parser: ParserChoice<ToolFormat>,
-    /// Parser that separates reasoning from content.
-    pub reasoning_parser: ParserChoice<ReasoningFormat>,
-    /// The gateway's resource limits.
-    pub limits: Limits,
-    /// Router queue limits and ordering.
-    pub queue: QueueConfig,
-    /// Autoscaler settings: latency targets, replica limits and the scaling hook.
-    pub planner: PlannerOptions,
-    /// Kubernetes Deployments that the planner scales.
-    pub planner_deployments: Vec<DeploymentTarget>,
-    /// Thresholds for splitting one model's routing across several routers.
-    pub sharding: PartitionConfig,
-    /// Initial role of this node's workers in disaggregated serving.
-    pub worker_role: WorkerRole,
     /// KV events, LoRA adapters, stall detection and fault injection.
     pub engine_options: EngineOptions,
-    /// API keys file. `None` disables authentication.
-    pub api_keys_file: Option<PathBuf>,
-    /// Seed nodes, as `host:port` or `file:path`.
-    pub seeds: Vec<String>,
-    /// Node labels for routing constraints.
-    pub labels: BTreeMap<String, String>,
-    /// Whether the node accepts `starling debug`.
-    pub enable_debug_commands: bool,
-    /// Log output format.
-    pub log: LogFormat,
-    /// Log level or `tracing` filter.
-    pub log_level: String,
-    /// Access log and trace export.
-    pub telemetry: TelemetryOptions,
+    /// Step latency model of the simulated engine.
+    pub timing: TimingModel,
+    /// Workers in this process; 0 without the worker role.
+    pub workers: u16,
+    /// Routing policy.
+    pub policy: PolicyConfig,
+    /// Where spans are exported. `None` disables tracing.
+    pub otlp_traces_endpoint: Option<TraceEndpoint>,
 }
 
 impl Config {
     /// Merges the defaults, file, environment and flags, then parses and validates the result.
     ///
-    /// `join` selects the defaults of `starling join` instead of `starling up`. `flags` holds
-    /// `(setting, value)` pairs. `file` overrides `STARLING_CONFIG`.
+    /// `join` selects the defaults of `starling join` instead of `starling up`. `file` overrides
+    /// `STARLING_CONFIG`.
     pub fn load(
         join: bool,
         file: Option<PathBuf>,
-        flags: &[(&'static str, String)],
+        flags: &[(Key, String)],
     ) -> Result<Self, ConfigError> {
         Self::from_layers(join, &Self::layers(join, file, flags)?)?.validate()
     }
@@ -294,156 +91,108 @@ impl Config {
     pub fn layers(
         join: bool,
         file: Option<PathBuf>,
-        flags: &[(&'static str, String)],
+        flags: &[(Key, String)],
     ) -> Result<MergedSettings, ConfigError> {
-        let file = file
-            .or_else(|| env_path("STARLING_CONFIG"))
-            .map(|path| match std::fs::read_to_string(&path) {
-                Ok(text) => Ok((path, text)),
-                Err(e) => Err(ConfigError::File {
-                    path,
-                    reason: format!("cannot be read: {e}"),
-                }),
-            })
-            .transpose()?;
-        layers::merge(join, file, &env_var, flags)
+        let read = |path| match std::fs::read_to_string(&path) {
+            Ok(text) => Ok((path, text)),
+            Err(error) => Err(ConfigError::File(path, ConfigFileError::Read(error))),
+        };
+        let file = file.or_else(|| env_path("STARLING_CONFIG")).map(read);
+        layers::merge(join, file.transpose()?, &env_var, flags)
     }
 
     /// Parses the merged values. [`Config::validate`] performs the remaining checks.
     pub fn from_layers(join: bool, merged: &MergedSettings) -> Result<Self, ConfigError> {
-        let parser = parse::SettingsParser(merged);
-        let roles = parser.roles()?;
-        let engine = parser.engine()?;
-        let embedded = roles.worker && engine == EngineKind::Embedded;
-        let gateway_http = roles.gateway.then(|| SocketAddr::from(([127, 0, 0, 1], 0)));
-        let kv_mib = parser.number("kv-cache-memory-mib", 8..=1_048_576)?;
-        let remote_engine = parser.remote_engine(engine)?;
-        let workers = parser.workers(remote_engine.is_some())?;
-        let (max_num_seqs, max_num_batched_tokens) = parser.batch_limits()?;
+        let settings = Arc::new(Settings::parse(merged)?);
+        let roles = settings.roles;
+
+        let engine = settings.engine.unwrap_or(match settings.engine_url {
+            Some(_) => EngineKind::Auto,
+            None => EngineKind::Embedded,
+        });
+        let remote_engine = remote_engine::options(engine, &settings, merged)?;
+        let workers = match remote_engine {
+            _ if !roles.worker => 0,
+            // Discovery replaces this with the number of data-parallel ranks.
+            Some(_) => 1,
+            None => settings.workers,
+        };
+        let is_embedded = roles.worker && engine == EngineKind::Embedded;
+        let default_model = is_embedded.then(|| ModelSource::resolve(DEFAULT_MODEL));
+
+        let http = match settings.http {
+            Some(HttpListener::At(address)) => Some(address),
+            None if roles.gateway => Some(SocketAddr::from(([127, 0, 0, 1], 0))),
+            Some(HttpListener::Disabled) | None => None,
+        };
+        let policy = options::parse_policy(&settings.policy)
+            .map_err(|error| ConfigError::Policy(error, merged[&Key::policy].source.clone()))?;
+        let hub_endpoint = settings.hub_endpoint.clone();
+        let traces_url = settings.otlp_traces_endpoint.clone();
+
         Ok(Self {
             join,
-            name: parser.parse_optional("name")?,
-            roles,
-            bind: parser.socket_address("bind")?,
-            advertise: parser.advertise()?,
-            http: parser.http()?.unwrap_or(gateway_http),
-            tls: parser.tls_files()?,
-            model: parser
-                .model("model")?
-                .or_else(|| embedded.then(|| ModelSource::resolve(DEFAULT_MODEL))),
-            tokenizer: parser.model("tokenizer")?,
-            chat_template: parser.chat_template()?,
-            max_model_len: parser.max_model_len()?,
-            hub: hub::resolve_options(
-                parser.hub_endpoint()?,
-                parser.path("download-dir")?,
-                &env_var,
-            ),
-            served_model_name: parser.parse_optional("served-model-name")?,
+            http,
+            tls: settings.tls_files()?,
+            model: settings.model.clone().or(default_model),
+            hub: hub::resolve_options(hub_endpoint, settings.download_dir.clone(), &env_var),
             engine,
             remote_engine,
-            kernel: parser.kernel()?,
-            activations: parser.activations()?,
-            timing: parser.timing()?,
-            workers: if roles.worker { narrow(workers) } else { 0 },
-            threads: narrow(parser.number("threads", 0..=1024)?),
-            kv_cache_bytes: narrow::<usize>(kv_mib).saturating_mul(1 << 20),
-            kv_host_size: parser.bytes("kv-host-size", 0..=1 << 50)?,
-            kv_disk_dir: parser.path("kv-disk-dir")?,
-            kv_disk_size: parser.bytes("kv-disk-size", 1 << 20..=1 << 50)?,
-            kv_transport: parser.transport()?,
-            allow_unencrypted_kv: parser.switch("allow-unencrypted-kv")?,
-            kv_port: narrow(parser.number("kv-port", 0..=65_535)?),
-            ucx_lib: parser.path("ucx-lib")?,
-            ucx_tls: parser.parse_optional("ucx-tls")?,
-            max_num_seqs,
-            max_num_waiting_seqs: narrow(parser.number("max-num-waiting-seqs", 1..=65_536)?),
-            max_num_batched_tokens,
-            drain_timeout: Duration::from_secs(parser.number("drain-timeout-secs", 0..=86_400)?),
-            request_timeout_secs: parser.number("request-timeout-secs", 0..=86_400)?,
-            stream_idle_timeout_secs: parser.number("stream-idle-timeout-secs", 1..=86_400)?,
-            per_request_metrics: parser.switch("per-request-metrics")?,
-            stream_buffer_size: narrow(parser.bytes("stream-buffer-size", 0..=1 << 40)?),
-            data_dir: parser.path("data-dir")?,
-            python_socket: parser.path("python-socket")?,
-            key_file: parser.path("key-file")?,
-            allowed_origins: parser.list("allowed-origins")?,
-            allowed_hosts: parser.list("allowed-hosts")?,
-            policy: parser.policy()?,
-            session_header: parser.session_header()?,
-            tool_call_parser: parser.parse_or_default("tool-call-parser")?,
-            reasoning_parser: parser.parse_or_default("reasoning-parser")?,
-            limits: parser.limits()?,
-            queue: parser.queue()?,
-            planner: planner::options(&parser)?,
-            planner_deployments: planner::deployments(&parser)?,
-            sharding: parser.sharding()?,
-            worker_role: parser.parse_or_default("worker-role")?,
-            engine_options: parser.engine_options()?,
-            api_keys_file: parser.path("api-keys-file")?,
-            seeds: parser.seeds()?,
-            labels: parser.labels()?,
-            enable_debug_commands: parser.switch("enable-debug-commands")?,
-            log: parser.log_format()?,
-            log_level: parser.log_level()?,
-            telemetry: TelemetryOptions::parse(&parser)?,
+            engine_options: settings.engine_options(),
+            timing: simulated_timing::load_timing(&settings.timing)?,
+            workers,
+            policy,
+            otlp_traces_endpoint: telemetry::select_endpoint(traces_url, env_var),
+            settings,
         })
     }
 
     /// Checks constraints between settings and that a local model path exists.
     pub fn validate(self) -> Result<Self, ConfigError> {
-        let invalid = |text: &str| Err(ConfigError::Invalid(text.to_owned()));
-        if self.join && self.seeds.is_empty() {
-            return invalid(
-                "no seed node: `starling join HOST:PORT` requires the address of at least one member",
-            );
-        }
-        if self.roles.gateway && self.http.is_none() {
-            return invalid("the gateway role requires an HTTP address; pass --http ADDR");
-        }
-        if let (EngineKind::Remote(protocol), Some(server)) = (self.engine, &self.remote_engine)
-            && server.events.is_some()
-            && !protocol.supports_zmq_kv_events()
-        {
-            return invalid(&format!(
-                "kv-events-endpoint is not supported: engine {protocol} does not publish KV events over ZeroMQ"
-            ));
-        }
-        let (max_num_seqs, max_num_batched_tokens) = self.batch_limits();
-        if self.engine != EngineKind::Auto && max_num_batched_tokens < max_num_seqs {
-            return invalid("max-num-batched-tokens must be at least max-num-seqs");
-        }
-        if let (Some(bind), Some(advertise)) = (self.bind, self.advertise)
-            && bind.is_ipv4() != advertise.is_ipv4()
-        {
-            return invalid("bind and advertise must use the same address family (IPv4 or IPv6)");
-        }
-        if let (EngineKind::Remote(_), Some(server)) = (self.engine, &self.remote_engine)
-            && let Err(text) = native_disagg::validate(server, self.worker_role)
-        {
-            return invalid(text);
+        require(
+            !self.join || !self.seeds.is_empty(),
+            "no seed node: `starling join HOST:PORT` requires the address of at least one member",
+        )?;
+        require(
+            !self.roles.gateway || self.http.is_some(),
+            "the gateway role requires an HTTP address; pass --http ADDR",
+        )?;
+        if let (Some(bind), Some(advertise)) = (self.bind, self.advertise) {
+            require(
+                bind.is_ipv4() == advertise.is_ipv4(),
+                "bind and advertise must use the same address family (IPv4 or IPv6)",
+            )?;
         }
         if let Some(transport) = self.kv_transport
             && transport.is_unencrypted()
             && !self.allow_unencrypted_kv
         {
-            return invalid(&format!(
-                "--kv-transport {transport} sends KV blocks unencrypted; pass --allow-unencrypted-kv if the network is trusted, or use --kv-transport tcp"
-            ));
+            return Err(ConfigError::Unencrypted(transport));
         }
-        planner::validate(&self.planner, &self.planner_deployments)?;
-        if !self.engine_options.adapters.is_empty() && self.engine != EngineKind::Simulated {
-            return invalid(
+        planner::validate(&self)?;
+
+        let (max_num_seqs, max_num_batched_tokens) = self.batch_limits();
+        require(
+            self.engine == EngineKind::Auto || max_num_batched_tokens >= max_num_seqs,
+            "max-num-batched-tokens must be at least max-num-seqs",
+        )?;
+        if let (EngineKind::Remote(_), Some(server)) = (self.engine, &self.remote_engine) {
+            remote_engine::validate(server, self.worker_role)?;
+        }
+
+        if self.engine != EngineKind::Simulated {
+            require(
+                self.adapters.is_empty(),
                 "--adapters requires --engine simulated; vLLM and SGLang report their own adapters",
-            );
-        }
-        if self.engine_options.fault != InjectedFault::None && self.engine != EngineKind::Simulated
-        {
-            return invalid("--fault requires --engine simulated");
-        }
-        if self.roles.worker && self.engine != EngineKind::Simulated {
-            self.check_source("model", self.model.as_ref())?;
-            self.check_source("tokenizer", self.tokenizer.as_ref())?;
+            )?;
+            require(
+                self.fault == InjectedFault::None,
+                "--fault requires --engine simulated",
+            )?;
+            if self.roles.worker {
+                self.check_source(Key::model, self.model.as_ref())?;
+                self.check_source(Key::tokenizer, self.tokenizer.as_ref())?;
+            }
         }
         Ok(self)
     }
@@ -462,24 +211,22 @@ impl Config {
         )
     }
 
-    fn check_source(&self, name: &str, source: Option<&ModelSource>) -> Result<(), ConfigError> {
-        let invalid = |text: String| Err(ConfigError::Invalid(text));
+    fn check_source(&self, key: Key, source: Option<&ModelSource>) -> Result<(), ConfigError> {
         match source {
-            Some(ModelSource::Path(path)) if !path.exists() => invalid(format!(
-                "{name}: {} does not exist; expected a file, a directory or a Hugging Face model ID (ORG/NAME)",
-                path.display()
-            )),
-            Some(ModelSource::Hub(model)) if self.hub.is_none() => invalid(format!(
-                "{name}: no cache directory for {model}; set HOME or HF_HOME, or pass --download-dir DIR"
-            )),
+            Some(ModelSource::Path(path)) if !path.exists() => {
+                Err(ConfigError::ModelNotFound(key, path.clone()))
+            }
+            Some(ModelSource::Hub(model)) if self.hub.is_none() => {
+                Err(ConfigError::NoCacheDir(key, model.clone()))
+            }
             _ => Ok(()),
         }
     }
 }
 
-/// Converts an integer that has already been range-checked.
-fn narrow<T: TryFrom<u64> + Default>(number: u64) -> T {
-    T::try_from(number).unwrap_or_default()
+/// Parses only `--kv-connector`, which is needed before an engine command completes the settings.
+pub(crate) fn connector_mode(merged: &MergedSettings) -> Result<ConnectorMode, ConfigError> {
+    layers::parse_setting(merged, Key::kv_connector, &parsers::CONNECTOR_MODES)
 }
 
 /// Reads an environment variable. A non-UTF-8 value counts as unset.
@@ -507,14 +254,18 @@ pub(crate) fn default_data_dir() -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use starling_actors::planner::policy::PlannerMode;
+    use starling_gateway::Limits;
+    use starling_kv_transport::TransportKind;
 
     use super::*;
 
     fn parse_config(join: bool, flags: &[(&'static str, &str)]) -> Result<Config, ConfigError> {
         let flags: Vec<_> = flags
             .iter()
-            .map(|(name, text)| (*name, (*text).to_owned()))
+            .map(|(name, text)| (settings::setting(name).unwrap().key, (*text).to_owned()))
             .collect();
         let merged = layers::merge(join, None, &|_| None, &flags)?;
         Config::from_layers(join, &merged)?.validate()
@@ -598,7 +349,7 @@ mod tests {
         assert_eq!(
             parse_config(false, &[("engine", "simulated")])
                 .unwrap()
-                .limits,
+                .gateway_limits(),
             Limits::default()
         );
         let flags = [
@@ -611,7 +362,10 @@ mod tests {
             write_timeout: Duration::from_secs(5),
             ..Limits::default()
         };
-        assert_eq!(parse_config(false, &flags).unwrap().limits, expected);
+        assert_eq!(
+            parse_config(false, &flags).unwrap().gateway_limits(),
+            expected
+        );
     }
 
     #[test]
@@ -634,14 +388,17 @@ mod tests {
         let config =
             parse_config(false, &[("engine", "simulated"), ("kv-host-size", "4096")]).unwrap();
         assert_eq!(config.kv_transport, None);
-        assert_eq!((config.kv_host_size, config.kv_disk_dir), (4_096, None));
+        assert_eq!(
+            (config.kv_host_size, config.kv_disk_dir.clone()),
+            (4_096, None)
+        );
     }
 
     #[test]
     fn planner_defaults_to_advise_mode() {
         let planner = |flags: &[(&'static str, &str)]| {
             parse_config(false, &[&[("engine", "simulated")], flags].concat())
-                .map(|config| config.planner)
+                .map(|config| config.planner_options())
         };
         let default = planner(&[]).unwrap();
         assert_eq!(
@@ -861,6 +618,8 @@ mod tests {
             ("allowed-origins", "https://*.example"),
             ("allowed-origins", "null"),
             ("allowed-hosts", "llm.example:8000"),
+            ("kv-connector", "maybe"),
+            ("native-lease-secs", "0"),
             ("planner", "on"),
             ("planner-ttft-ms", "0"),
             ("planner-max-replicas", "70000"),
@@ -880,6 +639,37 @@ mod tests {
                 "{error}"
             );
         }
+    }
+
+    #[test]
+    fn documented_ranges_are_the_enforced_ranges() {
+        let mut num_ranges = 0;
+        for setting in settings::SETTINGS {
+            let rule = setting.rule.to_string();
+            let prefixes = ["an integer from ", "a number of bytes from "];
+            let Some(range) = prefixes.iter().find_map(|prefix| rule.strip_prefix(prefix)) else {
+                continue;
+            };
+            let bounds: Vec<_> = range.split(' ').collect();
+            let [min, max] = [bounds[0], bounds[2]].map(|bound| {
+                let unit_start = bound.find(char::is_alphabetic).unwrap_or(bound.len());
+                let (number, unit) = bound.split_at(unit_start);
+                let power = ["", "KiB", "MiB", "GiB", "TiB"]
+                    .iter()
+                    .position(|u| *u == unit);
+                number.parse::<i64>().unwrap() << (10 * power.unwrap())
+            });
+
+            for (value, is_valid) in [(min - 1, false), (min, true), (max, true), (max + 1, false)]
+            {
+                let flags = [(setting.key, value.to_string())];
+                let result =
+                    Settings::parse(&layers::merge(false, None, &|_| None, &flags).unwrap());
+                assert_eq!(result.is_ok(), is_valid, "--{} {value}", setting.name);
+            }
+            num_ranges += 1;
+        }
+        assert!(num_ranges > 50, "found only {num_ranges} ranges");
     }
 
     #[test]

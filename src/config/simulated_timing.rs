@@ -2,25 +2,23 @@
 
 use starling_engine::simulated::TimingModel;
 
+use super::{ConfigError, TimingFileError};
+
 /// Loads the latency model `analytical` (alias `terms`), `dynamo` (alias `published`), or one from
 /// a TOML file.
 ///
 /// # Errors
 /// Fails if the file is unreadable or invalid.
-pub(crate) fn load_timing(text: &str) -> Result<TimingModel, String> {
-    let timing = match text {
-        "dynamo" | "published" => TimingModel::dynamo_mocker(),
-        "analytical" | "terms" => TimingModel::default(),
-        path => {
-            let text = std::fs::read_to_string(path).map_err(|error| {
-                format!("timing {path}: expected analytical, dynamo or a readable file: {error}")
-            })?;
-            toml::from_str(&text).map_err(|error| format!("timing {path}: {error}"))?
-        }
+pub(crate) fn load_timing(text: &str) -> Result<TimingModel, ConfigError> {
+    let load = || -> Result<_, TimingFileError> {
+        let timing = match text {
+            "dynamo" | "published" => TimingModel::dynamo_mocker(),
+            "analytical" | "terms" => TimingModel::default(),
+            path => toml::from_str(&std::fs::read_to_string(path)?).map_err(Box::new)?,
+        };
+        Ok(timing.validated()?)
     };
-    timing
-        .validated()
-        .map_err(|error| format!("timing {text}: {error}"))
+    load().map_err(|error| ConfigError::Timing(text.to_owned(), error))
 }
 
 #[cfg(test)]
@@ -33,9 +31,15 @@ mod tests {
             load_timing("published").unwrap(),
             TimingModel::dynamo_mocker()
         );
-        assert_eq!(load_timing("dynamo"), load_timing("published"));
-        assert_eq!(load_timing("analytical"), load_timing("terms"));
-        let error = load_timing("/nowhere/rates.toml").unwrap_err();
+        assert_eq!(
+            load_timing("dynamo").unwrap(),
+            load_timing("published").unwrap()
+        );
+        assert_eq!(
+            load_timing("analytical").unwrap(),
+            load_timing("terms").unwrap()
+        );
+        let error = load_timing("/nowhere/rates.toml").unwrap_err().to_string();
         assert!(error.contains("timing /nowhere/rates.toml"), "{error}");
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("rates.toml");
@@ -43,6 +47,11 @@ mod tests {
         let path = file.display().to_string();
         assert_eq!(load_timing(&path).unwrap().speedup, 2.0);
         std::fs::write(&file, "speedup = -2.0\n").unwrap();
-        assert!(load_timing(&path).unwrap_err().contains("speedup"));
+        assert!(
+            load_timing(&path)
+                .unwrap_err()
+                .to_string()
+                .contains("speedup")
+        );
     }
 }

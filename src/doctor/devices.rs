@@ -60,10 +60,10 @@ fn check_ucx(config: &Config, has_rdma: bool) -> Finding {
     }
 }
 
-/// `limit` is `None` if unlimited. `needed` is 0 if the node sizes its cache from the engine's.
-fn memlock_finding(limit: Option<u64>, needed: u64) -> Finding {
+/// `limit` is `None` if unlimited. `needed` is `None` if the node sizes its cache from the engine's.
+fn memlock_finding(limit: Option<u64>, needed: Option<u64>) -> Finding {
     match limit {
-        Some(limit) if needed == 0 || limit < needed => {
+        Some(limit) if needed.is_none_or(|needed| limit < needed) => {
             let message = format!(
                 "RDMA locks the KV cache in memory, but the limit is {}; remove it (ulimit -l unlimited, LimitMEMLOCK=infinity), or grant CAP_IPC_LOCK",
                 format_size(limit)
@@ -89,10 +89,10 @@ mod tests {
 
     #[test]
     fn memlock_limit_must_cover_the_kv_cache() {
-        assert_eq!(memlock_finding(Some(8), 9).status, Status::Warning);
-        assert_eq!(memlock_finding(Some(8), 0).status, Status::Warning);
-        assert_eq!(memlock_finding(Some(8), 8).status, Status::Ok);
-        assert_eq!(memlock_finding(None, 9).status, Status::Ok);
+        assert_eq!(memlock_finding(Some(8), Some(9)).status, Status::Warning);
+        assert_eq!(memlock_finding(Some(8), None).status, Status::Warning);
+        assert_eq!(memlock_finding(Some(8), Some(8)).status, Status::Ok);
+        assert_eq!(memlock_finding(None, Some(9)).status, Status::Ok);
     }
 
     #[test]

@@ -11,7 +11,7 @@ const MIN_SHARED_MEMORY: u64 = 1 << 30;
 
 pub(super) fn check_open_files(config: &Config) -> Finding {
     open_file_limit::raise();
-    let requested = config.limits.max_connections;
+    let requested = config.max_connections;
     let allowed = open_file_limit::max_connections(requested);
     if allowed < requested && config.roles.gateway {
         let message = format!(
@@ -25,23 +25,25 @@ pub(super) fn check_open_files(config: &Config) -> Finding {
     )
 }
 
-/// Returns the bytes of KV cache that the settings let this process keep in host memory.
-pub(super) fn kv_memory_bytes(config: &Config) -> u64 {
+/// Returns the bytes of KV cache that the settings let this process keep in host memory, or
+/// `None` if they set no size.
+pub(super) fn kv_memory_bytes(config: &Config) -> Option<u64> {
     // A remote engine owns the device cache, and only its connector uses the host tier.
     let per_worker = match &config.remote_engine {
-        Some(server) if server.connector_socket.is_none() => 0,
+        Some(server) if server.connector_socket.is_none() => return None,
         Some(_) => config.kv_host_size,
-        None => config.kv_host_size + config.kv_cache_bytes as u64,
+        None => config.kv_host_size + config.kv_cache_bytes() as u64,
     };
-    per_worker.saturating_mul(config.workers.into())
+    (per_worker > 0).then(|| per_worker.saturating_mul(config.workers.into()))
 }
 
 pub(super) fn check_memory(config: &Config) -> Option<Finding> {
-    let needed = kv_memory_bytes(config);
+    let needed = kv_memory_bytes(config)?;
     let limit = memory_limit();
-    if needed == 0 || limit == 0 {
+    if limit == 0 {
         return None;
     }
+
     let summary = format!(
         "the KV caches need {} of {}",
         format_size(needed),

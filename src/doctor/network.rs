@@ -37,6 +37,7 @@ pub(super) async fn check(config: &Config, keys: Option<&KeyRing>) -> Vec<Findin
     }
     seeds.sort_unstable();
     seeds.dedup();
+
     let bind = config.bind.unwrap_or_else(|| default_bind_address(&seeds));
     let mut findings = check_ports(config, bind);
     match advertise(bind, config.advertise, &seeds) {
@@ -47,16 +48,20 @@ pub(super) async fn check(config: &Config, keys: Option<&KeyRing>) -> Vec<Findin
         }
         Err(error) => findings.push(Finding::error("advertise", error)),
     }
+
     if let Some(keys) = keys {
         seeds.truncate(MAX_SEEDS);
         let results = join_all(seeds.iter().map(|seed| check_seed(config, *seed, keys))).await;
-        for result in results {
+        for (seed, result) in seeds.iter().zip(results) {
             match result {
                 Ok(finding) => findings.push(finding),
-                Err(reason) => unreachable.push(reason),
+                Err(error) => unreachable.push(format!(
+                    "no node responds at {seed}: {error}; use the seed's --bind address, and allow its port for TCP and UDP"
+                )),
             }
         }
     }
+
     // One seed is enough to join, and `starling up` serves without any.
     let is_joinable = |finding: &Finding| finding.check == "seeds" && finding.status == Status::Ok;
     let status = if config.join && !findings.iter().any(is_joinable) {
@@ -104,7 +109,11 @@ fn port_finding(flag: &str, address: SocketAddr, error: Option<&io::Error>) -> F
 
 /// Connects as the CLI does, which verifies the key and the protocol version. Fails if no node
 /// responds at `seed`.
-async fn check_seed(config: &Config, seed: SocketAddr, keys: &KeyRing) -> Result<Finding, String> {
+async fn check_seed(
+    config: &Config,
+    seed: SocketAddr,
+    keys: &KeyRing,
+) -> Result<Finding, ClientError> {
     let client = match ControlClient::connect(seed, keys).await {
         Ok(client) => client,
         Err(ClientError::Tls(TlsError::NoSharedKey(_))) => {
@@ -117,12 +126,9 @@ async fn check_seed(config: &Config, seed: SocketAddr, keys: &KeyRing) -> Result
             let message = format!("{seed} runs an incompatible release: {reason}");
             return Ok(Finding::error("seeds", message));
         }
-        Err(error) => {
-            return Err(format!(
-                "no node responds at {seed}: {error}; use the seed's --bind address, and allow its port for TCP and UDP"
-            ));
-        }
+        Err(error) => return Err(error),
     };
+
     let response = client.call(op::NODES, Bytes::new(), CALL_TIMEOUT).await;
     // Nodes that are built on the SDK do not serve the member list.
     let members: Vec<NodeRow> = response
@@ -137,6 +143,7 @@ async fn check_seed(config: &Config, seed: SocketAddr, keys: &KeyRing) -> Result
         );
         return Ok(Finding::error("seeds", message));
     }
+
     let node = client.node();
     let software = find(node.as_str()).map_or("a compatible release", |member| &member.software);
     let message = format!("{node} at {seed} accepts the key and runs {software}");

@@ -29,30 +29,51 @@ const SETTLE_TIME: Duration = Duration::from_millis(100);
 #[error("api-keys-file {path}: {reason}")]
 pub struct ApiKeysError {
     path: PathBuf,
-    reason: String,
+    reason: KeysFileError,
+}
+
+/// Comparable, so that a reload reports each problem once.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+enum KeysFileError {
+    #[error("cannot be read: {0}")]
+    Unreadable(String),
+    #[error("is not a regular file")]
+    NotAFile,
+    #[error("has {0} bytes, the limit is {MAX_FILE_BYTES}")]
+    TooLarge(u64),
+    #[error("holds no keys; expected one per line, 8 to 512 visible ASCII characters each")]
+    Empty,
+    #[error("line {0}: {1}")]
+    Line(usize, FieldError),
+}
+
+/// Holds no text from the file, which may be part of a key.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+enum FieldError {
+    #[error(
+        "after the key only tenant=NAME, weight=N, priority=N, budget=N, cache-group=NAME and scopes=NAME,.. are allowed"
+    )]
+    Unknown,
+    #[error("{0} must be an integer")]
+    NotAnInteger(&'static str),
+    #[error("budget must be a positive integer (tokens per minute)")]
+    Budget,
+    #[error("scopes must be a comma-separated list of pin, select and view")]
+    Scopes,
 }
 
 /// Reads one key per line, skipping blank lines and `#` comments. A file without keys is an error,
 /// so authentication fails closed.
 pub(crate) fn read(path: &Path) -> Result<Vec<ApiKey>, ApiKeysError> {
-    let invalid = |reason: String| ApiKeysError {
+    let unreadable = |error: std::io::Error| KeysFileError::Unreadable(error.to_string());
+    let read_keys = || match std::fs::metadata(path).map_err(unreadable)?.len() {
+        size if size > MAX_FILE_BYTES => Err(KeysFileError::TooLarge(size)),
+        _ => parse_keys(&std::fs::read_to_string(path).map_err(unreadable)?),
+    };
+    read_keys().map_err(|reason| ApiKeysError {
         path: path.to_owned(),
         reason,
-    };
-    let unreadable = |error| invalid(format!("cannot be read: {error}"));
-    let size = std::fs::metadata(path).map_err(unreadable)?.len();
-    if size > MAX_FILE_BYTES {
-        return Err(invalid(format!(
-            "has {size} bytes, the limit is {MAX_FILE_BYTES}"
-        )));
-    }
-    let text = std::fs::read_to_string(path).map_err(unreadable)?;
-    let keys = parse_keys(&text).map_err(invalid)?;
-    if keys.is_empty() {
-        let reason = "holds no keys; expected one per line, 8 to 512 visible ASCII characters each";
-        return Err(invalid(reason.to_owned()));
-    }
-    Ok(keys)
+    })
 }
 
 /// Returns a future that keeps `keys` in sync with the file, if there is one, and never completes.
@@ -88,69 +109,73 @@ async fn reload_on_change(path: &Path, keys: &ApiKeys, mut hangup: Signal) {
             continue;
         }
         previous.clone_from(&current);
+
         let file = path.display();
-        match current.and_then(|new| keys.replace(new).map_err(|error| error.rule)) {
-            Ok(()) => tracing::info!(%file, keys = keys.load().len(), "reloaded API keys"),
-            Err(reason) => {
-                tracing::error!(%file, reason, "failed to reload API keys; keeping the previous keys")
+        let reason = match current.map(|new| keys.replace(new)) {
+            Ok(Ok(())) => {
+                tracing::info!(%file, keys = keys.load().len(), "reloaded API keys");
+                continue;
             }
-        }
+            Ok(Err(error)) => error.rule,
+            Err(error) => error.to_string(),
+        };
+        tracing::error!(%file, reason, "failed to reload API keys; keeping the previous keys");
     }
 }
 
-async fn reread(path: &Path) -> Result<Vec<ApiKey>, String> {
+async fn reread(path: &Path) -> Result<Vec<ApiKey>, KeysFileError> {
     let path = path.to_owned();
     let reading = tokio::task::spawn_blocking(move || {
         // The path may be a pipe that was already consumed at startup. Opening it again could block
         // forever.
         if path.exists() && !path.is_file() {
-            return Err("is not a regular file".to_owned());
+            return Err(KeysFileError::NotAFile);
         }
         read(&path).map_err(|error| error.reason)
     });
-    reading.await.map_err(|error| error.to_string())?
+    reading
+        .await
+        .map_err(|error| KeysFileError::Unreadable(error.to_string()))?
 }
 
-fn parse_keys(text: &str) -> Result<Vec<ApiKey>, String> {
+fn parse_keys(text: &str) -> Result<Vec<ApiKey>, KeysFileError> {
     let lines = text.lines().map(str::trim).enumerate();
     let entries = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    entries
-        .map(|(index, line)| {
-            parse_line(line).map_err(|reason| format!("line {}: {reason}", index + 1))
-        })
-        .collect()
+    let parse =
+        |(index, line)| parse_line(line).map_err(|error| KeysFileError::Line(index + 1, error));
+
+    let keys: Vec<_> = entries.map(parse).collect::<Result<_, _>>()?;
+    if keys.is_empty() {
+        return Err(KeysFileError::Empty);
+    }
+    Ok(keys)
 }
 
-fn parse_line(line: &str) -> Result<ApiKey, String> {
+fn parse_line(line: &str) -> Result<ApiKey, FieldError> {
     let mut fields = line.split_whitespace();
     let mut entry = ApiKey::from(fields.next().unwrap_or_default());
+    let caller: &mut Caller = &mut entry.caller;
+
     for field in fields {
-        // Do not echo an unknown field: it may be part of a key.
-        let message = "after the key only tenant=NAME, weight=N, priority=N, budget=N, cache-group=NAME and scopes=NAME,.. are allowed";
-        let (name, value) = field.split_once('=').ok_or(message)?;
-        let caller: &mut Caller = &mut entry.caller;
-        let not_an_integer = |_| format!("{name} must be an integer");
-        let number = || value.parse::<i32>().map_err(not_an_integer);
+        let (name, value) = field.split_once('=').ok_or(FieldError::Unknown)?;
+        let integer = |name| value.parse::<i32>().or(Err(FieldError::NotAnInteger(name)));
         match name {
             "tenant" => caller.tenant = value.to_owned(),
-            "weight" => caller.weight = u32::try_from(number()?).unwrap_or(0),
-            "priority" => caller.min_priority = number()?,
+            "weight" => caller.weight = u32::try_from(integer("weight")?).unwrap_or(0),
+            "priority" => caller.min_priority = integer("priority")?,
             "budget" => {
                 let tokens = value.parse().ok().filter(|tokens| *tokens > 0);
-                caller.tokens_per_minute =
-                    tokens.ok_or("budget must be a positive integer (tokens per minute)")?;
+                caller.tokens_per_minute = tokens.ok_or(FieldError::Budget)?;
             }
             "cache-group" => caller.cache_group = Some(value.to_owned()),
-            "scopes" => caller.scopes = parse_scopes(value)?,
-            _ => return Err(message.to_owned()),
+            "scopes" => {
+                let scopes: Result<_, _> = value.split(',').map(str::parse::<Scope>).collect();
+                caller.scopes = scopes.or(Err(FieldError::Scopes))?;
+            }
+            _ => return Err(FieldError::Unknown),
         }
     }
     Ok(entry)
-}
-
-fn parse_scopes(names: &str) -> Result<Vec<Scope>, String> {
-    let scopes: Result<_, _> = names.split(',').map(str::parse::<Scope>).collect();
-    scopes.map_err(|_| "scopes must be a comma-separated list of pin, select and view".to_owned())
 }
 
 #[cfg(test)]
@@ -197,7 +222,7 @@ mod tests {
             "key scopes=pin,secret",
             "key scopes=",
         ] {
-            let error = parse_keys(invalid).expect_err(invalid);
+            let error = parse_keys(invalid).expect_err(invalid).to_string();
             assert!(
                 error.starts_with("line ") && !error.contains("secret"),
                 "{error}"

@@ -340,18 +340,19 @@ fn write_atomic(path: &Path, text: &str) -> Result<(), DataDirError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::settings::{Key, setting};
 
     fn config(dir: Option<&Path>, flags: &[(&'static str, &str)], join: bool) -> Config {
         let mut flags: Vec<_> = flags
             .iter()
-            .map(|(name, text)| (*name, (*text).to_owned()))
+            .map(|(name, text)| (setting(name).unwrap().key, (*text).to_owned()))
             .collect();
-        flags.push(("engine", "simulated".into()));
+        flags.push((Key::engine, "simulated".into()));
         if join {
-            flags.push(("seeds", "127.0.0.1:1".into()));
+            flags.push((Key::seeds, "127.0.0.1:1".into()));
         }
         if let Some(dir) = dir {
-            flags.push(("data-dir", dir.display().to_string()));
+            flags.push((Key::data_dir, dir.display().to_string()));
         }
         Config::load(join, None, &flags).unwrap()
     }

@@ -1,25 +1,47 @@
 //! Waits for a remote engine at startup and completes the configuration from what it reports.
 
+use std::error::Error;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use starling_backend_remote::{EngineProtocol, ServerMetadata, ServerOptions};
+use starling_backend_remote::{
+    DiscoveryError, EngineProtocol, ServerMetadata, ServerOptions, ServerUrl,
+};
 use starling_engine::model_files::repo_from_snapshot;
 use starling_protocol::pass_through::ProcessingMode;
 
-use crate::config::{Config, EngineKind, ModelSource};
+use crate::config::{Config, ConfigError, EngineKind, ModelSource};
 
 /// Interval between progress messages while the reason for waiting stays the same.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
+/// A remote engine that the node cannot use with its settings.
+#[derive(Debug, thiserror::Error)]
+pub enum EngineSetupError {
+    /// The engine did not describe itself.
+    #[error("{0}: {1}")]
+    Query(Box<ServerUrl>, DiscoveryError),
+    /// The settings contradict what the engine reported.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The files of the model that the engine reported are missing or unusable.
+    #[error(
+        "cannot load the tokenizer of the engine's model: {0}; pass --model with its Hugging Face ID, directory or GGUF file"
+    )]
+    Tokenizer(Box<dyn Error + Send + Sync>),
+}
+
 /// Waits for the remote engine, if there is one, and fills in the engine kind, the worker count and
 /// a missing `--model`. There is no deadline, because an engine may download weights for hours.
-pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadata>, String> {
+pub(super) async fn discover(
+    config: &mut Config,
+) -> Result<Option<ServerMetadata>, EngineSetupError> {
     let Some(server) = &config.remote_engine else {
         return Ok(None);
     };
     let protocol = (config.engine != EngineKind::Auto).then_some(server.protocol);
     let url = server.url.clone();
+
     let started = Instant::now();
     let mut last_logged = started;
     let mut last_reason = String::new();
@@ -31,9 +53,10 @@ pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadat
             reason.clone_into(&mut last_reason);
         }
     };
+
     let metadata = ServerMetadata::discover(server, protocol, log_progress)
         .await
-        .map_err(|error| format!("{url}: {error}"))?;
+        .map_err(|error| EngineSetupError::Query(Box::new(url), error))?;
     tracing::info!(
         engine = %metadata.protocol,
         model = metadata.served_name.as_deref(),
@@ -42,15 +65,20 @@ pub(super) async fn discover(config: &mut Config) -> Result<Option<ServerMetadat
         data_parallel_size = metadata.ranks.len(),
         "discovered the engine"
     );
+
     apply(config, &metadata)?;
     Ok(Some(metadata))
 }
 
 /// Completes `config` from what its remote engine reported, and validates the result.
-pub(crate) fn apply(config: &mut Config, metadata: &ServerMetadata) -> Result<(), String> {
+pub(crate) fn apply(
+    config: &mut Config,
+    metadata: &ServerMetadata,
+) -> Result<(), EngineSetupError> {
     let Some(server) = &mut config.remote_engine else {
         return Ok(());
     };
+
     server.protocol = metadata.protocol;
     server.processing = resolve_processing(server, metadata)?;
     config.engine = EngineKind::Remote(metadata.protocol);
@@ -58,6 +86,7 @@ pub(crate) fn apply(config: &mut Config, metadata: &ServerMetadata) -> Result<()
     let has_event_source = server.events.is_some() || server.protocol == EngineProtocol::Trtllm;
     config.engine_options.kv_events_disabled |= !has_event_source;
     config.workers = metadata.ranks.len() as u16;
+
     if config.model.is_none() {
         let reported = metadata
             .model_path
@@ -66,15 +95,13 @@ pub(crate) fn apply(config: &mut Config, metadata: &ServerMetadata) -> Result<()
         let located = locate_model(reported.map_or("", String::as_str));
         match located.or_else(|error| config.tokenizer.clone().ok_or(error)) {
             Ok(model) => config.model = Some(model),
-            Err(reason) if fall_back_to_engine(config, &reason) => {}
-            Err(reason) => return Err(reason),
+            Err(error) if fall_back_to_engine(config, &error) => {}
+            Err(error) => return Err(error),
         }
     }
+
     // Some constraints depend on the engine kind.
-    config
-        .clone()
-        .validate()
-        .map_err(|error| error.to_string())?;
+    config.clone().validate()?;
     Ok(())
 }
 
@@ -82,18 +109,18 @@ pub(crate) fn apply(config: &mut Config, metadata: &ServerMetadata) -> Result<()
 fn resolve_processing(
     server: &ServerOptions,
     metadata: &ServerMetadata,
-) -> Result<ProcessingMode, &'static str> {
+) -> Result<ProcessingMode, ConfigError> {
     // Such a server runs only one phase, and pass-through requests are not disaggregated.
     let is_single_phase =
         server.protocol == EngineProtocol::Sglang && server.native_disagg.is_some();
     match server.processing {
-        ProcessingMode::Gateway if metadata.is_pooling => {
-            Err("the engine serves a pooling model; omit --processing gateway")
-        }
+        ProcessingMode::Gateway if metadata.is_pooling => Err(ConfigError::Constraint(
+            "the engine serves a pooling model; omit --processing gateway",
+        )),
         _ if metadata.is_pooling => Ok(ProcessingMode::Pooling),
-        ProcessingMode::Engine if is_single_phase => {
-            Err("SGLang cannot combine --processing engine with --native-disaggregation; omit one")
-        }
+        ProcessingMode::Engine if is_single_phase => Err(ConfigError::Constraint(
+            "SGLang cannot combine --processing engine with --native-disaggregation; omit one",
+        )),
         _ if is_single_phase => Ok(ProcessingMode::Gateway),
         mode => Ok(mode),
     }
@@ -101,14 +128,14 @@ fn resolve_processing(
 
 /// Leaves all processing to the engine because the model's files are unusable. Returns false if the
 /// settings require the gateway to process the model.
-pub(super) fn fall_back_to_engine(config: &mut Config, reason: &str) -> bool {
+pub(super) fn fall_back_to_engine(config: &mut Config, reason: &dyn Error) -> bool {
     let has_overrides = config.tokenizer.is_some() || config.chat_template.is_some();
     let Some(server) = &mut config.remote_engine else {
         return false;
     };
     if server.processing == ProcessingMode::Auto && !has_overrides {
         tracing::warn!(
-            reason,
+            %reason,
             "the model's files are unusable; continuing with --processing engine"
         );
         server.processing = ProcessingMode::Engine;
@@ -117,10 +144,12 @@ pub(super) fn fall_back_to_engine(config: &mut Config, reason: &str) -> bool {
 }
 
 /// Resolves the path or Hugging Face ID that an engine reports, possibly from another machine.
-fn locate_model(reported: &str) -> Result<ModelSource, String> {
+fn locate_model(reported: &str) -> Result<ModelSource, EngineSetupError> {
     match ModelSource::resolve(reported) {
-        ModelSource::Path(path) if !path.exists() => hub_revision(&path)
-            .ok_or_else(|| tokenizer_error(format!("{reported:?} does not exist on this machine"))),
+        ModelSource::Path(path) if !path.exists() => hub_revision(&path).ok_or_else(|| {
+            let reason = format!("{reported:?} does not exist on this machine");
+            EngineSetupError::Tokenizer(reason.into())
+        }),
         source => Ok(source),
     }
 }
@@ -135,24 +164,20 @@ fn hub_revision(path: &Path) -> Option<ModelSource> {
     id.parse().ok().map(ModelSource::Hub)
 }
 
-/// Describes a failure to read the model that the engine reported.
-pub(super) fn tokenizer_error(reason: impl std::fmt::Display) -> String {
-    format!(
-        "cannot load the tokenizer of the engine's model: {reason}; pass --model with its Hugging Face ID, directory or GGUF file"
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn reported_model_resolves_to_a_local_path_or_the_hub() {
-        let hub = |id: &str| Ok(ModelSource::Hub(id.parse().unwrap()));
-        assert_eq!(locate_model("src"), Ok(ModelSource::Path("src".into())));
-        assert_eq!(locate_model("org/name"), hub("org/name"));
+        let hub = |id: &str| ModelSource::Hub(id.parse().unwrap());
         assert_eq!(
-            locate_model("/nowhere/models--org--name/snapshots/abc"),
+            locate_model("src").unwrap(),
+            ModelSource::Path("src".into())
+        );
+        assert_eq!(locate_model("org/name").unwrap(), hub("org/name"));
+        assert_eq!(
+            locate_model("/nowhere/models--org--name/snapshots/abc").unwrap(),
             hub("org/name@abc")
         );
     }
@@ -162,6 +187,7 @@ mod tests {
         assert!(
             locate_model("/nowhere/llama")
                 .unwrap_err()
+                .to_string()
                 .contains("pass --model")
         );
     }

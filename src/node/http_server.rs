@@ -112,9 +112,11 @@ impl HttpServer {
 
 /// An error from starting the HTTP server.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum HttpError {
+pub enum HttpError {
+    /// The listener or its configuration is unusable.
     #[error(transparent)]
     Gateway(#[from] GatewayError),
+    /// The server's actor failed to start.
     #[error(transparent)]
     Supervise(#[from] SupervisorError),
 }

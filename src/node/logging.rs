@@ -14,14 +14,29 @@ use crate::config::{Config, LogFormat, env_var};
 /// A user filter that names these crates takes precedence.
 const BASE_FILTER: &str = "ractor=error,ractor_cluster=error";
 
+/// An error from installing the global subscriber.
+#[derive(Debug, thiserror::Error)]
+pub enum LoggingError {
+    /// The log filter is invalid.
+    #[error(transparent)]
+    Filter(#[from] tracing_subscriber::filter::ParseError),
+    /// The span exporter could not be built.
+    #[error("cannot export traces: {0}; check --otlp-traces-endpoint and OTEL_EXPORTER_OTLP_*")]
+    TraceExport(Box<dyn std::error::Error + Send + Sync>),
+    /// The process already has a subscriber.
+    #[error(transparent)]
+    Install(#[from] tracing::subscriber::SetGlobalDefaultError),
+}
+
 /// Installs the global subscriber. Records of the `log` crate are not forwarded, because
 /// `tokenizers` logs prompt text through it.
-pub fn init(config: &Config) -> Result<(), String> {
+pub fn init(config: &Config) -> Result<(), LoggingError> {
     let mut directives = format!("{BASE_FILTER},{SPAN_TARGET}=off,{}", config.log_level);
-    if config.telemetry.access_log {
+    if config.access_log {
         directives += &format!(",{ACCESS_LOG_TARGET}=info");
     }
-    let filter = EnvFilter::try_new(directives).map_err(|e| e.to_string())?;
+    let filter = EnvFilter::try_new(directives)?;
+
     let use_color =
         std::io::stderr().is_terminal() && env_var("NO_COLOR").is_none_or(|v| v.is_empty());
     let fmt_layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
@@ -33,13 +48,15 @@ pub fn init(config: &Config) -> Result<(), String> {
             .with_filter(filter)
             .boxed(),
     };
+
     let subscriber = tracing_subscriber::registry().with(layer);
     // Avoid an `Option` layer: `None` has no filter, so it would enable request spans.
-    let result = match &config.telemetry.trace_endpoint {
-        Some(endpoint) => set_global_default(
-            subscriber.with(trace_export::layer(endpoint, config.name.as_ref())?),
-        ),
-        None => set_global_default(subscriber),
-    };
-    result.map_err(|e| e.to_string())
+    match &config.otlp_traces_endpoint {
+        Some(endpoint) => {
+            let spans = trace_export::layer(endpoint, config.name.as_ref());
+            set_global_default(subscriber.with(spans.map_err(LoggingError::TraceExport)?))?;
+        }
+        None => set_global_default(subscriber)?,
+    }
+    Ok(())
 }

@@ -3,7 +3,7 @@
 //! Startup installs the metrics recorder, locks the data directory, loads the cluster key and the
 //! model, joins the cluster, starts the actors and the HTTP server, and writes `node.json` so that
 //! the CLI can find the node. A failed step releases what earlier steps acquired. Shutdown runs in
-//! reverse and drains for at most [`Config::drain_timeout`].
+//! reverse and drains for at most `--drain-timeout-secs`.
 
 pub(crate) mod api_keys_file;
 mod cluster_auth;
@@ -32,7 +32,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use api_keys_file::ApiKeysError;
 use data_dir::{DataDir, DataDirError, NodeFile};
+pub use engine_discovery::EngineSetupError;
 use gateway_backend::{AdminBackend, ClusterBackend};
+pub use http_server::HttpError;
 use http_server::{HttpServer, HttpSettings};
 pub use kubernetes::KubernetesError;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -81,7 +83,7 @@ pub enum StartError {
     Key(#[from] KeyFileError),
     /// The remote engine does not match the configuration.
     #[error("engine: {0}")]
-    Discovery(String),
+    Discovery(#[from] EngineSetupError),
     /// The model failed to load.
     #[error("model: {0}")]
     Model(#[from] LoadError),
@@ -113,10 +115,13 @@ pub enum StartError {
     Kubernetes(#[from] KubernetesError),
     /// The HTTP server failed to start.
     #[error("HTTP: {0}")]
-    Http(String),
+    Http(#[from] HttpError),
     /// A fatal error occurred before the node was ready.
     #[error("node failed during startup: {0}")]
-    Aborted(String),
+    Aborted(FatalError),
+    /// The thread that loads the model panicked.
+    #[error("node failed during startup: {0}")]
+    LoaderPanicked(tokio::task::JoinError),
     /// The node lost its persisted boot counter (its incarnation), so peers remember a higher value
     /// and treat this process as outdated. The counter has now been raised, so a restart recovers.
     #[error("{0}; the boot counter has been advanced, restart the node")]
@@ -163,6 +168,7 @@ impl Node {
             .http
             .map(|http| gateway_config(&config, http))
             .transpose()?;
+
         let startup_server = Box::pin(start_startup_server(gateway.clone(), &metrics)).await?;
         let loading = Box::pin(model_loader::load(&mut config, &data_dir.dir));
         let model = timed_step("model", loading).await?;
@@ -171,6 +177,7 @@ impl Node {
         let api_key_watch =
             cluster_auth::publish_api_key_use(&mesh, config.api_keys_file.is_some());
         let traffic = admin::TrafficRecorder::serve(&mesh);
+
         match Box::pin(Self::start_services(
             &config,
             &data_dir,
@@ -308,17 +315,19 @@ impl Node {
                 port: config.kv_port,
                 ucx,
             },
-            queue: config.queue.clone(),
-            partitioning: config.sharding,
+            queue: config.queue_config(),
+            partitioning: config.partition_config(),
             planner: kubernetes::planner_options(config).await?,
             expects_peers: !config.seeds.is_empty(),
         };
+
         let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;
         admin::serve(mesh, actors.client().clone());
         admin::serve_debug_commands(mesh, config.enable_debug_commands);
         crate::engines::python::start(config, &data_dir.dir, mesh, actors.dynamic_workers())
             .await
             .map_err(StartError::PythonSocket)?;
+
         let ready = Arc::new(AtomicBool::new(false));
         startup_server.stop().await;
         let http = start_http(config, gateway, mesh, &actors, metrics, ready.clone()).await?;
@@ -326,7 +335,7 @@ impl Node {
             () = timed_step("workers", actors.ready()) => {}
             fatal_error = mesh.failed() => return Err(match fatal_error {
                 FatalError::StaleIncarnation { .. } => StartError::StaleIncarnation(fatal_error),
-                fatal_error => StartError::Aborted(fatal_error.to_string()),
+                fatal_error => StartError::Aborted(fatal_error),
             }),
         }
         ready.store(true, Ordering::Release);
@@ -446,30 +455,28 @@ pub(crate) fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
 async fn start_startup_server(
     gateway: Option<GatewayConfig>,
     metrics: &PrometheusHandle,
-) -> Result<StartupServer, StartError> {
+) -> Result<StartupServer, HttpError> {
     // Skip port 0: probes cannot know an ephemeral port before the node reports it.
     let Some(gateway) = gateway.filter(|gateway| gateway.http.port() != 0) else {
         return Ok(StartupServer::default());
     };
-    StartupServer::start(gateway, metrics.clone())
-        .await
-        .map_err(|error| StartError::Http(error.to_string()))
+    Ok(StartupServer::start(gateway, metrics.clone()).await?)
 }
 
 fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, StartError> {
-    let drain_timeout_ms = u64::try_from(config.drain_timeout.as_millis()).unwrap_or(u64::MAX);
-    let max_connections = open_file_limit::max_connections(config.limits.max_connections);
+    let max_connections = open_file_limit::max_connections(config.max_connections);
     let api_keys = match &config.api_keys_file {
         Some(path) => api_keys_file::read(path)?,
         None => Vec::new(),
     };
+
     Ok(GatewayConfig {
         http,
         tls: config.tls.clone(),
-        drain_timeout_ms,
+        drain_timeout_ms: config.drain_timeout.as_secs() * 1_000,
         limits: Limits {
             max_connections,
-            ..config.limits
+            ..config.gateway_limits()
         },
         api_keys: api_keys.into(),
         allowed_origins: config.allowed_origins.clone(),
@@ -486,11 +493,11 @@ fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, St
         } else {
             config.reasoning_parser
         },
-        request_timeout_ms: config.request_timeout_secs * 1_000,
-        stream_idle_timeout_ms: config.stream_idle_timeout_secs * 1_000,
+        request_timeout_ms: config.request_timeout.as_secs() * 1_000,
+        stream_idle_timeout_ms: config.stream_idle_timeout.as_secs() * 1_000,
         per_request_metrics: config.per_request_metrics,
-        access_log: config.telemetry.access_log,
-        max_stream_buffer_bytes: config.stream_buffer_size,
+        access_log: config.access_log,
+        max_stream_buffer_bytes: config.stream_buffer_size as usize,
     })
 }
 
@@ -506,6 +513,7 @@ async fn start_http(
     let Some(gateway) = gateway else {
         return Ok(None);
     };
+
     let serve_api = config.roles.gateway;
     let client = actors.client().clone();
     let backend_mesh = starling_cluster::mesh::Mesh::clone(mesh);
@@ -522,6 +530,7 @@ async fn start_http(
             ready,
         })
     };
+
     let metrics = metrics.clone();
     let supervisor = mesh
         .supervisor()
@@ -532,10 +541,9 @@ async fn start_http(
         keys_file: config.api_keys_file.clone(),
         backend,
         render_metrics: Arc::new(move || metrics.render()),
-        response_storage: serve_api.then(|| response_store::start(mesh, &config.limits)),
+        response_storage: serve_api.then(|| response_store::start(mesh, &config.gateway_limits())),
     };
-    let result = timed_step("http", HttpServer::start(&supervisor, settings)).await;
-    let server = result.map_err(|error| StartError::Http(error.to_string()))?;
+    let server = timed_step("http", HttpServer::start(&supervisor, settings)).await?;
     Ok(Some(server))
 }
 

@@ -12,7 +12,7 @@ use starling_gateway::preprocess::chat_template::ChatTemplate;
 use starling_hub::{DownloadScope, Hub};
 use starling_protocol::constraints::REVISION_LABEL;
 
-use super::engine_discovery;
+use super::engine_discovery::{self, EngineSetupError};
 use super::load_progress::LoadProgress;
 use crate::config::{Config, EngineKind, ModelSource};
 use crate::node::StartError;
@@ -104,23 +104,23 @@ pub(crate) async fn load(
         }
         return Ok(None);
     }
+
     let is_model_detected = config.remote_engine.is_some() && config.model.is_none();
-    let reported = engine_discovery::discover(config)
-        .await
-        .map_err(StartError::Discovery)?;
-    let ask_for_model =
-        |reason: String| StartError::Discovery(engine_discovery::tokenizer_error(reason));
+    let reported = engine_discovery::discover(config).await?;
+
     let mut result = load_files(config, reported.clone(), data_dir).await;
     if let Err(error @ (StartError::Model(_) | StartError::Hub(_))) = &result
-        && engine_discovery::fall_back_to_engine(config, &error.to_string())
+        && engine_discovery::fall_back_to_engine(config, error)
     {
         config.model = None;
         result = load_files(config, reported, data_dir).await;
     }
+
+    let ask_for_model = |error| StartError::Discovery(EngineSetupError::Tokenizer(error));
     match result {
         Err(error @ StartError::Model(LoadError::Options(_))) => Err(error),
-        Err(StartError::Model(error)) if is_model_detected => Err(ask_for_model(error.to_string())),
-        Err(StartError::Hub(error)) if is_model_detected => Err(ask_for_model(error.to_string())),
+        Err(StartError::Model(error)) if is_model_detected => Err(ask_for_model(error.into())),
+        Err(StartError::Hub(error)) if is_model_detected => Err(ask_for_model(error.into())),
         result => result.map(Some),
     }
 }
@@ -133,12 +133,13 @@ async fn load_files(
 ) -> Result<Arc<dyn LoadedModel>, StartError> {
     let mut progress = LoadProgress::start(&display_name(config));
     let path = resolve_path(config, &mut progress).await?;
+
     let (max_num_seqs, max_num_batched_tokens) = config.batch_limits();
     let options = ModelOptions {
         path,
         overrides: resolve_overrides(config).await?,
         served_name: config.served_model_name.clone(),
-        kv_bytes: config.kv_cache_bytes,
+        kv_bytes: config.kv_cache_bytes(),
         max_num_seqs,
         max_waiting: config.max_num_waiting_seqs,
         max_num_batched_tokens,
@@ -152,6 +153,7 @@ async fn load_files(
         kernel: config.kernel,
         activations: config.activations,
     };
+
     let server = config.remote_engine.clone().zip(reported);
     let timing = config.timing;
     let is_simulated = config.engine == EngineKind::Simulated;
@@ -168,8 +170,9 @@ async fn load_files(
             None => Arc::new(EmbeddedModel::load(&options, cpu, &mut on_progress)?),
         })
     };
+
     let loaded = tokio::task::spawn_blocking(load).await;
-    let model = loaded.map_err(|error| StartError::Aborted(error.to_string()))??;
+    let model = loaded.map_err(StartError::LoaderPanicked)??;
     ChatTemplate::validate(model.bundle()).map_err(StartError::ChatTemplate)?;
     Ok(model)
 }

@@ -31,7 +31,7 @@ static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 pub(super) fn layer<S>(
     endpoint: &TraceEndpoint,
     node: Option<&NodeId>,
-) -> Result<impl Layer<S> + use<S>, String>
+) -> Result<impl Layer<S> + use<S>, Box<dyn std::error::Error + Send + Sync>>
 where
     S: Subscriber + for<'span> LookupSpan<'span>,
 {
@@ -41,11 +41,8 @@ where
     if let TraceEndpoint::Url(url) = endpoint {
         builder = builder.with_endpoint(url);
     }
-    let inner = builder.build().map_err(|error| {
-        format!(
-            "cannot export traces: {error}; check --otlp-traces-endpoint and OTEL_EXPORTER_OTLP_*"
-        )
-    })?;
+    let inner = builder.build()?;
+
     let provider = PROVIDER.get_or_init(|| {
         let is_failing = AtomicBool::new(false);
         SdkTracerProvider::builder()

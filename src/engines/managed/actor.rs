@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::LaunchError;
 use super::log::EngineLog;
 use super::process_group::ProcessGroup;
 
@@ -32,7 +33,7 @@ pub(super) struct EngineProcess {
     pub(super) secrets: Vec<String>,
     pub(super) runtime_dir: String,
     /// While this channel is open, an exit is reported to it and the engine is not restarted.
-    pub(super) startup_failure: mpsc::Sender<String>,
+    pub(super) startup_failure: mpsc::Sender<LaunchError>,
 }
 
 /// The engine's main process exited. Sent at most once.
@@ -63,11 +64,9 @@ impl Actor for EngineProcess {
         (): (),
     ) -> Result<RunningEngine, ActorProcessingErr> {
         self.spawn(myself).map_err(|error| {
-            let message = format!(
-                "cannot run `{}`: {error}; check that the engine is installed and on PATH",
-                self.program
-            );
-            self.startup_failure.try_send(message.clone()).ok();
+            let error = LaunchError::Spawn(self.program.clone(), error);
+            let message = error.to_string();
+            self.startup_failure.try_send(error).ok();
             message.into()
         })
     }
@@ -80,11 +79,10 @@ impl Actor for EngineProcess {
     ) -> Result<(), ActorProcessingErr> {
         engine.terminate(ORPHAN_GRACE).await;
         let tail = engine.log_tail.try_recv().unwrap_or_default();
-        let report =
-            format!("the engine exited before it was ready ({status}); its last output:\n{tail}");
-        if self.startup_failure.try_send(report).is_err() {
-            return Err(format!("the engine exited ({status})").into());
-        }
+
+        let failure = format!("the engine exited ({status})");
+        let report = LaunchError::Exited { status, tail };
+        self.startup_failure.try_send(report).map_err(|_| failure)?;
         myself.stop(None);
         Ok(())
     }

@@ -28,24 +28,25 @@ for name in ('PYTORCH_CUDA_ALLOC_CONF', 'PYTORCH_ALLOC_CONF'):
 const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns a warning with the remedy unless the connector is installed and usable.
-pub(super) async fn check(command: &EngineCommand) -> Result<(), &'static str> {
+pub(super) async fn find_obstacle(command: &EngineCommand) -> Option<&'static str> {
     if !command.reports_block_size() {
-        return Err(
+        return Some(
             "KV transfer and offloading are unavailable: --disable-log-stats hides vLLM's block size; remove that flag, or pass --kv-connector off",
         );
     }
+
     match run_probe(command).await {
-        Some(0) => Ok(()),
-        Some(3) => Err(
+        Some(0) => None,
+        Some(3) => Some(
             "KV transfer and offloading are unavailable: vLLM's environment lacks the `starling` Python package; run `pip install` with Starling's wheel in that environment, or pass --kv-connector off",
         ),
-        Some(4) => Err(
+        Some(4) => Some(
             "KV transfer and offloading are unavailable: the connector does not support this vLLM version; install the one in docs/engines/vllm-connector.md, or pass --kv-connector off",
         ),
-        Some(5) => Err(
+        Some(5) => Some(
             "KV transfer and offloading are unavailable: KV connectors do not work with expandable_segments:True; remove it from PYTORCH_CUDA_ALLOC_CONF and PYTORCH_ALLOC_CONF, or pass --kv-connector off",
         ),
-        _ => Err(
+        _ => Some(
             "KV transfer and offloading are unavailable: cannot run vLLM's Python interpreter to look for the `starling` package; pass --kv-connector on if the package is installed",
         ),
     }

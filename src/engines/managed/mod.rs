@@ -5,6 +5,7 @@
 
 mod actor;
 mod connector_probe;
+mod error;
 mod log;
 mod plan;
 mod process_group;
@@ -15,6 +16,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use actor::{EngineProcess, KILL_TIMEOUT, SHUTDOWN_GRACE};
+pub(crate) use error::LaunchError;
 use plan::{API_KEY_FILE, EngineCommand, LaunchPlan, LaunchResources};
 use resources::{PortReservation, RuntimeDir};
 use starling_cluster::supervision::{
@@ -22,7 +24,7 @@ use starling_cluster::supervision::{
 };
 use tokio::sync::mpsc;
 
-use crate::config::{Config, ConnectorMode, MergedSettings, env_var};
+use crate::config::{Config, ConnectorMode, Key, MergedSettings, connector_mode, env_var};
 
 /// A planned engine that has not started yet.
 pub(crate) struct EngineLaunch {
@@ -37,33 +39,40 @@ impl EngineLaunch {
     pub(crate) async fn prepare(
         argv: Vec<String>,
         settings: MergedSettings,
-    ) -> Result<Self, String> {
-        let mut command = EngineCommand::parse(argv, plan::explicit(&settings, "engine"))?;
+    ) -> Result<Self, LaunchError> {
+        let mut command = EngineCommand::parse(argv, plan::explicit(&settings, Key::engine))?;
         let yaml = match command.config_file() {
             Some(path) => std::fs::read_to_string(path)
-                .map_err(|error| format!("cannot read the engine's --config {path}: {error}"))?,
+                .map_err(|error| LaunchError::ConfigFile(path.to_owned(), error))?,
             None => String::new(),
         };
         command.add_defaults(&yaml, &env_var);
-        let mode = ConnectorMode::from_layers(&settings).map_err(|error| error.to_string())?;
+
+        let mode = connector_mode(&settings)?;
+        let mut obstacle = None;
         let connector = match (mode, plan::accepts_connector(&command)) {
-            (ConnectorMode::On, true) => Ok(true),
-            (ConnectorMode::On, false) => return Err("--kv-connector on requires a vLLM command without --kv-transfer-config and --kv-offloading-size".to_owned()),
-            (ConnectorMode::Auto, true) => connector_probe::check(&command).await.map(|()| true),
-            (ConnectorMode::Auto, false) | (ConnectorMode::Off, _) => Ok(false),
+            (ConnectorMode::On, true) => true,
+            (ConnectorMode::On, false) => return Err(LaunchError::ConnectorUnsupported),
+            (ConnectorMode::Auto, true) => {
+                obstacle = connector_probe::find_obstacle(&command).await;
+                obstacle.is_none()
+            }
+            (ConnectorMode::Auto, false) | (ConnectorMode::Off, _) => false,
         };
+
         let runtime_dir = RuntimeDir::create()?;
         let port = PortReservation::acquire()?;
         let resources = LaunchResources {
             runtime_dir: &runtime_dir.path,
             free_port: port.port,
-            connector: connector == Ok(true),
+            connector,
         };
         let mut plan = LaunchPlan::new(&command, settings, &resources)?;
-        plan.warnings.extend(connector.err());
+        plan.warnings.extend(obstacle);
+
         if let Some(key) = &plan.api_key {
             let path = format!("{}/{API_KEY_FILE}", runtime_dir.path);
-            std::fs::write(&path, key).map_err(|error| format!("cannot write {path}: {error}"))?;
+            std::fs::write(&path, key).map_err(|error| LaunchError::ApiKeyFile(path, error))?;
         }
         Ok(Self {
             plan,
@@ -89,32 +98,29 @@ impl EngineLaunch {
     }
 
     /// Fails if the node has no worker to use the engine.
-    pub(crate) fn check_role(config: &Config) -> Result<(), String> {
-        if config.roles.worker {
-            return Ok(());
-        }
-        Err("the command after `--` requires the worker role; add worker to --role".to_owned())
+    pub(crate) fn check_role(config: &Config) -> Result<(), LaunchError> {
+        let has_worker = config.roles.worker;
+        has_worker.then_some(()).ok_or(LaunchError::NoWorkerRole)
     }
 
     /// Fails if another server has the engine's address. The node would mistake it for its engine.
-    pub(crate) fn check_address(&self) -> Result<(), String> {
+    pub(crate) fn check_address(&self) -> Result<(), LaunchError> {
         let address = &self.plan.address;
         if TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
-            return Err(format!(
-                "the engine's address {address} is in use; omit its --port to use a free port"
-            ));
+            return Err(LaunchError::AddressInUse(address.clone()));
         }
         Ok(())
     }
 
     /// Starts the engine without waiting for it to become ready.
-    pub(crate) async fn start(self) -> Result<ManagedEngine, String> {
+    pub(crate) async fn start(self) -> Result<ManagedEngine, LaunchError> {
         self.check_address()?;
         let plan = self.plan;
         for warning in plan.warnings {
             tracing::warn!("{warning}");
         }
         tracing::info!(added_flags = %plan.added_args.join(" "), "starting the engine");
+
         let (sender, mut startup_failure) = mpsc::channel(1);
         let process = EngineProcess {
             program: plan.argv[0].clone(),
@@ -123,9 +129,8 @@ impl EngineLaunch {
             runtime_dir: self.runtime_dir.path.clone(),
             startup_failure: sender,
         };
-        let supervisor = SupervisorHandle::root(ActorRegistry::default(), restart_policy())
-            .await
-            .map_err(|error| error.to_string())?;
+
+        let supervisor = SupervisorHandle::root(ActorRegistry::default(), restart_policy()).await?;
         let factory = move || (process.clone(), ());
         let spec = child(
             "engine",
@@ -134,8 +139,9 @@ impl EngineLaunch {
             &Handle::new(),
             factory,
         );
+
         if let Err(error) = supervisor.add(spec).await {
-            return Err(startup_failure.try_recv().unwrap_or(error.to_string()));
+            return Err(startup_failure.try_recv().unwrap_or(error.into()));
         }
         Ok(ManagedEngine {
             supervisor,
@@ -160,7 +166,7 @@ fn restart_policy() -> RestartPolicy {
 /// A supervised engine. Unless stopped first, it is killed when the node's process exits.
 pub(crate) struct ManagedEngine {
     supervisor: SupervisorHandle,
-    startup_failure: mpsc::Receiver<String>,
+    startup_failure: mpsc::Receiver<LaunchError>,
     _runtime_dir: RuntimeDir,
     _port: PortReservation,
 }
@@ -171,7 +177,7 @@ impl ManagedEngine {
     pub(crate) async fn monitor_startup<T>(
         &mut self,
         startup: impl Future<Output = T>,
-    ) -> Result<T, String> {
+    ) -> Result<T, LaunchError> {
         let output = tokio::select! {
             output = startup => output,
             Some(failure) = self.startup_failure.recv() => return Err(failure),

@@ -8,6 +8,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
+use super::LaunchError;
 use crate::config::env_var;
 
 /// Longest `TMPDIR` that leaves room for socket names within the 107 bytes of a socket address.
@@ -21,15 +22,16 @@ pub(super) struct RuntimeDir {
 }
 
 impl RuntimeDir {
-    pub(super) fn create() -> Result<Self, String> {
+    pub(super) fn create() -> Result<Self, LaunchError> {
         let parent =
             env_var("TMPDIR").filter(|dir| dir.starts_with('/') && dir.len() <= MAX_PARENT_BYTES);
         let parent = parent.as_deref().unwrap_or("/tmp");
         let path = format!("{parent}/starling-{:016x}", random());
-        DirBuilder::new().mode(0o700).create(&path).map_err(|error| {
-            format!("cannot create {path}: {error}; set TMPDIR to a writable directory with a short path")
-        })?;
-        Ok(Self { path })
+
+        match DirBuilder::new().mode(0o700).create(&path) {
+            Ok(()) => Ok(Self { path }),
+            Err(error) => Err(LaunchError::RuntimeDir(path, error)),
+        }
     }
 }
 
@@ -47,12 +49,12 @@ pub(super) struct PortReservation {
 }
 
 impl PortReservation {
-    pub(super) fn acquire() -> Result<Self, String> {
+    pub(super) fn acquire() -> Result<Self, LaunchError> {
         let offset = random() as usize % PORTS.len();
         let mut ports = PORTS.cycle().skip(offset).take(PORTS.len());
         ports
             .find_map(Self::try_acquire)
-            .ok_or_else(|| format!("no free port for the engine in {PORTS:?}"))
+            .ok_or(LaunchError::NoFreePort(PORTS))
     }
 
     fn try_acquire(port: u16) -> Option<Self> {

@@ -15,20 +15,22 @@ use crate::config::Config;
 #[error(
     "planner-deployments: {0}; run the router in a pod that mounts a service account token, or set KUBECONFIG"
 )]
-pub struct KubernetesError(String);
+pub struct KubernetesError(Box<dyn std::error::Error + Send + Sync>);
 
 /// Returns the planner's options, with a Kubernetes scaler if this is a router with Deployments to
 /// scale. Sends no request, so that a node can start while the API server is down.
 pub(super) async fn planner_options(config: &Config) -> Result<PlannerOptions, KubernetesError> {
+    let options = config.planner_options();
+
     #[cfg(feature = "kubernetes")]
     if config.roles.router && !config.planner_deployments.is_empty() {
         let client = Box::pin(kube::Client::try_default()).await;
-        let client = client.map_err(|error| KubernetesError(error.to_string()))?;
+        let client = client.map_err(|error| KubernetesError(error.into()))?;
         let scaler = scaler::KubernetesScaler::new(client, config.planner_deployments.clone());
         return Ok(PlannerOptions {
             scaler: Some(std::sync::Arc::new(scaler)),
-            ..config.planner.clone()
+            ..options
         });
     }
-    Ok(config.planner.clone())
+    Ok(options)
 }

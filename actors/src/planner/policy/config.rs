@@ -1,6 +1,5 @@
 //! Autoscaler configuration: latency targets, replica limits and stabilization windows.
 
-use std::str::FromStr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -21,24 +20,6 @@ pub enum PlannerMode {
     Advise,
     /// Decisions are applied.
     Act,
-}
-
-/// An unrecognized planner mode.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("unknown planner mode `{0}`; expected off, advise or act")]
-pub struct ParsePlannerModeError(String);
-
-impl FromStr for PlannerMode {
-    type Err = ParsePlannerModeError;
-
-    fn from_str(text: &str) -> Result<Self, ParsePlannerModeError> {
-        match text {
-            "off" => Ok(Self::Off),
-            "advise" => Ok(Self::Advise),
-            "act" => Ok(Self::Act),
-            other => Err(ParsePlannerModeError(other.to_owned())),
-        }
-    }
 }
 
 /// Autoscaling parameters, applied to each model separately.

@@ -1,7 +1,5 @@
 //! Request rate forecasting.
 
-use std::str::FromStr;
-
 /// Forecasting method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, strum::Display)]
 #[strum(serialize_all = "lowercase")]
@@ -11,23 +9,6 @@ pub enum PredictorKind {
     Constant,
     /// Holt's linear exponential smoothing, which anticipates ramps.
     Trend,
-}
-
-/// An unrecognized predictor name.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("unknown predictor `{0}`; expected constant or trend")]
-pub struct ParsePredictorError(String);
-
-impl FromStr for PredictorKind {
-    type Err = ParsePredictorError;
-
-    fn from_str(text: &str) -> Result<Self, ParsePredictorError> {
-        match text {
-            "constant" => Ok(Self::Constant),
-            "trend" => Ok(Self::Trend),
-            other => Err(ParsePredictorError(other.to_owned())),
-        }
-    }
 }
 
 /// Weight of the newest value in the level.
@@ -120,7 +101,6 @@ mod tests {
             let peak = values.iter().copied().filter(|value| value.is_finite()).fold(0.0, f64::max);
             let next = predictor.predict();
             prop_assert!(next.is_finite() && next >= 0.0 && next <= peak * 4.0 + 1e-9, "{} of {}", next, peak);
-            prop_assert_eq!(kind.to_string().parse::<PredictorKind>(), Ok(kind));
         }
     }
 }

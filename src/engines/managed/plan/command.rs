@@ -4,6 +4,7 @@ use itertools::Itertools;
 use starling_backend_remote::EngineProtocol;
 
 use super::flags::EngineFlags;
+use crate::engines::managed::LaunchError;
 
 /// Runs the interpreter of the Python script `$0`: the one in its shebang line or, if the script is
 /// a shell shim, the one in its directory.
@@ -38,28 +39,28 @@ pub(crate) struct EngineCommand {
 
 impl EngineCommand {
     /// Parses `argv`. `engine` is the value of `--engine`, which an unrecognized command requires.
-    pub(crate) fn parse(argv: Vec<String>, engine: Option<&str>) -> Result<Self, String> {
+    pub(crate) fn parse(argv: Vec<String>, engine: Option<&str>) -> Result<Self, LaunchError> {
         let (entry_point, detected) = (0..argv.len())
             .find_map(|index| Some((index, detect_engine(&argv[index..])?)))
             .unzip();
         match leading_words(&argv) {
-            ("docker" | "podman", _) => {
-                return Err("cannot supervise an engine in another container; run Starling inside that container, or start the engine separately and pass --engine-url".to_owned());
-            }
+            ("docker" | "podman", _) => return Err(LaunchError::Container),
             ("sh" | "bash", "-c" | "-lc") if detected.is_none() => {
-                return Err("cannot add flags to a quoted shell command; put the engine's command directly after `--`".to_owned());
+                return Err(LaunchError::QuotedCommand);
             }
             _ => {}
         }
+
         let protocol = match (detected, engine) {
             (Some(detected), Some(engine)) if engine != detected.label() => {
-                return Err(format!("--engine {engine} conflicts with the {detected} command after `--`; remove --engine"));
+                return Err(LaunchError::EngineMismatch(engine.to_owned(), detected));
             }
             (Some(detected), _) => detected,
-            (None, engine) => engine.and_then(|name| name.parse().ok()).ok_or(
-                "the command after `--` is not `vllm serve`, `sglang serve`, `trtllm-serve` or `llama-server`; for a script that forwards its arguments to an engine, pass --engine KIND",
-            )?,
+            (None, engine) => engine
+                .and_then(|name| name.parse().ok())
+                .ok_or(LaunchError::UnknownCommand)?,
         };
+
         Ok(Self {
             flags: EngineFlags::parse(&argv[entry_point.unwrap_or(0)..]),
             argv,

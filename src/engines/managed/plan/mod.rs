@@ -11,7 +11,9 @@ pub(super) use command::EngineCommand;
 use serde_json::{Value, json};
 use starling_backend_remote::EngineProtocol;
 
-use crate::config::{MergedSettings, SettingSource, SettingValue};
+use super::LaunchError;
+use crate::config::settings::{MAX_NATIVE_LEASE_SECS, MAX_NUM_SEQS};
+use crate::config::{Key, MergedSettings, SettingSource, SettingValue};
 
 /// Name of the file in the runtime directory that holds [`LaunchPlan::api_key`].
 pub(super) const API_KEY_FILE: &str = "api-key";
@@ -44,8 +46,8 @@ pub(super) struct LaunchPlan {
 }
 
 /// Returns a setting's value unless it is the default.
-pub(super) fn explicit<'a>(settings: &'a MergedSettings, name: &str) -> Option<&'a str> {
-    let value = settings.get(name)?;
+pub(super) fn explicit(settings: &MergedSettings, key: Key) -> Option<&str> {
+    let value = settings.get(&key)?;
     (value.source != SettingSource::Default).then_some(&*value.text)
 }
 
@@ -62,13 +64,14 @@ impl LaunchPlan {
         command: &EngineCommand,
         settings: MergedSettings,
         resources: &LaunchResources<'_>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, LaunchError> {
         let mut plan = Self {
             argv: command.argv.clone(),
             settings,
             ..Self::default()
         };
-        plan.set_default("engine", command.protocol.label());
+
+        plan.set_default(Key::engine, command.protocol.label());
         plan.configure_address(command, resources.free_port)?;
         plan.configure_api_key(command, resources.runtime_dir);
         plan.configure_model(command);
@@ -77,44 +80,47 @@ impl LaunchPlan {
         plan.configure_events(command, resources.runtime_dir)?;
         plan.configure_connector(command, resources);
         plan.configure_lease(command)?;
+
         if command.disables_prefix_cache() {
             plan.warnings.push("the engine's prefix cache is off, so every prompt is recomputed; remove --no-enable-prefix-caching or --disable-radix-cache");
         }
         Ok(plan)
     }
 
-    fn configure_address(&mut self, command: &EngineCommand, free_port: u16) -> Result<(), String> {
+    fn configure_address(
+        &mut self,
+        command: &EngineCommand,
+        free_port: u16,
+    ) -> Result<(), LaunchError> {
         let flags = &command.flags;
         if let Some(flag) = ["uds", "headless"].iter().find(|flag| flags.contains(flag)) {
-            return Err(format!(
-                "the engine must serve HTTP on a TCP port; remove --{flag}"
-            ));
+            return Err(LaunchError::NoTcpPort(flag));
         }
+
         let host = flags.value(&["host"]).unwrap_or_else(|| {
             self.add_flag("--host", "127.0.0.1");
             "127.0.0.1"
         });
         let port = match flags.value(&["port"]).map(str::parse::<u16>) {
             Some(Ok(port @ 1..)) => port,
-            Some(_) => {
-                return Err(
-                    "the engine's --port must be from 1 to 65535; omit it to use a free port"
-                        .to_owned(),
-                );
-            }
-            None if self.settings.contains_key("engine-url") => {
-                return Err("--engine-url is derived from the command after `--`; remove it, or also set the engine's --port".to_owned());
+            Some(_) => return Err(LaunchError::InvalidPort),
+            None if self.settings.contains_key(&Key::engine_url) => {
+                return Err(LaunchError::DerivedSetting(Key::engine_url, "port"));
             }
             None => {
                 self.add_flag("--port", free_port);
                 free_port
             }
         };
+
         self.address = format!("{}:{port}", connect_host(host));
         let certificate = flags.value(&["ssl-certfile", "ssl-cert-file"]);
         let scheme = certificate.map_or("http", |_| "https");
         let prefix = flags.value(&["api-prefix"]).unwrap_or_default();
-        self.set_default("engine-url", format!("{scheme}://{}{prefix}", self.address));
+        self.set_default(
+            Key::engine_url,
+            format!("{scheme}://{}{prefix}", self.address),
+        );
         Ok(())
     }
 
@@ -126,11 +132,11 @@ impl LaunchPlan {
             };
             self.api_key = Some(key.to_owned());
             self.set_default(
-                "engine-api-key-file",
+                Key::engine_api_key_file,
                 format!("{runtime_dir}/{API_KEY_FILE}"),
             );
         } else if let Some(path) = command.flags.value(&["api-key-file"]) {
-            self.set_default("engine-api-key-file", path);
+            self.set_default(Key::engine_api_key_file, path);
         }
     }
 
@@ -140,11 +146,12 @@ impl LaunchPlan {
         if let Some(tokenizer) = flags.value(&["tokenizer", "tokenizer-path"]) {
             match flags.value(&["tokenizer-revision"]) {
                 Some(revision) if !tokenizer.starts_with(['/', '.']) => {
-                    self.set_default("tokenizer", format!("{tokenizer}@{revision}"))
+                    self.set_default(Key::tokenizer, format!("{tokenizer}@{revision}"))
                 }
-                _ => self.set_default("tokenizer", tokenizer),
+                _ => self.set_default(Key::tokenizer, tokenizer),
             }
         }
+
         let Some(template) = flags.value(&["chat-template", "chat-template-file"]) else {
             return;
         };
@@ -154,8 +161,8 @@ impl LaunchPlan {
             || template.ends_with(".jinja")
             || template.contains('{');
         if is_jinja {
-            self.set_default("chat-template", template);
-        } else if !self.settings.contains_key("chat-template") {
+            self.set_default(Key::chat_template, template);
+        } else if !self.settings.contains_key(&Key::chat_template) {
             self.warnings.push("the engine's --chat-template is not a Jinja template, so gateways cannot apply it; pass --chat-template FILE before `--`");
         }
     }
@@ -167,16 +174,17 @@ impl LaunchPlan {
         }
         match (command.model(), command.flags.value(&["revision"])) {
             (Some(model), Some(revision)) if !model.starts_with(['/', '.']) => {
-                self.set_default("model", format!("{model}@{revision}"));
+                self.set_default(Key::model, format!("{model}@{revision}"));
             }
             (Some(model), _) if command.protocol == EngineProtocol::Trtllm => {
-                self.set_default("model", model);
+                self.set_default(Key::model, model);
             }
             _ => {}
         }
+
         let batch_size = command.flags.value(&["max-num-seqs", "max-batch-size"]);
         if let Some(Ok(size)) = batch_size.map(str::parse::<u32>) {
-            self.set_default("max-num-seqs", size.clamp(1, 1024));
+            self.set_default(Key::max_num_seqs, size.clamp(1, MAX_NUM_SEQS));
         }
     }
 
@@ -197,23 +205,33 @@ impl LaunchPlan {
         &mut self,
         command: &EngineCommand,
         runtime_dir: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), LaunchError> {
         // TensorRT-LLM publishes events only if an options file enables them.
         let options_file = command.flags.value(&["extra-llm-api-options", "config"]);
         if command.protocol == EngineProtocol::Trtllm && options_file.is_none() {
-            self.set_default("kv-events", "off");
+            self.set_default(Key::kv_events, "off");
         }
+
         if !matches!(
             command.protocol,
             EngineProtocol::Vllm | EngineProtocol::Sglang
-        ) || explicit(&self.settings, "kv-events") == Some("off")
+        ) || explicit(&self.settings, Key::kv_events) == Some("off")
         {
             return Ok(());
         }
+
         let has_publisher = command.flags.contains("kv-events-config");
-        match (has_publisher, self.settings.contains_key("kv-events-endpoint")) {
+        match (
+            has_publisher,
+            self.settings.contains_key(&Key::kv_events_endpoint),
+        ) {
             (false, false) => self.add_publisher(command, runtime_dir),
-            (false, true) => return Err("--kv-events-endpoint is derived from the command after `--`; remove it, or also set the engine's --kv-events-config".to_owned()),
+            (false, true) => {
+                return Err(LaunchError::DerivedSetting(
+                    Key::kv_events_endpoint,
+                    "kv-events-config",
+                ));
+            }
             (true, false) => self.subscribe_to_user_publisher(command),
             (true, true) => {}
         }
@@ -230,8 +248,8 @@ impl LaunchPlan {
             config["enable_kv_cache_events"] = true.into();
         }
         self.add_flag("--kv-events-config", config);
-        self.set_default("kv-events-endpoint", events);
-        self.set_default("kv-events-replay-endpoint", replay);
+        self.set_default(Key::kv_events_endpoint, events);
+        self.set_default(Key::kv_events_replay_endpoint, replay);
     }
 
     fn subscribe_to_user_publisher(&mut self, command: &EngineCommand) {
@@ -251,17 +269,18 @@ impl LaunchPlan {
             self.warnings.push("found no endpoint to subscribe to in the engine's --kv-events-config, so routers will approximate its cache; remove that flag or pass --kv-events-endpoint");
             return;
         }
-        self.set_default("kv-events-endpoint", events.replace('*', "127.0.0.1"));
+
+        self.set_default(Key::kv_events_endpoint, events.replace('*', "127.0.0.1"));
         if let Some(replay) = config["replay_endpoint"].as_str() {
             self.set_default(
-                "kv-events-replay-endpoint",
+                Key::kv_events_replay_endpoint,
                 replay.replace('*', "127.0.0.1"),
             );
         }
     }
 
     fn configure_connector(&mut self, command: &EngineCommand, resources: &LaunchResources<'_>) {
-        const SOCKET: &str = "kv-connector-socket";
+        const SOCKET: Key = Key::kv_connector_socket;
         let user_config = command.flags.object("kv-transfer-config");
         if user_config["kv_connector"] == "StarlingConnector"
             && let Some(socket) = user_config["kv_connector_extra_config"]["socket"].as_str()
@@ -281,22 +300,20 @@ impl LaunchPlan {
     }
 
     /// Keeps the node's lease within vLLM's, after which a read returns another prompt's blocks.
-    fn configure_lease(&mut self, command: &EngineCommand) -> Result<(), String> {
-        const LEASE: &str = "native-lease-secs";
+    fn configure_lease(&mut self, command: &EngineCommand) -> Result<(), LaunchError> {
         let config = command.flags.object("kv-transfer-config");
         let default =
             (config["kv_connector"] == "NixlConnector").then_some(DEFAULT_NIXL_LEASE_SECS);
         let Some(limit) = shortest_lease_secs(&config).or(default) else {
             return Ok(());
         };
-        if let Some(Ok(lease)) = explicit(&self.settings, LEASE).map(str::parse::<u64>)
+
+        if let Some(Ok(lease)) = explicit(&self.settings, Key::native_lease).map(str::parse::<u64>)
             && lease > limit
         {
-            return Err(format!(
-                "--{LEASE} {lease} exceeds the engine's kv_lease_duration of {limit}; remove --{LEASE}, or raise kv_lease_duration in --kv-transfer-config"
-            ));
+            return Err(LaunchError::LeaseTooLong { lease, limit });
         }
-        self.set_default(LEASE, limit.min(3_600));
+        self.set_default(Key::native_lease, limit.min(MAX_NATIVE_LEASE_SECS));
         Ok(())
     }
 
@@ -304,11 +321,11 @@ impl LaunchPlan {
         self.added_args.extend([name.to_owned(), value.to_string()]);
     }
 
-    fn set_default(&mut self, name: &'static str, value: impl ToString) {
-        if explicit(&self.settings, name).is_none() {
+    fn set_default(&mut self, key: Key, value: impl ToString) {
+        if explicit(&self.settings, key).is_none() {
             let text = value.to_string();
             let source = SettingSource::EngineCommand;
-            self.settings.insert(name, SettingValue { text, source });
+            self.settings.insert(key, SettingValue { text, source });
         }
     }
 }

@@ -2,21 +2,17 @@
 
 use super::*;
 
-fn parse(line: &str, engine: Option<&str>) -> Result<EngineCommand, String> {
+fn parse(line: &str, engine: Option<&str>) -> Result<EngineCommand, LaunchError> {
     EngineCommand::parse(line.split(' ').map(str::to_owned).collect(), engine)
 }
 
-fn try_plan(
-    line: &str,
-    yaml: &str,
-    settings: &[(&'static str, &str)],
-) -> Result<LaunchPlan, String> {
+fn try_plan(line: &str, yaml: &str, settings: &[(Key, &str)]) -> Result<LaunchPlan, LaunchError> {
     let mut command = parse(line, None)?;
     command.add_defaults(yaml, &|_| None);
-    let settings = settings.iter().map(|&(name, text)| {
+    let settings = settings.iter().map(|&(key, text)| {
         let text = text.to_owned();
         let source = SettingSource::Flag;
-        (name, SettingValue { text, source })
+        (key, SettingValue { text, source })
     });
     let resources = LaunchResources {
         runtime_dir: "/run/s",
@@ -44,7 +40,7 @@ fn engines_are_detected_behind_wrappers() {
         ("numactl -m 0 ./llama-server -m vllm.gguf", "llama.cpp"),
         ("trtllm-serve a/b", "trtllm"),
     ] {
-        assert_eq!(plan(line).settings["engine"].text, engine, "{line}");
+        assert_eq!(plan(line).settings[&Key::engine].text, engine, "{line}");
     }
     assert!(parse("./serve.sh", Some("vllm")).is_ok());
     assert!(parse("vllm serve a/b", Some("sglang")).is_err());
@@ -54,21 +50,21 @@ fn engines_are_detected_behind_wrappers() {
 fn added_flags_match_the_node_settings() {
     let plan = plan("vllm serve a/b");
     let added = flags::EngineFlags::parse(&plan.added_args);
-    let setting = |name: &str| plan.settings[name].text.as_str();
+    let setting = |key: Key| plan.settings[&key].text.as_str();
     assert_eq!(
         plan.added_args[..4],
         ["--host", "127.0.0.1", "--port", "9000"]
     );
-    assert_eq!(setting("engine-url"), "http://127.0.0.1:9000");
+    assert_eq!(setting(Key::engine_url), "http://127.0.0.1:9000");
     assert!(added.contains("enable-prompt-tokens-details"));
     let events = added.object("kv-events-config");
-    assert_eq!(events["endpoint"], setting("kv-events-endpoint"));
+    assert_eq!(events["endpoint"], setting(Key::kv_events_endpoint));
     assert_eq!(
         events["replay_endpoint"],
-        setting("kv-events-replay-endpoint")
+        setting(Key::kv_events_replay_endpoint)
     );
     let connector = &added.object("kv-transfer-config")["kv_connector_extra_config"];
-    assert_eq!(connector["socket"], setting("kv-connector-socket"));
+    assert_eq!(connector["socket"], setting(Key::kv_connector_socket));
 }
 
 #[test]
@@ -81,12 +77,12 @@ fn user_flags_are_read_in_any_spelling_and_never_overridden() {
     assert!(plan.added_args.is_empty());
     assert_eq!(plan.address, "[::1]:8001");
     assert_eq!(
-        plan.settings["kv-events-endpoint"].text,
+        plan.settings[&Key::kv_events_endpoint].text,
         "tcp://127.0.0.1:7000"
     );
-    assert_eq!(plan.settings["max-num-seqs"].text, "8");
-    assert_eq!(plan.settings["model"].text, "a/b@v1");
-    assert!(!plan.settings.contains_key("kv-connector-socket"));
+    assert_eq!(plan.settings[&Key::max_num_seqs].text, "8");
+    assert_eq!(plan.settings[&Key::model].text, "a/b@v1");
+    assert!(!plan.settings.contains_key(&Key::kv_connector_socket));
 }
 
 #[test]
@@ -98,23 +94,23 @@ fn engine_config_file_is_not_overridden() {
     assert_eq!(plan.address, "127.0.0.1:2");
     assert_eq!(plan.api_key.as_deref(), Some("one"));
     assert_eq!(
-        plan.settings["kv-events-endpoint"].text,
+        plan.settings[&Key::kv_events_endpoint].text,
         "tcp://127.0.0.1:5557"
     );
 }
 
 #[test]
 fn node_settings_are_not_overridden() {
-    let settings = [("max-num-seqs", "4"), ("kv-events", "off")];
+    let settings = [(Key::max_num_seqs, "4"), (Key::kv_events, "off")];
     let plan = try_plan("vllm serve a/b --max-num-seqs 8", "", &settings).unwrap();
-    assert_eq!(plan.settings["max-num-seqs"].text, "4");
-    assert!(!plan.settings.contains_key("kv-events-endpoint"));
+    assert_eq!(plan.settings[&Key::max_num_seqs].text, "4");
+    assert!(!plan.settings.contains_key(&Key::kv_events_endpoint));
 }
 
 #[test]
 fn disabled_publisher_is_not_subscribed_to() {
     let plan = plan("vllm serve a/b --kv-events-config {}");
-    assert!(!plan.settings.contains_key("kv-events-endpoint"));
+    assert!(!plan.settings.contains_key(&Key::kv_events_endpoint));
     assert_eq!(plan.warnings.len(), 1);
 }
 
@@ -139,8 +135,8 @@ fn disabled_prefix_cache_is_reported() {
 #[test]
 fn tokenizer_and_jinja_template_are_copied_from_the_command() {
     let settings = plan("vllm serve a/b --chat-template t.jinja --tokenizer c/d").settings;
-    assert_eq!(explicit(&settings, "chat-template"), Some("t.jinja"));
-    assert_eq!(explicit(&settings, "tokenizer"), Some("c/d"));
+    assert_eq!(explicit(&settings, Key::chat_template), Some("t.jinja"));
+    assert_eq!(explicit(&settings, Key::tokenizer), Some("c/d"));
 }
 
 #[test]
@@ -150,10 +146,13 @@ fn built_in_chat_template_causes_a_warning() {
 
 #[test]
 fn trtllm_events_require_an_options_file() {
-    assert_eq!(plan("trtllm-serve a/b").settings["kv-events"].text, "off");
+    assert_eq!(
+        plan("trtllm-serve a/b").settings[&Key::kv_events].text,
+        "off"
+    );
     let plan = plan("trtllm-serve serve a/b --extra_llm_api_options o.yaml");
-    assert!(!plan.settings.contains_key("kv-events"));
-    assert_eq!(plan.settings["model"].text, "a/b");
+    assert!(!plan.settings.contains_key(&Key::kv_events));
+    assert_eq!(plan.settings[&Key::model].text, "a/b");
 }
 
 #[test]
@@ -176,12 +175,18 @@ fn unusable_commands_are_rejected_with_a_remedy() {
         ("vllm serve a/b --port 0", "omit it"),
         ("vllm serve a/b --uds /s", "remove --uds"),
     ] {
-        let error = try_plan(line, "", &[]).err().unwrap();
+        let error = try_plan(line, "", &[]).err().unwrap().to_string();
         assert!(error.contains(remedy), "{error}");
     }
-    for setting in ["engine-url", "kv-events-endpoint"] {
+    for setting in [Key::engine_url, Key::kv_events_endpoint] {
         let result = try_plan("vllm serve a/b", "", &[(setting, "x")]);
-        assert!(result.err().unwrap().contains(setting));
+        assert!(
+            result
+                .err()
+                .unwrap()
+                .to_string()
+                .contains(&setting.to_string())
+        );
     }
 }
 
@@ -196,7 +201,7 @@ fn interpreter_runs_under_the_same_wrappers() {
 
 #[test]
 fn native_lease_follows_the_engine_and_cannot_exceed_it() {
-    const LEASE: &str = "native-lease-secs";
+    const LEASE: Key = Key::native_lease;
     for (config, secs) in [
         (
             r#"={"kv_connector_extra_config":{"kv_lease_duration":10}}"#,
@@ -206,9 +211,12 @@ fn native_lease_follows_the_engine_and_cannot_exceed_it() {
         (".kv_connector NixlConnector", "30"),
     ] {
         let line = format!("vllm serve a/b --kv-transfer-config{config}");
-        assert_eq!(plan(&line).settings[LEASE].text, secs);
+        assert_eq!(plan(&line).settings[&LEASE].text, secs);
         assert!(try_plan(&line, "", &[(LEASE, secs)]).is_ok());
-        let error = try_plan(&line, "", &[(LEASE, "121")]).err().unwrap();
+        let error = try_plan(&line, "", &[(LEASE, "121")])
+            .err()
+            .unwrap()
+            .to_string();
         assert!(error.contains("raise kv_lease_duration"), "{error}");
     }
 }

@@ -1,0 +1,110 @@
+//! Configuration errors. Each names the setting and the remedy.
+
+use std::io;
+use std::path::PathBuf;
+
+use starling_backend_remote::EngineProtocol;
+use starling_engine::simulated::TimingError;
+use starling_hub::HubModel;
+use starling_kv_transport::TransportKind;
+use starling_router::policy::PolicyError;
+use thiserror::Error;
+
+use super::layers::SettingSource;
+use super::settings::Key;
+
+/// An invalid configuration.
+#[derive(Debug, Error)]
+pub enum ConfigError {
+    /// The configuration file is unreadable or malformed.
+    #[error("{0}: {1}")]
+    File(PathBuf, ConfigFileError),
+    /// An environment variable and its alias have different values.
+    #[error("{0} conflicts with its alias {1}; unset {1}")]
+    AliasConflict(String, String),
+    /// A setting has an invalid value.
+    #[error("{key} = {text:?} ({origin}): must be {}", .key.setting().rule)]
+    Value {
+        /// The setting.
+        key: Key,
+        /// The value, truncated to 120 characters.
+        text: String,
+        /// Where the value was set.
+        origin: SettingSource,
+    },
+    /// The routing policy is invalid.
+    #[error("{0} ({1})")]
+    Policy(PolicyError, SettingSource),
+    /// The simulated engine's latency model is unreadable or invalid.
+    #[error("timing {0}: {1}")]
+    Timing(String, TimingFileError),
+    /// A setting contradicts or requires another one.
+    #[error("{0}")]
+    Constraint(&'static str),
+    /// The setting does not apply to an in-process engine.
+    #[error("{0} requires a remote engine; pass --engine-url and omit --engine")]
+    RequiresRemoteEngine(Key),
+    /// A remote engine has no address.
+    #[error("engine {0} requires --engine-url URL")]
+    MissingEngineUrl(EngineProtocol),
+    /// The engine has no ZeroMQ publisher to subscribe to.
+    #[error(
+        "kv-events-endpoint is not supported: engine {0} does not publish KV events over ZeroMQ"
+    )]
+    KvEventsUnsupported(EngineProtocol),
+    /// An unencrypted transport was selected but not allowed.
+    #[error(
+        "--kv-transport {0} sends KV blocks unencrypted; pass --allow-unencrypted-kv if the network is trusted, or use --kv-transport tcp"
+    )]
+    Unencrypted(TransportKind),
+    /// A local model or tokenizer is missing.
+    #[error(
+        "{0}: {1} does not exist; expected a file, a directory or a Hugging Face model ID (ORG/NAME)"
+    )]
+    ModelNotFound(Key, PathBuf),
+    /// A model or tokenizer cannot be downloaded.
+    #[error("{0}: no cache directory for {1}; set HOME or HF_HOME, or pass --download-dir DIR")]
+    NoCacheDir(Key, HubModel),
+}
+
+/// Fails with `message` unless a constraint between settings holds.
+pub(super) fn require(holds: bool, message: &'static str) -> Result<(), ConfigError> {
+    holds.then_some(()).ok_or(ConfigError::Constraint(message))
+}
+
+/// The reason that a configuration file is unusable.
+#[derive(Debug, Error)]
+pub enum ConfigFileError {
+    /// The file cannot be read.
+    #[error("cannot be read: {0}")]
+    Read(io::Error),
+    /// The file is not TOML.
+    #[error("{}", .0.to_string().trim_end())]
+    Syntax(Box<toml::de::Error>),
+    /// A key resembles no setting.
+    #[error("unknown key `{0}`: `starling config` lists all keys")]
+    UnknownKey(String),
+    /// A key is probably a misspelling of the given setting.
+    #[error("unknown key `{0}`: did you mean `{1}`?")]
+    MisspelledKey(String, &'static str),
+    /// Both a setting and its alias are present.
+    #[error("`{0}` conflicts with its alias `{1}`; remove `{1}`")]
+    AliasConflict(Key, String),
+    /// A key has the given TOML type, which its setting does not accept.
+    #[error("key `{0}` is a {1}; it must be {rule}", rule = .2.setting().rule)]
+    Type(String, &'static str, Key),
+}
+
+/// The reason that a latency model is unusable.
+#[derive(Debug, Error)]
+pub enum TimingFileError {
+    /// The name is neither a preset nor a readable file.
+    #[error("expected analytical, dynamo or a readable file: {0}")]
+    Read(#[from] io::Error),
+    /// The file is not a latency model in TOML.
+    #[error(transparent)]
+    Syntax(#[from] Box<toml::de::Error>),
+    /// A coefficient is out of range.
+    #[error(transparent)]
+    Range(#[from] TimingError),
+}

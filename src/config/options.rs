@@ -1,0 +1,123 @@
+//! Converts settings to the options of the gateway, the router and the workers.
+
+use std::collections::BTreeMap;
+
+use starling_actors::worker::config::EngineOptions;
+use starling_engine::stall::StallConfig;
+use starling_gateway::{Limits, RequestLimits, TlsFiles};
+use starling_router::policy::{PolicyConfig, PolicyError, Table};
+use starling_router::queue::QueueConfig;
+use starling_router::sharding::partitioning::PartitionConfig;
+use starling_router::workers::saturation_thresholds::AdmissionThresholds;
+
+use super::{ConfigError, Key, Settings};
+
+impl Settings {
+    pub(crate) fn gateway_limits(&self) -> Limits {
+        Limits {
+            max_requests: self.max_concurrent_requests,
+            max_cold_start_requests: self.max_cold_start_requests,
+            cold_start_timeout: self.cold_start_timeout,
+            max_connections: self.max_connections,
+            request_memory: self.request_memory as usize,
+            response_store_size: self.response_store_size as usize,
+            response_store_ttl: self.response_store_ttl,
+            tenant_share_percent: self.tenant_share_percent,
+            tenant_slots_percent: self.tenant_slots_percent,
+            tokenizer_threads: self.tokenizer_threads,
+            max_http2_streams: self.max_http2_streams,
+            max_header_size: self.max_header_size as usize,
+            max_body_size: self.max_body_size as usize,
+            template_fuel: self.template_fuel,
+            header_timeout: self.header_timeout,
+            connection_idle_timeout: self.connection_idle_timeout,
+            body_timeout: self.body_timeout,
+            write_timeout: self.write_timeout,
+            sse_keep_alive: self.sse_keep_alive,
+            request: RequestLimits {
+                max_json_values: self.max_json_values,
+                max_messages: self.max_messages,
+                max_tools: self.max_tools,
+                max_prompts: self.max_prompts,
+                max_choices: self.max_choices,
+            },
+        }
+    }
+
+    pub(super) fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
+        match (self.tls_cert_file.clone(), self.tls_key_file.clone()) {
+            (Some(cert_file), Some(key_file)) => Ok(Some(TlsFiles {
+                cert_file,
+                key_file,
+            })),
+            (None, None) => Ok(None),
+            _ => Err(ConfigError::Constraint(
+                "--tls-cert-file and --tls-key-file must be set together",
+            )),
+        }
+    }
+
+    pub(crate) fn queue_config(&self) -> QueueConfig {
+        let defaults = QueueConfig::default();
+        QueueConfig {
+            capacity: self.max_queued_requests,
+            // Limit each named tenant to half the queue so that it cannot starve the others.
+            tenant_capacity: self.max_queued_requests.div_ceil(2),
+            max_wait_ms: self.queue_timeout.as_secs() * 1_000,
+            order: self.queue_order,
+            reorder_window_ms: self.queue_reorder_window.as_secs() * 1_000,
+            thresholds: AdmissionThresholds {
+                prefill_steps: self.queue_prefill_steps,
+                kv_percent: self.queue_kv_percent,
+                ..defaults.thresholds
+            },
+            ..defaults
+        }
+    }
+
+    pub(crate) fn partition_config(&self) -> PartitionConfig {
+        PartitionConfig {
+            max_rate: self.max_shard_decisions_per_sec.into(),
+            ..PartitionConfig::default()
+        }
+    }
+
+    pub(super) fn engine_options(&self) -> EngineOptions {
+        EngineOptions {
+            kv_events_disabled: !self.kv_events,
+            fault: self.fault.clone(),
+            allow_fault_injection: self.enable_debug_commands,
+            adapters: self.adapters.clone(),
+            stall: self.stall_config(),
+        }
+    }
+
+    pub(super) fn stall_config(&self) -> StallConfig {
+        StallConfig {
+            timeout: self.engine_stall_timeout,
+            min_prefill_rate: self.engine_min_prefill_rate,
+        }
+    }
+
+    /// Returns the KV cache size per worker in bytes.
+    pub(crate) fn kv_cache_bytes(&self) -> usize {
+        self.kv_cache_memory_mib << 20
+    }
+}
+
+/// Parses a routing policy, given as a preset name or an inline TOML table.
+pub(super) fn parse_policy(text: &str) -> Result<PolicyConfig, PolicyError> {
+    let config = if text.starts_with('{') {
+        let document = toml::from_str::<BTreeMap<String, Table>>(&format!("policy = {text}"));
+        let mut document = document.map_err(|error| PolicyError {
+            key: Key::policy.to_string(),
+            reason: error.message().to_owned(),
+        })?;
+        PolicyConfig::try_from(document.remove("policy").unwrap_or_default())?
+    } else {
+        PolicyConfig::named(text.parse()?)
+    };
+
+    config.build()?;
+    Ok(config)
+}

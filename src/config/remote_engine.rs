@@ -1,0 +1,121 @@
+//! Builds and checks the connection options of a remote engine.
+
+use starling_backend_remote::{EngineProtocol, NativeDisaggOptions, ServerOptions};
+use starling_protocol::disagg::WorkerRole;
+use starling_protocol::pass_through::ProcessingMode;
+
+use super::{ConfigError, EngineKind, Key, MergedSettings, SettingSource, Settings, require};
+
+/// Settings that an in-process engine rejects.
+const REMOTE_ONLY: [Key; 7] = [
+    Key::engine_url,
+    Key::native_disaggregation,
+    Key::kv_events_endpoint,
+    Key::kv_events_replay_endpoint,
+    Key::kv_connector_socket,
+    Key::engine_api_key_file,
+    Key::engine_ca_file,
+];
+
+/// Returns `None` for in-process engines.
+pub(super) fn options(
+    engine: EngineKind,
+    settings: &Settings,
+    merged: &MergedSettings,
+) -> Result<Option<ServerOptions>, ConfigError> {
+    let is_pass_through = settings.processing == ProcessingMode::Engine;
+    require(
+        !is_pass_through || (settings.tokenizer.is_none() && settings.chat_template.is_none()),
+        "with --processing engine, pass --tokenizer and --chat-template to the engine",
+    )?;
+
+    let protocol = match engine {
+        EngineKind::Remote(protocol) => protocol,
+        // Discovery replaces the generic protocol if it recognizes the server.
+        EngineKind::Auto => EngineProtocol::OpenAi,
+        EngineKind::Embedded | EngineKind::Simulated => {
+            require(
+                !is_pass_through,
+                "--processing engine requires a remote engine; pass --engine-url",
+            )?;
+            let misplaced = REMOTE_ONLY.into_iter().find(|key| merged.contains_key(key));
+            return misplaced.map_or(Ok(None), |key| Err(ConfigError::RequiresRemoteEngine(key)));
+        }
+    };
+
+    let Some(url) = settings.engine_url.clone() else {
+        return Err(ConfigError::MissingEngineUrl(protocol));
+    };
+    require(
+        settings.kv_events_replay_endpoint.is_none() || settings.kv_events_endpoint.is_some(),
+        "kv-events-replay-endpoint requires --kv-events-endpoint",
+    )?;
+    require(
+        settings.engine_ca_file.is_none() || url.is_https(),
+        "engine-ca-file requires an https:// address in --engine-url",
+    )?;
+    require(
+        settings.workers == 1 || merged[&Key::workers].source == SettingSource::Default,
+        "a remote engine has one worker per data-parallel rank; omit --workers",
+    )?;
+
+    Ok(Some(ServerOptions {
+        protocol,
+        url,
+        rank: None,
+        native_disagg: native_disagg(settings)?,
+        events: settings.kv_events_endpoint.clone(),
+        replay: settings.kv_events_replay_endpoint.clone(),
+        connector_socket: settings.kv_connector_socket.clone(),
+        key_file: settings.engine_api_key_file.clone(),
+        ca_file: settings.engine_ca_file.clone(),
+        stall: settings.stall_config(),
+        processing: settings.processing,
+    }))
+}
+
+fn native_disagg(settings: &Settings) -> Result<Option<NativeDisaggOptions>, ConfigError> {
+    let group = settings.native_disaggregation.clone();
+    let group = group.filter(|group| group != "off");
+    require(
+        group.is_some() || settings.native_bootstrap_address.is_none(),
+        "native-bootstrap-address requires --native-disaggregation",
+    )?;
+
+    Ok(group.map(|group| NativeDisaggOptions {
+        group,
+        lease: settings.native_lease,
+        bootstrap: settings.native_bootstrap_address.clone(),
+    }))
+}
+
+/// Checks the options that depend on the engine's protocol, once it is known.
+pub(super) fn validate(server: &ServerOptions, role: WorkerRole) -> Result<(), ConfigError> {
+    if server.events.is_some() && !server.protocol.supports_zmq_kv_events() {
+        return Err(ConfigError::KvEventsUnsupported(server.protocol));
+    }
+
+    let Some(options) = &server.native_disagg else {
+        return Ok(());
+    };
+    require(
+        server.connector_socket.is_none(),
+        "--native-disaggregation and --kv-connector-socket are mutually exclusive; omit one",
+    )?;
+
+    let message = match (server.protocol, role, &options.bootstrap) {
+        (EngineProtocol::Sglang, WorkerRole::Both, _) => {
+            "a disaggregated SGLang server runs one phase; set --worker-role to its --disaggregation-mode"
+        }
+        (EngineProtocol::Sglang, WorkerRole::Prefill, None) => {
+            "an SGLang prefill worker requires --native-bootstrap-address HOST:PORT"
+        }
+        (EngineProtocol::Sglang, WorkerRole::Prefill, Some(_))
+        | (EngineProtocol::Vllm | EngineProtocol::Sglang | EngineProtocol::Trtllm, _, None) => {
+            return Ok(());
+        }
+        (_, _, Some(_)) => "--native-bootstrap-address applies only to SGLang prefill workers",
+        _ => "--native-disaggregation requires vLLM, SGLang or TensorRT-LLM",
+    };
+    Err(ConfigError::Constraint(message))
+}

@@ -1,0 +1,144 @@
+//! The types of setting values that no other crate defines.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use starling_backend_remote::EngineProtocol;
+use starling_hub::HubModel;
+use starling_ids::ModelId;
+use starling_protocol::disagg::WorkerRole;
+
+/// The backend that runs the model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EngineKind {
+    /// The in-process CPU backend.
+    Embedded,
+    /// A mock engine that produces synthetic output with modeled step latency.
+    Simulated,
+    /// An external inference server, such as vLLM, reached through the given protocol.
+    Remote(EngineProtocol),
+    /// An external inference server whose protocol is detected at startup.
+    Auto,
+}
+
+/// The location of a model.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ModelSource {
+    /// A local GGUF file or model directory.
+    Path(PathBuf),
+    /// A Hugging Face Hub repository.
+    Hub(HubModel),
+}
+
+impl ModelSource {
+    /// Treats `text` as a path if it exists, ends in `.gguf` or is not a valid Hub model ID.
+    pub fn resolve(text: &str) -> Self {
+        let path = PathBuf::from(text);
+        let is_gguf = path.extension() == Some("gguf".as_ref());
+        match text.parse() {
+            Ok(model) if !path.exists() && !is_gguf => Self::Hub(model),
+            _ => Self::Path(path),
+        }
+    }
+}
+
+/// Whether a vLLM server that the node starts loads Starling's KV connector.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectorMode {
+    /// Load the connector if the engine's interpreter can find it.
+    Auto,
+    /// Load the connector without looking for it first.
+    On,
+    /// Do not load the connector.
+    Off,
+}
+
+/// The value of `--http`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HttpListener {
+    /// The node serves no HTTP.
+    Disabled,
+    /// The node listens on this address.
+    At(SocketAddr),
+}
+
+/// The components that a node runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct NodeRoles {
+    /// Runs inference engines.
+    pub worker: bool,
+    /// Routes requests to workers and indexes their KV caches.
+    pub router: bool,
+    /// Serves the OpenAI API.
+    pub gateway: bool,
+}
+
+impl NodeRoles {
+    /// Returns the names of the enabled roles, sorted.
+    pub fn names(self) -> Vec<String> {
+        let all = [
+            (self.gateway, "gateway"),
+            (self.router, "router"),
+            (self.worker, "worker"),
+        ];
+        all.into_iter()
+            .filter(|(enabled, _)| *enabled)
+            .map(|(_, name)| name.to_owned())
+            .collect()
+    }
+}
+
+/// Log output format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogFormat {
+    /// Human-readable text.
+    Human,
+    /// One JSON object per line.
+    Json,
+}
+
+/// A Kubernetes Deployment whose pods each run one worker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeploymentTarget {
+    /// Name of the Deployment.
+    pub name: String,
+    /// Role in which its workers start.
+    pub role: WorkerRole,
+    /// Model that its workers serve.
+    pub model: ModelId,
+}
+
+impl DeploymentTarget {
+    /// Parses `DEPLOYMENT[:ROLE]=MODEL`. The model comes last because it may contain `:`.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (deployment, model) = text.split_once('=')?;
+        let (name, role) = deployment.split_once(':').unwrap_or((deployment, "both"));
+        let is_valid = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+        if name.is_empty() || !name.bytes().all(is_valid) {
+            return None;
+        }
+        Some(Self {
+            name: name.to_owned(),
+            role: role.parse().ok()?,
+            model: ModelId::new(model).ok()?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deployment_target_has_an_optional_role_and_any_model_name() {
+        let parse = |text| {
+            DeploymentTarget::parse(text)
+                .map(|target| format!("{} {} {}", target.name, target.role, target.model))
+        };
+        assert_eq!(parse("pool=org/m:8b").unwrap(), "pool both org/m:8b");
+        assert_eq!(parse("p-1:prefill=m").unwrap(), "p-1 prefill m");
+        for text in ["pool", "=m", "pool=", "pool:encode=m", "../pods=m"] {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! The reasons that a managed engine cannot start. Each names the remedy.
+
+use std::io;
+use std::ops::Range;
+
+use starling_backend_remote::EngineProtocol;
+use starling_cluster::supervision::SupervisorError;
+
+use crate::config::{ConfigError, Key};
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LaunchError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(
+        "cannot supervise an engine in another container; run Starling inside that container, or start the engine separately and pass --engine-url"
+    )]
+    Container,
+    #[error(
+        "cannot add flags to a quoted shell command; put the engine's command directly after `--`"
+    )]
+    QuotedCommand,
+    #[error(
+        "the command after `--` is not `vllm serve`, `sglang serve`, `trtllm-serve` or `llama-server`; for a script that forwards its arguments to an engine, pass --engine KIND"
+    )]
+    UnknownCommand,
+    #[error("--engine {0} conflicts with the {1} command after `--`; remove --engine")]
+    EngineMismatch(String, EngineProtocol),
+    #[error("the command after `--` requires the worker role; add worker to --role")]
+    NoWorkerRole,
+    #[error("cannot read the engine's --config {0}: {1}")]
+    ConfigFile(String, io::Error),
+    #[error(
+        "--kv-connector on requires a vLLM command without --kv-transfer-config and --kv-offloading-size"
+    )]
+    ConnectorUnsupported,
+    #[error("the engine must serve HTTP on a TCP port; remove --{0}")]
+    NoTcpPort(&'static str),
+    #[error("the engine's --port must be from 1 to 65535; omit it to use a free port")]
+    InvalidPort,
+    #[error(
+        "--{0} is derived from the command after `--`; remove it, or also set the engine's --{1}"
+    )]
+    DerivedSetting(Key, &'static str),
+    #[error(
+        "--{key} {lease} exceeds the engine's kv_lease_duration of {limit}; remove --{key}, or raise kv_lease_duration in --kv-transfer-config",
+        key = Key::native_lease
+    )]
+    LeaseTooLong { lease: u64, limit: u64 },
+    #[error("cannot create {0}: {1}; set TMPDIR to a writable directory with a short path")]
+    RuntimeDir(String, io::Error),
+    #[error("cannot write {0}: {1}")]
+    ApiKeyFile(String, io::Error),
+    #[error("no free port for the engine in {0:?}")]
+    NoFreePort(Range<u16>),
+    #[error("the engine's address {0} is in use; omit its --port to use a free port")]
+    AddressInUse(String),
+    #[error("cannot run `{0}`: {1}; check that the engine is installed and on PATH")]
+    Spawn(String, io::Error),
+    #[error("the engine exited before it was ready ({status}); its last output:\n{tail}")]
+    Exited { status: String, tail: String },
+    #[error(transparent)]
+    Supervisor(#[from] SupervisorError),
+}
