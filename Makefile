@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs the tests. `make help` lists the other targets.
-.PHONY: up test test-network test-clients test-engines record-engines test-observability test-gpu chaos simulate valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
+.PHONY: up test test-clients test-engines record-engines test-observability test-gpu chaos simulate valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -10,11 +10,8 @@ up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed 
 dist:           ## build a stripped binary and a wheel in dist/; PROFILE selects the Cargo profile
 	@PROFILE=$(or $(PROFILE),release) scripts/dist.sh
 
-test:           ## run the Rust, Python and SDK tests, except those of test-network
+test:           ## run the Rust, Python and SDK tests
 	@scripts/test.sh $(ARGS)
-
-test-network:   ## partition, freeze and restart nodes in network namespaces; needs root
-	@scripts/test.sh --profile network $(ARGS)
 
 test-clients:   ## install pinned SDKs, agent frameworks and tools, and run them against a gateway; ARGS is passed to pytest
 	@scripts/test_clients.sh $(ARGS)

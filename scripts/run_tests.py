@@ -1,24 +1,80 @@
 #!/usr/bin/env python3
-"""Usage: run_tests.py BINARY [NEXTEST ARGUMENTS...]
+"""Usage: run_tests.py [NEXTEST ARGUMENTS...]
 
-Sets up test prerequisites, then runs nextest and the Python tests. A test fails if its prerequisite is missing,
-so this script filters such tests out and reports them as skipped. With CI set, an unlisted skip is a failure.
+Builds the workspace, sets up test prerequisites, and runs the Rust and Python tests; with arguments, only nextest.
+A test fails if its prerequisite is missing, so this script filters such tests out and reports them as skipped.
+With CI set, an unlisted skip is a failure.
 """
 
 import ctypes
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
 import sys
 import tempfile
-from typing import Callable, NamedTuple, Optional
+import time
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+# Every Cargo command selects the same packages and features, so that nothing is compiled twice.
+CARGO_ARGUMENTS = ["--locked", "--workspace"]
 
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 # The rest of tests/clients needs the packages that `make test-clients` installs.
 SDK_TESTS = [f"tests/clients/test_{name}.py" for name in ("anthropic", "openai", "openai_real_model")]
+
+# Sessions spend part of their time waiting for processes, so three keep two cores busy.
+CONCURRENT_PYTEST_SESSIONS = 3
+
+# The Rust tests that need each prerequisite, as regular expressions for "BINARY_ID TEST". Each must match a test.
+DEPENDENT_TESTS = {
+    "UCX": [
+        "^starling-kv-transport tests::ucx",
+        "^starling-kv-transport .*capture_of_ucx",
+        "^starling-cuda.*over_ucx",
+        "::loopback (?!.*missing_library)",
+        "::system kv_transfer_faults::ucx_",
+    ],
+    "Chromium": ["::system dashboard::dashboard_renders", "::system dashboard::dashboard_requires_login"],
+    "network namespaces": [
+        "::system mesh_(?!.*node_behind_port_forward)",
+        "::system key_rotation::key_rotation_leaks_no_names",
+        "::system kv_transfer_faults::partition_kill_or_freeze",
+        "::system kv_transfer_faults::ucx_",
+    ],
+    "IPv6": ["dual_stack_socket_supports_ipv4"],
+    "hub": ["::system model_download::fetch_for_remote_engine"],
+    "model": [
+        "real_model",
+        "^starling-backend-cpu tests::structured_output::",
+        "::system cluster_join::greedy_outputs_match",
+        "::system engine_discovery::",
+        "::system failover::failover_preserves_output_with_greedy",
+        "::system kv_transfer::",
+        "::system managed_engine::(?!launch_errors)",
+        "::system mesh_freeze::workers_keep_serving",
+        "::system model_download::cached_model",
+        "::system multi_tenancy::engine_without_cache_control",
+        "::system remote_engine::",
+        "::system rollout::disk_tier",
+        "::system rollout::external_engine",
+        "::system rollout::rolling_update",
+        "::system rollout::worker_with_another_template",
+        "::system supervision::hung_external_server",
+    ],
+    "llama.cpp": [],
+}
+
+DEPENDENT_PYTHON_TESTS = {
+    "model": ["tests/clients *real_model*", "tests/engines", "python/tests *real_model*"],
+    "llama.cpp": ["tests/engines -m llama_cpp"],
+}
 
 # Prerequisites that CI may lack. Container runtimes often disable IPv6, and nothing can be installed to enable it.
 OPTIONAL_IN_CI = {"IPv6"}
@@ -31,20 +87,28 @@ IGNORED = {
     "update_cost_at_10_000_nodes": "manual benchmark",
 }
 
+stage_durations = {}
 
-class Prerequisite(NamedTuple):
+
+class RustTest(NamedTuple):
+    binary_id: str
     name: str
-    probe: Callable[[], object]  # raises OSError if the prerequisite is missing
-    filters: list[str]  # nextest filtersets; each must match a test
-    install: Optional[str] = None  # argument of need.sh
+    is_ignored: bool
 
-    @property
-    def tests(self):
-        return " | ".join(self.filters) or "none()"
+    def __str__(self):
+        return f"{self.binary_id} {self.name}"
+
+
+@contextmanager
+def stage(name):
+    print(f"\n== {name}", flush=True)
+    start = time.monotonic()
+    yield
+    stage_durations[name] = time.monotonic() - start
 
 
 def output(*command, env=None):
-    done = subprocess.run(command, capture_output=True, text=True, env=env, check=False)
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=env, check=False)
     if done.returncode != 0:
         raise OSError(done.stderr.strip() or f"{command[0]} exited with {done.returncode}")
     return done.stdout.strip()
@@ -62,6 +126,7 @@ def probe_chromium():
 def probe_namespaces():
     if os.geteuid() != 0:
         raise OSError("not running as root")
+
     os.close(os.open("/dev/net/tun", os.O_RDWR))
     name = f"starling-test-{os.getpid()}-0"
     output("ip", "netns", "add", name)
@@ -73,137 +138,188 @@ def probe_ipv6():
         probe.bind(("::", 0))
 
 
-def fetch(binary, *arguments, env=None):
+def fetch(*arguments, env=None):
     """Only an unreachable hub is a reason to skip; any other failure of `starling fetch` fails the run."""
     try:
-        return output(binary, "fetch", *arguments, DEFAULT_MODEL, env=env)
+        return output(os.environ["STARLING_TEST_BINARY"], "fetch", *arguments, DEFAULT_MODEL, env=env)
     except OSError as error:
         if "cannot be reached" in str(error):
             raise
         sys.exit(f"starling fetch failed: {error}")
 
 
-def system_tests(*prefixes):
-    return [f"binary(system) & test(/^{prefix}/)" for prefix in prefixes]
+def fetch_model():
+    os.environ["STARLING_TEST_MODEL"] = fetch()
 
 
-def prerequisites(binary):
-    def fetch_model():
-        os.environ["STARLING_TEST_MODEL"] = fetch(binary)
-
-    def probe_hub():
-        with tempfile.TemporaryDirectory() as cache:
-            fetch(binary, "--engine", "vllm", env={**os.environ, "HF_HUB_CACHE": cache})
-
-    model_tests = [
-        "test(real_model)",
-        "package(starling-backend-cpu) & test(/^tests::structured_output::/)",
-        *system_tests(
-            "cluster_join::greedy_outputs_match",
-            "failover::failover_preserves_output_with_greedy",
-            "kv_transfer::",
-            "mesh_freeze::workers_keep_serving",
-            "model_download::cached_model",
-            "multi_tenancy::engine_without_cache_control",
-            "remote_engine::",
-            "rollout::disk_tier",
-            "rollout::external_engine",
-            "rollout::rolling_update",
-            "rollout::worker_with_another_template",
-            "supervision::hung_external_server",
-        ),
-    ]
-    ucx_tests = [
-        "package(starling-kv-transport) & test(/^tests::ucx/)",
-        "package(starling-kv-transport) & test(capture_of_ucx)",
-        "package(starling-cuda) & test(over_ucx)",
-        "binary(loopback) & !test(missing_library)",
-        *system_tests("kv_transfer_faults::ucx_"),
-    ]
-    browser_tests = system_tests("dashboard::dashboard_renders", "dashboard::dashboard_requires_login")
-    namespace_tests = [
-        "binary(system) & test(/^mesh_/) & !test(node_behind_port_forward)",
-        *system_tests("key_rotation::key_rotation_leaks_no_names", "kv_transfer_faults::partition_kill_or_freeze"),
-        *system_tests("kv_transfer_faults::ucx_"),
-    ]
-    return [
-        Prerequisite("UCX", probe_ucx, ucx_tests, "ucx"),
-        Prerequisite("Chromium", probe_chromium, browser_tests, "chromium"),
-        Prerequisite("network namespaces", probe_namespaces, namespace_tests, "ip"),
-        Prerequisite("IPv6", probe_ipv6, ["test(dual_stack_socket_supports_ipv4)"]),
-        Prerequisite("hub", probe_hub, system_tests("model_download::fetch_for_remote_engine")),
-        Prerequisite("model", fetch_model, model_tests),
-        Prerequisite("llama.cpp", lambda: output("scripts/install_engine.sh", "llama.cpp"), []),
-    ]
+def probe_hub():
+    with tempfile.TemporaryDirectory() as cache:
+        fetch("--engine", "vllm", env={**os.environ, "HF_HUB_CACHE": cache})
 
 
-def set_up(prerequisite):
-    """Returns why the prerequisite is unavailable, or None."""
+def install_llama_cpp():
+    output("scripts/install_engine.sh", "llama.cpp")
+
+
+def set_up(probe, package=None):
+    """Returns why `probe` raises OSError even after need.sh has installed `package`, or None."""
     try:
-        prerequisite.probe()
+        probe()
     except OSError as error:
-        if prerequisite.install is None:
+        if package is None:
             return str(error)
-        subprocess.run(["scripts/need.sh", prerequisite.install], check=False)
-        return set_up(prerequisite._replace(install=None))
+        subprocess.run(["scripts/need.sh", package], stdin=subprocess.DEVNULL, check=False)
+        return set_up(probe)
     return None
 
 
-def list_tests(*arguments):
-    command = ["cargo", "nextest", "list", "--locked", "--workspace", "--cargo-quiet", "--message-format", "json"]
-    suites = json.loads(subprocess.check_output([*command, "--ignore-default-filter", *arguments]))["rust-suites"]
+def build():
+    """Builds the tests and the `starling` binary, and lists the tests."""
+    listing = subprocess.run(
+        ["cargo", "nextest", "list", *CARGO_ARGUMENTS, "--message-format", "json"], stdout=subprocess.PIPE, check=False
+    )
+    if listing.returncode != 0:
+        sys.exit("FAILED: build")
+
+    summary = json.loads(listing.stdout)
+    target = Path(summary["rust-build-meta"]["target-directory"])
+    os.environ.setdefault("STARLING_TEST_BINARY", str(target / "debug/starling"))
     return [
-        f"{binary} {name}"
-        for binary, suite in suites.items()
+        RustTest(binary_id, name, case["ignored"])
+        for binary_id, suite in summary["rust-suites"].items()
         for name, case in suite.get("testcases", {}).items()
-        if case["filter-match"]["status"] == "matches"
     ]
 
 
-def main(binary, *nextest_arguments):
+def prepare(needs_python):
+    """Builds while it installs. Returns the tests, why each missing prerequisite is missing, and the interpreter."""
+    # apt allows one installation at a time, and venv.sh may call it too.
+    with ThreadPoolExecutor(1) as apt, ThreadPoolExecutor() as downloads:
+        with stage("build"):
+            reasons = {
+                "UCX": apt.submit(set_up, probe_ucx, "ucx"),
+                "Chromium": apt.submit(set_up, probe_chromium, "chromium"),
+                "network namespaces": apt.submit(set_up, probe_namespaces, "ip"),
+                "IPv6": downloads.submit(set_up, probe_ipv6),
+            }
+            if needs_python:
+                venv = apt.submit(output, "scripts/venv.sh")
+                reasons["llama.cpp"] = downloads.submit(set_up, install_llama_cpp)
+            tests = build()
+
+        with stage("remaining downloads"):
+            reasons["hub"] = downloads.submit(set_up, probe_hub)
+            reasons["model"] = downloads.submit(set_up, fetch_model)
+            missing = {name: reason.result() for name, reason in reasons.items() if reason.result() is not None}
+            return tests, missing, venv.result() if needs_python else None
+
+
+def dependent_tests(tests, prerequisite):
+    dependent = set()
+    for pattern in DEPENDENT_TESTS[prerequisite]:
+        matches = {test for test in tests if re.search(pattern, str(test))}
+        if not matches:
+            sys.exit(f"pattern for prerequisite {prerequisite} matches no test: {pattern}")
+        dependent |= matches
+    return sorted(dependent)
+
+
+def describe_skips(tests, unavailable):
+    """Returns the skips that CI accepts and those that it does not."""
     expected = []
     unexpected = []
-    missing = {}
-    for prerequisite in prerequisites(binary):
-        for filterset in prerequisite.filters:
-            if not list_tests("-E", filterset):
-                return f"filter for prerequisite {prerequisite.name} matches no test: {filterset}"
-        print(f"setting up: {prerequisite.name}", flush=True)
-        reason = set_up(prerequisite)
-        if reason is not None:
-            print(f"unavailable: {prerequisite.name}: {reason}", flush=True)
-            missing[prerequisite.name] = prerequisite.tests
-            skips = expected if prerequisite.name in OPTIONAL_IN_CI else unexpected
-            skips += [f"{test} (needs {prerequisite.name})" for test in list_tests("-E", prerequisite.tests)]
-    if "model" in missing:
-        unexpected += ["tests/clients *real_model* (needs model)", "tests/engines (needs model)"]
-        unexpected.append("python/tests *real_model* (needs model)")
-    if "llama.cpp" in missing:
-        unexpected.append("tests/engines -m llama_cpp (needs llama.cpp)")
-    for test in list_tests("--run-ignored", "only"):
-        reason = IGNORED.get(test.split()[-1].split("::")[-1])
-        (expected if reason else unexpected).append(f"{test} ({reason or 'ignored'})")
+    for name, dependent in unavailable.items():
+        skips = expected if name in OPTIONAL_IN_CI else unexpected
+        skips += [f"{test} (needs {name})" for test in [*dependent, *DEPENDENT_PYTHON_TESTS.get(name, [])]]
+
+    for test in tests:
+        if test.is_ignored:
+            reason = IGNORED.get(test.name.split("::")[-1])
+            (expected if reason else unexpected).append(f"{test} ({reason or 'ignored'})")
+    return expected, unexpected
+
+
+def run_nextest(skipped, arguments):
+    exclusions = [f"!(binary_id(={test.binary_id}) & test(={test.name}))" for test in skipped]
+    runnable = " & ".join(["all()", *exclusions])
+    return subprocess.call(["cargo", "nextest", "run", *CARGO_ARGUMENTS, "--no-fail-fast", "-E", runnable, *arguments])
+
+
+def pytest_sessions(missing):
+    """Returns the arguments of each session by name, longest first."""
+    sessions = {}
+    if "model" not in missing:
+        # One session runs all llama.cpp tests, because the first of them converts the model.
+        if "llama.cpp" not in missing:
+            sessions["llama.cpp"] = ["tests/engines", "-m", "llama_cpp"]
+        serverless = ["-m", "not vllm and not sglang and not llama_cpp"]
+        sessions["KV connector"] = ["tests/engines", *serverless, "-k", "kv_connector"]
+        sessions["engines"] = ["tests/engines", *serverless, "-k", "not kv_connector"]
+
+    deselect = ["-k", "not real_model"] if "model" in missing else []
+    sessions["package"] = ["python/tests", *deselect]
+    sessions["templates and tokenizers"] = ["tests/models"]
+    sessions["SDKs"] = [*SDK_TESTS, *deselect]
+    return sessions
+
+
+def run_pytest(python, sessions):
+    """Runs the sessions concurrently, prints each one's output when it ends, and returns the names of the failed."""
+
+    def run(name):
+        command = [python, "-m", "pytest", "--quiet", "--durations=5", *sessions[name]]
+        return name, subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+
+    failed = []
+    with ThreadPoolExecutor(CONCURRENT_PYTEST_SESSIONS) as pool:
+        try:
+            for session in as_completed([pool.submit(run, name) for name in sessions]):
+                name, done = session.result()
+                print(f"\n-- {name}\n{done.stdout}", end="", flush=True)
+                if done.returncode != 0:
+                    failed.append(f"Python tests ({name})")
+        finally:
+            # After Ctrl-C, no further session starts.
+            pool.shutdown(cancel_futures=True)
+    return failed
+
+
+def main(nextest_arguments):
+    os.chdir(Path(__file__).resolve().parents[1])
+    if subprocess.call(["scripts/need.sh", "cargo", "cc", "kill", "nextest"]) != 0:
+        return 1
+
+    runs_everything = not nextest_arguments
+    tests, missing, python = prepare(needs_python=runs_everything)
+    for name, reason in missing.items():
+        print(f"unavailable: {name}: {reason}", flush=True)
+
+    dependent = {name: dependent_tests(tests, name) for name in DEPENDENT_TESTS}
+    unavailable = {name: dependent[name] for name in missing}
+    expected, unexpected = describe_skips(tests, unavailable)
     if unexpected and os.environ.get("CI", "") not in ("", "0", "false"):
         return "\n  ".join(["CI must not skip these tests; see docs/testing.md:", *unexpected])
 
-    runnable = " & ".join(["all()", *(f"!({tests})" for tests in missing.values())])
-    nextest = ["cargo", "nextest", "run", "--locked", "--workspace", "--no-fail-fast", "-E", runnable]
-    status = subprocess.call([*nextest, *nextest_arguments])
-    if status == 0 and not nextest_arguments:
-        python = subprocess.check_output(["scripts/venv.sh"], text=True).strip()
-        os.environ["STARLING_TEST_BINARY"] = binary
-        deselect = ["-k", "not real_model"] if "model" in missing else []
-        status = subprocess.call([python, "-m", "pytest", "--quiet", *deselect, "python/tests"])
-        status = status or subprocess.call([python, "-m", "pytest", "--quiet", *deselect, *SDK_TESTS])
-        status = status or subprocess.call([python, "-m", "pytest", "--quiet", "tests/models"])
-        if status == 0 and "model" not in missing:
-            markers = "not vllm and not sglang" + (" and not llama_cpp" if "llama.cpp" in missing else "")
-            status = subprocess.call([python, "-m", "pytest", "--quiet", "tests/engines", "-m", markers])
+    failed = []
+    with stage("Rust tests"):
+        if run_nextest(sorted(set().union(*unavailable.values())), nextest_arguments) != 0:
+            failed.append("Rust tests")
+    if runs_everything:
+        with stage("doc tests"):
+            if subprocess.call(["cargo", "test", *CARGO_ARGUMENTS, "--doc", "--quiet"]) != 0:
+                failed.append("doc tests")
+        with stage("Python tests"):
+            failed += run_pytest(python, pytest_sessions(missing))
+
+    print()
     for test in expected + unexpected:
         print(f"SKIPPED {test}")
-    print("FAILED" if status else "PASSED", *(f"(skipped tests that need {name})" for name in missing))
-    return status
+    for name, seconds in stage_durations.items():
+        print(f"{seconds:6.0f} s  {name}")
+    verdict = f"FAILED: {', '.join(failed)}" if failed else "PASSED"
+    print(verdict, *(f"(skipped tests that need {name})" for name in missing))
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]) if len(sys.argv) > 1 else __doc__)
+    sys.exit(main(sys.argv[1:]))

@@ -44,7 +44,7 @@ def main():
     parser.add_argument("--binary", type=Path, default=RELEASE / "starling")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", default="", help="run only tests whose name contains this text")
-    parser.add_argument("--short", action="store_true", help="use the short faults of `make test-network`")
+    parser.add_argument("--short", action="store_true", help="use the short faults and evenly spaced packet loss of `make test`")
     parser.add_argument("--json", type=Path, help="write measurements and failures to this file")
     args = parser.parse_args()
     if os.geteuid() != 0:

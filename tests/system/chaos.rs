@@ -16,9 +16,9 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::support::harness::{
-    Cluster, Node, SseStream, WAIT_TIMEOUT, client, fixed_length_request, free_addresses,
-    wait_until,
+    Cluster, Node, SseStream, WAIT_TIMEOUT, client, fixed_length_request, wait_until,
 };
+use crate::support::ports::free_addresses;
 
 const API_KEY: &str = "chaos-test-key";
 const CLIENTS: usize = 12;

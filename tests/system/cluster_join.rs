@@ -2,10 +2,9 @@
 
 use serde_json::json;
 
-use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, chat_request, free_addresses, model_path, wait_until,
-};
+use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, chat_request, model_path, wait_until};
 use crate::support::network::measurements::check_duration;
+use crate::support::ports::free_addresses;
 
 async fn sees_all_alive(cluster: &Cluster, node: &Node, names: &[&str]) -> bool {
     let rows = cluster.inspect("nodes", node).await;

@@ -12,7 +12,8 @@ use tokio::process::Command;
 use tokio::task::JoinSet;
 
 use crate::support::fake_engine::FakeEngine;
-use crate::support::harness::{Cluster, binary, free_addresses};
+use crate::support::harness::{Cluster, binary};
+use crate::support::ports::free_addresses;
 
 /// Runs the doctor in the cluster's directory, with at most 1,024 open files. The defaults are
 /// environment variables, so the flags in `line` override them.

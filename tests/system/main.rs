@@ -4,11 +4,14 @@
 //! The `mesh_*` modules run nodes in network namespaces; see [`support::network`]. A failed test
 //! prints its nodes' logs.
 //!
+//! Tests run concurrently, so they bind port 0 or take a port from [`support::ports`]. A test that
+//! keeps a core busy must be listed in `.config/nextest.toml`.
+//!
 //! - `STARLING_TEST_BINARY`: binary under test (default: the one Cargo built).
 //! - `STARLING_TEST_MODEL`: model path (default: the one `make model` downloads).
 //! - `STARLING_TEST_KEEP`: keep the directory of a failed test.
 //! - `STARLING_TEST_LOG_LEVEL`: log level of the nodes.
-//! - `STARLING_LONG=1`: use full-length faults.
+//! - `STARLING_LONG=1`: use full-length faults and random packet loss.
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod autoscaling;
@@ -21,6 +24,7 @@ mod dashboard;
 mod doctor;
 mod engine_discovery;
 mod engine_faults;
+mod examples;
 mod failover;
 mod http_connections;
 mod https;

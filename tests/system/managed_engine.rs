@@ -239,6 +239,7 @@ async fn launch_errors_name_their_cause() {
         (&format!("up -- llama-server --port {port}"), "is in use"),
         ("join a:1 --role router -- llama-server", "worker role"),
     ] {
+        let command = command.replace(" -- ", " --bind 127.0.0.1:0 --http 127.0.0.1:0 -- ");
         let output = cluster.run(&command.split(' ').collect::<Vec<_>>()).await;
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && error.contains(cause), "{error}");

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, chat_request, free_addresses, wait_until,
-};
+use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, chat_request, wait_until};
 use crate::support::network::cluster::NetworkCluster;
 use crate::support::network::measurements::check_duration;
 use crate::support::network::observer::{wait_until_ok, wait_until_stable};
 use crate::support::network::port_forward::PortForwarder;
+use crate::support::ports::free_addresses;
 
 const GATEWAY_ARGS: &[&str] = &["--role", "router,gateway"];
 const STABLE_PERIOD: Duration = Duration::from_secs(2);

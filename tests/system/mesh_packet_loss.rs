@@ -114,7 +114,7 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
         || net.observer.check_membership(&remaining, &names[..7]),
     )
     .await;
-    net.finish();
+    assert!(net.finish().dropped > 0, "no packet was dropped");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,6 +6,7 @@ use crate::support::harness::{
     Cluster, Node, WAIT_TIMEOUT, chat_request, fixed_length_request, wait_until,
 };
 use crate::support::network::measurements::check_duration;
+use crate::support::ports::free_address;
 
 /// A worker with an HTTP server, for its metrics.
 async fn start_worker(cluster: &Cluster, name: &str, seed: &Node) -> Node {
@@ -46,9 +47,12 @@ async fn terminate(node: &mut Node) -> Option<i32> {
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_node_rejoins_with_higher_incarnation_after_data_loss() {
     let cluster = Cluster::new().await;
-    let mut first = cluster.up("first", &["--role", "router"]).await;
-    let address = first.address.clone();
+    let address = free_address().to_string();
     let args = ["up", "--bind", &address, "--http", "127.0.0.1:0"];
+    let mut first = cluster
+        .launch("first", &args, &["--role", "router"])
+        .ready()
+        .await;
     first.child.kill().await.unwrap();
     let mut second = cluster
         .launch("first", &args, &["--role", "router"])

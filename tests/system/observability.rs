@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 
 use crate::support::fake_engine::FakeEngine;
 use crate::support::harness::{
-    Cluster, Node, SseStream, WAIT_TIMEOUT, client, fixed_length_request, free_addresses,
-    model_path, wait_until,
+    Cluster, Node, SseStream, WAIT_TIMEOUT, client, fixed_length_request, model_path, wait_until,
 };
 use crate::support::otlp_receiver::{OtlpReceiver, ReceivedSpan};
+use crate::support::ports::free_addresses;
 
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 const CLIENT_SPAN_ID: &str = "b7ad6b7169203331";

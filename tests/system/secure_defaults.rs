@@ -11,8 +11,9 @@ use std::process::Output;
 use serde_json::Value;
 
 use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, client, fixed_length_request, free_addresses, wait_until,
+    Cluster, Node, WAIT_TIMEOUT, client, fixed_length_request, wait_until,
 };
+use crate::support::ports::free_addresses;
 
 async fn run_admin(cluster: &Cluster, node: &Node, args: &[&str]) -> Output {
     let key = cluster.key_path();

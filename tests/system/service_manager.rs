@@ -6,7 +6,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::UnixDatagram;
 use tokio::time::timeout;
 
-use crate::support::harness::{Cluster, WAIT_TIMEOUT, client, free_addresses, wait_until};
+use crate::support::harness::{Cluster, WAIT_TIMEOUT, client, wait_until};
+use crate::support::ports::free_addresses;
 
 async fn status(http: SocketAddr, path: &str) -> Option<u16> {
     let response = client().get(format!("http://{http}{path}")).send().await;

@@ -24,7 +24,11 @@ async fn serve_future_release(listener: TcpListener, keys: KeyRing) {
     local.protocol = FUTURE_PROTOCOL;
     loop {
         let (stream, _) = listener.accept().await.unwrap();
-        let (mut connection, _) = tls.accept(stream).await.unwrap();
+        // A node of another test may still be dialing a previous owner of this port.
+        let Ok((mut connection, _)) = tls.accept(stream).await else {
+            continue;
+        };
+
         let mut decoder = Decoder::default();
         let peer = loop {
             if let Some(Frame::Hello(peer)) = decoder.decode().unwrap() {

@@ -26,6 +26,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;
 
+use super::ports::free_address;
+
 pub(crate) const VOCAB_SIZE: u64 = 200;
 /// Tokens per KV block.
 pub(crate) const BLOCK_SIZE: usize = 16;
@@ -267,16 +269,9 @@ impl FakeEngineState {
     }
 }
 
-/// Binds below the ephemeral range so that the port is still free for a restart.
+/// Binds a reserved port, so that the port is still free for a restart.
 fn bind_free_port() -> std::net::TcpListener {
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
-    loop {
-        let offset = NEXT.fetch_add(1, Ordering::SeqCst) + std::process::id() as usize * 61;
-        let port = u16::try_from(20_000 + offset % 12_000).unwrap();
-        if let Ok(listener) = std::net::TcpListener::bind(("127.0.0.1", port)) {
-            return listener;
-        }
-    }
+    rebind(free_address().port())
 }
 
 /// Binds a dropped server's port. That server's runtime closes its listeners in the background.

@@ -1,7 +1,6 @@
 //! Process harness: starts nodes, sends client requests and kills the nodes when the test ends.
 
 use std::ffi::OsString;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -18,8 +17,12 @@ use tokio::process::{Child, ChildStdout, Command};
 /// Default timeout, generous for slow machines. Latency targets are checked separately.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Lets only one test cluster run at a time, so that the parallel tests of `cargo test` do not
-/// distort each other's timings.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(400);
+
+/// Lets a process run one test cluster at a time, so that the parallel tests of `cargo test` do not
+/// distort each other's timings. nextest gives each test a process, and `.config/nextest.toml`
+/// decides which of them run together.
 static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
 /// Returns the path of the binary under test.
@@ -39,16 +42,6 @@ pub(crate) fn model_path() -> PathBuf {
         .or_else(cached)
         .filter(|path| path.exists())
         .expect("test model not found; run `make model`")
-}
-
-/// Returns free loopback addresses for nodes that start later. They lie below the ephemeral range,
-/// so the kernel does not assign them to another socket in the meantime.
-pub(crate) fn free_addresses<const N: usize>() -> [SocketAddr; N] {
-    let first_port = 10_000 + (std::process::id() % 1_000 * 10) as u16;
-    let mut free = (first_port..32_768)
-        .map(|port| SocketAddr::from(([127, 0, 0, 1], port)))
-        .filter(|address| TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok());
-    std::array::from_fn(|_| free.next().expect("no free port"))
 }
 
 /// A temporary directory that holds the cluster key and each node's data and log.
@@ -604,6 +597,9 @@ pub(crate) async fn wait_until<F: Future<Output = bool>>(
             started.elapsed() < timeout,
             "timed out after {timeout:?} waiting until {description}"
         );
-        tokio::time::sleep(Duration::from_millis(50)).await;
+
+        // Many conditions spawn the CLI, so a long wait backs off to leave the CPU to other tests.
+        let interval = (started.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+        tokio::time::sleep(interval).await;
     }
 }

@@ -5,4 +5,5 @@ pub(crate) mod fake_engine;
 pub(crate) mod harness;
 pub(crate) mod network;
 pub(crate) mod otlp_receiver;
+pub(crate) mod ports;
 pub(crate) mod strict_engine;

@@ -10,6 +10,7 @@ use super::observer::ClusterObserver;
 use super::packet::Nat;
 use super::{namespace, tun};
 use crate::support::harness::{Cluster, Node, StartingNode};
+use crate::support::ports::free_address;
 
 const MESH_PORT: u16 = 7400;
 const HTTP_PORT: u16 = 8000;
@@ -56,19 +57,23 @@ impl NetworkCluster {
             return Err("network namespaces need root".to_owned());
         }
         namespace::delete_stale();
-        let pid = std::process::id();
-        // Derive the subnet from the PID, so that concurrent test processes do not collide.
-        let subnet = [10, 128 + (pid % 100) as u8, (pid / 100 % 256) as u8];
+
+        // A reserved port number is unique among concurrent test processes, and so is this subnet.
+        let [high, low] = free_address().port().to_be_bytes();
+        let subnet = [10, 128 + high, low];
         let [a, b, c] = subnet;
         let harness_ip = Ipv4Addr::new(a, b, c, HARNESS_OCTET);
+        let pid = std::process::id();
         let seed = u64::from(pid);
         eprintln!("packet loss seed: {seed}");
         let fabric = Fabric::start(harness_ip, seed);
+
         let name = format!("sl{pid}h");
         let device = tun::open(&name).map_err(|error| format!("/dev/net/tun: {error}"))?;
         ip(&["address", "add", &format!("{harness_ip}/24"), "dev", &name])?;
         ip(&["link", "set", &name, "up"])?;
         fabric.attach(harness_ip, device);
+
         let observer = ClusterObserver::new(&cluster.key_path());
         let mut net = Self {
             hosts: Vec::new(),

@@ -3,7 +3,7 @@
 //! The fabric has its own thread and runtime so that a busy test does not delay packets. Dropping
 //! it removes the devices.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,7 +15,8 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::packet::{Nat, parse_header};
+use super::measurements::uses_long_faults;
+use super::packet::{Flow, Nat, parse_header};
 
 /// Packets beyond this limit are counted but not captured.
 const MAX_CAPTURE_BYTES: usize = 64 << 20;
@@ -25,7 +26,7 @@ const MAX_CAPTURE_BYTES: usize = 64 << 20;
 pub(crate) struct FabricState {
     /// `(source, destination)` pairs whose packets are dropped.
     pub(crate) blocked_pairs: HashSet<(Ipv4Addr, Ipv4Addr)>,
-    /// Packet loss probability, from 0 to 1.
+    /// Fraction of packets that are dropped, from 0 to 1.
     pub(crate) loss: f64,
     /// Minimum delay. Jitter adds up to the same amount.
     pub(crate) delay: Duration,
@@ -34,6 +35,10 @@ pub(crate) struct FabricState {
     /// Enables packet capture.
     pub(crate) capture: bool,
     harness_ip: Option<Ipv4Addr>,
+    /// Drops packets independently of each other instead of at even intervals.
+    is_loss_random: bool,
+    /// Each packet adds `loss` to its flow's entry, and is dropped if the sum reaches 1.
+    accumulated_loss: HashMap<Flow, f64>,
     rng_state: u64,
     stats: TrafficStats,
 }
@@ -41,7 +46,7 @@ pub(crate) struct FabricState {
 #[derive(Debug, Default, Clone)]
 pub(crate) struct TrafficStats {
     pub(crate) delivered: u64,
-    /// Packets dropped by random loss, a partition or NAT.
+    /// Packets dropped by packet loss, a partition or NAT.
     pub(crate) dropped: u64,
     /// Payload of the largest UDP datagram, in bytes.
     pub(crate) max_datagram_size: usize,
@@ -80,7 +85,7 @@ impl FabricState {
         let lost = !is_harness_traffic
             && (bypasses_nat
                 || self.blocked_pairs.contains(&(source, destination))
-                || self.sample_uniform() < self.loss);
+                || self.is_lost(header.flow(packet)));
         self.stats.dropped += u64::from(lost);
         self.stats.delivered += u64::from(!lost);
         let delay = if is_harness_traffic {
@@ -89,6 +94,22 @@ impl FabricState {
             self.delay.mul_f64(1.0 + self.sample_uniform())
         };
         (!lost).then_some((destination, delay))
+    }
+
+    /// Decides whether packet loss drops the next packet of `flow`.
+    ///
+    /// An unlucky run of random losses is indistinguishable from a dead node, so by default each
+    /// flow loses every Nth packet, starting at a random one.
+    fn is_lost(&mut self, flow: Flow) -> bool {
+        let sample = self.sample_uniform();
+        if self.is_loss_random {
+            return sample < self.loss;
+        }
+
+        let accumulated = self.accumulated_loss.entry(flow).or_insert(sample);
+        let sum = *accumulated + self.loss;
+        *accumulated = sum.fract();
+        sum >= 1.0
     }
 
     /// Samples from `[0, 1)` with SplitMix64.
@@ -114,6 +135,7 @@ impl Fabric {
     pub(crate) fn start(harness_ip: Ipv4Addr, seed: u64) -> Self {
         let state = Arc::new(Mutex::new(FabricState {
             harness_ip: Some(harness_ip),
+            is_loss_random: uses_long_faults(),
             rng_state: seed,
             ..FabricState::default()
         }));
@@ -172,8 +194,7 @@ impl Drop for Fabric {
     }
 }
 
-type DeviceMap =
-    std::cell::RefCell<std::collections::HashMap<Ipv4Addr, std::rc::Rc<AsyncFd<File>>>>;
+type DeviceMap = std::cell::RefCell<HashMap<Ipv4Addr, std::rc::Rc<AsyncFd<File>>>>;
 
 async fn run(
     state: &Arc<Mutex<FabricState>>,

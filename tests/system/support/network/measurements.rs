@@ -49,8 +49,12 @@ pub(crate) fn check_duration(name: &str, elapsed: Duration, target: f64) {
     );
 }
 
+/// Whether `STARLING_LONG=1` selects the faults of the benchmarks.
+pub(crate) fn uses_long_faults() -> bool {
+    std::env::var_os("STARLING_LONG").is_some_and(|value| value == "1")
+}
+
 /// Returns `long` seconds if `STARLING_LONG=1`, otherwise `short` seconds.
 pub(crate) fn fault_duration(short: u64, long: u64) -> Duration {
-    let full = std::env::var_os("STARLING_LONG").is_some_and(|value| value == "1");
-    Duration::from_secs(if full { long } else { short })
+    Duration::from_secs(if uses_long_faults() { long } else { short })
 }

@@ -16,6 +16,27 @@ pub(crate) struct Ipv4Header {
     protocol: u8,
 }
 
+/// One direction of a TCP connection, or the datagrams from one UDP socket to another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Flow {
+    source: Ipv4Addr,
+    destination: Ipv4Addr,
+    protocol: u8,
+    ports: Option<[u8; 4]>,
+}
+
+impl Ipv4Header {
+    /// Returns the flow of `packet`, which starts with this header.
+    pub(crate) fn flow(&self, packet: &[u8]) -> Flow {
+        Flow {
+            source: self.source,
+            destination: self.destination,
+            protocol: self.protocol,
+            ports: packet[self.header_len..].first_chunk().copied(),
+        }
+    }
+}
+
 /// Returns `None` unless `packet` starts with a complete IPv4 header.
 pub(crate) fn parse_header(packet: &[u8]) -> Option<Ipv4Header> {
     let first = *packet.first()?;

@@ -8,6 +8,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 
+use crate::support::ports::free_address;
+
 /// A forwarded port; it closes when this is dropped.
 #[derive(Debug)]
 pub(crate) struct PortForwarder {
@@ -20,8 +22,8 @@ pub(crate) struct PortForwarder {
 impl PortForwarder {
     /// Forwards a free loopback port to `target`.
     pub(crate) async fn start(target: SocketAddr) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
+        let address = free_address();
+        let listener = TcpListener::bind(address).await.unwrap();
         let socket = UdpSocket::bind(address).await.unwrap();
         let counters: Arc<(AtomicU64, AtomicU64)> = Arc::default();
         let mut tasks = JoinSet::new();
