@@ -488,7 +488,7 @@ impl TestNode {
             tenant: String::new(),
             priority: 0,
             weight: 1,
-            tokens_per_minute: 0,
+            tokens_per_minute: None,
             session: None,
             constraints: Default::default(),
             trace: None,

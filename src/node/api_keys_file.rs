@@ -165,7 +165,7 @@ fn parse_line(line: &str) -> Result<ApiKey, FieldError> {
             "priority" => caller.min_priority = integer("priority")?,
             "budget" => {
                 let tokens = value.parse().ok().filter(|tokens| *tokens > 0);
-                caller.tokens_per_minute = tokens.ok_or(FieldError::Budget)?;
+                caller.tokens_per_minute = Some(tokens.ok_or(FieldError::Budget)?);
             }
             "cache-group" => caller.cache_group = Some(value.to_owned()),
             "scopes" => {
@@ -210,7 +210,7 @@ mod tests {
             tenant: "search".into(),
             weight: 4,
             min_priority: -10,
-            tokens_per_minute: 60_000,
+            tokens_per_minute: Some(60_000),
             scopes,
             cache_group: None,
         };

@@ -113,8 +113,8 @@ impl Backend for ClusterBackend {
     }
 
     fn rate_limit_status(&self, identity: &RequestIdentity) -> Option<RateLimitStatus> {
-        self.client
-            .rate_limit_status(&identity.tenant, identity.tokens_per_minute)
+        let limit = identity.tokens_per_minute?;
+        Some(self.client.rate_limit_status(&identity.tenant, limit))
     }
 
     fn inspect(&self, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {

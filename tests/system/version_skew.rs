@@ -38,7 +38,7 @@ async fn serve_future_release(listener: TcpListener, keys: KeyRing) {
         };
         let reason = negotiate_version(&local, &peer).unwrap_err();
         let mut bytes = BytesMut::new();
-        encode(&Frame::Goodbye(CloseReason::Rejected(reason)), &mut bytes);
+        encode(&Frame::Goodbye(CloseReason::from(reason)), &mut bytes);
         connection.write_all(&bytes).await.unwrap();
         connection.flush().await.unwrap();
     }

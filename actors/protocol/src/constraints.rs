@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use starling_ids::WorkerId;
+use thiserror::Error;
 
 /// A worker's node labels merged with its instance labels.
 pub type Labels = BTreeMap<String, String>;
@@ -120,6 +121,22 @@ impl RoutingConstraints {
     }
 }
 
+/// An invalid label selector. The message follows the name of the header or key.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum SelectorError {
+    /// The selector exceeds [`MAX_SELECTOR_BYTES`].
+    #[error("has {0} bytes; the limit is {MAX_SELECTOR_BYTES}")]
+    TooLong(usize),
+    /// The selector exceeds [`MAX_SELECTOR_TERMS`].
+    #[error("has {0} terms; the limit is {MAX_SELECTOR_TERMS}")]
+    TooManyTerms(usize),
+    /// A term is malformed.
+    #[error(
+        "{0:?} is not a valid term; use KEY, !KEY, KEY=VALUE, KEY!=VALUE or KEY=A|B, separated by commas"
+    )]
+    InvalidTerm(String),
+}
+
 /// A conjunction of label requirements, such as `zone=north|south, gpu, !spot, tier!=dev`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LabelSelector {
@@ -136,28 +153,20 @@ struct SelectorTerm {
 
 impl LabelSelector {
     /// Parses a comma-separated list of terms.
-    ///
-    /// # Errors
-    /// Returns a user-facing message if a term is invalid or the selector is too large.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, SelectorError> {
         if text.len() > MAX_SELECTOR_BYTES {
-            return Err(format!(
-                "has {} bytes; the limit is {MAX_SELECTOR_BYTES}",
-                text.len()
-            ));
+            return Err(SelectorError::TooLong(text.len()));
         }
-        let terms = text.split(',').map(str::trim).map(|term| {
-            SelectorTerm::parse(term).ok_or_else(|| {
-                format!("{term:?} is not a valid term; use KEY, !KEY, KEY=VALUE, KEY!=VALUE or KEY=A|B, separated by commas")
-            })
-        });
+
+        let parse = |term: &str| {
+            SelectorTerm::parse(term).ok_or_else(|| SelectorError::InvalidTerm(term.into()))
+        };
+        let terms = text.split(',').map(str::trim).map(parse);
         let terms: Vec<SelectorTerm> = terms.collect::<Result<_, _>>()?;
         if terms.len() > MAX_SELECTOR_TERMS {
-            return Err(format!(
-                "has {} terms; the limit is {MAX_SELECTOR_TERMS}",
-                terms.len()
-            ));
+            return Err(SelectorError::TooManyTerms(terms.len()));
         }
+
         Ok(Self { terms })
     }
 

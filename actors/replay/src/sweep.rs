@@ -87,9 +87,7 @@ impl<'a> Sweep<'a> {
             .zip(completion_times.get(from))
             .map_or(0.0, |(to, from)| (*to - *from).as_secs_f64());
         if elapsed_secs <= 0.0 {
-            return Err(ReplayError::InvalidConfig(
-                "too few requests to measure the capacity; use --speedup".to_owned(),
-            ));
+            return Err(ReplayError::TooFewRequests);
         }
         Ok((to - from) as f64 / elapsed_secs)
     }

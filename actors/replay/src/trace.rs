@@ -54,7 +54,7 @@ pub enum TraceError {
     },
     /// A line is malformed.
     #[error(
-        "{path} line {line}: {reason}; expected a JSON object with timestamp (ms), input_length, output_length, hash_ids"
+        "{path} line {line}: {source}; expected a JSON object with timestamp (ms), input_length, output_length, hash_ids"
     )]
     InvalidLine {
         /// Trace file path.
@@ -62,7 +62,7 @@ pub enum TraceError {
         /// One-based line number.
         line: usize,
         /// Parse or validation error.
-        reason: String,
+        source: RecordError,
     },
     /// The trace has no requests.
     #[error("{path}: trace contains no requests")]
@@ -70,6 +70,20 @@ pub enum TraceError {
         /// Trace file path.
         path: String,
     },
+}
+
+/// Why a line of a trace is invalid.
+#[derive(Debug, Error)]
+pub enum RecordError {
+    /// The line is not a JSON object with the required fields.
+    #[error(transparent)]
+    Json(serde_json::Error),
+    /// The arrival time is out of range.
+    #[error("timestamp {0} must be between 0 and 10^12 ms")]
+    Timestamp(f64),
+    /// The prompt length is out of range.
+    #[error("input_length {0} must be between 1 and {MAX_PROMPT_TOKENS}")]
+    InputLength(u32),
 }
 
 #[derive(Debug, Deserialize)]
@@ -81,20 +95,15 @@ struct MooncakeRecord {
 }
 
 impl MooncakeRecord {
-    fn validate(&self) -> Result<(), String> {
-        if !(0.0..=1e12).contains(&self.timestamp) {
-            return Err(format!(
-                "timestamp {} must be between 0 and 10^12 ms",
-                self.timestamp
-            ));
+    fn parse(line: &str) -> Result<Self, RecordError> {
+        let record: Self = serde_json::from_str(line).map_err(RecordError::Json)?;
+        if !(0.0..=1e12).contains(&record.timestamp) {
+            return Err(RecordError::Timestamp(record.timestamp));
         }
-        if self.input_length == 0 || self.input_length > MAX_PROMPT_TOKENS {
-            return Err(format!(
-                "input_length {} must be between 1 and {MAX_PROMPT_TOKENS}",
-                self.input_length
-            ));
+        if !(1..=MAX_PROMPT_TOKENS).contains(&record.input_length) {
+            return Err(RecordError::InputLength(record.input_length));
         }
-        Ok(())
+        Ok(record)
     }
 
     fn into_request(self, unique_id: u64) -> TraceRequest {
@@ -137,24 +146,23 @@ pub fn read_mooncake(path: &Path) -> Result<Vec<TraceRequest>, TraceError> {
         path: name(),
         source,
     })?;
+
     let mut trace = Vec::new();
     for (number, line) in text.lines().enumerate() {
         if line.trim().is_empty() {
             continue;
         }
-        let line_error = |reason: String| TraceError::InvalidLine {
+        let record = MooncakeRecord::parse(line).map_err(|source| TraceError::InvalidLine {
             path: name(),
             line: number + 1,
-            reason,
-        };
-        let line: MooncakeRecord =
-            serde_json::from_str(line).map_err(|error| line_error(error.to_string()))?;
-        line.validate().map_err(line_error)?;
-        trace.push(line.into_request(mix(u64::MAX, number as u64)));
+            source,
+        })?;
+        trace.push(record.into_request(mix(u64::MAX, number as u64)));
     }
     if trace.is_empty() {
         return Err(TraceError::Empty { path: name() });
     }
+
     trace.sort_by_key(|request| request.arrival_offset);
     spread_equal_timestamps(&mut trace);
     Ok(trace)

@@ -30,8 +30,8 @@ pub struct GenerateCall {
     pub priority: i32,
     /// The tenant's fair-share weight, 1 to 1,000; 0 is treated as 1.
     pub weight: u32,
-    /// The tenant's cluster-wide rate limit; 0 is unlimited.
-    pub tokens_per_minute: u64,
+    /// The tenant's cluster-wide rate limit, if it has one.
+    pub tokens_per_minute: Option<u64>,
     /// Session affinity key, for policies that use one.
     pub session: Option<String>,
     /// Restrictions on worker selection.

@@ -77,9 +77,8 @@ impl ClusterClient {
         self.inner.env.is_known_model(model)
     }
 
-    /// Returns this client's view of a tenant's token rate limit, or `None` if the tenant is
-    /// unlimited.
-    pub fn rate_limit_status(&self, tenant: &str, per_minute: u64) -> Option<RateLimitStatus> {
+    /// Returns this client's view of a tenant's token rate limit.
+    pub fn rate_limit_status(&self, tenant: &str, per_minute: u64) -> RateLimitStatus {
         self.rate_limiter.status(tenant, per_minute)
     }
 

@@ -109,7 +109,7 @@ mod tests {
             tenant: String::new(),
             priority: 0,
             weight: 1,
-            tokens_per_minute: 0,
+            tokens_per_minute: None,
             session: None,
             constraints: RoutingConstraints::default(),
             trace: None,

@@ -47,8 +47,8 @@ pub(crate) struct RateLimiter {
 /// The parts of a request that determine its charge.
 pub(crate) struct ChargeRequest<'a> {
     pub(crate) tenant: &'a str,
-    /// The tenant's limit in tokens per minute; 0 means unlimited.
-    pub(crate) per_minute: u64,
+    /// The tenant's limit in tokens per minute, if it has one.
+    pub(crate) per_minute: Option<u64>,
     pub(crate) spec: &'a GenerateSpec,
     pub(crate) part: &'a BatchPart,
     pub(crate) context_length: u32,
@@ -197,9 +197,9 @@ impl RateLimiter {
         })
     }
 
-    /// Returns the local view of the tenant's rate limit, or `None` if unlimited.
-    pub(crate) fn status(&self, tenant: &str, per_minute: u64) -> Option<RateLimitStatus> {
-        (per_minute > 0).then(|| self.quota.lock().status(tenant, per_minute, self.now()))
+    /// Returns the local view of the tenant's rate limit.
+    pub(crate) fn status(&self, tenant: &str, per_minute: u64) -> RateLimitStatus {
+        self.quota.lock().status(tenant, per_minute, self.now())
     }
 
     /// Charges the prompt and reserves output tokens. Returns `None` for unlimited tenants.
@@ -214,9 +214,9 @@ impl RateLimiter {
             part,
             context_length,
         } = request;
-        if per_minute == 0 {
+        let Some(per_minute) = per_minute else {
             return Ok(None);
-        }
+        };
         let prompt = if part.prompt_charged {
             0
         } else {

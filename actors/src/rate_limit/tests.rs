@@ -18,7 +18,7 @@ fn call(fixture: &TestNode, tenant: &str, seed: u32) -> GenerateCall {
     let call = fixture.call(spec(prompt(seed * 40, 20), 5), Duration::from_secs(20));
     GenerateCall {
         tenant: tenant.to_owned(),
-        tokens_per_minute: PER_MINUTE,
+        tokens_per_minute: Some(PER_MINUTE),
         ..call
     }
 }
@@ -134,7 +134,7 @@ async fn two_gateways_share_one_rate_limit() {
         .await
         .expect("other tenant has its own quota");
     let unlimited = GenerateCall {
-        tokens_per_minute: 0,
+        tokens_per_minute: None,
         ..call(&gateway_a, "search", 2)
     };
     let unlimited = gateway_a

@@ -75,7 +75,7 @@ impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         if let (Some(tx), Some(return_to)) = (self.tx.take(), self.return_to.take()) {
             // If the handler was canceled, this drops `tx` and aborts the stream.
-            drop(return_to.send(tx));
+            return_to.send(tx).ok();
         }
     }
 }

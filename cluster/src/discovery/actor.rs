@@ -264,7 +264,7 @@ impl DirectoryState {
                     }
                 }
                 DirectoryEffect::Publish(snapshot) => {
-                    drop(self.directory.snapshots.send_replace(snapshot))
+                    self.directory.snapshots.send_replace(snapshot);
                 }
                 DirectoryEffect::Announce(version, delta) => {
                     if let Err(error) = self.args.membership.announce_version(version, delta) {

@@ -160,7 +160,7 @@ impl Actor for Membership {
         let tasks = TaskOwner::new(MAX_TASKS, &myself);
         let spawned = tasks.spawner().spawn(async move {
             // The thread signals its exit by dropping the sender, so an error is expected.
-            let _ended = ended.await.is_err();
+            ended.await.ok();
             if myself.cast(MembershipMsg::ThreadEnded).is_err() {
                 tracing::debug!("the gossip thread outlived its actor");
             }

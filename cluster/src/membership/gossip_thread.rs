@@ -204,21 +204,23 @@ impl GossipLoop {
                 self.driver
                     .on_tcp_probe_result(&peer.node, peer.incarnation, result, now)
             }
-            GossipCommand::StartPushPull(reply) => drop(reply.send(self.driver.start_push_pull())),
+            GossipCommand::StartPushPull(reply) => {
+                reply.send(self.driver.start_push_pull()).ok();
+            }
             GossipCommand::ServePushPull(request, reply) => {
                 let response = self.driver.serve_push_pull(&request, now);
-                drop(reply.send(response.map_err(count_dropped).ok()));
+                reply.send(response.map_err(count_dropped).ok()).ok();
             }
             GossipCommand::PushPullResponse(response, reply) => {
                 let next = self.driver.on_push_pull_response(&response, now);
-                drop(reply.send(next.map_err(count_dropped).unwrap_or(None)));
+                reply.send(next.map_err(count_dropped).unwrap_or(None)).ok();
             }
             GossipCommand::PushPullFailed => self.driver.on_push_pull_failed(now),
             GossipCommand::Leave(reply) => {
                 self.driver.leave(now);
                 self.apply_effects();
                 self.finished = true;
-                let _canceled = reply.send(()).is_err();
+                reply.send(()).ok();
             }
         }
     }

@@ -28,6 +28,21 @@ const MAX_ADDRESSES: usize = 4096;
 #[error("invalid seed {0:?}: expected HOST:PORT, [IPV6]:PORT or file:PATH")]
 pub struct SeedError(String);
 
+/// Why a seed yielded no addresses.
+#[derive(Debug, Error)]
+enum ResolveError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("not HOST:PORT")]
+    InvalidLine,
+    #[error("the name has no address")]
+    NoAddress,
+    #[error("DNS lookup timed out after {0:?}")]
+    Timeout(Duration),
+}
+
+type Resolved = Result<Vec<SocketAddr>, ResolveError>;
+
 /// A source of addresses for joining the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Seed {
@@ -96,6 +111,7 @@ struct Inner {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Resolution {
     addresses: Vec<SocketAddr>,
+    /// The last logged error.
     error: Option<String>,
 }
 
@@ -138,7 +154,7 @@ impl Seeds {
     /// Returns all seed addresses, sorted and deduplicated. A failing seed yields its cached
     /// addresses. Each failure and recovery is logged once.
     pub async fn resolve(&self) -> Vec<SocketAddr> {
-        let mut results: Vec<(String, Result<Vec<SocketAddr>, String>)> = Vec::new();
+        let mut results = Vec::new();
         let mut entries = Vec::new();
         for seed in &self.0.list {
             let Seed::File(path) = seed else {
@@ -148,7 +164,7 @@ impl Seeds {
             let listed = match read_seed_file(path).await {
                 Ok(listed) => listed,
                 Err(error) => {
-                    results.push((seed.to_string(), Err(error.to_string())));
+                    results.push((seed.to_string(), Err(error.into())));
                     entries.extend(self.cached_file_seeds());
                     continue;
                 }
@@ -157,10 +173,14 @@ impl Seeds {
             for (line, text) in listed {
                 match text.parse() {
                     Ok(entry @ (Seed::Address(_) | Seed::Name(..))) => entries.push(entry),
-                    _ => results.push((format!("{seed} line {line}"), Err("not HOST:PORT".into()))),
+                    _ => results.push((
+                        format!("{seed} line {line}"),
+                        Err(ResolveError::InvalidLine),
+                    )),
                 }
             }
         }
+
         let lookups = entries
             .iter()
             .map(|entry| async move { (entry.to_string(), self.look_up(entry).await) });
@@ -180,7 +200,7 @@ impl Seeds {
             .collect()
     }
 
-    async fn look_up(&self, seed: &Seed) -> Result<Vec<SocketAddr>, String> {
+    async fn look_up(&self, seed: &Seed) -> Resolved {
         let (host, port) = match seed {
             Seed::Address(address) => return Ok(vec![*address]),
             Seed::Name(host, port) => (host.clone(), *port),
@@ -188,18 +208,14 @@ impl Seeds {
         };
         let timeout = self.0.lookup_timeout;
         match tokio::time::timeout(timeout, (self.0.lookup)(host, port)).await {
-            Ok(Ok(addresses)) if addresses.is_empty() => Err("the name has no address".to_owned()),
-            Ok(Ok(addresses)) => Ok(addresses),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("DNS lookup timed out after {timeout:?}")),
+            Ok(Ok(addresses)) if addresses.is_empty() => Err(ResolveError::NoAddress),
+            Ok(result) => Ok(result?),
+            Err(_) => Err(ResolveError::Timeout(timeout)),
         }
     }
 
     /// Caches the results, logs changes and returns all addresses.
-    fn update_cache(
-        &self,
-        results: Vec<(String, Result<Vec<SocketAddr>, String>)>,
-    ) -> Vec<SocketAddr> {
+    fn update_cache(&self, results: Vec<(String, Resolved)>) -> Vec<SocketAddr> {
         let mut cache = self.0.cache.lock();
         let mut next = BTreeMap::new();
         for (seed, result) in results {
@@ -212,18 +228,20 @@ impl Seeds {
                     }
                     resolution.addresses = addresses;
                 }
-                Err(error) if resolution.error.as_ref() != Some(&error) => {
+                Err(error) if resolution.error != Some(error.to_string()) => {
                     tracing::warn!(%seed, %error, still_used = resolution.addresses.len(), "failed to resolve seed; will keep retrying");
-                    resolution.error = Some(error);
+                    resolution.error = Some(error.to_string());
                 }
                 Err(_) => {}
             }
             next.insert(seed, resolution);
         }
         *cache = next;
+
         let failing = cache.values().filter(|entry| entry.error.is_some()).count();
         metrics::gauge!(Metric::SeedsFailing.name())
             .set(f64::from(u32::try_from(failing).unwrap_or(u32::MAX)));
+
         let mut addresses: Vec<SocketAddr> = cache
             .values()
             .flat_map(|entry| entry.addresses.iter().copied())

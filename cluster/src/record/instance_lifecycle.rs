@@ -5,6 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::UnknownVariant;
+
 /// Lifecycle state of an instance. Only [`Lifecycle::Serving`] accepts requests.
 ///
 /// ```text
@@ -103,13 +105,13 @@ impl From<Lifecycle> for u8 {
 }
 
 impl TryFrom<u8> for Lifecycle {
-    type Error = &'static str;
+    type Error = UnknownVariant;
 
-    fn try_from(number: u8) -> Result<Self, &'static str> {
+    fn try_from(number: u8) -> Result<Self, UnknownVariant> {
         Self::ALL
             .get(usize::from(number))
             .copied()
-            .ok_or("invalid lifecycle state")
+            .ok_or(UnknownVariant("lifecycle state"))
     }
 }
 

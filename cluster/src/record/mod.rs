@@ -13,3 +13,8 @@ pub use node::{
     Instance, InstanceKind, NodeRecord, NodeState, NodeView, RemovalLog, Routability, Snapshot,
     endpoint_hash,
 };
+
+/// A number on the wire that is no variant of the named enum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("invalid {0}")]
+pub struct UnknownVariant(&'static str);

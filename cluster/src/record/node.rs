@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
 use twox_hash::XxHash3_64;
 
-use super::{BlobDigest, Lifecycle};
+use super::{BlobDigest, Lifecycle, UnknownVariant};
 
 /// The kind of service that an instance provides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -36,13 +36,13 @@ impl From<InstanceKind> for u8 {
 }
 
 impl TryFrom<u8> for InstanceKind {
-    type Error = &'static str;
+    type Error = UnknownVariant;
 
-    fn try_from(number: u8) -> Result<Self, &'static str> {
+    fn try_from(number: u8) -> Result<Self, UnknownVariant> {
         Self::ALL
             .get(usize::from(number))
             .copied()
-            .ok_or("invalid instance kind")
+            .ok_or(UnknownVariant("instance kind"))
     }
 }
 

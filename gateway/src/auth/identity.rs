@@ -43,9 +43,9 @@ pub struct Caller {
     pub weight: u32,
     /// The lowest (most urgent) priority value allowed, [`MIN_PRIORITY`] to [`MAX_PRIORITY`].
     pub min_priority: i32,
-    /// Cluster-wide rate limit on prompt plus output tokens; 0 for unlimited. Must be equal for all
-    /// keys of a tenant.
-    pub tokens_per_minute: u64,
+    /// Cluster-wide rate limit on prompt plus output tokens, if any. Must be equal for all keys
+    /// of a tenant.
+    pub tokens_per_minute: Option<u64>,
     /// Extra permissions. Empty when authentication is disabled.
     pub scopes: Vec<Scope>,
     /// Keys of the same group share a prefix cache; `None` keeps the cache private to the tenant.
@@ -58,7 +58,7 @@ impl Default for Caller {
             tenant: String::new(),
             weight: 1,
             min_priority: 0,
-            tokens_per_minute: 0,
+            tokens_per_minute: None,
             scopes: Vec::new(),
             cache_group: None,
         }
@@ -96,7 +96,7 @@ pub struct RequestIdentity {
     /// Scheduling priority; lower values run first.
     pub priority: i32,
     /// See [`Caller::tokens_per_minute`].
-    pub tokens_per_minute: u64,
+    pub tokens_per_minute: Option<u64>,
 }
 
 impl Caller {
@@ -181,8 +181,8 @@ impl Caller {
         if !(1..=1_000).contains(&self.weight) {
             return Some("weight must be 1 to 1000");
         }
-        if self.tokens_per_minute > MAX_TOKENS_PER_MINUTE
-            || (self.tokens_per_minute > 0 && self.tenant.is_empty())
+        if let Some(limit) = self.tokens_per_minute
+            && (!(1..=MAX_TOKENS_PER_MINUTE).contains(&limit) || self.tenant.is_empty())
         {
             return Some(
                 "budget must be at most 1000000000000 tokens per minute and requires a tenant",
@@ -229,7 +229,7 @@ mod tests {
             min_priority: -5,
             tenant: "t".into(),
             weight: 3,
-            tokens_per_minute: 9,
+            tokens_per_minute: Some(9),
             ..Caller::default()
         };
         assert_eq!(
@@ -250,7 +250,7 @@ mod tests {
                 tenant: "t".into(),
                 weight: 3,
                 priority: 0,
-                tokens_per_minute: 9
+                tokens_per_minute: Some(9)
             })
         );
         assert_eq!(

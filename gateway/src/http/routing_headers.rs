@@ -49,7 +49,8 @@ impl RoutingHeaders {
         }
         if let Some(text) = header_str(headers, SELECT_HEADER)? {
             caller.require_scope(Scope::Select, SELECT_HEADER)?;
-            LabelSelector::parse(text).map_err(|reason| invalid_header(SELECT_HEADER, reason))?;
+            LabelSelector::parse(text)
+                .map_err(|error| invalid_header(SELECT_HEADER, error.to_string()))?;
             text.clone_into(&mut constraints.selector);
         }
         if let Some(text) = header_str(headers, TOLERATE_HEADER)? {

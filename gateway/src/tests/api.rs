@@ -432,7 +432,7 @@ async fn api_key_determines_tenant_and_allowed_priority() {
         tenant: "search".into(),
         weight: 4,
         min_priority: -10,
-        tokens_per_minute: 600,
+        tokens_per_minute: Some(600),
         ..Caller::default()
     };
     let api_keys = vec![ApiKey {
@@ -470,7 +470,7 @@ async fn api_key_determines_tenant_and_allowed_priority() {
         tenant: "search".into(),
         weight: 4,
         priority,
-        tokens_per_minute: 600,
+        tokens_per_minute: Some(600),
     };
     assert_eq!(identities, [identity(5), identity(-10)]);
     for (header, extra, param) in [

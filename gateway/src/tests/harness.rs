@@ -220,7 +220,7 @@ impl TestServer {
         let (stop, stopped) = oneshot::channel();
         let mut task = JoinSet::new();
         task.spawn(gateway.serve(async move {
-            let _dropped = stopped.await.is_err();
+            stopped.await.ok();
         }));
         Self {
             address,

@@ -148,11 +148,6 @@ impl FetchCostModel {
             + queued_reads as f64 * self.block_ms(Tier::Disk, block_bytes)
     }
 
-    /// Returns the prefill time per token, or 0 until measured.
-    pub(super) fn compute_ms(&self) -> f64 {
-        self.compute.ms
-    }
-
     /// Picks the prefix length that saves the most time. Returns `None` if recomputing is faster.
     pub(super) fn plan_fetch(&mut self, query: FetchQuery<'_>) -> Option<FetchPlan> {
         // Prefill speeds span four orders of magnitude, so there is no useful prior. The first cache

@@ -482,7 +482,6 @@ impl OffloadManager {
         OffloadStats {
             pending_reads: (self.read_queue.len() + self.inflight_reads.len()) as u64,
             pending_writes: self.pending_writes.len() as u64,
-            compute_ms: self.cost_model.compute_ms(),
             disk_wait_ms: self.cost_model.disk_wait_ms(
                 self.spec.block_bytes,
                 self.read_queue.len(),
@@ -521,35 +520,18 @@ impl OffloadManager {
         }
     }
 
-    /// Verifies that slot tables, host blocks and queues agree and that no slot has leaked.
-    pub(super) fn check_invariants(&self) -> Result<(), String> {
-        self.host.check_invariants()?;
-        self.disk.check_invariants()?;
-        let in_memory = self.host_blocks.iter().flatten().count();
-        if in_memory != self.host.len() {
-            return Err(format!(
-                "{in_memory} blocks in memory, {} listed",
-                self.host.len()
-            ));
-        }
-        if self.write_queue.len() > self.pending_writes.len()
-            || self.write_queue.len() > self.max_queued_writes
-        {
-            return Err(format!(
-                "write queue has {} blocks with {} writes pending",
-                self.write_queue.len(),
-                self.pending_writes.len()
-            ));
-        }
+    /// Asserts that slot tables, host blocks and queues agree and that no slot has leaked.
+    pub(super) fn check_invariants(&self) {
+        self.host.check_invariants();
+        self.disk.check_invariants();
+        assert_eq!(self.host_blocks.iter().flatten().count(), self.host.len());
+        assert!(self.write_queue.len() <= self.pending_writes.len());
+        assert!(self.write_queue.len() <= self.max_queued_writes);
+
         let idle = self.read_queue.is_empty()
             && self.inflight_reads.is_empty()
             && self.pending_writes.is_empty();
-        if idle && self.host.num_busy() + self.disk.num_busy() > 0 {
-            return Err(format!(
-                "{} slots are busy with no I/O pending",
-                self.host.num_busy() + self.disk.num_busy()
-            ));
-        }
-        Ok(())
+        let busy = self.host.num_busy() + self.disk.num_busy();
+        assert!(!idle || busy == 0, "{busy} busy slots without I/O");
     }
 }

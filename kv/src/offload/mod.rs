@@ -159,8 +159,6 @@ pub struct OffloadStats {
     pub pending_reads: u64,
     /// Disk writes queued or in flight.
     pub pending_writes: u64,
-    /// Prefill time per token; 0 until measured.
-    pub compute_ms: f64,
     /// Expected queueing delay of a new disk read.
     pub disk_wait_ms: f64,
     /// Host memory tier.

@@ -291,9 +291,9 @@ impl OffloadStore {
         }
     }
 
-    /// Verifies slot accounting, for tests.
-    pub fn check_invariants(&self) -> Result<(), String> {
-        self.shared.lock().manager.check_invariants()
+    /// Asserts that slot accounting is consistent, for tests.
+    pub fn check_invariants(&self) {
+        self.shared.lock().manager.check_invariants();
     }
 }
 

@@ -288,43 +288,20 @@ impl TierSlots {
             + self.metadata.iter().filter(|meta| meta.readers > 0).count() as u32
     }
 
-    /// Verifies the counters and maps against the slot states.
-    pub(super) fn check_invariants(&self) -> Result<(), String> {
-        let count = |state| {
-            self.metadata
-                .iter()
-                .filter(|meta| meta.state == state)
-                .count()
-        };
-        let pairs = [
-            ("free", count(SlotState::Free), self.free.len()),
-            ("writing", count(SlotState::Writing), self.writing as usize),
-            ("stored", count(SlotState::Stored), self.by_hash.len()),
-            ("LRU entries", self.lru.len(), self.by_hash.len()),
-            (
-                "pending free",
-                count(SlotState::PendingFree),
-                self.pending_free as usize,
-            ),
-        ];
-        for (label, actual, expected) in pairs {
-            if actual != expected {
-                return Err(format!("{label}: {actual}, should be {expected}"));
-            }
+    /// Asserts that the counters and maps match the slot states.
+    pub(super) fn check_invariants(&self) {
+        let states = self.metadata.iter().map(|meta| meta.state);
+        let count = |expected| states.clone().filter(|state| *state == expected).count();
+        assert_eq!(count(SlotState::Free), self.free.len());
+        assert_eq!(count(SlotState::Writing), self.writing as usize);
+        assert_eq!(count(SlotState::Stored), self.by_hash.len());
+        assert_eq!(count(SlotState::PendingFree), self.pending_free as usize);
+
+        assert_eq!(self.lru.len(), self.by_hash.len());
+        assert!(self.metadata.len() <= self.capacity as usize);
+        for (hash, slot) in &self.by_hash {
+            assert_eq!(self.metadata[*slot as usize].hash, *hash);
         }
-        if self.metadata.len() > self.capacity as usize {
-            return Err(format!(
-                "{} slots exceed the capacity of {}",
-                self.metadata.len(),
-                self.capacity
-            ));
-        }
-        let is_mismatched =
-            |(hash, slot): &(&BlockHash, &SlotId)| self.metadata[**slot as usize].hash != **hash;
-        if self.by_hash.iter().any(|pair| is_mismatched(&pair)) {
-            return Err("a block hash maps to another block's slot".to_owned());
-        }
-        Ok(())
     }
 }
 
@@ -355,7 +332,7 @@ mod tests {
         assert!(
             matches!(put(&mut slots, 3), SlotAllocation::Replaced(_, evicted) if evicted == block(2))
         );
-        slots.check_invariants().expect("invariants hold");
+        slots.check_invariants();
     }
 
     #[test]
@@ -370,7 +347,7 @@ mod tests {
             SlotAllocation::Rejected,
             "the slot is still pinned"
         );
-        slots.check_invariants().expect("invariants hold");
+        slots.check_invariants();
         slots.unpin(pinned.slot);
         assert_eq!(put(&mut slots, 2), SlotAllocation::Free(pinned.slot));
         assert_eq!(slots.num_busy(), 0);
@@ -392,7 +369,7 @@ mod tests {
                 (block(4), entry(2, 5)),
             ],
         );
-        slots.check_invariants().expect("invariants hold");
+        slots.check_invariants();
         assert_eq!(slots.get(block(4)), None, "block 4 duplicates a slot");
         assert_eq!(slots.get(block(2)), Some(entry(1, 4)));
         assert_eq!(slots.len(), 2);
@@ -438,7 +415,7 @@ mod tests {
                         slots.touch(block(n));
                     }
                 }
-                slots.check_invariants().map_err(TestCaseError::fail)?;
+                slots.check_invariants();
                 prop_assert_eq!(slots.len(), model.len());
                 let mut owned: Vec<SlotId> = writing.iter().map(|(slot, _)| *slot).chain(slots.iter().map(|(_, s)| s.slot)).collect();
                 owned.sort_unstable();

@@ -134,16 +134,14 @@ impl BlockPool {
         }
     }
 
-    /// Verifies all derived state against the blocks. Scans the whole pool; for tests and debug
-    /// assertions.
-    pub fn check_invariants(&self) -> Result<(), String> {
+    /// Asserts that all derived state matches the blocks. Scans the whole pool; for tests.
+    pub fn check_invariants(&self) {
         let mut counts = BlockCounts::default();
         let mut children = vec![0; self.blocks.len()];
         let mut digest = SetDigest::default();
         for block in &self.blocks {
-            *counts
-                .count_mut(block.state)
-                .ok_or("a block is left in state evicting")? += 1;
+            let count = counts.count_mut(block.state);
+            *count.expect("no block stays in state evicting") += 1;
             if let Some(parent) = block.parent {
                 children[parent.0 as usize] += 1;
             }
@@ -151,41 +149,26 @@ impl BlockPool {
                 digest.toggle(hash);
             }
         }
-        let check_equal = |label: &str, actual: usize, expected: usize| {
-            if actual == expected {
-                Ok(())
-            } else {
-                Err(format!("{label}: {actual}, should be {expected}"))
-            }
-        };
-        if counts != self.counts || digest != self.digest {
-            return Err(format!(
-                "recomputed {counts:?} {digest:?}, but tracked {:?} {:?}",
-                self.counts, self.digest
-            ));
-        }
-        check_equal("free list", self.free.len(), counts.free as usize)?;
-        let num_cached = (counts.ready + counts.pinned) as usize;
-        check_equal("cached blocks", self.cached.len(), num_cached)?;
+
+        assert_eq!((&counts, &digest), (&self.counts, &self.digest));
+        assert_eq!(self.free.len(), counts.free as usize);
+        assert_eq!(self.cached.len(), (counts.ready + counts.pinned) as usize);
+
         let mut leaves = 0;
         for (index, block) in self.blocks.iter().enumerate() {
-            check_equal("children", block.children as usize, children[index])?;
+            assert_eq!(block.children as usize, children[index], "block {index}");
             let is_cached = matches!(block.state, BlockState::Ready | BlockState::Pinned(_));
-            let has_hash = block.hash.is_some();
-            check_equal("hash of a cached block", has_hash.into(), is_cached.into())?;
+            assert_eq!(block.hash.is_some(), is_cached, "block {index}");
+
             let is_leaf = block.is_unpinned_leaf();
             leaves += usize::from(is_leaf);
-            let listed = self
-                .evictable
-                .contains(&(self.eviction_key(block), BlockId(index as u32)));
-            check_equal("eviction order entry", listed.into(), is_leaf.into())?;
-            let parent_unpinned = block
-                .parent
-                .is_some_and(|p| self.state(p) == BlockState::Ready);
-            if parent_unpinned && matches!(block.state, BlockState::Pinned(_)) {
-                return Err(format!("block {index} is pinned but its parent is not"));
+            let entry = (self.eviction_key(block), BlockId(index as u32));
+            assert_eq!(self.evictable.contains(&entry), is_leaf, "block {index}");
+
+            if let (BlockState::Pinned(_), Some(parent)) = (block.state, block.parent) {
+                assert_ne!(self.state(parent), BlockState::Ready, "block {index}");
             }
         }
-        check_equal("leaves", self.evictable.len(), leaves)
+        assert_eq!(self.evictable.len(), leaves);
     }
 }

@@ -51,7 +51,7 @@ fn shared_prefix_is_reference_counted() {
             ..BlockCounts::default()
         }
     );
-    pool.check_invariants().expect("invariants hold");
+    pool.check_invariants();
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn evictions_are_recorded_only_when_tracked() {
         assert!(pool.take_evicted().is_empty());
         pool.track_evictions();
     }
-    pool.check_invariants().expect("invariants hold");
+    pool.check_invariants();
 }
 
 /// Runs and releases a two-block prompt unique to `id`.
@@ -135,7 +135,7 @@ fn cache_hits_delay_eviction_by_up_to_three_turnovers() {
         let mut turnovers = 0;
         for id in 0..80 {
             run_unique_prompt(&mut pool, id);
-            pool.check_invariants().expect("invariants hold");
+            pool.check_invariants();
             if pool.match_prefix(&hashes, &tokens).len() < 2 {
                 break;
             }
@@ -192,7 +192,7 @@ fn hash_collision_is_a_miss() {
     assert_eq!(pool.state(other), BlockState::Filling);
     pool.release(other);
     pool.release(block_id);
-    pool.check_invariants().expect("invariants hold");
+    pool.check_invariants();
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn discarded_blocks_are_not_kept() {
         }
     );
     pool.release_all(&shared);
-    pool.check_invariants().expect("invariants hold");
+    pool.check_invariants();
 }
 
 #[test]
@@ -252,7 +252,7 @@ proptest! {
                 9 => pool.clear(),
                 _ => {}
             }
-            pool.check_invariants().map_err(TestCaseError::fail)?;
+            pool.check_invariants();
             for event in pool.take_events() {
                 match event {
                     KvEvent::Stored { blocks, .. } => blocks.iter().for_each(|hash| assert!(published.insert(*hash))),

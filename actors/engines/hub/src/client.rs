@@ -11,6 +11,7 @@ use reqwest::header::{
 };
 use reqwest::redirect::Policy;
 use reqwest::{Method, Response, StatusCode, Url};
+use thiserror::Error;
 
 use super::cache::{HubModel, is_commit};
 use super::{HubError, HubOptions};
@@ -37,15 +38,14 @@ pub(super) struct HubClient<'a> {
 impl<'a> HubClient<'a> {
     pub(super) fn new(options: &'a HubOptions, model: &'a HubModel) -> Result<Self, HubError> {
         if options.offline {
-            let reason = "HF_HUB_OFFLINE is set".to_owned();
-            return Err(unreachable_error(options, model, reason));
+            return Err(unreachable_error(options, model, NetworkError::Offline));
         }
         let http = reqwest::Client::builder()
             .connect_timeout(CONNECT_TIMEOUT)
             .redirect(Policy::none())
             .user_agent(concat!("starling/", env!("CARGO_PKG_VERSION")))
             .build()
-            .map_err(|error| unreachable_error(options, model, root_cause(&error)))?;
+            .map_err(|error| unreachable_error(options, model, error.into()))?;
         let token = options.token.as_ref().and_then(|token| {
             let mut value = HeaderValue::from_str(&format!("Bearer {}", token.0)).ok()?;
             value.set_sensitive(true);
@@ -128,7 +128,8 @@ impl<'a> HubClient<'a> {
         let repo = self.model.repo();
         let revision = revision.replace('/', "%2F");
         let initial_url = Url::parse(&format!("{hub}/{repo}/resolve/{revision}/{file}"));
-        let initial_url = initial_url.map_err(|error| self.unreachable_error(error.to_string()))?;
+        let initial_url =
+            initial_url.map_err(|error| self.unreachable_error(NetworkError::Url(error.into())))?;
         let mut url = initial_url.clone();
         for _ in 0..MAX_REDIRECTS {
             let mut request = self.http.request(method.clone(), url.clone());
@@ -141,10 +142,9 @@ impl<'a> HubClient<'a> {
                 request = request.header(RANGE, format!("bytes={}-", offset));
             }
             let result = tokio::time::timeout(timeout, request.send()).await;
-            let result = result.map_err(|_| {
-                self.unreachable_error(format!("no response within {} s", timeout.as_secs()))
-            })?;
-            let response = result.map_err(|error| self.unreachable_error(root_cause(&error)))?;
+            let result =
+                result.map_err(|_| self.unreachable_error(NetworkError::NoResponse(timeout)))?;
+            let response = result.map_err(|error| self.unreachable_error(error.into()))?;
             let next = response
                 .headers()
                 .get(LOCATION)
@@ -176,7 +176,7 @@ impl<'a> HubClient<'a> {
             (StatusCode::NOT_FOUND, _) => Ok(response),
             (status, _) if status.is_success() || status.is_redirection() => Ok(response),
             (status, _) if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
-                Err(self.unreachable_error(format!("HTTP {status}")))
+                Err(self.unreachable_error(NetworkError::Status(status)))
             }
             (status, _) => Err(self.unexpected_response(&status.to_string())),
         }
@@ -198,12 +198,12 @@ impl<'a> HubClient<'a> {
     }
 
     /// Builds the error for a retryable failure.
-    pub(super) fn unreachable_error(&self, reason: String) -> HubError {
+    pub(super) fn unreachable_error(&self, reason: NetworkError) -> HubError {
         unreachable_error(self.options, self.model, reason)
     }
 }
 
-fn unreachable_error(options: &HubOptions, model: &HubModel, reason: String) -> HubError {
+fn unreachable_error(options: &HubOptions, model: &HubModel, reason: NetworkError) -> HubError {
     HubError::Unreachable {
         model: model.clone(),
         hub: options.endpoint.clone(),
@@ -216,9 +216,44 @@ fn header(headers: &HeaderMap, name: &str) -> Option<String> {
     Some(headers.get(name)?.to_str().ok()?.to_owned())
 }
 
-/// Returns the innermost error message. The outer ones include the URL, which may contain a
-/// signature that must not be logged.
-pub(super) fn root_cause(error: &reqwest::Error) -> String {
+/// Why the Hub cannot be reached.
+#[derive(Debug, Error)]
+pub enum NetworkError {
+    /// Network access is disabled.
+    #[error("HF_HUB_OFFLINE is set")]
+    Offline,
+    /// The endpoint is not a URL.
+    #[error(transparent)]
+    Url(Box<dyn std::error::Error + Send + Sync>),
+    /// Connecting, sending or receiving failed.
+    #[error("{}", root_cause(.0))]
+    Transport(reqwest::Error),
+    /// The response headers did not arrive in time.
+    #[error("no response within {} s", .0.as_secs())]
+    NoResponse(Duration),
+    /// The response body stopped arriving.
+    #[error("no data received for {} s", .0.as_secs())]
+    Stalled(Duration),
+    /// The response body is shorter than the file.
+    #[error("the connection ended early")]
+    Truncated,
+    /// The Hub is failing or overloaded.
+    #[error("HTTP {0}")]
+    Status(StatusCode),
+    /// The response does not hold the requested part of the named file.
+    #[error("HTTP {0} for {1}")]
+    FileStatus(StatusCode, Box<str>),
+}
+
+impl From<reqwest::Error> for NetworkError {
+    fn from(error: reqwest::Error) -> Self {
+        // The URL may contain a signature that must not be logged.
+        Self::Transport(error.without_url())
+    }
+}
+
+/// Returns the innermost error message, which is the most specific.
+fn root_cause(error: &reqwest::Error) -> String {
     let mut cause: &dyn std::error::Error = error;
     while let Some(inner) = cause.source() {
         cause = inner;

@@ -14,7 +14,7 @@ use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use reqwest::StatusCode;
 use reqwest::header::CONTENT_RANGE;
 
-use super::client::{RemoteFile, root_cause};
+use super::client::{NetworkError, RemoteFile};
 use super::{HubError, SnapshotDownload, io_error};
 
 /// Maximum consecutive attempts without progress.
@@ -228,17 +228,16 @@ async fn download_attempt(
     match response.status() {
         StatusCode::PARTIAL_CONTENT if range.is_some_and(resumes_at_offset) => {}
         StatusCode::OK => partial.restart(remote)?,
-        status => return Err(client.unreachable_error(format!("HTTP {status} for {file}"))),
+        status => {
+            return Err(client.unreachable_error(NetworkError::FileStatus(status, file.into())));
+        }
     }
     while partial.bytes < remote.size {
         let timeout = client.options.read_timeout;
         let chunk = tokio::time::timeout(timeout, response.chunk()).await;
-        let chunk = chunk.map_err(|_| {
-            client.unreachable_error(format!("no data received for {} s", timeout.as_secs()))
-        })?;
-        let chunk = chunk.map_err(|error| client.unreachable_error(root_cause(&error)))?;
-        let chunk = chunk
-            .ok_or_else(|| client.unreachable_error("the connection ended early".to_owned()))?;
+        let chunk = chunk.map_err(|_| client.unreachable_error(NetworkError::Stalled(timeout)))?;
+        let chunk = chunk.map_err(|error| client.unreachable_error(error.into()))?;
+        let chunk = chunk.ok_or_else(|| client.unreachable_error(NetworkError::Truncated))?;
         partial.push(&chunk).map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 disk_full(fetch, file, remote.size - partial.bytes)

@@ -20,6 +20,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 pub use self::cache::{FileStatus, HubModel, HubModelError, RepoCache};
+pub use self::client::NetworkError;
 use self::client::{HubClient, RemoteFile};
 
 /// Configuration and tokenizer files, in download order. Only the first existing file of each
@@ -136,7 +137,7 @@ pub enum HubError {
         /// Hub endpoint URL.
         hub: String,
         /// Underlying cause.
-        reason: String,
+        reason: NetworkError,
         /// Cache directory that was searched.
         cache: PathBuf,
     },
@@ -231,7 +232,7 @@ impl Hub {
         let fetch = self.fetch(model, &repo_cache, commit, scope, on_progress);
         match (fetch.await, fallback) {
             (Err(HubError::Unreachable { reason, .. }), Some(snapshot)) => {
-                tracing::info!(%model, reason, "hub is unreachable; using the cached model without checking for optional files");
+                tracing::info!(%model, %reason, "hub is unreachable; using the cached model without checking for optional files");
                 Ok(snapshot)
             }
             (fetched, _) => fetched,

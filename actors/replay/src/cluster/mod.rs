@@ -54,9 +54,22 @@ pub enum ReplayError {
     /// A node name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// The configuration is invalid or cannot serve the trace.
+    /// The cluster's size conflicts with its other settings.
     #[error("{0}")]
-    InvalidConfig(String),
+    InvalidConfig(&'static str),
+    /// The longest request does not fit a worker's KV pool.
+    #[error("request {number} needs {needed} KV blocks, but each worker has only {blocks}")]
+    RequestTooLong {
+        /// One-based position in the trace.
+        number: usize,
+        /// Blocks for its prompt and output.
+        needed: u32,
+        /// Blocks in the pool.
+        blocks: u32,
+    },
+    /// The trace is too short to derive an arrival rate from.
+    #[error("too few requests to measure the capacity; use --speedup")]
+    TooFewRequests,
 }
 
 /// Per-request measurements. Latencies are relative to the request's arrival.
@@ -469,7 +482,7 @@ fn model_options(config: &ReplayConfig) -> ModelOptions {
 }
 
 fn validate(config: &ReplayConfig, trace: &[TraceRequest]) -> Result<(), ReplayError> {
-    let invalid = |reason: &str| Err(ReplayError::InvalidConfig(reason.to_owned()));
+    let invalid = |rule| Err(ReplayError::InvalidConfig(rule));
     if config.workers == 0 || config.gateways == 0 {
         return invalid("at least one worker and one gateway are needed");
     }
@@ -482,6 +495,7 @@ fn validate(config: &ReplayConfig, trace: &[TraceRequest]) -> Result<(), ReplayE
     if config.prefill_workers > 0 && config.kv.network_bandwidth.is_none() {
         return invalid("prefill workers need a network bandwidth for KV transfers");
     }
+
     let length = |request: &TraceRequest| request.prompt_tokens + request.output_tokens + 1;
     let (longest, number) = trace
         .iter()
@@ -492,9 +506,11 @@ fn validate(config: &ReplayConfig, trace: &[TraceRequest]) -> Result<(), ReplayE
     let needed = longest.div_ceil(BLOCK_SIZE);
     let blocks = config.kv_blocks;
     if needed > blocks {
-        return invalid(&format!(
-            "request {number} needs {needed} KV blocks, but each worker has only {blocks}"
-        ));
+        return Err(ReplayError::RequestTooLong {
+            number,
+            needed,
+            blocks,
+        });
     }
     Ok(())
 }

@@ -154,8 +154,8 @@ impl LabelFilter {
         let text = params.string("selector")?.ok_or_else(|| {
             params.error("selector", "is missing; write selector = \"gpu,!spot\"")
         })?;
-        let selector =
-            LabelSelector::parse(&text).map_err(|reason| params.error("selector", reason))?;
+        let selector = LabelSelector::parse(&text)
+            .map_err(|error| params.error("selector", error.to_string()))?;
         Ok(Self {
             selector,
             prefer: params.boolean("prefer")?,

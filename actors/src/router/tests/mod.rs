@@ -260,7 +260,7 @@ async fn every_decision_can_be_explained() {
         tenant: String::new(),
         priority: 0,
         weight: 1,
-        tokens_per_minute: 0,
+        tokens_per_minute: None,
         session: None,
         constraints: Default::default(),
         trace: Some(trace.clone()),

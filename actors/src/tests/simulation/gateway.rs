@@ -71,7 +71,7 @@ async fn read_response(client: &Client, request: &Request) -> Result<(), Generat
         tenant: String::new(),
         priority: 0,
         weight: 1,
-        tokens_per_minute: 0,
+        tokens_per_minute: None,
         session: None,
         constraints: Default::default(),
         trace: None,

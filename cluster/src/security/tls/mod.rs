@@ -78,7 +78,7 @@ impl Alpn {
 pub enum TlsError {
     /// Building the local certificates or configuration failed.
     #[error("failed to create TLS certificate: {0}")]
-    Setup(String),
+    Setup(Box<dyn std::error::Error + Send + Sync>),
     /// The TCP connection failed.
     #[error("cannot connect to {0}: {1}")]
     Connect(SocketAddr, io::Error),
@@ -99,8 +99,8 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    pub(super) fn setup(error: impl std::fmt::Display) -> Self {
-        Self::Setup(error.to_string())
+    pub(super) fn setup(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self::Setup(error.into())
     }
 }
 

@@ -39,8 +39,8 @@ pub enum ClientError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The exchange of `Hello` frames after the TLS handshake failed.
-    #[error("{0}")]
-    Handshake(String),
+    #[error(transparent)]
+    Handshake(Box<dyn std::error::Error + Send + Sync>),
     /// The node's release is too old or too new. The message names both releases.
     #[error("{0}")]
     Incompatible(String),
@@ -54,7 +54,7 @@ impl ClientError {
             | HandshakeError::RejectedByPeer(CloseReason::Rejected(reason)) => {
                 Self::Incompatible(reason)
             }
-            error => Self::Handshake(error.to_string()),
+            error => Self::Handshake(error.into()),
         }
     }
 }

@@ -54,8 +54,7 @@ pub(crate) async fn client_handshake(
         let mut decoder = Decoder::default();
         write_frame(&mut connection, &Frame::Hello(Box::new(local.clone()))).await?;
         let peer = read_hello(&mut connection, &mut decoder).await?;
-        negotiate_version(local, &peer)
-            .map_err(|reason| HandshakeError::Rejected(CloseReason::Rejected(reason)))?;
+        negotiate_version(local, &peer).map_err(|error| HandshakeError::Rejected(error.into()))?;
         Ok::<_, HandshakeError>((decoder, peer))
     };
     let (decoder, peer) = timeout(limits::HANDSHAKE_TIMEOUT, exchange)
@@ -111,7 +110,7 @@ fn validate_peer(
     local: &Hello,
     peer: &Hello,
 ) -> Result<(), CloseReason> {
-    negotiate_version(local, peer).map_err(CloseReason::Rejected)?;
+    negotiate_version(local, peer)?;
     let reject = |reason| Err(CloseReason::Rejected(reason));
     if peer.party == PeerKind::Node && !tls.is_node(connection, &peer.node) {
         return reject(format!("certificate does not belong to node {}", peer.node));

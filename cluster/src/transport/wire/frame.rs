@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use starling_ids::{EndpointName, Incarnation, NodeId};
+use thiserror::Error;
 
 use crate::error::RpcError;
 use crate::limits;
@@ -188,29 +189,42 @@ impl Hello {
     }
 }
 
+/// Why two peers cannot share a link.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum NegotiationError {
+    /// The version ranges do not overlap.
+    #[error(
+        "{} ({}) supports link protocol {} to {}, but {} ({}) supports {} to {}; upgrade one minor release at a time (see docs/upgrades.md)",
+        .local.node, .local.software, .local.protocol.0, .local.protocol.1,
+        .peer.node, .peer.software, .peer.protocol.0, .peer.protocol.1
+    )]
+    NoCommonVersion {
+        /// This side's greeting.
+        local: Box<Hello>,
+        /// The other side's greeting.
+        peer: Box<Hello>,
+    },
+    /// The peer's flow-control limits would let nothing through.
+    #[error("{0} advertised an unusable window or payload limit")]
+    UnusableLimits(NodeId),
+}
+
+impl From<NegotiationError> for CloseReason {
+    fn from(error: NegotiationError) -> Self {
+        Self::Rejected(error.to_string())
+    }
+}
+
 /// Returns the highest protocol version that both sides support.
-///
-/// # Errors
-/// Fails if the version ranges do not overlap or the peer's limits are unusable.
-pub fn negotiate_version(local: &Hello, peer: &Hello) -> Result<u16, String> {
-    let Some(highest) = common_version(local.protocol, peer.protocol) else {
-        return Err(format!(
-            "{} ({}) supports link protocol {} to {}, but {} ({}) supports {} to {}; upgrade one minor release at a time (see docs/upgrades.md)",
-            local.node,
-            local.software,
-            local.protocol.0,
-            local.protocol.1,
-            peer.node,
-            peer.software,
-            peer.protocol.0,
-            peer.protocol.1
-        ));
-    };
+pub fn negotiate_version(local: &Hello, peer: &Hello) -> Result<u16, NegotiationError> {
+    let highest = common_version(local.protocol, peer.protocol).ok_or_else(|| {
+        NegotiationError::NoCommonVersion {
+            local: local.clone().into(),
+            peer: peer.clone().into(),
+        }
+    })?;
     if peer.window == 0 || peer.window_bytes < 4 || peer.max_payload == 0 {
-        return Err(format!(
-            "{} advertised an unusable window or payload limit",
-            peer.node
-        ));
+        return Err(NegotiationError::UnusableLimits(peer.node.clone()));
     }
     Ok(highest)
 }
@@ -241,7 +255,9 @@ mod tests {
     fn negotiates_highest_common_version_or_reports_mismatch() {
         assert_eq!(negotiate_version(&hello((1, 3)), &hello((2, 5))), Ok(3));
         assert_eq!(negotiate_version(&hello((2, 2)), &hello((1, 2))), Ok(2));
-        let mismatch = negotiate_version(&hello((1, 2)), &hello((3, 4))).unwrap_err();
+        let mismatch = negotiate_version(&hello((1, 2)), &hello((3, 4)))
+            .unwrap_err()
+            .to_string();
         assert!(
             mismatch.contains("1 to 2") && mismatch.contains("3 to 4"),
             "{mismatch}"

@@ -8,6 +8,6 @@ pub(crate) mod fuzz_seeds;
 
 pub use codec::{Decoder, WireError, encode, encode_data_header, encode_header};
 pub use frame::{
-    CloseReason, FailReason, Frame, Hello, OpenHeader, PROTOCOL, PeerKind, StreamId,
-    common_version, negotiate_version,
+    CloseReason, FailReason, Frame, Hello, NegotiationError, OpenHeader, PROTOCOL, PeerKind,
+    StreamId, common_version, negotiate_version,
 };
