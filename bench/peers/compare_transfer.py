@@ -90,22 +90,22 @@ def report_transfers(results):
             f"{(64 << 20) / ms['64m'] / 1e6:.2f}",
         )
 
-    print_header("transport", "baseline", "baseline ms", "pull ratio", "push ratio", "target")
+    print_header("transport", "baseline", "baseline ms", "ratio", "target")
     for transport, baseline, target in TARGETS:
         # Use a peer's fastest variant, but for memcpy the shared mapping that the transports also use.
         variants = [ms for (name, _), ms in batch_ms.items() if name.startswith(baseline)]
         best = batch_ms.get((baseline, "copy"), min(variants, default=None))
-        times = [batch_ms.get((transport, direction)) for direction in ("pull", "push")]
-        if best and all(times):
-            print_row(transport, baseline, f"{best:.2f}", *(f"{ms / best:.2f}" for ms in times), target or "")
+        ms = batch_ms.get((transport, "pull"))
+        if best and ms:
+            print_row(transport, baseline, f"{best:.2f}", f"{ms / best:.2f}", target or "")
 
 
 def report_faults(binary, runs):
-    print_header("transport", "peer", "direction", "runs", "median detection ms", "worst ms", "errors")
+    print_header("transport", "peer", "runs", "median detection ms", "worst ms", "errors")
     for row in try_run(binary, "faults", runs, timeout=600):
         fault = row["fault"] + ("" if row["fault"] == "killed" else " (time past the deadline)")
         summary = [len(row["ms"]), f"{statistics.median(row['ms']):.1f}", f"{max(row['ms']):.1f}"]
-        print_row(row["transport"], fault, row["direction"], *summary, ", ".join(row["outcomes"]))
+        print_row(row["transport"], fault, *summary, ", ".join(row["outcomes"]))
     print_header("transport", "CPU of an idle session")
     for row in try_run(binary, "idle", 10):
         print_row(row["transport"], ", ".join(f"{side} {usage:.3%}" for side, usage in row["idle"].items()))

@@ -32,6 +32,7 @@ mod key_rotation;
 mod kv_offload;
 mod kv_transfer;
 mod kv_transfer_faults;
+mod kv_transfer_sessions;
 mod managed_engine;
 mod mesh_addressing;
 mod mesh_encryption;

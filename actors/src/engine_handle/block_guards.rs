@@ -93,8 +93,8 @@ pub(crate) struct KvPoolInfo {
     pub(crate) layout_digest: u64,
     /// `None` if the engine does not report its layout.
     pub(crate) kv_layout: Option<KvLayout>,
-    /// Identifies how KV values are computed, regardless of dimension order; 0 if unknown.
-    pub(crate) numerics_digest: u64,
+    /// Identifies how KV values are computed, regardless of dimension order; `None` if unknown.
+    pub(crate) numerics_digest: Option<u64>,
     pub(crate) memory: KvMemory,
     /// Reads offloaded blocks. `None` without offload tiers.
     pub(crate) tier_reader: Option<TierReader>,

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{Context, OpenedStream};
 use starling_ids::{AttemptId, TokenId};
-use starling_kv::layout::KvLayout;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
@@ -19,6 +18,7 @@ use tokio::time::timeout;
 use tracing::field::Empty;
 
 use super::agent::connector::KvConnector;
+use super::agent::layout_conversion::LayoutConversion;
 use super::agent::lease_guards::ConsumerLease;
 use super::agent::message::{ConsumerOp, LeaseEvent, TransferRoute};
 use super::lease::consumer::ConsumerLeaseSpec;
@@ -192,6 +192,7 @@ async fn open_stream(
         first_block: u32::try_from(request.first_block).unwrap_or(u32::MAX),
     };
     let body = rmp_serde::to_vec(&transfer_request).map_err(|_| LeaseOutcome::Failed)?;
+
     let node = &producer.worker.node;
     let endpoint = endpoints::worker_kv(producer.worker.index);
     let mesh = request.mesh;
@@ -210,23 +211,26 @@ async fn open_stream(
         }
         Err(_) => return Err(LeaseOutcome::PeerLost),
     };
+
     let opened: KvTransferAccepted =
         starling_codec::decode(&stream.reply).map_err(|_| LeaseOutcome::Failed)?;
     let region = opened.memory.region;
-    let convert_from = layout_to_convert(kv, &opened)?;
+    let conversion = layout_conversion(kv, &opened)?;
+
     let session = tokio::select! {
         biased;
-        session = kv.agent.session(opened.memory) => session,
+        session = kv.agent.session(producer.clone(), opened.memory) => session,
         () = request.wait_for_deadline() => return Err(LeaseOutcome::TimedOut),
     };
     let session = session.map_err(|error| {
         tracing::warn!(producer = %producer.worker, %error, "failed to connect to producer's KV pool; recomputing locally");
         LeaseOutcome::Failed
     })?;
+
     let route = TransferRoute {
         session,
         region,
-        convert_from,
+        conversion,
     };
     lease
         .call(|reply| ConsumerOp::Accepted {
@@ -243,20 +247,23 @@ async fn open_stream(
     })
 }
 
-/// Returns the producer's layout if its blocks need conversion.
-fn layout_to_convert(
+/// Returns the conversion that the producer's blocks need, if any.
+fn layout_conversion(
     kv: &KvConnector,
     opened: &KvTransferAccepted,
-) -> Result<Option<KvLayout>, LeaseOutcome> {
+) -> Result<Option<LayoutConversion>, LeaseOutcome> {
     if opened.memory.layout_digest == kv.pool.layout_digest {
         return Ok(None);
     }
+
     // Only the layouts need checking: before accepting the lease, the producer verified that both
     // engines compute the same KV values.
-    match (kv.pool.kv_layout, opened.kv_layout) {
-        (Some(local), Some(remote)) if local.differs_only_in_order(&remote) => Ok(Some(remote)),
-        _ => Err(LeaseOutcome::Failed),
-    }
+    let (from, to) = opened
+        .kv_layout
+        .zip(kv.pool.kv_layout)
+        .ok_or(LeaseOutcome::Failed)?;
+    let conversion = LayoutConversion::new(from, to, kv.pool.memory.block_bytes);
+    conversion.map(Some).ok_or(LeaseOutcome::Failed)
 }
 
 /// Handles producer messages until all granted blocks are received or the lease ends.

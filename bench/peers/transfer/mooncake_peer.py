@@ -22,16 +22,15 @@ def main():
 
     with target_process() as target:
 
-        def transfer(direction, page_bytes, local_pages, remote_pages):
-            operation = engine.batch_transfer_sync_read if direction == "pull" else engine.batch_transfer_sync_write
+        def pull(page_bytes, local_pages, remote_pages):
             local = [buffer.ctypes.data + page * page_bytes for page in local_pages]
             remote = [target["address"] + page * page_bytes for page in remote_pages]
             start = time.perf_counter()
-            if operation(target["endpoint"], local, remote, [page_bytes] * len(local)) != 0:
+            if engine.batch_transfer_sync_read(target["endpoint"], local, remote, [page_bytes] * len(local)) != 0:
                 sys.exit("transfer failed")
             return time.perf_counter() - start
 
-        measure(args, transfer)
+        measure(args, pull)
 
 
 if __name__ == "__main__":

@@ -38,9 +38,9 @@ def run_initiator(args, agent, address, target):
         table = [(base + offset, page_bytes, 0) for offset in range(0, BUFFER_BYTES, page_bytes)]
         return agent.prep_xfer_dlist(agent_name, numpy.array(table, dtype=numpy.uint64), "DRAM")
 
-    def transfer(direction, page_bytes, local_pages, remote_pages):
+    def pull(page_bytes, local_pages, remote_pages):
         handle = agent.make_prepped_xfer(
-            "READ" if direction == "pull" else "WRITE",
+            "READ",
             descriptors("NIXL_INIT_AGENT", address, page_bytes),
             numpy.array(local_pages, dtype=numpy.int32),
             descriptors(target_name, target["address"], page_bytes),
@@ -58,7 +58,7 @@ def run_initiator(args, agent, address, target):
         agent.release_xfer_handle(handle)
         return elapsed
 
-    measure(args, transfer)
+    measure(args, pull)
 
 
 def main():

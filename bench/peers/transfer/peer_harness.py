@@ -46,17 +46,13 @@ def target_process():
             process.kill()
 
 
-def measure(args, transfer):
-    """Prints JSON lines. `transfer(direction, page_bytes, local_pages, remote_pages)` returns elapsed seconds."""
+def measure(args, pull):
+    """Prints JSON lines. `pull(page_bytes, local_pages, remote_pages)` returns elapsed seconds."""
     rng = random.Random(5)
     for workload in args.workloads:
         label, shape = workload.split("=")
         page_bytes, count, repeats = map(int, shape.split(","))
         pages = range(BUFFER_BYTES // page_bytes)
-        for direction in ("pull", "push"):
-            ms = [
-                1e3 * transfer(direction, page_bytes, rng.sample(pages, count), rng.sample(pages, count))
-                for _ in range(repeats + 1)
-            ]
-            row = {"transport": args.name, "direction": direction, "load": label, "bytes": page_bytes * count}
-            print(json.dumps(row | {"ms": ms[1:]}), flush=True)  # The first transfer is a warm-up.
+        ms = [1e3 * pull(page_bytes, rng.sample(pages, count), rng.sample(pages, count)) for _ in range(repeats + 1)]
+        row = {"transport": args.name, "direction": "pull", "load": label, "bytes": page_bytes * count}
+        print(json.dumps(row | {"ms": ms[1:]}), flush=True)  # The first transfer is a warm-up.

@@ -1,4 +1,4 @@
-/* Raw UCX baseline for bench/transfer: one put or get per page, then one flush. Prints JSON lines.
+/* Raw UCX baseline for bench/transfer: one get per page, then one flush. Prints JSON lines.
  *
  *     cc -O2 ucx_peer.c -I$UCX/include -L$UCX/lib -lucp -lucs -o ucx_peer
  *     UCX_TLS=posix ./ucx_peer NAME pages=16384,2000,9 64k=65536,1,200 ...
@@ -124,7 +124,7 @@ static void sample_offsets(size_t *out, size_t pages, size_t page_bytes) {
     free(table);
 }
 
-static double time_transfer(struct peer_state *state, ucp_ep_h ep, ucp_rkey_h key, uint64_t base, int push, size_t page_bytes, size_t pages) {
+static double time_transfer(struct peer_state *state, ucp_ep_h ep, ucp_rkey_h key, uint64_t base, size_t page_bytes, size_t pages) {
     size_t *local_offsets = malloc(pages * sizeof *local_offsets);
     size_t *remote_offsets = malloc(pages * sizeof *remote_offsets);
     sample_offsets(local_offsets, pages, page_bytes);
@@ -136,8 +136,7 @@ static double time_transfer(struct peer_state *state, ucp_ep_h ep, ucp_rkey_h ke
     for (size_t i = 0; i < pages; i++) {
         wait_request(state->worker, in_flight[i % MAX_IN_FLIGHT]);
         char *local = state->memory + local_offsets[i];
-        in_flight[i % MAX_IN_FLIGHT] = push ? ucp_put_nbx(ep, local, page_bytes, base + remote_offsets[i], key, &param)
-                                 : ucp_get_nbx(ep, local, page_bytes, base + remote_offsets[i], key, &param);
+        in_flight[i % MAX_IN_FLIGHT] = ucp_get_nbx(ep, local, page_bytes, base + remote_offsets[i], key, &param);
     }
     for (size_t i = 0; i < MAX_IN_FLIGHT; i++) {
         wait_request(state->worker, in_flight[i]);
@@ -172,16 +171,14 @@ int main(int argc, char **argv) {
         char label[32];
         size_t page_bytes, pages, repeats;
         check(sscanf(argv[i], "%31[^=]=%zu,%zu,%zu", label, &page_bytes, &pages, &repeats) == 4, "parsing the workload");
-        for (int push = 0; push < 2; push++) {
-            time_transfer(&state, ep, key, base, push, page_bytes, pages);
-            printf("{\"transport\": \"%s\", \"direction\": \"%s\", \"load\": \"%s\", \"bytes\": %zu, \"ms\": [", argv[1],
-                   push ? "push" : "pull", label, page_bytes * pages);
-            for (size_t run = 0; run < repeats; run++) {
-                printf("%s%f", run ? ", " : "", time_transfer(&state, ep, key, base, push, page_bytes, pages));
-            }
-            printf("]}\n");
-            fflush(stdout);
+        time_transfer(&state, ep, key, base, page_bytes, pages);
+        printf("{\"transport\": \"%s\", \"direction\": \"pull\", \"load\": \"%s\", \"bytes\": %zu, \"ms\": [", argv[1], label,
+               page_bytes * pages);
+        for (size_t run = 0; run < repeats; run++) {
+            printf("%s%f", run ? ", " : "", time_transfer(&state, ep, key, base, page_bytes, pages));
         }
+        printf("]}\n");
+        fflush(stdout);
     }
     *stop = 1;
     waitpid(child, NULL, 0);

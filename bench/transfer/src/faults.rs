@@ -6,49 +6,44 @@ use std::{fs, thread};
 
 use rustix::process::Signal;
 use serde_json::json;
-use starling_kv_transport::{
-    Batch, Direction, Fabric, Page, Region, Session, TransferError, TransportKind,
-};
+use starling_kv_transport::{Batch, Fabric, Page, Region, Session, TransferError, TransportKind};
 
 use crate::BoxError;
-use crate::peer::{DIRECTIONS, Peer, register_region, start_fabric, token};
+use crate::peer::{Peer, TOKEN, register_region, start_fabric};
 
 /// Transfer timeout when the peer is stopped with `SIGSTOP`.
 const DEADLINE: Duration = Duration::from_millis(500);
 const PAGE_BYTES: usize = 4 << 20;
+/// Pages of an interrupted batch. Only the destinations that are reached use memory.
+const FAULT_PAGES: u64 = 2_000;
 
-/// Prints a line for each transport, direction and fault.
+/// Prints a line for each transport and fault.
 #[allow(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn measure(runs: usize) -> Result<(), BoxError> {
     let local_fabric = start_fabric()?;
-    let (local, _) = register_region(&local_fabric)?;
     for kind in local_fabric
         .kinds()
         .into_iter()
         .filter(|kind| *kind != TransportKind::Mem)
     {
-        for (direction, direction_name) in DIRECTIONS {
-            for (fault, name) in [(Signal::KILL, "killed"), (Signal::STOP, "stopped")] {
-                let mut ms = Vec::new();
-                let mut outcomes = Vec::new();
-                for _ in 0..runs {
-                    let Some((elapsed, outcome)) =
-                        inject_fault(&local_fabric, &local, kind, direction, fault)?
-                    else {
-                        break;
-                    };
-                    ms.push(elapsed.as_secs_f64() * 1e3);
-                    outcomes.push(outcome);
-                }
-                outcomes.sort();
-                outcomes.dedup();
-                if !ms.is_empty() {
-                    let transport = kind.to_string();
-                    println!(
-                        "{}",
-                        json!({"transport": transport, "direction": direction_name, "fault": name, "ms": ms, "outcomes": outcomes})
-                    );
-                }
+        for (fault, name) in [(Signal::KILL, "killed"), (Signal::STOP, "stopped")] {
+            let mut ms = Vec::new();
+            let mut outcomes = Vec::new();
+            for _ in 0..runs {
+                let Some((elapsed, outcome)) = inject_fault(&local_fabric, kind, fault)? else {
+                    break;
+                };
+                ms.push(elapsed.as_secs_f64() * 1e3);
+                outcomes.push(outcome);
+            }
+            outcomes.sort();
+            outcomes.dedup();
+            if !ms.is_empty() {
+                let transport = kind.to_string();
+                println!(
+                    "{}",
+                    json!({"transport": transport, "fault": name, "ms": ms, "outcomes": outcomes})
+                );
             }
         }
     }
@@ -57,46 +52,33 @@ pub(crate) fn measure(runs: usize) -> Result<(), BoxError> {
 
 #[allow(
     clippy::disallowed_methods,
-    reason = "measurement windows and push progress have no event to wait on"
+    reason = "measurement windows have no event to wait on"
 )]
 fn sleep(duration: Duration) {
     thread::sleep(duration);
 }
 
 /// Builds a batch that is too large to finish before the fault.
-fn large_batch(local: &Region, peer: &Peer, direction: Direction) -> Batch {
-    let pages = vec![
-        Page {
-            local: 0,
-            remote: 0,
-            len: PAGE_BYTES as u32
-        };
-        8_000
-    ];
+fn large_batch(local: &Region, peer: &Peer) -> Batch {
+    let page = |index: u64| Page {
+        local: index * PAGE_BYTES as u64,
+        remote: 0,
+        len: PAGE_BYTES as u32,
+    };
     Batch::new(
-        direction,
         local,
         peer.descriptor.region,
-        pages,
-        token(direction),
+        (0..FAULT_PAGES).map(page).collect(),
+        TOKEN,
     )
 }
 
 /// Posts a batch and waits until data is flowing.
 fn start_transfer(session: &Session, batch: Batch) -> starling_kv_transport::Transfer {
-    let pull = batch.direction == Direction::Pull;
     let transfer = session.submit(batch);
     let deadline = Instant::now() + Duration::from_secs(10);
-    while pull
-        && transfer.pages_done() == 0
-        && transfer.outcome().is_none()
-        && Instant::now() < deadline
-    {
+    while transfer.pages_done() == 0 && transfer.outcome().is_none() && Instant::now() < deadline {
         thread::yield_now();
-    }
-    if !pull {
-        // Pushes do not report progress, so wait a fixed time instead.
-        sleep(Duration::from_millis(50));
     }
     transfer
 }
@@ -107,9 +89,7 @@ fn start_transfer(session: &Session, batch: Batch) -> starling_kv_transport::Tra
 /// Latency is measured from the signal for `SIGKILL`, and from the transfer deadline for `SIGSTOP`.
 fn inject_fault(
     local_fabric: &Fabric,
-    local: &Region,
     kind: TransportKind,
-    direction: Direction,
     fault: Signal,
 ) -> Result<Option<(Duration, String)>, BoxError> {
     let peer = Peer::start()?;
@@ -117,8 +97,9 @@ fn inject_fault(
         return Ok(None);
     }
     let session = local_fabric.connect(&peer.descriptor, kind)?;
+    let local = Region::shared("faults", FAULT_PAGES as usize * PAGE_BYTES)?;
     let stopped = fault == Signal::STOP;
-    let batch = large_batch(local, &peer, direction).with_timeout(if stopped {
+    let batch = large_batch(&local, &peer).with_timeout(if stopped {
         DEADLINE
     } else {
         Duration::from_secs(60)
@@ -160,13 +141,7 @@ pub(crate) fn measure_idle(seconds: u64) -> Result<(), BoxError> {
             len: PAGE_BYTES as u32,
         }];
         session
-            .submit(Batch::new(
-                Direction::Pull,
-                &local,
-                peer.descriptor.region,
-                page,
-                token(Direction::Pull),
-            ))
+            .submit(Batch::new(&local, peer.descriptor.region, page, TOKEN))
             .wait()?;
         let pid = std::process::id();
         sleep(Duration::from_millis(500));

@@ -7,21 +7,15 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Pid, Signal, kill_process};
 use starling_kv_transport::{
-    Direction, Fabric, FabricConfig, Grant, GrantToken, HostId, Region, RegionDescriptor, RegionId,
+    Fabric, FabricConfig, Grant, GrantToken, HostId, Region, RegionDescriptor, RegionId,
     TransportKind,
 };
 
 use crate::BoxError;
 use crate::workloads::REGION_BYTES;
 
-/// Returns the hard-coded token that authorizes transfers in `direction`.
-pub(crate) fn token(direction: Direction) -> GrantToken {
-    GrantToken([if direction == Direction::Pull { 1 } else { 2 }; 16])
-}
-
-/// Transfer directions and their display names.
-pub(crate) const DIRECTIONS: [(Direction, &str); 2] =
-    [(Direction::Pull, "pull"), (Direction::Push, "push")];
+/// The hard-coded token that authorizes every pull.
+pub(crate) const TOKEN: GrantToken = GrantToken([1; 16]);
 
 /// Starts a `Fabric`, the KV transfer engine, with a unique host ID.
 pub(crate) fn start_fabric() -> Result<Fabric, BoxError> {
@@ -51,19 +45,14 @@ pub(crate) fn register_region(fabric: &Fabric) -> Result<(Region, RegionId), Box
     Ok((region, id))
 }
 
-/// Grants pull and push access to a whole region for one hour.
+/// Grants read access to a whole region for one hour.
 pub(crate) fn grant_region(fabric: &Fabric, region: RegionId) -> Result<(), BoxError> {
-    for (direction, _) in DIRECTIONS {
-        let ranges = std::iter::once(0..REGION_BYTES as u64).collect();
-        let expires = Instant::now() + Duration::from_secs(3_600);
-        fabric.grants().issue(Grant {
-            token: token(direction),
-            direction,
-            region,
-            ranges,
-            expires,
-        })?;
-    }
+    fabric.grants().issue(Grant {
+        token: TOKEN,
+        region,
+        ranges: std::iter::once(0..REGION_BYTES as u64).collect(),
+        expires: Instant::now() + Duration::from_secs(3_600),
+    })?;
     Ok(())
 }
 

@@ -1,15 +1,14 @@
-//! Measures checksummed pulls and pushes over every transport that both processes support.
+//! Measures checksummed pulls over every transport that both processes support.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_kv_transport::{
-    Batch, Checksums, Direction, Fabric, Page, Region, RegionId, Session, TransportKind,
-    page_checksum,
+    Batch, Fabric, Page, Region, RegionId, Session, TransportKind, page_checksum,
 };
 
 use crate::BoxError;
-use crate::peer::{DIRECTIONS, Peer, grant_region, pattern, register_region, start_fabric, token};
+use crate::peer::{Peer, TOKEN, grant_region, pattern, register_region, start_fabric};
 use crate::workloads::{PageSampler, REGION_BYTES, WORKLOADS, Workload, format_result};
 
 const WARMUP_PAGE_BYTES: usize = 1 << 20;
@@ -17,19 +16,16 @@ const WARMUP_PAGE_BYTES: usize = 1 << 20;
 struct TransferFixture {
     session: Session,
     pull_target: Region,
-    /// Never modified, so checksums computed from `bytes` stay valid for pushes.
-    push_source: Region,
     remote: RegionId,
     /// A private copy of the initial region contents, for computing checksums.
     bytes: Arc<[u8]>,
 }
 
-/// Prints one line per transport, direction and workload.
+/// Prints one line per transport and workload.
 #[allow(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn measure(only: &[String]) -> Result<(), BoxError> {
     let local_fabric = start_fabric()?;
     let (pull_target, _) = register_region(&local_fabric)?;
-    let (push_source, _) = register_region(&local_fabric)?;
     let bytes: Arc<[u8]> = pattern().into();
     for kind in local_fabric.kinds() {
         if !only.is_empty() && !only.contains(&kind.to_string()) {
@@ -39,20 +35,17 @@ pub(crate) fn measure(only: &[String]) -> Result<(), BoxError> {
         let make_fixture = |session, remote| TransferFixture {
             session,
             pull_target: pull_target.clone(),
-            push_source: push_source.clone(),
             remote,
             bytes: Arc::clone(&bytes),
         };
         with_peer(&local_fabric, kind, make_fixture, |fixture| {
-            for (direction, direction_name) in DIRECTIONS {
-                warm_up(fixture, direction)?;
-                for workload in WORKLOADS {
-                    let durations = measure_workload(fixture, direction, workload, &mut sampler)?;
-                    println!(
-                        "{}",
-                        format_result(&kind.to_string(), direction_name, workload, &durations)
-                    );
-                }
+            warm_up(fixture)?;
+            for workload in WORKLOADS {
+                let durations = measure_workload(fixture, workload, &mut sampler)?;
+                println!(
+                    "{}",
+                    format_result(&kind.to_string(), "pull", workload, &durations)
+                );
             }
             Ok(())
         })?;
@@ -88,12 +81,7 @@ fn with_peer(
 }
 
 /// Transfers the whole region once, so that page faults do not affect the measurements.
-fn warm_up(fixture: &TransferFixture, direction: Direction) -> Result<(), BoxError> {
-    let local = if direction == Direction::Pull {
-        &fixture.pull_target
-    } else {
-        &fixture.push_source
-    };
+fn warm_up(fixture: &TransferFixture) -> Result<(), BoxError> {
     let page = |offset: usize| Page {
         local: offset as u64,
         remote: offset as u64,
@@ -106,11 +94,10 @@ fn warm_up(fixture: &TransferFixture, direction: Direction) -> Result<(), BoxErr
     fixture
         .session
         .submit(Batch::new(
-            direction,
-            local,
+            &fixture.pull_target,
             fixture.remote,
             pages,
-            token(direction),
+            TOKEN,
         ))
         .wait()?;
     Ok(())
@@ -119,7 +106,6 @@ fn warm_up(fixture: &TransferFixture, direction: Direction) -> Result<(), BoxErr
 /// Returns the duration of each transfer, after one warmup.
 fn measure_workload(
     fixture: &TransferFixture,
-    direction: Direction,
     workload: Workload,
     sampler: &mut PageSampler,
 ) -> Result<Vec<Duration>, BoxError> {
@@ -127,7 +113,6 @@ fn measure_workload(
     for _ in 0..=workload.repeats {
         durations.push(time_transfer(
             fixture,
-            direction,
             sampler.sample_pages(workload),
             workload.page_bytes,
         )?);
@@ -139,7 +124,6 @@ fn measure_workload(
 /// Times one batch. Checksums are precomputed, as they are for full KV blocks in production.
 fn time_transfer(
     fixture: &TransferFixture,
-    direction: Direction,
     offsets: Vec<(usize, usize)>,
     page_bytes: usize,
 ) -> Result<Duration, BoxError> {
@@ -149,19 +133,12 @@ fn time_transfer(
         len: page_bytes as u32,
     };
     let pages: Vec<Page> = offsets.into_iter().map(to_page).collect();
-    let (local, source): (_, fn(&Page) -> u64) = match direction {
-        Direction::Pull => (&fixture.pull_target, |page| page.remote),
-        Direction::Push => (&fixture.push_source, |page| page.local),
-    };
-    let bytes = |offset: u64| &fixture.bytes[offset as usize..offset as usize + page_bytes];
-    let checksums = Checksums::Pages(
-        pages
-            .iter()
-            .map(|page| page_checksum(bytes(source(page))))
-            .collect(),
-    );
-    let batch = Batch::new(direction, local, fixture.remote, pages, token(direction))
-        .with_checksums(checksums);
+    let checksum =
+        |page: &Page| page_checksum(&fixture.bytes[page.remote as usize..][..page_bytes]);
+    let checksums = pages.iter().map(checksum).collect();
+    let batch =
+        Batch::new(&fixture.pull_target, fixture.remote, pages, TOKEN).with_checksums(checksums);
+
     let start = Instant::now();
     fixture.session.submit(batch).wait()?;
     Ok(start.elapsed())

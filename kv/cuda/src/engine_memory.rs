@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use cudarc::driver::{CudaContext, CudaStream, result, sys};
+use cudarc::driver::{CudaContext, CudaStream, DriverError, result, sys};
 use parking_lot::Mutex;
 use starling_kv_transport::{
-    Direction, EngineMemory, Page, Region, TransferError, lock_host_pages,
+    CopyDirection, EngineMemory, Page, Region, TransferError, lock_host_pages,
 };
 
 use crate::device;
@@ -27,8 +27,8 @@ pub struct CudaEngineMemory {
     host: Region,
     // One stream per direction, so that loads do not queue behind saves. A copy holds its stream's
     // lock, so that no other copy consumes its error.
-    pull_stream: Mutex<Arc<CudaStream>>,
-    push_stream: Mutex<Arc<CudaStream>>,
+    save_stream: Mutex<Arc<CudaStream>>,
+    load_stream: Mutex<Arc<CudaStream>>,
     _mapping: ResourceRef<IpcHandle, IpcMapping>,
     _pinned: ResourceRef<usize, PinnedRegion>,
 }
@@ -44,8 +44,8 @@ impl CudaEngineMemory {
             address: mapping.with(|mapping| mapping.address(allocation.offset, allocation.size))?,
             size: allocation.size,
             host: host.clone(),
-            pull_stream: Mutex::new(new_stream()?),
-            push_stream: Mutex::new(new_stream()?),
+            save_stream: Mutex::new(new_stream()?),
+            load_stream: Mutex::new(new_stream()?),
             _mapping: mapping,
             _pinned: PinnedRegion::acquire(&context, host)?,
             context,
@@ -56,15 +56,18 @@ impl CudaEngineMemory {
     ///
     /// # Safety
     /// The caller holds the guard that [`lock_host_pages`] returned for `pages` and `direction`.
-    unsafe fn copy_locked(&self, direction: Direction, pages: &[Page]) -> Result<(), CudaError> {
+    unsafe fn copy_locked(
+        &self,
+        direction: CopyDirection,
+        pages: &[Page],
+    ) -> Result<(), DriverError> {
         let stream_guard = match direction {
-            Direction::Pull => self.pull_stream.lock(),
-            Direction::Push => self.push_stream.lock(),
+            CopyDirection::ToHost => self.save_stream.lock(),
+            CopyDirection::ToEngine => self.load_stream.lock(),
         };
         let stream = stream_guard.cu_stream();
-        self.context
-            .bind_to_thread()
-            .operation("bind the CUDA context")?;
+        self.context.bind_to_thread()?;
+
         let enqueued = pages.chunk_by(are_adjacent).try_for_each(|run| {
             let host = self.host.base().wrapping_add(run[0].local as usize).cast();
             let device = self.address + run[0].remote;
@@ -73,16 +76,17 @@ impl CudaEngineMemory {
             // has been synchronized.
             let status = unsafe {
                 match direction {
-                    Direction::Pull => sys::cuMemcpyDtoHAsync_v2(host, device, len, stream),
-                    Direction::Push => sys::cuMemcpyHtoDAsync_v2(device, host, len, stream),
+                    CopyDirection::ToHost => sys::cuMemcpyDtoHAsync_v2(host, device, len, stream),
+                    CopyDirection::ToEngine => sys::cuMemcpyHtoDAsync_v2(device, host, len, stream),
                 }
             };
             status.result()
         });
+
         // Enqueued copies cannot be canceled, so wait without a deadline, even after a failure.
         // SAFETY: `stream_guard` keeps the stream alive.
         let completed = unsafe { result::stream::synchronize(stream) };
-        enqueued.and(completed).operation("copy KV pages")
+        enqueued.and(completed)
     }
 }
 
@@ -91,11 +95,12 @@ impl EngineMemory for CudaEngineMemory {
         self.size
     }
 
-    fn copy(&self, direction: Direction, pages: &[Page]) -> Result<(), TransferError> {
+    fn copy(&self, direction: CopyDirection, pages: &[Page]) -> Result<(), TransferError> {
         let _guard = lock_host_pages(&self.host, self.size, direction, pages)?;
         // SAFETY: `_guard` outlives the call.
-        unsafe { self.copy_locked(direction, pages) }
-            .map_err(|error| TransferError::Local(error.to_string()))
+        unsafe { self.copy_locked(direction, pages) }.map_err(|error| TransferError::Gpu {
+            code: format!("{:?}", error.0),
+        })
     }
 }
 

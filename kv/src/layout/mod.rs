@@ -1,15 +1,13 @@
 //! Memory layout of KV blocks and compatibility checks between layouts.
 //!
-//! Blocks transfer directly between equal layouts. Otherwise they are converted with [`convert()`],
-//! or rejected with the mismatched fields.
+//! Blocks transfer directly between equal layouts, and are converted if only the dimension order
+//! differs. Any other difference is rejected with the mismatched fields.
 
 mod convert;
 
 use std::fmt;
 
-pub use convert::{BlockView, LayoutCompatibility, convert};
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 use twox_hash::XxHash3_64;
 
 /// Element type of keys and values.
@@ -82,44 +80,7 @@ pub struct LayoutMismatch {
     pub remote: String,
 }
 
-/// An invalid or incompatible KV layout.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum LayoutError {
-    /// The layouts differ in the listed fields.
-    #[error("KV layouts differ: {}", .0.iter().map(LayoutMismatch::to_string).collect::<Vec<_>>().join("; "))]
-    Incompatible(Vec<LayoutMismatch>),
-    /// A dimension is zero, a block is 4 GiB or larger, or `tp_rank` is out of range.
-    #[error(
-        "invalid {0} in KV layout: dimensions must be at least 1, blocks under 4 GiB, and tp_rank less than tp_size"
-    )]
-    InvalidDimension(&'static str),
-    /// A buffer is not exactly one block long, or the token range exceeds the block.
-    #[error("buffer length or token range does not match the KV layout")]
-    InvalidBlockView,
-}
-
 impl KvLayout {
-    /// Returns the layout if its dimensions are valid.
-    pub fn validated(self) -> Result<Self, LayoutError> {
-        let dimensions = [
-            ("layers", self.layers),
-            ("kv_heads", self.kv_heads),
-            ("head_dim", self.head_dim),
-            ("block_size", self.block_size),
-        ];
-        let mut bytes = 2 * self.dtype.bytes() as u64;
-        for (name, size) in dimensions {
-            bytes = bytes.saturating_mul(u64::from(size));
-            if size == 0 || bytes > u64::from(u32::MAX) {
-                return Err(LayoutError::InvalidDimension(name));
-            }
-        }
-        if self.tp_rank >= self.tp_size {
-            return Err(LayoutError::InvalidDimension("tp_rank"));
-        }
-        Ok(self)
-    }
-
     /// Bytes of keys and values of one token, all layers.
     pub fn token_bytes(&self) -> usize {
         2 * self.layers as usize
@@ -148,8 +109,8 @@ impl KvLayout {
         XxHash3_64::oneshot(&bytes)
     }
 
-    /// Checks that `remote` blocks are usable without conversion. The error lists every mismatch.
-    pub fn check_equal(&self, remote: &Self) -> Result<(), LayoutError> {
+    /// Lists the fields in which `remote` differs.
+    pub fn mismatches(&self, remote: &Self) -> Vec<LayoutMismatch> {
         let compare = |field, local: &dyn fmt::Debug, remote: &dyn fmt::Debug| LayoutMismatch {
             field,
             local: format!("{local:?}"),
@@ -166,11 +127,7 @@ impl KvLayout {
             compare("tp_size", &self.tp_size, &remote.tp_size),
         ];
         mismatches.retain(|field| field.local != field.remote);
-        if mismatches.is_empty() {
-            Ok(())
-        } else {
-            Err(LayoutError::Incompatible(mismatches))
-        }
+        mismatches
     }
 }
 
@@ -255,51 +212,30 @@ mod tests {
                 },
             ),
         ];
-        assert_eq!(SMALL.check_equal(&SMALL), Ok(()));
+        assert_eq!(SMALL.mismatches(&SMALL), []);
         for (field, other) in others {
-            let error = SMALL.check_equal(&other).expect_err(field);
-            assert!(error.to_string().contains(field), "{error}");
+            let fields: Vec<_> = SMALL.mismatches(&other).iter().map(|m| m.field).collect();
+            assert_eq!(fields, [field]);
+            assert_eq!(SMALL.differs_only_in_order(&other), field == "order");
             assert_ne!(SMALL.digest(), other.digest());
         }
-        let error = SMALL
-            .check_equal(&KvLayout {
-                layers: 1,
-                dtype: KvDtype::F32,
-                ..SMALL
-            })
-            .expect_err("layouts should differ");
-        assert_eq!(
-            error.to_string(),
-            "KV layouts differ: layers (local 30, remote 1); dtype (local F16, remote F32)"
-        );
-    }
 
-    #[test]
-    fn invalid_dimensions_are_rejected() {
+        let other = KvLayout {
+            layers: 1,
+            dtype: KvDtype::F32,
+            ..SMALL
+        };
+        let messages: Vec<_> = SMALL
+            .mismatches(&other)
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         assert_eq!(
-            KvLayout {
-                kv_heads: 0,
-                ..SMALL
-            }
-            .validated(),
-            Err(LayoutError::InvalidDimension("kv_heads"))
+            messages,
+            [
+                "layers (local 30, remote 1)",
+                "dtype (local F16, remote F32)"
+            ]
         );
-        assert!(
-            KvLayout {
-                layers: u32::MAX,
-                ..SMALL
-            }
-            .validated()
-            .is_err()
-        );
-        assert_eq!(
-            KvLayout {
-                tp_rank: 1,
-                ..SMALL
-            }
-            .validated(),
-            Err(LayoutError::InvalidDimension("tp_rank"))
-        );
-        assert_eq!(SMALL.validated(), Ok(SMALL));
     }
 }

@@ -1,32 +1,19 @@
-//! Transfer batches: page lists, checksum verification and segmentation.
+//! Transfer batches: page lists and their segmentation.
 
 use std::any::Any;
-use std::borrow::Cow;
 use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::checksum::combine_checksums;
 use crate::error::TransferError;
 use crate::grant::GrantToken;
-use crate::range_lock::RangeSet;
 use crate::region::{Region, RegionGuard, page_range};
 
 /// Maximum number of pages per batch.
 pub const MAX_PAGES: usize = 65_536;
 /// Maximum page size in bytes.
 pub const MAX_PAGE_BYTES: u32 = 256 << 20;
-
-/// Transfer direction, as seen by the initiator.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Direction {
-    /// From the peer's region into the local one.
-    Pull,
-    /// From the local region into the peer's.
-    Push,
-}
 
 /// Index of a region (a memory area registered for transfers) in the process that owns it, in
 /// registration order.
@@ -44,38 +31,19 @@ pub struct Page {
     pub len: u32,
 }
 
-/// Expected checksums of a batch (XXH3-64, seed 0).
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum Checksums {
-    /// Skip verification.
-    #[default]
-    None,
-    /// One checksum per page, in batch order.
-    Pages(Vec<u64>),
-    /// One checksum per group of consecutive pages, such as a block's layers; see
-    /// [`combine_checksums`]. The last group may be shorter.
-    Groups {
-        /// Pages per group, at least 1.
-        pages: u32,
-        /// Group checksums, in batch order.
-        checksums: Vec<u64>,
-    },
-}
-
-/// The pages and parameters of one transfer.
+/// The pages and parameters of one pull.
 #[derive(Debug)]
 pub struct Batch {
-    /// Whether to read from or write to the peer.
-    pub direction: Direction,
-    /// The initiator's region.
+    /// The destination.
     pub local: Region,
-    /// The peer's region.
+    /// The source, in the peer's memory.
     pub remote: RegionId,
     /// Pages to copy, in order. Destination ranges must not overlap.
     pub pages: Vec<Page>,
-    /// Checksums verified before the transfer succeeds.
-    pub checksums: Checksums,
-    /// Token of the *grant*, the peer's time-limited permission to access these pages.
+    /// The expected [`page_checksum`](crate::page_checksum) of each page. `None` skips
+    /// verification.
+    pub checksums: Option<Vec<u64>>,
+    /// Token of the *grant*, the peer's time-limited permission to read these pages.
     pub grant: GrantToken,
     /// Time limit, measured from submission.
     pub timeout: Duration,
@@ -86,22 +54,16 @@ pub struct Batch {
 
 impl Batch {
     /// Creates a batch with no checksums and a timeout of 2 s plus 1 s per 64 MiB.
-    pub fn new(
-        direction: Direction,
-        local: &Region,
-        remote: RegionId,
-        pages: Vec<Page>,
-        grant: GrantToken,
-    ) -> Self {
+    pub fn new(local: &Region, remote: RegionId, pages: Vec<Page>, grant: GrantToken) -> Self {
         let bytes: u64 = pages.iter().map(|page| u64::from(page.len)).sum();
         let timeout =
             Duration::from_secs(2) + Duration::from_millis(bytes.saturating_mul(1000) >> 26);
+
         Self {
-            direction,
             local: local.clone(),
             remote,
             pages,
-            checksums: Checksums::None,
+            checksums: None,
             grant,
             timeout,
             guard: None,
@@ -110,7 +72,8 @@ impl Batch {
 
     /// Sets the expected checksums.
     #[must_use]
-    pub fn with_checksums(self, checksums: Checksums) -> Self {
+    pub fn with_checksums(self, checksums: Vec<u64>) -> Self {
+        let checksums = Some(checksums);
         Self { checksums, ..self }
     }
 
@@ -148,25 +111,14 @@ impl Batch {
             .collect()
     }
 
-    /// The checksums for the peer to verify. Pulls are verified locally.
-    pub(crate) fn remote_checksums(&self) -> Checksums {
-        match self.direction {
-            Direction::Pull => Checksums::None,
-            Direction::Push => self.checksums.clone(),
-        }
-    }
-
-    /// Locks the local pages: for writing in a pull, for reading in a push.
+    /// Write-locks the local pages. Fails if two of them overlap.
     pub(crate) fn lock_local(
         &self,
         keep_waiting: impl FnMut() -> Result<(), TransferError>,
     ) -> Result<RegionGuard, TransferError> {
         let range = |page: &Page| page_range(page.local, page.len);
         let ranges = self.pages.iter().map(range).collect();
-        match self.direction {
-            Direction::Pull => self.local.lock_while(Vec::new(), ranges, keep_waiting),
-            Direction::Push => self.local.lock_while(ranges, Vec::new(), keep_waiting),
-        }
+        self.local.lock_while(Vec::new(), ranges, keep_waiting)
     }
 
     pub(crate) fn remote_ranges(&self) -> Vec<Range<u64>> {
@@ -178,12 +130,11 @@ impl Batch {
 
     /// Checks size limits, local bounds and the checksum count.
     pub(crate) fn validate(&self) -> Result<(), TransferError> {
-        if self.pages.len() > MAX_PAGES {
-            return Err(TransferError::Unsupported(format!(
-                "batch of {} pages exceeds the limit of {MAX_PAGES}",
-                self.pages.len()
-            )));
+        let pages = self.pages.len();
+        if pages > MAX_PAGES {
+            return Err(TransferError::TooManyPages { pages });
         }
+
         let is_invalid = |page: &Page| {
             page.len == 0
                 || page.len > MAX_PAGE_BYTES
@@ -192,79 +143,12 @@ impl Batch {
         if let Some(page) = self.pages.iter().position(is_invalid) {
             return Err(TransferError::OutOfBounds { page });
         }
-        // The destination of a pull is checked for overlap when it is locked, which saves sorting
-        // its pages twice.
-        if self.direction == Direction::Push {
-            RangeSet::disjoint(self.remote_ranges()).ok_or_else(TransferError::overlap)?;
-        }
-        let count_matches = match &self.checksums {
-            Checksums::None => true,
-            Checksums::Pages(checksums) => checksums.len() == self.pages.len(),
-            Checksums::Groups { pages, checksums } => {
-                *pages > 0 && checksums.len() == self.pages.len().div_ceil(*pages as usize)
+
+        match self.checksums.as_ref().map(Vec::len) {
+            Some(checksums) if checksums != pages => {
+                Err(TransferError::ChecksumCount { checksums, pages })
             }
-        };
-        if count_matches {
-            Ok(())
-        } else {
-            Err(TransferError::Unsupported(
-                "checksum count does not match page count".to_owned(),
-            ))
-        }
-    }
-}
-
-/// Verifies page checksums incrementally, in batch order.
-#[derive(Debug)]
-pub(crate) struct ChecksumVerifier<'a> {
-    expected: Cow<'a, Checksums>,
-    num_pages: usize,
-    next_page: usize,
-    /// Page checksums of the current, incomplete group.
-    pending_group: Vec<u64>,
-}
-
-impl<'a> ChecksumVerifier<'a> {
-    pub(crate) fn new(expected: Cow<'a, Checksums>, num_pages: usize) -> Self {
-        Self {
-            expected,
-            num_pages,
-            next_page: 0,
-            pending_group: Vec::new(),
-        }
-    }
-
-    pub(crate) fn is_enabled(&self) -> bool {
-        *self.expected.as_ref() != Checksums::None
-    }
-
-    /// Checks the next page and returns the number of verified pages. Ignores `checksum` if
-    /// verification is disabled.
-    pub(crate) fn verify_next(&mut self, checksum: u64) -> Result<usize, TransferError> {
-        let page = self.next_page;
-        self.next_page += 1;
-        match self.expected.as_ref() {
-            Checksums::None => Ok(self.next_page),
-            Checksums::Pages(checksums) if checksums.get(page) == Some(&checksum) => {
-                Ok(self.next_page)
-            }
-            Checksums::Pages(_) => Err(TransferError::Checksum { page }),
-            Checksums::Groups { pages, checksums } => {
-                let size = *pages as usize;
-                self.pending_group.push(checksum);
-                let group = page / size;
-                if self.pending_group.len() < size && self.next_page < self.num_pages {
-                    return Ok(group * size);
-                }
-                let is_valid =
-                    checksums.get(group) == Some(&combine_checksums(&self.pending_group));
-                self.pending_group.clear();
-                if is_valid {
-                    Ok(self.next_page)
-                } else {
-                    Err(TransferError::Checksum { page: group * size })
-                }
-            }
+            _ => Ok(()),
         }
     }
 }

@@ -2,17 +2,21 @@
 
 use twox_hash::XxHash3_64;
 
+use crate::error::TransferError;
+
 /// Returns the XXH3-64 hash of a page.
 pub fn page_checksum(bytes: &[u8]) -> u64 {
     XxHash3_64::oneshot(bytes)
 }
 
-/// Returns one checksum for a group of pages: XXH3-64 over their checksums, each encoded
-/// little-endian.
-pub fn combine_checksums(checksums: &[u64]) -> u64 {
-    let bytes: Vec<u8> = checksums
-        .iter()
-        .flat_map(|checksum| checksum.to_le_bytes())
-        .collect();
-    XxHash3_64::oneshot(&bytes)
+/// Checks `checksum` against entry `page` of `expected`. `None` disables verification.
+pub(crate) fn verify_page(
+    expected: Option<&[u64]>,
+    page: usize,
+    checksum: u64,
+) -> Result<(), TransferError> {
+    if expected.is_some_and(|expected| expected.get(page) != Some(&checksum)) {
+        return Err(TransferError::Checksum { page });
+    }
+    Ok(())
 }

@@ -11,12 +11,12 @@ use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::RegionId;
-use crate::error::TransferError;
+use crate::error::{ConnectError, TransferError};
 use crate::grant::GrantToken;
 use crate::tls::TlsCredentials;
 
 /// Data plane protocol version. Peers must match exactly.
-pub const PROTOCOL_VERSION: u16 = 2;
+pub const PROTOCOL_VERSION: u16 = 3;
 
 /// Random 128-bit ID of a *host*: one running instance of the KV transfer data plane, not a
 /// machine. Regenerated on every start.
@@ -84,8 +84,8 @@ pub struct RegionDescriptor {
     pub host: HostId,
     /// Incarnation of the node that owns the region, which changes when the node restarts.
     pub epoch: u64,
-    /// Kernel boot ID, used to detect peers on the same machine.
-    pub boot_id: String,
+    /// Kernel boot ID, used to detect peers on the same machine. `None` if it is unreadable.
+    pub boot_id: Option<String>,
     /// The region's ID on its host.
     pub region: RegionId,
     /// Region size in bytes.
@@ -113,8 +113,13 @@ impl RegionDescriptor {
 
     /// Fails if the descriptor has no keys, so that a connection never falls back to plaintext.
     pub(crate) fn tls_config(&self) -> Result<Arc<ClientConfig>, TransferError> {
-        let missing = || TransferError::Unreachable("peer does not offer TLS".to_owned());
-        self.tls.as_ref().ok_or_else(missing)?.client_config()
+        let credentials = self.tls.as_ref().ok_or(ConnectError::NoTlsKeys)?;
+        credentials.client_config()
+    }
+
+    /// Whether the region is on the machine with this kernel boot ID.
+    pub(crate) fn is_on_machine(&self, boot_id: Option<&str>) -> bool {
+        boot_id.is_some() && self.boot_id.as_deref() == boot_id
     }
 
     pub(crate) fn socket_addr(&self, kind: TransportKind) -> Option<SocketAddr> {

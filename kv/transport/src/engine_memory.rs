@@ -4,11 +4,20 @@
 use std::fmt;
 use std::os::fd::OwnedFd;
 
-use crate::batch::{Direction, Page};
+use crate::batch::Page;
 use crate::copy;
 use crate::error::TransferError;
 use crate::range_lock::RangeSet;
 use crate::region::{Region, RegionGuard, page_range};
+
+/// Direction of a copy between an engine and the host cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyDirection {
+    /// Saves the engine's pages.
+    ToHost,
+    /// Loads pages into the engine.
+    ToEngine,
+}
 
 /// One allocation of an engine's KV cache, bound to the node's host cache.
 pub trait EngineMemory: fmt::Debug + Send + Sync {
@@ -16,12 +25,11 @@ pub trait EngineMemory: fmt::Debug + Send + Sync {
     fn size(&self) -> u64;
 
     /// Copies any number of pages, blocking until done. [`Page::local`] is an offset in the host
-    /// pool and [`Page::remote`] an offset in the allocation; [`Direction::Pull`] copies from the
-    /// engine to the host cache.
+    /// pool and [`Page::remote`] an offset in the allocation.
     ///
     /// The engine must have finished writing the pages and must leave them alone during the call.
     /// Nothing is written after the call returns, even with an error.
-    fn copy(&self, direction: Direction, pages: &[Page]) -> Result<(), TransferError>;
+    fn copy(&self, direction: CopyDirection, pages: &[Page]) -> Result<(), TransferError>;
 }
 
 /// Validates the pages of an [`EngineMemory::copy`] and locks their ranges in the host cache. Fails
@@ -29,7 +37,7 @@ pub trait EngineMemory: fmt::Debug + Send + Sync {
 pub fn lock_host_pages(
     host: &Region,
     engine_size: u64,
-    direction: Direction,
+    direction: CopyDirection,
     pages: &[Page],
 ) -> Result<RegionGuard, TransferError> {
     let engine_range = |page: &Page| page_range(page.remote, page.len);
@@ -39,12 +47,13 @@ pub fn lock_host_pages(
     if let Some(page) = pages.iter().position(out_of_bounds) {
         return Err(TransferError::OutOfBounds { page });
     }
+
     let host_ranges = pages.iter().map(|page| page_range(page.local, page.len));
     match direction {
-        Direction::Pull => host.lock(Vec::new(), host_ranges.collect()),
-        Direction::Push => {
+        CopyDirection::ToHost => host.lock(Vec::new(), host_ranges.collect()),
+        CopyDirection::ToEngine => {
             RangeSet::disjoint(pages.iter().map(engine_range).collect())
-                .ok_or_else(TransferError::overlap)?;
+                .ok_or(TransferError::Overlap)?;
             host.lock(host_ranges.collect(), Vec::new())
         }
     }
@@ -72,20 +81,21 @@ impl EngineMemory for SharedEngineMemory {
         self.engine.len() as u64
     }
 
-    fn copy(&self, direction: Direction, pages: &[Page]) -> Result<(), TransferError> {
+    fn copy(&self, direction: CopyDirection, pages: &[Page]) -> Result<(), TransferError> {
         // Both directions lock the host cache first, so concurrent copies cannot deadlock.
         let _host_guard = lock_host_pages(&self.host, self.size(), direction, pages)?;
         let ranges = pages.iter().map(|page| page_range(page.remote, page.len));
         let _engine_guard = match direction {
-            Direction::Pull => self.engine.lock(ranges.collect(), Vec::new())?,
-            Direction::Push => self.engine.lock(Vec::new(), ranges.collect())?,
+            CopyDirection::ToHost => self.engine.lock(ranges.collect(), Vec::new())?,
+            CopyDirection::ToEngine => self.engine.lock(Vec::new(), ranges.collect())?,
         };
+
         for (index, page) in pages.iter().enumerate() {
             let host = self.host.page_ptr(index, page.local, page.len)?;
             let engine = self.engine.page_ptr(index, page.remote, page.len)?;
             let (from, to) = match direction {
-                Direction::Pull => (engine, host),
-                Direction::Push => (host, engine),
+                CopyDirection::ToHost => (engine, host),
+                CopyDirection::ToEngine => (host, engine),
             };
             // SAFETY: both ranges are in bounds. The guards lock `from` for reading and `to` for
             // writing, and fence the stores when dropped.
@@ -110,8 +120,12 @@ mod tests {
 
     /// Returns the engine's own mapping and the node's view of it.
     fn open(host: &Region) -> (Region, SharedEngineMemory) {
-        let engine = Region::shared("engine", SIZE).unwrap();
-        let memory = SharedEngineMemory::open(engine.reopen_fd(true).unwrap(), host).unwrap();
+        let fd = fs::memfd_create("engine", fs::MemfdFlags::ALLOW_SEALING).unwrap();
+        fs::ftruncate(&fd, SIZE as u64).unwrap();
+        fs::fcntl_add_seals(&fd, fs::SealFlags::SHRINK).unwrap();
+
+        let engine = Region::from_peer_fd(fd.try_clone().unwrap(), true).unwrap();
+        let memory = SharedEngineMemory::open(fd, host).unwrap();
         (engine, memory)
     }
 
@@ -124,11 +138,11 @@ mod tests {
         engine.write(7, &bytes[8192..]).unwrap();
 
         let pages = [page(0, 101, 8192), page(8192, 7, 3)];
-        memory.copy(Direction::Pull, &pages).unwrap();
+        memory.copy(CopyDirection::ToHost, &pages).unwrap();
         assert_eq!(host.checksum(0, 8195), Some(page_checksum(&bytes)));
 
         memory
-            .copy(Direction::Push, &[page(0, 16_384, 8195)])
+            .copy(CopyDirection::ToEngine, &[page(0, 16_384, 8195)])
             .unwrap();
         assert_eq!(engine.checksum(16_384, 8195), Some(page_checksum(&bytes)));
         assert_eq!(engine.checksum(1, u64::MAX), None);
@@ -144,10 +158,10 @@ mod tests {
             (page(SIZE as u64, 8, 1), out_of_bounds.clone()),
             (page(8, SIZE as u64 - 1, 2), out_of_bounds.clone()),
             (page(8, u64::MAX, 2), out_of_bounds),
-            (page(8, 4, 8), TransferError::overlap()),
+            (page(8, 4, 8), TransferError::Overlap),
         ] {
             let pages = [page(0, 0, 8), invalid];
-            assert_eq!(memory.copy(Direction::Push, &pages), Err(error));
+            assert_eq!(memory.copy(CopyDirection::ToEngine, &pages), Err(error));
         }
         assert_eq!(engine.checksum(0, 8), Some(page_checksum(&[0; 8])));
     }
@@ -157,6 +171,6 @@ mod tests {
         let fd = fs::memfd_create("engine", fs::MemfdFlags::CLOEXEC).unwrap();
         fs::ftruncate(&fd, 4096).unwrap();
         let opened = SharedEngineMemory::open(fd, &Region::private(1).unwrap());
-        assert!(matches!(opened, Err(TransferError::Unsupported(_))));
+        assert!(matches!(opened, Err(TransferError::Unsealed)));
     }
 }

@@ -5,6 +5,8 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use ucx_sys::Version;
+
 use crate::batch::RegionId;
 use crate::descriptor::{
     HostId, PROTOCOL_VERSION, RegionDescriptor, TransportKind, TransportOffer,
@@ -68,26 +70,26 @@ impl FabricConfig {
 pub struct Fabric {
     host: Arc<Host>,
     epoch: u64,
-    boot_id: String,
+    boot_id: Option<String>,
     transports: Vec<Box<dyn Transport>>,
-    ucx_version: Result<String, String>,
+    ucx_version: Result<Version, TransferError>,
     tcp_address: Option<SocketAddr>,
     tls: Option<TlsCredentials>,
     listener: Option<std::thread::JoinHandle<()>>,
 }
 
-/// Returns the kernel boot ID, or an empty string if it is unavailable.
-fn read_boot_id() -> String {
-    let contents = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    contents.trim().to_owned()
+fn read_boot_id() -> Option<String> {
+    let contents = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(contents.trim().to_owned()).filter(|id| !id.is_empty())
 }
 
 impl Fabric {
-    /// Starts the transports and listeners. Fails with `Local` if a listener cannot be bound.
+    /// Starts the transports and listeners. Fails if a listener cannot be bound.
     pub fn start(config: FabricConfig) -> Result<Self, TransferError> {
         let host = Host::start(config.host, config.connect_token)?;
         let boot_id = read_boot_id();
         let is_enabled = |kind| config.transports.contains(&kind);
+
         let mut transports: Vec<Box<dyn Transport>> = Vec::new();
         if is_enabled(TransportKind::Mem) {
             transports.push(Box::new(InProcessTransport));
@@ -95,8 +97,12 @@ impl Fabric {
         let mut unix_listener = None;
         if is_enabled(TransportKind::Shm) {
             unix_listener = Some(sockets::listen_unix(&sockets::unix_socket_name(host.id))?);
-            transports.push(Box::new(ShmTransport::new(host.id, &boot_id)));
+            transports.push(Box::new(ShmTransport {
+                host: host.id,
+                boot_id: boot_id.clone(),
+            }));
         }
+
         let allow_plaintext = is_enabled(TransportKind::TcpPlaintext);
         let needs_tcp =
             is_enabled(TransportKind::Tcp) || is_enabled(TransportKind::Ucx) || allow_plaintext;
@@ -115,28 +121,30 @@ impl Fabric {
                 allow_plaintext,
             });
         }
+
         let mut backend = None;
-        let mut ucx_version = Err("not enabled".to_owned());
+        let mut ucx_version = Err(TransferError::Disabled(TransportKind::Ucx));
         if let Some(control) = advertised.filter(|_| is_enabled(TransportKind::Ucx)) {
-            ucx_version = match UcxTransport::start(&host, &config.ucx, control, &boot_id) {
-                Ok(started) => {
-                    backend = Some(started.server_backend());
-                    let version = started.version();
-                    transports.push(Box::new(started));
-                    Ok(version)
-                }
-                Err(error) => Err(error.to_string()),
-            };
+            let started = UcxTransport::start(&host, &config.ucx, control, boot_id.clone());
+            ucx_version = started.map(|ucx| {
+                backend = Some(ucx.server_backend());
+                let version = ucx.version();
+                transports.push(Box::new(ucx));
+                version
+            });
         }
+
         for kind in [TransportKind::Tcp, TransportKind::TcpPlaintext] {
             if is_enabled(kind) {
                 transports.push(Box::new(TcpTransport { advertised, kind }));
             }
         }
+
         let has_listener = tcp.is_some() || unix_listener.is_some();
         let listener = has_listener
             .then(|| server::start(&host, tcp, unix_listener, backend))
             .transpose()?;
+
         Ok(Self {
             host,
             epoch: config.epoch,
@@ -156,7 +164,7 @@ impl Fabric {
             .is_some_and(std::thread::JoinHandle::is_finished)
     }
 
-    /// The table of grants: time-limited permissions for peers to access byte ranges of registered
+    /// The table of grants: time-limited permissions for peers to read byte ranges of registered
     /// regions.
     pub fn grants(&self) -> &Arc<GrantTable> {
         &self.host.grants
@@ -176,8 +184,8 @@ impl Fabric {
     }
 
     /// Returns the loaded UCX version, or the reason UCX is unavailable.
-    pub fn ucx_version(&self) -> Result<&str, &str> {
-        self.ucx_version.as_deref().map_err(String::as_str)
+    pub fn ucx_version(&self) -> Result<Version, TransferError> {
+        self.ucx_version.clone()
     }
 
     /// Registers a region with all transports. Peers need a grant to access it.
@@ -211,7 +219,7 @@ impl Fabric {
             .ok_or(PeerRejection::UnknownRegion)?;
         let offers = self.transports.iter().filter_map(|transport| {
             let kind = transport.kind();
-            let address = transport.address(region)?;
+            let address = transport.address(region, &memory)?;
             Some(TransportOffer { kind, address })
         });
         Ok(RegionDescriptor {
@@ -228,7 +236,7 @@ impl Fabric {
         })
     }
 
-    /// Opens a session over `kind`. Fails with `Unsupported` if this host lacks the transport, or
+    /// Opens a session over `kind`. Fails with `Disabled` if this host lacks the transport, or
     /// `Unreachable` if the peer does.
     pub fn connect(
         &self,
@@ -238,19 +246,18 @@ impl Fabric {
         if peer.version != PROTOCOL_VERSION {
             return Err(PeerRejection::VersionMismatch.into());
         }
+
         let transport = self
             .transports
             .iter()
             .find(|transport| transport.kind() == kind);
         transport
-            .ok_or_else(|| {
-                TransferError::Unsupported(format!("transport {kind} is not available"))
-            })?
+            .ok_or(TransferError::Disabled(kind))?
             .connect(peer)
     }
 
-    /// Probes the transports both peers support and returns a session over the fastest. Blocks for
-    /// up to [`super::PROBE_TIMEOUT`] per transport.
+    /// Returns a connected session over the fastest transport that both peers support. Blocks for
+    /// up to twice [`super::PROBE_TIMEOUT`] per transport.
     pub fn connect_fastest(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
         selection::connect_fastest(self, peer)
     }

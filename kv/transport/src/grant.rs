@@ -1,5 +1,5 @@
 //! Access control for KV memory regions. On every transport, a peer needs a *grant*: a time-limited
-//! permission to read or write specific byte ranges.
+//! permission to read specific byte ranges.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::batch::{Direction, RegionId};
+use crate::batch::RegionId;
 use crate::error::PeerRejection;
 use crate::range_lock::RangeSet;
 
@@ -29,13 +29,11 @@ impl fmt::Debug for GrantToken {
     }
 }
 
-/// Time-limited permission for a peer to read or write byte ranges of a region.
+/// Time-limited permission for a peer to read byte ranges of a region.
 #[derive(Debug, Clone)]
 pub struct Grant {
     /// Identifies the grant in requests.
     pub token: GrantToken,
-    /// `Pull` lets the peer read; `Push` lets it write.
-    pub direction: Direction,
     /// The region that contains `ranges`.
     pub region: RegionId,
     /// Byte ranges of the region, in any order.
@@ -46,7 +44,6 @@ pub struct Grant {
 
 #[derive(Debug)]
 struct GrantEntry {
-    direction: Direction,
     region: RegionId,
     ranges: RangeSet,
     expires: Instant,
@@ -84,7 +81,6 @@ impl GrantTable {
             return Err(PeerRejection::Busy);
         }
         let entry = GrantEntry {
-            direction: grant.direction,
             region: grant.region,
             ranges: RangeSet::union(grant.ranges),
             expires: grant.expires,
@@ -144,21 +140,18 @@ impl GrantTable {
     /// dropped.
     pub(crate) fn authorize(
         self: &Arc<Self>,
-        access: AccessRequest,
+        token: GrantToken,
+        region: RegionId,
         pages: impl IntoIterator<Item = (u64, u32)>,
         now: Instant,
     ) -> Result<GrantGuard, PeerRejection> {
         let mut table = self.table.lock();
-        let entry = table
-            .get_mut(&access.token)
-            .ok_or(PeerRejection::UnknownGrant)?;
+        let entry = table.get_mut(&token).ok_or(PeerRejection::UnknownGrant)?;
         entry.check_valid(now)?;
-        if entry.direction != access.direction {
-            return Err(PeerRejection::WrongDirection);
-        }
-        if entry.region != access.region {
+        if entry.region != region {
             return Err(PeerRejection::UnknownRegion);
         }
+
         let first_denied = pages
             .into_iter()
             .position(|(offset, len)| !entry.covers(offset, u64::from(len)));
@@ -167,19 +160,13 @@ impl GrantTable {
                 page: u32::try_from(page).unwrap_or(u32::MAX),
             });
         }
+
         entry.in_flight += 1;
         Ok(GrantGuard {
             grants: Arc::clone(self),
-            token: access.token,
+            token,
         })
     }
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct AccessRequest {
-    pub(crate) token: GrantToken,
-    pub(crate) direction: Direction,
-    pub(crate) region: RegionId,
 }
 
 /// Counts as one in-flight transfer on a grant until dropped.
@@ -192,17 +179,14 @@ pub(crate) struct GrantGuard {
 impl GrantGuard {
     /// Fails if the grant has expired or been revoked.
     pub(crate) fn check_valid(&self, now: Instant) -> Result<(), PeerRejection> {
-        let table = self.grants.table.lock();
-        let entry = table.get(&self.token).ok_or(PeerRejection::UnknownGrant)?;
-        entry.check_valid(now)
+        self.remaining(now).map(drop)
     }
 
-    /// Time until expiry, unless the grant is renewed or revoked first.
-    pub(crate) fn remaining(&self, now: Instant) -> Duration {
+    /// Returns the time until expiry. Fails if the grant has expired or been revoked.
+    pub(crate) fn remaining(&self, now: Instant) -> Result<Duration, PeerRejection> {
         let table = self.grants.table.lock();
-        table.get(&self.token).map_or(Duration::ZERO, |entry| {
-            entry.expires.saturating_duration_since(now)
-        })
+        let entry = table.get(&self.token).ok_or(PeerRejection::UnknownGrant)?;
+        entry.check_valid(now).map(|()| entry.expires - now)
     }
 }
 

@@ -3,14 +3,13 @@
 //! As on the other transports, access to the peer's region needs a *grant*, a permission that lasts
 //! for a limited time (its *lease*).
 
-use std::borrow::Cow;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use crate::batch::{Batch, ChecksumVerifier, Direction, RegionId};
+use crate::batch::{Batch, RegionId};
+use crate::checksum::verify_page;
 use crate::descriptor::{RegionDescriptor, TransportKind};
-use crate::error::TransferError;
-use crate::grant::AccessRequest;
+use crate::error::{ConnectError, TransferError};
 use crate::region::Region;
 use crate::server_state::Host;
 use crate::session::{Session, TransportClient};
@@ -29,15 +28,14 @@ impl Transport for InProcessTransport {
         TransportKind::Mem
     }
 
-    fn address(&self, _: RegionId) -> Option<String> {
+    fn address(&self, _: RegionId, _: &Region) -> Option<String> {
         Some(String::new())
     }
 
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
-        let host = Host::find(peer.host)
-            .ok_or_else(|| TransferError::Unreachable("peer is not in this process".to_owned()))?;
+        let host = Host::find(peer.host).ok_or(ConnectError::NotOffered(TransportKind::Mem))?;
         let host = Arc::downgrade(&host);
-        Session::start(TransportKind::Mem, peer.host, || InProcessClient { host })
+        Session::start(TransportKind::Mem, || InProcessClient { host })
     }
 }
 
@@ -52,12 +50,8 @@ impl TransportClient for InProcessClient {
             .upgrade()
             .filter(|host| !host.shutdown.is_triggered())
             .ok_or(TransferError::PeerDisconnected)?;
-        let access = AccessRequest {
-            token: batch.grant,
-            direction: batch.direction,
-            region: batch.remote,
-        };
-        let (remote, grant) = host.authorize(access, &batch.remote_pages())?;
+        let (remote, grant) = host.authorize(batch.grant, batch.remote, &batch.remote_pages())?;
+
         copy_pages(batch, &remote, progress, || {
             if host.shutdown.is_triggered() {
                 return Err(TransferError::PeerDisconnected);
@@ -77,39 +71,28 @@ pub(crate) fn copy_pages(
     // Two transfers can wait on each other's locks only if one's pages were reused after its lease
     // ended. `check_lease` then fails, which breaks the deadlock.
     let mut keep_waiting = || progress.check_active().and_then(|()| check_lease());
-    let _guards = match batch.direction {
-        Direction::Pull => [
-            batch.lock_local(&mut keep_waiting)?,
-            remote.lock_while(batch.remote_ranges(), Vec::new(), &mut keep_waiting)?,
-        ],
-        Direction::Push => [
-            remote.lock_while(Vec::new(), batch.remote_ranges(), &mut keep_waiting)?,
-            batch.lock_local(&mut keep_waiting)?,
-        ],
-    };
-    let mut verifier = ChecksumVerifier::new(Cow::Borrowed(&batch.checksums), batch.pages.len());
-    let mut verified = 0;
+    let _destination = batch.lock_local(&mut keep_waiting)?;
+    let _source = remote.lock_while(batch.remote_ranges(), Vec::new(), &mut keep_waiting)?;
+
+    let expected = batch.checksums.as_deref();
     for (index, page) in batch.pages.iter().enumerate() {
         if index % CHECK_INTERVAL_PAGES == 0 {
             progress.check_active()?;
             check_lease()?;
             copy::fence();
-            progress.advance(verified);
+            progress.advance(index);
         }
-        let local = batch.local.page_ptr(index, page.local, page.len)?;
-        let remote = remote.page_ptr(index, page.remote, page.len)?;
-        let (from, to) = match batch.direction {
-            Direction::Pull => (remote, local),
-            Direction::Push => (local, remote),
-        };
-        // SAFETY: both ranges are in bounds; `_guards` locks `from` for reading and `to` for
+
+        let from = remote.page_ptr(index, page.remote, page.len)?;
+        let to = batch.local.page_ptr(index, page.local, page.len)?;
+        // SAFETY: both ranges are in bounds; the guards lock `from` for reading and `to` for
         // writing.
-        let checksum =
-            unsafe { copy::copy_page(from, to, page.len as usize, verifier.is_enabled()) };
-        verified = verifier.verify_next(checksum)?;
+        let checksum = unsafe { copy::copy_page(from, to, page.len as usize, expected.is_some()) };
+        verify_page(expected, index, checksum)?;
     }
+
     copy::fence();
     check_lease()?;
-    progress.advance(verified);
+    progress.advance(batch.pages.len());
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! KV transfer data plane: copies *pages* (contiguous byte ranges of KV memory) within a process,
-//! between processes and between machines.
+//! KV transfer data plane: pulls *pages* (contiguous byte ranges of KV memory) from a peer in the
+//! same process, on the same machine or on another. No operation writes to a peer's memory.
 //!
 //! # Transfer flow
 //!
@@ -7,7 +7,7 @@
 //!    [`RegionDescriptor`] to its peer over their *link*, the authenticated node-to-node
 //!    connection.
 //! 2. The region's owner pins the blocks and issues a [`Grant`], a time-limited permission to read
-//!    or write byte ranges. It sends the grant's token and the offsets over the link.
+//!    byte ranges. It sends the grant's token and the offsets over the link.
 //! 3. The peer connects once ([`Fabric::connect_fastest`]) and submits a [`Batch`] of [`Page`]s to
 //!    the [`Session`]. The owner checks every range against the grant on all transports.
 //! 4. Once the [`Transfer`] resolves, its local pages are no longer accessed. The owner checks
@@ -21,7 +21,7 @@
 //! Connect and grant tokens are 128 random bits, distributed over authenticated links. `tcp` and
 //! the control connection of `ucx` use [mutual TLS](tls). The data of `ucx` and `tcp-plaintext` is
 //! not encrypted. A malicious peer that maps a region (`shm`) or holds its UCX key can read beyond
-//! its grant; TCP enforces grants strictly.
+//! its grant, and UCX cannot stop it from writing; TCP enforces grants strictly.
 
 mod batch;
 mod checksum;
@@ -54,11 +54,11 @@ mod ucx;
 
 use std::fmt;
 
-pub use batch::{Batch, Checksums, Direction, MAX_PAGE_BYTES, MAX_PAGES, Page, RegionId};
-pub use checksum::{combine_checksums, page_checksum};
+pub use batch::{Batch, MAX_PAGE_BYTES, MAX_PAGES, Page, RegionId};
+pub use checksum::page_checksum;
 pub use descriptor::{HostId, PROTOCOL_VERSION, RegionDescriptor, TransportKind, TransportOffer};
-pub use engine_memory::{EngineMemory, SharedEngineMemory, lock_host_pages};
-pub use error::{PeerRejection, TransferError};
+pub use engine_memory::{CopyDirection, EngineMemory, SharedEngineMemory, lock_host_pages};
+pub use error::{ConnectError, PeerRejection, TransferError};
 pub use fabric::{Fabric, FabricConfig};
 pub use grant::{Grant, GrantTable, GrantToken, MAX_GRANTS};
 pub use in_process::InProcessTransport;
@@ -73,7 +73,7 @@ pub use tls::TlsCredentials;
 pub use transfer_handle::{Transfer, TransferStats};
 pub use ucx::{UcxConfig, UcxTransport};
 
-/// A mechanism for accessing a peer's memory.
+/// A mechanism for reading a peer's memory.
 pub trait Transport: fmt::Debug + Send + Sync {
     /// Identifies the transport.
     fn kind(&self) -> TransportKind;
@@ -86,8 +86,8 @@ pub trait Transport: fmt::Debug + Send + Sync {
     /// Releases what [`Transport::register`] acquired.
     fn deregister(&self, _id: RegionId) {}
 
-    /// Returns the address for `region`, or `None` if this transport cannot serve it.
-    fn address(&self, region: RegionId) -> Option<String>;
+    /// Returns the address of a registered region, or `None` if this transport cannot serve it.
+    fn address(&self, id: RegionId, region: &Region) -> Option<String>;
 
     /// Opens a session. Connecting may be lazy, in which case the first batch reports connection
     /// errors.

@@ -4,15 +4,14 @@
 //! A transfer is a list of *pages* (byte ranges of a memory region), sent in *segments* of up to 1
 //! MiB.
 
-use std::borrow::Cow;
 use std::hash::Hasher;
 use std::io::IoSlice;
 use std::ops::Range;
 
 use twox_hash::XxHash3_64;
 
-use crate::batch::{ChecksumVerifier, Checksums, Segment, segments};
-use crate::checksum::page_checksum;
+use crate::batch::{Segment, segments};
+use crate::checksum::{page_checksum, verify_page};
 use crate::deadline_io::WaitContext;
 use crate::error::TransferError;
 use crate::region::{Region, RegionGuard, page_range};
@@ -80,10 +79,9 @@ pub(crate) fn send_segment(
 pub(crate) struct PageReceiver<'a> {
     guard: &'a mut RegionGuard,
     pages: PageList<'a>,
-    verifier: ChecksumVerifier<'a>,
+    checksums: Option<&'a [u64]>,
     /// Running hash of a page that spans segments.
     hasher: Option<XxHash3_64>,
-    verified: usize,
 }
 
 impl<'a> PageReceiver<'a> {
@@ -91,14 +89,13 @@ impl<'a> PageReceiver<'a> {
     pub(crate) fn new(
         guard: &'a mut RegionGuard,
         pages: PageList<'a>,
-        checksums: &'a Checksums,
+        checksums: Option<&'a [u64]>,
     ) -> Self {
         Self {
             guard,
             pages,
-            verifier: ChecksumVerifier::new(Cow::Borrowed(checksums), pages.len()),
+            checksums,
             hasher: None,
-            verified: 0,
         }
     }
 
@@ -121,29 +118,28 @@ impl<'a> PageReceiver<'a> {
     /// Verifies a segment that is already in the region. Returns the number of pages verified so
     /// far.
     pub(crate) fn verify_segment(&mut self, segment: &Segment) -> Result<usize, TransferError> {
+        let verified = segment.pages.end - usize::from(!segment.ends_page);
+        if self.checksums.is_none() {
+            return Ok(verified);
+        }
+
         if segment.page_offset == 0 && segment.ends_page {
             for page in segment.pages.clone() {
                 let (offset, len) = self.pages[page];
-                let checksum = if self.verifier.is_enabled() {
-                    page_checksum(page_bytes(self.guard, page, &page_range(offset, len))?)
-                } else {
-                    0
-                };
-                self.verified = self.verifier.verify_next(checksum)?;
+                let bytes = page_bytes(self.guard, page, &page_range(offset, len))?;
+                verify_page(self.checksums, page, page_checksum(bytes))?;
             }
-            return Ok(self.verified);
+            return Ok(verified);
         }
+
         let page = segment.pages.start;
-        if self.verifier.is_enabled() {
-            let offset = self.pages[page].0 + u64::from(segment.page_offset);
-            let bytes = page_bytes(self.guard, page, &page_range(offset, segment.bytes))?;
-            self.hasher.get_or_insert_with(XxHash3_64::new).write(bytes);
+        let offset = self.pages[page].0 + u64::from(segment.page_offset);
+        let bytes = page_bytes(self.guard, page, &page_range(offset, segment.bytes))?;
+        self.hasher.get_or_insert_with(XxHash3_64::new).write(bytes);
+        if let Some(hasher) = self.hasher.take_if(|_| segment.ends_page) {
+            verify_page(self.checksums, page, hasher.finish())?;
         }
-        if segment.ends_page {
-            let checksum = self.hasher.take().map_or(0, |hasher| hasher.finish());
-            self.verified = self.verifier.verify_next(checksum)?;
-        }
-        Ok(self.verified)
+        Ok(verified)
     }
 }
 
@@ -155,13 +151,4 @@ fn page_bytes<'a>(
     guard
         .bytes(range)
         .ok_or(TransferError::OutOfBounds { page })
-}
-
-/// Discards incoming data until the peer closes the connection.
-pub(crate) fn drain(stream: &MaybeTlsStream, wait: &impl WaitContext) -> Result<(), TransferError> {
-    let mut scratch = vec![0; 64 << 10];
-    loop {
-        stream.receive(&mut scratch, wait)?;
-        wait.check_active()?;
-    }
 }

@@ -120,6 +120,11 @@ impl RangeLock {
         }
     }
 
+    #[cfg(test)]
+    pub(crate) fn waiters(&self) -> usize {
+        self.state().waiters
+    }
+
     pub(crate) fn release(&self, claim: &Arc<Claim>) {
         let mut state = self.state();
         state.held.retain(|held| !Arc::ptr_eq(held, claim));

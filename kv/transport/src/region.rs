@@ -4,16 +4,14 @@
 //! depend on it: Rust code accesses the bytes only under the region's byte-range lock
 //! ([`RegionGuard`]).
 //!
-//! - A transfer write-locks its destination until it ends. If a peer writes directly into the
-//!   region (a one-sided push), this process holds the lock on the peer's behalf.
+//! - A transfer write-locks its destination until it ends.
 //! - A transfer's source is never read-locked while waiting for the peer that pulls it, so a frozen
 //!   peer cannot stall the engine.
 //! - Readers outside Rust or outside this process (UCX, a peer's `shm` mapping) use raw pointers
 //!   and do not take the lock. After their access permission expires they may copy stale bytes,
 //!   which the transfer's expiry check and checksums reject.
 //!
-//! A process or device that was given write access to the mapping is trusted to write only the
-//! ranges it was granted.
+//! A device that was given write access to the mapping is trusted to write only locked ranges.
 
 use std::ffi::c_void;
 use std::io::IoSliceMut;
@@ -66,15 +64,22 @@ impl Drop for Mapping {
 }
 
 impl Region {
-    /// Allocates `len` zeroed bytes (at least 1) in a memfd that local peers can map. The memfd is
-    /// sealed against resizing, and pages are faulted in lazily.
+    /// Allocates `len` zeroed bytes (at least 1) in a memfd that local peers can map for reading.
+    /// The memfd is sealed against resizing and against writes other than through this mapping.
+    /// Pages are faulted in lazily.
     pub fn shared(name: &str, len: usize) -> Result<Self, TransferError> {
         let flags = fs::MemfdFlags::CLOEXEC | fs::MemfdFlags::ALLOW_SEALING;
         let fd = fs::memfd_create(name, flags)?;
         fs::ftruncate(&fd, len.max(1) as u64)?;
+        let region = Self::map(fd.try_clone()?, len.max(1), true)?;
+
+        // A read-only descriptor is not enough, because a peer can reopen it through `/proc`.
+        if let Err(error) = fs::fcntl_add_seals(&fd, fs::SealFlags::FUTURE_WRITE) {
+            tracing::warn!(%error, "failed to seal KV memory; local peers can write to it");
+        }
         let seals = fs::SealFlags::SHRINK | fs::SealFlags::GROW | fs::SealFlags::SEAL;
         fs::fcntl_add_seals(&fd, seals)?;
-        Self::map(fd, len.max(1), true)
+        Ok(region)
     }
 
     /// Allocates `len` zeroed private bytes (at least 1), using huge pages if available. The `shm`
@@ -85,29 +90,17 @@ impl Region {
         let flags = mm::MapFlags::PRIVATE;
         // SAFETY: a new mapping at an address that the kernel chooses.
         let base = unsafe { mm::mmap_anonymous(ptr::null_mut(), len, protection, flags)? };
-        #[cfg(not(miri))]
-        // SAFETY: the advice applies to the mapping above and fails harmlessly without huge pages.
-        let _madvise_result = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
-        Ok(Self {
-            map: Arc::new(Mapping {
-                base: base.cast(),
-                len,
-                writable: true,
-                fd: None,
-                lock: RangeLock::default(),
-            }),
-        })
+        // SAFETY: `mmap` has just returned this mapping.
+        Ok(unsafe { Self::from_mapping(base, len, true, None) })
     }
 
-    /// Maps a peer's memfd, which must be sealed against shrinking.
+    /// Maps another process's memfd, which must be sealed against shrinking.
     pub(crate) fn from_peer_fd(fd: OwnedFd, writable: bool) -> Result<Self, TransferError> {
         let sealed =
             fs::fcntl_get_seals(&fd).is_ok_and(|seals| seals.contains(fs::SealFlags::SHRINK));
         match usize::try_from(fs::fstat(&fd)?.st_size) {
             Ok(len) if sealed && len > 0 => Self::map(fd, len, writable),
-            _ => Err(TransferError::Unsupported(
-                "the peer's memory is empty or not sealed".to_owned(),
-            )),
+            _ => Err(TransferError::Unsealed),
         }
     }
 
@@ -117,26 +110,35 @@ impl Region {
         let flags = mm::MapFlags::SHARED;
         // SAFETY: a new mapping at an address that the kernel chooses.
         let base = unsafe { mm::mmap(ptr::null_mut(), len, protection, flags, &fd, 0)? };
-        // SAFETY: the advice applies to the mapping above and has no effect without huge pages.
+        // SAFETY: `mmap` has just returned this mapping.
+        Ok(unsafe { Self::from_mapping(base, len, writable, Some(fd)) })
+    }
+
+    /// # Safety
+    /// `base` and `len` describe a new mapping that nothing else owns.
+    unsafe fn from_mapping(
+        base: *mut c_void,
+        len: usize,
+        writable: bool,
+        fd: Option<OwnedFd>,
+    ) -> Self {
+        #[cfg(not(miri))]
+        // SAFETY: the advice changes no contents, and fails harmlessly without huge pages.
         let _madvise_result = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
-        Ok(Self {
-            map: Arc::new(Mapping {
-                base: base.cast(),
-                len,
-                writable,
-                fd: Some(fd),
-                lock: RangeLock::default(),
-            }),
-        })
+
+        let map = Arc::new(Mapping {
+            base: base.cast(),
+            len,
+            writable,
+            fd,
+            lock: RangeLock::default(),
+        });
+        Self { map }
     }
 
     /// Prefaults the region so that transfers do not incur page faults.
     pub fn populate(&self) -> Result<(), TransferError> {
-        let advice = if self.map.writable {
-            mm::Advice::LinuxPopulateWrite
-        } else {
-            mm::Advice::LinuxPopulateRead
-        };
+        let advice = mm::Advice::LinuxPopulateWrite;
         // SAFETY: `self` owns the mapping, and the advice does not change its contents.
         unsafe { mm::madvise(self.map.base.cast::<c_void>(), self.map.len, advice)? };
         Ok(())
@@ -153,21 +155,10 @@ impl Region {
         self.map.fd.as_ref().map(AsFd::as_fd)
     }
 
-    /// Reopens the memfd for a peer, read-only unless `writable` is set.
-    pub(crate) fn reopen_fd(&self, writable: bool) -> Result<OwnedFd, TransferError> {
-        let Some(fd) = self.fd() else {
-            return Err(TransferError::Unsupported(
-                "the region is not shared memory".to_owned(),
-            ));
-        };
-        let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&fd));
-        let access = if writable {
-            fs::OFlags::RDWR
-        } else {
-            fs::OFlags::RDONLY
-        };
-        let flags = access | fs::OFlags::CLOEXEC;
-        Ok(fs::open(path, flags, fs::Mode::empty())?)
+    /// Number of threads blocked on the range lock.
+    #[cfg(test)]
+    pub(crate) fn lock_waiters(&self) -> usize {
+        self.map.lock.waiters()
     }
 
     /// The base address, stable while any handle lives. Dereferencing it requires a [`RegionGuard`]
@@ -232,11 +223,10 @@ impl Region {
         keep_waiting: impl FnMut() -> Result<(), TransferError>,
     ) -> Result<RegionGuard, TransferError> {
         if !self.map.writable && !writes.is_empty() {
-            return Err(TransferError::Unsupported(
-                "the region is read-only".to_owned(),
-            ));
+            return Err(TransferError::ReadOnly);
         }
-        let writes = RangeSet::disjoint(writes).ok_or_else(TransferError::overlap)?;
+
+        let writes = RangeSet::disjoint(writes).ok_or(TransferError::Overlap)?;
         // Nothing in this process can write to a read-only mapping, so lock all of it and skip
         // sorting the ranges.
         let whole = 0..self.map.len as u64;
@@ -249,21 +239,12 @@ impl Region {
             reads: RangeSet::union(reads),
             writes,
         });
+
         self.map.lock.acquire(&claim, keep_waiting)?;
         Ok(RegionGuard {
             region: self.clone(),
             claim,
         })
-    }
-
-    /// Write-locks the destination pages (offset, length) of a transfer.
-    pub(crate) fn lock_destination(
-        &self,
-        pages: &[(u64, u32)],
-        keep_waiting: impl FnMut() -> Result<(), TransferError>,
-    ) -> Result<RegionGuard, TransferError> {
-        let writes = pages.iter().map(|(offset, len)| page_range(*offset, *len));
-        self.lock_while(Vec::new(), writes.collect(), keep_waiting)
     }
 
     /// Copies from the region. Returns `None` if the range is out of bounds or cannot be

@@ -1,19 +1,21 @@
-//! Selects the fastest transport to a peer by transferring a few megabytes over each.
+//! Selects the transport to a peer. Each candidate is tested with one small read. If several work,
+//! a few megabytes are transferred over each to find the fastest.
 //!
 //! TCP is skipped when shared memory works, because sockets copy the data twice.
 
 use std::time::{Duration, Instant};
 
 use crate::Fabric;
-use crate::batch::{Batch, Direction, Page};
+use crate::batch::{Batch, Page};
 use crate::descriptor::{RegionDescriptor, TransportKind};
-use crate::error::TransferError;
+use crate::error::{ConnectError, TransferError};
 use crate::region::Region;
 use crate::server_state::{Host, PROBE_BYTES, PROBE_REGION};
 use crate::session::Session;
+use crate::transfer_handle::TransferStats;
 use crate::ucx::UcxConfig;
 
-/// Time limit for probing one transport.
+/// Time limit for connecting over one transport, and again for measuring it.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const READS_PER_ROUND: usize = 4;
 /// Measurement rounds per transport. The fastest is used, because contention can only slow a round
@@ -74,75 +76,76 @@ pub(crate) fn connect_fastest(
     if is_supported(TransportKind::Mem) && Host::find(peer.host).is_some() {
         return fabric.connect(peer, TransportKind::Mem);
     }
-    let mut last_error = TransferError::Unreachable("no transport in common".to_owned());
-    let mut sessions = Vec::new();
-    let mut rates = Vec::new();
-    for kind in [
-        TransportKind::Shm,
-        TransportKind::Ucx,
-        TransportKind::Tcp,
-        TransportKind::TcpPlaintext,
-    ] {
+
+    let mut last_error = ConnectError::NoCommonTransport.into();
+    let mut sessions: Vec<Session> = Vec::new();
+    for kind in local_kinds.iter().copied() {
         let has_shm = sessions
             .iter()
-            .any(|session: &Session| session.kind() == TransportKind::Shm);
+            .any(|open| open.kind() == TransportKind::Shm);
         let is_tcp = matches!(kind, TransportKind::Tcp | TransportKind::TcpPlaintext);
-        if !is_supported(kind) || (is_tcp && has_shm) {
+        if kind == TransportKind::Mem || !is_supported(kind) || (is_tcp && has_shm) {
             continue;
         }
-        let result = fabric
-            .connect(peer, kind)
-            .and_then(|session| probe(&session, peer).map(|rate| (session, rate)));
-        match result {
-            Ok((session, rate)) => {
-                tracing::debug!(%kind, gb_per_s = rate / 1e9, "measured transport bandwidth to peer");
-                sessions.push(session);
-                rates.push(rate);
-            }
+
+        match connect_and_test(fabric, peer, kind) {
+            Ok(session) => sessions.push(session),
             Err(error) => {
-                tracing::debug!(%kind, %error, "transport probe failed");
+                tracing::debug!(%kind, %error, "failed to connect over KV transport");
                 last_error = error;
             }
         }
     }
-    match fastest(&rates) {
-        Some(best) => Ok(sessions.swap_remove(best)),
-        None => Err(last_error),
+    if sessions.len() <= 1 {
+        return sessions.pop().ok_or(last_error);
     }
+
+    let scratch = Region::private(READS_PER_ROUND * PROBE_BYTES)?;
+    let measure = |session| measure_bandwidth(session, peer, &scratch);
+    let rates: Vec<f64> = sessions.iter().map(measure).collect();
+    Ok(sessions.swap_remove(fastest(&rates).ok_or(last_error)?))
 }
 
-/// Measures bandwidth in bytes per second. The first, smaller read establishes the connection.
-fn probe(session: &Session, peer: &RegionDescriptor) -> Result<f64, TransferError> {
+/// Sessions connect lazily, and an offer may not work: a peer in another network namespace offers
+/// shared memory, but its socket is out of reach.
+fn connect_and_test(
+    fabric: &Fabric,
+    peer: &RegionDescriptor,
+    kind: TransportKind,
+) -> Result<Session, TransferError> {
+    let session = fabric.connect(peer, kind)?;
+    read_probe(&session, peer, &Region::private(1)?, PROBE_TIMEOUT)?;
+    Ok(session)
+}
+
+/// Returns the bytes per second of the fastest round that completes in time.
+fn measure_bandwidth(session: &Session, peer: &RegionDescriptor, scratch: &Region) -> f64 {
     let deadline = Instant::now() + PROBE_TIMEOUT;
-    let local = Region::private(READS_PER_ROUND * PROBE_BYTES)?;
-    let read = |count: usize| {
-        let page = |index: usize| Page {
-            local: (index * PROBE_BYTES) as u64,
-            remote: 0,
-            len: PROBE_BYTES as u32,
-        };
-        let batch = Batch::new(
-            Direction::Pull,
-            &local,
-            PROBE_REGION,
-            (0..count).map(page).collect(),
-            peer.connect_token,
-        );
-        session
-            .submit(batch.with_timeout(deadline.saturating_duration_since(Instant::now())))
-            .wait()
-    };
-    let mut best: f64 = 0.0;
-    for round in 0..=PROBE_ROUNDS {
-        let stats = match read(if round == 0 { 1 } else { READS_PER_ROUND }) {
-            Ok(stats) => stats,
-            // On a slow transport, use the rounds that completed.
-            Err(TransferError::Timeout) if best > 0.0 => break,
-            Err(error) => return Err(error),
-        };
-        best = best.max(stats.bytes as f64 / stats.elapsed.as_secs_f64().max(1e-9));
-    }
-    Ok(best)
+    let time_left = || deadline.saturating_duration_since(Instant::now());
+    let rate = (0..PROBE_ROUNDS)
+        .map_while(|_| read_probe(session, peer, scratch, time_left()).ok())
+        .map(|stats| stats.bytes_per_second())
+        .fold(0.0, f64::max);
+
+    let kind = session.kind();
+    tracing::debug!(%kind, gb_per_s = rate / 1e9, "measured transport bandwidth to peer");
+    rate
+}
+
+/// Fills `local` with copies of the peer's probe region.
+fn read_probe(
+    session: &Session,
+    peer: &RegionDescriptor,
+    local: &Region,
+    timeout: Duration,
+) -> Result<TransferStats, TransferError> {
+    let pages = (0..local.len()).step_by(PROBE_BYTES).map(|offset| Page {
+        local: offset as u64,
+        remote: 0,
+        len: PROBE_BYTES.min(local.len() - offset) as u32,
+    });
+    let batch = Batch::new(local, PROBE_REGION, pages.collect(), peer.connect_token);
+    session.submit(batch.with_timeout(timeout)).wait()
 }
 
 #[cfg(test)]

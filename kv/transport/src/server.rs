@@ -1,12 +1,12 @@
 //! KV transfer server, with one accept thread and one thread per connection.
 //!
-//! A client pulls or pushes *pages* (byte ranges of a registered memory region). Before memory is
+//! A client pulls *pages* (byte ranges of a registered memory region). Before memory is
 //! accessed, each request's token must match a *grant*, a permission that lasts for a limited time
 //! (its *lease*). A connection is closed if it presents an unknown token, or if its TLS handshake
 //! or first request takes longer than `FIRST_REQUEST_TIMEOUT`.
 
 use std::net::{SocketAddr, TcpListener};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::event::PollFlags;
+use rustix::fs;
 use rustls::ServerConfig;
 
-use crate::batch::{Checksums, Direction};
-use crate::deadline_io::{WaitContext, wait_any};
+use crate::deadline_io::wait_any;
 use crate::error::{PeerRejection, TransferError};
-use crate::grant::{AccessRequest, GrantGuard};
-use crate::page_io::{PageReceiver, drain, send_segment, split_segments};
-use crate::protocol::{HEADER_BYTES, Header, MAX_ADDRESS_BYTES, Op, Request, encode_response};
-use crate::region::{Region, RegionGuard};
+use crate::grant::GrantGuard;
+use crate::page_io::{send_segment, split_segments};
+use crate::protocol::{HEADER_BYTES, Header, Op, Request, encode_response};
+use crate::region::Region;
 use crate::server_backend::{MessageTransfer, PeerWorker, ServerBackend};
 use crate::server_state::{Host, ServerWaitContext};
 use crate::sockets;
@@ -37,31 +37,13 @@ const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Cap on the timeout that a client may request.
 const MAX_TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Server-side state of a transfer in which the client accesses the region directly.
-struct OneSidedAccess {
-    /// The destination of a push, locked on the peer's behalf. Dropped before the grant is
-    /// released.
-    push: Option<(RegionGuard, Request)>,
-    grant: GrantGuard,
-    /// Keeps the memory mapped if the region is deregistered during the transfer.
-    _region: Region,
-}
-
-impl OneSidedAccess {
-    /// Checks the lease and, for a push, the checksums.
-    fn finish(&mut self) -> Result<(), TransferError> {
-        self.grant.check_valid(Instant::now())?;
-        if let Some((guard, request)) = &mut self.push
-            && request.checksums != Checksums::None
-        {
-            let mut receiver = PageReceiver::new(guard, &request.pages, &request.checksums);
-            split_segments(&request.pages)
-                .try_for_each(|segment| receiver.verify_segment(&segment).map(drop))?;
-            // The lease may have expired during verification.
-            self.grant.check_valid(Instant::now())?;
-        }
-        Ok(())
-    }
+/// What a connection keeps between requests. Field order matters: dropping the UCX worker stops
+/// the peer's reads, which must happen before the grant is released.
+#[derive(Default)]
+struct ConnectionState {
+    worker: Option<Box<dyn PeerWorker>>,
+    /// The one-sided read in progress. The region stays mapped even if it is deregistered.
+    one_sided: Option<(Region, GrantGuard)>,
 }
 
 /// The TCP listener and how its connections are secured.
@@ -173,43 +155,51 @@ impl Connection {
 
     fn serve(&mut self) -> Result<(), TransferError> {
         self.authenticate()?;
+
         let mut timeout = Some(FIRST_REQUEST_TIMEOUT);
-        let mut one_sided: Option<OneSidedAccess> = None;
-        // Dropping the UCX worker stops the peer's writes. It is declared after `one_sided` so that
-        // this happens before the pages are unlocked and reused.
-        let mut worker: Option<Box<dyn PeerWorker>> = None;
+        let mut state = ConnectionState::default();
         loop {
-            if let Some(worker) = &worker
+            if let Some(worker) = &state.worker
                 && !self.stream.has_buffered_input()
             {
                 let wait = self.host.shutdown.wait_context(None);
                 worker.progress_until_readable(self.stream.as_fd(), &wait)?;
             }
-            let request = self.next_request(timeout)?;
-            match request.op {
-                Op::OpenWorker => self.open_worker(&request, &mut worker)?,
-                Op::MessagePull | Op::MessagePush => {
-                    self.transfer_messages(&request, &mut worker)?
-                }
-                Op::Pull => self.pull(&request)?,
-                Op::Push => self.push(&request)?,
-                Op::Map | Op::MapWritable => self.map(&request)?,
-                Op::BeginPull | Op::BeginPush => self.begin_one_sided(request, &mut one_sided)?,
-                Op::CheckLease => {
-                    let grant = &one_sided.as_ref().ok_or(PeerRejection::Malformed)?.grant;
-                    match grant.check_valid(Instant::now()) {
-                        Ok(()) => self.respond(Ok(()), remaining_lease_ms(grant))?,
-                        Err(reason) => self.respond(Err(&reason.into()), 0)?,
+
+            let request = self.read_request(timeout.take());
+            match request.and_then(|request| self.handle(&request, &mut state)) {
+                Err(TransferError::Rejected(reason)) => {
+                    self.respond(Err(reason))?;
+                    if reason.closes_connection() {
+                        return Ok(());
                     }
                 }
-                Op::End => {
-                    let mut access = one_sided.take().ok_or(PeerRejection::Malformed)?;
-                    let outcome = access.finish();
-                    drop(access);
-                    self.respond(outcome.as_ref().copied(), 0)?;
-                }
+                result => result?,
             }
-            timeout = None;
+        }
+    }
+
+    /// Serves one request. The caller sends a returned rejection to the peer.
+    fn handle(&self, request: &Request, state: &mut ConnectionState) -> Result<(), TransferError> {
+        match request.op {
+            Op::Pull => self.pull(request),
+            Op::Map => self.map(request),
+            Op::OpenWorker => self.open_worker(request, &mut state.worker),
+            Op::MessagePull => self.send_messages(request, &mut state.worker),
+            Op::BeginPull => {
+                let (_, grant) = state.one_sided.insert(self.authorize(request)?);
+                self.respond(remaining_lease_ms(grant))
+            }
+            Op::CheckLease => {
+                let (_, grant) = state.one_sided.as_ref().ok_or(PeerRejection::Malformed)?;
+                self.respond(remaining_lease_ms(grant))
+            }
+            Op::End => {
+                let access = state.one_sided.take().ok_or(PeerRejection::Malformed)?;
+                let lease = remaining_lease_ms(&access.1);
+                drop(access);
+                self.respond(lease)
+            }
         }
     }
 
@@ -223,16 +213,8 @@ impl Connection {
     }
 
     fn authorize(&self, request: &Request) -> Result<(Region, GrantGuard), PeerRejection> {
-        let direction = match request.op {
-            Op::Push | Op::BeginPush | Op::MapWritable | Op::MessagePush => Direction::Push,
-            _ => Direction::Pull,
-        };
-        let access = AccessRequest {
-            token: request.token,
-            direction,
-            region: request.region,
-        };
-        self.host.authorize(access, &request.pages)
+        self.host
+            .authorize(request.token, request.region, &request.pages)
     }
 
     fn open_worker(
@@ -240,35 +222,17 @@ impl Connection {
         request: &Request,
         worker: &mut Option<Box<dyn PeerWorker>>,
     ) -> Result<(), TransferError> {
-        if let Err(reason) = self.authorize(request) {
-            return self.reject(reason);
-        }
-        let Some(backend) = self.backend.clone() else {
-            return self.reject(PeerRejection::NotOffered);
-        };
-        let len = request.timeout_ms as usize;
-        if len > MAX_ADDRESS_BYTES {
-            return Err(PeerRejection::Malformed.into());
-        }
-        let mut peer_address = vec![0; len];
-        self.stream.receive(&mut peer_address, &self.io_wait())?;
-        let opened = match backend.open_worker(&peer_address) {
-            Ok(opened) => worker.insert(opened),
-            Err(error) => {
-                tracing::warn!(%error, "failed to open UCX endpoint for peer");
-                return self.reject(PeerRejection::Busy);
-            }
-        };
-        self.respond(Ok(()), opened.address().len() as u32)?;
-        self.stream.send(opened.address(), &self.io_wait())
-    }
+        self.authorize(request)?;
+        let backend = self.backend.clone().ok_or(PeerRejection::NotOffered)?;
 
-    fn next_request(&self, timeout: Option<Duration>) -> Result<Request, TransferError> {
-        let result = self.read_request(timeout);
-        if let Err(error @ TransferError::Rejected(_)) = &result {
-            self.respond(Err(error), 0)?;
-        }
-        result
+        let opened = backend
+            .open_worker(request.worker_address.as_deref())
+            .inspect_err(|error| tracing::warn!(%error, "failed to open UCX endpoint for peer"))
+            .map_err(|_| PeerRejection::Busy)?;
+        let address = worker.insert(opened).address();
+
+        self.respond(Ok(address.len() as u32))?;
+        self.stream.send(address, &self.io_wait())
     }
 
     fn read_request(&self, timeout: Option<Duration>) -> Result<Request, TransferError> {
@@ -286,192 +250,85 @@ impl Connection {
         Ok(header.decode_body(&body)?)
     }
 
-    fn respond(&self, result: Result<(), &TransferError>, value: u32) -> Result<(), TransferError> {
-        let response = encode_response(result, value);
-        self.stream.send(&response, &self.io_wait())
+    fn respond(&self, result: Result<u32, PeerRejection>) -> Result<(), TransferError> {
+        self.stream.send(&encode_response(result), &self.io_wait())
     }
 
-    /// Sends a rejection. Closes the connection if the token is unknown.
-    fn reject(&self, reason: PeerRejection) -> Result<(), TransferError> {
-        self.respond(Err(&reason.into()), 0)?;
-        if reason == PeerRejection::UnknownGrant {
-            Err(reason.into())
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Transfers pages as active messages through this connection's UCX worker.
-    fn transfer_messages(
+    /// Sends pages as active messages through this connection's UCX worker.
+    fn send_messages(
         &self,
         request: &Request,
         worker_slot: &mut Option<Box<dyn PeerWorker>>,
     ) -> Result<(), TransferError> {
         let worker = worker_slot.as_deref().ok_or(PeerRejection::Malformed)?;
-        let (region, grant) = match self.authorize(request) {
-            Ok(authorized) => authorized,
-            Err(reason) => return self.reject(reason),
-        };
+        let (region, grant) = self.authorize(request)?;
         let check_lease = || Ok(grant.check_valid(Instant::now())?);
-        let wait = self.transfer_wait(request);
         let transfer = MessageTransfer {
             region: &region,
             pages: &request.pages,
-            checksums: &request.checksums,
             fd: self.stream.as_fd(),
-            wait: &wait,
+            wait: &self.transfer_wait(request),
             check_lease: &check_lease,
         };
-        let is_push = request.op == Op::MessagePush;
-        if is_push {
-            worker.start_receive(&transfer, self.lock_destination(&region, request, &grant)?);
-        }
-        self.respond(Ok(()), 0)?;
-        let result = if is_push {
-            worker.finish_receive(&transfer)
-        } else {
-            worker.send(&transfer)
-        };
-        let Err(error) = result.and_then(|()| check_lease()) else {
+
+        self.respond(Ok(0))?;
+        let Err(error) = worker.send(&transfer).and_then(|()| check_lease()) else {
             drop(grant);
-            return self.respond(Ok(()), 0);
+            return self.respond(Ok(0));
         };
+
+        // Respond before the endpoint closes, so that the peer learns the cause.
         let reported = match error {
-            TransferError::Checksum { .. } | TransferError::Rejected(_) => {
-                self.respond(Err(&error), 0)
-            }
+            TransferError::Rejected(reason) => self.respond(Err(reason)),
             _ => Err(error),
         };
-        if !is_push {
-            // Pending sends read the pages until the worker is destroyed, so the grant must outlive
-            // the worker.
-            *worker_slot = None;
-        }
+        // Pending sends read the pages until the worker is destroyed, so the grant must outlive
+        // the worker.
+        *worker_slot = None;
         drop(grant);
         reported
     }
 
-    /// Write-locks the pages of a push. Overlapping pages are a protocol violation and close the
-    /// connection.
-    fn lock_destination(
-        &self,
-        region: &Region,
-        request: &Request,
-        grant: &GrantGuard,
-    ) -> Result<RegionGuard, TransferError> {
-        let wait = self.transfer_wait(request);
-        region.lock_destination(&request.pages, || {
-            grant.check_valid(Instant::now())?;
-            wait.check_active()
-        })
-    }
-
-    fn begin_one_sided(
-        &self,
-        request: Request,
-        one_sided: &mut Option<OneSidedAccess>,
-    ) -> Result<(), TransferError> {
-        let (region, grant) = match self.authorize(&request) {
-            Ok(authorized) => authorized,
-            Err(reason) => return self.reject(reason),
-        };
-        let push = match request.op {
-            Op::BeginPush => Some((self.lock_destination(&region, &request, &grant)?, request)),
-            _ => None,
-        };
-        let lease_ms = remaining_lease_ms(&grant);
-        *one_sided = Some(OneSidedAccess {
-            push,
-            grant,
-            _region: region,
-        });
-        self.respond(Ok(()), lease_ms)
-    }
-
     fn pull(&self, request: &Request) -> Result<(), TransferError> {
-        let (region, grant) = match self.authorize(request) {
-            Ok(authorized) => authorized,
-            Err(reason) => return self.reject(reason),
-        };
+        let (region, grant) = self.authorize(request)?;
         let wait = self.transfer_wait(request);
         let stream = &self.stream;
-        stream.send(&encode_response(Ok(()), 0), &wait)?;
+        stream.send(&encode_response(Ok(0)), &wait)?;
+
         for segment in split_segments(&request.pages) {
             if let Err(reason) = grant.check_valid(Instant::now()) {
-                return stream.send(&encode_response(Err(&reason.into()), 0), &wait);
+                return stream.send(&encode_response(Err(reason)), &wait);
             }
-            let header = encode_response(Ok(()), segment.bytes);
+            let header = encode_response(Ok(segment.bytes));
             send_segment(stream, &header, &region, &request.pages, &segment, &wait)?;
         }
+
         // If the lease expired while the last segment was being sent, its pages may have been
         // reused, so the client must discard the data.
-        match grant.check_valid(Instant::now()) {
-            Ok(()) => stream.send(&encode_response(Ok(()), 0), &wait),
-            Err(reason) => stream.send(&encode_response(Err(&reason.into()), 0), &wait),
-        }
+        stream.send(&encode_response(remaining_lease_ms(&grant)), &wait)
     }
 
-    fn push(&self, request: &Request) -> Result<(), TransferError> {
-        let (region, grant) = match self.authorize(request) {
-            Ok(authorized) => authorized,
-            Err(reason) => return self.reject(reason),
-        };
-        let wait = self.transfer_wait(request);
-        let mut guard = self.lock_destination(&region, request, &grant)?;
-        self.stream.send(&encode_response(Ok(()), 0), &wait)?;
-        let mut receiver = PageReceiver::new(&mut guard, &request.pages, &request.checksums);
-        for segment in split_segments(&request.pages) {
-            let result = match grant.check_valid(Instant::now()) {
-                Ok(()) => receiver.receive_segment(&self.stream, &segment, &wait),
-                Err(reason) => Err(reason.into()),
-            };
-            match result {
-                Ok(_) => {}
-                Err(error @ (TransferError::Checksum { .. } | TransferError::Rejected(_))) => {
-                    // Report the error immediately so that the peer stops. Then drain the socket,
-                    // because closing with unread data sends a reset that could overtake the
-                    // response.
-                    drop(guard);
-                    drop(grant);
-                    self.respond(Err(&error), 0)?;
-                    drain(&self.stream, &wait)?;
-                    return Err(error);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        // The lease may have expired while the last segment was being received.
-        let outcome = grant
-            .check_valid(Instant::now())
-            .map_err(TransferError::from);
-        drop(guard);
-        drop(grant);
-        self.respond(outcome.as_ref().copied(), 0)
-    }
-
+    /// Passes a read-only descriptor of the region's memfd.
     fn map(&self, request: &Request) -> Result<(), TransferError> {
-        let writable = request.op == Op::MapWritable;
-        let region = match self.authorize(request) {
-            Ok((region, _)) if self.is_unix && region.fd().is_some() => region,
-            Ok(_) => return self.reject(PeerRejection::NotOffered),
-            Err(reason) => return self.reject(reason),
-        };
-        let response = encode_response(Ok(()), 0);
-        let memfd = region.reopen_fd(writable)?;
-        sockets::send_with_fd(
-            self.stream.as_fd(),
-            &response,
-            memfd.as_fd(),
-            &self.io_wait(),
-        )
+        let (region, _) = self.authorize(request)?;
+        let memfd = region.fd().filter(|_| self.is_unix);
+        let memfd = memfd.ok_or(PeerRejection::NotOffered)?;
+
+        let path = format!("/proc/self/fd/{}", memfd.as_raw_fd());
+        let flags = fs::OFlags::RDONLY | fs::OFlags::CLOEXEC;
+        let read_only = fs::open(path, flags, fs::Mode::empty())?;
+
+        let response = encode_response(Ok(0));
+        let socket = self.stream.as_fd();
+        sockets::send_with_fd(socket, &response, read_only.as_fd(), &self.io_wait())
     }
 }
 
-/// Remaining lease time, rounded up so that the peer does not recheck too early.
-fn remaining_lease_ms(grant: &GrantGuard) -> u32 {
-    u32::try_from(grant.remaining(Instant::now()).as_millis())
-        .unwrap_or(u32::MAX)
-        .saturating_add(1)
+/// Remaining lease time, rounded up so that the peer does not recheck too early. Fails if the lease
+/// has ended.
+fn remaining_lease_ms(grant: &GrantGuard) -> Result<u32, PeerRejection> {
+    let remaining = grant.remaining(Instant::now())?;
+    Ok(u32::try_from(remaining.as_millis() + 1).unwrap_or(u32::MAX))
 }
 
 pub(crate) fn advertised_addr(

@@ -3,19 +3,18 @@
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
-use crate::batch::Checksums;
 use crate::error::TransferError;
 use crate::page_io::PageList;
-use crate::region::{Region, RegionGuard};
+use crate::region::Region;
 use crate::server_state::ServerWaitContext;
 
 /// Creates per-connection workers.
 pub(crate) trait ServerBackend: Send + Sync + 'static {
-    /// Creates a worker that the calling thread must drive. `peer_address` is empty in one-sided
-    /// mode.
+    /// Creates a worker that the calling thread must drive. `peer_address` is `None` in
+    /// one-sided mode.
     fn open_worker(
         self: Arc<Self>,
-        peer_address: &[u8],
+        peer_address: Option<&[u8]>,
     ) -> Result<Box<dyn PeerWorker>, TransferError>;
 }
 
@@ -23,8 +22,6 @@ pub(crate) trait ServerBackend: Send + Sync + 'static {
 pub(crate) struct MessageTransfer<'a> {
     pub(crate) region: &'a Region,
     pub(crate) pages: PageList<'a>,
-    /// Verified by the receiver.
-    pub(crate) checksums: &'a Checksums,
     /// The control connection. Any input during the transfer is treated as a disconnect.
     pub(crate) fd: BorrowedFd<'a>,
     pub(crate) wait: &'a ServerWaitContext<'a>,
@@ -46,10 +43,4 @@ pub(crate) trait PeerWorker {
 
     /// Sends the pages. After an error, they may still be read until the worker is dropped.
     fn send(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError>;
-
-    /// Starts receiving into the pages that `guard` has write-locked.
-    fn start_receive(&self, transfer: &MessageTransfer<'_>, guard: RegionGuard);
-
-    /// Waits until all pages are received and verified. No writes occur after this returns.
-    fn finish_receive(&self, transfer: &MessageTransfer<'_>) -> Result<(), TransferError>;
 }

@@ -11,17 +11,17 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::batch::{Direction, RegionId};
+use crate::batch::RegionId;
 use crate::deadline_io::{WaitContext, WakeEvent};
 use crate::descriptor::HostId;
 use crate::error::{PeerRejection, TransferError};
-use crate::grant::{AccessRequest, Grant, GrantGuard, GrantTable, GrantToken};
+use crate::grant::{Grant, GrantGuard, GrantTable, GrantToken};
 use crate::region::Region;
 
 /// Maximum number of regions per host.
 pub const MAX_REGIONS: usize = 256;
-/// Scratch region that peers read to measure bandwidth. The token that authorizes connections is
-/// enough to read it.
+/// Scratch region that peers read to test a connection and measure its bandwidth. The token that
+/// authorizes connections is enough to read it.
 pub const PROBE_REGION: RegionId = RegionId(u32::MAX);
 /// Size of the probe region in bytes.
 pub const PROBE_BYTES: usize = 1 << 20;
@@ -114,7 +114,6 @@ impl Host {
         let century = Duration::from_secs(100 * 365 * 86_400);
         grants.issue(Grant {
             token: connect_token,
-            direction: Direction::Pull,
             region: PROBE_REGION,
             ranges: std::iter::once(0..PROBE_BYTES as u64).collect(),
             expires: Instant::now() + century,
@@ -170,15 +169,15 @@ impl Host {
     /// check.
     pub(crate) fn authorize(
         &self,
-        access: AccessRequest,
+        token: GrantToken,
+        region: RegionId,
         pages: &[(u64, u32)],
     ) -> Result<(Region, GrantGuard), PeerRejection> {
         let grant = self
             .grants
-            .authorize(access, pages.iter().copied(), Instant::now())?;
-        let region = self
-            .region(access.region)
-            .ok_or(PeerRejection::UnknownRegion)?;
+            .authorize(token, region, pages.iter().copied(), Instant::now())?;
+        let region = self.region(region).ok_or(PeerRejection::UnknownRegion)?;
+
         match pages
             .iter()
             .position(|(offset, len)| !region.contains(*offset, u64::from(*len)))

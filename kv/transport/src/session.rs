@@ -6,16 +6,16 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
 use crate::batch::Batch;
 use crate::deadline_io::{WakeEvent, spin_until};
-use crate::descriptor::{HostId, TransportKind};
+use crate::descriptor::TransportKind;
 use crate::error::{PeerRejection, TransferError};
 use crate::transfer_handle::{Transfer, TransferProgress, TransferStats};
 
@@ -23,6 +23,8 @@ use crate::transfer_handle::{Transfer, TransferProgress, TransferStats};
 pub const MAX_QUEUED_BATCHES: usize = 64;
 /// Smaller batches are dominated by latency and do not update the bandwidth estimate.
 const MIN_BANDWIDTH_SAMPLE_BYTES: u64 = 256 << 10;
+/// Weight of the latest batch in the bandwidth estimate.
+const BANDWIDTH_EWMA_ALPHA: f64 = 0.2;
 
 /// Transport-specific side of a session. Must remain usable after an error.
 pub(crate) trait TransportClient: 'static {
@@ -32,39 +34,27 @@ pub(crate) trait TransportClient: 'static {
     fn after_batch(&mut self) {}
 }
 
-/// EWMA of bytes per second, with alpha 0.2.
-#[derive(Debug, Default)]
-struct BandwidthEstimator(AtomicU64);
-
-impl BandwidthEstimator {
-    fn record(&self, bytes: u64, elapsed: Duration) {
-        let sample = bytes as f64 / elapsed.as_secs_f64().max(1e-9);
-        let estimate = self.get();
-        let next = estimate.map_or(sample, |estimate| estimate + (sample - estimate) * 0.2);
-        self.0.store(next.to_bits(), Ordering::Relaxed);
-    }
-
-    fn get(&self) -> Option<f64> {
-        match self.0.load(Ordering::Relaxed) {
-            0 => None,
-            bits => Some(f64::from_bits(bits)),
-        }
-    }
-}
-
 #[derive(Debug)]
 struct SessionState {
     wake_event: Arc<WakeEvent>,
     closing: AtomicBool,
     current: Mutex<Option<Arc<TransferProgress>>>,
-    bandwidth: BandwidthEstimator,
+    /// EWMA of bytes per second.
+    bandwidth: Mutex<Option<f64>>,
+}
+
+impl SessionState {
+    fn record_bandwidth(&self, sample: f64) {
+        let mut bandwidth = self.bandwidth.lock();
+        let estimate = bandwidth.get_or_insert(sample);
+        *estimate += (sample - *estimate) * BANDWIDTH_EWMA_ALPHA;
+    }
 }
 
 /// A connection to a peer's memory. Dropping it cancels unfinished transfers.
 #[derive(Debug)]
 pub struct Session {
     kind: TransportKind,
-    peer: HostId,
     jobs: SyncSender<(Batch, Arc<TransferProgress>)>,
     shared: Arc<SessionState>,
 }
@@ -73,7 +63,6 @@ impl Session {
     /// Constructs the client on the session thread, because some clients are not `Send`.
     pub(crate) fn start<C: TransportClient>(
         kind: TransportKind,
-        peer: HostId,
         make_client: impl FnOnce() -> C + Send + 'static,
     ) -> Result<Self, TransferError> {
         let (jobs, queue) = sync_channel(MAX_QUEUED_BATCHES);
@@ -81,8 +70,9 @@ impl Session {
             wake_event: Arc::new(WakeEvent::new()?),
             closing: AtomicBool::new(false),
             current: Mutex::new(None),
-            bandwidth: BandwidthEstimator::default(),
+            bandwidth: Mutex::new(None),
         });
+
         let thread = thread::Builder::new().name(format!("kv-{kind}"));
         let thread_state = Arc::clone(&shared);
         // The thread is detached and exits when the queue closes. It can safely outlive the
@@ -94,12 +84,8 @@ impl Session {
                 fail_transfers(&queue, &thread_state);
             }
         })?;
-        Ok(Self {
-            kind,
-            peer,
-            jobs,
-            shared,
-        })
+
+        Ok(Self { kind, jobs, shared })
     }
 
     /// The transport in use.
@@ -107,14 +93,9 @@ impl Session {
         self.kind
     }
 
-    /// The peer's host ID.
-    pub fn peer(&self) -> HostId {
-        self.peer
-    }
-
     /// Estimated bytes per second, or `None` until a transfer of at least 256 KiB has succeeded.
     pub fn bandwidth(&self) -> Option<f64> {
-        self.shared.bandwidth.get()
+        *self.shared.bandwidth.lock()
     }
 
     /// Queues a batch without blocking. Errors are reported through the transfer, including
@@ -178,20 +159,24 @@ fn run_session(
         if shared.closing.load(Ordering::Acquire) {
             progress.cancel();
         }
+
         let start = Instant::now();
         let outcome = progress
             .check_active()
             .and_then(|()| client.run(&batch, &progress));
-        let bytes = batch.bytes();
-        let elapsed = start.elapsed();
-        if outcome.is_ok() && bytes >= MIN_BANDWIDTH_SAMPLE_BYTES {
-            shared.bandwidth.record(bytes, elapsed);
+        let stats = TransferStats {
+            bytes: batch.bytes(),
+            elapsed: start.elapsed(),
+        };
+        if outcome.is_ok() && stats.bytes >= MIN_BANDWIDTH_SAMPLE_BYTES {
+            shared.record_bandwidth(stats.bytes_per_second());
         }
+
         *shared.current.lock() = None;
         // Drop the batch, and with it the caller's `guard` on the pages, before publishing the
         // result: the caller may reuse the pages immediately.
         drop(batch);
-        progress.finish(outcome.map(|()| TransferStats { bytes, elapsed }));
+        progress.finish(outcome.map(|()| stats));
         client.after_batch();
     }
 }

@@ -2,7 +2,7 @@
 //! each batch of pages (byte ranges) itself.
 //!
 //! A batch needs a *grant* from the owner, a permission that lasts for a limited time (its
-//! *lease*). A Unix socket passes the region's memfd once (read-only for pulls) and carries a
+//! *lease*). A Unix socket passes the region's memfd once, read-only, and carries a
 //! control message before and after each batch. These authorize the batch, mark the grant as in use
 //! and detect a dead or stalled owner. A mapping exposes the whole region, so peers must run as the
 //! same user or root (`SO_PEERCRED`).
@@ -16,13 +16,12 @@ use std::collections::HashMap;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use rustix::io;
 
-use crate::batch::{Batch, Checksums, Direction, RegionId};
+use crate::batch::{Batch, RegionId};
 use crate::deadline_io::is_closed;
 use crate::descriptor::{HostId, RegionDescriptor, TransportKind};
-use crate::error::{PeerRejection, TransferError};
+use crate::error::{ConnectError, PeerRejection, TransferError};
 use crate::in_process::copy_pages;
 use crate::protocol::{Op, RESPONSE_BYTES, decode_response};
 use crate::region::Region;
@@ -35,20 +34,8 @@ use crate::{Transport, sockets};
 /// Transport between processes of the same user on one machine.
 #[derive(Debug)]
 pub struct ShmTransport {
-    socket_name: String,
-    boot_id: String,
-    /// Regions backed by a memfd.
-    shared_regions: Mutex<Vec<RegionId>>,
-}
-
-impl ShmTransport {
-    pub(crate) fn new(host: HostId, boot_id: &str) -> Self {
-        Self {
-            socket_name: sockets::unix_socket_name(host),
-            boot_id: boot_id.to_owned(),
-            shared_regions: Mutex::default(),
-        }
-    }
+    pub(crate) host: HostId,
+    pub(crate) boot_id: Option<String>,
 }
 
 impl Transport for ShmTransport {
@@ -56,29 +43,16 @@ impl Transport for ShmTransport {
         TransportKind::Shm
     }
 
-    fn register(&self, id: RegionId, region: &Region) -> Result<(), TransferError> {
-        if region.fd().is_some() {
-            self.shared_regions.lock().push(id);
-        }
-        Ok(())
-    }
-
-    fn deregister(&self, id: RegionId) {
-        self.shared_regions.lock().retain(|shared| *shared != id);
-    }
-
-    fn address(&self, region: RegionId) -> Option<String> {
-        let is_shared = self.shared_regions.lock().contains(&region);
-        is_shared.then(|| self.socket_name.clone())
+    fn address(&self, _: RegionId, region: &Region) -> Option<String> {
+        region.fd().map(|_| sockets::unix_socket_name(self.host))
     }
 
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
         let socket_name = peer
             .address(TransportKind::Shm)
-            .filter(|_| peer.boot_id == self.boot_id && !self.boot_id.is_empty());
-        let socket_name = socket_name.ok_or_else(|| {
-            TransferError::Unreachable("no shared memory with the peer".to_owned())
-        })?;
+            .filter(|_| peer.is_on_machine(self.boot_id.as_deref()))
+            .ok_or(ConnectError::NotOffered(TransportKind::Shm))?;
+
         let client = ShmClient {
             socket_name: socket_name.to_owned(),
             socket: None,
@@ -86,7 +60,7 @@ impl Transport for ShmTransport {
             response_pending: false,
             mappings: HashMap::new(),
         };
-        Session::start(TransportKind::Shm, peer.host, || client)
+        Session::start(TransportKind::Shm, || client)
     }
 }
 
@@ -103,7 +77,7 @@ struct ShmClient {
     response_pending: bool,
     /// Cached mappings of the peer's regions. They stay valid across reconnects, because a
     /// restarted peer gets a new socket name and needs a new client.
-    mappings: HashMap<(RegionId, Direction), Region>,
+    mappings: HashMap<RegionId, Region>,
 }
 
 impl TransportClient for ShmClient {
@@ -117,25 +91,23 @@ impl TransportClient for ShmClient {
                 sockets::connect_unix(&self.socket_name, progress)?.into()
             }
         };
+
         // Returning an error closes the socket, and the owner then marks the grant as no longer in
         // use.
-        let cached = self.mappings.get(&(batch.remote, batch.direction)).cloned();
-        let is_small_pull =
-            batch.direction == Direction::Pull && batch.bytes() <= MAX_SPECULATIVE_BYTES;
-        match cached {
-            Some(remote) if is_small_pull && batch.checksums != Checksums::None => {
+        match self.mappings.get(&batch.remote).cloned() {
+            Some(remote) if batch.bytes() <= MAX_SPECULATIVE_BYTES && batch.checksums.is_some() => {
                 self.copy_speculatively(&socket, batch, &remote, progress)?;
             }
             cached => {
                 self.discard_pending_response(&socket, progress)?;
                 let remote =
                     cached.map_or_else(|| self.map_region(&socket, batch, progress), Ok)?;
-                let mut transfer =
-                    OneSidedTransfer::begin(&socket, batch, Checksums::None, progress)?;
+                let mut transfer = OneSidedTransfer::begin(&socket, batch, progress)?;
                 copy_pages(batch, &remote, progress, || transfer.check_lease())?;
                 transfer.finish()?;
             }
         }
+
         self.socket = Some(socket);
         Ok(())
     }
@@ -177,7 +149,7 @@ impl ShmClient {
         remote: &Region,
         progress: &TransferProgress,
     ) -> Result<(), TransferError> {
-        let pending = OneSidedTransfer::send_begin(socket, batch, Checksums::None, progress)?;
+        let pending = OneSidedTransfer::send_begin(socket, batch, progress)?;
         let copy_result = copy_pages(batch, remote, progress, || Ok(()));
         self.discard_pending_response(socket, progress)?;
         // A rejection takes precedence over a copy error.
@@ -197,20 +169,18 @@ impl ShmClient {
         batch: &Batch,
         progress: &TransferProgress,
     ) -> Result<Region, TransferError> {
-        let key = (batch.remote, batch.direction);
-        let writable = batch.direction == Direction::Push;
-        let op = if writable { Op::MapWritable } else { Op::Map };
-        let request = control_request(op, batch, progress);
+        let request = control_request(Op::Map, batch, progress);
         socket.send(&request.encode(), progress)?;
         let (response, fd) = sockets::receive_with_fd(socket.as_fd(), progress)?;
         decode_response(&response)?;
-        let region = Region::from_peer_fd(fd.ok_or(PeerRejection::Malformed)?, writable)?;
-        self.mappings.insert(key, region.clone());
+
+        let region = Region::from_peer_fd(fd.ok_or(PeerRejection::Malformed)?, false)?;
+        self.mappings.insert(batch.remote, region.clone());
         Ok(region)
     }
 }
 
-/// Control protocol for a batch in which the client accesses the peer's memory directly.
+/// Control protocol for a batch in which the client reads the peer's memory directly.
 pub(crate) struct OneSidedTransfer<'a> {
     socket: &'a MaybeTlsStream,
     batch: &'a Batch,
@@ -220,28 +190,22 @@ pub(crate) struct OneSidedTransfer<'a> {
 }
 
 impl<'a> OneSidedTransfer<'a> {
-    /// Requests authorization and waits for it. The owner verifies `checksums` at the end.
+    /// Requests authorization and waits for it.
     pub(crate) fn begin(
         socket: &'a MaybeTlsStream,
         batch: &'a Batch,
-        checksums: Checksums,
         progress: &'a TransferProgress,
     ) -> Result<Self, TransferError> {
-        Self::send_begin(socket, batch, checksums, progress)?.wait_authorized()
+        Self::send_begin(socket, batch, progress)?.wait_authorized()
     }
 
     /// Sends the request only. Follow with [`OneSidedTransfer::wait_authorized`].
     fn send_begin(
         socket: &'a MaybeTlsStream,
         batch: &'a Batch,
-        checksums: Checksums,
         progress: &'a TransferProgress,
     ) -> Result<Self, TransferError> {
-        let op = match batch.direction {
-            Direction::Pull => Op::BeginPull,
-            Direction::Push => Op::BeginPush,
-        };
-        send_request(socket, op, batch, checksums, progress)?;
+        send_request(socket, Op::BeginPull, batch, progress)?;
         Ok(Self {
             socket,
             batch,
@@ -266,7 +230,7 @@ impl<'a> OneSidedTransfer<'a> {
         Ok(())
     }
 
-    /// Ends the transfer. The owner confirms that the lease was valid and the checksums match.
+    /// Ends the transfer. The owner confirms that the lease was valid.
     pub(crate) fn finish(self) -> Result<(), TransferError> {
         self.call(Op::End).map(drop)
     }

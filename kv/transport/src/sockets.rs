@@ -18,7 +18,7 @@ use rustix::net::{
 
 use crate::deadline_io::{WaitContext, wait_ready};
 use crate::descriptor::HostId;
-use crate::error::TransferError;
+use crate::error::{ConnectError, TransferError};
 use crate::protocol::RESPONSE_BYTES;
 
 /// Requested send and receive buffer size. The kernel may cap it.
@@ -67,7 +67,7 @@ fn finish_connect(
     fd: OwnedFd,
     wait: &impl WaitContext,
 ) -> Result<OwnedFd, TransferError> {
-    let unreachable = |error: Errno| TransferError::Unreachable(error.to_string());
+    let unreachable = |error: Errno| TransferError::Unreachable(ConnectError::Socket(error));
     match result {
         Ok(()) => return Ok(fd),
         Err(Errno::INPROGRESS | Errno::AGAIN) => {}

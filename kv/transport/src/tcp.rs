@@ -12,12 +12,13 @@ use std::sync::Arc;
 use rustls::ClientConfig;
 
 use crate::Transport;
-use crate::batch::{Batch, Checksums, Direction, RegionId};
+use crate::batch::{Batch, RegionId};
 use crate::deadline_io::{WaitContext, is_closed};
 use crate::descriptor::{RegionDescriptor, TransportKind};
-use crate::error::{PeerRejection, TransferError};
-use crate::page_io::{PageList, PageReceiver, send_segment, split_segments};
+use crate::error::{ConnectError, PeerRejection, TransferError};
+use crate::page_io::{PageReceiver, split_segments};
 use crate::protocol::{Op, RESPONSE_BYTES, Request, decode_response};
+use crate::region::Region;
 use crate::session::{Session, TransportClient};
 use crate::stream::MaybeTlsStream;
 use crate::transfer_handle::TransferProgress;
@@ -36,7 +37,7 @@ impl Transport for TcpTransport {
         self.kind
     }
 
-    fn address(&self, _: RegionId) -> Option<String> {
+    fn address(&self, _: RegionId, _: &Region) -> Option<String> {
         Some(self.advertised?.to_string())
     }
 
@@ -44,12 +45,13 @@ impl Transport for TcpTransport {
         let kind = self.kind;
         let address = peer
             .socket_addr(kind)
-            .ok_or_else(|| TransferError::Unreachable(format!("peer does not offer {kind}")))?;
+            .ok_or(ConnectError::NotOffered(kind))?;
         let tls = match kind {
             TransportKind::TcpPlaintext => None,
             _ => Some(peer.tls_config()?),
         };
-        Session::start(kind, peer.host, move || TcpClient {
+
+        Session::start(kind, move || TcpClient {
             address,
             tls,
             socket: None,
@@ -70,7 +72,8 @@ impl TransportClient for TcpClient {
             Some(socket) => socket,
             None => MaybeTlsStream::connect(self.address, self.tls.as_ref(), progress)?,
         };
-        transfer_batch(&socket, batch, progress)?;
+
+        pull(&socket, batch, progress)?;
         self.socket = Some(socket);
         Ok(())
     }
@@ -79,26 +82,20 @@ impl TransportClient for TcpClient {
 /// Builds a request that carries the batch's grant but no pages.
 pub(crate) fn control_request(op: Op, batch: &Batch, progress: &TransferProgress) -> Request {
     Request {
-        op,
-        region: batch.remote,
-        token: batch.grant,
         timeout_ms: u32::try_from(progress.remaining().as_millis()).unwrap_or(u32::MAX),
-        pages: Vec::new(),
-        checksums: Checksums::None,
+        ..Request::new(op, batch.remote, batch.grant)
     }
 }
 
-/// Sends a request for the batch's pages, with the `checksums` for the peer to verify.
+/// Sends a request for the batch's pages.
 pub(crate) fn send_request(
     socket: &MaybeTlsStream,
     op: Op,
     batch: &Batch,
-    checksums: Checksums,
     progress: &TransferProgress,
 ) -> Result<(), TransferError> {
     let request = Request {
         pages: batch.remote_pages(),
-        checksums,
         ..control_request(op, batch, progress)
     };
     socket.send(&request.encode(), progress)
@@ -110,58 +107,26 @@ pub(crate) fn read_response(
 ) -> Result<u32, TransferError> {
     let mut response = [0; RESPONSE_BYTES];
     socket.receive(&mut response, wait)?;
-    decode_response(&response)
-}
-
-fn transfer_batch(
-    socket: &MaybeTlsStream,
-    batch: &Batch,
-    progress: &TransferProgress,
-) -> Result<(), TransferError> {
-    let local = batch.local_pages();
-    let op = match batch.direction {
-        Direction::Pull => Op::Pull,
-        Direction::Push => Op::Push,
-    };
-    send_request(socket, op, batch, batch.remote_checksums(), progress)?;
-    read_response(socket, progress)?;
-    match batch.direction {
-        Direction::Pull => pull(socket, batch, &local, progress),
-        Direction::Push => push(socket, batch, &local, progress),
-    }
+    Ok(decode_response(&response)?)
 }
 
 fn pull(
     socket: &MaybeTlsStream,
     batch: &Batch,
-    local: PageList<'_>,
     progress: &TransferProgress,
 ) -> Result<(), TransferError> {
+    send_request(socket, Op::Pull, batch, progress)?;
+    read_response(socket, progress)?;
+
+    let pages = batch.local_pages();
     let mut guard = batch.lock_local(|| progress.check_active())?;
-    let mut receiver = PageReceiver::new(&mut guard, local, &batch.checksums);
-    for segment in split_segments(local) {
+    let mut receiver = PageReceiver::new(&mut guard, &pages, batch.checksums.as_deref());
+    for segment in split_segments(&pages) {
         if read_response(socket, progress)? != segment.bytes {
             return Err(PeerRejection::Malformed.into());
         }
         progress.advance(receiver.receive_segment(socket, &segment, progress)?);
     }
-    read_response(socket, progress).map(drop)
-}
 
-fn push(
-    socket: &MaybeTlsStream,
-    batch: &Batch,
-    local: PageList<'_>,
-    progress: &TransferProgress,
-) -> Result<(), TransferError> {
-    for segment in split_segments(local) {
-        send_segment(socket, &[], &batch.local, local, &segment, progress)?;
-        if socket.is_readable() {
-            // The server responds before the last segment only to report an error, so stop sending.
-            break;
-        }
-    }
-    read_response(socket, progress)?;
-    progress.advance(batch.pages.len());
-    Ok(())
+    read_response(socket, progress).map(drop)
 }

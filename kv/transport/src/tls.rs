@@ -84,7 +84,7 @@ fn generate_private_key() -> Result<Vec<u8>, TransferError> {
     let document = Ed25519KeyPair::generate().and_then(|pair| pair.to_pkcs8v1());
     document
         .map(|document| document.as_ref().to_vec())
-        .map_err(|_| TransferError::Local("failed to generate a TLS key".to_owned()))
+        .map_err(|_| Error::FailedToGetRandomBytes.into())
 }
 
 /// Loads a private key, with its public key in place of a certificate.

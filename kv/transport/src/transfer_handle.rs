@@ -3,7 +3,7 @@
 //! Supports async and blocking waits on any runtime. A transfer copies a list of *pages* (byte
 //! ranges) and resolves only after all access to them has stopped.
 
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -24,11 +24,16 @@ pub struct TransferStats {
     pub elapsed: Duration,
 }
 
+impl TransferStats {
+    pub(crate) fn bytes_per_second(&self) -> f64 {
+        self.bytes as f64 / self.elapsed.as_secs_f64().max(1e-9)
+    }
+}
+
 #[derive(Debug, Default)]
 struct CompletionState {
     outcome: Option<Result<TransferStats, TransferError>>,
-    /// Wakers and the page count each is waiting for.
-    waiters: Vec<(usize, Waker)>,
+    waker: Option<Waker>,
 }
 
 /// State shared by a [`Transfer`] and its session thread.
@@ -77,10 +82,6 @@ impl TransferProgress {
     /// Marks the first `pages` pages as transferred and verified.
     pub(crate) fn advance(&self, pages: usize) {
         self.pages.store(pages, Ordering::Release);
-        let mut state = self.state.lock();
-        for (_, waker) in state.waiters.extract_if(.., |(target, _)| *target <= pages) {
-            waker.wake();
-        }
     }
 
     /// Publishes the outcome. Later calls are ignored.
@@ -90,11 +91,14 @@ impl TransferProgress {
             return;
         }
         state.outcome = Some(outcome);
-        let waiters = std::mem::take(&mut state.waiters);
+        let waker = state.waker.take();
         drop(state);
+
         self.finished.store(true, Ordering::Release);
         self.condvar.notify_all();
-        waiters.into_iter().for_each(|(_, waker)| waker.wake());
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 
     pub(crate) fn cancel(&self) {
@@ -116,16 +120,9 @@ impl Transfer {
         Self { progress }
     }
 
-    /// Number of leading pages that have been received and verified (pull) or written (push).
+    /// Number of leading pages that have been received and verified.
     pub fn pages_done(&self) -> usize {
         self.progress.pages.load(Ordering::Acquire)
-    }
-
-    /// Waits until the first `pages` pages are done or the transfer has ended.
-    /// Returns the pages done. Destination pages stay locked until the transfer ends.
-    pub async fn wait_for_pages(&self, pages: usize) -> usize {
-        poll_fn(|cx| self.poll_pages(pages, cx)).await;
-        self.pages_done()
     }
 
     /// Requests cancellation. The transfer resolves to `Cancelled` unless it has already finished.
@@ -150,26 +147,18 @@ impl Transfer {
             self.progress.condvar.wait(&mut state);
         }
     }
-
-    fn poll_pages(&self, pages: usize, cx: &mut Context<'_>) -> Poll<()> {
-        let mut state = self.progress.state.lock();
-        if state.outcome.is_some() || self.pages_done() >= pages {
-            return Poll::Ready(());
-        }
-        let mut waiters = state.waiters.iter();
-        if !waiters.any(|(target, waker)| *target == pages && waker.will_wake(cx.waker())) {
-            state.waiters.push((pages, cx.waker().clone()));
-        }
-        Poll::Pending
-    }
 }
 
 impl Future for Transfer {
     type Output = Result<TransferStats, TransferError>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.poll_pages(usize::MAX, cx)
-            .map(|()| self.outcome().unwrap_or(Err(TransferError::Cancelled)))
+        let mut state = self.progress.state.lock();
+        if let Some(outcome) = state.outcome.clone() {
+            return Poll::Ready(outcome);
+        }
+        state.waker = Some(cx.waker().clone());
+        Poll::Pending
     }
 }
 

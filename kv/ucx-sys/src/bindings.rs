@@ -50,7 +50,11 @@ pub(crate) const UCP_EP_CLOSE_FLAG_FORCE: u32 = 1;
 
 pub(crate) const UCP_MEM_MAP_PARAM_FIELD_ADDRESS: u64 = 1;
 pub(crate) const UCP_MEM_MAP_PARAM_FIELD_LENGTH: u64 = 2;
+pub(crate) const UCP_MEM_MAP_PARAM_FIELD_PROT: u64 = 8;
 pub(crate) const UCP_MEM_MAP_PARAM_FIELD_MEMORY_TYPE: u64 = 16;
+pub(crate) const UCP_MEM_MAP_PROT_LOCAL_READ: c_uint = 1;
+pub(crate) const UCP_MEM_MAP_PROT_LOCAL_WRITE: c_uint = 2;
+pub(crate) const UCP_MEM_MAP_PROT_REMOTE_READ: c_uint = 256;
 
 pub(crate) const UCP_OP_ATTR_FIELD_FLAGS: u32 = 16;
 pub(crate) const UCP_OP_ATTR_FIELD_MEMH: u32 = 256;
@@ -301,7 +305,6 @@ functions! {
     ucp_worker_release_address(worker: ucp_worker_h, address: ucp_address_h);
     ucp_ep_create(worker: ucp_worker_h, params: *const ucp_ep_params_t, ep: *mut ucp_ep_h) -> ucs_status_t;
     ucp_ep_close_nbx(ep: ucp_ep_h, param: *const ucp_request_param_t) -> ucs_status_ptr_t;
-    ucp_ep_flush_nbx(ep: ucp_ep_h, param: *const ucp_request_param_t) -> ucs_status_ptr_t;
     ucp_worker_set_am_recv_handler(worker: ucp_worker_h, param: *const ucp_am_handler_param_t) -> ucs_status_t;
     ucp_am_send_nbx(
         ep: ucp_ep_h,
@@ -310,14 +313,6 @@ functions! {
         header_length: usize,
         from: *const c_void,
         len: usize,
-        param: *const ucp_request_param_t
-    ) -> ucs_status_ptr_t;
-    ucp_put_nbx(
-        ep: ucp_ep_h,
-        from: *const c_void,
-        len: usize,
-        to: u64,
-        rkey: ucp_rkey_h,
         param: *const ucp_request_param_t
     ) -> ucs_status_ptr_t;
     ucp_get_nbx(

@@ -102,7 +102,8 @@ impl Context {
         &self.library
     }
 
-    /// Registers host memory for remote access.
+    /// Registers host memory for local access and remote reads. UCX treats the protection as a
+    /// hint, and may allow remote writes too.
     ///
     /// # Safety
     /// The `len` bytes at `start` must stay mapped until the registration is dropped and no peer
@@ -116,10 +117,15 @@ impl Context {
         let mut params: ucp_mem_map_params_t = unsafe { zeroed() };
         params.field_mask = UCP_MEM_MAP_PARAM_FIELD_ADDRESS
             | UCP_MEM_MAP_PARAM_FIELD_LENGTH
+            | UCP_MEM_MAP_PARAM_FIELD_PROT
             | UCP_MEM_MAP_PARAM_FIELD_MEMORY_TYPE;
         params.address = start.cast::<c_void>();
         params.length = len;
+        params.prot = UCP_MEM_MAP_PROT_LOCAL_READ
+            | UCP_MEM_MAP_PROT_LOCAL_WRITE
+            | UCP_MEM_MAP_PROT_REMOTE_READ;
         params.memory_type = UCS_MEMORY_TYPE_HOST;
+
         let mut raw = ptr::null_mut();
         // SAFETY: the context and parameters are valid, and the caller keeps the memory mapped.
         let status =

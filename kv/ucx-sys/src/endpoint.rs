@@ -106,17 +106,6 @@ impl Endpoint {
         })
     }
 
-    /// Makes all earlier puts visible to the peer. Local completion of a put does not guarantee
-    /// this.
-    pub fn flush(&self) -> Result<Request, UcxError> {
-        let params = default_params();
-        // SAFETY: the endpoint and parameters are valid.
-        let status_ptr = unsafe {
-            (self.inner.worker.library().api.ucp_ep_flush_nbx)(self.inner.raw, &raw const params)
-        };
-        self.inner.wrap_request("flush", status_ptr)
-    }
-
     /// Sends an active message to the peer's [`crate::Worker::on_message`] handler. The header is
     /// `'static` because UCX may read it after the request is dropped.
     ///
@@ -200,7 +189,7 @@ impl Drop for Inner {
     }
 }
 
-/// An unpacked key for accessing a peer's memory through one endpoint.
+/// An unpacked key for reading a peer's memory through one endpoint.
 #[derive(Debug)]
 pub struct RemoteKey {
     endpoint: Rc<Inner>,
@@ -221,7 +210,12 @@ impl RemoteKey {
         registration: Option<&MemoryRegistration>,
     ) -> Result<Request, UcxError> {
         let api = &self.endpoint.worker.library().api;
-        let params = params_with_registration(registration);
+        let mut params = default_params();
+        if let Some(memory) = registration {
+            params.op_attr_mask = UCP_OP_ATTR_FIELD_MEMH;
+            params.memh = memory.raw;
+        }
+
         // SAFETY: the key belongs to this live endpoint, and the caller guarantees the buffer.
         let status_ptr = unsafe {
             (api.ucp_get_nbx)(
@@ -235,43 +229,6 @@ impl RemoteKey {
         };
         self.endpoint.wrap_request("get", status_ptr)
     }
-
-    /// Starts writing `len` bytes from `src` to the remote address `dst`.
-    ///
-    /// # Safety
-    /// `src` must be readable for `len` bytes until the request completes or the worker is
-    /// destroyed. `registration`, if given, must cover those bytes.
-    pub unsafe fn put(
-        &self,
-        src: *const u8,
-        len: usize,
-        dst: u64,
-        registration: Option<&MemoryRegistration>,
-    ) -> Result<Request, UcxError> {
-        let api = &self.endpoint.worker.library().api;
-        let params = params_with_registration(registration);
-        // SAFETY: the key belongs to this live endpoint, and the caller guarantees the buffer.
-        let status_ptr = unsafe {
-            (api.ucp_put_nbx)(
-                self.endpoint.raw,
-                src.cast(),
-                len,
-                dst,
-                self.raw,
-                &raw const params,
-            )
-        };
-        self.endpoint.wrap_request("put", status_ptr)
-    }
-}
-
-fn params_with_registration(registration: Option<&MemoryRegistration>) -> ucp_request_param_t {
-    let mut params = default_params();
-    if let Some(memory) = registration {
-        params.op_attr_mask = UCP_OP_ATTR_FIELD_MEMH;
-        params.memh = memory.raw;
-    }
-    params
 }
 
 /// A non-blocking operation. Dropping does not cancel it: UCX uses the buffer until completion or

@@ -14,7 +14,7 @@
 //! - One copy of UCX per process, because two copies hang each other.
 //!
 //! UCX parses peer messages in C and has no authentication: a worker address and a remote key give
-//! read-write access to the registered memory.
+//! read-write access to the registered memory, even though only remote reads are requested.
 
 mod bindings;
 mod context;

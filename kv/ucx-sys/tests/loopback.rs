@@ -107,7 +107,7 @@ fn registered_buffer(context: &Arc<Context>) -> (Vec<u8>, MemoryRegistration) {
 }
 
 #[test]
-fn get_and_put_transfer_data() {
+fn get_reads_remote_memory() {
     let library = library();
     assert!(library.version() >= MIN_VERSION);
     let peer = Peer::start(&library);
@@ -127,22 +127,11 @@ fn get_and_put_transfer_data() {
             .zip(3..)
             .all(|(byte, offset)| usize::from(*byte) == offset % 251)
     );
-    bytes.fill(7);
-    // SAFETY: as above.
-    let put = unsafe { key.put(bytes.as_ptr(), 300_000, peer.base + 1_000, Some(&memory)) }
-        .expect("start put");
-    assert_eq!(wait_for(&worker, &put), Ok(()));
-    let flush = endpoint.flush().expect("start flush");
-    assert_eq!(wait_for(&worker, &flush), Ok(()));
     assert_eq!(endpoint.check_connected(), Ok(()));
-    drop((get, put, flush, endpoint));
+    drop((get, endpoint));
     drop(key);
     drop((worker, memory));
-    let remote_data = peer.shutdown();
-    assert!(
-        remote_data[999] == (999 % 251) as u8
-            && remote_data[1_000..301_000].iter().all(|byte| *byte == 7)
-    );
+    assert_eq!(peer.shutdown().len(), BYTES);
 }
 
 #[test]

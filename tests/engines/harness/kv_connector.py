@@ -2,7 +2,6 @@
 
 import heapq
 import json
-import mmap
 import random
 import re
 import sys
@@ -89,19 +88,16 @@ class Worker:
     def corrupt_host_cache(self, rng: random.Random) -> None:
         """Overwrites 8 bytes in about half of the blocks."""
         block_bytes = self.block_bytes
-        for fd in Path(f"/proc/{self.node.child.pid}/fd").iterdir():
-            try:
-                target = str(fd.readlink())
-                mode = fd.lstat().st_mode
-            except FileNotFoundError:
-                continue  # Closed since the listing.
-            # The node maps its peers' host caches too, but read-only.
-            if "host-cache" in target and mode & 0o200:
-                with fd.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
-                    for start in range(0, len(memory), block_bytes):
-                        if rng.random() < 0.5:
-                            offset = start + rng.randrange(block_bytes - 8)
-                            memory[offset : offset + 8] = rng.randbytes(8)
+        process = Path(f"/proc/{self.node.child.pid}")
+        # The memfd is sealed, so only the node's own mapping is writable. Peers' caches are mapped read-only.
+        mappings = re.findall(r"^(\w+)-(\w+) rw-s .*host-cache", (process / "maps").read_text(), re.MULTILINE)
+        assert mappings, "the node maps no host cache"
+        with (process / "mem").open("r+b", buffering=0) as memory:
+            for first, end in mappings:
+                for start in range(int(first, 16), int(end, 16) - block_bytes + 1, block_bytes):
+                    if rng.random() < 0.5:
+                        memory.seek(start + rng.randrange(block_bytes - 8))
+                        memory.write(rng.randbytes(8))
 
 
 class Deployment:

@@ -263,7 +263,7 @@ mod tests {
         drop(cache.lock(&[item(&first), item(&second)]).unwrap());
         assert!(matches!(
             cache.lock(&[item(&first), item(&first)]),
-            Err(TransferError::Unsupported(_))
+            Err(TransferError::Overlap)
         ));
     }
 }

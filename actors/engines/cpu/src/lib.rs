@@ -196,8 +196,8 @@ impl LoadedModel for EmbeddedModel {
         Some(KvShape::from_config(&self.model.config).layout())
     }
 
-    fn numerics_digest(&self) -> u64 {
-        self.format_digest("")
+    fn numerics_digest(&self) -> Option<u64> {
+        Some(self.format_digest(""))
     }
 
     fn bundle(&self) -> &TokenizerBundle {

@@ -101,10 +101,10 @@ pub trait LoadedModel: Send + Sync {
     fn layout(&self) -> Option<KvLayout> {
         None
     }
-    /// Returns a digest of everything besides weights and layout that affects KV values. 0 means
-    /// unknown, in which case only engines of the same kind can use the blocks.
-    fn numerics_digest(&self) -> u64 {
-        0
+    /// Returns a digest of everything besides weights and layout that affects KV values. `None`
+    /// means unknown, in which case only engines of the same kind can use the blocks.
+    fn numerics_digest(&self) -> Option<u64> {
+        None
     }
 }
 

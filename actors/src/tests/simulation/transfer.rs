@@ -358,7 +358,7 @@ impl TransferAgent {
                 block_bytes: BLOCK_BYTES,
                 choice: 0,
                 kv_layout: None,
-                numerics_digest: 0,
+                numerics_digest: None,
             },
             spec: request.spec.clone(),
             run_prefill: source.compute,
@@ -443,11 +443,11 @@ impl TransferAgent {
                 }
             };
             match decode(&message.ok_or(LeaseOutcome::PeerLost)?) {
-                ProducerMsg::Blocks(_, blocks) => {
+                ProducerMsg::Blocks(grant, blocks) => {
                     let indices = blocks.iter().map(|block| block.index);
                     num_granted += indices.filter(|index| wanted.contains(index)).count();
                     core.borrow_mut()
-                        .on_granted(now(), lease_id, remote_id, &blocks)
+                        .on_granted(now(), lease_id, remote_id, grant, &blocks)
                         .map_err(expired)?;
                     self.start_copies(producer);
                 }

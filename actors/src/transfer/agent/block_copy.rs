@@ -4,19 +4,16 @@
 //! the last reference is dropped. An aborted task therefore releases no block that a transport is
 //! still writing.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use starling_kv::layout::KvLayout;
-use starling_kv_transport::{
-    Batch, Checksums, Direction, GrantToken, Page, PeerRejection, TransferError,
-};
+use starling_kv_transport::{Batch, Page, PeerRejection, TransferError};
 use starling_metrics::Metric;
 use tokio::sync::watch;
 
 use super::connector::KvConnector;
-use super::layout_conversion::LayoutConverter;
+use super::data_plane::run_blocking;
+use super::layout_conversion::LayoutConversion;
 use super::message::{AgentMsg, ConsumerOp, TableId, TransferRoute};
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::transfer::lease::consumer::BlockCopy;
@@ -25,11 +22,10 @@ use crate::transfer::lease::{ConsumerLeaseId, LeaseOutcome};
 /// A batch times out after this period plus its transfer time at 64 MiB/s.
 const BASE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The remote pool to read from, and the access tokens (grants) that its worker has issued.
+/// The remote pool to read from.
 #[derive(Debug, Clone)]
 pub(super) struct TransferSource {
     pub(super) route: TransferRoute,
-    pub(super) grants: Vec<GrantToken>,
     /// Set to cancel the transfers.
     pub(super) cancel: watch::Sender<bool>,
 }
@@ -85,17 +81,16 @@ impl Drop for InflightTransfer {
 /// Copies the blocks, converts their layout if needed and records the result.
 pub(super) async fn run_transfer(inflight: Arc<InflightTransfer>, source: TransferSource) {
     let mut outcome = copy_blocks(&inflight, &source).await;
-    if let (Ok(()), Some(remote_layout)) = (&outcome, source.route.convert_from) {
-        outcome = convert_layout(&inflight, remote_layout).await;
+    if let (Ok(()), Some(conversion)) = (&outcome, source.route.conversion) {
+        outcome = convert_layout(&inflight, conversion).await;
     }
+
     let result = outcome.map_err(|error| {
         tracing::debug!(lease_id = ?inflight.lease_id, %error, "KV block transfer failed");
         let outcome = outcome_for_error(&error);
         if outcome == LeaseOutcome::PeerLost || matches!(error, TransferError::Timeout) {
-            inflight.kv.agent.cast(AgentMsg::SessionFailed {
-                host: source.route.session.peer(),
-                region: source.route.region,
-            });
+            let session = source.route.session.clone();
+            inflight.kv.agent.cast(AgentMsg::SessionFailed(session));
         }
         outcome
     });
@@ -133,52 +128,44 @@ async fn copy_blocks(
 /// access to them until it is dropped.
 async fn convert_layout(
     inflight: &Arc<InflightTransfer>,
-    remote_layout: KvLayout,
+    conversion: LayoutConversion,
 ) -> Result<(), TransferError> {
     let inflight = inflight.clone();
     let convert = move || {
-        let pool = &inflight.kv.pool;
-        let Some(local_layout) = pool.kv_layout else {
-            return Err(TransferError::Local("local KV layout is unknown".into()));
-        };
-        let mut converter = LayoutConverter::new(&pool.memory, remote_layout, local_layout);
-        for copy in &inflight.copies {
-            converter.convert_block(copy.destination)?;
-        }
+        let block_ids = inflight.copies.iter().map(|copy| copy.destination);
+        conversion.apply(&inflight.kv.pool.memory, block_ids)?;
         metrics::counter!(Metric::TransferConvertedBlocks.name())
             .increment(inflight.copies.len() as u64);
         Ok(())
     };
-    tokio::task::spawn_blocking(convert)
-        .await
-        .unwrap_or_else(|error| Err(TransferError::Local(error.to_string())))
+    run_blocking(convert).await
 }
 
 /// Groups the copies into one transport batch per grant, because a batch carries a single access
 /// token.
 fn build_batches(inflight: &Arc<InflightTransfer>, source: &TransferSource) -> Vec<Batch> {
     let len = inflight.kv.pool.memory.block_bytes;
-    let mut by_grant: BTreeMap<u32, (Vec<Page>, Vec<u64>)> = BTreeMap::new();
-    for copy in &inflight.copies {
-        let (pages, checksums) = by_grant.entry(copy.granted.grant_index).or_default();
-        pages.push(Page {
-            local: u64::from(copy.destination.0) * len,
-            remote: u64::from(copy.granted.block_id.0) * len,
-            len: u32::try_from(len).unwrap_or(u32::MAX),
-        });
-        checksums.push(copy.granted.checksum);
-    }
-    let batch = |(grant_index, (pages, checksums)): (u32, (Vec<Page>, Vec<u64>))| {
-        let grant = *source.grants.get(grant_index as usize)?;
-        let bytes = len * pages.len() as u64;
+    let page = |copy: &BlockCopy| Page {
+        local: u64::from(copy.destination.0) * len,
+        remote: u64::from(copy.granted.block_id.0) * len,
+        len: u32::try_from(len).unwrap_or(u32::MAX),
+    };
+
+    let batch = |copies: &[BlockCopy]| {
+        let bytes = len * copies.len() as u64;
         let timeout = BASE_TIMEOUT + Duration::from_millis(bytes.saturating_mul(1_000) >> 26);
         let local = &inflight.kv.pool.memory.region;
-        let batch = Batch::new(Direction::Pull, local, source.route.region, pages, grant)
-            .with_checksums(Checksums::Pages(checksums))
-            .with_timeout(timeout);
-        Some(batch.with_guard(inflight.clone()))
+        let pages = copies.iter().map(page).collect();
+        Batch::new(local, source.route.region, pages, copies[0].grant)
+            .with_checksums(copies.iter().map(|copy| copy.granted.checksum).collect())
+            .with_timeout(timeout)
+            .with_guard(inflight.clone())
     };
-    by_grant.into_iter().filter_map(batch).collect()
+    inflight
+        .copies
+        .chunk_by(|a, b| a.grant == b.grant)
+        .map(batch)
+        .collect()
 }
 
 fn outcome_for_error(error: &TransferError) -> LeaseOutcome {

@@ -86,14 +86,20 @@ impl TransferAgentHandle {
         *self.bandwidth.lock() = BandwidthSample::new(bandwidth);
     }
 
-    /// Returns a session to a peer's KV pool.
+    /// Returns the session to `peer`'s KV pool, connecting if there is none.
     pub(crate) async fn session(
         &self,
-        peer: RegionDescriptor,
+        peer: TransferPeer,
+        pool: RegionDescriptor,
     ) -> Result<Arc<Session>, TransferError> {
-        let peer = Box::new(peer);
-        let connected = self.call(|reply| AgentMsg::Connect { peer, reply }).await;
-        connected.map_err(|error| TransferError::Local(error.to_string()))?
+        let pool = Box::new(pool);
+        let attempt = self.call(|reply| AgentMsg::Connect { peer, pool, reply });
+        let mut attempt = attempt.await.map_err(|_| TransferError::Stopped)?;
+
+        // The attempt has its own deadline.
+        let result = attempt.wait_for(Option::is_some).await;
+        let result = result.ok().and_then(|result| result.clone());
+        result.unwrap_or(Err(TransferError::Stopped))
     }
 
     pub(super) fn cast(&self, message: AgentMsg) {

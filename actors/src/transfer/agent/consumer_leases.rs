@@ -99,7 +99,6 @@ impl ConsumerLeases {
                 if self.leases.on_accepted(now, lease_id, remote).is_ok() {
                     entry.source = Some(TransferSource {
                         route,
-                        grants: Vec::new(),
                         cancel: watch::Sender::new(false),
                     });
                     reply.send(()).ok();
@@ -108,18 +107,12 @@ impl ConsumerLeases {
             ConsumerOp::Granted {
                 remote,
                 grant,
-                mut blocks,
+                blocks,
                 reply,
             } => {
-                let Some(source) = &mut entry.source else {
-                    return;
-                };
-                let grant_index = u32::try_from(source.grants.len()).unwrap_or(u32::MAX);
-                source.grants.push(grant);
-                for block in &mut blocks {
-                    block.grant_index = grant_index;
-                }
-                let queued = self.leases.on_granted(now, lease_id, remote, &blocks);
+                let queued = self
+                    .leases
+                    .on_granted(now, lease_id, remote, grant, &blocks);
                 if queued.is_ok() {
                     reply.send(()).ok();
                 }

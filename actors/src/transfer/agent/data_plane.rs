@@ -1,43 +1,39 @@
 //! The transfer agent's transports, the local KV pools registered with them, and cached sessions to
 //! peers.
 
-use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use itertools::Itertools;
-use ractor::{ActorRef, RpcReplyPort};
+use ractor::ActorRef;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskSpawner;
 use starling_kv_transport::{
-    Fabric, FabricConfig, GrantToken, HostId, RegionDescriptor, RegionId, Session, TransferError,
-    TransportKind, TransportPreference,
+    Fabric, FabricConfig, GrantToken, HostId, RegionDescriptor, RegionId, TransferError,
+    TransportPreference,
 };
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::connector::KvConnector;
 use super::message::{AgentMsg, OpenProducer};
+use super::sessions::{ConnectResult, SessionCache};
+use crate::transfer::lease::TransferPeer;
 
-/// Size at which the session cache is cleared. Transfers in progress keep their sessions.
-const MAX_SESSIONS: usize = 1_024;
-
-/// How long an unused session stays cached. A shared-memory session maps the peer's whole pool, and
-/// so keeps the pool allocated after its worker has stopped.
-const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-
-struct CachedSession {
-    session: Arc<Session>,
-    last_used: Instant,
-}
+/// Deadline of a connection attempt. Its network waits have shorter ones, but UCX calls and the
+/// wait for a blocking thread have none.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct DataPlane {
+    mesh: Mesh,
     pub(super) fabric: Arc<Fabric>,
     /// Registered pools. A connector lives as long as its worker or any of its leases.
     regions: Vec<(Weak<KvConnector>, RegionId)>,
     /// Peers' read requests that are waiting for a local pool to be registered. Bounded by the
     /// semaphore permit that each holds.
     deferred: Vec<OpenProducer>,
-    sessions: HashMap<(HostId, RegionId), CachedSession>,
+    pub(super) sessions: SessionCache,
 }
 
 impl DataPlane {
@@ -46,10 +42,11 @@ impl DataPlane {
         preference: &TransportPreference,
     ) -> Result<Self, TransferError> {
         Ok(Self {
+            mesh: mesh.clone(),
             fabric: Arc::new(start_fabric(mesh, preference)?),
             regions: Vec::new(),
             deferred: Vec::new(),
-            sessions: HashMap::new(),
+            sessions: SessionCache::default(),
         })
     }
 
@@ -78,13 +75,12 @@ impl DataPlane {
         let fabric = self.fabric.clone();
         let register = async move {
             let pool = kv.pool.memory.region.clone();
-            let result = tokio::task::spawn_blocking(move || fabric.register(&pool))
-                .await
-                .unwrap_or_else(|error| Err(TransferError::Local(error.to_string())));
+            let result = run_blocking(move || fabric.register(&pool)).await;
             agent
                 .send_message(AgentMsg::PoolRegistered { kv, result })
                 .ok();
         };
+
         // If the task limit prevents spawning, `open` is dropped with its reply port, so its caller
         // gets an error.
         if in_progress || tasks.spawn(register) {
@@ -105,53 +101,47 @@ impl DataPlane {
             .collect()
     }
 
-    /// Replies with a cached session, or connects on a blocking thread and reports the new session
-    /// to `agent`.
+    /// Returns the attempt to connect to `peer`, starting one on a blocking thread if needed.
     pub(super) fn connect(
         &mut self,
-        peer: RegionDescriptor,
-        reply: RpcReplyPort<Result<Arc<Session>, TransferError>>,
+        peer: TransferPeer,
+        pool: &RegionDescriptor,
         tasks: &TaskSpawner,
-        agent: ActorRef<AgentMsg>,
-    ) {
-        let region = peer.region;
-        if let Some(cached) = self.sessions.get_mut(&(peer.host, region)) {
-            cached.last_used = Instant::now();
-            reply.send(Ok(cached.session.clone())).ok();
-            return;
-        }
-        let fabric = self.fabric.clone();
-        tasks.spawn(async move {
-            let connected =
-                tokio::task::spawn_blocking(move || fabric.connect_fastest(&peer).map(Arc::new))
-                    .await;
-            let connected =
-                connected.unwrap_or_else(|error| Err(TransferError::Local(error.to_string())));
-            if let Ok(session) = &connected {
-                tracing::info!(transport = %session.kind(), "opened KV transport session to peer");
-                let session = session.clone();
-                let message = AgentMsg::Connected { region, session };
-                agent.send_message(message).ok();
-            }
-            reply.send(connected).ok();
-        });
-    }
+    ) -> watch::Receiver<ConnectResult> {
+        let worker = peer.worker.clone();
+        let start = |attempt: watch::Sender<ConnectResult>| {
+            let fabric = self.fabric.clone();
+            let pool = pool.clone();
+            // A rejected task drops `attempt`, which fails its waiters.
+            tasks.spawn(async move {
+                let connecting = run_blocking(move || fabric.connect_fastest(&pool));
+                let result = timeout(CONNECT_TIMEOUT, connecting).await;
+                let result = result.unwrap_or(Err(TransferError::Timeout));
 
-    pub(super) fn cache_session(&mut self, region: RegionId, session: Arc<Session>) {
-        if self.sessions.len() >= MAX_SESSIONS {
-            self.sessions.clear();
-        }
-        let key = (session.peer(), region);
-        let last_used = Instant::now();
+                if let Ok(session) = &result {
+                    let transport = session.kind();
+                    tracing::info!(%transport, peer = %worker, "opened KV transport session to peer");
+                }
+                attempt.send_replace(Some(result.map(Arc::new)));
+            });
+        };
         self.sessions
-            .insert(key, CachedSession { session, last_used });
+            .get_or_connect(Instant::now(), peer, pool, start)
     }
 
-    /// Releases expired grants, idle sessions and the pools of stopped workers.
+    /// Releases expired grants, the sessions of idle or dead peers, and the pools of stopped local
+    /// workers.
     pub(super) fn sweep(&mut self, now: Instant) {
         self.fabric.grants().remove_expired(now);
-        self.sessions
-            .retain(|_, cached| now < cached.last_used + SESSION_IDLE_TIMEOUT);
+
+        // Comparing with the current membership covers failures, departures and restarts alike,
+        // in any order relative to the connection attempt.
+        self.sessions.sweep(now, |peer| {
+            self.mesh
+                .check_alive(&peer.worker.node, peer.incarnation)
+                .is_ok()
+        });
+
         for (_, id) in self
             .regions
             .extract_if(.., |(kv, _)| kv.strong_count() == 0)
@@ -160,10 +150,14 @@ impl DataPlane {
             tokio::task::spawn_blocking(move || fabric.deregister(id));
         }
     }
+}
 
-    pub(super) fn evict_session(&mut self, host: HostId, region: RegionId) {
-        self.sessions.remove(&(host, region));
-    }
+/// Runs `operation` on a blocking thread.
+pub(super) async fn run_blocking<T: Send + 'static>(
+    operation: impl FnOnce() -> Result<T, TransferError> + Send + 'static,
+) -> Result<T, TransferError> {
+    let result = tokio::task::spawn_blocking(operation).await;
+    result.unwrap_or(Err(TransferError::Stopped))
 }
 
 /// Starts the transports on the mesh address, or on all interfaces if that address cannot be bound.
@@ -175,7 +169,6 @@ fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric,
         ucx: preference.ucx.clone(),
         ..FabricConfig::new(HostId(rand::random()), GrantToken(rand::random()))
     };
-    let ucx_requested = config.transports.contains(&TransportKind::Ucx);
     let start_on = |ip| {
         Fabric::start(FabricConfig {
             listen: Some(SocketAddr::new(ip, preference.port)),
@@ -184,6 +177,7 @@ fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric,
     };
     let fabric =
         start_on(mesh.address().ip()).or_else(|_| start_on(Ipv4Addr::UNSPECIFIED.into()))?;
+
     let kinds = fabric.kinds();
     tracing::info!(
         transports = %kinds.iter().join(","),
@@ -196,46 +190,16 @@ fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric,
             "--allow-unencrypted-kv is set: anyone on the network can read and modify KV blocks"
         );
     }
+
     match fabric.ucx_version() {
-        Ok(version) => tracing::info!(version, "UCX is available for KV transfer"),
-        Err(reason) if ucx_requested && preference.forced.is_some() => {
-            tracing::warn!(
-                reason,
-                "UCX is unavailable and no other KV transport is enabled"
-            )
+        Ok(version) => tracing::info!(%version, "UCX is available for KV transfer"),
+        Err(TransferError::Disabled(_)) => {}
+        Err(reason) if preference.forced.is_some() => {
+            tracing::warn!(%reason, "UCX is unavailable and no other KV transport is enabled");
         }
-        Err(reason) if ucx_requested => tracing::info!(
-            reason,
-            "UCX is unavailable; falling back to other KV transports"
-        ),
-        Err(_) => {}
+        Err(reason) => {
+            tracing::info!(%reason, "UCX is unavailable; falling back to other KV transports");
+        }
     }
     Ok(fabric)
-}
-
-#[cfg(test)]
-mod tests {
-    use starling_kv_transport::PROBE_REGION;
-
-    use super::*;
-
-    #[test]
-    fn idle_sessions_are_closed() {
-        let mut config = FabricConfig::new(HostId(rand::random()), GrantToken(rand::random()));
-        config.transports = vec![TransportKind::Mem];
-        let fabric = Arc::new(Fabric::start(config).unwrap());
-        let peer = fabric.describe(PROBE_REGION, 0).unwrap();
-        let session = Arc::new(fabric.connect_fastest(&peer).unwrap());
-        let mut data_plane = DataPlane {
-            fabric,
-            regions: Vec::new(),
-            deferred: Vec::new(),
-            sessions: HashMap::new(),
-        };
-        data_plane.cache_session(peer.region, session.clone());
-        data_plane.sweep(Instant::now());
-        assert_eq!(Arc::strong_count(&session), 2);
-        data_plane.sweep(Instant::now() + SESSION_IDLE_TIMEOUT);
-        assert_eq!(Arc::strong_count(&session), 1);
-    }
 }

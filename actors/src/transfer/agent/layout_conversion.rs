@@ -1,61 +1,53 @@
 //! In-place conversion of received KV blocks to the local dimension order.
 
 use starling_engine::backend::{BlockId, KvMemory};
-use starling_kv::layout::{BlockView, KvLayout, convert};
+use starling_kv::layout::{KvLayout, KvOrder};
 use starling_kv_transport::TransferError;
 
-/// Converts blocks through two block-sized scratch buffers.
-pub(super) struct LayoutConverter<'a> {
-    memory: &'a KvMemory,
+/// The conversion that a producer's blocks need.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LayoutConversion {
     from: KvLayout,
-    to: KvLayout,
-    input: Vec<u8>,
-    output: Vec<u8>,
+    to: KvOrder,
 }
 
-impl<'a> LayoutConverter<'a> {
-    /// Both layouts must have the same size in bytes.
-    pub(super) fn new(memory: &'a KvMemory, from: KvLayout, to: KvLayout) -> Self {
-        Self {
-            memory,
-            from,
-            to,
-            input: vec![0; from.block_bytes()],
-            output: vec![0; to.block_bytes()],
-        }
+impl LayoutConversion {
+    /// Returns `None` unless the layouts differ only in dimension order and describe blocks of
+    /// `block_bytes`.
+    pub(crate) fn new(from: KvLayout, to: KvLayout, block_bytes: u64) -> Option<Self> {
+        let is_possible = to.differs_only_in_order(&from) && to.block_bytes() as u64 == block_bytes;
+        is_possible.then_some(Self { from, to: to.order })
     }
 
-    /// The caller must have exclusive access to the block.
-    pub(super) fn convert_block(&mut self, block_id: BlockId) -> Result<(), TransferError> {
-        let region = &self.memory.region;
-        let local_error = |message: &str| TransferError::Local(message.to_owned());
-        let out_of_range = || local_error("block is outside the KV pool");
-        if [self.input.len() as u64, self.output.len() as u64] != [self.memory.block_bytes; 2] {
-            return Err(local_error("KV block size does not match its layout"));
+    /// Converts blocks through two scratch buffers. The caller must have exclusive access to them.
+    pub(super) fn apply(
+        &self,
+        memory: &KvMemory,
+        block_ids: impl IntoIterator<Item = BlockId>,
+    ) -> Result<(), TransferError> {
+        let mut input = vec![0; self.from.block_bytes()];
+        let mut output = input.clone();
+
+        for (page, block_id) in block_ids.into_iter().enumerate() {
+            let offset = u64::from(block_id.0) * memory.block_bytes;
+            let out_of_bounds = || TransferError::OutOfBounds { page };
+            memory
+                .region
+                .read(offset, &mut input)
+                .ok_or_else(out_of_bounds)?;
+            self.from.convert(&input, self.to, &mut output);
+            memory
+                .region
+                .write(offset, &output)
+                .ok_or_else(out_of_bounds)?;
         }
-        let offset = u64::from(block_id.0) * self.memory.block_bytes;
-        region
-            .read(offset, &mut self.input)
-            .ok_or_else(out_of_range)?;
-        let source = BlockView {
-            layout: &self.from,
-            bytes: self.input.as_slice(),
-            token_offset: 0,
-        };
-        let mut target = BlockView {
-            layout: &self.to,
-            bytes: self.output.as_mut_slice(),
-            token_offset: 0,
-        };
-        convert(&source, &mut target, self.from.block_size as usize)
-            .map_err(|error| local_error(&error.to_string()))?;
-        region.write(offset, &self.output).ok_or_else(out_of_range)
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use starling_kv::layout::{KvDtype, KvOrder};
+    use starling_kv::layout::KvDtype;
     use starling_kv_transport::Region;
 
     use super::*;
@@ -88,8 +80,10 @@ mod tests {
             .collect();
         memory.region.write(0, &before).expect("in bounds");
         let mut after = vec![0; 3 * bytes];
-        LayoutConverter::new(&memory, from, to)
-            .convert_block(BlockId(1))
+        let conversion =
+            |from, to| LayoutConversion::new(from, to, bytes as u64).expect("convertible");
+        conversion(from, to)
+            .apply(&memory, [BlockId(1)])
             .expect("converts");
         memory.region.read(0, &mut after).expect("in bounds");
         assert_eq!(
@@ -97,28 +91,21 @@ mod tests {
             (&before[..bytes], &before[2 * bytes..])
         );
         assert_ne!(after[bytes..2 * bytes], before[bytes..2 * bytes]);
-        LayoutConverter::new(&memory, to, from)
-            .convert_block(BlockId(1))
+        conversion(to, from)
+            .apply(&memory, [BlockId(1)])
             .expect("converts back");
         memory.region.read(0, &mut after).expect("in bounds");
         assert_eq!(after, before);
-        assert!(
-            LayoutConverter::new(&memory, from, to)
-                .convert_block(BlockId(3))
-                .is_err(),
-            "out of bounds"
+
+        assert_eq!(
+            conversion(from, to).apply(&memory, [BlockId(3)]),
+            Err(TransferError::OutOfBounds { page: 0 })
         );
-        assert!(
-            LayoutConverter::new(
-                &memory,
-                from,
-                KvLayout {
-                    block_size: 32,
-                    ..to
-                }
-            )
-            .convert_block(BlockId(0))
-            .is_err()
-        );
+        let larger = KvLayout {
+            block_size: 32,
+            ..to
+        };
+        assert!(LayoutConversion::new(from, larger, bytes as u64).is_none());
+        assert!(LayoutConversion::new(from, to, 2 * bytes as u64).is_none());
     }
 }

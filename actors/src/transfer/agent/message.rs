@@ -5,8 +5,7 @@
 //!
 //! The mailbox is bounded by its senders. Each lease's task holds a semaphore permit from its open
 //! message until its close message is handled, and awaits each reply before sending the next
-//! request. Transfers and connection attempts are started by the agent itself and report only their
-//! outcome.
+//! request. Transfers are started by the agent itself and report only their outcome.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,18 +13,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ractor::RpcReplyPort;
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::AttemptId;
-use starling_kv::layout::KvLayout;
-use starling_kv_transport::{
-    GrantToken, HostId, RegionDescriptor, RegionId, Session, TransferError,
-};
-use tokio::sync::OwnedSemaphorePermit;
+use starling_kv_transport::{GrantToken, RegionDescriptor, RegionId, Session, TransferError};
+use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use super::connector::KvConnector;
+use super::layout_conversion::LayoutConversion;
 use super::lease_guards::{ConsumerLease, ProducerLease};
+use super::sessions::ConnectResult;
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::transfer::lease::consumer::{BlockCopy, ConsumerLeaseSpec};
 use crate::transfer::lease::producer::{LeaseOp, LeaseRequest};
-use crate::transfer::lease::{ConsumerLeaseId, GrantedBlock, LeaseOutcome, ProducerLeaseId};
+use crate::transfer::lease::{
+    ConsumerLeaseId, GrantedBlock, LeaseOutcome, ProducerLeaseId, TransferPeer,
+};
 
 /// Identifies the table of one KV pool's producer or consumer leases. IDs are never reused, so
 /// messages from before an agent restart match no table.
@@ -68,19 +68,16 @@ pub(crate) enum AgentMsg {
         lease_id: ConsumerLeaseId,
         op: ConsumerOp,
     },
-    /// Returns the cached session to a peer's KV pool, or connects in the background.
+    /// Returns the attempt to connect to a peer's KV pool, which all callers share.
     Connect {
-        peer: Box<RegionDescriptor>,
-        reply: RpcReplyPort<Result<Arc<Session>, TransferError>>,
-    },
-    /// Caches a new session.
-    Connected {
-        region: RegionId,
-        session: Arc<Session>,
+        peer: TransferPeer,
+        pool: Box<RegionDescriptor>,
+        reply: RpcReplyPort<watch::Receiver<ConnectResult>>,
     },
     /// Evicts a failed session, so that the next lease reconnects.
-    SessionFailed { host: HostId, region: RegionId },
-    /// Timer, rearmed when handled: expires leases and grants, and schedules renewals.
+    SessionFailed(Arc<Session>),
+    /// Timer, rearmed when handled: expires leases and grants, schedules renewals and drops the
+    /// sessions of dead peers.
     Sweep,
     /// Returns the number of producer and consumer leases.
     #[cfg(test)]
@@ -166,6 +163,6 @@ pub(crate) enum LeaseEvent {
 pub(crate) struct TransferRoute {
     pub(crate) session: Arc<Session>,
     pub(crate) region: RegionId,
-    /// The producer's layout, if its dimension order differs from the local one.
-    pub(crate) convert_from: Option<KvLayout>,
+    /// Set if the producer's dimension order differs from the local one.
+    pub(crate) conversion: Option<LayoutConversion>,
 }

@@ -12,10 +12,11 @@ mod block_copy;
 pub(super) mod connector;
 mod consumer_leases;
 mod data_plane;
-mod layout_conversion;
+pub(super) mod layout_conversion;
 pub(super) mod lease_guards;
 pub(super) mod message;
 mod producer_leases;
+pub(super) mod sessions;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,6 +37,15 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of concurrent transfers and connection attempts.
 const MAX_TASKS: usize = 16_384;
+
+/// Why the agent fails and is restarted.
+#[derive(Debug, thiserror::Error)]
+enum AgentError {
+    #[error("failed to start KV transports (--kv-port {port}): {error}")]
+    Start { port: u16, error: TransferError },
+    #[error("the KV listener exited")]
+    ListenerExited,
+}
 
 pub(crate) struct TransferAgent;
 
@@ -113,9 +123,9 @@ impl Actor for TransferAgent {
         shared: Arc<TransferAgentHandle>,
     ) -> Result<AgentState, ActorProcessingErr> {
         let port = shared.transports.port;
-        let data_plane = DataPlane::start(&shared.mesh, &shared.transports).map_err(|error| {
-            format!("failed to start KV transports (--kv-port {port}): {error}")
-        })?;
+        let data_plane = DataPlane::start(&shared.mesh, &shared.transports)
+            .map_err(|error| AgentError::Start { port, error })?;
+
         drop(myself.send_after(SWEEP_INTERVAL, || AgentMsg::Sweep));
         Ok(AgentState {
             producers: HashMap::new(),
@@ -176,19 +186,15 @@ impl Actor for TransferAgent {
                     table.handle(now, lease_id, op);
                 }
             }
-            AgentMsg::Connect { peer, reply } => {
-                state
+            AgentMsg::Connect { peer, pool, reply } => {
+                let attempt = state
                     .data_plane
-                    .connect(*peer, reply, &state.tasks.spawner(), myself)
+                    .connect(peer, &pool, &state.tasks.spawner());
+                reply.send(attempt).ok();
             }
-            AgentMsg::Connected { region, session } => {
-                state.data_plane.cache_session(region, session)
-            }
-            AgentMsg::SessionFailed { host, region } => {
-                state.data_plane.evict_session(host, region)
-            }
+            AgentMsg::SessionFailed(session) => state.data_plane.sessions.evict(&session),
             AgentMsg::Sweep if state.data_plane.fabric.has_failed() => {
-                return Err("the KV listener exited".into());
+                return Err(AgentError::ListenerExited.into());
             }
             AgentMsg::Sweep => {
                 state.sweep(now);

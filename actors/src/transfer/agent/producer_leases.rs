@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_engine::backend::BlockId;
-use starling_kv_transport::{Direction, Grant, GrantTable, GrantToken, RegionDescriptor, RegionId};
+use starling_kv_transport::{Grant, GrantTable, GrantToken, RegionDescriptor, RegionId};
 use starling_metrics::Metric;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
@@ -132,7 +132,6 @@ impl ProducerLeases {
         let token = GrantToken(rand::random());
         let grant = Grant {
             token,
-            direction: Direction::Pull,
             region: entry.region,
             ranges: offsets.map(|start| start..start + bytes).collect(),
             expires: Instant::now() + LeaseLimits::default().ttl,

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use starling_kv::pool::BlockId;
+use starling_kv_transport::GrantToken;
 
 use super::deficit_round_robin::DeficitRoundRobin;
 use super::{
@@ -30,6 +31,8 @@ pub(crate) struct ConsumerLeaseSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BlockCopy {
     pub(crate) granted: GrantedBlock,
+    /// The access token that covers the block.
+    pub(crate) grant: GrantToken,
     pub(crate) destination: BlockId,
 }
 
@@ -168,6 +171,7 @@ impl ConsumerCore {
         now: Duration,
         lease_id: ConsumerLeaseId,
         remote_id: ProducerLeaseId,
+        grant: GrantToken,
         blocks: &[GrantedBlock],
     ) -> Result<(), LeaseClosed> {
         self.on_heartbeat(now, lease_id)?;
@@ -175,6 +179,7 @@ impl ConsumerCore {
         if lease.remote_id != Some(remote_id) {
             return Err(LeaseClosed);
         }
+
         let producer = lease.spec.producer.clone();
         let peer = self.peers.entry(producer).or_insert_with(|| PeerQueue {
             queue: DeficitRoundRobin::new(self.limits.quantum),
@@ -187,6 +192,7 @@ impl ConsumerCore {
                 *state = BlockState::Queued;
                 let copy = BlockCopy {
                     granted: *granted,
+                    grant,
                     destination: lease.spec.reserved[index as usize],
                 };
                 peer.queue.push(lease_id, copy, lease.spec.block_bytes);

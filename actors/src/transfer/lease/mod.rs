@@ -47,9 +47,6 @@ pub(crate) struct GrantedBlock {
     pub(crate) block_id: BlockId,
     /// xxh3-64 of the block's bytes.
     pub(crate) checksum: u64,
-    /// Index of the access token (grant) for this block. A lease's tokens are numbered in issue
-    /// order.
-    pub(crate) grant_index: u32,
 }
 
 /// How a lease ended.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use starling_ids::{AttemptId, RequestId};
-use starling_kv::layout::{KvLayout, LayoutCompatibility, LayoutMismatch};
+use starling_kv::layout::{KvLayout, LayoutMismatch};
 use starling_kv::pool::BlockId;
 
 use super::{
@@ -29,9 +29,9 @@ pub(crate) struct LeaseRequest {
     pub(crate) choice: u32,
     /// `None` if the engine does not report its layout.
     pub(crate) kv_layout: Option<KvLayout>,
-    /// See [`starling_engine::LoadedModel::numerics_digest`]. 0 if the consumer cannot convert
-    /// between dimension orders.
-    pub(crate) numerics_digest: u64,
+    /// See [`starling_engine::LoadedModel::numerics_digest`]. `None` if the consumer cannot
+    /// convert between dimension orders.
+    pub(crate) numerics_digest: Option<u64>,
 }
 
 /// Why a lease was rejected. The consumer falls back to recomputation.
@@ -45,7 +45,8 @@ pub(crate) enum LeaseRejection {
     },
     /// The KV layouts are incompatible.
     #[error(
-        "KV layout mismatch (local {local:016x}, {local_bytes} bytes per block; remote {remote:016x}, {remote_bytes} bytes per block){details}"
+        "KV layout mismatch (local {local:016x}, {local_bytes} bytes per block; remote {remote:016x}, {remote_bytes} bytes per block){}",
+        describe_mismatches(.fields.as_deref())
     )]
     LayoutMismatch {
         /// The producer's layout digest.
@@ -54,8 +55,8 @@ pub(crate) enum LeaseRejection {
         /// The consumer's layout digest.
         remote: u64,
         remote_bytes: u64,
-        /// The differing fields, prefixed with a colon; empty if either layout is unknown.
-        details: String,
+        /// The differing fields; `None` if either layout is unknown.
+        fields: Option<Vec<LayoutMismatch>>,
     },
     /// The same or a later attempt already holds a lease.
     #[error("attempt {newest} of this request already holds a lease")]
@@ -65,19 +66,11 @@ pub(crate) enum LeaseRejection {
     TooManyLeases { limit: usize },
 }
 
-/// Describes how two layouts differ, for the rejection message. Even `Convertible` layouts can be
-/// rejected, because transfers convert only the dimension order.
-fn describe_layout_mismatch(local: Option<&KvLayout>, remote: Option<&KvLayout>) -> String {
-    let (Some(local), Some(remote)) = (local, remote) else {
-        return String::new();
-    };
-    let list = |mismatches: &[LayoutMismatch]| mismatches.iter().join("; ");
-    match local.compatibility(remote) {
-        LayoutCompatibility::Equal => ": same layout, different numerics".to_owned(),
-        LayoutCompatibility::Convertible(mismatches) => {
-            format!(": {} (these could be converted)", list(&mismatches))
-        }
-        LayoutCompatibility::Incompatible(mismatches) => format!(": {}", list(&mismatches)),
+fn describe_mismatches(fields: Option<&[LayoutMismatch]>) -> String {
+    match fields {
+        None => String::new(),
+        Some([]) => ": same layout, different numerics".to_owned(),
+        Some(fields) => format!(": {}", fields.iter().join("; ")),
     }
 }
 
@@ -126,7 +119,7 @@ pub(crate) struct ProducerCore {
     layout_digest: u64,
     block_bytes: u64,
     kv_layout: Option<KvLayout>,
-    numerics_digest: u64,
+    numerics_digest: Option<u64>,
     limits: LeaseLimits,
     next_id: u64,
     leases: BTreeMap<ProducerLeaseId, LeaseState>,
@@ -144,7 +137,7 @@ impl ProducerCore {
             layout_digest,
             block_bytes,
             kv_layout: None,
-            numerics_digest: 0,
+            numerics_digest: None,
             limits,
             next_id: 0,
             leases: BTreeMap::new(),
@@ -153,7 +146,11 @@ impl ProducerCore {
 
     /// Sets the layout details used to allow conversion and to describe mismatches.
     #[must_use]
-    pub(crate) fn with_layout(self, kv_layout: Option<KvLayout>, numerics_digest: u64) -> Self {
+    pub(crate) fn with_layout(
+        self,
+        kv_layout: Option<KvLayout>,
+        numerics_digest: Option<u64>,
+    ) -> Self {
         Self {
             kv_layout,
             numerics_digest,
@@ -163,7 +160,7 @@ impl ProducerCore {
 
     /// Returns whether the two pools differ only in dimension order.
     fn consumer_can_convert(&self, request: &LeaseRequest) -> bool {
-        let same_numerics = self.numerics_digest != 0
+        let same_numerics = self.numerics_digest.is_some()
             && self.numerics_digest == request.numerics_digest
             && self.block_bytes == request.block_bytes;
         let layouts = self.kv_layout.as_ref().zip(request.kv_layout.as_ref());
@@ -183,19 +180,20 @@ impl ProducerCore {
                 requested: request.producer,
             });
         }
+
         let same_layout =
             self.layout_digest == request.layout_digest && self.block_bytes == request.block_bytes;
         if !same_layout && !self.consumer_can_convert(&request) {
-            let details =
-                describe_layout_mismatch(self.kv_layout.as_ref(), request.kv_layout.as_ref());
+            let layouts = self.kv_layout.zip(request.kv_layout);
             return Err(LeaseRejection::LayoutMismatch {
                 local: self.layout_digest,
                 local_bytes: self.block_bytes,
                 remote: request.layout_digest,
                 remote_bytes: request.block_bytes,
-                details,
+                fields: layouts.map(|(local, remote)| local.mismatches(&remote)),
             });
         }
+
         let peer_leases = self
             .leases
             .iter()
@@ -220,6 +218,7 @@ impl ProducerCore {
             }
             Vec::new()
         };
+
         self.next_id += 1;
         let lease_id = ProducerLeaseId(self.next_id);
         let lease = LeaseState {

@@ -17,7 +17,6 @@ use starling_engine::backend::KvMemory;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_kv::pool::BlockId;
-use starling_kv_transport::page_checksum;
 use starling_protocol::model::ModelCard;
 use starling_telemetry::request_span;
 use tokio::sync::{mpsc, oneshot};
@@ -295,18 +294,15 @@ pub(crate) fn checksum_blocks(
     first_block: usize,
     block_ids: &[BlockId],
 ) -> Option<Vec<GrantedBlock>> {
-    let mut bytes = vec![0; usize::try_from(memory.block_bytes).ok()?];
-    let mut granted = Vec::with_capacity(block_ids.len());
-    for (index, block_id) in (first_block..).zip(block_ids) {
-        memory
-            .region
-            .read(u64::from(block_id.0) * memory.block_bytes, &mut bytes)?;
-        granted.push(GrantedBlock {
+    let bytes = memory.block_bytes;
+    let granted = |(index, block_id): (usize, &BlockId)| {
+        Some(GrantedBlock {
             index: u32::try_from(index).ok()?,
             block_id: *block_id,
-            checksum: page_checksum(&bytes),
-            grant_index: 0,
-        });
-    }
-    Some(granted)
+            checksum: memory
+                .region
+                .checksum(u64::from(block_id.0) * bytes, bytes)?,
+        })
+    };
+    (first_block..).zip(block_ids).map(granted).collect()
 }

@@ -97,7 +97,6 @@ impl OnboardJob {
             index: u32::try_from(index).ok()?,
             block_id,
             checksum: page_checksum(bytes),
-            grant_index: 0,
         })
     }
 }

@@ -36,7 +36,7 @@ fn lease_messages() {
         "offers": (["mem", "shm", "ucx", "tcp"].map(|kind| json!({"kind": kind, "address": "a"}))),
     });
     let producer_messages = json!([
-        {"Blocks": [token, [{"index": 1, "block_id": 2, "checksum": 3, "grant_index": 4}]]},
+        {"Blocks": [token, [{"index": 1, "block_id": 2, "checksum": 3}]]},
         {"Frame": {"choice": 1, "tokens": [], "prompt_logprobs": []}},
         {"Cutover": {
             "tokens": [1], "num_computed_tokens": 2, "cutover_delay_us": -3, "paused_for_us": 4,

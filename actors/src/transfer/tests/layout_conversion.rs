@@ -11,7 +11,7 @@ use starling_engine::{
 use starling_hub::RepoCache;
 use starling_ids::BlockHash;
 use starling_kv::hash::HashSeed;
-use starling_kv::layout::{BlockView, KvLayout, KvOrder, convert};
+use starling_kv::layout::{KvLayout, KvOrder};
 use starling_kv_transport::Region;
 use starling_protocol::model::{Capabilities, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
@@ -62,7 +62,7 @@ impl LoadedModel for ReorderedModel {
         })
     }
 
-    fn numerics_digest(&self) -> u64 {
+    fn numerics_digest(&self) -> Option<u64> {
         self.inner.numerics_digest()
     }
 }
@@ -88,17 +88,7 @@ fn convert_blocks(
     for block_id in block_ids {
         let offset = u64::from(block_id.0) * from.block_bytes;
         from.region.read(offset, &mut bytes.0).expect("in bounds");
-        let source = BlockView {
-            layout: from_layout,
-            bytes: bytes.0.as_slice(),
-            token_offset: 0,
-        };
-        let mut target = BlockView {
-            layout: to_layout,
-            bytes: bytes.1.as_mut_slice(),
-            token_offset: 0,
-        };
-        convert(&source, &mut target, from_layout.block_size as usize).expect("converts");
+        from_layout.convert(&bytes.0, to_layout.order, &mut bytes.1);
         to.region.write(offset, &bytes.1).expect("in bounds");
     }
 }

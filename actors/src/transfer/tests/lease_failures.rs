@@ -9,8 +9,7 @@ use starling_cluster::transport::stream::{Context, OpenedStream, RpcErrorKind, S
 use starling_engine::backend::KvMemory;
 use starling_ids::{AttemptId, RequestId, TokenId, WorkerId};
 use starling_kv_transport::{
-    Batch, Direction, Fabric, FabricConfig, GrantToken, HostId, Page, PeerRejection, Region,
-    TransferError,
+    Batch, Fabric, FabricConfig, GrantToken, HostId, Page, PeerRejection, Region, TransferError,
 };
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
@@ -172,13 +171,7 @@ async fn expiry_revokes_grants_and_stale_attempt_cannot_close_lease() {
         len: 64,
     };
     let session = fabric.connect_fastest(&accepted.memory).expect("a session");
-    let batch = Batch::new(
-        Direction::Pull,
-        &local,
-        accepted.memory.region,
-        vec![page],
-        token,
-    );
+    let batch = Batch::new(&local, accepted.memory.region, vec![page], token);
     let pull_result = tokio::task::spawn_blocking(move || session.submit(batch).wait())
         .await
         .expect("transfer task does not panic");

@@ -21,6 +21,7 @@ mod layout_conversion;
 mod migration;
 mod offloaded_blocks;
 mod pull_policy;
+mod sessions;
 mod structured_output;
 
 fn simulated_model() -> Arc<dyn LoadedModel> {

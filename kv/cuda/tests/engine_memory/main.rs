@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use starling_cuda::{CudaAllocation, CudaEngineMemory, CudaError};
 use starling_kv_transport::{
-    Batch, Checksums, Direction, EngineMemory, Fabric, FabricConfig, Grant, GrantToken, HostId,
-    Page, Region, TransferError, TransportKind, page_checksum,
+    Batch, CopyDirection, EngineMemory, Fabric, FabricConfig, Grant, GrantToken, HostId, Page,
+    Region, TransferError, TransportKind, page_checksum,
 };
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/engine_memory");
@@ -148,7 +148,6 @@ fn pull_over_ucx(source: &Region, destination: &Region) {
     let timeout = Duration::from_secs(60);
     let grant = Grant {
         token,
-        direction: Direction::Pull,
         region,
         ranges: std::iter::once(0..SIZE as u64).collect(),
         expires: Instant::now() + timeout,
@@ -158,8 +157,8 @@ fn pull_over_ucx(source: &Region, destination: &Region) {
     let session = consumer.connect(&descriptor, TransportKind::Ucx).unwrap();
     let checksum = source.checksum(0, SIZE as u64).unwrap();
     let pages = vec![page(0, 0, SIZE as u32)];
-    let batch = Batch::new(Direction::Pull, destination, region, pages, token)
-        .with_checksums(Checksums::Pages(vec![checksum]))
+    let batch = Batch::new(destination, region, pages, token)
+        .with_checksums(vec![checksum])
         .with_timeout(timeout);
     session.submit(batch).wait().unwrap();
 }
@@ -177,12 +176,12 @@ fn pages_move_between_gpus_over_ucx() {
 
         prefill
             .open(&prefill_pool)
-            .copy(Direction::Pull, &gather)
+            .copy(CopyDirection::ToHost, &gather)
             .unwrap();
         pull_over_ucx(&prefill_pool, &decode_pool);
         decode
             .open(&decode_pool)
-            .copy(Direction::Push, &scatter)
+            .copy(CopyDirection::ToEngine, &scatter)
             .unwrap();
 
         let received = decode.into_contents();
@@ -211,7 +210,7 @@ fn ranks_share_the_host_pool_and_handles() {
                 // Unaligned, adjacent pages, copied on a thread without a current context.
                 let start = 1 + 2 * round + rank;
                 let pages = [page(3, start, 7), page(10, start + 7, 1000)];
-                let copy = std::thread::spawn(move || memory.copy(Direction::Pull, &pages));
+                let copy = std::thread::spawn(move || memory.copy(CopyDirection::ToHost, &pages));
                 copy.join().unwrap().unwrap();
                 assert_eq!(
                     host.checksum(3, 1007),
@@ -243,7 +242,7 @@ fn invalid_allocations_are_rejected() {
         }
         let copied = engine
             .open(&host)
-            .copy(Direction::Push, &[page(0, SIZE - 1, 2)]);
+            .copy(CopyDirection::ToEngine, &[page(0, SIZE - 1, 2)]);
         assert_eq!(copied, Err(TransferError::OutOfBounds { page: 0 }));
     });
 }
@@ -267,11 +266,19 @@ fn stub_failure_leaves_no_copy_pending() {
         let host = host_pool();
         let memory = engine.open(&host);
         for len in [FAILS_TO_ENQUEUE, FAILS_TO_EXECUTE] {
-            let copied = memory.copy(Direction::Pull, &[page(0, 0, 64), page(128, 128, len)]);
-            assert!(matches!(copied, Err(TransferError::Local(_))), "{copied:?}");
+            let copied = memory.copy(
+                CopyDirection::ToHost,
+                &[page(0, 0, 64), page(128, 128, len)],
+            );
+            assert!(
+                matches!(copied, Err(TransferError::Gpu { .. })),
+                "{copied:?}"
+            );
             host.write(0, &[0; 64]).unwrap();
             // Synchronizes the stream, which runs any copy that was left on it.
-            memory.copy(Direction::Pull, &[page(256, 0, 1)]).unwrap();
+            memory
+                .copy(CopyDirection::ToHost, &[page(256, 0, 1)])
+                .unwrap();
             assert_eq!(host.checksum(0, 64), Some(page_checksum(&[0; 64])));
         }
     });

@@ -15,10 +15,9 @@ use crate::*;
 
 const LEN: usize = 256 << 10;
 const PULL_GRANT: u8 = 0xA1;
-const PUSH_GRANT: u8 = 0xA2;
 const WINDOW: usize = 16;
 
-/// A client, and a server that has granted pulls and pushes of one region.
+/// A client, and a server that has granted pulls of one region.
 struct Fixture {
     kind: TransportKind,
     client: Fabric,
@@ -40,16 +39,13 @@ impl Fixture {
         let memory = Region::shared("blocks", LEN).unwrap();
         memory.write(0, &pattern(1, LEN)).unwrap();
         let region = server.register(&memory).unwrap();
-        for (direction, number) in [(Direction::Pull, PULL_GRANT), (Direction::Push, PUSH_GRANT)] {
-            let grant = Grant {
-                token: token(number),
-                direction,
-                region,
-                ranges: std::iter::once(0..LEN as u64).collect(),
-                expires: Instant::now() + Duration::from_secs(600),
-            };
-            server.grants().issue(grant).unwrap();
-        }
+        let grant = Grant {
+            token: token(PULL_GRANT),
+            region,
+            ranges: std::iter::once(0..LEN as u64).collect(),
+            expires: Instant::now() + Duration::from_secs(600),
+        };
+        server.grants().issue(grant).unwrap();
         Self {
             kind: case.kind,
             client: fabric_for(1, case),
@@ -80,33 +76,24 @@ impl Fixture {
         capture
     }
 
-    /// Pulls the region and pushes other bytes over it, without checksums.
-    fn pull_and_push(&self) -> Result<(), TransferError> {
+    /// Pulls the region without checksums.
+    fn pull(&self) -> Result<(), TransferError> {
         let session = self.client.connect(&self.descriptor, self.kind)?;
         let local = Region::shared("local", LEN)?;
-        let run = |direction, grant| {
-            let pages = vec![Page {
-                local: 0,
-                remote: 0,
-                len: LEN as u32,
-            }];
-            let batch = Batch::new(
-                direction,
-                &local,
-                self.descriptor.region,
-                pages,
-                token(grant),
-            );
-            session
-                .submit(batch.with_timeout(Duration::from_secs(60)))
-                .wait()
-        };
-        run(Direction::Pull, PULL_GRANT)?;
+        let pages = vec![Page {
+            local: 0,
+            remote: 0,
+            len: LEN as u32,
+        }];
+        let batch = Batch::new(&local, self.descriptor.region, pages, token(PULL_GRANT));
+        session
+            .submit(batch.with_timeout(Duration::from_secs(60)))
+            .wait()?;
+
         let mut pulled = vec![0; LEN];
         local.read(0, &mut pulled).unwrap();
         assert!(pulled == pattern(1, LEN), "the pull returned wrong bytes");
-        local.write(0, &pattern(2, LEN)).unwrap();
-        run(Direction::Push, PUSH_GRANT).map(drop)
+        Ok(())
     }
 }
 
@@ -135,7 +122,6 @@ fn forward(
 #[derive(Debug, Default, PartialEq)]
 struct Exposure {
     pulled_blocks: bool,
-    pushed_blocks: bool,
     tokens: bool,
 }
 
@@ -148,21 +134,23 @@ fn exposure(capture: &[u8]) -> Exposure {
     };
     Exposure {
         pulled_blocks: contains(&pattern(1, LEN)),
-        pushed_blocks: contains(&pattern(2, LEN)),
-        tokens: contains(&[token(PULL_GRANT).0, token(PUSH_GRANT).0, token(255).0].concat()),
+        tokens: contains(&[token(PULL_GRANT).0, token(255).0].concat()),
     }
 }
 
 fn capture_transfers(kind: TransportKind) -> Vec<u8> {
     let mut fixture = Fixture::new(kind);
     let capture = fixture.intercept(None);
-    fixture.pull_and_push().unwrap();
+    fixture.pull().unwrap();
     capture.lock().clone()
 }
 
 fn assert_tls_error(result: Result<(), TransferError>) {
     assert!(
-        matches!(&result, Err(TransferError::Unreachable(reason)) if reason.contains("TLS")),
+        matches!(
+            &result,
+            Err(TransferError::Unreachable(ConnectError::Tls(_)))
+        ),
         "{result:?}"
     );
 }
@@ -170,7 +158,7 @@ fn assert_tls_error(result: Result<(), TransferError>) {
 #[test]
 fn capture_of_tcp_transfer_shows_neither_blocks_nor_tokens() {
     let capture = capture_transfers(TransportKind::Tcp);
-    assert!(capture.len() > 2 * LEN);
+    assert!(capture.len() > LEN);
     assert_eq!(exposure(&capture), Exposure::default());
 }
 
@@ -178,7 +166,6 @@ fn capture_of_tcp_transfer_shows_neither_blocks_nor_tokens() {
 fn capture_of_plaintext_transfer_shows_blocks_and_tokens() {
     let everything = Exposure {
         pulled_blocks: true,
-        pushed_blocks: true,
         tokens: true,
     };
     assert_eq!(
@@ -198,7 +185,7 @@ fn capture_of_ucx_control_connection_shows_no_tokens() {
 fn modified_byte_fails_the_transfer() {
     let mut fixture = Fixture::new(TransportKind::Tcp);
     fixture.intercept(Some(LEN / 2));
-    assert_tls_error(fixture.pull_and_push());
+    assert_tls_error(fixture.pull());
 }
 
 #[test]
@@ -206,7 +193,7 @@ fn client_rejects_a_server_with_another_key() {
     let mut fixture = Fixture::new(TransportKind::Tcp);
     let (other, _) = TlsCredentials::generate().unwrap();
     fixture.descriptor.tls.as_mut().unwrap().server_public_key = other.server_public_key;
-    assert_tls_error(fixture.pull_and_push());
+    assert_tls_error(fixture.pull());
 }
 
 #[test]
@@ -215,7 +202,7 @@ fn server_rejects_a_client_with_valid_grants_but_another_key() {
     let (other, _) = TlsCredentials::generate().unwrap();
     fixture.descriptor.tls.as_mut().unwrap().client_private_key = other.client_private_key;
     // In TLS 1.3 the client finishes first, so it sees either the alert or the closed socket.
-    let result = fixture.pull_and_push();
+    let result = fixture.pull();
     if result != Err(TransferError::PeerDisconnected) {
         assert_tls_error(result);
     }
@@ -225,7 +212,7 @@ fn server_rejects_a_client_with_valid_grants_but_another_key() {
 fn descriptor_without_keys_does_not_fall_back_to_plaintext() {
     let mut fixture = Fixture::new(TransportKind::Tcp);
     fixture.descriptor.tls = None;
-    assert_tls_error(fixture.pull_and_push());
+    assert_eq!(fixture.pull(), Err(ConnectError::NoTlsKeys.into()));
 }
 
 fn tls_only_fabric(listen: SocketAddr) -> Fabric {
@@ -247,7 +234,7 @@ fn server_refuses_plaintext_unless_enabled() {
     let mut fixture = Fixture::with_server(case, tls_only_fabric(([127, 0, 0, 1], 0).into()));
     fixture.descriptor.offers[0].kind = TransportKind::TcpPlaintext;
     let capture = fixture.intercept(None);
-    assert!(fixture.pull_and_push().is_err());
+    assert!(fixture.pull().is_err());
     assert!(!exposure(&capture.lock()).pulled_blocks);
 }
 

@@ -1,25 +1,14 @@
-//! Tests for grants (time-limited access permissions), splitting transfers into I/O segments, and
-//! group checksums.
+//! Tests for grants (time-limited access permissions) and for splitting transfers into I/O
+//! segments.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::super::batch::ChecksumVerifier;
-use super::super::grant::AccessRequest;
 use super::super::page_io::split_segments;
 use super::super::*;
 use super::{Instant, token};
-
-fn pull_access() -> AccessRequest {
-    AccessRequest {
-        token: token(1),
-        direction: Direction::Pull,
-        region: RegionId(0),
-    }
-}
 
 proptest! {
     #[test]
@@ -31,12 +20,11 @@ proptest! {
         let now = Instant::now();
         let granted_ranges = ranges.iter().map(|(start, len)| *start..start + len).collect();
         let expires = now + Duration::from_secs(1);
-        let direction = Direction::Pull;
         let region = RegionId(0);
-        grants.issue(Grant { token: token(1), direction, region, ranges: granted_ranges, expires }).expect("issue grant");
+        grants.issue(Grant { token: token(1), region, ranges: granted_ranges, expires }).expect("issue grant");
         let is_granted = |offset: u64| ranges.iter().any(|(start, len)| (*start..start + len).contains(&offset));
         let expected = page.1 > 0 && (page.0..page.0 + u64::from(page.1)).all(is_granted);
-        prop_assert_eq!(grants.authorize(pull_access(), [page], now).is_ok(), expected);
+        prop_assert_eq!(grants.authorize(token(1), RegionId(0), [page], now).is_ok(), expected);
     }
 
     #[test]
@@ -68,7 +56,6 @@ fn grant_expires_renews_and_is_removed_after_last_use() {
     let ranges = std::iter::once(0..100).collect();
     let grant = Grant {
         token: token(1),
-        direction: Direction::Pull,
         region: RegionId(0),
         ranges,
         expires: expiry,
@@ -80,7 +67,7 @@ fn grant_expires_renews_and_is_removed_after_last_use() {
         "duplicate token"
     );
     let guard = grants
-        .authorize(pull_access(), [(0, 100)], now)
+        .authorize(token(1), RegionId(0), [(0, 100)], now)
         .expect("access is authorized");
     assert_eq!(guard.check_valid(now), Ok(()));
     assert_eq!(guard.check_valid(expiry), Err(PeerRejection::Expired));
@@ -97,21 +84,12 @@ fn grant_expires_renews_and_is_removed_after_last_use() {
     );
     assert_eq!(grants.revoke(token(1)), 1);
     assert_eq!(guard.check_valid(now), Err(PeerRejection::UnknownGrant));
-    assert!(grants.authorize(pull_access(), [(0, 1)], now).is_err());
+    assert!(
+        grants
+            .authorize(token(1), RegionId(0), [(0, 1)], now)
+            .is_err()
+    );
     assert_eq!((grants.in_flight(token(1)), grants.len()), (1, 1));
     drop(guard);
     assert_eq!((grants.in_flight(token(1)), grants.len()), (0, 0));
-}
-
-#[test]
-fn checksum_groups_are_verified_when_complete() {
-    let expected = Checksums::Groups {
-        pages: 2,
-        checksums: vec![combine_checksums(&[1, 2]), combine_checksums(&[3])],
-    };
-    let mut verifier = ChecksumVerifier::new(Cow::Borrowed(&expected), 3);
-    assert_eq!(
-        [1, 2, 3].map(|checksum| verifier.verify_next(checksum)),
-        [Ok(0), Ok(2), Ok(3)]
-    );
 }

@@ -38,39 +38,22 @@ fn scattered_pages(count: usize) -> Vec<Page> {
         .collect()
 }
 
-fn page_checksums(bytes: &[u8], pages: &[Page], offset: impl Fn(&Page) -> u64) -> Vec<u64> {
-    let range = |page: &Page| offset(page) as usize..offset(page) as usize + page.len as usize;
-    pages
-        .iter()
-        .map(|page| page_checksum(&bytes[range(page)]))
-        .collect()
+/// The checksums of the peer's pages.
+fn page_checksums(pages: &[Page]) -> Vec<u64> {
+    let bytes = pattern(7, REGION_BYTES);
+    let checksum = |page: &Page| page_checksum(&bytes[page.remote as usize..][..page.len as usize]);
+    pages.iter().map(checksum).collect()
 }
 
 /// A batch that runs long enough to be interrupted: one source page copied to 4,000 destinations.
-fn long_batch(
-    local: &Region,
-    descriptor: &RegionDescriptor,
-    direction: Direction,
-    grant: GrantToken,
-) -> Batch {
+fn long_batch(local: &Region, descriptor: &RegionDescriptor, grant: GrantToken) -> Batch {
     let len = 1 << 20;
-    let page = |index: u64| {
-        let destination = REGION_BYTES as u64 + index * u64::from(len);
-        match direction {
-            Direction::Pull => Page {
-                local: destination,
-                remote: 0,
-                len,
-            },
-            Direction::Push => Page {
-                local: 0,
-                remote: destination,
-                len,
-            },
-        }
+    let page = |index: u64| Page {
+        local: REGION_BYTES as u64 + index * u64::from(len),
+        remote: 0,
+        len,
     };
     Batch::new(
-        direction,
         local,
         descriptor.region,
         (0..4_000).map(page).collect(),
@@ -104,9 +87,8 @@ impl Fixture {
         }
     }
 
-    fn batch(&self, direction: Direction, pages: Vec<Page>, grant: u8) -> Batch {
+    fn batch(&self, pages: Vec<Page>, grant: u8) -> Batch {
         let batch = Batch::new(
-            direction,
             &self.local,
             self.peer.descriptor.region,
             pages,
@@ -117,14 +99,10 @@ impl Fixture {
 
     fn assert_pull_succeeds(&mut self) {
         let pages = scattered_pages(40);
-        let remote_data = pattern(7, REGION_BYTES);
-        let expected = Checksums::Pages(page_checksums(&remote_data, &pages, |page| page.remote));
+        let expected = page_checksums(&pages);
         let outcome = self
             .session
-            .submit(
-                self.batch(Direction::Pull, pages, 1)
-                    .with_checksums(expected),
-            )
+            .submit(self.batch(pages, 1).with_checksums(expected))
             .wait();
         assert_eq!(outcome.map(|stats| stats.bytes), Ok(40 * PAGE_BYTES as u64));
     }
@@ -132,28 +110,13 @@ impl Fixture {
 
 fn check_round_trip(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture
-        .peer
-        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
-    fixture
-        .peer
-        .grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
     let remote_data = pattern(7, REGION_BYTES);
     let pages = scattered_pages(NUM_PAGES);
-    let expected = Checksums::Groups {
-        pages: 30,
-        checksums: page_checksums(&remote_data, &pages, |page| page.remote)
-            .chunks(30)
-            .map(combine_checksums)
-            .collect(),
-    };
+    let expected = page_checksums(&pages);
     let outcome = fixture
         .session
-        .submit(
-            fixture
-                .batch(Direction::Pull, pages.clone(), 1)
-                .with_checksums(expected),
-        )
+        .submit(fixture.batch(pages.clone(), 1).with_checksums(expected))
         .wait();
     assert_eq!(outcome.map(|stats| stats.bytes), Ok(REGION_BYTES as u64));
     let mut local_data = vec![0; REGION_BYTES];
@@ -167,8 +130,6 @@ fn check_round_trip(case: TransportCase) {
     assert!(fixture.session.bandwidth().is_some_and(|bytes| bytes > 1e6));
 
     // Odd offsets and lengths, and one page that exceeds the 1 MiB limit of a single I/O operation.
-    let new_data = pattern(8, REGION_BYTES);
-    fixture.local.write(0, &new_data).expect("in bounds");
     let pages = vec![
         Page {
             local: 3,
@@ -191,27 +152,19 @@ fn check_round_trip(case: TransportCase) {
             len: 250,
         },
     ];
-    let expected = Checksums::Pages(page_checksums(&new_data, &pages, |page| page.local));
+    let expected = page_checksums(&pages);
     let outcome = fixture
         .session
-        .submit(
-            fixture
-                .batch(Direction::Push, pages.clone(), 2)
-                .with_checksums(expected),
-        )
+        .submit(fixture.batch(pages.clone(), 1).with_checksums(expected))
         .wait();
     assert_eq!(outcome.map(|stats| stats.bytes), Ok(3_001_029));
-    for page in pages {
-        let checksum = fixture
-            .peer
-            .call(&format!("sum {} {}", page.remote, page.len));
-        let local_offset = page.local as usize;
+    for (page, expected) in pages.iter().zip(page_checksums(&pages)) {
         assert_eq!(
-            checksum,
-            page_checksum(&new_data[local_offset..local_offset + page.len as usize]).to_string()
+            fixture.local.checksum(page.local, page.len.into()),
+            Some(expected)
         );
     }
-    fixture.peer.wait_until_released(&[1, 2]);
+    fixture.peer.wait_until_released(&[1]);
     assert_eq!(
         fixture
             .fabric
@@ -225,13 +178,11 @@ fn check_round_trip(case: TransportCase) {
 
 fn check_rejections(case: TransportCase) {
     let mut fixture = Fixture::new(case);
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
     fixture
         .peer
-        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
-    fixture
-        .peer
-        .grant("pull", 3, PAGE_BYTES..4 * PAGE_BYTES, LONG_LEASE_MS);
-    fixture.peer.grant("pull", 4, 0..REGION_BYTES, 0);
+        .grant(3, PAGE_BYTES..4 * PAGE_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant(4, 0..REGION_BYTES, 0);
     let page = |remote: u64, len: u32| Page {
         local: 0,
         remote,
@@ -241,7 +192,6 @@ fn check_rejections(case: TransportCase) {
     let cases = [
         (
             3,
-            Direction::Pull,
             vec![
                 page(PAGE_BYTES as u64, page_len),
                 Page {
@@ -253,41 +203,24 @@ fn check_rejections(case: TransportCase) {
         ),
         (
             3,
-            Direction::Pull,
             vec![page(3 * PAGE_BYTES as u64, page_len + 1)],
             PeerRejection::NotGranted { page: 0 },
         ),
         (
             1,
-            Direction::Pull,
             vec![page(REGION_BYTES as u64, 1)],
             PeerRejection::NotGranted { page: 0 },
         ),
         (
             1,
-            Direction::Pull,
             vec![page(u64::MAX - 3, 8)],
             PeerRejection::NotGranted { page: 0 },
         ),
-        (4, Direction::Pull, vec![page(0, 1)], PeerRejection::Expired),
-        (
-            1,
-            Direction::Push,
-            vec![page(0, 1)],
-            PeerRejection::WrongDirection,
-        ),
-        (
-            9,
-            Direction::Pull,
-            vec![page(0, 1)],
-            PeerRejection::UnknownGrant,
-        ),
+        (4, vec![page(0, 1)], PeerRejection::Expired),
+        (9, vec![page(0, 1)], PeerRejection::UnknownGrant),
     ];
-    for (grant, direction, pages, reason) in cases {
-        let outcome = fixture
-            .session
-            .submit(fixture.batch(direction, pages, grant))
-            .wait();
+    for (grant, pages, reason) in cases {
+        let outcome = fixture.session.submit(fixture.batch(pages, grant)).wait();
         assert_eq!(outcome, Err(TransferError::Rejected(reason)), "{reason}");
         fixture.assert_pull_succeeds();
     }
@@ -299,16 +232,13 @@ fn check_rejections(case: TransportCase) {
             len: 1,
         },
     ];
-    let outcome = fixture
-        .session
-        .submit(fixture.batch(Direction::Pull, outside, 1))
-        .wait();
+    let outcome = fixture.session.submit(fixture.batch(outside, 1)).wait();
     assert_eq!(outcome, Err(TransferError::OutOfBounds { page: 1 }));
     fixture.peer.wait_until_released(&[3]);
     assert_eq!(fixture.peer.call("revoke 3"), "0");
     let outcome = fixture
         .session
-        .submit(fixture.batch(Direction::Pull, vec![page(PAGE_BYTES as u64, 1)], 3))
+        .submit(fixture.batch(vec![page(PAGE_BYTES as u64, 1)], 3))
         .wait();
     assert_eq!(
         outcome,
@@ -318,43 +248,26 @@ fn check_rejections(case: TransportCase) {
 
 fn check_checksum_mismatch(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture
-        .peer
-        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
-    fixture
-        .peer
-        .grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
-    let pages = scattered_pages(100);
-    let remote_data = pattern(7, REGION_BYTES);
-    let mut corrupted = page_checksums(&remote_data, &pages, |page| page.remote);
-    corrupted[61] ^= 1 << 40;
-    let groups = Checksums::Groups {
-        pages: 30,
-        checksums: corrupted.chunks(30).map(combine_checksums).collect(),
-    };
-    for (expected, page) in [(Checksums::Pages(corrupted), 61), (groups, 60)] {
-        let transfer = fixture.session.submit(
-            fixture
-                .batch(Direction::Pull, pages.clone(), 1)
-                .with_checksums(expected),
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
+    // The last page spans several segments and messages.
+    let mut pages = scattered_pages(100);
+    pages.push(Page {
+        local: 4 << 20,
+        remote: 1,
+        len: 2_500_000,
+    });
+
+    for page in [61, 100] {
+        let mut corrupted = page_checksums(&pages);
+        corrupted[page] ^= 1 << 40;
+        let batch = fixture.batch(pages.clone(), 1).with_checksums(corrupted);
+        assert_eq!(
+            fixture.session.submit(batch).wait(),
+            Err(TransferError::Checksum { page })
         );
-        assert_eq!(transfer.wait(), Err(TransferError::Checksum { page }));
         fixture.assert_pull_succeeds();
     }
-    let mut expected = page_checksums(&vec![0; REGION_BYTES], &pages, |page| page.local);
-    fixture
-        .local
-        .write(0, &vec![0; REGION_BYTES])
-        .expect("in bounds");
-    expected[3] ^= 1;
-    let batch = fixture
-        .batch(Direction::Push, pages, 2)
-        .with_checksums(Checksums::Pages(expected));
-    assert_eq!(
-        fixture.session.submit(batch).wait(),
-        Err(TransferError::Checksum { page: 3 })
-    );
-    fixture.peer.wait_until_released(&[1, 2]);
+    fixture.peer.wait_until_released(&[1]);
 }
 
 fn wait_until_started(transfer: &Transfer) {
@@ -365,32 +278,20 @@ fn wait_until_started(transfer: &Transfer) {
     }
 }
 
-fn check_peer_crash(case: TransportCase, direction: Direction) {
+fn check_peer_crash(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    let (command, grant) = if direction == Direction::Pull {
-        ("pull", 1)
-    } else {
-        ("push", 2)
-    };
-    fixture
-        .peer
-        .grant(command, grant, 0..SPARSE_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
     let transfer = fixture.session.submit(long_batch(
         &fixture.local,
         &fixture.peer.descriptor,
-        direction,
-        token(grant),
+        token(1),
     ));
-    if direction == Direction::Pull {
-        wait_until_started(&transfer);
-    } else {
-        while fixture.peer.call(&format!("uses {grant}")) == "0" {}
-    }
+    wait_until_started(&transfer);
     fixture.peer.signal(Signal::KILL);
     assert_eq!(transfer.wait(), Err(TransferError::PeerDisconnected));
     let next_result = fixture
         .session
-        .submit(fixture.batch(Direction::Pull, scattered_pages(1), 1))
+        .submit(fixture.batch(scattered_pages(1), 1))
         .wait();
     assert!(
         matches!(
@@ -405,17 +306,13 @@ fn check_peer_crash(case: TransportCase, direction: Direction) {
         .fabric
         .connect(&fixture.peer.descriptor, case.kind)
         .expect("connect to peer");
-    fixture
-        .peer
-        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
     fixture.assert_pull_succeeds();
 }
 
 fn check_consumer_crash(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture
-        .peer
-        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
     for _ in 0..3 {
         peer_process::kill_consumer_mid_transfer(case, &fixture.peer.descriptor);
         fixture.assert_pull_succeeds();
@@ -425,13 +322,11 @@ fn check_consumer_crash(case: TransportCase) {
 
 fn check_frozen_peer(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture
-        .peer
-        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
     fixture.assert_pull_succeeds();
     fixture.peer.freeze();
     let batch = fixture
-        .batch(Direction::Pull, scattered_pages(NUM_PAGES), 1)
+        .batch(scattered_pages(NUM_PAGES), 1)
         .with_timeout(Duration::from_millis(200));
     assert_eq!(
         fixture.session.submit(batch).wait(),
@@ -443,41 +338,20 @@ fn check_frozen_peer(case: TransportCase) {
 
 fn check_cancellation(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture
-        .peer
-        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
-    fixture
-        .peer
-        .grant("push", 2, 0..SPARSE_BYTES, LONG_LEASE_MS);
-    for (direction, grant) in [(Direction::Pull, 1), (Direction::Push, 2)] {
-        fixture
-            .local
-            .write(0, &pattern(7, REGION_BYTES))
-            .expect("in bounds");
-        let guard = Arc::new(());
-        let batch = long_batch(
-            &fixture.local,
-            &fixture.peer.descriptor,
-            direction,
-            token(grant),
-        )
-        .with_guard(Arc::clone(&guard));
-        let transfer = fixture.session.submit(batch);
-        if direction == Direction::Pull {
-            wait_until_started(&transfer);
-        }
-        transfer.cancel();
-        assert_eq!(transfer.wait(), Err(TransferError::Cancelled));
-        assert_eq!(
-            Arc::strong_count(&guard),
-            1,
-            "the guard must be released when the transfer ends"
-        );
-        fixture
-            .peer
-            .grant("pull", 100 + grant, 0..PAGE_BYTES, LONG_LEASE_MS);
-        fixture.assert_pull_succeeds();
-    }
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
+    let guard = Arc::new(());
+    let batch = long_batch(&fixture.local, &fixture.peer.descriptor, token(1));
+    let transfer = fixture.session.submit(batch.with_guard(Arc::clone(&guard)));
+    wait_until_started(&transfer);
+    transfer.cancel();
+    assert_eq!(transfer.wait(), Err(TransferError::Cancelled));
+    assert_eq!(
+        Arc::strong_count(&guard),
+        1,
+        "the guard must be released when the transfer ends"
+    );
+    fixture.assert_pull_succeeds();
+
     // Dropping a transfer cancels it and releases its guard.
     struct DropCounter(Arc<AtomicUsize>);
     impl Drop for DropCounter {
@@ -486,12 +360,7 @@ fn check_cancellation(case: TransportCase) {
         }
     }
     let drops = Arc::new(AtomicUsize::new(0));
-    let batch = long_batch(
-        &fixture.local,
-        &fixture.peer.descriptor,
-        Direction::Pull,
-        token(1),
-    );
+    let batch = long_batch(&fixture.local, &fixture.peer.descriptor, token(1));
     drop(
         fixture
             .session
@@ -499,29 +368,17 @@ fn check_cancellation(case: TransportCase) {
     );
     fixture.assert_pull_succeeds();
     assert_eq!(drops.load(Ordering::SeqCst), 1);
-    fixture.peer.wait_until_released(&[1, 2]);
+    fixture.peer.wait_until_released(&[1]);
 }
 
-fn check_lease_expiry(case: TransportCase, direction: Direction) {
+fn check_lease_expiry(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    let command = if direction == Direction::Pull {
-        "pull"
-    } else {
-        "push"
-    };
-    fixture
-        .peer
-        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
-    fixture.peer.grant(command, 5, 0..SPARSE_BYTES, 150);
-    fixture
-        .local
-        .write(0, &pattern(7, REGION_BYTES))
-        .expect("in bounds");
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant(5, 0..SPARSE_BYTES, 150);
     // The batch writes 4 GB of untouched memory, which takes much longer than the 150 ms lease.
     let transfer = fixture.session.submit(long_batch(
         &fixture.local,
         &fixture.peer.descriptor,
-        direction,
         token(5),
     ));
     assert_eq!(
@@ -533,12 +390,7 @@ fn check_lease_expiry(case: TransportCase, direction: Direction) {
 
 fn check_overlapping_pages(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture
-        .peer
-        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
-    fixture
-        .peer
-        .grant("push", 2, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
     let pages = vec![
         Page {
             local: 99,
@@ -551,25 +403,18 @@ fn check_overlapping_pages(case: TransportCase) {
             len: 100,
         },
     ];
-    for (direction, grant) in [(Direction::Pull, 1), (Direction::Push, 2)] {
-        let outcome = fixture
-            .session
-            .submit(fixture.batch(direction, pages.clone(), grant))
-            .wait();
-        assert_eq!(outcome, Err(TransferError::overlap()));
-        fixture.assert_pull_succeeds();
-    }
+    let outcome = fixture.session.submit(fixture.batch(pages, 1)).wait();
+    assert_eq!(outcome, Err(TransferError::Overlap));
+    fixture.assert_pull_succeeds();
 }
 
 fn check_locked_pages(case: TransportCase) {
     let mut fixture = Fixture::new(case);
-    fixture
-        .peer
-        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
     let range = 0..PAGE_BYTES as u64;
     let guard = fixture.local.lock(vec![range.clone()], Vec::new()).unwrap();
     let batch = fixture
-        .batch(Direction::Pull, scattered_pages(1), 1)
+        .batch(scattered_pages(1), 1)
         .with_timeout(Duration::from_millis(200));
     assert_eq!(
         fixture.session.submit(batch).wait(),
@@ -587,7 +432,7 @@ macro_rules! suite {
             const CASE: TransportCase = TransportCase { kind: TransportKind::$kind, ucx_transports: $ucx_transports, one_sided: $one_sided };
 
             #[test]
-            fn pull_and_push_round_trip() {
+            fn pull_copies_scattered_and_unaligned_pages() {
                 check_round_trip(CASE);
             }
 
@@ -613,8 +458,7 @@ macro_rules! suite {
 
             #[test]
             fn peer_crash_fails_transfer_and_restart_recovers() {
-                check_peer_crash(CASE, Direction::Pull);
-                check_peer_crash(CASE, Direction::Push);
+                check_peer_crash(CASE);
             }
 
             #[test]
@@ -634,8 +478,7 @@ macro_rules! suite {
 
             #[test]
             fn lease_expiry_fails_running_transfer() {
-                check_lease_expiry(CASE, Direction::Pull);
-                check_lease_expiry(CASE, Direction::Push);
+                check_lease_expiry(CASE);
             }
         }
     )*};
@@ -659,21 +502,12 @@ fn ucx_over_tcp_survives_repeated_connection_resets() {
         ucx_transports: Some("tcp"),
         one_sided: true,
     });
-    fixture
-        .peer
-        .grant("pull", 1, 0..REGION_BYTES, LONG_LEASE_MS);
+    fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
     for _ in 0..50 {
-        let mut batch = long_batch(
-            &fixture.local,
-            &fixture.peer.descriptor,
-            Direction::Pull,
-            token(1),
-        );
+        let mut batch = long_batch(&fixture.local, &fixture.peer.descriptor, token(1));
         batch.pages.truncate(64);
         // The first page fails verification, so the client closes its socket with data unread.
-        let transfer = fixture
-            .session
-            .submit(batch.with_checksums(Checksums::Pages(vec![0; 64])));
+        let transfer = fixture.session.submit(batch.with_checksums(vec![0; 64]));
         assert_eq!(transfer.wait(), Err(TransferError::Checksum { page: 0 }));
     }
     fixture.assert_pull_succeeds();
@@ -711,97 +545,52 @@ fn in_process_pair() -> (Fabric, Fabric, Region, RegionDescriptor) {
         .expect("in bounds");
     let id = server.register(&remote).expect("register memory");
     let expires = Instant::now() + Duration::from_millis(LONG_LEASE_MS);
-    for (direction, number) in [(Direction::Pull, 1), (Direction::Push, 2)] {
-        let ranges = std::iter::once(0..REGION_BYTES as u64).collect();
-        server
-            .grants()
-            .issue(Grant {
-                token: token(number),
-                direction,
-                region: id,
-                ranges,
-                expires,
-            })
-            .expect("issue grant");
-    }
+    let grant = Grant {
+        token: token(1),
+        region: id,
+        ranges: std::iter::once(0..REGION_BYTES as u64).collect(),
+        expires,
+    };
+    server.grants().issue(grant).expect("issue grant");
     let descriptor = server.describe(id, 9).expect("build region descriptor");
     (client, server, remote, descriptor)
 }
 
 #[test]
-fn mem_round_trips_and_detects_peer_shutdown() {
-    let (client, server, remote, descriptor) = in_process_pair();
+fn mem_pulls_and_detects_peer_shutdown() {
+    let (client, server, _, descriptor) = in_process_pair();
     let session = client
         .connect_fastest(&descriptor)
         .expect("connect to peer");
     assert_eq!(session.kind(), TransportKind::Mem);
     let local = Region::shared("local", SPARSE_BYTES).expect("allocate region");
     let pages = scattered_pages(NUM_PAGES);
-    let expected = Checksums::Pages(page_checksums(&pattern(7, REGION_BYTES), &pages, |page| {
-        page.remote
-    }));
-    let batch = Batch::new(
-        Direction::Pull,
-        &local,
-        descriptor.region,
-        pages.clone(),
-        token(1),
-    );
+    let expected = page_checksums(&pages);
+    let batch = Batch::new(&local, descriptor.region, pages.clone(), token(1));
     assert!(
         session
             .submit(batch.with_checksums(expected.clone()))
             .wait()
             .is_ok()
     );
-    let push_pages: Vec<Page> = pages
-        .iter()
-        .map(|page| Page {
-            remote: page.local,
-            ..*page
-        })
-        .collect();
-    let batch = Batch::new(
-        Direction::Push,
-        &local,
-        descriptor.region,
-        push_pages,
-        token(2),
-    );
-    assert!(
-        session
-            .submit(batch.with_checksums(expected))
-            .wait()
-            .is_ok()
-    );
-    let mut a = vec![0; REGION_BYTES];
-    let mut b = vec![0; REGION_BYTES];
-    assert!(local.read(0, &mut a).is_some() && remote.read(0, &mut b).is_some());
-    assert!(a == b);
+    let checksum = |page: &Page| local.checksum(page.local, page.len.into()).unwrap();
+    assert_eq!(pages.iter().map(checksum).collect::<Vec<_>>(), expected);
     let rejected = session
         .submit(Batch::new(
-            Direction::Push,
             &local,
             descriptor.region,
             pages.clone(),
-            token(1),
+            token(9),
         ))
         .wait();
-    assert_eq!(
-        rejected,
-        Err(TransferError::Rejected(PeerRejection::WrongDirection))
-    );
-    let transfer = session.submit(long_batch(&local, &descriptor, Direction::Pull, token(1)));
+    assert_eq!(rejected, Err(PeerRejection::UnknownGrant.into()));
+
+    let transfer = session.submit(long_batch(&local, &descriptor, token(1)));
     wait_until_started(&transfer);
     drop(server);
     assert_eq!(transfer.wait(), Err(TransferError::PeerDisconnected));
     let next_result = session
-        .submit(Batch::new(
-            Direction::Pull,
-            &local,
-            descriptor.region,
-            pages,
-            token(1),
-        ))
+        .submit(Batch::new(&local, descriptor.region, pages, token(1)))
         .wait();
     assert_eq!(next_result, Err(TransferError::PeerDisconnected));
 }
@@ -809,7 +598,7 @@ fn mem_round_trips_and_detects_peer_shutdown() {
 #[test]
 fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
     let (_client, server, remote, descriptor) = in_process_pair();
-    let batch = long_batch(&remote, &descriptor, Direction::Pull, token(1));
+    let batch = long_batch(&remote, &descriptor, token(1));
     let host = crate::server_state::Host::find(descriptor.host).unwrap();
     let wait = host.shutdown.wait_context(Some(batch.timeout));
     let address = descriptor.socket_addr(TransportKind::Tcp).unwrap();
@@ -821,7 +610,7 @@ fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
         token: batch.grant,
         timeout_ms: batch.timeout.as_millis() as u32,
         pages: batch.remote_pages(),
-        checksums: batch.checksums.clone(),
+        worker_address: None,
     };
     stream.send(&request.encode(), &wait).unwrap();
     stream.receive(&mut [0; 1024], &wait).unwrap();
@@ -865,11 +654,35 @@ fn selects_shm_locally_and_tcp_across_machines() {
         .connect_fastest(&peer.descriptor)
         .expect("connect to peer");
     assert_eq!(local_session.kind(), TransportKind::Shm);
+    assert_eq!(
+        local_session.bandwidth(),
+        None,
+        "nothing to choose, so nothing to measure"
+    );
+
+    // As in another network namespace: the same machine, but its socket is out of reach.
+    let mut isolated = peer.descriptor.clone();
+    isolated.offers.retain(|offer| !offer.kind.is_unencrypted());
+    isolated.offers[1].address.push_str("-elsewhere");
+    let session = fabric.connect_fastest(&isolated).expect("connect to peer");
+    assert_eq!(
+        (session.kind(), session.bandwidth()),
+        (TransportKind::Tcp, None)
+    );
+
+    let boot_id = Some("another boot".to_owned());
+    let two_choices = RegionDescriptor {
+        boot_id: boot_id.clone(),
+        ..peer.descriptor.clone()
+    };
+    let session = fabric
+        .connect_fastest(&two_choices)
+        .expect("connect to peer");
     assert!(
-        local_session.bandwidth().is_some(),
+        session.bandwidth().is_some(),
         "the probe must record a bandwidth"
     );
-    let boot_id = "another boot".to_owned();
+
     let remote_peer = RegionDescriptor {
         boot_id,
         ..peer.descriptor.clone()
@@ -905,40 +718,15 @@ fn selects_shm_locally_and_tcp_across_machines() {
 
 #[test]
 fn reports_partial_progress_and_rejects_when_queue_is_full() {
-    use std::future::Future;
-    use std::task;
     let (client, _server, _, descriptor) = in_process_pair();
     let session = client
         .connect(&descriptor, TransportKind::Mem)
         .expect("connect to peer");
     let local = Region::shared("local", SPARSE_BYTES).expect("allocate region");
-    let transfer = session.submit(long_batch(&local, &descriptor, Direction::Pull, token(1)));
-    struct Unpark(std::thread::Thread);
-    impl task::Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-    let waker = Arc::new(Unpark(std::thread::current())).into();
-    let mut context = task::Context::from_waker(&waker);
-    let mut reached = Box::pin(transfer.wait_for_pages(20));
-    let pages = loop {
-        match reached.as_mut().poll(&mut context) {
-            task::Poll::Ready(pages) => break pages,
-            task::Poll::Pending => std::thread::park_timeout(Duration::from_secs(20)),
-        }
-    };
-    drop(reached);
-    assert!((20..4_000).contains(&pages) && transfer.outcome().is_none());
-    let small_batch = || {
-        Batch::new(
-            Direction::Pull,
-            &local,
-            descriptor.region,
-            scattered_pages(1),
-            token(1),
-        )
-    };
+    let transfer = session.submit(long_batch(&local, &descriptor, token(1)));
+    wait_until_started(&transfer);
+    assert!((1..4_000).contains(&transfer.pages_done()) && transfer.outcome().is_none());
+    let small_batch = || Batch::new(&local, descriptor.region, scattered_pages(1), token(1));
     let waiting: Vec<Transfer> = (0..MAX_QUEUED_BATCHES)
         .map(|_| session.submit(small_batch()))
         .collect();

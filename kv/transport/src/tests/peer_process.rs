@@ -132,27 +132,16 @@ fn peer_process() {
                 .expect("numeric command argument")
         };
         match args[0] {
-            "pull" | "push" => {
-                let direction = if args[0] == "pull" {
-                    Direction::Pull
-                } else {
-                    Direction::Push
-                };
+            "grant" => {
                 let expires = Instant::now() + Duration::from_millis(number(4));
                 let ranges = std::iter::once(number(2)..number(3)).collect();
                 let grant = Grant {
                     token: token(number(1) as u8),
-                    direction,
                     region: id,
                     ranges,
                     expires,
                 };
                 println!("PEER {}", fabric.grants().issue(grant).is_ok());
-            }
-            "sum" => {
-                let mut bytes = vec![0; number(2) as usize];
-                region.read(number(1), &mut bytes).expect("in bounds");
-                println!("PEER {}", page_checksum(&bytes));
             }
             "revoke" => println!("PEER {}", fabric.grants().revoke(token(number(1) as u8))),
             "uses" => println!("PEER {}", fabric.grants().in_flight(token(number(1) as u8))),
@@ -179,12 +168,7 @@ fn consumer_process() {
         .kind;
     let session = fabric.connect(&descriptor, kind).expect("connect to peer");
     let local = Region::shared("local", SPARSE_BYTES).expect("allocate region");
-    let transfer = session.submit(super::long_batch(
-        &local,
-        &descriptor,
-        Direction::Pull,
-        token(1),
-    ));
+    let transfer = session.submit(super::long_batch(&local, &descriptor, token(1)));
     super::wait_until_started(&transfer);
     println!("\nPEER {:?}", transfer.outcome().is_none());
     println!("PEER ended: {:?}", transfer.wait());
@@ -279,17 +263,8 @@ impl Peer {
         }
     }
 
-    pub(super) fn grant(
-        &mut self,
-        direction: &str,
-        number: u8,
-        range: std::ops::Range<usize>,
-        lease_ms: u64,
-    ) {
-        let command = format!(
-            "{direction} {number} {} {} {lease_ms}",
-            range.start, range.end
-        );
+    pub(super) fn grant(&mut self, number: u8, range: std::ops::Range<usize>, lease_ms: u64) {
+        let command = format!("grant {number} {} {} {lease_ms}", range.start, range.end);
         assert_eq!(self.call(&command), "true");
     }
 

@@ -4,7 +4,8 @@ use proptest::prelude::*;
 
 use super::super::*;
 use crate::protocol::{
-    HEADER_BYTES, Header, Op, RESPONSE_BYTES, Request, decode_response, encode_response,
+    HEADER_BYTES, Header, MAX_ADDRESS_BYTES, Op, RESPONSE_BYTES, Request, decode_response,
+    encode_response,
 };
 
 fn decode_request(bytes: &[u8]) -> Result<Request, PeerRejection> {
@@ -14,17 +15,7 @@ fn decode_request(bytes: &[u8]) -> Result<Request, PeerRejection> {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    prop::sample::select(vec![
-        Op::Pull,
-        Op::Push,
-        Op::Map,
-        Op::MapWritable,
-        Op::BeginPull,
-        Op::BeginPush,
-        Op::End,
-        Op::OpenWorker,
-        Op::CheckLease,
-    ])
+    (1_u8..=7).prop_map(|code| Op::from_repr(code).unwrap())
 }
 
 proptest! {
@@ -35,29 +26,16 @@ proptest! {
         token: [u8; 16],
         timeout_ms: u32,
         pages in prop::collection::vec(any::<(u64, u32)>(), 0..20),
-        kind in 0_u32..4,
+        worker_address in prop::option::of(prop::collection::vec(any::<u8>(), 1..60)),
     ) {
-        let checksums = match kind {
-            _ if pages.is_empty() => Checksums::None,
-            0 => Checksums::None,
-            1 => Checksums::Pages(pages.iter().map(|page| page.0 ^ 5).collect()),
-            size => Checksums::Groups { pages: size, checksums: pages.chunks(size as usize).map(|page| page[0].0).collect() },
-        };
-        let request = Request { op, region: RegionId(region), token: GrantToken(token), timeout_ms, pages, checksums };
+        let request = Request { op, region: RegionId(region), token: GrantToken(token), timeout_ms, pages, worker_address };
         prop_assert_eq!(decode_request(&request.encode()), Ok(request));
     }
 
     #[test]
     fn request_decoder_never_panics(mut bytes in prop::collection::vec(any::<u8>(), HEADER_BYTES..200), valid_prefix: bool) {
         if valid_prefix {
-            let start = Request {
-                op: Op::Pull,
-                region: RegionId(0),
-                token: GrantToken([0; 16]),
-                timeout_ms: 0,
-                pages: vec![],
-                checksums: Checksums::None,
-            };
+            let start = Request::new(Op::Pull, RegionId(0), GrantToken([0; 16]));
             bytes[..8].copy_from_slice(&start.encode()[..8]);
         }
         if let Ok(request) = decode_request(&bytes) {
@@ -76,7 +54,6 @@ fn every_status_round_trips() {
     let reasons = [
         PeerRejection::UnknownGrant,
         PeerRejection::Expired,
-        PeerRejection::WrongDirection,
         PeerRejection::NotGranted { page: 77 },
         PeerRejection::UnknownRegion,
         PeerRejection::Busy,
@@ -85,18 +62,23 @@ fn every_status_round_trips() {
         PeerRejection::NotOffered,
     ];
     for reason in reasons {
-        let error = TransferError::Rejected(reason);
-        assert_eq!(
-            decode_response(&encode_response(Err(&error), 0)),
-            Err(error)
-        );
+        assert_eq!(decode_response(&encode_response(Err(reason))), Err(reason));
     }
-    let error = TransferError::Checksum { page: 5 };
+    assert_eq!(decode_response(&encode_response(Ok(12))), Ok(12));
+}
+
+#[test]
+fn oversized_body_and_older_version_are_refused() {
+    let mut request = Request::new(Op::OpenWorker, RegionId(0), GrantToken([0; 16]));
+    let mut older = request.encode();
+    older[4] -= 1;
+    assert_eq!(decode_request(&older), Err(PeerRejection::VersionMismatch));
+
+    request.worker_address = Some(vec![0; MAX_ADDRESS_BYTES + 1]);
     assert_eq!(
-        decode_response(&encode_response(Err(&error), 0)),
-        Err(error)
+        decode_request(&request.encode()),
+        Err(PeerRejection::Malformed)
     );
-    assert_eq!(decode_response(&encode_response(Ok(()), 12)), Ok(12));
 }
 
 #[test]
@@ -107,11 +89,12 @@ fn golden_request_and_response() {
         token: GrantToken([3; 16]),
         timeout_ms: 4,
         pages: vec![(5, 6)],
-        checksums: Checksums::Pages(vec![7]),
+        worker_address: Some(vec![7]),
     };
-    let rejection = PeerRejection::NotGranted { page: 1 }.into();
+    let rejection = PeerRejection::NotGranted { page: 1 };
     starling_golden::Fixtures::check("kv_transport", |fixtures| {
         fixtures.exact("request", request.encode());
-        fixtures.exact("response", encode_response(Err(&rejection), 2));
+        fixtures.exact("response", encode_response(Ok(2)));
+        fixtures.exact("rejection", encode_response(Err(rejection)));
     });
 }

@@ -1,9 +1,11 @@
 //! Tests the lifetimes of grants and regions by speaking the wire protocol to the server.
 
 use std::net::TcpListener;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
+
+use rustix::io::Errno;
 
 use super::peer_process::token;
 use crate::protocol::{Op, RESPONSE_BYTES, Request, decode_response};
@@ -22,7 +24,10 @@ struct FailingWorker {
 }
 
 impl ServerBackend for FailingWorker {
-    fn open_worker(self: Arc<Self>, _: &[u8]) -> Result<Box<dyn PeerWorker>, TransferError> {
+    fn open_worker(
+        self: Arc<Self>,
+        _: Option<&[u8]>,
+    ) -> Result<Box<dyn PeerWorker>, TransferError> {
         Ok(Box::new(Self::clone(&self)))
     }
 }
@@ -43,12 +48,6 @@ impl PeerWorker for FailingWorker {
     fn send(&self, _: &MessageTransfer<'_>) -> Result<(), TransferError> {
         Err(PeerRejection::Expired.into())
     }
-
-    fn start_receive(&self, _: &MessageTransfer<'_>, _: RegionGuard) {}
-
-    fn finish_receive(&self, _: &MessageTransfer<'_>) -> Result<(), TransferError> {
-        Ok(())
-    }
 }
 
 impl Drop for FailingWorker {
@@ -59,23 +58,23 @@ impl Drop for FailingWorker {
     }
 }
 
-/// A connection to a server that has granted the first two bytes of a region as `token(1)`.
+/// A connection to a server that has granted a whole region as `token(1)`.
 struct Fixture {
     host: Arc<Host>,
     region: RegionId,
+    len: u32,
     stream: MaybeTlsStream,
     in_flight_at_drop: mpsc::Receiver<usize>,
 }
 
 impl Fixture {
-    fn new(region: &Region, direction: Direction) -> Self {
+    fn new(memory: &Region) -> Self {
         let host = Host::start(HostId(0), token(255)).unwrap();
-        let region = host.register(region).unwrap();
+        let region = host.register(memory).unwrap();
         let grant = Grant {
             token: token(1),
-            direction,
             region,
-            ranges: std::iter::once(0..2).collect(),
+            ranges: std::iter::once(0..memory.len() as u64).collect(),
             expires: Instant::now() + TIMEOUT,
         };
         host.grants.issue(grant).unwrap();
@@ -99,6 +98,7 @@ impl Fixture {
         Self {
             host,
             region,
+            len: memory.len() as u32,
             stream,
             in_flight_at_drop,
         }
@@ -107,7 +107,7 @@ impl Fixture {
     fn call(&mut self, op: Op) -> Result<u32, TransferError> {
         let (timeout_ms, pages) = match op {
             Op::OpenWorker | Op::End => (0, Vec::new()),
-            _ => (TIMEOUT.as_millis() as u32, vec![(0, 2)]),
+            _ => (TIMEOUT.as_millis() as u32, vec![(0, self.len)]),
         };
         let request = Request {
             op,
@@ -115,7 +115,7 @@ impl Fixture {
             token: token(1),
             timeout_ms,
             pages,
-            checksums: Checksums::None,
+            worker_address: None,
         };
         self.send(&request.encode());
         self.response()
@@ -130,7 +130,7 @@ impl Fixture {
         let mut response = [0; RESPONSE_BYTES];
         let wait = self.host.shutdown.wait_context(Some(TIMEOUT));
         self.stream.receive(&mut response, &wait).unwrap();
-        decode_response(&response)
+        Ok(decode_response(&response)?)
     }
 }
 
@@ -147,27 +147,53 @@ pub(super) fn is_mapped(name: &str) -> bool {
 }
 
 #[test]
-fn tcp_push_fails_if_the_lease_expires_during_the_last_segment() {
-    let region = Region::shared("push", 2).unwrap();
-    let mut fixture = Fixture::new(&region, Direction::Push);
-    fixture.call(Op::Push).unwrap();
-    fixture.send(&[7]);
-    // The server holds the range lock, so watch for the first byte through the memfd.
-    let deadline = Instant::now() + TIMEOUT;
-    let mut first = [0];
-    while first != [7] {
-        assert!(Instant::now() < deadline, "the server received nothing");
-        rustix::io::pread(region.fd().unwrap(), &mut first, 0).unwrap();
+fn tcp_pull_fails_if_the_lease_expires_during_the_last_segment() {
+    let region = Region::private(4096).unwrap();
+    let mut fixture = Fixture::new(&region);
+    // The write lock holds the server in the only segment, after its check of the lease.
+    let lock = region
+        .lock(Vec::new(), std::iter::once(0..1).collect())
+        .unwrap();
+    fixture.call(Op::Pull).unwrap();
+    while region.lock_waiters() == 0 {
+        assert_eq!(fixture.host.grants.in_flight(token(1)), 1);
+        std::thread::yield_now();
     }
+
     let now = Instant::now();
     assert!(fixture.host.grants.renew(token(1), now, now));
-    fixture.send(&[8]);
+    drop(lock);
+
+    assert_eq!(fixture.response(), Ok(4096));
+    let wait = fixture.host.shutdown.wait_context(Some(TIMEOUT));
+    fixture.stream.receive(&mut [0; 4096], &wait).unwrap();
     assert_eq!(fixture.response(), Err(PeerRejection::Expired.into()));
 }
 
 #[test]
+fn peer_cannot_write_to_shared_memory_by_reopening_it() {
+    let region = Region::shared("sealed", 4096).unwrap();
+    let path = format!("/proc/self/fd/{}", region.fd().unwrap().as_raw_fd());
+    let reopened = std::fs::OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open(path)
+        .unwrap();
+
+    assert_eq!(rustix::io::write(&reopened, &[1]), Err(Errno::PERM));
+    let map = |writable| Region::from_peer_fd(reopened.try_clone().unwrap().into(), writable);
+    assert_eq!(map(true).unwrap_err(), TransferError::Os(Errno::PERM));
+
+    let mapping = map(false).unwrap();
+    let mut byte = [0];
+    region.write(0, &[7]).unwrap();
+    mapping.read(0, &mut byte).unwrap();
+    assert_eq!(byte, [7], "the owner can still write");
+}
+
+#[test]
 fn failed_send_destroys_the_worker_before_releasing_the_grant() {
-    let mut fixture = Fixture::new(&Region::private(2).unwrap(), Direction::Pull);
+    let mut fixture = Fixture::new(&Region::private(2).unwrap());
     fixture.call(Op::OpenWorker).unwrap();
     fixture.call(Op::MessagePull).unwrap();
     assert_eq!(fixture.response(), Err(PeerRejection::Expired.into()));
@@ -176,7 +202,7 @@ fn failed_send_destroys_the_worker_before_releasing_the_grant() {
 
 #[test]
 fn deregistered_region_stays_mapped_until_a_one_sided_pull_ends() {
-    let mut fixture = Fixture::new(&Region::shared("one-sided", 2).unwrap(), Direction::Pull);
+    let mut fixture = Fixture::new(&Region::shared("one-sided", 2).unwrap());
     fixture.call(Op::BeginPull).unwrap();
     fixture.host.deregister(fixture.region);
     assert!(is_mapped("one-sided"));

@@ -4,7 +4,6 @@
 //! over the data. Explicit messages let the receiver copy and hash from UCX's buffer in one pass.
 //! Out-of-sequence messages fail the transfer.
 
-use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::hash::Hasher;
@@ -13,7 +12,8 @@ use twox_hash::XxHash3_64;
 use ucx_sys::{Endpoint, Request};
 
 use super::{MAX_INFLIGHT_OPS, classify_error};
-use crate::batch::{ChecksumVerifier, Checksums};
+use crate::batch::Batch;
+use crate::checksum::verify_page;
 use crate::copy;
 use crate::error::{PeerRejection, TransferError};
 use crate::page_io::PageList;
@@ -120,7 +120,7 @@ pub(super) fn send_pages(
 struct ReceiveState {
     guard: RegionGuard,
     pages: Vec<(u64, u32)>,
-    verifier: ChecksumVerifier<'static>,
+    checksums: Option<Vec<u64>>,
     fragmenter: Fragmenter,
     /// Running hash of a partially received page.
     hasher: Option<XxHash3_64>,
@@ -133,18 +133,12 @@ struct ReceiveState {
 pub(super) struct MessageReceiver(RefCell<Option<ReceiveState>>);
 
 impl MessageReceiver {
-    /// Starts receiving into `pages`, which `guard` has write-locked.
-    pub(super) fn start_receive(
-        &self,
-        guard: RegionGuard,
-        pages: Vec<(u64, u32)>,
-        checksums: Checksums,
-    ) {
-        let verifier = ChecksumVerifier::new(Cow::Owned(checksums), pages.len());
+    /// Starts receiving into the batch's local pages, which `guard` has write-locked.
+    pub(super) fn start_receive(&self, guard: RegionGuard, batch: &Batch) {
         *self.0.borrow_mut() = Some(ReceiveState {
             guard,
-            pages,
-            verifier,
+            pages: batch.local_pages(),
+            checksums: batch.checksums.clone(),
             fragmenter: Fragmenter::default(),
             hasher: None,
             verified: 0,
@@ -188,9 +182,10 @@ impl ReceiveState {
         if header != fragment.header || bytes.len() != fragment.len as usize {
             return Err(PeerRejection::Malformed.into());
         }
+
         let region = self.guard.region();
         let to = region.page_ptr(fragment.page, fragment.offset, fragment.len)?;
-        let verify = self.verifier.is_enabled();
+        let verify = self.checksums.is_some();
         let is_whole_page = fragment.starts_page && fragment.ends_page;
         if verify && !is_whole_page {
             self.hasher.get_or_insert_with(XxHash3_64::new).write(bytes);
@@ -199,12 +194,14 @@ impl ReceiveState {
         // UCX's buffer.
         let checksum =
             unsafe { copy::copy_page(bytes.as_ptr(), to, bytes.len(), verify && is_whole_page) };
+
         if fragment.ends_page {
             let checksum = self
                 .hasher
                 .take()
                 .map_or(checksum, |hasher| hasher.finish());
-            self.verified = self.verifier.verify_next(checksum)?;
+            verify_page(self.checksums.as_deref(), fragment.page, checksum)?;
+            self.verified += 1;
         }
         Ok(())
     }

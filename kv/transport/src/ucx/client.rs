@@ -1,4 +1,4 @@
-//! UCX client: connection setup and one-sided transfers. See [`super::two_sided`] for active
+//! UCX client: connection setup and one-sided reads. See [`super::two_sided`] for active
 //! messages.
 //!
 //! After a transfer fails, its UCX requests, endpoint and worker are destroyed before `run`
@@ -19,10 +19,10 @@ use super::address::RmaWindow;
 use super::progress::{PollOutcome, WorkerPoller};
 use super::rma_plan::rma_segments;
 use super::two_sided::{TwoSidedError, TwoSidedTransfer};
-use super::{MAX_INFLIGHT_OPS, UcxBackend, classify_error, local_error};
-use crate::batch::{Batch, Checksums, Direction, RegionId, Segment};
+use super::{MAX_INFLIGHT_OPS, UcxBackend, classify_error};
+use crate::batch::{Batch, RegionId, Segment};
 use crate::deadline_io::is_closed;
-use crate::error::{PeerRejection, TransferError};
+use crate::error::{ConnectError, PeerRejection, TransferError};
 use crate::grant::GrantToken;
 use crate::page_io::PageReceiver;
 use crate::protocol;
@@ -35,84 +35,69 @@ use crate::stream::MaybeTlsStream;
 use crate::tcp::read_response;
 use crate::transfer_handle::TransferProgress;
 
-/// Operations or worker polls between checks for timeout, cancellation, expired access permission
-/// and peer failure.
-pub(super) const CHECK_INTERVAL_STEPS: usize = 32;
+pub(super) struct UcxClientConfig {
+    pub(super) backend: Arc<UcxBackend>,
+    pub(super) control: SocketAddr,
+    pub(super) tls: Arc<ClientConfig>,
+    pub(super) connect_token: GrantToken,
+    pub(super) windows: [(RegionId, u64, RmaWindow); 2],
+    /// Whether to use active messages instead of RMA.
+    pub(super) use_messages: bool,
+}
 
 pub(super) struct UcxClient {
-    backend: Arc<UcxBackend>,
-    control: SocketAddr,
-    tls: Arc<ClientConfig>,
-    connect_token: GrantToken,
-    windows: [(RegionId, u64, RmaWindow); 2],
-    /// Whether to use active messages instead of RMA.
-    use_messages: bool,
-    connection: Option<UcxConnection>,
+    pub(super) config: UcxClientConfig,
+    pub(super) connection: Option<UcxConnection>,
 }
 
 /// Field order matters: the socket must close last.
 pub(super) struct UcxConnection {
     /// Empty when using active messages.
     keys: HashMap<RegionId, RemoteKey>,
-    pub(super) endpoint: Endpoint,
+    endpoint: Endpoint,
     pub(super) worker: Worker,
     pub(super) receiver: Rc<MessageReceiver>,
     pub(super) socket: MaybeTlsStream,
 }
 
 impl UcxConnection {
-    pub(super) fn check_connected(&self) -> Result<(), TransferError> {
-        self.endpoint.check_connected().map_err(classify_error)
+    /// Fails if the transfer has timed out or been canceled, or if the peer is gone.
+    pub(super) fn check_liveness(&self, progress: &TransferProgress) -> Result<(), TransferError> {
+        progress.check_active()?;
+        self.endpoint.check_connected().map_err(classify_error)?;
+        if is_closed(self.socket.as_fd()) {
+            return Err(TransferError::PeerDisconnected);
+        }
+        Ok(())
     }
 }
 
-impl UcxClient {
-    pub(super) fn new(
-        backend: Arc<UcxBackend>,
-        control: SocketAddr,
-        tls: Arc<ClientConfig>,
-        connect_token: GrantToken,
-        windows: [(RegionId, u64, RmaWindow); 2],
-        use_messages: bool,
-    ) -> Self {
-        Self {
-            backend,
-            control,
-            tls,
-            connect_token,
-            windows,
-            use_messages,
-            connection: None,
-        }
-    }
-
+impl UcxClientConfig {
     fn connect(&self, progress: &TransferProgress) -> Result<UcxConnection, TransferError> {
         let socket = MaybeTlsStream::connect(self.control, Some(&self.tls), progress)?;
-        let worker = Worker::new(&self.backend.context).map_err(local_error)?;
+        let worker = Worker::new(&self.backend.context)?;
         let receiver = Rc::<MessageReceiver>::default();
         let (local_address, windows) = if self.use_messages {
             let handler = Rc::clone(&receiver);
-            worker
-                .on_message(move |header, bytes| handler.handle_message(header, bytes))
-                .map_err(local_error)?;
-            (worker.address().map_err(local_error)?, &[][..])
+            worker.on_message(move |header, bytes| handler.handle_message(header, bytes))?;
+            (Some(worker.address()?), &[][..])
         } else {
-            (Vec::new(), &self.windows[..])
+            (None, &self.windows[..])
         };
-        let peer_address = self.open_remote_worker(&socket, &local_address, progress)?;
+
+        let peer_address = self.open_remote_worker(&socket, local_address, progress)?;
         // SAFETY: the address comes from the process whose region descriptor arrived over the
         // authenticated node-to-node connection.
-        let endpoint = unsafe { worker.connect(&peer_address) };
-        let endpoint = endpoint.map_err(|error| {
-            TransferError::Unreachable(format!("failed to create UCX endpoint: {error}"))
-        })?;
+        let endpoint = unsafe { worker.connect(&peer_address) }.map_err(ConnectError::Ucx)?;
+
         let mut keys = HashMap::new();
         for (id, _, window) in windows {
             // SAFETY: the key comes from the peer's region descriptor, received over the
             // authenticated node-to-node connection.
             let key = unsafe { endpoint.unpack_rkey(&window.key) };
-            keys.insert(*id, key.map_err(local_error)?);
+            keys.insert(*id, key?);
         }
+
         Ok(UcxConnection {
             keys,
             endpoint,
@@ -122,25 +107,20 @@ impl UcxClient {
         })
     }
 
-    /// Requests a server-side worker and returns its address. `local_address` is empty in one-sided
-    /// mode.
+    /// Requests a server-side worker and returns its address. `worker_address` is `None` in
+    /// one-sided mode.
     fn open_remote_worker(
         &self,
         socket: &MaybeTlsStream,
-        local_address: &[u8],
+        worker_address: Option<Vec<u8>>,
         progress: &TransferProgress,
     ) -> Result<Vec<u8>, TransferError> {
         let request = protocol::Request {
-            op: Op::OpenWorker,
-            region: PROBE_REGION,
-            token: self.connect_token,
-            // `OpenWorker` carries the address length in this field.
-            timeout_ms: local_address.len() as u32,
-            pages: Vec::new(),
-            checksums: Checksums::None,
+            worker_address,
+            ..protocol::Request::new(Op::OpenWorker, PROBE_REGION, self.connect_token)
         };
         socket.send(&request.encode(), progress)?;
-        socket.send(local_address, progress)?;
+
         let len = read_response(socket, progress)? as usize;
         if !(1..=MAX_ADDRESS_BYTES).contains(&len) {
             return Err(PeerRejection::Malformed.into());
@@ -149,15 +129,17 @@ impl UcxClient {
         socket.receive(&mut address, progress)?;
         Ok(address)
     }
+}
 
-    /// Keeps the connection after a rejection, except for an unknown token, where the server closes
-    /// it.
+impl UcxClient {
+    /// Keeps the connection after a rejection, unless the server closes it.
     fn handle_rejection(
         &mut self,
         connection: UcxConnection,
         error: TransferError,
     ) -> TransferError {
-        let reusable = matches!(error, TransferError::Rejected(reason) if reason != PeerRejection::UnknownGrant);
+        let reusable =
+            matches!(error, TransferError::Rejected(reason) if !reason.closes_connection());
         self.connection = reusable.then_some(connection);
         error
     }
@@ -166,6 +148,7 @@ impl UcxClient {
 impl TransportClient for UcxClient {
     fn run(&mut self, batch: &Batch, progress: &TransferProgress) -> Result<(), TransferError> {
         let (_, len, window) = self
+            .config
             .windows
             .iter()
             .find(|(id, ..)| *id == batch.remote)
@@ -173,13 +156,14 @@ impl TransportClient for UcxClient {
         // Declared before `connection`, so that after an error pending operations end before their
         // pages are unlocked or deregistered.
         let mut guard;
-        let registration = self.backend.registration(&batch.local);
+        let registration = self.config.backend.registration(&batch.local);
         let is_open = |connection: &UcxConnection| !is_closed(connection.socket.as_fd());
         let connection = match self.connection.take().filter(is_open) {
             Some(connection) => connection,
-            None => self.connect(progress)?,
+            None => self.config.connect(progress)?,
         };
-        if self.use_messages {
+
+        if self.config.use_messages {
             let transfer = TwoSidedTransfer {
                 batch,
                 progress,
@@ -194,17 +178,17 @@ impl TransportClient for UcxClient {
                 Err(TwoSidedError::InFlight(error)) => Err(error),
             };
         }
+
         let key = connection
             .keys
             .get(&batch.remote)
             .ok_or(PeerRejection::UnknownRegion)?;
         guard = batch.lock_local(|| progress.check_active())?;
-        let checksums = batch.remote_checksums();
-        let control = match OneSidedTransfer::begin(&connection.socket, batch, checksums, progress)
-        {
+        let control = match OneSidedTransfer::begin(&connection.socket, batch, progress) {
             Ok(control) => control,
             Err(error) => return Err(self.handle_rejection(connection, error)),
         };
+
         let transfer = RmaTransfer {
             batch,
             progress,
@@ -239,12 +223,13 @@ impl RmaTransfer<'_> {
         mut control: OneSidedTransfer<'_>,
         guard: &mut RegionGuard,
     ) -> Result<(), TransferError> {
+        let UcxConnection { worker, socket, .. } = self.connection;
         let pages = self.batch.local_pages();
-        let mut receiver = PageReceiver::new(guard, &pages, &self.batch.checksums);
+        let mut receiver = PageReceiver::new(guard, &pages, self.batch.checksums.as_deref());
         let mut segments = rma_segments(&self.batch.pages);
         let mut inflight: VecDeque<(Segment, Request)> = VecDeque::with_capacity(MAX_INFLIGHT_OPS);
         let mut poller = WorkerPoller::new();
-        let mut steps = 0;
+
         loop {
             while inflight.len() < MAX_INFLIGHT_OPS
                 && let Some(segment) = segments.next()
@@ -252,30 +237,31 @@ impl RmaTransfer<'_> {
                 let request = self.post(&segment)?;
                 inflight.push_back((segment, request));
             }
+
             let Some((segment, request)) = inflight.front() else {
-                break;
+                return control.finish();
             };
-            if request.is_complete().map_err(classify_error)? {
-                if self.batch.direction == Direction::Pull {
-                    self.progress.advance(receiver.verify_segment(segment)?);
-                }
+            let has_slept = if request.is_complete().map_err(classify_error)? {
+                self.progress.advance(receiver.verify_segment(segment)?);
                 inflight.pop_front();
-                self.check_periodically(&mut steps, &mut control)?;
+                false
             } else {
-                self.wait(&mut poller, &mut steps, &mut control)?;
+                poller.poll(worker, &[socket.as_fd()], self.progress)? == PollOutcome::Slept
+            };
+
+            if has_slept || poller.step() {
+                self.connection.check_liveness(self.progress)?;
+                control.check_lease()?;
+            }
+            // No response is expected on the control socket now, so if it is readable, the peer
+            // has closed it or violated the protocol.
+            if has_slept && socket.is_readable() {
+                return Err(TransferError::PeerDisconnected);
             }
         }
-        if self.batch.direction == Direction::Push {
-            // Only a flush guarantees remote completion.
-            let flush = self.connection.endpoint.flush().map_err(classify_error)?;
-            while !flush.is_complete().map_err(classify_error)? {
-                self.wait(&mut poller, &mut steps, &mut control)?;
-            }
-        }
-        control.finish()
     }
 
-    /// Starts one get or put.
+    /// Starts one read.
     fn post(&self, segment: &Segment) -> Result<Request, TransferError> {
         let index = segment.pages.start;
         let page = self
@@ -297,59 +283,15 @@ impl RmaTransfer<'_> {
         let (Some(remote_address), Some(local_ptr)) = (address, local_ptr) else {
             return Err(TransferError::OutOfBounds { page: index });
         };
+
         let len = segment.bytes as usize;
         // SAFETY: the range is in bounds and locked for this batch. `UcxClient::run` returns only
         // after the request completes or its worker is destroyed, and `registration` covers the
         // region.
         let request = unsafe {
-            match self.batch.direction {
-                Direction::Pull => self
-                    .key
-                    .get(local_ptr, len, remote_address, self.registration),
-                Direction::Push => self
-                    .key
-                    .put(local_ptr, len, remote_address, self.registration),
-            }
+            self.key
+                .get(local_ptr, len, remote_address, self.registration)
         };
         request.map_err(classify_error)
-    }
-
-    fn check_periodically(
-        &self,
-        steps: &mut usize,
-        control: &mut OneSidedTransfer<'_>,
-    ) -> Result<(), TransferError> {
-        *steps += 1;
-        if steps.is_multiple_of(CHECK_INTERVAL_STEPS) {
-            self.check_liveness(control)
-        } else {
-            Ok(())
-        }
-    }
-
-    fn wait(
-        &self,
-        poller: &mut WorkerPoller,
-        steps: &mut usize,
-        control: &mut OneSidedTransfer<'_>,
-    ) -> Result<(), TransferError> {
-        let socket = self.connection.socket.as_fd();
-        if poller.poll(&self.connection.worker, &[socket], self.progress)? != PollOutcome::Slept {
-            return self.check_periodically(steps, control);
-        }
-        self.check_liveness(control)?;
-        // No response is expected on the control socket now, so if it is readable, the peer has
-        // closed it or violated the protocol.
-        if self.connection.socket.is_readable() {
-            Err(TransferError::PeerDisconnected)
-        } else {
-            Ok(())
-        }
-    }
-
-    fn check_liveness(&self, control: &mut OneSidedTransfer<'_>) -> Result<(), TransferError> {
-        self.progress.check_active()?;
-        self.connection.check_connected()?;
-        control.check_lease()
     }
 }

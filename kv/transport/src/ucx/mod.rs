@@ -1,4 +1,4 @@
-//! UCX transport: one-sided RMA over RDMA networks, and active messages over shared memory and TCP.
+//! UCX transport: one-sided reads over RDMA networks, and active messages over shared memory and TCP.
 //!
 //! A TLS control connection carries a message before and after each batch of copies. These let the
 //! memory's owner authorize the batch and track that the memory is in use. The connection also
@@ -15,8 +15,9 @@
 //!
 //! UCX has neither encryption nor authentication. A remote key exposes its whole memory region, so
 //! keys and worker addresses are exchanged only over TLS. A process that can reach a worker
-//! can write anywhere in that worker's process. UCX over TCP is therefore disabled unless
-//! [`UcxConfig::transports`] enables it, because any machine on the network could connect.
+//! can write anywhere in that worker's process, although regions are registered for remote reads
+//! only. UCX over TCP is therefore disabled unless [`UcxConfig::transports`] enables it, because
+//! any machine on the network could connect.
 
 mod active_message;
 mod address;
@@ -33,14 +34,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use address::{RmaWindow, UcxAddress};
-use client::UcxClient;
+use client::{UcxClient, UcxClientConfig};
 use parking_lot::Mutex;
-use ucx_sys::{Context, Library, MemoryRegistration, UcxError};
+use ucx_sys::{Context, Library, MemoryRegistration, UcxError, Version};
 
 use crate::Transport;
 use crate::batch::RegionId;
 use crate::descriptor::{RegionDescriptor, TransportKind};
-use crate::error::TransferError;
+use crate::error::{ConnectError, TransferError};
 use crate::region::Region;
 use crate::server_backend::ServerBackend;
 use crate::server_state::{Host, PROBE_BYTES, PROBE_REGION};
@@ -79,15 +80,14 @@ impl UcxConfig {
     ///
     /// # Errors
     /// Fails if the library is missing or none of the transports is available.
-    pub fn probe(&self) -> Result<String, TransferError> {
-        Ok(self.open_context()?.library().version().to_string())
+    pub fn probe(&self) -> Result<Version, TransferError> {
+        Ok(self.open_context()?.library().version())
     }
 
     fn open_context(&self) -> Result<Arc<Context>, TransferError> {
         let quiet = std::env::var_os("UCX_LOG_LEVEL").is_none();
-        let library = Library::load(self.library.as_deref(), quiet);
-        let library = library.map_err(|error| TransferError::Unsupported(error.to_string()))?;
-        Context::open(&library, &options(self)).map_err(local_error)
+        let library = Library::load(self.library.as_deref(), quiet)?;
+        Ok(Context::open(&library, &options(self))?)
     }
 }
 
@@ -98,8 +98,8 @@ pub struct UcxTransport {
     backend: Arc<UcxBackend>,
     control: SocketAddr,
     /// This machine's kernel boot ID. Peers with the same ID are local and use active messages.
-    /// Empty if one-sided mode is forced.
-    boot_id: String,
+    /// `None` if one-sided mode is forced.
+    boot_id: Option<String>,
     tcp_enabled: bool,
 }
 
@@ -116,14 +116,10 @@ struct RegisteredRegion {
     region: Region,
 }
 
-fn local_error(error: UcxError) -> TransferError {
-    TransferError::Local(format!("UCX: {error}"))
-}
-
 /// Classifies a failed operation as a local error or a peer failure.
 fn classify_error(error: UcxError) -> TransferError {
     if LOCAL_ERROR_CODES.contains(&error.code) {
-        local_error(error)
+        error.into()
     } else {
         TransferError::PeerDisconnected
     }
@@ -159,36 +155,32 @@ fn enables_tcp(transports: &str) -> bool {
 }
 
 impl UcxTransport {
-    /// Loads UCX, or fails with `Unsupported`. `control` is the advertised control address.
+    /// Loads UCX. `control` is the advertised control address.
     pub(crate) fn start(
         host: &Arc<Host>,
         config: &UcxConfig,
         control: SocketAddr,
-        boot_id: &str,
+        boot_id: Option<String>,
     ) -> Result<Self, TransferError> {
         let context = config.open_context()?;
-        let boot_id = if config.one_sided {
-            String::new()
-        } else {
-            boot_id.to_owned()
-        };
         let ucx = Self {
             backend: Arc::new(UcxBackend {
                 regions: Mutex::default(),
                 context,
             }),
             control,
-            boot_id,
+            boot_id: boot_id.filter(|_| !config.one_sided),
             tcp_enabled: config.transports.as_deref().is_some_and(enables_tcp),
         };
+
         if let Some(probe) = host.region(PROBE_REGION) {
             ucx.register(PROBE_REGION, &probe)?;
         }
         Ok(ucx)
     }
 
-    pub(crate) fn version(&self) -> String {
-        self.backend.context.library().version().to_string()
+    pub(crate) fn version(&self) -> Version {
+        self.backend.context.library().version()
     }
 
     pub(crate) fn server_backend(&self) -> Arc<dyn ServerBackend> {
@@ -225,8 +217,7 @@ impl Transport for UcxTransport {
     fn register(&self, id: RegionId, region: &Region) -> Result<(), TransferError> {
         // SAFETY: `RegisteredRegion` keeps the mapping alive until it is deregistered, and every
         // transfer holds the region until its operations complete or its worker is destroyed.
-        let memory = unsafe { self.backend.context.register(region.base(), region.len()) }
-            .map_err(local_error)?;
+        let memory = unsafe { self.backend.context.register(region.base(), region.len()) }?;
         self.backend.regions.lock().push(RegisteredRegion {
             id,
             memory: Arc::new(memory),
@@ -243,7 +234,7 @@ impl Transport for UcxTransport {
         drop(removed);
     }
 
-    fn address(&self, region: RegionId) -> Option<String> {
+    fn address(&self, region: RegionId, _: &Region) -> Option<String> {
         let address = UcxAddress {
             control: self.control,
             window: self.backend.window(region)?,
@@ -255,21 +246,23 @@ impl Transport for UcxTransport {
     fn connect(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
         let ucx_address = peer
             .address(TransportKind::Ucx)
-            .and_then(|address| address.parse::<UcxAddress>().ok());
-        let ucx_address = ucx_address
-            .ok_or_else(|| TransferError::Unreachable("peer does not offer UCX".to_owned()))?;
-        let windows = [
-            (peer.region, peer.len, ucx_address.window),
-            (PROBE_REGION, PROBE_BYTES as u64, ucx_address.probe),
-        ];
-        let backend = Arc::clone(&self.backend);
-        let control = ucx_address.control;
-        let tls = peer.tls_config()?;
-        let connect_token = peer.connect_token;
-        let use_messages =
-            self.tcp_enabled || (!self.boot_id.is_empty() && peer.boot_id == self.boot_id);
-        Session::start(TransportKind::Ucx, peer.host, move || {
-            UcxClient::new(backend, control, tls, connect_token, windows, use_messages)
+            .and_then(|address| address.parse::<UcxAddress>().ok())
+            .ok_or(ConnectError::NotOffered(TransportKind::Ucx))?;
+
+        let config = UcxClientConfig {
+            backend: Arc::clone(&self.backend),
+            control: ucx_address.control,
+            tls: peer.tls_config()?,
+            connect_token: peer.connect_token,
+            windows: [
+                (peer.region, peer.len, ucx_address.window),
+                (PROBE_REGION, PROBE_BYTES as u64, ucx_address.probe),
+            ],
+            use_messages: self.tcp_enabled || peer.is_on_machine(self.boot_id.as_deref()),
+        };
+        Session::start(TransportKind::Ucx, || UcxClient {
+            config,
+            connection: None,
         })
     }
 }

@@ -9,9 +9,12 @@ use std::time::Instant;
 use rustix::event::PollFlags;
 use ucx_sys::Worker;
 
-use super::local_error;
 use crate::deadline_io::{SPIN_DURATION, WaitContext, wait_any};
 use crate::error::TransferError;
+
+/// Operations or worker polls between checks for timeout, cancellation, an expired lease and peer
+/// failure.
+pub(super) const CHECK_INTERVAL_STEPS: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PollOutcome {
@@ -24,13 +27,21 @@ pub(super) enum PollOutcome {
 #[derive(Debug)]
 pub(super) struct WorkerPoller {
     last_active: Instant,
+    steps: usize,
 }
 
 impl WorkerPoller {
     pub(super) fn new() -> Self {
         Self {
             last_active: Instant::now(),
+            steps: 0,
         }
+    }
+
+    /// Counts one step of a transfer and returns whether its liveness is due to be checked.
+    pub(super) fn step(&mut self) -> bool {
+        self.steps += 1;
+        self.steps.is_multiple_of(CHECK_INTERVAL_STEPS)
     }
 
     /// Progresses the worker once. After the spin period, sleeps until the worker or one of
@@ -50,7 +61,7 @@ impl WorkerPoller {
             thread::yield_now();
             return Ok(PollOutcome::Idle);
         }
-        if !worker.arm().map_err(local_error)? {
+        if !worker.arm()? {
             return Ok(PollOutcome::Idle);
         }
         let fds: Vec<BorrowedFd<'_>> = std::iter::once(worker.event_fd())

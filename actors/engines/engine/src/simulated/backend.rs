@@ -32,7 +32,7 @@ impl SimBackend {
         block_size: usize,
     ) -> Self {
         let capacity_tokens = blocks as usize * block_size;
-        let memory = Region::private(capacity_tokens * GeneratorState::BYTES);
+        let memory = Region::shared("starling-kv", capacity_tokens * GeneratorState::BYTES);
         let memory = memory
             .inspect_err(|error| tracing::error!(%error, "failed to allocate simulated KV memory"))
             .ok();

@@ -184,10 +184,9 @@ impl LoadedModel for SimulatedModel {
         Some(Self::layout(self))
     }
 
-    fn numerics_digest(&self) -> u64 {
-        // Simulated KV data depends only on the tokens, so any constant works except 0, which means
-        // unknown.
-        1
+    fn numerics_digest(&self) -> Option<u64> {
+        // Simulated KV data depends only on the tokens, so any constant works.
+        Some(1)
     }
 
     fn bundle(&self) -> &TokenizerBundle {

@@ -6,7 +6,7 @@
 
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::BlockHash;
-use starling_kv_transport::{Direction, EngineMemory, Page, TransferError, page_checksum};
+use starling_kv_transport::{CopyDirection, EngineMemory, Page, TransferError, page_checksum};
 
 use super::messages::PageLayout;
 
@@ -37,7 +37,7 @@ pub(super) struct BlockCopier {
 impl BlockCopier {
     /// Copies blocks to the host cache and writes their trailers.
     pub(super) fn save(&self, blocks: &[BlockMapping]) -> Result<(), TransferError> {
-        self.copy(Direction::Pull, blocks)?;
+        self.copy(CopyDirection::ToHost, blocks)?;
         for (page, block) in blocks.iter().enumerate() {
             compute_trailer(&self.host, block.host_block, block.hash)
                 .and_then(|(offset, trailer)| self.host.region.write(offset, &trailer))
@@ -52,11 +52,11 @@ impl BlockCopier {
             .iter()
             .take_while(|block| is_intact(&self.host, block.host_block, block.hash))
             .count();
-        self.copy(Direction::Push, &blocks[..num_intact])?;
+        self.copy(CopyDirection::ToEngine, &blocks[..num_intact])?;
         Ok(num_intact)
     }
 
-    fn copy(&self, direction: Direction, blocks: &[BlockMapping]) -> Result<(), TransferError> {
+    fn copy(&self, direction: CopyDirection, blocks: &[BlockMapping]) -> Result<(), TransferError> {
         let is_invalid = |block: &BlockMapping| block.engine_block >= self.num_engine_blocks;
         if let Some(page) = blocks.iter().position(is_invalid) {
             return Err(TransferError::OutOfBounds { page });

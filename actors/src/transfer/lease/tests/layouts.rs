@@ -55,7 +55,7 @@ fn rejection_lists_differing_layout_fields() {
         tp_size: 1,
     };
     let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits())
-        .with_layout(Some(local), 5);
+        .with_layout(Some(local), Some(5));
     let mut rejection = |kv_layout| {
         let other = LeaseRequest {
             layout_digest: 8,
@@ -73,7 +73,7 @@ fn rejection_lists_differing_layout_fields() {
                 block_size: 32,
                 ..local
             },
-            "): block_size (local 16, remote 32) (these could be converted)",
+            "): block_size (local 16, remote 32)",
         ),
         (
             KvLayout {
@@ -88,7 +88,7 @@ fn rejection_lists_differing_layout_fields() {
                 block_size: 32,
                 ..local
             },
-            "): layers (local 2, remote 3)",
+            "): layers (local 2, remote 3); block_size (local 16, remote 32)",
         ),
         (
             KvLayout {
@@ -96,18 +96,18 @@ fn rejection_lists_differing_layout_fields() {
                 tp_size: 2,
                 ..local
             },
-            "kv_heads (local 4, remote 2); tp_size (local 1, remote 2) (these could be",
+            "kv_heads (local 4, remote 2); tp_size (local 1, remote 2)",
         ),
         (local, "): same layout, different numerics"),
     ];
     for (remote, reason) in cases {
         let message = rejection(Some(remote));
-        assert!(message.contains(reason), "{message}");
+        assert!(message.ends_with(reason), "{message}");
     }
     assert!(rejection(None).ends_with("100 bytes per block)"));
     let order = KvOrder::LayerHeadKeysTransposed;
     assert!(
-        rejection(Some(KvLayout { order, ..local })).contains("(these could be converted)"),
+        rejection(Some(KvLayout { order, ..local })).contains("): order (local "),
         "the consumer's numerics are unknown"
     );
 }
@@ -139,30 +139,30 @@ fn accepts_different_dimension_order_with_same_numerics() {
     let other = LeaseRequest {
         layout_digest: 8,
         kv_layout: Some(remote),
-        numerics_digest: 5,
+        numerics_digest: Some(5),
         ..lease_request(1, 1, 1)
     };
-    assert!(opens(5, other.clone()));
+    assert!(opens(Some(5), other.clone()));
     assert!(
-        !opens(6, other.clone())
+        !opens(Some(6), other.clone())
             && !opens(
-                0,
+                None,
                 LeaseRequest {
-                    numerics_digest: 0,
+                    numerics_digest: None,
                     ..other.clone()
                 }
             ),
         "different or unknown numerics"
     );
     assert!(!opens(
-        5,
+        Some(5),
         LeaseRequest {
             block_bytes: 200,
             ..other.clone()
         }
     ));
     assert!(!opens(
-        5,
+        Some(5),
         LeaseRequest {
             kv_layout: Some(KvLayout {
                 block_size: 32,
@@ -172,7 +172,7 @@ fn accepts_different_dimension_order_with_same_numerics() {
         }
     ));
     assert!(!opens(
-        5,
+        Some(5),
         LeaseRequest {
             kv_layout: Some(KvLayout {
                 tp_size: 2,
@@ -182,7 +182,7 @@ fn accepts_different_dimension_order_with_same_numerics() {
         }
     ));
     assert!(!opens(
-        5,
+        Some(5),
         LeaseRequest {
             kv_layout: None,
             ..other

@@ -319,7 +319,7 @@ impl Simulation {
             }
             ProducerMessage::Granted(lease_id, remote_id, blocks) => {
                 self.consumer
-                    .on_granted(self.now, lease_id, remote_id, &blocks)
+                    .on_granted(self.now, lease_id, remote_id, GRANT, &blocks)
                     .ok();
             }
             ProducerMessage::Closed(lease_id) => {

@@ -1,6 +1,7 @@
 //! Tests of the producer and consumer lease state machines.
 
 use starling_ids::{AttemptId, Incarnation, NodeId, RequestId, WorkerId};
+use starling_kv_transport::GrantToken;
 
 use super::consumer::{BlockCopy, ConsumerCore, ConsumerEffect, ConsumerLeaseSpec};
 use super::producer::{LeaseOp, LeaseRejection, LeaseRequest, ProducerCore, ProducerEffect};
@@ -47,7 +48,7 @@ fn lease_request(request: u128, attempt: u32, lease_id: u64) -> LeaseRequest {
         block_bytes: LAYOUT.1,
         choice: 0,
         kv_layout: None,
-        numerics_digest: 0,
+        numerics_digest: None,
     }
 }
 
@@ -60,13 +61,14 @@ fn lease_spec(blocks: u32) -> ConsumerLeaseSpec {
     }
 }
 
+const GRANT: GrantToken = GrantToken([0; 16]);
+
 fn granted_blocks(indices: std::ops::Range<u32>) -> Vec<GrantedBlock> {
     indices
         .map(|index| GrantedBlock {
             index,
             block_id: BlockId(100 + index),
             checksum: 0,
-            grant_index: 0,
         })
         .collect()
 }
@@ -109,7 +111,7 @@ fn lease_expires_and_stale_attempt_is_rejected() {
     let lease_id = consumer.open(ms(0), lease_spec(2));
     consumer.on_accepted(ms(0), lease_id, second).expect("open");
     consumer
-        .on_granted(ms(10), lease_id, second, &granted_blocks(0..2))
+        .on_granted(ms(10), lease_id, second, GRANT, &granted_blocks(0..2))
         .expect("granted");
     let (_, _, copies) = consumer
         .next_transfer(&transfer_peer("p", 1))
@@ -191,7 +193,13 @@ fn abandoned_pull_releases_blocks_within_ttl() {
         }
         if round % 3 > 1 {
             consumer
-                .on_granted(now, lease_id, ProducerLeaseId(round), &granted_blocks(0..4))
+                .on_granted(
+                    now,
+                    lease_id,
+                    ProducerLeaseId(round),
+                    GRANT,
+                    &granted_blocks(0..4),
+                )
                 .expect("granted");
         }
         // Either the consumer aborts or the producer stops responding.
@@ -259,6 +267,7 @@ fn leases_and_transfers_are_limited_per_peer_and_fair() {
                 ms(0),
                 lease_id,
                 ProducerLeaseId(lease_id.0),
+                GRANT,
                 &granted_blocks(blocks),
             )
             .expect("granted");
