@@ -89,8 +89,9 @@ class Worker:
         """Overwrites 8 bytes in about half of the blocks."""
         block_bytes = self.block_bytes
         process = Path(f"/proc/{self.node.child.pid}")
-        # The memfd is sealed, so only the node's own mapping is writable. Peers' caches are mapped read-only.
-        mappings = re.findall(r"^(\w+)-(\w+) rw-s .*host-cache", (process / "maps").read_text(), re.MULTILINE)
+        # The memfd is sealed, so only the node's own mapping of it is writable.
+        maps = (process / "maps").read_text()
+        mappings = re.findall(r"^(\w+)-(\w+) rw-s .*host-cache", maps, re.MULTILINE)
         assert mappings, "the node maps no host cache"
         with (process / "mem").open("r+b", buffering=0) as memory:
             for first, end in mappings:

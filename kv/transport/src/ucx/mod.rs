@@ -1,4 +1,4 @@
-//! UCX transport: one-sided reads over RDMA networks, and active messages over shared memory and TCP.
+//! UCX transport: one-sided reads over RDMA, and active messages over shared memory and TCP.
 //!
 //! A TLS control connection carries a message before and after each batch of copies. These let the
 //! memory's owner authorize the batch and track that the memory is in use. The connection also
