@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling::worker::{
-    Backend, Batch, BlockId, EngineError, ForwardOutput, LogitsRow, Node, NodeOptions, TextModel,
-    TokenId, WorkerConfig, WorkerRole,
+    Backend, Batch, EngineError, ForwardOutput, LogitsRow, Node, NodeOptions, TextModel, TokenId,
+    WorkerConfig, WorkerRole,
 };
 use starling::{JoinConfig, Mesh};
 
@@ -30,14 +30,6 @@ impl Backend for Alphabet {
             rows: rows.collect(),
             simulated_time: Duration::from_millis(2),
         })
-    }
-
-    fn read_block(&self, _block_id: BlockId) -> Vec<u8> {
-        Vec::new() // This model has no KV state to transfer.
-    }
-
-    fn write_block(&mut self, _block_id: BlockId, _bytes: &[u8]) -> Result<(), EngineError> {
-        Ok(())
     }
 }
 

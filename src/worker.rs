@@ -9,7 +9,9 @@ use std::sync::LazyLock;
 
 pub use starling_actors::supervision_tree::{Node, NodeError, NodeOptions};
 pub use starling_actors::worker::config::WorkerConfig;
-pub use starling_engine::backend::{Backend, Batch, BatchItem, BlockId, ForwardOutput, LogitsRow};
+pub use starling_engine::backend::{
+    Backend, Batch, BatchItem, BlockId, ForwardOutput, KvMemory, LogitsRow,
+};
 pub use starling_engine::core::CoreEngine;
 use starling_engine::simulated::SimulatedModel;
 pub use starling_engine::stall::report_progress;
@@ -18,6 +20,7 @@ pub use starling_engine::{
 };
 use starling_ids::ModelId;
 pub use starling_ids::TokenId;
+pub use starling_kv_transport::Region;
 pub use starling_protocol::disagg::WorkerRole;
 pub use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 pub use starling_protocol::tokenizer::TokenizerBundle;
@@ -141,14 +144,6 @@ mod tests {
     impl Backend for FailingBackend {
         fn forward(&mut self, _batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError> {
             Err(EngineError::Step("forward pass not implemented".to_owned()))
-        }
-
-        fn read_block(&self, _block_id: BlockId) -> Vec<u8> {
-            Vec::new()
-        }
-
-        fn write_block(&mut self, _block_id: BlockId, _bytes: &[u8]) -> Result<(), EngineError> {
-            Ok(())
         }
     }
 

@@ -11,8 +11,8 @@ use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::security::ClusterKey;
 use starling_engine::{
-    Engine, EngineError, LoadedModel, SequenceDelta, SequenceId, SequenceRequest, StepOutput,
-    SubmitError,
+    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, LoadedModel, SequenceDelta,
+    SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError, Waker,
 };
 use starling_ids::{BlockHash, ModelId, NodeId, RequestId, TokenId};
 use starling_kv::events::KvEvent;
@@ -205,6 +205,10 @@ impl Engine for TestEngine {
         Ok(())
     }
 
+    fn submit_phase(&mut self, _: SequenceRequest, _: DisaggPhase) -> Result<(), SubmitError> {
+        Err(SubmitError::UnsupportedTransfer("disaggregation"))
+    }
+
     fn cancel(&mut self, id: SequenceId) -> bool {
         let before = self.waiting.len() + self.running.len();
         self.waiting.retain(|request| request.id != id);
@@ -285,16 +289,26 @@ impl Engine for TestEngine {
         }
     }
 
-    fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        self.parents
-            .iter()
-            .map(|(hash, parent)| (*parent, *hash))
-            .collect()
+    fn check_available(&self) -> Result<(), UnavailableError> {
+        Ok(())
     }
 
-    fn clear_cache(&mut self) -> Vec<KvEvent> {
-        self.cache.clear();
-        vec![KvEvent::Cleared]
+    fn set_waker(&mut self, _waker: Waker) {}
+
+    fn inventory(&self) -> CacheInventory {
+        let blocks = self.parents.iter().map(|(hash, parent)| (*parent, *hash));
+        CacheInventory {
+            device: blocks.collect(),
+            offloaded: Vec::new(),
+        }
+    }
+
+    fn take_events(&mut self) -> Vec<KvEvent> {
+        Vec::new()
+    }
+
+    fn kv(&mut self) -> Option<&mut dyn KvCache> {
+        None
     }
 }
 

@@ -39,10 +39,7 @@ pub(super) fn kv_memory_bytes(config: &Config) -> Option<u64> {
 
 pub(super) fn check_memory(config: &Config) -> Option<Finding> {
     let needed = kv_memory_bytes(config)?;
-    let limit = memory_limit();
-    if limit == 0 {
-        return None;
-    }
+    let limit = memory_limit()?;
 
     let summary = format!(
         "the KV caches need {} of {}",

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use starling::worker::{
-    Backend, Batch, BlockId, EngineError, ForwardOutput, LogitsRow, TextModel, WorkerConfig,
+    Backend, Batch, EngineError, ForwardOutput, LogitsRow, TextModel, WorkerConfig,
 };
 use starling::{ClusterConfig, KeyRing, Mesh};
 use starling_actors::supervision_tree::NodeOptions;
@@ -232,14 +232,6 @@ impl Backend for FailingBackend {
             rows,
             simulated_time: Duration::from_millis(2),
         })
-    }
-
-    fn read_block(&self, _block_id: BlockId) -> Vec<u8> {
-        Vec::new()
-    }
-
-    fn write_block(&mut self, _block_id: BlockId, _bytes: &[u8]) -> Result<(), EngineError> {
-        Ok(())
     }
 }
 

@@ -82,15 +82,15 @@ impl GenerateSpec {
         }
     }
 
-    /// Returns the tokens already generated for `choice` and whether it needs more.
-    pub fn choice_progress(&self, choice: u32) -> (&[TokenId], bool) {
-        match self.partial_outputs.get(choice as usize) {
-            Some(output) => (
-                &output.tokens,
-                !output.finished && output.tokens.len() < self.stop.max_tokens as usize,
-            ),
-            None => (&[], true),
-        }
+    /// Returns the index and the output so far of each choice that needs more tokens.
+    pub fn unfinished_choices(&self) -> impl Iterator<Item = (u32, &[TokenId])> + Clone {
+        (0..self.choices).filter_map(|choice| {
+            let Some(output) = self.partial_outputs.get(choice as usize) else {
+                return Some((choice, &[][..]));
+            };
+            let has_room = output.tokens.len() < self.stop.max_tokens as usize;
+            (has_room && !output.finished).then_some((choice, &output.tokens[..]))
+        })
     }
 }
 
@@ -168,9 +168,19 @@ pub struct AdmissionAck {
     pub worker: WorkerId,
     /// Incarnation of the worker's node.
     pub incarnation: Incarnation,
+    /// Whether the engine has admitted the request yet.
+    pub admission: Admission,
+}
+
+/// How far an accepted request has come in the worker's engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Admission {
     /// The worker's count of admitted requests, including this one. Routers compare it with the
     /// count in a load report to determine whether the report includes the request.
-    pub admission_seq: u64,
+    At(u64),
+    /// The request waits for KV blocks or for the end of a long step.
+    Pending,
 }
 
 /// The output of one engine step for one choice.

@@ -18,7 +18,8 @@ use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::{
-    AdmissionAck, GenerateError, GenerateFrame, GenerateSpec, MigrationSource, PartialOutput,
+    Admission, AdmissionAck, GenerateError, GenerateFrame, GenerateSpec, MigrationSource,
+    PartialOutput,
 };
 use starling_protocol::routing::{RequestProgress, RouteReply, RouteRequest};
 use tokio::time::Instant;
@@ -309,12 +310,11 @@ impl<E: Environment> RequestDispatcher<E> {
         if let (Some(trace), Some(record)) = (&self.trace, routed.record) {
             trace.push(record);
         }
-        // `admission_seq` is the request's position in the engine's admission order, which lets the
-        // router match it to load reports. It is 0 if the engine has not admitted the request yet.
+        // The position in the engine's admission order matches the request to load reports.
         if let Ok(accepted) = starling_codec::decode::<AdmissionAck>(&opened.reply)
-            && accepted.admission_seq > 0
+            && let Admission::At(position) = accepted.admission
         {
-            reservation.report_progress(RequestProgress::Admitted(accepted.admission_seq));
+            reservation.report_progress(RequestProgress::Admitted(position));
         }
         // The whole request was sent when the stream was opened, so close the sending half.
         opened.tx.end();

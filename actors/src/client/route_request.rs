@@ -61,9 +61,7 @@ impl RouteRequestBuilder {
     /// Extends `request` with the output of the longest unfinished choice. Does nothing if there is
     /// no output yet.
     pub(super) fn update_for_resume(self, request: &mut RouteRequest, spec: &GenerateSpec) {
-        let unfinished = (0..spec.choices)
-            .map(|choice| spec.choice_progress(choice))
-            .filter_map(|(output, is_unfinished)| is_unfinished.then_some(output));
+        let unfinished = spec.unfinished_choices().map(|(_, output)| output);
         let longest = unfinished.clone().max_by_key(|output| output.len());
         let Some(output) = longest.filter(|output| !output.is_empty()) else {
             return;

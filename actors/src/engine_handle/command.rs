@@ -21,8 +21,6 @@ pub(crate) type SubscriberChannel = (SubscriberId, mpsc::Receiver<Bytes>);
 pub(crate) enum EngineCommand {
     /// Queues a request.
     Submit(Box<EngineRequest>),
-    /// Queues a request that migrates to a decode worker after its first token.
-    SubmitPrefill(Box<EngineRequest>),
     /// Subscribes to KV events, starting with a replay or a cache snapshot.
     Subscribe(SubscribeRequest, oneshot::Sender<Option<SubscriberChannel>>),
     /// Repairs a subscriber's view of the cache by resending the block hashes in the hash buckets

@@ -105,6 +105,16 @@ pub(crate) struct CancelGuard {
     pub(crate) finished: bool,
 }
 
+impl CancelGuard {
+    pub(crate) fn new(engine: &Arc<EngineHandle>, key: EngineRequestId) -> Self {
+        Self {
+            engine: engine.clone(),
+            key,
+            finished: false,
+        }
+    }
+}
+
 impl Drop for CancelGuard {
     fn drop(&mut self) {
         if !self.finished {

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use starling_cluster::transport::stream::{Context, RpcError};
-use starling_engine::SubmitError;
-use starling_engine::native_disagg::NativePhase;
+use starling_engine::{DisaggPhase, SubmitError};
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
@@ -40,8 +39,8 @@ pub(crate) struct EngineRequest {
     pub(crate) hash_seed: HashSeed,
     /// The unfinished choices.
     pub(crate) choices: Vec<ChoiceInput>,
-    /// One per choice under native disaggregation, and otherwise empty.
-    pub(crate) native_phases: Vec<NativePhase>,
+    /// One per choice of a disaggregated request, and otherwise empty.
+    pub(crate) phases: Vec<DisaggPhase>,
     pub(crate) sampling: SamplingParams,
     pub(crate) stop: StopParams,
     pub(crate) logprobs: Option<u8>,
@@ -76,7 +75,7 @@ impl EngineRequest {
             adapter: spec.adapter,
             hash_seed,
             choices,
-            native_phases: Vec::new(),
+            phases: Vec::new(),
             sampling: spec.sampling,
             stop: spec.stop,
             logprobs: spec.logprobs,

@@ -27,7 +27,7 @@ use policy::{
     ReplicaCounts, ScalingAction,
 };
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use scaler::{ScaleRequest, Scaler};
+use scaler::{ScaleRequest, Scaler, ScalerError};
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskOwner;
@@ -129,13 +129,12 @@ impl PlannerShared {
     }
 
     /// Drains a worker, unless the scaler could not remove it afterwards.
-    async fn drain(&self, model: &ModelId, worker: &WorkerId) -> Result<(), String> {
+    async fn drain(&self, model: &ModelId, worker: &WorkerId) -> Result<(), ScalerError> {
         if let Some(scaler) = &self.options.scaler {
             scaler.check_removal(model, worker).await?;
         }
-        rpc::drain(self.catalog_cache.mesh(), worker)
-            .await
-            .map(drop)
+        rpc::drain(self.catalog_cache.mesh(), worker).await?;
+        Ok(())
     }
 
     fn record_held_request(&self, model: ModelId) {
@@ -163,7 +162,7 @@ impl PlannerShared {
 #[derive(Debug)]
 pub(crate) enum PlannerMsg {
     Tick,
-    ScaleFinished(ModelId, Result<(), String>),
+    ScaleFinished(ModelId, Result<(), ScalerError>),
 }
 
 impl ractor::Message for PlannerMsg {}
@@ -360,7 +359,10 @@ impl PlannerState {
         let mesh = self.shared.catalog_cache.mesh();
         let result = match &evaluation.decision.action {
             ScalingAction::Hold => return,
-            ScalingAction::Switch { worker, to, .. } => rpc::set_role(mesh, worker, *to).await,
+            ScalingAction::Switch { worker, to, .. } => {
+                let switched = rpc::set_role(mesh, worker, *to).await;
+                switched.map(drop).map_err(Into::into)
+            }
             ScalingAction::Drain { worker, .. } => self.shared.drain(model, worker).await,
             ScalingAction::Scale { desired, remove } => {
                 let draining = observation.draining.iter();
@@ -380,7 +382,7 @@ impl PlannerState {
         self.record_result(model, result);
     }
 
-    fn record_result(&mut self, model: &ModelId, result: Result<(), String>) {
+    fn record_result(&mut self, model: &ModelId, result: Result<(), ScalerError>) {
         let now = self.now();
         let Some(model_state) = self.models.get_mut(model) else {
             return;
@@ -388,7 +390,7 @@ impl PlannerState {
         match &result {
             Ok(()) => model_state.autoscaler.on_action_succeeded(now),
             Err(error) => {
-                tracing::warn!(%model, error, "failed to apply planner decision");
+                tracing::warn!(%model, %error, "failed to apply planner decision");
                 model_state.autoscaler.on_action_failed(now);
             }
         }
@@ -416,7 +418,7 @@ impl PlannerState {
                 .ok();
         });
         if !self.is_scaling {
-            self.record_result(&model, Err("failed to spawn the scaling task".to_owned()));
+            self.record_result(&model, Err("failed to spawn the scaling task".into()));
         }
     }
 }

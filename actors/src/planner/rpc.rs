@@ -196,21 +196,17 @@ fn has_dedicated_process(snapshot: &Snapshot, worker: &WorkerId) -> bool {
     })
 }
 
+/// Changes a worker's role and returns the previous one.
 pub(super) async fn set_role(
     mesh: &Mesh,
     worker: &WorkerId,
     role: WorkerRole,
-) -> Result<(), String> {
-    admin_endpoints::send(admin_endpoints::set_role(mesh), worker, role, RPC_TIMEOUT)
-        .await
-        .map_err(|error| error.to_string())?;
-    Ok(())
+) -> Result<WorkerRole, RpcError> {
+    admin_endpoints::send(admin_endpoints::set_role(mesh), worker, role, RPC_TIMEOUT).await
 }
 
 /// Drains a worker for removal and returns its remaining request count. Idempotent.
-pub(super) async fn drain(mesh: &Mesh, worker: &WorkerId) -> Result<u64, String> {
+pub(super) async fn drain(mesh: &Mesh, worker: &WorkerId) -> Result<u64, RpcError> {
     let command = admin_endpoints::drain_for_removal(mesh);
-    admin_endpoints::send(command, worker, (), RPC_TIMEOUT)
-        .await
-        .map_err(|error| error.to_string())
+    admin_endpoints::send(command, worker, (), RPC_TIMEOUT).await
 }

@@ -7,6 +7,9 @@ use starling_ids::{ModelId, NodeId, WorkerId};
 
 use super::policy::{ReplicaCounts, WorkerObservation};
 
+/// A failure of any orchestrator. Its message is shown to the operator.
+pub type ScalerError = Box<dyn std::error::Error + Send + Sync>;
+
 /// Applies replica counts to an orchestrator.
 pub trait Scaler: Debug + Send + Sync {
     /// Returns the replicas to start when `model` has none, or `None` if it cannot be scaled.
@@ -19,12 +22,12 @@ pub trait Scaler: Debug + Send + Sync {
     /// deadline of a few seconds.
     ///
     /// # Errors
-    /// Returns a message for the operator. The planner then does not drain the worker.
+    /// On failure, the planner does not drain the worker.
     fn check_removal<'a>(
         &'a self,
         _model: &'a ModelId,
         _worker: &'a WorkerId,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), ScalerError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -32,8 +35,8 @@ pub trait Scaler: Debug + Send + Sync {
     /// enforce its own deadline.
     ///
     /// # Errors
-    /// Returns a message for the operator. The planner retries with exponential backoff.
-    fn scale<'a>(&'a self, request: &'a ScaleRequest) -> BoxFuture<'a, Result<(), String>>;
+    /// On failure, the planner retries with exponential backoff.
+    fn scale<'a>(&'a self, request: &'a ScaleRequest) -> BoxFuture<'a, Result<(), ScalerError>>;
 }
 
 /// A request to add workers to a model, or to stop drained ones.

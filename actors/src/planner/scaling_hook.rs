@@ -5,6 +5,7 @@
 //! forwarding the desired replica counts. Its stderr is logged. Requests may repeat, so the hook
 //! must be idempotent.
 
+use std::io;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::policy::{ReplicaCounts, WorkerObservation};
-use super::scaler::{ScaleRequest, Scaler};
+use super::scaler::{ScaleRequest, Scaler, ScalerError};
 
 /// JSON schema version. Adding a field keeps the version; changing a field's meaning bumps it.
 pub const VERSION: u32 = 2;
@@ -29,6 +30,20 @@ pub const MAX_STDERR_BYTES: u64 = 16 * 1024;
 
 /// How long to keep reading stderr after the hook exits.
 const STDERR_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HookError {
+    #[error("failed to start {0}: {1}")]
+    Spawn(PathBuf, io::Error),
+    #[error(transparent)]
+    Wait(#[from] io::Error),
+    #[error("{0} timed out after {1} s")]
+    Timeout(PathBuf, u64),
+    #[error("{0} exited with code {1}: {2}")]
+    Exit(PathBuf, i32, String),
+    #[error("{0} was killed by a signal")]
+    Signal(PathBuf),
+}
 
 /// An executable that applies desired replica counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,12 +63,12 @@ impl Scaler for ScalingHook {
         true
     }
 
-    fn scale<'a>(&'a self, request: &'a ScaleRequest) -> BoxFuture<'a, Result<(), String>> {
+    fn scale<'a>(&'a self, request: &'a ScaleRequest) -> BoxFuture<'a, Result<(), ScalerError>> {
         Box::pin(async move {
             let result = self.run(hook_input(request).to_string()).await;
             let outcome = if result.is_ok() { "ok" } else { "failed" };
             metrics::counter!(Metric::PlannerHookRuns.name(), "outcome" => outcome).increment(1);
-            result
+            Ok(result?)
         })
     }
 }
@@ -78,8 +93,8 @@ pub(super) fn hook_input(request: &ScaleRequest) -> Value {
 
 impl ScalingHook {
     /// Runs the hook with `document` on stdin.
-    pub(super) async fn run(&self, document: String) -> Result<(), String> {
-        let path = self.path.display();
+    pub(super) async fn run(&self, document: String) -> Result<(), HookError> {
+        let path = || self.path.clone();
         // `kill_on_drop` stops the hook on timeout or planner shutdown.
         let child = Command::new(&self.path)
             .stdin(Stdio::piped())
@@ -87,25 +102,27 @@ impl ScalingHook {
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
-            .map_err(|error| format!("failed to start {path}: {error}"))?;
+            .map_err(|error| HookError::Spawn(path(), error))?;
+
         let result = timeout(self.time_limit, communicate(child, &document)).await;
-        let (code, stderr_output) = result
-            .map_err(|_| format!("{path} timed out after {} s", self.time_limit.as_secs()))??;
+        let (code, stderr_output) =
+            result.map_err(|_| HookError::Timeout(path(), self.time_limit.as_secs()))??;
+
         let mut last_line = "no stderr output";
         for line in stderr_output.lines().filter(|line| !line.trim().is_empty()) {
-            tracing::info!(hook = %path, "{line}");
+            tracing::info!(hook = %self.path.display(), "{line}");
             last_line = line;
         }
         match code {
             Some(0) => Ok(()),
-            Some(code) => Err(format!("{path} exited with code {code}: {last_line}")),
-            None => Err(format!("{path} was killed by a signal")),
+            Some(code) => Err(HookError::Exit(path(), code, last_line.to_owned())),
+            None => Err(HookError::Signal(path())),
         }
     }
 }
 
 /// Writes `document` to the child's stdin and returns its exit code and stderr.
-async fn communicate(mut child: Child, document: &str) -> Result<(Option<i32>, String), String> {
+async fn communicate(mut child: Child, document: &str) -> io::Result<(Option<i32>, String)> {
     let stdin = child.stdin.take();
     let stderr = child.stderr.take();
     let write = async {
@@ -142,6 +159,6 @@ async fn communicate(mut child: Child, document: &str) -> Result<(Option<i32>, S
         status
     };
     let ((), status) = tokio::join!(write, wait_for_exit);
-    let code = status.map_err(|error| error.to_string())?.code();
+    let code = status?.code();
     Ok((code, String::from_utf8_lossy(&stderr_output).into_owned()))
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use starling_ids::{ModelId, NodeId};
 
 use super::policy::{AutoscalerConfig, Evaluation, PlannerMode, ScalingAction};
+use super::scaler::ScalerError;
 
 /// Maximum decisions retained per model.
 pub const MAX_HISTORY: usize = 16;
@@ -130,7 +131,7 @@ impl PlannerStatus {
     }
 
     /// Records the outcome of the most recently started action.
-    pub(super) fn record_result(&mut self, model: &ModelId, result: Result<(), String>) {
+    pub(super) fn record_result(&mut self, model: &ModelId, result: Result<(), ScalerError>) {
         if let Some(entry) = self.entries.get_mut(model)
             && let Some(event) = entry.history.front_mut()
             && event.outcome == "started"

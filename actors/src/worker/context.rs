@@ -65,7 +65,7 @@ pub struct WorkerContext {
     /// Fault injection; `None` unless the engine is simulated.
     pub(super) faults: Option<FaultSwitch>,
     pub(crate) engine_handle: Arc<HandleSlot<EngineHandle>>,
-    pub(crate) kv: Arc<HandleSlot<KvConnector>>,
+    pub(crate) kv_pool: Arc<HandleSlot<KvConnector>>,
     pub(crate) draining: AtomicBool,
     /// Whether running requests should migrate to other workers.
     pub(crate) should_migrate: watch::Sender<bool>,
@@ -127,7 +127,7 @@ impl WorkerContext {
             adapters: RwLock::new(adapters),
             faults,
             engine_handle: Arc::default(),
-            kv: Arc::default(),
+            kv_pool: Arc::default(),
             draining: AtomicBool::new(false),
             should_migrate: watch::Sender::new(false),
             agent: agent.clone(),
@@ -213,9 +213,11 @@ impl WorkerContext {
             .send_replace(self.draining.load(Ordering::SeqCst) || !self.role().can_decode());
     }
 
-    /// Returns the KV connector of `engine`, if that engine is running and supports KV transfer.
-    pub(crate) fn connector(&self, engine: &Arc<EngineHandle>) -> Option<Arc<KvConnector>> {
-        self.kv.get().filter(|kv| Arc::ptr_eq(&kv.engine, engine))
+    /// Returns the KV pool of `engine`, if that engine is running and supports KV transfer.
+    pub(crate) fn kv_pool_of(&self, engine: &Arc<EngineHandle>) -> Option<Arc<KvConnector>> {
+        self.kv_pool
+            .get()
+            .filter(|kv| Arc::ptr_eq(&kv.engine, engine))
     }
 
     /// Returns statistics per cache tier, device first. Empty while the worker starts.
@@ -323,9 +325,9 @@ fn adapter_labels(adapters: &LoraAdapters) -> Labels {
 pub(crate) struct InFlightGuard(Arc<WorkerContext>);
 
 impl InFlightGuard {
-    pub(crate) fn new(shared: &Arc<WorkerContext>) -> Self {
-        shared.in_flight.send_modify(|count| *count += 1);
-        Self(shared.clone())
+    pub(crate) fn new(worker: &Arc<WorkerContext>) -> Self {
+        worker.in_flight.send_modify(|count| *count += 1);
+        Self(worker.clone())
     }
 }
 

@@ -18,7 +18,9 @@ pub(crate) fn admission_error(error: &SubmitError) -> RpcError {
         | SubmitError::UnknownToken { .. } => invalid(error.to_string(), "prompt"),
         SubmitError::StructuredOutput(_) => invalid(error.to_string(), STRUCTURED_OUTPUT_PARAM),
         SubmitError::Unsupported { param, .. } => invalid(error.to_string(), param),
-        SubmitError::Unavailable(_) => RpcError::unavailable(error.to_string()),
+        SubmitError::Unavailable(_)
+        | SubmitError::UnsupportedTransfer(_)
+        | SubmitError::MigrationMismatch { .. } => RpcError::unavailable(error.to_string()),
     }
 }
 
@@ -33,8 +35,8 @@ pub(crate) fn overloaded(message: &str) -> RpcError {
     RpcError::overloaded(message).retry_after_ms(RETRY_AFTER_MS)
 }
 
-pub(super) fn draining(shared: &WorkerContext) -> RpcError {
-    RpcError::draining(format!("worker {} is draining", shared.id))
+pub(super) fn draining(worker: &WorkerContext) -> RpcError {
+    RpcError::draining(format!("worker {} is draining", worker.id))
 }
 
 pub(crate) fn restarting() -> RpcError {

@@ -57,24 +57,24 @@ const MAX_TASKS: usize = 16_384;
 const MAX_RESPONSE_STREAMS: usize = 16_384;
 
 /// Registers a worker's stream endpoints. They stay registered across restarts.
-pub(crate) fn register_endpoints(shared: &Arc<WorkerContext>) {
-    let registry = shared.mesh.endpoints();
-    let index = shared.id.index;
+pub(crate) fn register_endpoints(worker: &Arc<WorkerContext>) {
+    let registry = worker.mesh.endpoints();
+    let index = worker.id.index;
     registry.serve(
         endpoints::worker_generate(index),
-        Arc::new(GenerateHandler(shared.clone())),
+        Arc::new(GenerateHandler(worker.clone())),
     );
     registry.serve(
         endpoints::worker_events(index),
-        Arc::new(KvEventsHandler(shared.clone())),
+        Arc::new(KvEventsHandler(worker.clone())),
     );
     registry.serve(
         endpoints::worker_kv(index),
-        Arc::new(KvTransferHandler(shared.clone())),
+        Arc::new(KvTransferHandler(worker.clone())),
     );
     registry.serve(
         endpoints::worker_native_prefill(index),
-        Arc::new(NativePrefillHandler(shared.clone())),
+        Arc::new(NativePrefillHandler(worker.clone())),
     );
 }
 
@@ -95,7 +95,7 @@ pub(crate) struct Worker;
 /// tasks and response streams are aborted.
 pub(crate) struct WorkerState {
     _handle_guard: SlotGuard<EngineHandle>,
-    _connector: Option<SlotGuard<KvConnector>>,
+    _kv_pool: Option<SlotGuard<KvConnector>>,
     engine: Arc<EngineHandle>,
     _engine_thread: EngineThread,
     _tasks: TaskOwner,
@@ -122,15 +122,15 @@ impl Actor for Worker {
     async fn pre_start(
         &self,
         myself: ActorRef<WorkerMsg>,
-        shared: Arc<WorkerContext>,
+        worker: Arc<WorkerContext>,
     ) -> Result<WorkerState, ActorProcessingErr> {
-        shared.epoch.fetch_add(1, Ordering::Relaxed);
-        if !shared.draining.load(Ordering::SeqCst) {
-            shared.publish(Lifecycle::Warming, None);
+        worker.epoch.fetch_add(1, Ordering::Relaxed);
+        if !worker.draining.load(Ordering::SeqCst) {
+            worker.publish(Lifecycle::Warming, None);
         }
         let tasks = TaskOwner::new(MAX_TASKS, &myself);
         let (commands, inbox) = sync_channel(MAX_QUEUED_COMMANDS);
-        let (load_sender, load) = watch::channel(initial_load_report(&shared));
+        let (load_sender, load) = watch::channel(initial_load_report(&worker));
         let (tier_stats_tx, tier_stats_rx) = watch::channel(None);
         let (response_streams, stream_driver) = ResponseStreams::new(MAX_RESPONSE_STREAMS);
         let engine = Arc::new(EngineHandle {
@@ -147,35 +147,35 @@ impl Actor for Worker {
             next_request_id: AtomicU64::new(0),
             active_requests: Arc::default(),
         });
-        let watchdog = report_stall(engine.clone(), shared.stall_timeout, myself.clone());
+        let watchdog = report_stall(engine.clone(), worker.stall_timeout, myself.clone());
         engine.tasks.spawn(watchdog);
         engine.tasks.spawn(stream_driver);
         let args = EngineArgs {
-            worker: shared.id.clone(),
-            incarnation: shared.incarnation,
-            model: shared.model.clone(),
+            worker: worker.id.clone(),
+            incarnation: worker.incarnation,
+            model: worker.model.clone(),
             commands: inbox,
             cancels: engine.cancels.clone(),
             load: load_sender,
             watchdog: engine.watchdog.clone(),
             limits: engine.limits.clone(),
-            tiers: shared.tiers.clone(),
+            tiers: worker.tiers.clone(),
             tier_stats_tx,
-            epoch: shared.epoch.load(Ordering::Relaxed),
-            kv_events_disabled: shared.kv_events_disabled,
-            faults: shared.faults.clone(),
+            epoch: worker.epoch.load(Ordering::Relaxed),
+            kv_events_disabled: worker.kv_events_disabled,
+            faults: worker.faults.clone(),
             release_queue: engine.release_queue.clone(),
             pending_migrations: engine.pending_migrations.clone(),
             notify: Box::new(move |event| drop(myself.send_message(WorkerMsg::Engine(event)))),
         };
-        let engine_thread = EngineThread::start(args, commands, shared.engine_permits.clone())?;
+        let engine_thread = EngineThread::start(args, commands, worker.engine_permits.clone())?;
         Ok(WorkerState {
-            _handle_guard: shared.engine_handle.install(engine.clone()),
-            _connector: None,
+            _handle_guard: worker.engine_handle.install(engine.clone()),
+            _kv_pool: None,
             engine,
             _engine_thread: engine_thread,
             _tasks: tasks,
-            routing_guard: RoutingGuard(shared),
+            routing_guard: RoutingGuard(worker),
         })
     }
 
@@ -185,25 +185,25 @@ impl Actor for Worker {
         message: WorkerMsg,
         state: &mut WorkerState,
     ) -> Result<(), ActorProcessingErr> {
-        let shared = &state.routing_guard.0;
+        let worker = &state.routing_guard.0;
         match message {
             WorkerMsg::Engine(EngineLoopEvent::KvPool(pool)) => {
                 let peer_id = TransferPeer {
-                    worker: shared.id.clone(),
-                    incarnation: shared.incarnation,
+                    worker: worker.id.clone(),
+                    incarnation: worker.incarnation,
                 };
-                let connector =
-                    KvConnector::new(peer_id, *pool, state.engine.clone(), shared.agent.clone());
-                state._connector = Some(shared.kv.install(Arc::new(connector)));
+                let kv_pool =
+                    KvConnector::new(peer_id, *pool, state.engine.clone(), worker.agent.clone());
+                state._kv_pool = Some(worker.kv_pool.install(Arc::new(kv_pool)));
                 Ok(())
             }
             WorkerMsg::Engine(EngineLoopEvent::Ready(capabilities)) => {
-                if !shared.draining.load(Ordering::SeqCst) {
-                    shared.publish(Lifecycle::Serving, Some(&capabilities));
+                if !worker.draining.load(Ordering::SeqCst) {
+                    worker.publish(Lifecycle::Serving, Some(&capabilities));
                 }
                 let card = &capabilities.card;
                 tracing::info!(
-                    worker = %shared.id,
+                    worker = %worker.id,
                     model = %card.id,
                     version = %ModelVersion::from_card(card),
                     checkpoint = card.checkpoint,
@@ -216,19 +216,19 @@ impl Actor for Worker {
             WorkerMsg::Engine(EngineLoopEvent::Unavailable(reason)) => {
                 // Stop routing to the worker until the engine recovers. Its requests have already
                 // failed.
-                if *shared.lifecycle.borrow() == Lifecycle::Serving {
-                    shared.publish(Lifecycle::Warming, None);
+                if *worker.lifecycle.borrow() == Lifecycle::Serving {
+                    worker.publish(Lifecycle::Warming, None);
                 }
-                tracing::info!(worker = %shared.id, reason, "worker is waiting for its engine");
+                tracing::info!(worker = %worker.id, %reason, "worker is waiting for its engine");
                 Ok(())
             }
             WorkerMsg::Engine(EngineLoopEvent::Adapters(adapters)) => {
-                shared.set_adapters(adapters);
+                worker.set_adapters(adapters);
                 Ok(())
             }
             WorkerMsg::Stalled => {
-                shared.model.recover_from_stall();
-                let timeout = shared.stall_timeout;
+                worker.model.recover_from_stall();
+                let timeout = worker.stall_timeout;
                 Err(format!(
                     "the engine made no progress within --engine-stall-timeout-secs ({timeout:?})"
                 )
@@ -250,10 +250,10 @@ async fn report_stall(engine: Arc<EngineHandle>, timeout: Duration, worker: Acto
     worker.send_message(WorkerMsg::Stalled).ok();
 }
 
-fn initial_load_report(shared: &WorkerContext) -> LoadReport {
+fn initial_load_report(worker: &WorkerContext) -> LoadReport {
     LoadReport {
-        worker: shared.id.clone(),
-        incarnation: shared.incarnation,
+        worker: worker.id.clone(),
+        incarnation: worker.incarnation,
         draining: false,
         load: EngineLoad::default(),
         rates: None,

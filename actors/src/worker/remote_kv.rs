@@ -24,7 +24,7 @@ use crate::transfer::{KvConnector, PullRequest};
 
 /// A request that starts with a remote prefill, a prefix pull or a migration.
 pub(crate) struct RemoteKvRequest {
-    pub(super) shared: Arc<WorkerContext>,
+    pub(super) worker: Arc<WorkerContext>,
     pub(super) kv: Arc<KvConnector>,
     pub(super) spec: GenerateSpec,
     pub(super) context: Context,
@@ -47,7 +47,7 @@ pub(crate) struct EngineRequestView<'a> {
 impl RemoteKvRequest {
     pub(super) fn engine_view(&self) -> EngineRequestView<'_> {
         EngineRequestView {
-            model: &*self.shared.model,
+            model: &*self.worker.model,
             engine: &self.kv.engine,
             spec: &self.spec,
             context: &self.context,
@@ -58,7 +58,7 @@ impl RemoteKvRequest {
     }
 
     pub(super) fn block_hashes(&self, tokens: &[TokenId]) -> Vec<BlockHash> {
-        let block_size = self.shared.model.card().block_size as usize;
+        let block_size = self.worker.model.card().block_size as usize;
         block_hashes(self.seed, tokens, block_size)
     }
 
@@ -69,7 +69,7 @@ impl RemoteKvRequest {
         blocks: Range<usize>,
     ) -> PullRequest<'a> {
         PullRequest {
-            mesh: &self.shared.mesh,
+            mesh: &self.worker.mesh,
             kv: &self.kv,
             source,
             spec: &self.spec,

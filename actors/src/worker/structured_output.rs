@@ -16,13 +16,13 @@ const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compiles the grammar unless it is cached. An invalid or unsupported grammar is a client error.
 pub(crate) async fn compile_grammar(
-    shared: &WorkerContext,
+    worker: &WorkerContext,
     structured_output: Option<&StructuredOutput>,
 ) -> Result<(), RpcError> {
     let Some(structured_output) = structured_output.cloned() else {
         return Ok(());
     };
-    let model = Arc::clone(&shared.model);
+    let model = Arc::clone(&worker.model);
     let compilation = spawn_blocking(move || model.compile_grammar(&structured_output));
     match timeout(COMPILE_TIMEOUT, compilation).await {
         Ok(Ok(compiled)) => compiled.map_err(|error| admission_error(&error)),

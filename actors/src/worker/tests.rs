@@ -14,6 +14,8 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::migration::InboundMigration;
+use crate::engine_handle::request::EngineRequest;
 use crate::test_harness::{
     ERROR_TOKEN, PANIC_TOKEN, TestModel, TestNode, collect_frames, eventually, prompt, spec,
     with_timeout,
@@ -512,5 +514,40 @@ async fn kv_transfer_without_a_step_is_followed_by_digests() {
         }
     })
     .await;
+    harness.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn migration_without_blocks_for_a_choice_fails_over_instead_of_blaming_the_prompt() {
+    let harness = TestNode::start_ready("worker-mismatch", TestModel::new(), 1).await;
+    let worker = &harness.node.workers()[0];
+    let engine = worker.engine_handle.get().expect("the engine runs");
+    let spec = spec(prompt(1, 40), 5);
+    let (outbox, _outputs) = tokio::sync::mpsc::channel(16);
+    let (engine_request, admission) = EngineRequest::new(
+        engine.allocate_request_id(),
+        worker.model.card().hash_seed,
+        handlers::generate::choice_inputs(&spec),
+        spec,
+        &Context::new(RequestId(1), Duration::from_secs(20)),
+        outbox,
+    );
+
+    let migration = InboundMigration {
+        engine_request,
+        migrated_blocks: Vec::new(),
+        paused_at: None,
+        pending: Vec::new(),
+    };
+    remote_kv::send_command(&engine, EngineCommand::MigrateIn(Box::new(migration)))
+        .expect("the queue has room");
+    let result = with_timeout("the rejection", remote_kv::wait_for_admission(admission)).await;
+
+    let error = result.expect_err("the migration is rejected");
+    assert_eq!((error.kind, error.param), (RpcErrorKind::Unavailable, None));
+    assert_eq!(
+        error.message,
+        "migrated request has KV blocks for 0 of its 1 choices"
+    );
     harness.shutdown().await;
 }

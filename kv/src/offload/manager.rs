@@ -447,26 +447,6 @@ impl OffloadManager {
         ]
     }
 
-    /// Removes all blocks and queued writes. Returns the index records to append.
-    pub(super) fn clear(&mut self) -> Vec<IndexRecord> {
-        self.write_queue.clear();
-        self.host_blocks.clear();
-        let host_hashes: Vec<_> = self.host.hashes().collect();
-        for hash in host_hashes {
-            self.host.remove(hash);
-        }
-        let disk_hashes: Vec<_> = self.disk.hashes().collect();
-        for hash in &disk_hashes {
-            self.disk.remove(*hash);
-        }
-        self.pending_writes.clear();
-        self.events.clear();
-        for tier in [Tier::Host, Tier::Disk] {
-            self.events.push(KvEvent::OffloadCleared { tier });
-        }
-        disk_hashes.into_iter().map(IndexRecord::Remove).collect()
-    }
-
     pub(super) fn take_events(&mut self) -> Vec<KvEvent> {
         std::mem::take(&mut self.events)
     }

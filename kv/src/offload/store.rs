@@ -245,12 +245,6 @@ impl OffloadStore {
         self.shared.lock().manager.inventory()
     }
 
-    /// Removes all blocks.
-    pub fn clear(&self) {
-        let records = self.shared.lock().manager.clear();
-        self.shared.append_to_index(&records);
-    }
-
     /// Returns a snapshot of the statistics.
     pub fn stats(&self) -> OffloadStats {
         let now = self.now();

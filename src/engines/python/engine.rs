@@ -3,7 +3,7 @@
 //! A step polls each generator's stream once and never blocks. The engine enforces the token limit
 //! and the stop tokens, whatever the generator yields.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{self, Poll, Wake};
@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use starling_backend_remote::TextCodec;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_engine::{
-    Engine, EngineError, SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepOutput,
-    SubmitError, Waker,
+    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, SequenceDelta, SequenceError,
+    SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError, Waker,
 };
-use starling_ids::{BlockHash, TokenId};
+use starling_ids::TokenId;
 use starling_kv::events::KvEvent;
 use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
 use starling_protocol::load::EngineLoad;
@@ -113,7 +113,7 @@ impl EngineContext {
         }
         let prompt = self.codec.decode(&request.prompt);
         let body = encode(&GenerateRequest {
-            prompt: prompt.map_err(RpcError::internal)?,
+            prompt: prompt.map_err(|error| RpcError::internal(error.to_string()))?,
             token_ids: &request.prompt,
             max_tokens: stop.max_tokens,
             min_tokens: stop.min_tokens,
@@ -135,7 +135,10 @@ impl EngineContext {
             (Chunk::Text(text), TextEncoding::Bytes) => {
                 text.bytes().map(TextModel::token).collect()
             }
-            (Chunk::Text(text), TextEncoding::Tokenizer) => self.codec.encode(&text)?,
+            (Chunk::Text(text), TextEncoding::Tokenizer) => self
+                .codec
+                .encode(&text)
+                .map_err(|error| error.to_string())?,
             (Chunk::Text(_), TextEncoding::Unsupported) => {
                 return Err("this tokenizer cannot encode text in chunks; yield token IDs".into());
             }
@@ -212,7 +215,6 @@ pub(super) struct PythonEngine {
     context: Arc<EngineContext>,
     /// In arrival order. Only the first `max_num_seqs` are polled, so the rest have not started.
     sequences: BTreeMap<SequenceId, Sequence>,
-    errors: HashMap<SequenceId, SequenceError>,
     tokens_generated: u64,
     waker: Arc<StepWaker>,
 }
@@ -222,7 +224,6 @@ impl PythonEngine {
         Self {
             context,
             sequences: BTreeMap::new(),
-            errors: HashMap::new(),
             tokens_generated: 0,
             waker: Arc::default(),
         }
@@ -248,8 +249,11 @@ impl Engine for PythonEngine {
         Ok(())
     }
 
+    fn submit_phase(&mut self, _: SequenceRequest, _: DisaggPhase) -> Result<(), SubmitError> {
+        Err(SubmitError::UnsupportedTransfer("disaggregation"))
+    }
+
     fn cancel(&mut self, id: SequenceId) -> bool {
-        self.errors.remove(&id);
         self.sequences.remove(&id).is_some()
     }
 
@@ -272,7 +276,7 @@ impl Engine for PythonEngine {
             let mut tokens = Vec::new();
             let advanced = sequence.advance(item, &self.context, &mut tokens);
             let finish = advanced.unwrap_or_else(|error| {
-                self.errors.insert(id, error);
+                output.errors.insert(id, error);
                 Some(FinishReason::Error)
             });
             self.tokens_generated += tokens.len() as u64;
@@ -280,10 +284,8 @@ impl Engine for PythonEngine {
                 output.deltas.push(SequenceDelta {
                     id,
                     tokens,
-                    cached_tokens: None,
                     finish,
-                    pass_through: None,
-                    prompt_logprobs: Vec::new(),
+                    ..SequenceDelta::default()
                 });
             }
         }
@@ -313,15 +315,19 @@ impl Engine for PythonEngine {
         });
     }
 
-    fn take_error(&mut self, id: SequenceId) -> Option<SequenceError> {
-        self.errors.remove(&id)
+    fn check_available(&self) -> Result<(), UnavailableError> {
+        Ok(())
     }
 
-    fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
+    fn inventory(&self) -> CacheInventory {
+        CacheInventory::default()
+    }
+
+    fn take_events(&mut self) -> Vec<KvEvent> {
         Vec::new()
     }
 
-    fn clear_cache(&mut self) -> Vec<KvEvent> {
-        Vec::new()
+    fn kv(&mut self) -> Option<&mut dyn KvCache> {
+        None
     }
 }

@@ -11,7 +11,7 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 use starling_actors::planner::policy::ReplicaCounts;
-use starling_actors::planner::scaler::{ScaleRequest, Scaler};
+use starling_actors::planner::scaler::{ScaleRequest, Scaler, ScalerError};
 use starling_ids::{ModelId, NodeId, WorkerId};
 use thiserror::Error;
 
@@ -155,17 +155,17 @@ impl Scaler for KubernetesScaler {
         &'a self,
         model: &'a ModelId,
         worker: &'a WorkerId,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    ) -> BoxFuture<'a, Result<(), ScalerError>> {
         Box::pin(async move {
             let target = self.target_of(model, worker);
             let target = target.ok_or_else(|| format!("no Deployment runs worker {worker}"))?;
             let checking =
                 async { Ok(self.read_state(&target.name).await?.check_removal(worker)?) };
-            with_timeout(target, CHECK_TIMEOUT, Box::pin(checking)).await
+            Ok(with_timeout(target, CHECK_TIMEOUT, Box::pin(checking)).await?)
         })
     }
 
-    fn scale<'a>(&'a self, request: &'a ScaleRequest) -> BoxFuture<'a, Result<(), String>> {
+    fn scale<'a>(&'a self, request: &'a ScaleRequest) -> BoxFuture<'a, Result<(), ScalerError>> {
         Box::pin(async move {
             let targets = self.targets_of(&request.model);
             // One failing Deployment must not leave the drained pods of the others running.
@@ -183,7 +183,7 @@ impl Scaler for KubernetesScaler {
             if errors.is_empty() {
                 Ok(())
             } else {
-                Err(errors.join("; "))
+                Err(errors.join("; ").into())
             }
         })
     }

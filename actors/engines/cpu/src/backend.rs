@@ -204,26 +204,11 @@ impl Backend for CpuBackend {
         })
     }
 
-    fn read_block(&self, block_id: BlockId) -> Vec<u8> {
-        self.cache.read(block_id).unwrap_or_default()
-    }
-
     fn memory(&self) -> Option<KvMemory> {
         let block_bytes = KvShape::from_config(&self.model.config).block_bytes() as u64;
         self.cache.region().map(|region| KvMemory {
             region: region.clone(),
             block_bytes,
-        })
-    }
-
-    fn write_block(&mut self, block_id: BlockId, bytes: &[u8]) -> Result<(), EngineError> {
-        self.cache.write(block_id, bytes).map_err(|needed| {
-            EngineError::Block(format!(
-                "failed to write block {} of {}: got {} bytes, expected {needed}",
-                block_id.0,
-                self.cache.num_blocks(),
-                bytes.len()
-            ))
         })
     }
 }

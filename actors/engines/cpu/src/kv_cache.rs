@@ -171,27 +171,6 @@ impl KvCache {
             num_blocks: self.num_blocks,
         }
     }
-
-    /// Copies out the bytes of a block.
-    pub(crate) fn read(&self, block_id: BlockId) -> Option<Vec<u8>> {
-        let mut bytes = vec![0; self.shape.block_bytes()];
-        let start = block_id.0 as u64 * bytes.len() as u64;
-        self.region()
-            .filter(|_| (block_id.0 as usize) < self.num_blocks)?
-            .read(start, &mut bytes)?;
-        Some(bytes)
-    }
-
-    /// Overwrites a block. The error holds the expected length.
-    pub(crate) fn write(&mut self, block_id: BlockId, bytes: &[u8]) -> Result<(), usize> {
-        let len = self.shape.block_bytes();
-        let region = self
-            .region()
-            .filter(|_| bytes.len() == len && (block_id.0 as usize) < self.num_blocks);
-        region
-            .and_then(|region| region.write(block_id.0 as u64 * len as u64, bytes))
-            .ok_or(len)
-    }
 }
 
 impl KvWriter {

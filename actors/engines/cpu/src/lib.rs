@@ -4,6 +4,7 @@
 //! and each has its own paged KV cache. Results are bit-identical on every CPU.
 
 mod backend;
+mod error;
 mod forward_pass;
 mod kernels;
 mod kv_cache;
@@ -76,7 +77,7 @@ impl EmbeddedModel {
             SystemTime::now(),
             &mut |fraction| report("hashing", fraction),
         )?;
-        let kernels = kernels::dispatch::select(cpu.kernel).map_err(LoadError::Options)?;
+        let kernels = kernels::dispatch::select(cpu.kernel).map_err(LoadError::options)?;
         let pool = ThreadPool::new(cpu.threads);
         let weights = weights::load(
             &*parsed.tensors,

@@ -1,5 +1,6 @@
 //! Llama hyperparameters, their validation against kernel constraints, and RoPE frequencies.
 
+use crate::error::ModelError;
 use crate::kernels::float_ops::LANES;
 use crate::quantization::QUANT_BLOCK;
 
@@ -42,7 +43,7 @@ impl LlamaConfig {
     }
 
     /// Rejects shapes that the kernels do not support.
-    pub(crate) fn validate(&self) -> Result<(), String> {
+    pub(crate) fn validate(&self) -> Result<(), ModelError> {
         let counts = [
             ("layers", self.num_layers, 1, 1024),
             ("heads", self.num_heads, 1, 1024),
@@ -60,11 +61,10 @@ impl LlamaConfig {
         ];
         for (name, value, min, max) in counts {
             if !(min..=max).contains(&value) {
-                return Err(format!(
-                    "{name} must be between {min} and {max}, got {value}"
-                ));
+                return Err(ModelError::OutOfRange(name, value, min, max));
             }
         }
+
         for (name, value, alignment) in [
             ("hidden size", self.hidden_size, QUANT_BLOCK),
             ("intermediate size", self.intermediate_size, QUANT_BLOCK),
@@ -73,27 +73,22 @@ impl LlamaConfig {
             ("key-value projection size", self.kv_size(), LANES),
         ] {
             if !value.is_multiple_of(alignment) {
-                return Err(format!(
-                    "{name} must be a multiple of {alignment}, got {value}"
-                ));
+                return Err(ModelError::Unaligned(name, value, alignment));
             }
         }
+
         if !self.num_heads.is_multiple_of(self.num_kv_heads) {
-            return Err(format!(
-                "{} query heads cannot share {} key-value heads",
-                self.num_heads, self.num_kv_heads
-            ));
+            return Err(ModelError::HeadGroups(self.num_heads, self.num_kv_heads));
         }
         if self.rope_inv_freq.len() != self.head_dim / 2
             || !self.rope_inv_freq.iter().all(|freq| freq.is_finite())
         {
-            return Err("RoPE frequencies must be finite and match the head size".to_owned());
+            return Err(ModelError::Invalid(
+                "RoPE frequencies must be finite and match the head size",
+            ));
         }
         if !(self.rms_norm_eps.is_finite() && self.rms_norm_eps > 0.0) {
-            return Err(format!(
-                "RMSNorm epsilon must be positive and finite, got {}",
-                self.rms_norm_eps
-            ));
+            return Err(ModelError::Epsilon(self.rms_norm_eps));
         }
         Ok(())
     }
@@ -166,7 +161,7 @@ mod tests {
 
     #[test]
     fn unsupported_shapes_are_rejected() {
-        assert_eq!(config().validate(), Ok(()));
+        config().validate().unwrap();
         assert!(
             LlamaConfig {
                 hidden_size: 60,
@@ -174,6 +169,7 @@ mod tests {
             }
             .validate()
             .unwrap_err()
+            .to_string()
             .contains("hidden size")
         );
         assert!(
@@ -183,6 +179,7 @@ mod tests {
             }
             .validate()
             .unwrap_err()
+            .to_string()
             .contains("share")
         );
         assert!(

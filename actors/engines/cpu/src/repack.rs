@@ -13,6 +13,7 @@ use memmap2::MmapMut;
 use parking_lot::Mutex;
 use starling_engine::model_files::tensor_type::TensorType;
 
+use crate::error::ModelError;
 use crate::quantization::{QUANT_BLOCK, nibble, read_f16, to_q4_block, to_q8_block};
 use crate::thread_pool::PoolGuard;
 
@@ -225,9 +226,8 @@ impl<'a> WeightPacker<'a> {
         self,
         pool: &mut PoolGuard<'_>,
         progress: &mut dyn FnMut(f32),
-    ) -> Result<WeightArena, String> {
-        let mut map = MmapMut::map_anon(self.bytes.max(1))
-            .map_err(|e| format!("failed to allocate memory for weights: {e}"))?;
+    ) -> Result<WeightArena, ModelError> {
+        let mut map = MmapMut::map_anon(self.bytes.max(1)).map_err(ModelError::Allocate)?;
         #[cfg(target_os = "linux")]
         if let Err(error) = map.advise(memmap2::Advice::HugePage) {
             tracing::debug!(%error, "huge pages are unavailable for weights; decoding will be slightly slower");
@@ -252,8 +252,7 @@ impl<'a> WeightPacker<'a> {
                     let (slice, source, first) = &mut *slice.lock();
                     fill_panel(slice, source, *first);
                 }
-            })
-            .map_err(|e| e.to_string())?;
+            })?;
             progress((done + 1) as f32 / rounds as f32);
         }
         drop(slices);

@@ -1,5 +1,6 @@
 //! Looks up, validates and repacks Llama weights, independent of the checkpoint format.
 
+use crate::error::ModelError;
 use crate::llama_config::LlamaConfig;
 use crate::quantization::{QUANT_BLOCK, dequantize_row};
 use crate::repack::{PANEL_ROWS, PackedMatrix, SourceTensor, WeightArena, WeightPacker};
@@ -25,7 +26,7 @@ pub(crate) enum TensorId {
 /// Tensor lookup for one checkpoint format.
 pub(crate) trait TensorProvider: Sync {
     /// Returns `None` if the checkpoint has no such tensor.
-    fn find(&self, id: TensorId) -> Result<Option<SourceTensor<'_>>, String>;
+    fn find(&self, id: TensorId) -> Result<Option<SourceTensor<'_>>, ModelError>;
     /// Returns the tensor's name in this format.
     fn name(&self, id: TensorId) -> String;
 }
@@ -70,21 +71,21 @@ impl<'a> TensorLoader<'a> {
         id: TensorId,
         rows: usize,
         cols: usize,
-    ) -> Result<Option<SourceTensor<'a>>, String> {
+    ) -> Result<Option<SourceTensor<'a>>, ModelError> {
         let Some(source) = self.tensors.find(id)? else {
             return Ok(None);
         };
         let name = self.tensors.name(id);
         if source.rows > 1 && !source.cols.is_multiple_of(QUANT_BLOCK) {
-            return Err(format!(
-                "tensor {name:?} has {} columns, expected a multiple of {QUANT_BLOCK}",
-                source.cols
-            ));
+            return Err(ModelError::Columns(name, source.cols));
         }
         if (source.rows, source.cols) != (rows, cols) {
-            return Err(format!(
-                "tensor {name:?} has shape {} × {}, expected {rows} × {cols}",
-                source.rows, source.cols
+            return Err(ModelError::Shape(
+                name,
+                source.rows,
+                source.cols,
+                rows,
+                cols,
             ));
         }
         let needed = source
@@ -92,20 +93,22 @@ impl<'a> TensorLoader<'a> {
             .row_bytes(cols)
             .and_then(|row| row.checked_mul(rows));
         if needed != Some(source.data.len()) {
-            return Err(format!(
-                "tensor {name:?} has {} bytes, expected {needed:?}",
-                source.data.len()
-            ));
+            return Err(ModelError::Length(name, source.data.len(), needed));
         }
         Ok(Some(source))
     }
 
-    fn matrix(&self, id: TensorId, rows: usize, cols: usize) -> Result<SourceTensor<'a>, String> {
-        let missing = || format!("tensor {:?} is missing", self.tensors.name(id));
+    fn matrix(
+        &self,
+        id: TensorId,
+        rows: usize,
+        cols: usize,
+    ) -> Result<SourceTensor<'a>, ModelError> {
+        let missing = || ModelError::MissingTensor(self.tensors.name(id));
         self.optional(id, rows, cols)?.ok_or_else(missing)
     }
 
-    fn vector(&self, id: TensorId, len: usize) -> Result<Vec<f32>, String> {
+    fn vector(&self, id: TensorId, len: usize) -> Result<Vec<f32>, ModelError> {
         let source = self.matrix(id, 1, len)?;
         Ok(dequantize_row(source.dtype, source.data, len))
     }
@@ -115,7 +118,7 @@ impl<'a> TensorLoader<'a> {
         packer: &mut WeightPacker<'a>,
         config: &LlamaConfig,
         index: usize,
-    ) -> Result<LayerWeights, String> {
+    ) -> Result<LayerWeights, ModelError> {
         let hidden = config.hidden_size;
         let ffn = config.intermediate_size;
         let q = config.q_size();
@@ -148,7 +151,7 @@ pub(crate) fn load(
     config: &LlamaConfig,
     pool: &mut PoolGuard<'_>,
     progress: &mut dyn FnMut(f32),
-) -> Result<Weights, String> {
+) -> Result<Weights, ModelError> {
     debug_assert!(
         config.hidden_size.is_multiple_of(PANEL_ROWS),
         "hidden size must be a multiple of the panel height"

@@ -59,6 +59,26 @@ pub struct KvMemory {
     pub block_bytes: u64,
 }
 
+impl KvMemory {
+    /// Returns the byte offset of a block in the region.
+    pub fn offset(&self, block_id: BlockId) -> u64 {
+        u64::from(block_id.0) * self.block_bytes
+    }
+
+    /// Copies out one block. Returns `None` if it is out of range.
+    pub fn read_block(&self, block_id: BlockId) -> Option<Vec<u8>> {
+        let mut bytes = vec![0; self.block_bytes as usize];
+        self.region.read(self.offset(block_id), &mut bytes)?;
+        Some(bytes)
+    }
+
+    /// Overwrites one block. Returns false if it is out of range or `bytes` has another length.
+    pub fn write_block(&self, block_id: BlockId, bytes: &[u8]) -> bool {
+        bytes.len() as u64 == self.block_bytes
+            && self.region.write(self.offset(block_id), bytes).is_some()
+    }
+}
+
 /// Runs forward passes.
 ///
 /// Results must be bit-exact: an item's logits depend only on its sequence's tokens and positions,
@@ -66,17 +86,9 @@ pub struct KvMemory {
 pub trait Backend: Send {
     /// Computes keys, values and logits for every item.
     fn forward(&mut self, batch: &Batch<'_>) -> Result<ForwardOutput<'_>, EngineError>;
-    /// Returns the size of one block in bytes, or 0 if the backend has no KV memory.
-    fn block_bytes(&self) -> usize {
-        self.read_block(BlockId(0)).len()
-    }
-    /// Copies out all layers of one block in the model's KV layout.
-    fn read_block(&self, block_id: BlockId) -> Vec<u8>;
-    /// Returns the KV memory so that KV transfers can access it directly, or `None` if blocks are
-    /// only accessible through [`Backend::read_block`] and [`Backend::write_block`].
+    /// Returns the KV memory, which never changes. Without it, blocks are neither transferred nor
+    /// offloaded.
     fn memory(&self) -> Option<KvMemory> {
         None
     }
-    /// Overwrites one block. Fails if the length does not match the layout.
-    fn write_block(&mut self, block_id: BlockId, bytes: &[u8]) -> Result<(), EngineError>;
 }

@@ -1,6 +1,8 @@
 //! Errors of model loading, engines and individual sequences.
 
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use starling_ids::TokenId;
 use starling_protocol::structured_output::StructuredOutputError;
@@ -60,6 +62,34 @@ pub enum SubmitError {
     /// The engine is temporarily unreachable or out of memory.
     #[error("engine is unavailable: {0}")]
     Unavailable(String),
+    /// The engine cannot run this phase of a disaggregated or migrated sequence.
+    #[error("engine is unavailable: {0} is not supported")]
+    UnsupportedTransfer(&'static str),
+    /// A migrated request does not have one list of blocks for each of its choices.
+    #[error("migrated request has KV blocks for {with_blocks} of its {choices} choices")]
+    MigrationMismatch {
+        /// Unfinished choices of the request.
+        choices: usize,
+        /// Choices for which blocks arrived.
+        with_blocks: usize,
+    },
+}
+
+/// Why an engine accepts no requests at present.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum UnavailableError {
+    /// The server at this URL has not been checked yet.
+    #[error("waiting for the first health check of {0}")]
+    Starting(String),
+    /// The server failed its health check for this reason.
+    #[error("{0}")]
+    Unhealthy(String),
+    /// The server passes health checks, but produced nothing for this long.
+    #[error("the server made no progress within --engine-stall-timeout-secs ({0:?})")]
+    Stalled(Duration),
+    /// The server's KV connector may still register.
+    #[error("waiting for the KV connector to register")]
+    ConnectorPending,
 }
 
 impl From<StructuredOutputError> for SubmitError {
@@ -89,15 +119,22 @@ pub enum SequenceError {
     Failed(String),
 }
 
+impl SequenceError {
+    /// Builds a [`SequenceError::Rejected`].
+    pub fn rejected(reason: impl Display) -> Self {
+        Self::Rejected(reason.to_string())
+    }
+}
+
 /// An engine-level failure. A failed step restarts the worker actor.
 #[derive(Debug, Error)]
 pub enum EngineError {
     /// The computation failed.
     #[error("engine step failed: {0}")]
     Step(String),
-    /// A block could not be written to KV memory.
-    #[error("block rejected: {0}")]
-    Block(String),
+    /// The engine thread panicked with this message.
+    #[error("panic: {0}")]
+    Panic(String),
 }
 
 /// Why a model failed to load.
@@ -144,19 +181,24 @@ pub enum LoadError {
 
 impl LoadError {
     /// Builds a [`LoadError::Malformed`] for `path`.
-    pub fn malformed(path: &Path, reason: impl Into<String>) -> Self {
+    pub fn malformed(path: &Path, reason: impl Display) -> Self {
         Self::Malformed {
             path: path.to_owned(),
-            reason: reason.into(),
+            reason: reason.to_string(),
         }
     }
 
     /// Returns a `map_err` adapter that builds a [`LoadError::Tokenizer`] for `path`.
-    pub fn tokenizer(path: &Path) -> impl FnOnce(String) -> Self {
+    pub fn tokenizer<E: Display>(path: &Path) -> impl FnOnce(E) -> Self {
         move |reason| Self::Tokenizer {
             path: path.to_owned(),
-            reason,
+            reason: reason.to_string(),
         }
+    }
+
+    /// Builds a [`LoadError::Options`].
+    pub fn options(reason: impl Display) -> Self {
+        Self::Options(reason.to_string())
     }
 
     /// Returns a `map_err` adapter that attaches `path` to an I/O error.

@@ -1,24 +1,25 @@
 //! The [`Engine`] trait and its input and output types.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
-use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierInventory, TierReader};
+use starling_kv::offload::TierInventory;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::{Capabilities, LoraAdapters};
 use starling_protocol::pass_through::{PassThroughOutput, PassThroughRequest};
 use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
 
-use crate::backend::{BlockId, KvMemory};
-use crate::error::{EngineError, SequenceError, SubmitError};
+use crate::error::{EngineError, SequenceError, SubmitError, UnavailableError};
+use crate::kv_cache::KvCache;
 use crate::native_disagg::NativePhase;
 
 /// Identifies a sequence within one engine. The caller assigns IDs and must not reuse them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SequenceId(pub u64);
 
 /// A request to generate one sequence.
@@ -70,7 +71,7 @@ impl SequenceRequest {
 }
 
 /// One sequence's output from one step.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct SequenceDelta {
     /// The sequence that produced the output.
     pub id: SequenceId,
@@ -104,6 +105,8 @@ pub struct StepMeasurement {
 pub struct StepOutput {
     /// Per-sequence outputs in submission order.
     pub deltas: Vec<SequenceDelta>,
+    /// Why sequences finished with [`FinishReason::Error`], where the engine knows.
+    pub errors: BTreeMap<SequenceId, SequenceError>,
     /// Blocks stored and removed by this step, in order.
     pub events: Vec<KvEvent>,
     /// Simulated duration of the step, which the caller waits out before delivering this output.
@@ -121,30 +124,40 @@ pub struct StepOutput {
 /// Wakes the thread that steps an engine.
 pub type Waker = Arc<dyn Fn() + Send + Sync>;
 
+/// The part of a disaggregated sequence that an engine runs.
+#[derive(Debug)]
+pub enum DisaggPhase {
+    /// Compute the prompt. [`KvCache::migrate_out`] removes the sequence after its first token.
+    Prefill,
+    /// One side of a transfer that two remote servers perform themselves.
+    Native(NativePhase),
+}
+
+/// The blocks that an engine has cached.
+#[derive(Debug, Default)]
+pub struct CacheInventory {
+    /// Blocks in device memory as `(parent, hash)`, parents first.
+    pub device: Vec<(Option<BlockHash>, BlockHash)>,
+    /// Blocks in each offload tier.
+    pub offloaded: Vec<TierInventory>,
+}
+
 /// An inference engine: scheduler, KV cache and model executor.
 ///
-/// A single thread drives the engine. While serving, only [`Engine::step`] blocks.
+/// A single thread drives the engine. While serving, only [`Engine::step`] blocks. No method has a
+/// default, so a wrapper cannot forget to forward one.
 pub trait Engine: Send {
     /// Returns the model card, KV layout digest and limits. A remote engine updates them from its
     /// server.
     fn capabilities(&self) -> &Capabilities;
     /// Validates and queues a sequence.
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError>;
-    /// Queues a sequence that [`Engine::migrate_out`] removes after its first token, for
-    /// disaggregated prefill.
-    fn submit_prefill(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
-        self.submit(request)
-    }
-    /// Like [`Engine::submit`], for one phase of a natively disaggregated sequence.
-    fn submit_native(
+    /// Like [`Engine::submit`], for one phase of a disaggregated sequence.
+    fn submit_phase(
         &mut self,
-        _request: SequenceRequest,
-        _phase: NativePhase,
-    ) -> Result<(), SubmitError> {
-        Err(SubmitError::Unavailable(
-            "native disaggregation is not supported".to_owned(),
-        ))
-    }
+        request: SequenceRequest,
+        phase: DisaggPhase,
+    ) -> Result<(), SubmitError>;
     /// Aborts a sequence and releases its blocks. Returns false if the sequence is unknown.
     fn cancel(&mut self, id: SequenceId) -> bool;
     /// Computes one batch. Every sequence either advances, waits, or ends with a reason.
@@ -152,139 +165,14 @@ pub trait Engine: Send {
     /// Returns queue lengths, KV cache usage and token counters.
     fn load(&self) -> EngineLoad;
     /// Checks that the engine can accept requests. In-process engines always can.
-    ///
-    /// # Errors
-    /// Returns the reason the engine is unavailable.
-    fn check_available(&self) -> Result<(), String> {
-        Ok(())
-    }
+    fn check_available(&self) -> Result<(), UnavailableError>;
     /// Sets the callback with which an idle engine requests another step, for example when a remote
     /// server sends tokens. Called once, before the first step.
-    fn set_waker(&mut self, _waker: Waker) {}
-    /// Takes the error details of a failed sequence, if there are any.
-    fn take_error(&mut self, _id: SequenceId) -> Option<SequenceError> {
-        None
-    }
-    /// Lists all cached blocks as `(parent, hash)`, parents first.
-    fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)>;
-    /// Returns the KV memory, or `None` if KV transfers are unsupported. Outgoing transfers read
-    /// pinned blocks from it, and incoming transfers write to reserved blocks. A remote engine
-    /// has none until its KV connector registers; once present, the memory does not change.
-    fn memory(&self) -> Option<KvMemory> {
-        None
-    }
-    /// Returns the cached blocks of the prefix of `tokens` and pins them against eviction until
-    /// [`Engine::release_blocks`]. Skips the first `from` blocks, which the caller has already
-    /// pinned. A block matches only if both its tokens and its entry in `hashes` do.
-    fn pin_prefix(
-        &mut self,
-        _hashes: &[BlockHash],
-        _tokens: &[TokenId],
-        _from: usize,
-    ) -> Vec<BlockId> {
-        Vec::new()
-    }
-    /// Releases pinned or reserved blocks. Each must be released exactly once, after all writes to
-    /// it have ended.
-    fn release_blocks(&mut self, _block_ids: &[BlockId]) {}
-    /// Reserves blocks for an incoming transfer, all or none. The caller must commit or release
-    /// them.
-    fn reserve(&mut self, _blocks: usize) -> Option<Vec<BlockId>> {
-        None
-    }
-    /// Adds received and verified blocks to the prefix cache. The reserved `block_ids` hold the KV
-    /// data of `tokens`, starting at block number `first`. The caller must not release them
-    /// afterwards, even those that were not added.
-    fn commit_blocks(
-        &mut self,
-        _seed: HashSeed,
-        _tokens: &[TokenId],
-        _first: usize,
-        _block_ids: &[BlockId],
-    ) {
-    }
-    /// Pins the full blocks of a sequence without pausing it, skipping the first `from`, which the
-    /// caller has already pinned. Returns `None` if the sequence is unknown.
-    fn pin_sequence_blocks(&mut self, _id: SequenceId, _from: usize) -> Option<Vec<BlockId>> {
-        None
-    }
-    /// Returns whether to call [`Engine::migrate_out`] now. A remote engine briefly returns false
-    /// while the sequence's latest blocks are copied to [`Engine::memory`].
-    fn poll_cutover(&mut self, _id: SequenceId, _now: Instant) -> bool {
-        true
-    }
-    /// Removes a sequence for migration; no further deltas follow. `from` is as in
-    /// [`Engine::pin_sequence_blocks`].
-    fn migrate_out(&mut self, _id: SequenceId, _from: usize) -> Option<MigratedSequence> {
-        None
-    }
-    /// Resumes a migrated sequence, whose tokens so far are in `request.prompt`. Takes ownership of
-    /// `incoming`, even on failure.
-    ///
-    /// # Errors
-    /// Same as [`Engine::submit`].
-    fn migrate_in(
-        &mut self,
-        request: SequenceRequest,
-        incoming: IncomingBlocks,
-    ) -> Result<(), SubmitError> {
-        self.release_blocks(&incoming.received);
-        self.release_blocks(&incoming.local);
-        self.submit(request)
-    }
+    fn set_waker(&mut self, waker: Waker);
+    /// Lists the cached blocks, including those that only a remote server can access.
+    fn inventory(&self) -> CacheInventory;
     /// Drains the KV events since the last step or call.
-    fn take_events(&mut self) -> Vec<KvEvent> {
-        Vec::new()
-    }
-    /// Evicts all unpinned blocks and returns the resulting events.
-    fn clear_cache(&mut self) -> Vec<KvEvent>;
-    /// Enables offloading of evicted KV blocks to host memory and disk, if supported. They are
-    /// copied back when that is faster than recomputing them. Called once, before the first
-    /// sequence.
-    ///
-    /// # Errors
-    /// Fails if the disk tier is unusable. The engine continues without it.
-    fn open_tiers(&mut self, _options: &OffloadOptions) -> Result<(), DiskError> {
-        Ok(())
-    }
-    /// Lists the blocks in each offload tier.
-    fn tier_inventory(&self) -> Vec<TierInventory> {
-        Vec::new()
-    }
-    /// Returns offloading statistics, or `None` if offloading is disabled.
-    fn tier_stats(&self) -> Option<OffloadStats> {
-        None
-    }
-    /// Returns a reader for serving offloaded blocks to other workers, or `None` if no blocks are
-    /// stored outside [`Engine::memory`].
-    fn tier_reader(&self) -> Option<TierReader> {
-        None
-    }
-    /// Shuts down gracefully, flushing cached blocks to the disk tier within `timeout`.
-    fn close(&mut self, _timeout: Duration) {}
-}
-
-/// State of a sequence removed by [`Engine::migrate_out`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MigratedSequence {
-    /// The sequence's blocks after the first `from`, which the caller pinned earlier. The last may
-    /// be partial. The caller must release them.
-    pub block_ids: Vec<BlockId>,
-    /// Prompt followed by output.
-    pub tokens: Vec<TokenId>,
-    /// Leading tokens that have KV data, including blocks pinned earlier. Always less than
-    /// `tokens.len()`.
-    pub num_computed_tokens: usize,
-}
-
-/// The blocks of a sequence passed to [`Engine::migrate_in`].
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct IncomingBlocks {
-    /// Leading blocks that the receiving engine already had cached, pinned with
-    /// [`Engine::pin_prefix`].
-    pub local: Vec<BlockId>,
-    /// Subsequent blocks, allocated with [`Engine::reserve`], then received and verified.
-    pub received: Vec<BlockId>,
-    /// Leading tokens that have KV data if all blocks arrived. The last block may be partial.
-    pub num_computed_tokens: usize,
+    fn take_events(&mut self) -> Vec<KvEvent>;
+    /// Returns access to the KV blocks, or `None` if the engine can never transfer or offload them.
+    fn kv(&mut self) -> Option<&mut dyn KvCache>;
 }

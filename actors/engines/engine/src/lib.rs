@@ -1,4 +1,4 @@
-//! The [`Engine`] interface and the components shared by its implementations.
+//! The [`Engine`] and [`KvCache`] interfaces and the components shared by their implementations.
 //!
 //! An engine turns prompts into tokens, one [`Engine::step`] at a time. The worker actor steps the
 //! engine, delivers its output and publishes its KV events. [`core::CoreEngine`] adds scheduling,
@@ -10,10 +10,10 @@
 
 pub mod backend;
 pub mod core;
-mod delegation_macros;
 mod error;
 pub mod identity;
 mod interface;
+mod kv_cache;
 mod model;
 pub mod model_files;
 pub mod native_disagg;
@@ -23,10 +23,11 @@ pub mod simulated;
 pub mod stall;
 pub mod structured_output;
 
-pub use error::{EngineError, LoadError, SequenceError, SubmitError};
+pub use error::{EngineError, LoadError, SequenceError, SubmitError, UnavailableError};
 pub use identity::{IdentityOptions, KvIdentity};
 pub use interface::{
-    Engine, IncomingBlocks, MigratedSequence, SequenceDelta, SequenceId, SequenceRequest,
+    CacheInventory, DisaggPhase, Engine, SequenceDelta, SequenceId, SequenceRequest,
     StepMeasurement, StepOutput, Waker,
 };
+pub use kv_cache::{IncomingBlocks, KvCache, MigratedSequence};
 pub use model::{CacheIsolation, LoadedModel, ModelOptions, ProgressUpdate, TransferSupport};

@@ -101,8 +101,8 @@ async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSend
     }
 }
 
-fn unavailable(reason: impl Into<String>) -> ResponseChunk {
-    ResponseChunk::error(SequenceError::Unavailable(reason.into()))
+fn unavailable(reason: impl ToString) -> ResponseChunk {
+    ResponseChunk::error(SequenceError::Unavailable(reason.to_string()))
 }
 
 /// Forwards intermediate chunks to the engine and returns the final chunk.

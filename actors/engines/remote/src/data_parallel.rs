@@ -3,14 +3,14 @@
 //! Ranks share the HTTP API but have separate KV caches, so each is a worker with its own event
 //! sockets. The configured endpoints are those of global rank 0, even if another server runs it.
 
-use crate::options::{DataParallelRank, ServerOptions, ZmqEndpoint};
+use crate::options::{DataParallelRank, OptionsError, ServerOptions, ZmqEndpoint};
 use crate::protocol::EngineProtocol;
 
 /// Returns one set of options per rank. Fails unless every rank gets distinct event sockets.
 pub(crate) fn split_by_rank(
     server: &ServerOptions,
     ranks: &[u32],
-) -> Result<Vec<ServerOptions>, String> {
+) -> Result<Vec<ServerOptions>, OptionsError> {
     let mut workers = Vec::new();
     for (index, id) in (0..).zip(ranks.iter().copied()) {
         let offset = |endpoint| offset_endpoint(server.protocol, endpoint, id);
@@ -27,16 +27,13 @@ pub(crate) fn split_by_rank(
             ..server.clone()
         });
     }
+
     for events in workers.iter().filter_map(|worker| worker.events.as_ref()) {
         if workers
             .iter()
             .any(|worker| worker.replay.as_ref() == Some(events))
         {
-            return Err(format!(
-                "--kv-events-endpoint and --kv-events-replay-endpoint collide at {events}: data-parallel \
-                 rank N adds N to both ports, so choose ports at least {} apart",
-                ranks.len()
-            ));
+            return Err(OptionsError::PortCollision(events.clone(), ranks.len()));
         }
     }
     Ok(workers)
@@ -47,23 +44,19 @@ fn offset_endpoint(
     protocol: EngineProtocol,
     first: &ZmqEndpoint,
     rank: u32,
-) -> Result<ZmqEndpoint, String> {
+) -> Result<ZmqEndpoint, OptionsError> {
     match first {
         _ if rank == 0 => Ok(first.clone()),
         ZmqEndpoint::Tcp { host, port } => Ok(ZmqEndpoint::Tcp {
             host: host.clone(),
-            port: u16::try_from(rank.saturating_add(u32::from(*port))).map_err(|_| {
-                format!("{first} leaves no port for data-parallel rank {rank}; use a lower port")
-            })?,
+            port: u16::try_from(rank.saturating_add(u32::from(*port)))
+                .map_err(|_| OptionsError::PortOverflow(first.clone(), rank))?,
         }),
         // vLLM adds the suffix to any endpoint that contains `inproc`, and rejects other paths.
         ZmqEndpoint::Ipc(path) if protocol == EngineProtocol::Sglang || path.contains("inproc") => {
             Ok(ZmqEndpoint::Ipc(format!("{path}_dp{rank}")))
         }
-        ZmqEndpoint::Ipc(_) => Err(format!(
-            "{protocol} cannot use {first} with data parallelism; pass tcp:// addresses to \
-             --kv-events-endpoint and --kv-events-replay-endpoint"
-        )),
+        ZmqEndpoint::Ipc(_) => Err(OptionsError::IpcWithRanks(protocol, first.clone())),
     }
 }
 
@@ -77,7 +70,7 @@ mod tests {
         protocol: EngineProtocol,
         events: &str,
         replay: &str,
-    ) -> Result<ServerOptions, String> {
+    ) -> Result<ServerOptions, OptionsError> {
         let server = ServerOptions {
             events: events.parse().ok(),
             replay: replay.parse().ok(),
@@ -102,7 +95,9 @@ mod tests {
             ("tcp://a:65535", "lower port"),
             ("ipc:///events", "pass tcp://"),
         ] {
-            let error = second_rank(Vllm, events, "tcp://a:5558").unwrap_err();
+            let error = second_rank(Vllm, events, "tcp://a:5558")
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(remedy), "{error}");
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::http::{HttpClient, HttpError};
-use crate::options::ServerOptions;
+use crate::options::{OptionsError, ServerOptions};
 use crate::protocol::EngineProtocol;
 use crate::protocol::json_fields::{array_items, parse_count};
 use crate::server_metrics;
@@ -29,6 +29,12 @@ pub enum DiscoveryError {
     /// The settings do not match the server, so retrying cannot help.
     #[error("{0}")]
     Misconfigured(String),
+}
+
+impl From<OptionsError> for DiscoveryError {
+    fn from(error: OptionsError) -> Self {
+        Self::Misconfigured(error.to_string())
+    }
 }
 
 /// The configuration that a server reports.
@@ -64,9 +70,7 @@ impl ServerMetadata {
         protocol: Option<EngineProtocol>,
         mut on_retry: impl FnMut(&str),
     ) -> Result<Self, DiscoveryError> {
-        let client = server
-            .http_client()
-            .map_err(DiscoveryError::Misconfigured)?;
+        let client = server.http_client()?;
         loop {
             match Self::fetch(&client, protocol).await {
                 Err(DiscoveryError::NotReady(reason)) => on_retry(&reason),
@@ -84,10 +88,7 @@ impl ServerMetadata {
         server: &ServerOptions,
         protocol: Option<EngineProtocol>,
     ) -> Result<Self, DiscoveryError> {
-        let client = server
-            .http_client()
-            .map_err(DiscoveryError::Misconfigured)?;
-        Self::fetch(&client, protocol).await
+        Self::fetch(&server.http_client()?, protocol).await
     }
 
     /// Queries the server once.
@@ -157,7 +158,7 @@ impl ServerMetadata {
 
     /// Checks that workers which started with this metadata can serve the restarted server. They
     /// follow a new context length or checkpoint by publishing a new model version.
-    pub(crate) fn check_compatible(&self, current: &Self) -> Result<(), String> {
+    pub(crate) fn check_compatible(&self, current: &Self) -> Result<(), DiscoveryError> {
         let change = if self.block_size != current.block_size {
             format!(
                 "block size changed from {} to {}",
@@ -177,7 +178,9 @@ impl ServerMetadata {
         } else {
             return Ok(());
         };
-        Err(format!("the server's {change}; restart this node"))
+
+        let reason = format!("the server's {change}; restart this node");
+        Err(DiscoveryError::Misconfigured(reason))
     }
 }
 
@@ -398,7 +401,12 @@ mod tests {
             check(|server| server.ranks.push(1)),
             check(|server| server.served_name = Some("other".to_owned())),
         ] {
-            assert!(result.unwrap_err().contains("restart this node"));
+            assert!(
+                result
+                    .unwrap_err()
+                    .to_string()
+                    .contains("restart this node")
+            );
         }
     }
 

@@ -9,27 +9,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use starling_engine::native_disagg::NativePhase;
 use starling_engine::{
-    Engine, EngineError, SequenceDelta, SequenceError, SequenceId, SequenceRequest,
-    StepMeasurement, StepOutput, SubmitError, Waker,
+    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, SequenceDelta, SequenceError,
+    SequenceId, SequenceRequest, StepMeasurement, StepOutput, SubmitError, UnavailableError, Waker,
 };
-use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
 use starling_kv::hash::block_hashes;
-use starling_kv::offload::TierInventory;
 use starling_metrics::Metric;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::{Capabilities, LoraAdapters};
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
-use crate::io_thread::IoThread;
+use crate::io_thread::{CancelGuard, IoThread};
 use crate::kv_events::cached_blocks::BlockInventory;
 use crate::native_disagg::NativeDisagg;
 use crate::pass_through::stream_parser::StreamParser;
 use crate::protocol::EngineProtocol;
-use crate::protocol::types::{RequestContext, ResponseChunk};
+use crate::protocol::types::{RequestContext, RequestError, ResponseChunk};
 use crate::sequence::RemoteSequence;
 use crate::server_metrics::ServerLoad;
 use crate::task_context::{IoEvent, IoRequest, ServerInfo, TaskContext};
@@ -44,7 +41,15 @@ const PROBE_TOKENS: u32 = 4;
 /// A request running on the server. Dropping it cancels the HTTP request.
 struct InflightRequest {
     sequence: RemoteSequence,
-    _cancel: oneshot::Sender<()>,
+    _cancel: CancelGuard,
+}
+
+/// Why a request was not passed to the I/O thread.
+#[derive(derive_more::From)]
+enum SendError {
+    /// The channel is full or closed.
+    Full,
+    Encode(RequestError),
 }
 
 /// What the KV connector adds to a request.
@@ -60,9 +65,9 @@ pub(crate) struct RemoteEngine {
     max_model_len: u32,
     protocol: EngineProtocol,
     codec: Arc<TextCodec>,
-    io: Result<IoThread, String>,
+    io: std::io::Result<IoThread>,
     /// `None` while the server is healthy.
-    unavailable_reason: Option<String>,
+    unavailable_reason: Option<UnavailableError>,
     server_info: ServerInfo,
     server_load: ServerLoad,
     inventory: BlockInventory,
@@ -74,7 +79,6 @@ pub(crate) struct RemoteEngine {
     arrival_counter: u64,
     native: NativeDisagg,
     running: BTreeMap<SequenceId, InflightRequest>,
-    errors: HashMap<SequenceId, SequenceError>,
     /// Only the cumulative token counters are kept here. `load` computes the other fields on
     /// demand.
     totals: EngineLoad,
@@ -84,7 +88,7 @@ pub(crate) struct RemoteEngine {
     has_salted_prompts: Arc<AtomicBool>,
     watchdog: ServerWatchdog,
     /// Cancels the latest probe requests when dropped.
-    probes: Vec<oneshot::Sender<()>>,
+    probes: Vec<CancelGuard>,
 }
 
 impl RemoteEngine {
@@ -110,12 +114,8 @@ impl RemoteEngine {
         Self {
             protocol: options.protocol,
             codec: model.codec.clone(),
-            io: IoThread::start(context)
-                .map_err(|error| format!("failed to start the I/O thread: {error}")),
-            unavailable_reason: Some(format!(
-                "waiting for the first health check of {}",
-                options.url
-            )),
+            io: IoThread::start(context),
+            unavailable_reason: Some(UnavailableError::Starting(options.url.to_string())),
             server_info: ServerInfo::default(),
             server_load: ServerLoad::default(),
             inventory: BlockInventory::default(),
@@ -125,7 +125,6 @@ impl RemoteEngine {
             arrival_counter: 0,
             native: NativeDisagg::new(options),
             running: BTreeMap::new(),
-            errors: HashMap::new(),
             totals: EngineLoad::default(),
             last_prefill_end: None,
             has_salted_prompts: model.has_salted_prompts.clone(),
@@ -186,7 +185,7 @@ impl RemoteEngine {
             IoEvent::Unavailable(reason) => {
                 self.server_load = ServerLoad::default();
                 self.fail_all(&reason, output);
-                self.unavailable_reason = Some(reason);
+                self.unavailable_reason = Some(UnavailableError::Unhealthy(reason));
             }
         }
     }
@@ -216,7 +215,8 @@ impl RemoteEngine {
         match self.watchdog.check(now, sequences) {
             None => {}
             Some(WatchdogAction::FailAll) => {
-                let reason = self.watchdog.stall_reason().unwrap_or_default();
+                let reason = self.watchdog.stall_reason();
+                let reason = reason.map(|stall| stall.to_string()).unwrap_or_default();
                 tracing::error!(engine = %self.protocol, reason, "engine stalled; restart the server if it does not recover");
                 self.fail_all(&reason, output);
                 self.send_probe();
@@ -265,41 +265,32 @@ impl RemoteEngine {
         };
         let send = |payload| {
             request.pass_through = payload;
-            self.try_send(&request).ok()?
+            self.try_send(&request).ok()
         };
         self.probes = payloads.into_iter().filter_map(send).collect();
     }
 
-    /// Passes a request to the I/O thread and returns its cancellation handle, or `None` if the
-    /// channel is full. Fails if the request cannot be encoded.
-    fn try_send(
-        &mut self,
-        request: &SequenceRequest,
-    ) -> Result<Option<oneshot::Sender<()>>, String> {
+    /// Encodes a request and passes it to the I/O thread.
+    fn try_send(&mut self, request: &SequenceRequest) -> Result<CancelGuard, SendError> {
+        let io = self.io.as_ref().map_err(|_| SendError::Full)?;
         let context = RequestContext {
             model: self.server_info.model.as_deref(),
             codec: &self.codec,
             seed: self.capabilities.card.hash_seed,
             has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
         };
+
         if let Some(payload) = &request.pass_through {
+            let http_request =
+                pass_through::request::build_request(self.protocol, request, payload, &context)?;
             let request = IoRequest {
-                id: request.id,
-                has_adapter: request.adapter.is_some(),
-                http_request: pass_through::request::build_request(
-                    self.protocol,
-                    request,
-                    payload,
-                    &context,
-                )?,
-                parser: Box::<StreamParser>::default(),
                 pass_through: Some(payload.clone()),
                 constrained: None,
-                trace_parent: request.trace_parent.clone(),
+                ..IoRequest::new(request, http_request, Box::<StreamParser>::default())
             };
-            let io = self.io.as_ref().ok();
-            return Ok(io.and_then(|io| io.try_submit(request, None)));
+            return io.try_submit(request, None).ok_or(SendError::Full);
         }
+
         let native = self
             .native
             .take_call(request, || estimate_queue_delay(&self.running));
@@ -311,11 +302,7 @@ impl RemoteEngine {
         if let Some(params) = self.connector_params.get(&request.id) {
             request.http_request.body["kv_transfer_params"] = params.kv_transfer_params.clone();
         }
-        Ok(self
-            .io
-            .as_ref()
-            .ok()
-            .and_then(|io| io.try_submit(request, native)))
+        io.try_submit(request, native).ok_or(SendError::Full)
     }
 
     fn update_up_gauge(&self) {
@@ -344,14 +331,11 @@ impl RemoteEngine {
     fn fail(&mut self, id: SequenceId, error: SequenceError, output: &mut StepOutput) {
         self.connector_params.remove(&id);
         self.native.waiting.remove(&id);
-        self.errors.insert(id, error);
+        output.errors.insert(id, error);
         output.deltas.push(SequenceDelta {
             id,
-            tokens: Vec::new(),
-            cached_tokens: None,
             finish: Some(FinishReason::Error),
-            pass_through: None,
-            prompt_logprobs: Vec::new(),
+            ..SequenceDelta::default()
         });
     }
 
@@ -470,6 +454,7 @@ impl RemoteEngine {
             let remaining_context = self.max_context().saturating_sub(request.prompt.len());
             let remaining_context = u32::try_from(remaining_context).unwrap_or(u32::MAX);
             request.stop.max_tokens = request.stop.max_tokens.min(remaining_context).max(1);
+
             let seed = self.capabilities.card.hash_seed;
             let id = request.id;
             let is_first_salted =
@@ -479,9 +464,10 @@ impl RemoteEngine {
                     "prefix caching disabled: llama.cpp cannot isolate tenants (see cache-group=public)"
                 );
             }
+
             let has_ticket = self.native.has_ticket(id);
             match self.try_send(&request) {
-                Ok(Some(_cancel)) => {
+                Ok(_cancel) => {
                     let connector = self.connector_params.remove(&id);
                     let loadable = connector.map_or(0, |params| params.num_loadable_tokens);
                     let cached = self.estimate_cached_tokens(&request);
@@ -491,11 +477,13 @@ impl RemoteEngine {
                     self.running
                         .insert(id, InflightRequest { sequence, _cancel });
                 }
-                Ok(None) => {
+                Err(SendError::Full) => {
                     self.waiting.insert(queue_key, request);
                     return;
                 }
-                Err(reason) => self.fail(id, SequenceError::Rejected(reason), output),
+                Err(SendError::Encode(error)) => {
+                    self.fail(id, SequenceError::rejected(error), output)
+                }
             }
         }
     }
@@ -541,6 +529,7 @@ impl Engine for RemoteEngine {
         if let Some(id) = request.prompt.iter().copied().find(|id| *id >= vocab) {
             return Err(SubmitError::UnknownToken { id, vocab });
         }
+
         let seed = self.capabilities.card.hash_seed;
         if let Some(param) = protocol::unsupported_param(self.protocol, &request, seed) {
             return Err(SubmitError::Unsupported {
@@ -559,23 +548,32 @@ impl Engine for RemoteEngine {
                 )));
             }
         }
-        self.check_available().map_err(SubmitError::Unavailable)?;
+
+        self.check_available()
+            .map_err(|reason| SubmitError::Unavailable(reason.to_string()))?;
         let waiting = self.waiting.len();
         let limit = self.capabilities.limits.max_waiting as usize;
         if waiting >= limit {
             return Err(SubmitError::QueueFull { waiting, limit });
         }
+
         self.arrival_counter += 1;
         self.waiting
             .insert((request.priority, self.arrival_counter), request);
         Ok(())
     }
 
-    fn submit_native(
+    fn submit_phase(
         &mut self,
         request: SequenceRequest,
-        phase: NativePhase,
+        phase: DisaggPhase,
     ) -> Result<(), SubmitError> {
+        let DisaggPhase::Native(phase) = phase else {
+            return Err(SubmitError::UnsupportedTransfer(
+                "prefill without the KV connector",
+            ));
+        };
+
         let id = request.id;
         self.submit(request)?;
         self.native.waiting.insert(id, phase);
@@ -583,7 +581,6 @@ impl Engine for RemoteEngine {
     }
 
     fn cancel(&mut self, id: SequenceId) -> bool {
-        self.errors.remove(&id);
         self.connector_params.remove(&id);
         self.native.waiting.remove(&id);
         let count_before = self.waiting.len() + self.running.len();
@@ -593,15 +590,15 @@ impl Engine for RemoteEngine {
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
-        let io = self
-            .io
-            .as_mut()
-            .map_err(|reason| EngineError::Step(reason.clone()))?;
+        let io = self.io.as_mut().map_err(|error| {
+            EngineError::Step(format!("failed to start the I/O thread: {error}"))
+        })?;
         if io.has_failed() {
             return Err(EngineError::Step(
                 "the remote engine I/O thread panicked".to_owned(),
             ));
         }
+
         let events = io.drain_events();
         let now = Instant::now();
         let mut output = StepOutput {
@@ -612,6 +609,7 @@ impl Engine for RemoteEngine {
         for event in events {
             self.handle_event(event, now, &mut output);
         }
+
         self.dispatch_waiting(now, &mut output);
         self.check_for_stall(now, &mut output);
         Ok(output)
@@ -653,7 +651,7 @@ impl Engine for RemoteEngine {
         }
     }
 
-    fn check_available(&self) -> Result<(), String> {
+    fn check_available(&self) -> Result<(), UnavailableError> {
         self.unavailable_reason
             .clone()
             .or_else(|| self.watchdog.stall_reason())
@@ -666,20 +664,18 @@ impl Engine for RemoteEngine {
         }
     }
 
-    fn take_error(&mut self, id: SequenceId) -> Option<SequenceError> {
-        self.errors.remove(&id)
+    fn inventory(&self) -> CacheInventory {
+        CacheInventory {
+            device: self.inventory.device_blocks(),
+            offloaded: self.inventory.offloaded_blocks(),
+        }
     }
 
-    fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        self.inventory.device_blocks()
-    }
-
-    fn tier_inventory(&self) -> Vec<TierInventory> {
-        self.inventory.offloaded_blocks()
-    }
-
-    /// Does nothing, because the server manages its own cache.
-    fn clear_cache(&mut self) -> Vec<KvEvent> {
+    fn take_events(&mut self) -> Vec<KvEvent> {
         Vec::new()
+    }
+
+    fn kv(&mut self) -> Option<&mut dyn KvCache> {
+        None
     }
 }

@@ -8,17 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use starling_engine::LoadError;
 use starling_ids::TokenId;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
 use crate::adapters::AdapterTracker;
-use crate::discovery::ServerMetadata;
+use crate::discovery::{DiscoveryError, ServerMetadata};
 use crate::http::{HttpError, read_body};
 use crate::protocol::{EngineProtocol, tokenize_request};
 use crate::server_metrics;
 use crate::task_context::{EventSender, IoEvent, ServerInfo, TaskContext};
-use crate::tokenizer::TOKENIZER_PROBE;
+use crate::tokenizer::{CodecError, TOKENIZER_PROBE};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,6 +38,23 @@ enum HealthError {
     Transient(String),
 }
 
+/// Why a server that is up cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum ValidationError {
+    #[error(transparent)]
+    Discovery(#[from] DiscoveryError),
+    #[error(transparent)]
+    Checkpoint(#[from] LoadError),
+    #[error(transparent)]
+    Hashing(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+    #[error(
+        "the server's tokenizer differs from that of --model; check that both use the same model"
+    )]
+    TokenizerMismatch,
+}
+
 /// Runs health checks until the runtime shuts down.
 pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
     let mut is_up = false;
@@ -49,7 +67,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
             Ok(()) if !is_up => fetch_server_info(&context)
                 .await
                 .map(Some)
-                .map_err(HealthError::Unavailable),
+                .map_err(|error| HealthError::Unavailable(error.to_string())),
             Ok(()) => Ok(None),
             Err(error) => Err(error),
         };
@@ -132,35 +150,27 @@ async fn check_health(context: &TaskContext, is_up: bool) -> Result<(), HealthEr
 }
 
 /// Fetches model metadata and verifies the server's tokenizer.
-async fn fetch_server_info(context: &TaskContext) -> Result<ServerInfo, String> {
-    let metadata = ServerMetadata::fetch(&context.client, Some(context.protocol))
-        .await
-        .map_err(|error| error.to_string())?;
+async fn fetch_server_info(context: &TaskContext) -> Result<ServerInfo, ValidationError> {
+    let metadata = ServerMetadata::fetch(&context.client, Some(context.protocol)).await?;
     context.expected.check_compatible(&metadata)?;
+
+    let source = context.checkpoint.clone();
+    let identify = move || source.identify(metadata.model_path.as_deref());
     let server_info = ServerInfo {
         model: metadata.served_name,
         context_length: metadata.context_length,
-        checkpoint: identify_checkpoint(context, metadata.model_path).await?,
+        checkpoint: tokio::task::spawn_blocking(identify).await??,
     };
     if !context.options.processing.has_tokenizer() {
         return Ok(server_info);
     }
+
     match tokenize_on_server(context, server_info.model.as_deref()).await {
         Some(server_tokens) if server_tokens != context.codec.encode(TOKENIZER_PROBE)? => {
-            Err("the server's tokenizer differs from that of --model; check that both use the same model".to_owned())
+            Err(ValidationError::TokenizerMismatch)
         }
         _ => Ok(server_info),
     }
-}
-
-async fn identify_checkpoint(
-    context: &TaskContext,
-    engine_path: Option<String>,
-) -> Result<String, String> {
-    let source = context.checkpoint.clone();
-    let hashing = tokio::task::spawn_blocking(move || source.identify(engine_path.as_deref()));
-    let result = hashing.await.map_err(|error| error.to_string())?;
-    result.map_err(|error| error.to_string())
 }
 
 /// Tokenizes `TOKENIZER_PROBE` on the server, for comparison with the local tokenizer. Returns

@@ -17,6 +17,8 @@ use reqwest::{Certificate, Client, ClientBuilder, RequestBuilder, Response, Url}
 use serde_json::Value;
 use tokio::time::timeout;
 
+use crate::options::OptionsError;
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Below the 5 s after which uvicorn, the HTTP server of vLLM and SGLang, closes idle connections.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -61,30 +63,28 @@ impl FromStr for ServerUrl {
 }
 
 /// Reads an API key file and returns the `Authorization` header value.
-pub(crate) fn read_api_key(path: &Path) -> Result<HeaderValue, String> {
-    let with_path = |reason: String| format!("engine-api-key-file: {}: {reason}", path.display());
-    let text = std::fs::read_to_string(path).map_err(|error| with_path(error.to_string()))?;
+pub(crate) fn read_api_key(path: &Path) -> Result<HeaderValue, OptionsError> {
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| OptionsError::Unreadable("engine-api-key-file", path.into(), error))?;
     let key = text.trim();
     let is_valid =
         (1..=4_096).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic());
-    let value = is_valid
-        .then(|| HeaderValue::from_str(&format!("Bearer {key}")).ok())
-        .flatten();
-    let mut value = value.ok_or_else(|| {
-        with_path("expected one key of 1 to 4096 visible ASCII characters".to_owned())
-    })?;
+    let value = HeaderValue::from_str(&format!("Bearer {key}"))
+        .ok()
+        .filter(|_| is_valid);
+    let mut value = value.ok_or_else(|| OptionsError::ApiKey(path.into()))?;
     value.set_sensitive(true);
     Ok(value)
 }
 
 /// Reads the CA certificates in a PEM file.
-pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<Certificate>, String> {
-    let with_path = |reason: String| format!("engine-ca-file: {}: {reason}", path.display());
-    let pem = std::fs::read(path).map_err(|error| with_path(error.to_string()))?;
+pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<Certificate>, OptionsError> {
+    let pem = std::fs::read(path)
+        .map_err(|error| OptionsError::Unreadable("engine-ca-file", path.into(), error))?;
     Certificate::from_pem_bundle(&pem)
         .ok()
         .filter(|roots| !roots.is_empty())
-        .ok_or_else(|| with_path("expected CA certificates in PEM format".to_owned()))
+        .ok_or_else(|| OptionsError::Certificates(path.into()))
 }
 
 /// A transport-level request failure.
@@ -415,7 +415,7 @@ mod tests {
     #[test]
     fn ca_file_without_certificates_is_rejected() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let error = read_ca_file(file.path()).unwrap_err();
+        let error = read_ca_file(file.path()).unwrap_err().to_string();
         assert!(error.contains("engine-ca-file"), "{error}");
     }
 
@@ -471,6 +471,7 @@ mod tests {
         assert!(
             read_api_key(&path)
                 .unwrap_err()
+                .to_string()
                 .contains("engine-api-key-file")
         );
         assert!(read_api_key(&folder.path().join("none")).is_err());

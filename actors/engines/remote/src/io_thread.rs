@@ -20,6 +20,9 @@ use crate::{completion_call, health, http};
 const MAX_PENDING_EVENTS: usize = 4_096;
 const MAX_PENDING_REQUESTS: usize = 1_024;
 
+/// Cancels a request on drop.
+pub(crate) type CancelGuard = oneshot::Sender<()>;
+
 struct Submission {
     request: IoRequest,
     native: Option<Box<NativeCall>>,
@@ -73,22 +76,19 @@ impl IoThread {
         drop(self.notifier.waker.set(waker));
     }
 
-    /// Submits a request, which runs until the returned sender is dropped. Returns `None` if the
-    /// channel is full or closed.
+    /// Submits a request. Returns `None` if the channel is full or closed.
     pub(crate) fn try_submit(
         &self,
         request: IoRequest,
         native: Option<Box<NativeCall>>,
-    ) -> Option<oneshot::Sender<()>> {
+    ) -> Option<CancelGuard> {
         let (cancel, canceled) = oneshot::channel();
-        self.requests
-            .as_ref()?
-            .try_send(Submission {
-                request,
-                native,
-                canceled,
-            })
-            .ok()?;
+        let submission = Submission {
+            request,
+            native,
+            canceled,
+        };
+        self.requests.as_ref()?.try_send(submission).ok()?;
         Some(cancel)
     }
 

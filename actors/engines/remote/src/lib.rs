@@ -42,8 +42,8 @@ pub use discovery::{DiscoveryError, ServerMetadata};
 pub use http::{ServerUrl, UrlError};
 pub use kv_connector::memory_limit;
 pub use options::{
-    BootstrapAddress, DataParallelRank, EndpointError, NativeDisaggOptions, ServerOptions,
-    ZmqEndpoint,
+    AddressError, BootstrapAddress, DataParallelRank, EndpointError, NativeDisaggOptions,
+    ServerOptions, ZmqEndpoint,
 };
 pub use protocol::EngineProtocol;
 use starling_engine::identity::KvIdentity;
@@ -57,11 +57,12 @@ use starling_ids::ModelId;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
-pub use tokenizer::TextCodec;
+pub use tokenizer::{CodecError, TextCodec};
 
 use self::engine::RemoteEngine;
 use self::http::HttpClient;
 use self::kv_connector::{ConnectorEngine, ConnectorSocket};
+use self::options::OptionsError;
 
 /// Context length for load estimates if neither the server nor a model file gives one.
 const ASSUMED_CONTEXT_LENGTH: u32 = 32_768;
@@ -111,7 +112,7 @@ impl RemoteModel {
     ) -> Result<Self, LoadError> {
         let (metadata, codec) = load_tokenizer(options, server, reported)?;
         let id = served_name(options, reported)?;
-        let ranks = connect_ranks(server, &reported.ranks).map_err(LoadError::Options)?;
+        let ranks = connect_ranks(server, &reported.ranks).map_err(LoadError::options)?;
         let bundle_digest = metadata.bundle.digest();
         let mut on_hashed = |fraction| {
             progress(ProgressUpdate {
@@ -232,7 +233,10 @@ fn served_name(options: &ModelOptions, reported: &ServerMetadata) -> Result<Mode
     }
 }
 
-fn connect_ranks(server: &ServerOptions, ranks: &[u32]) -> Result<Vec<RankConnection>, String> {
+fn connect_ranks(
+    server: &ServerOptions,
+    ranks: &[u32],
+) -> Result<Vec<RankConnection>, OptionsError> {
     let connect = |options: ServerOptions| {
         let client = Arc::new(options.http_client()?);
         let connector = bind_connector(&options)?;
@@ -248,22 +252,15 @@ fn connect_ranks(server: &ServerOptions, ranks: &[u32]) -> Result<Vec<RankConnec
         .collect()
 }
 
-fn bind_connector(options: &ServerOptions) -> Result<Option<Arc<ConnectorSocket>>, String> {
+fn bind_connector(options: &ServerOptions) -> Result<Option<Arc<ConnectorSocket>>, OptionsError> {
     let Some(path) = &options.connector_socket else {
         return Ok(None);
     };
     if options.protocol != EngineProtocol::Vllm {
-        let engine = options.protocol;
-        return Err(format!(
-            "--kv-connector-socket requires vLLM, but the engine is {engine}"
-        ));
+        return Err(OptionsError::ConnectorProtocol(options.protocol));
     }
-    let socket = ConnectorSocket::bind(path).map_err(|error| {
-        format!(
-            "cannot listen on --kv-connector-socket {}: {error}; choose an unused path of at most 100 bytes in an existing directory",
-            path.display()
-        )
-    })?;
+    let socket = ConnectorSocket::bind(path)
+        .map_err(|error| OptionsError::ConnectorSocket(path.clone(), error))?;
     Ok(Some(Arc::new(socket)))
 }
 

@@ -15,6 +15,37 @@ use crate::protocol::EngineProtocol;
 #[error("expected an address such as tcp://127.0.0.1:5557 or ipc:///run/kv-events")]
 pub struct EndpointError;
 
+/// Why [`ServerOptions`] cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OptionsError {
+    #[error("{0}: {1}: {2}")]
+    Unreadable(&'static str, PathBuf, std::io::Error),
+    #[error("engine-api-key-file: {0}: expected one key of 1 to 4096 visible ASCII characters")]
+    ApiKey(PathBuf),
+    #[error("engine-ca-file: {0}: expected CA certificates in PEM format")]
+    Certificates(PathBuf),
+    #[error("failed to create the HTTP client: {0}")]
+    Client(#[from] reqwest::Error),
+    #[error(
+        "--kv-events-endpoint and --kv-events-replay-endpoint collide at {0}: data-parallel \
+         rank N adds N to both ports, so choose ports at least {1} apart"
+    )]
+    PortCollision(ZmqEndpoint, usize),
+    #[error("{0} leaves no port for data-parallel rank {1}; use a lower port")]
+    PortOverflow(ZmqEndpoint, u32),
+    #[error(
+        "{0} cannot use {1} with data parallelism; pass tcp:// addresses to \
+         --kv-events-endpoint and --kv-events-replay-endpoint"
+    )]
+    IpcWithRanks(EngineProtocol, ZmqEndpoint),
+    #[error("--kv-connector-socket requires vLLM, but the engine is {0}")]
+    ConnectorProtocol(EngineProtocol),
+    #[error(
+        "cannot listen on --kv-connector-socket {0}: {1}; choose an unused path of at most 100 bytes in an existing directory"
+    )]
+    ConnectorSocket(PathBuf, std::io::Error),
+}
+
 /// The address of a ZeroMQ socket.
 #[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub enum ZmqEndpoint {
@@ -62,6 +93,11 @@ pub struct DataParallelRank {
     pub id: u32,
 }
 
+/// An invalid [`BootstrapAddress`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected HOST:PORT")]
+pub struct AddressError;
+
 /// The `HOST:PORT` at which decode servers reach an SGLang prefill server's bootstrap service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BootstrapAddress {
@@ -70,12 +106,12 @@ pub struct BootstrapAddress {
 }
 
 impl FromStr for BootstrapAddress {
-    type Err = &'static str;
+    type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match format!("tcp://{text}").parse() {
             Ok(ZmqEndpoint::Tcp { host, port }) => Ok(Self { host, port }),
-            _ => Err("expected HOST:PORT"),
+            _ => Err(AddressError),
         }
     }
 }
@@ -120,11 +156,10 @@ pub struct ServerOptions {
 
 impl ServerOptions {
     /// Reads the credentials and creates a client for the server.
-    pub(crate) fn http_client(&self) -> Result<HttpClient, String> {
+    pub(crate) fn http_client(&self) -> Result<HttpClient, OptionsError> {
         let key = self.key_file.as_deref().map(read_api_key).transpose()?;
         let roots = self.ca_file.as_deref().map(read_ca_file).transpose()?;
-        let client = HttpClient::new(self.url.clone(), key, roots)
-            .map_err(|error| format!("failed to create the HTTP client: {error}"))?;
+        let client = HttpClient::new(self.url.clone(), key, roots)?;
         Ok(client.with_rank(self.rank.map(|rank| rank.index)))
     }
 }

@@ -172,11 +172,10 @@ impl RemoteSequence {
         }
         Ok(Some(SequenceDelta {
             id: self.request.id,
-            tokens: Vec::new(),
             cached_tokens: chunk.cached_tokens,
             finish,
             pass_through: Some(output),
-            prompt_logprobs: Vec::new(),
+            ..SequenceDelta::default()
         }))
     }
 

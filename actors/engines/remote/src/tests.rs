@@ -165,11 +165,7 @@ impl Fixture {
 
     fn step(&mut self) {
         let output = self.engine.step().expect("step should succeed");
-        for delta in &output.deltas {
-            if let Some(error) = self.engine.take_error(delta.id) {
-                self.errors.insert(delta.id, error);
-            }
-        }
+        self.errors.extend(output.errors);
         if let Some(adapters) = output.adapters {
             self.adapters = adapters;
         }
@@ -706,6 +702,7 @@ fn is_cached(fixture: &Fixture, prompt: &[TokenId]) -> bool {
     let inventory: Vec<_> = fixture
         .engine
         .inventory()
+        .device
         .into_iter()
         .map(|(_, hash)| hash)
         .collect();
@@ -738,10 +735,13 @@ fn kv_events_update_inventory() {
     });
     assert!(!fixture.events.contains(&KvEvent::Cleared));
     assert_eq!(fixture.engine.load().blocks_cached, 6);
-    assert_eq!(fixture.engine.tier_inventory(), Vec::<TierInventory>::new());
+    assert_eq!(
+        fixture.engine.inventory().offloaded,
+        Vec::<TierInventory>::new()
+    );
     server.clear_cache();
     fixture.step_until("inventory is cleared", |fixture| {
-        fixture.engine.inventory().is_empty()
+        fixture.engine.inventory().device.is_empty()
     });
     assert!(fixture.events.contains(&KvEvent::Cleared));
 }
@@ -765,7 +765,7 @@ fn gap_without_replay_or_disconnect_clears_inventory() {
     });
     drop(server);
     fixture.step_until("inventory is cleared", |fixture| {
-        fixture.engine.inventory().is_empty()
+        fixture.engine.inventory().device.is_empty()
     });
 }
 
@@ -806,6 +806,7 @@ fn recorded_vllm_events_map_to_router_hashes() {
         fixture
             .engine
             .inventory()
+            .device
             .into_iter()
             .map(|(_, hash)| hash)
             .collect::<BTreeSet<_>>()

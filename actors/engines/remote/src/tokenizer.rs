@@ -10,6 +10,11 @@ use tokenizers::models::bpe::BPE;
 pub(crate) const TOKENIZER_PROBE: &str =
     "The quick brown fox: 1234 + naïve café, déjà vu! fn main() {}\n\tüber";
 
+/// The tokenizer is malformed or cannot convert its input.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct CodecError(tokenizers::Error);
+
 /// Converts between text and token IDs.
 pub struct TextCodec {
     tokenizer: Tokenizer,
@@ -22,16 +27,16 @@ pub struct TextCodec {
 }
 
 impl TextCodec {
-    /// Loads the tokenizer of `bundle`, or describes why it is malformed.
+    /// Loads the tokenizer of `bundle`.
     pub fn new(
         bundle: &TokenizerBundle,
         eos_ids: &[TokenId],
         vocab_size: u32,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, CodecError> {
         let tokenizer = bundle
             .tokenizer_json
             .parse::<Tokenizer>()
-            .map_err(|error| error.to_string())?;
+            .map_err(CodecError)?;
         let bos = bundle
             .bos_token
             .as_deref()
@@ -58,30 +63,27 @@ impl TextCodec {
     }
 
     /// Encodes `text` without adding special tokens.
-    pub fn encode(&self, text: &str) -> Result<Vec<TokenId>, String> {
+    pub fn encode(&self, text: &str) -> Result<Vec<TokenId>, CodecError> {
         let encoding = self
             .tokenizer
             .encode_fast(text, false)
-            .map_err(|error| error.to_string())?;
+            .map_err(CodecError)?;
         Ok(encoding.get_ids().to_vec())
     }
 
     /// Decodes `tokens`, keeping special tokens except a leading BOS, which the server adds again.
-    pub fn decode(&self, tokens: &[TokenId]) -> Result<String, String> {
+    pub fn decode(&self, tokens: &[TokenId]) -> Result<String, CodecError> {
         let tokens = match (tokens.first(), self.bos) {
             (Some(first), Some(bos)) if *first == bos => &tokens[1..],
             _ => tokens,
         };
-        self.tokenizer
-            .decode(tokens, false)
-            .map_err(|error| error.to_string())
+        self.tokenizer.decode(tokens, false).map_err(CodecError)
     }
 
     /// Whether separately encoded chunks decode back to their concatenation.
     pub fn supports_chunked_encoding(&self) -> bool {
         let pieces = ["Hello", " wor", "ld", ",\n", "  x", "yz", " ", "é"];
-        let tokens: Result<Vec<Vec<TokenId>>, String> =
-            pieces.iter().map(|piece| self.encode(piece)).collect();
+        let tokens: Result<Vec<_>, _> = pieces.iter().map(|piece| self.encode(piece)).collect();
         let Ok(tokens) = tokens else { return false };
         let joined = self.tokenizer.decode(&tokens.concat(), false);
         joined.is_ok_and(|joined| joined == pieces.concat())

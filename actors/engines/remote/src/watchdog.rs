@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use starling_engine::SequenceId;
 use starling_engine::stall::{CHECK_INTERVAL, StallConfig, StallTimer};
+use starling_engine::{SequenceId, UnavailableError};
 
 use crate::protocol::types::{ResponseChunk, StreamEnd};
 use crate::sequence::RemoteSequence;
@@ -61,11 +61,9 @@ impl ServerWatchdog {
     }
 
     /// Returns the reason if the server is stalled.
-    pub(crate) fn stall_reason(&self) -> Option<String> {
-        let timeout = self.config.timeout;
-        self.stalled.then(|| {
-            format!("the server made no progress within --engine-stall-timeout-secs ({timeout:?})")
-        })
+    pub(crate) fn stall_reason(&self) -> Option<UnavailableError> {
+        self.stalled
+            .then_some(UnavailableError::Stalled(self.config.timeout))
     }
 
     /// Records indirect evidence of progress: a KV event or a change in the server's token

@@ -113,7 +113,7 @@ impl ReplayCluster<'_> {
         let producer = self.worker_index(&source.worker);
         let worker = &mut self.workers[consumer];
         let prefix = &hashes[..hashes.len().min(source.blocks as usize)];
-        let cached = worker.scheduler.pin_prefix(prefix, &prompt, 0);
+        let cached = worker.scheduler.pin_prefix(prefix, &prompt);
         // A remote prefill also transfers the partial last block.
         let missing = prefix.len() - cached.len() + usize::from(source.compute);
         let reserved = worker.reserve(missing, self.now).unwrap_or_default();
@@ -158,7 +158,7 @@ impl ReplayCluster<'_> {
         let producer = transfer.producer;
         let worker = &mut self.workers[producer];
         let prefix = &transfer.hashes[..transfer.end_block()];
-        transfer.pinned = worker.scheduler.pin_prefix(prefix, &transfer.prompt, 0);
+        transfer.pinned = worker.scheduler.pin_prefix(prefix, &transfer.prompt);
         let needs_onboarding = worker.tiers.is_some() && transfer.pinned.len() < prefix.len();
         let blocks = transfer.pinned.len().saturating_sub(transfer.next_block());
         let ready = repeat_n(self.now, blocks);

@@ -26,6 +26,7 @@ async fn run(body: &str, time_limit: Duration) -> Result<(), String> {
     }
     .run("{}".to_owned())
     .await
+    .map_err(|error| error.to_string())
 }
 
 fn scale_request() -> ScaleRequest {
@@ -126,6 +127,7 @@ async fn hook_errors_report_exit_status_and_last_stderr_line() {
             .run(String::new())
             .await
             .expect_err("missing executable")
+            .to_string()
             .contains("failed to start")
     );
 }
@@ -142,7 +144,7 @@ async fn background_child_does_not_block_hook_completion() {
         path,
         time_limit: Duration::from_secs(20),
     };
-    assert_eq!(hook.run("{}".to_owned()).await, Ok(()));
+    hook.run("{}".to_owned()).await.expect("the hook succeeds");
     let pid = std::fs::read_to_string(pid_file).expect("written");
     std::process::Command::new("kill")
         .arg(pid.trim())

@@ -8,13 +8,14 @@ use std::sync::{Arc, LazyLock};
 
 use starling_engine::simulated::{LatencyCurve, LinearCoefficients, SimulatedModel, TimingModel};
 use starling_engine::{
-    Engine, EngineError, LoadedModel, ModelOptions, SequenceId, SequenceRequest, StepOutput,
-    delegate_engine,
+    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, LoadedModel, ModelOptions,
+    SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError, Waker,
 };
 use starling_ids::TokenId;
 use starling_kv::events::KvEvent;
 use starling_protocol::generate::GenerateSpec;
-use starling_protocol::model::{EngineLimits, ModelCard};
+use starling_protocol::load::EngineLoad;
+use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
 
 use super::executor::{FaultWindow, chance};
@@ -134,10 +135,45 @@ impl LossyEngine {
 }
 
 impl Engine for LossyEngine {
-    delegate_engine!(
-        capabilities submit cancel take_error load inventory memory pin_prefix release_blocks
-        reserve commit_blocks pin_sequence_blocks migrate_out migrate_in clear_cache
-    );
+    fn capabilities(&self) -> &Capabilities {
+        self.inner.capabilities()
+    }
+
+    fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
+        self.inner.submit(request)
+    }
+
+    fn submit_phase(
+        &mut self,
+        request: SequenceRequest,
+        phase: DisaggPhase,
+    ) -> Result<(), SubmitError> {
+        self.inner.submit_phase(request, phase)
+    }
+
+    fn cancel(&mut self, id: SequenceId) -> bool {
+        self.inner.cancel(id)
+    }
+
+    fn load(&self) -> EngineLoad {
+        self.inner.load()
+    }
+
+    fn check_available(&self) -> Result<(), UnavailableError> {
+        self.inner.check_available()
+    }
+
+    fn set_waker(&mut self, waker: Waker) {
+        self.inner.set_waker(waker);
+    }
+
+    fn inventory(&self) -> CacheInventory {
+        self.inner.inventory()
+    }
+
+    fn kv(&mut self) -> Option<&mut dyn KvCache> {
+        self.inner.kv()
+    }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
         let mut output = self.inner.step()?;

@@ -221,8 +221,9 @@ impl TransferAgent {
         let spec = request.spec.clone();
         let seed = spec.hash_seed(model_card().hash_seed);
         let (sender, mut outbox) = mpsc::channel(4);
-        let (prefill, admission) =
+        let (mut prefill, admission) =
             EngineRequest::new(key, seed, choice_inputs(&spec), spec, context, sender);
+        prefill.phases.push(starling_engine::DisaggPhase::Prefill);
         let mut next_block = request.first_block as usize;
         let max_blocks = request.max_blocks as usize;
         let (sender, mut updates) = mpsc::channel(max_blocks - next_block + 2);
@@ -236,7 +237,7 @@ impl TransferAgent {
             started: false,
         };
         for command in [
-            EngineCommand::SubmitPrefill(Box::new(prefill)),
+            EngineCommand::Submit(Box::new(prefill)),
             EngineCommand::MigrateOut(Box::new(migration)),
         ] {
             engine.commands.try_send(command).ok()?;

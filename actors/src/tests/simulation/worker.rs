@@ -12,7 +12,7 @@ use starling_cluster::supervision::TaskSpawner;
 use starling_cluster::transport::stream::{Context, RpcError};
 use starling_ids::{BlockHash, TokenId};
 use starling_protocol::disagg::{KvSource, KvTransferRate};
-use starling_protocol::generate::{AdmissionAck, GenerateSpec, WorkerRequest};
+use starling_protocol::generate::{Admission, AdmissionAck, GenerateSpec, WorkerRequest};
 use starling_protocol::load::{EngineLoad, LoadReport};
 use starling_protocol::worker_events::WorkerEvent;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -168,7 +168,11 @@ impl Worker {
     ) {
         let id = &args.worker;
         let mut engine_loop = EngineLoop::new(&args);
-        let memory = engine_loop.engine().memory().expect("a KV pool");
+        let memory = engine_loop
+            .engine()
+            .kv()
+            .and_then(|kv| kv.memory())
+            .expect("a KV pool");
         assert_eq!(memory.block_bytes, BLOCK_BYTES);
         self.args.pools.borrow_mut().insert(id.clone(), memory);
         let stop = AtomicBool::new(false);
@@ -197,7 +201,7 @@ impl Worker {
                     () = &mut timer => break,
                     Some(reply) = inspections.recv() => {
                         let engine = engine_loop.engine();
-                        let cached = engine.inventory().into_iter().map(|(_, hash)| hash).collect();
+                        let cached = engine.inventory().device.into_iter().map(|(_, hash)| hash).collect();
                         reply.send(EngineState { load: engine.load(), cached }).ok();
                     }
                 }
@@ -221,8 +225,8 @@ impl Worker {
             key: self.engine.allocate_request_id(),
             finished: false,
         };
-        let admission_seq = match self.admit(request, context, cancel.key, sender).await {
-            Ok(admission_seq) => admission_seq,
+        let admission = match self.admit(request, context, cancel.key, sender).await {
+            Ok(admission) => admission,
             Err(error) => {
                 record("worker rejected a request", &error);
                 return tx.fail(error);
@@ -231,7 +235,7 @@ impl Worker {
         tx.send(encode(&AdmissionAck {
             worker: self.args.id.worker.clone(),
             incarnation: self.args.id.incarnation,
-            admission_seq,
+            admission,
         }));
         let mut keep_alive = Interval::new(KEEP_ALIVE_INTERVAL);
         let failure = loop {
@@ -266,7 +270,7 @@ impl Worker {
         context: &Context,
         key: EngineRequestId,
         outbox: mpsc::Sender<RequestOutput>,
-    ) -> Result<u64, RpcError> {
+    ) -> Result<Admission, RpcError> {
         let spec = request.spec;
         let limits = &self.args.engine_type.limits;
         if self.engine.load.borrow().load.waiting >= limits.max_waiting {
@@ -286,14 +290,16 @@ impl Worker {
             let context = context.clone();
             let pull = self.clone().pull_prefix(source, spec, context, key, outbox);
             self.tasks.spawn(pull);
-            return Ok(0);
+            return Ok(Admission::Pending);
         }
         let seed = spec.hash_seed(model_card().hash_seed);
         let (request, admission) =
             EngineRequest::new(key, seed, choice_inputs(&spec), spec, context, outbox);
         self.send(EngineCommand::Submit(Box::new(request)));
         let admitted = admission.await.map_err(|_| restarting())?;
-        admitted.map_err(|error| admission_error(&error))
+        admitted
+            .map(Admission::At)
+            .map_err(|error| admission_error(&error))
     }
 
     async fn pull_prefix(

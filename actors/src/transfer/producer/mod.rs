@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use starling_cluster::transport::stream::{Context, RpcError, StreamError, StreamRx, StreamTx};
+use starling_engine::DisaggPhase;
 use starling_engine::backend::KvMemory;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
@@ -132,7 +133,7 @@ impl PrefillRequest {
                 tokens: task.tokens.clone(),
                 num_output_tokens: 0,
             }],
-            native_phases: Vec::new(),
+            phases: vec![DisaggPhase::Prefill],
             sampling: spec.sampling.clone(),
             stop: spec.stop.clone(),
             logprobs: spec.logprobs,
@@ -143,12 +144,8 @@ impl PrefillRequest {
             pass_through: None,
             trace_parent,
         };
-        let cancel = CancelGuard {
-            engine: task.kv.engine.clone(),
-            key,
-            finished: false,
-        };
-        task.send_to_engine(EngineCommand::SubmitPrefill(Box::new(engine_request)))?;
+        let cancel = CancelGuard::new(&task.kv.engine, key);
+        task.send_to_engine(EngineCommand::Submit(Box::new(engine_request)))?;
         Ok(Self {
             outbox,
             admission: Some(admission_rx),

@@ -1,18 +1,22 @@
 //! Transfers between workers whose KV layouts differ in dimension order.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use starling_backend_cpu::{CpuOptions, EmbeddedModel};
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::{
-    Engine, IncomingBlocks, MigratedSequence, SequenceId, SequenceRequest, SubmitError,
+    CacheInventory, DisaggPhase, Engine, EngineError, IncomingBlocks, KvCache, MigratedSequence,
+    SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError, Waker,
 };
 use starling_hub::RepoCache;
 use starling_ids::BlockHash;
+use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
 use starling_kv::layout::{KvLayout, KvOrder};
+use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierReader};
 use starling_kv_transport::Region;
+use starling_protocol::load::EngineLoad;
 use starling_protocol::model::{Capabilities, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
 
@@ -34,9 +38,12 @@ impl LoadedModel for ReorderedModel {
     }
 
     fn create_engine(&self) -> Box<dyn Engine> {
-        let inner = self.inner.create_engine();
+        let mut inner = self.inner.create_engine();
         let inner_layout = self.inner.layout().expect("the model reports its layout");
-        let memory = inner.memory().expect("the engine exposes its KV pool");
+        let memory = inner
+            .kv()
+            .and_then(|kv| kv.memory())
+            .expect("the engine exposes its KV pool");
         let region = Region::shared("reordered", memory.region.len()).expect("memory");
         let exposed_layout = self.layout().expect("the model reports its layout");
         let capabilities = Capabilities {
@@ -93,26 +100,96 @@ fn convert_blocks(
     }
 }
 
+impl ReorderedEngine {
+    fn inner_kv(&mut self) -> &mut dyn KvCache {
+        self.inner.kv().expect("the engine exposes its KV pool")
+    }
+}
+
 impl Engine for ReorderedEngine {
-    starling_engine::delegate_engine! {
-        submit cancel step load inventory release_blocks reserve take_events clear_cache
+    fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
+        self.inner.submit(request)
+    }
+
+    fn submit_phase(
+        &mut self,
+        request: SequenceRequest,
+        phase: DisaggPhase,
+    ) -> Result<(), SubmitError> {
+        self.inner.submit_phase(request, phase)
+    }
+
+    fn cancel(&mut self, id: SequenceId) -> bool {
+        self.inner.cancel(id)
+    }
+
+    fn step(&mut self) -> Result<StepOutput, EngineError> {
+        self.inner.step()
+    }
+
+    fn load(&self) -> EngineLoad {
+        self.inner.load()
+    }
+
+    fn check_available(&self) -> Result<(), UnavailableError> {
+        self.inner.check_available()
+    }
+
+    fn set_waker(&mut self, waker: Waker) {
+        self.inner.set_waker(waker);
+    }
+
+    fn inventory(&self) -> CacheInventory {
+        self.inner.inventory()
+    }
+
+    fn take_events(&mut self) -> Vec<KvEvent> {
+        self.inner.take_events()
+    }
+
+    fn kv(&mut self) -> Option<&mut dyn KvCache> {
+        Some(self)
     }
 
     fn capabilities(&self) -> &Capabilities {
         &self.capabilities
     }
+}
+
+impl KvCache for ReorderedEngine {
+    fn release_blocks(&mut self, block_ids: &[BlockId]) {
+        self.inner_kv().release_blocks(block_ids);
+    }
+
+    fn reserve(&mut self, blocks: usize) -> Option<Vec<BlockId>> {
+        self.inner_kv().reserve(blocks)
+    }
+
+    fn poll_cutover(&mut self, id: SequenceId, now: Instant) -> bool {
+        self.inner_kv().poll_cutover(id, now)
+    }
+
+    /// Offloaded blocks would bypass the conversion, so there are no tiers.
+    fn open_tiers(&mut self, _options: &OffloadOptions) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    fn tier_stats(&self) -> Option<OffloadStats> {
+        None
+    }
+
+    fn tier_reader(&self) -> Option<TierReader> {
+        None
+    }
+
+    fn close_tiers(&mut self, _timeout: Duration) {}
 
     fn memory(&self) -> Option<KvMemory> {
         Some(self.exposed_pool.0.clone())
     }
 
-    fn pin_prefix(
-        &mut self,
-        hashes: &[BlockHash],
-        tokens: &[TokenId],
-        from: usize,
-    ) -> Vec<BlockId> {
-        let block_ids = self.inner.pin_prefix(hashes, tokens, from);
+    fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId> {
+        let block_ids = self.inner_kv().pin_prefix(hashes, tokens);
         convert_blocks(&self.inner_pool, &self.exposed_pool, &block_ids);
         block_ids
     }
@@ -125,17 +202,18 @@ impl Engine for ReorderedEngine {
         block_ids: &[BlockId],
     ) {
         convert_blocks(&self.exposed_pool, &self.inner_pool, block_ids);
-        self.inner.commit_blocks(seed, tokens, first, block_ids);
+        self.inner_kv()
+            .commit_blocks(seed, tokens, first, block_ids);
     }
 
     fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockId>> {
-        let block_ids = self.inner.pin_sequence_blocks(id, from)?;
+        let block_ids = self.inner_kv().pin_sequence_blocks(id, from)?;
         convert_blocks(&self.inner_pool, &self.exposed_pool, &block_ids);
         Some(block_ids)
     }
 
     fn migrate_out(&mut self, id: SequenceId, from: usize) -> Option<MigratedSequence> {
-        let exported = self.inner.migrate_out(id, from)?;
+        let exported = self.inner_kv().migrate_out(id, from)?;
         convert_blocks(&self.inner_pool, &self.exposed_pool, &exported.block_ids);
         Some(exported)
     }
@@ -146,7 +224,7 @@ impl Engine for ReorderedEngine {
         imported: IncomingBlocks,
     ) -> Result<(), SubmitError> {
         convert_blocks(&self.exposed_pool, &self.inner_pool, &imported.received);
-        self.inner.migrate_in(request, imported)
+        self.inner_kv().migrate_in(request, imported)
     }
 }
 

@@ -43,7 +43,7 @@ impl<'a> TestConsumer<'a> {
     async fn new(harness: &'a TestNode, salt: &str) -> Self {
         let spec = long_spec(3, 700, salt);
         generate_with_record(harness, spec.clone()).await;
-        let kv = harness.node.workers()[0].kv.get().expect("KV connector");
+        let kv = harness.node.workers()[0].kv_pool.get().expect("KV pool");
         Self {
             harness,
             kv,

@@ -114,7 +114,7 @@ async fn pulls_only_when_faster_than_recomputing() {
     );
     // The request names a worker to pull from, but at a measured 1 byte/s worker 1 decides to
     // recompute.
-    let kv = harness.node.workers()[1].kv.get().expect("KV connector");
+    let kv = harness.node.workers()[1].kv_pool.get().expect("KV pool");
     let spec = cache_on_peer("slow").await;
     kv.agent.record_bandwidth(1.0);
     assert_eq!(
@@ -174,7 +174,7 @@ impl StreamHandler for StubProducer {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pull_deadline_covers_connection_setup() {
     let harness = TestNode::with_model("policy-way", simulated_model(), 1).await;
-    let kv = harness.node.workers()[0].kv.get().expect("KV connector");
+    let kv = harness.node.workers()[0].kv_pool.get().expect("KV pool");
     // The kernel accepts the connection, but the listener never responds.
     let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
     let address = listener.local_addr().expect("bound").to_string();

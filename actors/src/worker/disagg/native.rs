@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use starling_cluster::transport::stream::{
     Context, OpenedStream, RpcError, RpcErrorKind, StreamError,
 };
+use starling_engine::DisaggPhase;
 use starling_engine::native_disagg::{NativeDisaggSupport, NativePhase, PrefillTicket};
 use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
@@ -43,7 +44,7 @@ pub(crate) struct TicketFrame {
 
 /// A request whose prompt is computed by the engine of `source`.
 pub(crate) struct NativeDecode {
-    pub(crate) shared: Arc<WorkerContext>,
+    pub(crate) worker: Arc<WorkerContext>,
     pub(crate) engine: Arc<EngineHandle>,
     pub(crate) support: NativeDisaggSupport,
     pub(crate) source: KvSource,
@@ -54,11 +55,7 @@ pub(crate) struct NativeDecode {
 impl NativeDecode {
     pub(crate) async fn run(self, request: EngineRequest, admission: AdmissionReceiver) {
         let outbox = request.outbox.clone();
-        let mut cancel = CancelGuard {
-            engine: self.engine.clone(),
-            key: request.key,
-            finished: false,
-        };
+        let mut cancel = CancelGuard::new(&self.engine, request.key);
         tokio::select! {
             biased;
             () = outbox.closed() => {}
@@ -89,7 +86,7 @@ impl NativeDecode {
             .increment(1);
         let mut streams = Vec::new();
         match result {
-            Ok(prefills) => (request.native_phases, streams) = prefills.into_iter().unzip(),
+            Ok(prefills) => (request.phases, streams) = prefills.into_iter().unzip(),
             Err(error) => self.handle_failure(error)?,
         }
         send_command(&self.engine, EngineCommand::Submit(Box::new(request)))?;
@@ -112,7 +109,7 @@ impl NativeDecode {
         Ok(())
     }
 
-    async fn request_ticket(&self, choice: u32) -> Result<(NativePhase, OpenedStream), RpcError> {
+    async fn request_ticket(&self, choice: u32) -> Result<(DisaggPhase, OpenedStream), RpcError> {
         let requested_at = Instant::now();
         let KvSource {
             worker,
@@ -136,7 +133,7 @@ impl NativeDecode {
         let endpoint = endpoints::worker_native_prefill(worker.index);
         let context = self.context.clone();
         let opening =
-            self.shared
+            self.worker
                 .mesh
                 .open(&worker.node, *incarnation, &endpoint, context, body.into());
         let mut stream = opening.await.map_err(to_rpc_error)?;
@@ -149,7 +146,7 @@ impl NativeDecode {
             .map_err(|error| RpcError::internal(error.to_string()))?;
         let expires_at = requested_at + frame.lease.min(self.support.lease);
         let ticket = PrefillTicket::new(frame.params, expires_at);
-        Ok((NativePhase::Decode(ticket), stream))
+        Ok((DisaggPhase::Native(NativePhase::Decode(ticket)), stream))
     }
 }
 

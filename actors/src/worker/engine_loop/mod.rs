@@ -21,15 +21,14 @@ use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_engine::simulated::faults::{FaultSwitch, FaultyEngine};
 use starling_engine::stall::report_progress;
 use starling_engine::{
-    Engine, IncomingBlocks, LoadedModel, SequenceDelta, SequenceError, SequenceId, SequenceRequest,
-    StepOutput, SubmitError,
+    CacheInventory, Engine, EngineError, IncomingBlocks, LoadedModel, SequenceDelta, SequenceError,
+    SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError,
 };
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::{OffloadOptions, OffloadStats};
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::{Capabilities, EngineLimits, LoraAdapters};
 use tokio::sync::{mpsc, watch};
-use transfer_blocks::TransferBlocks;
 
 use super::kv_event_publisher::KvEventPublisher;
 use super::migration::outbound::OutboundMigrations;
@@ -37,7 +36,7 @@ use super::request_table::{DeltaOutcome, RequestTable};
 use crate::engine_handle::block_guards::{BlockGuard, BlockReleaser, KvPoolInfo};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::CancelQueue;
-use crate::engine_handle::migration::{InboundMigration, PendingMigrations};
+use crate::engine_handle::migration::{InboundMigration, MigratedBlocks, PendingMigrations};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, EngineRequestId, RequestOutput};
 use crate::engine_handle::watchdog::Watchdog;
 
@@ -61,9 +60,9 @@ pub(crate) enum EngineLoopEvent {
     /// The engine's current LoRA adapters.
     Adapters(LoraAdapters),
     /// The remote engine is unavailable.
-    Unavailable(String),
+    Unavailable(UnavailableError),
     /// The thread failed or panicked.
-    Exited(String),
+    Exited(EngineError),
 }
 
 pub(crate) struct EngineArgs {
@@ -96,10 +95,10 @@ pub(super) fn run(args: EngineArgs, stop: &AtomicBool) {
         Err(panic) => {
             let text = panic.downcast_ref::<&str>().copied();
             let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-            format!("panic: {}", text.unwrap_or("no text"))
+            EngineError::Panic(text.unwrap_or("no text").to_owned())
         }
     };
-    tracing::error!(worker = %args.worker, reason, "engine thread exited");
+    tracing::error!(worker = %args.worker, %reason, "engine thread exited");
     (args.notify)(EngineLoopEvent::Exited(reason));
 }
 
@@ -111,7 +110,6 @@ pub(crate) struct EngineLoop<'a> {
     requests: RequestTable<mpsc::Sender<RequestOutput>>,
     publisher: KvEventPublisher,
     load_metrics: LoadMetrics,
-    transfer_blocks: TransferBlocks,
     outbound: OutboundMigrations,
     /// When each migrated request stopped on its source. Removed at its first local output.
     paused_at: HashMap<EngineRequestId, Instant>,
@@ -128,10 +126,11 @@ impl<'a> EngineLoop<'a> {
         if let Some(switch) = &args.faults {
             engine = Box::new(FaultyEngine::new(engine, switch.clone()));
         }
-        if let Err(error) = engine.open_tiers(&args.tiers) {
+        if let Some(Err(error)) = engine.kv().map(|kv| kv.open_tiers(&args.tiers)) {
             tracing::error!(worker = %args.worker, %error, "failed to open disk tier; continuing without it");
         }
         engine.set_waker(args.release_queue.waker());
+
         let publisher = KvEventPublisher::new(
             args.worker.clone(),
             args.incarnation,
@@ -144,7 +143,6 @@ impl<'a> EngineLoop<'a> {
             requests: RequestTable::new(),
             publisher,
             load_metrics: LoadMetrics::new(&args.worker),
-            transfer_blocks: TransferBlocks::new(args.release_queue.clone()),
             outbound: OutboundMigrations::new(args.release_queue.clone()),
             paused_at: HashMap::new(),
             admitted: 0,
@@ -154,15 +152,17 @@ impl<'a> EngineLoop<'a> {
     }
 
     #[cfg(test)]
-    pub(crate) fn engine(&self) -> &dyn Engine {
-        &*self.engine
+    pub(crate) fn engine(&mut self) -> &mut dyn Engine {
+        &mut *self.engine
     }
 
     /// Notifies the actor once the engine has a KV pool.
     fn report_kv_pool(&mut self) {
         if !self.reported_kv_pool
-            && let Some(memory) = self.engine.memory()
+            && let Some(kv) = self.engine.kv()
+            && let Some(memory) = kv.memory()
         {
+            let tier_reader = kv.tier_reader();
             self.reported_kv_pool = true;
             self.load_metrics.serves_offloaded = true;
             (self.args.notify)(EngineLoopEvent::KvPool(Box::new(KvPoolInfo {
@@ -170,7 +170,7 @@ impl<'a> EngineLoop<'a> {
                 kv_layout: self.args.model.layout(),
                 numerics_digest: self.args.model.numerics_digest(),
                 memory,
-                tier_reader: self.engine.tier_reader(),
+                tier_reader,
             })));
         }
     }
@@ -191,7 +191,7 @@ impl<'a> EngineLoop<'a> {
         });
     }
 
-    fn run(mut self, stop: &AtomicBool) -> Result<(), String> {
+    fn run(mut self, stop: &AtomicBool) -> Result<(), EngineError> {
         self.args.watchdog.heartbeat.attach_to_current_thread();
         self.report_kv_pool();
         // Only the first engine is reported ready at once. After a restart it must complete a step
@@ -199,12 +199,15 @@ impl<'a> EngineLoop<'a> {
         if self.args.epoch == 1 {
             self.report_availability();
         }
+
         self.step_until_stopped(stop)?;
-        self.engine.close(CLOSE_TIMEOUT);
+        if let Some(kv) = self.engine.kv() {
+            kv.close_tiers(CLOSE_TIMEOUT);
+        }
         Ok(())
     }
 
-    fn step_until_stopped(&mut self, stop: &AtomicBool) -> Result<(), String> {
+    fn step_until_stopped(&mut self, stop: &AtomicBool) -> Result<(), EngineError> {
         let mut step_end = Instant::now();
         let mut step_time = Duration::ZERO;
         while self.drain_commands(stop) {
@@ -225,13 +228,14 @@ impl<'a> EngineLoop<'a> {
 
     /// Advances outbound migrations. Sequences can be handed to another worker only between steps.
     pub(crate) fn advance_migrations(&mut self, step_end: Instant) {
-        self.outbound
-            .advance(&mut *self.engine, &mut self.requests, step_end);
+        if let Some(kv) = self.engine.kv() {
+            self.outbound.advance(kv, &mut self.requests, step_end);
+        }
     }
 
     /// Runs a step and publishes its KV events.
-    pub(crate) fn start_step(&mut self, now: Instant) -> Result<StepOutput, String> {
-        let mut output = self.engine.step().map_err(|error| error.to_string())?;
+    pub(crate) fn start_step(&mut self, now: Instant) -> Result<StepOutput, EngineError> {
+        let mut output = self.engine.step()?;
         if let Some(adapters) = output.adapters.take() {
             (self.args.notify)(EngineLoopEvent::Adapters(adapters));
         }
@@ -249,8 +253,10 @@ impl<'a> EngineLoop<'a> {
     /// engine was idle.
     pub(crate) fn finish_step(&mut self, output: StepOutput, step_start: Instant) -> Duration {
         for delta in output.deltas {
-            self.deliver(delta, step_start);
+            let error = output.errors.get(&delta.id);
+            self.deliver(delta, error, step_start);
         }
+
         let elapsed = if output.simulated_time.is_zero() {
             step_start.elapsed()
         } else {
@@ -260,7 +266,8 @@ impl<'a> EngineLoop<'a> {
         for step in output.measurements.iter().flatten() {
             self.load_metrics.observe_remote_step(step);
         }
-        if let Some(stats) = self.engine.tier_stats() {
+
+        if let Some(stats) = self.engine.kv().and_then(|kv| kv.tier_stats()) {
             self.load_metrics.observe_tiers(&stats);
             self.args.tier_stats_tx.send_replace(Some(stats));
         }
@@ -276,8 +283,7 @@ impl<'a> EngineLoop<'a> {
     fn publish_digests_if_due(&mut self, now: Instant) {
         if self.publisher.time_until_digests(now) == Some(Duration::ZERO) {
             self.publisher.publish(self.engine.take_events());
-            let device = self.engine.inventory();
-            let offloaded = self.engine.tier_inventory();
+            let CacheInventory { device, offloaded } = self.engine.inventory();
             self.publisher.publish_digests(&device, &offloaded, now);
         }
     }
@@ -365,16 +371,12 @@ impl<'a> EngineLoop<'a> {
             // These evict or store blocks, and no step may follow.
             self.publisher.mark_dirty();
         }
+
         match command {
             EngineCommand::Submit(engine_request) => self.submit(*engine_request),
-            EngineCommand::SubmitPrefill(engine_request) => self
-                .submit_with(*engine_request, |engine, request| {
-                    engine.submit_prefill(request)
-                }),
             EngineCommand::Subscribe(options, reply) => {
                 let queue = self.publisher.resume(options).or_else(|| {
-                    let device = self.engine.inventory();
-                    let offloaded = self.engine.tier_inventory();
+                    let CacheInventory { device, offloaded } = self.engine.inventory();
                     self.publisher.subscribe(&device, &offloaded, options)
                 });
                 // If the subscriber has disconnected, publishing the next KV events removes its
@@ -383,20 +385,26 @@ impl<'a> EngineLoop<'a> {
             }
             EngineCommand::ResyncBuckets(subscriber, request) => {
                 self.publisher.publish(self.engine.take_events());
-                let device = self.engine.inventory();
-                let offloaded = self.engine.tier_inventory();
+                let CacheInventory { device, offloaded } = self.engine.inventory();
                 self.publisher
                     .send_buckets(subscriber, request, &device, &offloaded);
             }
+            // Without a KV cache, dropping these requests fails their callers.
             EngineCommand::PinPrefix(request) => {
-                self.transfer_blocks.pin_prefix(&mut *self.engine, *request)
+                if let Some(kv) = self.engine.kv() {
+                    transfer_blocks::pin_prefix(kv, &self.args.release_queue, *request);
+                }
             }
             EngineCommand::ReserveBlocks(request) => {
-                self.transfer_blocks.reserve(&mut *self.engine, *request)
+                if let Some(kv) = self.engine.kv() {
+                    transfer_blocks::reserve(kv, &self.args.release_queue, *request);
+                }
             }
             EngineCommand::ImportBlocks(mut import) => {
-                self.transfer_blocks
-                    .import_blocks(&mut *self.engine, &mut import);
+                let block_size = self.engine.capabilities().card.block_size as usize;
+                if let Some(kv) = self.engine.kv() {
+                    transfer_blocks::import_blocks(kv, &mut import, block_size);
+                }
                 self.publisher.publish(self.engine.take_events());
                 if let Some(engine_request) = import.engine_request {
                     self.submit(*engine_request);
@@ -409,32 +417,27 @@ impl<'a> EngineLoop<'a> {
     }
 
     fn apply_cancels(&mut self) {
-        self.transfer_blocks.release_queued(&mut *self.engine);
+        let released = self.args.release_queue.take();
+        if let Some(kv) = self.engine.kv().filter(|_| !released.is_empty()) {
+            kv.release_blocks(&released);
+        }
         for key in self.args.cancels.take() {
             self.abort_request(key, None);
         }
     }
 
-    fn submit(&mut self, mut engine_request: EngineRequest) {
-        let mut phases = std::mem::take(&mut engine_request.native_phases).into_iter();
-        self.submit_with(engine_request, |engine, request| match phases.next() {
-            Some(phase) => engine.submit_native(request, phase),
-            None => engine.submit(request),
-        });
-    }
-
     /// Admits either all choices of a request or none.
-    fn submit_with(
-        &mut self,
-        engine_request: EngineRequest,
-        mut submit: impl FnMut(&mut dyn Engine, SequenceRequest) -> Result<(), SubmitError>,
-    ) {
+    fn submit(&mut self, mut engine_request: EngineRequest) {
+        let mut phases = std::mem::take(&mut engine_request.phases).into_iter();
         let ids = self.register_request(&engine_request);
-        let rejection = zip(ids, &engine_request.choices).find_map(|(id, input)| {
+        let result = zip(ids, &engine_request.choices).try_for_each(|(id, input)| {
             let request = build_sequence_request(&engine_request, id, input);
-            submit(&mut *self.engine, request).err()
+            match phases.next() {
+                Some(phase) => self.engine.submit_phase(request, phase),
+                None => self.engine.submit(request),
+            }
         });
-        self.finish_admission(engine_request, rejection);
+        self.finish_admission(engine_request, result);
     }
 
     /// Adds a request to the table and returns one sequence ID per choice.
@@ -446,9 +449,9 @@ impl<'a> EngineLoop<'a> {
 
     /// Reports the admission result. Aborts the request if it was rejected or its caller was
     /// canceled.
-    fn finish_admission(&mut self, engine_request: EngineRequest, rejection: Option<SubmitError>) {
+    fn finish_admission(&mut self, engine_request: EngineRequest, result: Result<(), SubmitError>) {
         let key = engine_request.key;
-        if let Some(error) = rejection {
+        if let Err(error) = result {
             self.abort_request(key, None);
             engine_request.admission.send(Err(error)).ok();
         } else {
@@ -466,31 +469,47 @@ impl<'a> EngineLoop<'a> {
         if let Some(paused_at) = migration.paused_at {
             self.paused_at.insert(engine_request.key, paused_at);
         }
-        let ids = self.register_request(&engine_request);
-        let mut rejection = (ids.len() != migration.migrated_blocks.len() || ids.is_empty())
-            .then_some(SubmitError::EmptyPrompt);
-        for (id, input, migrated) in izip!(ids, &engine_request.choices, migration.migrated_blocks)
-        {
-            if rejection.is_some() {
-                // The remaining guards release their blocks on drop.
-                break;
-            }
+
+        let result = self.resume_choices(&engine_request, migration.migrated_blocks);
+        self.publisher.publish(self.engine.take_events());
+        self.finish_admission(engine_request, result);
+    }
+
+    /// Hands each choice and its blocks to the engine. On failure, the remaining guards release theirs.
+    fn resume_choices(
+        &mut self,
+        engine_request: &EngineRequest,
+        blocks: Vec<MigratedBlocks>,
+    ) -> Result<(), SubmitError> {
+        let ids = self.register_request(engine_request);
+        if ids.len() != blocks.len() || ids.is_empty() {
+            return Err(SubmitError::MigrationMismatch {
+                choices: ids.len(),
+                with_blocks: blocks.len(),
+            });
+        }
+
+        let kv = self.engine.kv();
+        let kv = kv.ok_or(SubmitError::UnsupportedTransfer("migration"))?;
+        for (id, input, migrated) in izip!(ids, &engine_request.choices, blocks) {
             let received = migrated.received.map(BlockGuard::into_block_ids);
-            let blocks = IncomingBlocks {
+            let incoming = IncomingBlocks {
                 local: migrated.cached.into_block_ids(),
                 received: received.unwrap_or_default(),
                 num_computed_tokens: migrated.num_computed_tokens,
             };
-            let request = build_sequence_request(&engine_request, id, input);
-            rejection = self.engine.migrate_in(request, blocks).err();
+            kv.migrate_in(build_sequence_request(engine_request, id, input), incoming)?;
         }
-        self.publisher.publish(self.engine.take_events());
-        self.finish_admission(engine_request, rejection);
+        Ok(())
     }
 
     /// Sends a sequence's step output to its response stream.
-    fn deliver(&mut self, delta: SequenceDelta, step_start: Instant) {
-        let id = delta.id;
+    fn deliver(
+        &mut self,
+        delta: SequenceDelta,
+        error: Option<&SequenceError>,
+        step_start: Instant,
+    ) {
         match self.requests.apply(delta) {
             DeltaOutcome::Unknown => {}
             DeltaOutcome::Frame { key, frame, last } => {
@@ -508,8 +527,8 @@ impl<'a> EngineLoop<'a> {
                 }
             }
             DeltaOutcome::Failed { key } => {
-                let error = match self.engine.take_error(id) {
-                    Some(error) => to_rpc_error(&error),
+                let error = match error {
+                    Some(error) => to_rpc_error(error),
                     None => RpcError::internal("the engine failed on this request"),
                 };
                 self.abort_request(key, Some(error));

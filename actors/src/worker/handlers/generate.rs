@@ -15,9 +15,13 @@ use starling_cluster::transport::stream::{
     Context, IncomingStream, RpcError, RpcErrorKind, StreamHandler,
 };
 use starling_engine::CacheIsolation;
+use starling_engine::native_disagg::NativeDisaggSupport;
 use starling_ids::TokenId;
 use starling_metrics::Metric;
-use starling_protocol::generate::{AdmissionAck, GenerateSpec, WorkerRequest};
+use starling_protocol::disagg::KvSource;
+use starling_protocol::generate::{
+    Admission, AdmissionAck, GenerateSpec, MigrationSource, WorkerRequest,
+};
 use starling_protocol::pass_through::{DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -26,6 +30,7 @@ use super::response_stream::{MigrationTrigger, RequestStream, StreamTxGuard, for
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::{CancelGuard, EngineHandle};
 use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
+use crate::transfer::KvConnector;
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::disagg::native::NativeDecode;
 use crate::worker::disagg::remote_prefill;
@@ -49,10 +54,10 @@ impl StreamHandler for GenerateHandler {
     }
 }
 
-async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
+async fn serve(worker: Arc<WorkerContext>, incoming: IncomingStream) {
     let mut context = incoming.context;
-    let mut spans = RequestSpans::start(&shared.id, &mut context);
-    let admitted = match admit(&shared, &context, &incoming.body, &mut spans).await {
+    let mut spans = RequestSpans::start(&worker.id, &mut context);
+    let admitted = match admit(&worker, &context, &incoming.body, &mut spans).await {
         Ok(admitted) => admitted,
         Err(error) => {
             spans.record_error(&error);
@@ -70,7 +75,7 @@ async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
     let migration = admitted.allow_migration.then(|| {
         let active_requests = &cancel.engine.active_requests;
         let registration = active_requests.register(context.request, context.attempt, cancel.key);
-        (MigrationTrigger::new(&shared), registration)
+        (MigrationTrigger::new(&worker), registration)
     });
     let stream = forward_outputs(RequestStream {
         outbox: admitted.outbox,
@@ -94,8 +99,47 @@ struct AdmittedRequest {
     allow_migration: bool,
 }
 
+/// Where the KV blocks of a request's prompt come from.
+enum AdmissionPlan {
+    /// The worker that is running the request.
+    Migrate(MigrationSource, Arc<KvConnector>),
+    /// A prefill server, from which the engine fetches them itself.
+    NativeDecode(KvSource, NativeDisaggSupport),
+    /// A worker that has cached the prefix or computes it.
+    Pull(KvSource, Arc<KvConnector>),
+    /// The local engine.
+    Local,
+}
+
+impl AdmissionPlan {
+    fn select(
+        worker: &WorkerContext,
+        request: &WorkerRequest,
+        kv: Option<Arc<KvConnector>>,
+    ) -> Result<Self, RpcError> {
+        if let Some(source) = request.migrate_from.clone() {
+            let kv =
+                kv.ok_or_else(|| RpcError::draining("this worker does not accept migrations"))?;
+            return Ok(Self::Migrate(source, kv));
+        }
+
+        let is_eligible = |kv: &KvConnector| {
+            let kv_blocks = kv.engine.limits.get().map_or(0, |limits| limits.kv_blocks);
+            remote_prefill::is_eligible(&*worker.model, &request.spec, kv_blocks)
+        };
+        match (request.source.clone(), worker.model.native_disagg(), kv) {
+            (Some(source), Some(support), _) => Ok(Self::NativeDecode(source, support)),
+            _ if worker.is_single_phase() => Err(RpcError::unavailable(
+                "no prefill worker is available in this --native-disaggregation group",
+            )),
+            (Some(source), None, Some(kv)) if is_eligible(&kv) => Ok(Self::Pull(source, kv)),
+            _ => Ok(Self::Local),
+        }
+    }
+}
+
 async fn admit(
-    shared: &Arc<WorkerContext>,
+    worker: &Arc<WorkerContext>,
     context: &Context,
     body: &[u8],
     spans: &mut RequestSpans,
@@ -103,35 +147,34 @@ async fn admit(
     let mut request: WorkerRequest = starling_codec::decode(body).map_err(|error| {
         RpcError::invalid(format!("failed to decode generate request: {error}"))
     })?;
-    let engine = validate_request(shared, &request)?;
-    disable_transfer_for_prompt_logprobs(shared, &mut request)?;
+    let engine = validate_request(worker, &request)?;
+    disable_transfer_for_prompt_logprobs(worker, &mut request)?;
     if request.spec.cache_salt.is_some() {
-        let isolation = shared.model.cache_isolation();
-        check_cache_isolation(&shared.engine_name, isolation, &context.tenant)?;
+        let isolation = worker.model.cache_isolation();
+        check_cache_isolation(&worker.engine_name, isolation, &context.tenant)?;
     }
-    compile_grammar(shared, request.spec.structured_output.as_ref()).await?;
-    let in_flight = InFlightGuard::new(shared);
+    compile_grammar(worker, request.spec.structured_output.as_ref()).await?;
+
+    let in_flight = InFlightGuard::new(worker);
     // Check again now that the request counts as in flight, so that a concurrent drain either waits
     // for it or rejects it here.
-    if shared.draining.load(Ordering::SeqCst) {
-        return Err(draining(shared));
+    if worker.draining.load(Ordering::SeqCst) {
+        return Err(draining(worker));
     }
-    let key = engine.allocate_request_id();
-    let (sender, outbox) = mpsc::channel(outbox_capacity(&request.spec));
-    let cancel = CancelGuard {
-        engine: engine.clone(),
-        key,
-        finished: false,
-    };
-    let spec = request.spec;
-    let seed = spec.hash_seed(shared.model.card().hash_seed);
-    let kv = shared.connector(&engine);
+
+    let kv = worker.kv_pool_of(&engine);
     let allow_migration = request.supports_migration
         && kv.is_some()
-        && shared.model.transfer_support(&spec).migration;
-    let kv_blocks = engine.limits.get().map_or(0, |limits| limits.kv_blocks);
+        && worker.model.transfer_support(&request.spec).migration;
+    let plan = AdmissionPlan::select(worker, &request, kv)?;
+
+    let key = engine.allocate_request_id();
+    let (sender, outbox) = mpsc::channel(outbox_capacity(&request.spec));
+    let cancel = CancelGuard::new(&engine, key);
+    let spec = request.spec;
+    let seed = spec.hash_seed(worker.model.card().hash_seed);
     let remote = |kv, spec| RemoteKvRequest {
-        shared: shared.clone(),
+        worker: worker.clone(),
         kv,
         spec,
         context: context.clone(),
@@ -139,60 +182,58 @@ async fn admit(
         key,
         outbox: sender.clone(),
     };
-    let admission_seq = if let Some(source) = request.migrate_from {
-        let kv = kv.ok_or_else(|| RpcError::draining("this worker does not accept migrations"))?;
-        defer_admission(&engine, inbound::run(remote(kv, spec), source).boxed())?
-    } else if let Some(support) = shared.model.native_disagg()
-        && let Some(source) = request.source.clone()
-    {
-        let decode = NativeDecode {
-            shared: shared.clone(),
-            engine: engine.clone(),
-            support,
-            source,
-            spec: spec.clone(),
-            context: context.clone(),
-        };
-        let (engine_request, admission) =
-            EngineRequest::new(key, seed, choice_inputs(&spec), spec, context, sender);
-        defer_admission(&engine, decode.run(engine_request, admission).boxed())?
-    } else if shared.is_single_phase() {
-        return Err(RpcError::unavailable(
-            "no prefill worker is available in this --native-disaggregation group",
-        ));
-    } else if let Some((source, kv)) = request.source.zip(kv)
-        && remote_prefill::is_eligible(&*shared.model, &spec, kv_blocks)
-    {
-        if !source.compute {
-            spans.start_prefill();
+
+    let admission = match plan {
+        AdmissionPlan::Migrate(source, kv) => {
+            defer_admission(&engine, inbound::run(remote(kv, spec), source).boxed())?
         }
-        let task = remote_prefill::run(remote(kv, spec), source);
-        defer_admission(&engine, task.boxed())?
-    } else {
-        spans.start_prefill();
-        let choices = choice_inputs(&spec);
-        let (engine_request, admission) =
-            EngineRequest::new(key, seed, choices, spec, context, sender);
-        submit(&engine, engine_request, admission).await?
+        AdmissionPlan::NativeDecode(source, support) => {
+            let decode = NativeDecode {
+                worker: worker.clone(),
+                engine: engine.clone(),
+                support,
+                source,
+                spec: spec.clone(),
+                context: context.clone(),
+            };
+            let (engine_request, admission) =
+                EngineRequest::new(key, seed, choice_inputs(&spec), spec, context, sender);
+            defer_admission(&engine, decode.run(engine_request, admission).boxed())?
+        }
+        AdmissionPlan::Pull(source, kv) => {
+            if !source.compute {
+                spans.start_prefill();
+            }
+            let task = remote_prefill::run(remote(kv, spec), source);
+            defer_admission(&engine, task.boxed())?
+        }
+        AdmissionPlan::Local => {
+            spans.start_prefill();
+            let choices = choice_inputs(&spec);
+            let (engine_request, admission) =
+                EngineRequest::new(key, seed, choices, spec, context, sender);
+            submit(&engine, engine_request, admission).await?
+        }
     };
+
     Ok(AdmittedRequest {
         outbox,
         cancel,
         in_flight,
-        reply: encode_accepted(shared, admission_seq)?,
+        reply: encode_accepted(worker, admission)?,
         allow_migration,
     })
 }
 
 /// Keeps a request for prompt logprobs on this worker, because transferred KV blocks have no logits.
 fn disable_transfer_for_prompt_logprobs(
-    shared: &WorkerContext,
+    worker: &WorkerContext,
     request: &mut WorkerRequest,
 ) -> Result<(), RpcError> {
     if request.spec.sampling.prompt_logprobs.is_none() {
         return Ok(());
     }
-    if shared.is_single_phase() {
+    if worker.is_single_phase() {
         let message = "`prompt_logprobs` is not supported by a decode-only engine";
         return Err(invalid(message.to_owned(), "prompt_logprobs"));
     }
@@ -201,34 +242,39 @@ fn disable_transfer_for_prompt_logprobs(
     Ok(())
 }
 
-/// Submits a request for local prefill. Returns its 1-based position in the engine's admission
-/// order, or 0 if admission is still pending.
+/// Submits a request for local prefill.  
 async fn submit(
     engine: &EngineHandle,
     engine_request: EngineRequest,
     mut admission: AdmissionReceiver,
-) -> Result<u64, RpcError> {
+) -> Result<Admission, RpcError> {
     let outbox = engine_request.outbox.clone();
-    engine
-        .commands
-        .try_send(EngineCommand::Submit(Box::new(engine_request)))
-        .map_err(|error| match error {
-            TrySendError::Full(_) => overloaded("engine command queue is full"),
-            TrySendError::Disconnected(_) => restarting(),
-        })?;
+    let command = EngineCommand::Submit(Box::new(engine_request));
+    let sent = engine.commands.try_send(command);
+    sent.map_err(|error| match error {
+        TrySendError::Full(_) => overloaded("engine command queue is full"),
+        TrySendError::Disconnected(_) => restarting(),
+    })?;
+
     match timeout(ADMISSION_TIMEOUT, &mut admission).await {
-        Ok(Ok(admitted)) => admitted.map_err(|error| admission_error(&error)),
+        Ok(Ok(Ok(position))) => Ok(Admission::At(position)),
+        Ok(Ok(Err(error))) => Err(admission_error(&error)),
         Ok(Err(_)) => Err(restarting()),
         // The engine is in a long step. Accept now, or the client would count the worker as failed.
         Err(_) => defer_admission(engine, forward_late_rejection(admission, outbox).boxed()),
     }
 }
 
-/// Spawns a task that completes admission after the stream is accepted. Returns admission position
-/// 0, meaning "not admitted yet", so the router keeps adding this request to the worker's reported
-/// load until a report is expected to include it.
-fn defer_admission(engine: &EngineHandle, task: BoxFuture<'static, ()>) -> Result<u64, RpcError> {
-    engine.tasks.spawn(task).then_some(0).ok_or_else(restarting)
+/// Spawns a task that completes admission after the stream is accepted. The router keeps adding
+/// the request to the worker's reported load until a report is expected to include it.
+fn defer_admission(
+    engine: &EngineHandle,
+    task: BoxFuture<'static, ()>,
+) -> Result<Admission, RpcError> {
+    let is_spawned = engine.tasks.spawn(task);
+    is_spawned
+        .then_some(Admission::Pending)
+        .ok_or_else(restarting)
 }
 
 /// Fails an already accepted stream if the engine rejects its request.
@@ -242,11 +288,11 @@ async fn forward_late_rejection(admission: AdmissionReceiver, outbox: mpsc::Send
     }
 }
 
-fn encode_accepted(shared: &WorkerContext, admission_seq: u64) -> Result<Bytes, RpcError> {
+fn encode_accepted(worker: &WorkerContext, admission: Admission) -> Result<Bytes, RpcError> {
     let accepted = AdmissionAck {
-        worker: shared.id.clone(),
-        incarnation: shared.incarnation,
-        admission_seq,
+        worker: worker.id.clone(),
+        incarnation: worker.incarnation,
+        admission,
     };
     let reply = rmp_serde::to_vec(&accepted)
         .map_err(|error| RpcError::internal(format!("failed to encode reply: {error}")))?;
@@ -256,49 +302,49 @@ fn encode_accepted(shared: &WorkerContext, admission_seq: u64) -> Result<Bytes, 
 /// Returns the unfinished choices with their previous output.
 pub(crate) fn choice_inputs(spec: &GenerateSpec) -> Vec<ChoiceInput> {
     let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
-    let start = |choice| {
-        let (output, unfinished) = spec.choice_progress(choice);
+    let start = |(choice, output): (u32, &[TokenId])| {
         let num_output_tokens = u32::try_from(output.len()).unwrap_or(u32::MAX);
         let tokens = if output.is_empty() {
             prompt.clone()
         } else {
             [&spec.prompt, output].concat().into()
         };
-        unfinished.then_some(ChoiceInput {
+        ChoiceInput {
             choice,
             tokens,
             num_output_tokens,
-        })
+        }
     };
-    (0..spec.choices).filter_map(start).collect()
+    spec.unfinished_choices().map(start).collect()
 }
 
 /// Checks that this worker can serve the request, and returns its engine handle.
 pub(super) fn validate_request(
-    shared: &WorkerContext,
+    worker: &WorkerContext,
     request: &WorkerRequest,
 ) -> Result<Arc<EngineHandle>, RpcError> {
-    let worker = &shared.id;
-    if request.worker != *worker {
+    let id = &worker.id;
+    if request.worker != *id {
         let message = format!(
-            "request for worker {} was sent to worker {worker}",
+            "request for worker {} was sent to worker {id}",
             request.worker
         );
         return Err(RpcError::not_found(message));
     }
-    if request.incarnation != shared.incarnation {
+    if request.incarnation != worker.incarnation {
         metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "worker").increment(1);
         let requested = request.incarnation;
-        let current = shared.incarnation;
+        let current = worker.incarnation;
         let message = format!(
             "request is for node incarnation {requested}, but the current one is {current}"
         );
         return Err(RpcError::new(RpcErrorKind::StaleIncarnation, message));
     }
+
     let spec = &request.spec;
-    if !shared.serves(spec) {
+    if !worker.serves(spec) {
         let model = spec.adapter.as_deref().unwrap_or(spec.model.as_str());
-        let message = format!("worker {worker} does not serve the requested version of `{model}`");
+        let message = format!("worker {id} does not serve the requested version of `{model}`");
         return Err(RpcError::not_found(message));
     }
     let choices = spec.choices;
@@ -307,17 +353,18 @@ pub(super) fn validate_request(
         return Err(invalid(message, "n"));
     }
     let num_partial = spec.partial_outputs.len();
-    let has_unfinished = (0..choices).any(|choice| spec.choice_progress(choice).1);
+    let has_unfinished = spec.unfinished_choices().next().is_some();
     if num_partial > 0 && (num_partial != choices as usize || !has_unfinished) {
         let message = format!(
             "got {num_partial} partial outputs for {choices} choices; expected one per choice and at least one unfinished"
         );
         return Err(invalid(message, "partial_outputs"));
     }
-    if shared.draining.load(Ordering::SeqCst) {
-        return Err(draining(shared));
+
+    if worker.draining.load(Ordering::SeqCst) {
+        return Err(draining(worker));
     }
-    let engine = shared.engine_handle.get().ok_or_else(restarting)?;
+    let engine = worker.engine_handle.get().ok_or_else(restarting)?;
     let limits = engine.limits.get().ok_or_else(restarting)?;
     if engine.load.borrow().load.waiting >= limits.max_waiting {
         return Err(overloaded("the queue is full"));

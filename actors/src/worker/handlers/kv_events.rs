@@ -28,9 +28,9 @@ pub(crate) struct KvEventsHandler(pub(crate) Arc<WorkerContext>);
 
 impl StreamHandler for KvEventsHandler {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        let shared = self.0.clone();
+        let worker = self.0.clone();
         async move {
-            match subscribe(&shared, &incoming.body).await {
+            match subscribe(&worker, &incoming.body).await {
                 Err(error) => incoming.acceptor.reject(error),
                 Ok((engine, (id, queue))) => {
                     let Some((tx, rx)) = incoming.acceptor.accept(Bytes::new()) else {
@@ -38,7 +38,7 @@ impl StreamHandler for KvEventsHandler {
                     };
                     let tasks = engine.tasks.clone();
                     // If the worker has stopped, the stream breaks and the indexer resubscribes.
-                    tasks.spawn(forward_events(shared, engine, id, queue, tx, rx));
+                    tasks.spawn(forward_events(worker, engine, id, queue, tx, rx));
                 }
             }
         }
@@ -47,12 +47,12 @@ impl StreamHandler for KvEventsHandler {
 }
 
 async fn subscribe(
-    shared: &WorkerContext,
+    worker: &WorkerContext,
     body: &[u8],
 ) -> Result<(Arc<EngineHandle>, SubscriberChannel), RpcError> {
     // Missing or malformed options default to a snapshot followed by plain events.
     let options = starling_codec::decode(body).unwrap_or_default();
-    let engine = shared.engine_handle.get().ok_or_else(restarting)?;
+    let engine = worker.engine_handle.get().ok_or_else(restarting)?;
     let (reply, response) = oneshot::channel();
     engine
         .commands
@@ -71,7 +71,7 @@ pub(crate) const LOAD_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Forwards KV events and load reports until the subscriber disconnects or lags, or the engine
 /// stops.
 async fn forward_events(
-    shared: Arc<WorkerContext>,
+    worker: Arc<WorkerContext>,
     engine: Arc<EngineHandle>,
     id: SubscriberId,
     mut queue: mpsc::Receiver<Bytes>,
@@ -104,10 +104,10 @@ async fn forward_events(
                 continue;
             }
             changed = load.changed() => match changed {
-                Ok(()) => encode_load_report(&mut load, &engine, &shared),
+                Ok(()) => encode_load_report(&mut load, &engine, &worker),
                 Err(_) => break Some(RpcError::unavailable("the worker is being restarted")),
             },
-            _ = heartbeat.tick() => encode_load_report(&mut load, &engine, &shared),
+            _ = heartbeat.tick() => encode_load_report(&mut load, &engine, &worker),
         };
         if tx.send(frame).await.is_err() {
             break None;
@@ -136,14 +136,14 @@ fn handle_resync_request(engine: &EngineHandle, id: SubscriberId, frame: &[u8]) 
 fn encode_load_report(
     load: &mut watch::Receiver<LoadReport>,
     engine: &Arc<EngineHandle>,
-    shared: &WorkerContext,
+    worker: &WorkerContext,
 ) -> Bytes {
     let mut report = load.borrow_and_update().clone();
     report.heartbeat_age_ms =
         u64::try_from(engine.watchdog.time_since_progress().as_millis()).unwrap_or(u64::MAX);
-    if let Some(kv) = shared.connector(engine) {
+    if let Some(kv) = worker.kv_pool_of(engine) {
         report.transfer_rate = kv.link_estimate();
     }
-    report.draining = shared.draining.load(Ordering::Relaxed);
+    report.draining = worker.draining.load(Ordering::Relaxed);
     encode(&WorkerEvent::Load(report)).unwrap_or_default()
 }

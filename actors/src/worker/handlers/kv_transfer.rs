@@ -19,10 +19,10 @@ pub(crate) struct KvTransferHandler(pub(crate) Arc<WorkerContext>);
 
 impl StreamHandler for KvTransferHandler {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        let shared = self.0.clone();
+        let worker = self.0.clone();
         async move {
             let IncomingStream { context, body, acceptor, .. } = incoming;
-            match admit(&shared, &body).await {
+            match admit(&worker, &body).await {
                 Err(error) => {
                     let outcome = error.kind.label();
                     metrics::counter!(Metric::TransferLeasesClosed.name(), "side" => "rejected", "outcome" => outcome).increment(1);
@@ -45,22 +45,22 @@ impl StreamHandler for KvTransferHandler {
 }
 
 async fn admit(
-    shared: &Arc<WorkerContext>,
+    worker: &Arc<WorkerContext>,
     body: &[u8],
 ) -> Result<(ProducerTask, Option<InFlightGuard>, Bytes), RpcError> {
     let request: KvTransferRequest = starling_codec::decode(body).map_err(|error| {
         RpcError::invalid(format!("failed to decode KV transfer request: {error}"))
     })?;
-    let engine = shared.engine_handle.get().ok_or_else(restarting)?;
-    let kv = shared
-        .connector(&engine)
+    let engine = worker.engine_handle.get().ok_or_else(restarting)?;
+    let kv = worker
+        .kv_pool_of(&engine)
         .ok_or_else(|| RpcError::unavailable("KV transfer is unavailable on this worker"))?;
     let is_resumed =
         request.migrating_attempt.is_none() && !request.spec.partial_outputs.is_empty();
     // Only remote prefill is limited to one choice.
     if (request.run_prefill && request.spec.choices != 1)
         || is_resumed
-        || !shared.serves(&request.spec)
+        || !worker.serves(&request.spec)
     {
         return Err(RpcError::invalid(
             "KV transfer requires a matching model, a new or migrating request, and n=1 for prefill",
@@ -69,13 +69,13 @@ async fn admit(
     // Count prefills and migrations as in flight, so that a drain waits until the consumer has
     // their blocks.
     let in_flight = (request.run_prefill || request.migrating_attempt.is_some())
-        .then(|| InFlightGuard::new(shared));
-    if request.run_prefill && shared.draining.load(Ordering::SeqCst) {
-        return Err(draining(shared));
+        .then(|| InFlightGuard::new(worker));
+    if request.run_prefill && worker.draining.load(Ordering::SeqCst) {
+        return Err(draining(worker));
     }
     if request.run_prefill {
-        compile_grammar(shared, request.spec.structured_output.as_ref()).await?;
+        compile_grammar(worker, request.spec.structured_output.as_ref()).await?;
     }
-    let (task, reply) = ProducerTask::open(kv, request, shared.model.card()).await?;
+    let (task, reply) = ProducerTask::open(kv, request, worker.model.card()).await?;
     Ok((task, in_flight, reply))
 }

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use starling_cluster::transport::stream::{
     Context, IncomingStream, RpcError, StreamHandler, StreamTx,
 };
+use starling_engine::DisaggPhase;
 use starling_engine::native_disagg::NativePhase;
 use starling_telemetry::request_span;
 use tokio::sync::{mpsc, oneshot};
@@ -37,7 +38,7 @@ impl StreamHandler for NativePrefillHandler {
     }
 }
 
-async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
+async fn serve(worker: Arc<WorkerContext>, incoming: IncomingStream) {
     let Some((tx, _rx)) = incoming.acceptor.accept(Bytes::new()) else {
         return;
     };
@@ -46,12 +47,12 @@ async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
         context.trace_parent.as_deref(),
         "prefill",
         otel.kind = "server",
-        starling.worker = %shared.id,
+        starling.worker = %worker.id,
     );
     starling_telemetry::inject_trace_parent(&span, &mut context.trace_parent);
     let result = tokio::select! {
         _ = tx.cancelled() => return,
-        result = prefill(&shared, &context, &incoming.body, &tx) => result,
+        result = prefill(&worker, &context, &incoming.body, &tx) => result,
     };
     match result {
         Ok(()) => tx.end(),
@@ -63,7 +64,7 @@ async fn serve(shared: Arc<WorkerContext>, incoming: IncomingStream) {
 }
 
 async fn prefill(
-    shared: &Arc<WorkerContext>,
+    worker: &Arc<WorkerContext>,
     context: &Context,
     body: &[u8],
     tx: &StreamTx,
@@ -75,7 +76,7 @@ async fn prefill(
     } = starling_codec::decode(body).map_err(|error| {
         RpcError::internal(format!("failed to decode prefill request: {error}"))
     })?;
-    let support = shared
+    let support = worker
         .model
         .native_disagg()
         .filter(|support| support.group == group);
@@ -83,8 +84,8 @@ async fn prefill(
         RpcError::unavailable("the workers' --native-disaggregation groups differ")
     })?;
     // Counted before validation, so that a concurrent drain either waits or rejects the request.
-    let _in_flight = InFlightGuard::new(shared);
-    let engine = validate_request(shared, &request)?;
+    let _in_flight = InFlightGuard::new(worker);
+    let engine = validate_request(worker, &request)?;
     let spec = request.spec;
     let mut choices = choice_inputs(&spec);
     choices.retain(|input| input.choice == choice);
@@ -94,18 +95,14 @@ async fn prefill(
         )));
     }
     let key = engine.allocate_request_id();
-    let seed = spec.hash_seed(shared.model.card().hash_seed);
+    let seed = spec.hash_seed(worker.model.card().hash_seed);
     let (sender, mut outbox) = mpsc::channel(outbox_capacity(&spec));
     let (mut request, admission) = EngineRequest::new(key, seed, choices, spec, context, sender);
     let (ticket_tx, ticket_rx) = oneshot::channel();
     let on_ticket = Box::new(move |params| drop(ticket_tx.send(params)));
-    request.native_phases.push(NativePhase::Prefill(on_ticket));
+    request.phases = vec![DisaggPhase::Native(NativePhase::Prefill(on_ticket))];
     send_command(&engine, EngineCommand::Submit(Box::new(request)))?;
-    let _cancel = CancelGuard {
-        engine,
-        key,
-        finished: false,
-    };
+    let _cancel = CancelGuard::new(&engine, key);
     wait_for_admission(admission).await?;
     if let Ok(params) = ticket_rx.await {
         let frame = rmp_serde::to_vec(&TicketFrame {

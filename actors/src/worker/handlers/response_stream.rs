@@ -64,9 +64,9 @@ pub(crate) struct MigrationTrigger {
 }
 
 impl MigrationTrigger {
-    pub(crate) fn new(shared: &WorkerContext) -> Self {
+    pub(crate) fn new(worker: &WorkerContext) -> Self {
         Self {
-            should_migrate: shared.should_migrate.subscribe(),
+            should_migrate: worker.should_migrate.subscribe(),
             backoff: INITIAL_MIGRATION_BACKOFF,
             next_at: Instant::now(),
         }

@@ -60,15 +60,14 @@ async fn pull_sequences(
     request: &RemoteKvRequest,
     migration: &MigrationSource,
 ) -> Result<Vec<MigratedSequence>, RpcError> {
-    let spec = &request.spec;
-    let unfinished: Vec<u32> = (0..spec.choices)
-        .filter(|choice| spec.choice_progress(*choice).1)
-        .collect();
+    let unfinished: Vec<_> = request.spec.unfinished_choices().collect();
     if unfinished.len() > 1 {
         pull_shared_prefix(request, migration).await;
     }
-    let pull = |choice| pull_sequence(request, migration, choice);
-    let sequences = try_join_all(unfinished.into_iter().map(pull)).await?;
+
+    let pull = |(choice, output)| pull_sequence(request, migration, choice, output);
+    let pulls: Vec<_> = unfinished.into_iter().map(pull).collect();
+    let sequences = try_join_all(pulls).await?;
     let sequences: Vec<MigratedSequence> = sequences.into_iter().flatten().collect();
     if sequences.is_empty() {
         return Err(RpcError::unavailable(
@@ -132,10 +131,10 @@ async fn pull_sequence(
     request: &RemoteKvRequest,
     migration: &MigrationSource,
     choice: u32,
+    output: &[TokenId],
 ) -> Result<Option<MigratedSequence>, RpcError> {
     let RemoteKvRequest { spec, context, .. } = request;
     let engine = &request.kv.engine;
-    let (output, _) = spec.choice_progress(choice);
     let known_tokens: Arc<[TokenId]> = [&spec.prompt, output].concat().into();
     let hashes = request.block_hashes(&known_tokens);
     let max_blocks = hashes.len() + EXTRA_BLOCKS;

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use itertools::Itertools;
-use starling_engine::Engine;
+use starling_engine::KvCache;
 use tokio::sync::mpsc;
 
 use crate::engine_handle::block_guards::{BlockGuard, BlockReleaser};
@@ -86,7 +86,7 @@ impl OutboundMigrations {
     /// delivered.
     pub(crate) fn advance(
         &mut self,
-        engine: &mut dyn Engine,
+        kv: &mut dyn KvCache,
         requests: &mut RequestTable<mpsc::Sender<RequestOutput>>,
         step_end: Instant,
     ) {
@@ -95,15 +95,17 @@ impl OutboundMigrations {
         } else {
             Vec::new()
         };
+
         // The choices of a request cut over together, so one that is not ready delays them all.
         let mut delayed_keys = Vec::new();
         for migration in &self.migrations {
             if let Some(id) = requests.sequence(migration.key, migration.choice)
-                && !engine.poll_cutover(id, step_end)
+                && !kv.poll_cutover(id, step_end)
             {
                 delayed_keys.push(migration.key);
             }
         }
+
         let release_queue = &self.release_queue;
         self.migrations.retain_mut(|migration| {
             // Returning `false` drops the migration and closes its channel, which notifies the task
@@ -118,6 +120,7 @@ impl OutboundMigrations {
                 }
                 return false;
             };
+
             let at_capacity = migration.next_block + 1 >= migration.max_blocks;
             let cut_over = match &migration.cutover {
                 Some(_) => {
@@ -131,8 +134,9 @@ impl OutboundMigrations {
                 // later.
                 return false;
             }
+
             if cut_over && !delayed_keys.contains(&key) {
-                let Some(exported) = engine.migrate_out(id, migration.next_block) else {
+                let Some(exported) = kv.migrate_out(id, migration.next_block) else {
                     return false;
                 };
                 if let Some(outbox) = requests.remove_sequence(key, id) {
@@ -149,7 +153,8 @@ impl OutboundMigrations {
                 migration.updates.try_send(update).ok();
                 return false;
             }
-            let Some(block_ids) = engine.pin_sequence_blocks(id, migration.next_block) else {
+
+            let Some(block_ids) = kv.pin_sequence_blocks(id, migration.next_block) else {
                 return false;
             };
             migration.next_block += block_ids.len();

@@ -214,13 +214,6 @@ fn disk_tier_persists_and_respects_capacity() {
             .len()
             <= 2 * SLOT_BYTES
     );
-    store.clear();
-    drop(store);
-    assert_eq!(
-        open(&options(dir.path(), 0, 2)).stats().disk.blocks,
-        0,
-        "clear is persistent"
-    );
 }
 
 #[test]

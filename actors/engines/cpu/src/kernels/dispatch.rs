@@ -1,11 +1,12 @@
 //! Selects kernels by runtime CPU feature detection.
 
 use super::{Kernels, scalar, self_check};
+use crate::error::KernelError;
 use crate::options::KernelChoice;
 
 /// Selects kernels and verifies them against the portable ones. `Auto` skips an implementation that
 /// fails this self-check. An explicit choice that fails it or is unsupported is an error.
-pub(crate) fn select(choice: KernelChoice) -> Result<Kernels, String> {
+pub(crate) fn select(choice: KernelChoice) -> Result<Kernels, KernelError> {
     let is_allowed = |kind: KernelChoice| choice == KernelChoice::Auto || choice == kind;
     for (kind, kernels) in available() {
         if !is_allowed(kind) {
@@ -20,20 +21,14 @@ pub(crate) fn select(choice: KernelChoice) -> Result<Kernels, String> {
                     "skipping kernels that failed the self-check"
                 );
             }
-            Some(operation) => {
-                return Err(format!(
-                    "{} kernels failed the self-check: {operation}",
-                    kernels.name
-                ));
-            }
+            Some(operation) => return Err(KernelError::SelfCheck(kernels.name, operation)),
         }
     }
+
     if is_allowed(KernelChoice::Portable) {
         return Ok(scalar::kernels());
     }
-    Err(format!(
-        "this CPU does not support {choice:?} kernels; use Auto"
-    ))
+    Err(KernelError::Unsupported(choice))
 }
 
 /// Returns the SIMD kernels this CPU supports, widest first.

@@ -16,6 +16,7 @@ use starling_engine::model_files::tensor_type::TensorType;
 use starling_engine::model_files::{ModelOverrides, map_file, read_metadata};
 
 use super::ParsedCheckpoint;
+use crate::error::ModelError;
 use crate::llama_config::{LlamaConfig, RopeScaling, compute_inv_freq};
 use crate::repack::SourceTensor;
 use crate::weights::{TensorId, TensorProvider};
@@ -69,7 +70,7 @@ pub(super) fn open(path: &Path, overrides: &ModelOverrides) -> Result<ParsedChec
     })
 }
 
-fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
+fn parse_config(json: &Value) -> Result<LlamaConfig, ModelError> {
     for (key, supported) in [
         ("attention_bias", Value::Bool(false)),
         ("mlp_bias", Value::Bool(false)),
@@ -78,14 +79,19 @@ fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
     ] {
         let value = &json[key];
         if !value.is_null() && *value != supported {
-            return Err(format!("{key} is {value}, only {supported} is supported"));
+            return Err(ModelError::Unsupported(
+                key,
+                value.clone().into(),
+                supported.into(),
+            ));
         }
     }
+
     let read_usize = |key: &str| {
         let value = json[key]
             .as_u64()
-            .ok_or_else(|| format!("{key} is missing or not an unsigned integer"))?;
-        usize::try_from(value).map_err(|_| format!("{key} is too large"))
+            .and_then(|value| usize::try_from(value).ok());
+        value.ok_or_else(|| ModelError::NotUnsigned(key.to_owned()))
     };
     let hidden_size = read_usize("hidden_size")?;
     let num_heads = read_usize("num_attention_heads")?;
@@ -93,11 +99,12 @@ fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
         false => read_usize("head_dim")?,
         true => hidden_size
             .checked_div(num_heads)
-            .ok_or("num_attention_heads is 0")?,
+            .ok_or(ModelError::Invalid("num_attention_heads is 0"))?,
     };
     if head_dim > 512 {
-        return Err(format!("head_dim is {head_dim}, at most 512 is supported"));
+        return Err(ModelError::HeadSize(head_dim));
     }
+
     let config = LlamaConfig {
         num_layers: read_usize("num_hidden_layers")?,
         hidden_size,
@@ -120,7 +127,7 @@ fn parse_config(json: &Value) -> Result<LlamaConfig, String> {
 
 /// Computes the RoPE frequencies from `rope_parameters`, or from `rope_theta` and `rope_scaling` in
 /// older configs.
-fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, String> {
+fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, ModelError> {
     let rope_parameters = &json["rope_parameters"];
     let scaling = if rope_parameters.is_null() {
         &json["rope_scaling"]
@@ -131,11 +138,8 @@ fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, String> {
         .as_f64()
         .or(json["rope_theta"].as_f64())
         .unwrap_or(10_000.0);
-    let number = |key: &str| {
-        scaling[key]
-            .as_f64()
-            .ok_or_else(|| format!("RoPE scaling parameter {key:?} is missing or not a number"))
-    };
+
+    let number = |key: &'static str| scaling[key].as_f64().ok_or(ModelError::RopeParameter(key));
     let kind = scaling["rope_type"]
         .as_str()
         .or(scaling["type"].as_str())
@@ -149,11 +153,7 @@ fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, String> {
             high_freq_factor: number("high_freq_factor")?,
             original_context: number("original_max_position_embeddings")?,
         },
-        other => {
-            return Err(format!(
-                "unsupported RoPE scaling {other:?}; expected default, linear or llama3"
-            ));
-        }
+        other => return Err(ModelError::RopeScaling(other.to_owned(), "default")),
     };
     Ok(compute_inv_freq(head_dim, base, scaling))
 }
@@ -210,28 +210,21 @@ fn shard_paths(dir: &Path) -> Result<Vec<PathBuf>, LoadError> {
 }
 
 impl TensorProvider for HfTensors {
-    fn find(&self, id: TensorId) -> Result<Option<SourceTensor<'_>>, String> {
+    fn find(&self, id: TensorId) -> Result<Option<SourceTensor<'_>>, ModelError> {
         if id == TensorId::Output && self.tied_embeddings {
             return Ok(None);
         }
         let name = self.name(id);
         let Some(entry) = self.tensors.get(&name) else {
             if id == TensorId::Output {
-                return Err(format!(
-                    "tensor {name:?} is missing and the embedding is not tied"
-                ));
+                return Err(ModelError::MissingOutput(name));
             }
             return Ok(None);
         };
         let (rows, cols) = match entry.shape[..] {
             [cols] => (1, cols),
             [rows, cols] => (rows, cols),
-            _ => {
-                return Err(format!(
-                    "tensor {name:?} has shape {:?}, expected one or two dimensions",
-                    entry.shape
-                ));
-            }
+            _ => return Err(ModelError::Dimensions(name, entry.shape.clone())),
         };
         let rope_head_dim =
             matches!(id, TensorId::Query(_) | TensorId::Key(_)).then_some(self.head_dim);

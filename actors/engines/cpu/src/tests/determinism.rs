@@ -135,16 +135,18 @@ fn transferred_kv_blocks_give_identical_logits() {
     let expected = bits(&prefill(&mut first, &block_ids(0, 13), &tokens, 0, 64));
     let (mut second, _) = model.backend().unwrap();
     let target_block_ids: Vec<_> = block_ids(20, 13).into_iter().rev().collect();
+    let source = first.memory().unwrap();
+    let target = second.memory().unwrap();
     // Only the tokens after the full blocks are recomputed, as after a prefix cache hit.
     for (from, to) in block_ids(0, 12).iter().zip(&target_block_ids) {
-        let bytes = first.read_block(*from);
+        let bytes = source.read_block(*from).unwrap();
         assert_eq!(bytes.len(), model.block_bytes());
-        second.write_block(*to, &bytes).unwrap();
-        assert_eq!(second.read_block(*to), bytes);
+        assert!(target.write_block(*to, &bytes));
+        assert_eq!(target.read_block(*to), Some(bytes));
     }
     let logits = prefill(&mut second, &target_block_ids, &tokens[192..], 192, 5);
     assert_eq!(bits(&logits), expected);
-    assert!(second.write_block(target_block_ids[0], &[0; 12]).is_err());
+    assert!(!target.write_block(target_block_ids[0], &[0; 12]));
 }
 
 #[test]

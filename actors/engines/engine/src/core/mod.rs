@@ -1,14 +1,14 @@
 //! The engine core. Each step schedules a batch, runs the backend, samples tokens and updates the
 //! scheduler.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
-use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierInventory, TierReader};
+use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierReader};
 use starling_kv::pool::BlockId;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
@@ -16,11 +16,12 @@ use starling_protocol::sampling::{SampledToken, TokenLogprob};
 use starling_protocol::structured_output::StructuredOutputError;
 
 use crate::backend::{Backend, Batch, BatchItem, KvMemory, LogitsRow};
-use crate::error::{EngineError, SequenceError, SubmitError};
+use crate::error::{EngineError, SequenceError, SubmitError, UnavailableError};
 use crate::interface::{
-    Engine, IncomingBlocks, MigratedSequence, SequenceDelta, SequenceId, SequenceRequest,
-    StepOutput,
+    CacheInventory, DisaggPhase, Engine, SequenceDelta, SequenceId, SequenceRequest, StepOutput,
+    Waker,
 };
+use crate::kv_cache::{IncomingBlocks, KvCache, MigratedSequence};
 use crate::sampling::{Sampler, SamplingState};
 use crate::scheduler::{SampleOutcome, Scheduler, SchedulerOutput};
 use crate::structured_output::GrammarCache;
@@ -31,14 +32,13 @@ mod offload;
 #[derive(Debug)]
 pub struct CoreEngine<B> {
     backend: B,
+    memory: Option<KvMemory>,
     capabilities: Capabilities,
     scheduler: Scheduler,
     sampler: Sampler,
     sampling_states: HashMap<SequenceId, SamplingState>,
     /// With `None`, structured output requests are rejected.
     grammars: Option<Arc<GrammarCache>>,
-    /// Errors of the sequences that failed in the last step.
-    errors: HashMap<SequenceId, SequenceError>,
     offloader: offload::Offloader,
 }
 
@@ -51,8 +51,8 @@ impl<B: Backend> CoreEngine<B> {
             sampler: Sampler::default(),
             sampling_states: HashMap::new(),
             grammars: None,
-            errors: HashMap::new(),
             offloader: offload::Offloader::default(),
+            memory: backend.memory(),
             backend,
             capabilities,
         }
@@ -101,6 +101,7 @@ impl<B: Backend> CoreEngine<B> {
     fn execute_model(
         &mut self,
         scheduled: &SchedulerOutput,
+        errors: &mut BTreeMap<SequenceId, SequenceError>,
     ) -> Result<(Vec<Option<SampledToken>>, Duration), EngineError> {
         let mut items = Vec::with_capacity(scheduled.items.len());
         let mut row_targets = Vec::with_capacity(scheduled.items.len());
@@ -144,7 +145,7 @@ impl<B: Backend> CoreEngine<B> {
             };
             sampled.push(token.unwrap_or_else(|error| {
                 let reason = SubmitError::from(error).to_string();
-                self.errors.insert(item.id, SequenceError::Rejected(reason));
+                errors.insert(item.id, SequenceError::Rejected(reason));
                 None
             }));
         }
@@ -229,13 +230,22 @@ impl<B: Backend> Engine for CoreEngine<B> {
         Ok(())
     }
 
+    fn submit_phase(
+        &mut self,
+        request: SequenceRequest,
+        phase: DisaggPhase,
+    ) -> Result<(), SubmitError> {
+        match phase {
+            DisaggPhase::Prefill => self.submit(request),
+            DisaggPhase::Native(_) => {
+                Err(SubmitError::UnsupportedTransfer("native disaggregation"))
+            }
+        }
+    }
+
     fn cancel(&mut self, id: SequenceId) -> bool {
         self.sampling_states.remove(&id);
         self.scheduler.cancel(id)
-    }
-
-    fn take_error(&mut self, id: SequenceId) -> Option<SequenceError> {
-        self.errors.remove(&id)
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
@@ -244,13 +254,13 @@ impl<B: Backend> Engine for CoreEngine<B> {
                 "a KV offloading thread panicked".to_owned(),
             ));
         }
-        // Errors are only retrievable until the next step.
-        self.errors.clear();
+
         self.discard_stale_evictions();
         self.poll_fetches(Duration::ZERO);
         let scheduled = self.scheduler.schedule(&mut self.offloader);
         self.offload_evicted();
         self.offloader.start_fetches(&scheduled.fetches);
+
         if scheduled.items.is_empty() {
             let is_fetching = self.scheduler.num_fetching() > 0;
             if is_fetching {
@@ -269,13 +279,16 @@ impl<B: Backend> Engine for CoreEngine<B> {
                 ..StepOutput::default()
             });
         }
+
+        let mut errors = BTreeMap::new();
         let started_at = self.offloader.now();
-        let (sampled, simulated_time) = self.execute_model(&scheduled)?;
+        let (sampled, simulated_time) = self.execute_model(&scheduled, &mut errors)?;
         self.offloader
             .record_step(&scheduled, started_at, simulated_time);
-        let deltas = self.update_from_output(&scheduled, sampled);
+
         Ok(StepOutput {
-            deltas,
+            deltas: self.update_from_output(&scheduled, sampled),
+            errors,
             events: self.collect_events(),
             simulated_time,
             ..StepOutput::default()
@@ -286,21 +299,38 @@ impl<B: Backend> Engine for CoreEngine<B> {
         self.scheduler.load()
     }
 
-    fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        self.scheduler.pool().inventory()
+    fn check_available(&self) -> Result<(), UnavailableError> {
+        Ok(())
     }
 
+    /// Only commands give an idle in-process engine new work.
+    fn set_waker(&mut self, _waker: Waker) {}
+
+    fn inventory(&self) -> CacheInventory {
+        let tiers = self.offloader.tiers.iter();
+        CacheInventory {
+            device: self.scheduler.pool().inventory(),
+            offloaded: tiers.flat_map(|tiers| tiers.inventory()).collect(),
+        }
+    }
+
+    fn take_events(&mut self) -> Vec<KvEvent> {
+        self.collect_events()
+    }
+
+    fn kv(&mut self) -> Option<&mut dyn KvCache> {
+        self.memory.as_ref()?;
+        Some(self)
+    }
+}
+
+impl<B: Backend> KvCache for CoreEngine<B> {
     fn memory(&self) -> Option<KvMemory> {
-        self.backend.memory()
+        self.memory.clone()
     }
 
-    fn pin_prefix(
-        &mut self,
-        hashes: &[BlockHash],
-        tokens: &[TokenId],
-        from: usize,
-    ) -> Vec<BlockId> {
-        self.scheduler.pin_prefix(hashes, tokens, from)
+    fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId> {
+        self.scheduler.pin_prefix(hashes, tokens)
     }
 
     fn release_blocks(&mut self, block_ids: &[BlockId]) {
@@ -315,18 +345,16 @@ impl<B: Backend> Engine for CoreEngine<B> {
         block_ids
     }
 
-    fn commit_blocks(
-        &mut self,
-        seed: HashSeed,
-        tokens: &[TokenId],
-        first: usize,
-        block_ids: &[BlockId],
-    ) {
-        self.scheduler.commit_blocks(seed, tokens, first, block_ids);
+    fn commit_blocks(&mut self, seed: HashSeed, tokens: &[TokenId], first: usize, ids: &[BlockId]) {
+        self.scheduler.commit_blocks(seed, tokens, first, ids);
     }
 
     fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockId>> {
         self.scheduler.pin_sequence_blocks(id, from)
+    }
+
+    fn poll_cutover(&mut self, _id: SequenceId, _now: Instant) -> bool {
+        true
     }
 
     fn migrate_out(&mut self, id: SequenceId, from: usize) -> Option<MigratedSequence> {
@@ -350,33 +378,19 @@ impl<B: Backend> Engine for CoreEngine<B> {
         Ok(())
     }
 
-    fn take_events(&mut self) -> Vec<KvEvent> {
-        self.collect_events()
-    }
-
-    fn clear_cache(&mut self) -> Vec<KvEvent> {
-        self.scheduler.pool_mut().clear();
-        self.offloader.clear();
-        self.collect_events()
-    }
-
     fn open_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError> {
         self.open_offload_tiers(options)
     }
 
-    fn tier_inventory(&self) -> Vec<TierInventory> {
-        self.offloader.inventory()
-    }
-
     fn tier_stats(&self) -> Option<OffloadStats> {
-        self.offloader.stats()
+        Some(self.offloader.tiers.as_ref()?.stats())
     }
 
     fn tier_reader(&self) -> Option<TierReader> {
-        self.offloader.reader()
+        Some(self.offloader.tiers.as_ref()?.reader())
     }
 
-    fn close(&mut self, timeout: Duration) {
+    fn close_tiers(&mut self, timeout: Duration) {
         self.close_offload_tiers(timeout);
     }
 }

@@ -12,8 +12,8 @@ use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
 use starling_kv::index::Tier;
 use starling_kv::offload::{
-    DiskError, FetchId, FetchPlan, FetchResult, OffloadBlockSpec, OffloadOptions, OffloadStats,
-    OffloadStore, OffloadedBlock, TierInventory, TierReader,
+    DiskError, FetchId, FetchPlan, FetchResult, OffloadBlockSpec, OffloadOptions, OffloadStore,
+    OffloadedBlock,
 };
 
 use super::CoreEngine;
@@ -26,7 +26,7 @@ pub(super) const FETCH_POLL_TIMEOUT: Duration = Duration::from_millis(5);
 /// An engine's offload tiers and in-flight fetches.
 #[derive(Debug, Default)]
 pub(super) struct Offloader {
-    tiers: Option<OffloadStore>,
+    pub(super) tiers: Option<OffloadStore>,
     /// Per-block status of each fetch.
     pending: HashMap<FetchId, Vec<FetchStatus>>,
 }
@@ -91,29 +91,8 @@ impl Offloader {
         }
     }
 
-    pub(super) fn clear(&self) {
-        if let Some(tiers) = &self.tiers {
-            tiers.clear();
-        }
-    }
-
-    pub(super) fn inventory(&self) -> Vec<TierInventory> {
-        self.tiers
-            .as_ref()
-            .map(OffloadStore::inventory)
-            .unwrap_or_default()
-    }
-
-    pub(super) fn reader(&self) -> Option<TierReader> {
-        self.tiers.as_ref().map(OffloadStore::reader)
-    }
-
     pub(super) fn has_failed(&self) -> bool {
         self.tiers.as_ref().is_some_and(OffloadStore::has_failed)
-    }
-
-    pub(super) fn stats(&self) -> Option<OffloadStats> {
-        self.tiers.as_ref().map(OffloadStore::stats)
     }
 
     /// Records one block's status. Returns true if the fetch can end: every block is loaded, or
@@ -150,17 +129,18 @@ impl Offloader {
 impl<B: Backend> CoreEngine<B> {
     /// Opens the offload tiers. If the disk is unusable, returns the error and keeps the host tier.
     pub(super) fn open_offload_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError> {
+        let Some(memory) = &self.memory else {
+            return Ok(());
+        };
         let card = &self.capabilities.card;
         let spec = OffloadBlockSpec {
-            block_bytes: self.backend.block_bytes(),
+            block_bytes: memory.block_bytes as usize,
             block_size: card.block_size as usize,
             layout_digest: self.capabilities.layout_digest,
             seed: card.hash_seed,
         };
         // A backend without KV memory has nothing to offload.
-        if spec.block_bytes == 0 || self.capabilities.limits.kv_blocks == 0 {
-            return Ok(());
-        }
+
         let (opened, result) = match OffloadStore::open(options, spec) {
             Ok(tiers) => (tiers, Ok(())),
             Err(error) => {
@@ -190,16 +170,18 @@ impl<B: Backend> CoreEngine<B> {
     /// Offloads the blocks evicted since the last call. Must run after every allocation, before the
     /// allocated blocks are written.
     pub(super) fn offload_evicted(&mut self) {
-        let Some(tiers) = &self.offloader.tiers else {
+        let (Some(tiers), Some(memory)) = (&self.offloader.tiers, &self.memory) else {
             return;
         };
         for evicted in self.scheduler.pool_mut().take_evicted() {
-            if tiers.should_offload(evicted.hash) {
+            if tiers.should_offload(evicted.hash)
+                && let Some(bytes) = memory.read_block(evicted.block_id)
+            {
                 tiers.offload(OffloadedBlock {
                     hash: evicted.hash,
                     parent: evicted.parent,
                     tokens: evicted.tokens,
-                    bytes: self.backend.read_block(evicted.block_id).into(),
+                    bytes: bytes.into(),
                 });
             }
         }
@@ -240,7 +222,7 @@ impl<B: Backend> CoreEngine<B> {
     /// Writes a fetched block to device memory. Returns false if the block is missing, mismatched
     /// or no longer needed.
     fn onboard_block(&mut self, fetched: &FetchResult) -> bool {
-        let Some(block) = &fetched.block else {
+        let (Some(block), Some(memory)) = (&fetched.block, &self.memory) else {
             return false;
         };
         let Some(target) = self
@@ -253,10 +235,7 @@ impl<B: Backend> CoreEngine<B> {
             return false;
         }
         let started_at = self.offloader.now();
-        let written = self
-            .backend
-            .write_block(target.block_id, &block.bytes)
-            .is_ok();
+        let written = memory.write_block(target.block_id, &block.bytes);
         if written && let Some(tiers) = &self.offloader.tiers {
             tiers.record_copy(fetched.tier, tiers.now().saturating_sub(started_at));
         }
@@ -285,7 +264,7 @@ impl<B: Backend> CoreEngine<B> {
             let block = || {
                 let block_id = pool.find_by_hash(hash)?;
                 let (_, tokens) = pool.content(block_id)?;
-                let bytes = self.backend.read_block(block_id).into();
+                let bytes = self.memory.as_ref()?.read_block(block_id)?.into();
                 Some(OffloadedBlock {
                     hash,
                     parent,

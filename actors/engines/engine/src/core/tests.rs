@@ -8,7 +8,7 @@ use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use super::*;
-use crate::backend::{BlockId, ForwardOutput};
+use crate::backend::ForwardOutput;
 
 const VOCAB: usize = 64;
 /// This token produces NaN logits.
@@ -41,18 +41,6 @@ impl Backend for DenseBackend {
             rows,
             simulated_time: Duration::ZERO,
         })
-    }
-
-    fn read_block(&self, _: BlockId) -> Vec<u8> {
-        vec![1]
-    }
-
-    fn write_block(&mut self, _: BlockId, bytes: &[u8]) -> Result<(), EngineError> {
-        if bytes == [1] {
-            Ok(())
-        } else {
-            Err(EngineError::Block("not one byte".into()))
-        }
     }
 }
 
@@ -143,7 +131,7 @@ fn nan_logits_fail_only_their_sequence() {
         (1, 0, Some(FinishReason::Error))
     );
     assert_eq!(
-        engine.inventory().len(),
+        engine.inventory().device.len(),
         1,
         "only the successful sequence's block is cached"
     );

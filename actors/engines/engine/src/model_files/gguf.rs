@@ -8,6 +8,38 @@ use std::ops::Range;
 
 use crate::model_files::tensor_type::TensorType;
 
+/// Why a file is not valid GGUF. A leading string names the field, metadata key or tensor.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum GgufError {
+    #[error("this is not a GGUF file: it does not start with \"GGUF\"")]
+    Magic,
+    #[error("GGUF version {0} is not supported; expected 2 or 3")]
+    Version(u32),
+    #[error("{0} at byte {1} reaches past the end of the file")]
+    Truncated(String, usize),
+    #[error("{0} is {1}, more than the {2} bytes left in the file can hold")]
+    Count(String, u64, u64),
+    #[error("{0} is not UTF-8")]
+    NotUtf8(String),
+    #[error("metadata {0:?} has unknown type {1}")]
+    ValueType(String, u32),
+    #[error("metadata {0:?} nests arrays deeper than {MAX_NESTING}")]
+    Nesting(String),
+    #[error("general.alignment is {0:?}, expected a power of two")]
+    Alignment(Value),
+    #[error("tensor {0:?} has {1} dimensions, 1 to {MAX_DIMENSIONS} are allowed")]
+    Dimensions(String, u32),
+    #[error("tensor {0:?} is too large for this machine")]
+    TensorSize(String),
+    #[error("tensor {0:?} has type {1}, which is not supported: use {names}", names = TensorType::NAMES)]
+    TensorType(String, u32),
+    #[error("tensor {0:?} has {1} columns, expected a positive multiple of {2}")]
+    Columns(String, usize, usize),
+    #[error("tensor {0:?} reaches past the end of the file: is the download complete?")]
+    TensorTruncated(String),
+}
+
 /// Type, shape and location of a tensor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TensorInfo {
@@ -64,48 +96,46 @@ struct Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
-    fn take(&mut self, len: usize, field: &str) -> Result<&'a [u8], String> {
+    fn take(&mut self, len: usize, field: &str) -> Result<&'a [u8], GgufError> {
         let start = self.position;
         let slice = self.bytes[start..]
             .get(..len)
-            .ok_or_else(|| format!("{field} at byte {start} reaches past the end of the file"))?;
+            .ok_or_else(|| GgufError::Truncated(field.to_owned(), start))?;
         self.position += len;
         Ok(slice)
     }
 
-    fn array<const N: usize>(&mut self, field: &str) -> Result<[u8; N], String> {
+    fn array<const N: usize>(&mut self, field: &str) -> Result<[u8; N], GgufError> {
         let mut out = [0; N];
         out.copy_from_slice(self.take(N, field)?);
         Ok(out)
     }
 
-    fn u32(&mut self, field: &str) -> Result<u32, String> {
+    fn u32(&mut self, field: &str) -> Result<u32, GgufError> {
         Ok(u32::from_le_bytes(self.array(field)?))
     }
 
-    fn u64(&mut self, field: &str) -> Result<u64, String> {
+    fn u64(&mut self, field: &str) -> Result<u64, GgufError> {
         Ok(u64::from_le_bytes(self.array(field)?))
     }
 
     /// Reads an item count and checks that the items can fit in the rest of the file.
-    fn count(&mut self, min_item_bytes: usize, field: &str) -> Result<usize, String> {
+    fn count(&mut self, min_item_bytes: usize, field: &str) -> Result<usize, GgufError> {
         let count = self.u64(field)?;
         let remaining = (self.bytes.len() - self.position) as u64;
         if count.saturating_mul(min_item_bytes as u64) > remaining {
-            return Err(format!(
-                "{field} is {count}, more than the {remaining} bytes left in the file can hold"
-            ));
+            return Err(GgufError::Count(field.to_owned(), count, remaining));
         }
-        usize::try_from(count).map_err(|_| format!("{field} overflows usize"))
+        Ok(count as usize)
     }
 
-    fn text(&mut self, field: &str) -> Result<String, String> {
+    fn text(&mut self, field: &str) -> Result<String, GgufError> {
         let len = self.count(1, field)?;
         let bytes = self.take(len, field)?;
-        String::from_utf8(bytes.to_vec()).map_err(|_| format!("{field} is not UTF-8"))
+        String::from_utf8(bytes.to_vec()).map_err(|_| GgufError::NotUtf8(field.to_owned()))
     }
 
-    fn scalar(&mut self, kind: u32, key: &str) -> Result<Value, String> {
+    fn scalar(&mut self, kind: u32, key: &str) -> Result<Value, GgufError> {
         let signed = |n: i64| u64::try_from(n).map_or(Value::Signed(n), Value::Unsigned);
         Ok(match kind {
             0 => Value::Unsigned(u64::from(self.array::<1>(key)?[0])),
@@ -120,19 +150,18 @@ impl<'a> Cursor<'a> {
             10 => Value::Unsigned(self.u64(key)?),
             11 => signed(i64::from_le_bytes(self.array(key)?)),
             12 => Value::Float(f64::from_le_bytes(self.array(key)?)),
-            other => return Err(format!("metadata {key:?} has unknown type {other}")),
+            other => return Err(GgufError::ValueType(key.to_owned(), other)),
         })
     }
 
-    fn value(&mut self, kind: u32, key: &str, depth: u32) -> Result<Value, String> {
+    fn value(&mut self, kind: u32, key: &str, depth: u32) -> Result<Value, GgufError> {
         if kind != 9 {
             return self.scalar(kind, key);
         }
         if depth >= MAX_NESTING {
-            return Err(format!(
-                "metadata {key:?} nests arrays deeper than {MAX_NESTING}"
-            ));
+            return Err(GgufError::Nesting(key.to_owned()));
         }
+
         let kind = self.u32(key)?;
         let min_item_bytes = match kind {
             0 | 1 | 7 => 1,
@@ -163,34 +192,27 @@ impl<'a> Cursor<'a> {
         })
     }
 
-    fn tensor(&mut self) -> Result<(String, TensorInfo, u64), String> {
+    fn tensor(&mut self) -> Result<(String, TensorInfo, u64), GgufError> {
         let name = self.text("a tensor's name")?;
         let dimensions = self.u32(&name)?;
         if dimensions == 0 || dimensions > MAX_DIMENSIONS {
-            return Err(format!(
-                "tensor {name:?} has {dimensions} dimensions, 1 to {MAX_DIMENSIONS} are allowed"
-            ));
+            return Err(GgufError::Dimensions(name, dimensions));
         }
-        let overflow = || format!("tensor {name:?} is too large for this machine");
+        let overflow = || GgufError::TensorSize(name.clone());
         let cols = usize::try_from(self.u64(&name)?).map_err(|_| overflow())?;
         let mut rows = 1usize;
         for _ in 1..dimensions {
             let dim = usize::try_from(self.u64(&name)?).map_err(|_| overflow())?;
             rows = rows.checked_mul(dim).ok_or_else(overflow)?;
         }
+
         let code = self.u32(&name)?;
-        let kind = TensorType::from_gguf(code).ok_or_else(|| {
-            format!(
-                "tensor {name:?} has type {code}, which is not supported: use {}",
-                TensorType::NAMES
-            )
-        })?;
+        let kind =
+            TensorType::from_gguf(code).ok_or_else(|| GgufError::TensorType(name.clone(), code))?;
         if cols == 0 || cols % kind.block_elements() != 0 {
-            return Err(format!(
-                "tensor {name:?} has {cols} columns, expected a positive multiple of {}",
-                kind.block_elements()
-            ));
+            return Err(GgufError::Columns(name, cols, kind.block_elements()));
         }
+
         let len = kind
             .row_bytes(cols)
             .and_then(|row| row.checked_mul(rows))
@@ -208,17 +230,16 @@ impl<'a> Cursor<'a> {
 
 impl Gguf {
     /// Parses a complete file. Errors do not include the path.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+    pub fn parse(bytes: &[u8]) -> Result<Self, GgufError> {
         let mut cursor = Cursor { bytes, position: 0 };
         if cursor.take(4, "the magic").ok() != Some(MAGIC) {
-            return Err("this is not a GGUF file: it does not start with \"GGUF\"".to_owned());
+            return Err(GgufError::Magic);
         }
         let version = cursor.u32("the version")?;
         if !(2..=3).contains(&version) {
-            return Err(format!(
-                "GGUF version {version} is not supported; expected 2 or 3"
-            ));
+            return Err(GgufError::Version(version));
         }
+
         let tensor_count = cursor.count(24, "the number of tensors")?;
         let metadata_count = cursor.count(13, "the number of metadata entries")?;
         let mut metadata = HashMap::new();
@@ -232,13 +253,12 @@ impl Gguf {
         for _ in 0..tensor_count {
             entries.push(cursor.tensor()?);
         }
+
         let alignment = match metadata.get("general.alignment") {
             None => DEFAULT_ALIGNMENT,
             Some(&Value::Unsigned(n)) if n.is_power_of_two() && n <= 1 << 20 => n as usize,
             Some(other) => {
-                return Err(format!(
-                    "general.alignment is {other:?}, expected a power of two"
-                ));
+                return Err(GgufError::Alignment(other.clone()));
             }
         };
         let data_start = cursor.position.next_multiple_of(alignment);
@@ -251,9 +271,7 @@ impl Gguf {
                 .and_then(|start| start.checked_add(info.bytes.end))
                 .filter(|&end| end <= bytes.len());
             let (Some(start), Some(end)) = (start, end) else {
-                return Err(format!(
-                    "tensor {name:?} reaches past the end of the file: is the download complete?"
-                ));
+                return Err(GgufError::TensorTruncated(name));
             };
             info.bytes = start..end;
             tensors.insert(name, info);
@@ -331,9 +349,9 @@ mod tests {
 
     #[test]
     fn oversized_count_is_rejected_before_allocation() {
-        let error = Gguf::parse(&header(u64::MAX, 0)).unwrap_err();
+        let error = Gguf::parse(&header(u64::MAX, 0)).unwrap_err().to_string();
         assert!(error.contains("number of tensors"), "{error}");
-        let error = Gguf::parse(&header(0, 1 << 40)).unwrap_err();
+        let error = Gguf::parse(&header(0, 1 << 40)).unwrap_err().to_string();
         assert!(error.contains("metadata entries"), "{error}");
     }
 
@@ -342,12 +360,19 @@ mod tests {
         assert!(
             Gguf::parse(b"PK\x03\x04")
                 .unwrap_err()
+                .to_string()
                 .contains("not a GGUF file")
         );
-        assert!(Gguf::parse(b"").unwrap_err().contains("not a GGUF file"));
+        assert!(
+            Gguf::parse(b"")
+                .unwrap_err()
+                .to_string()
+                .contains("not a GGUF file")
+        );
         assert!(
             Gguf::parse(b"GGUF\x01\0\0\0")
                 .unwrap_err()
+                .to_string()
                 .contains("version 1")
         );
     }
@@ -361,7 +386,12 @@ mod tests {
         bytes.extend(64u64.to_le_bytes());
         bytes.extend(0u32.to_le_bytes());
         bytes.extend(0u64.to_le_bytes());
-        assert!(Gguf::parse(&bytes).unwrap_err().contains("past the end"));
+        assert!(
+            Gguf::parse(&bytes)
+                .unwrap_err()
+                .to_string()
+                .contains("past the end")
+        );
         let data_start = bytes.len().next_multiple_of(32);
         bytes.resize(data_start + 256, 0);
         let gguf = Gguf::parse(&bytes).unwrap();

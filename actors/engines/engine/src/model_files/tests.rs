@@ -154,7 +154,10 @@ fn special_tokens_of_a_custom_tokenizer_override_those_of_the_model() {
     assert_eq!(metadata.bundle.bos_token.as_deref(), Some("new"));
 }
 
-fn convert_gguf(model: &str, pre_tokenizer: &str) -> Result<LoadedTokenizer, String> {
+fn convert_gguf(
+    model: &str,
+    pre_tokenizer: &str,
+) -> Result<LoadedTokenizer, tokenizer::TokenizerError> {
     let tokens = ["\u{2581}", "a", "b", "\u{2581}a", "ab"];
     let metadata = [
         ("model", GgufValue::Text(model.into())),

@@ -13,7 +13,8 @@ use starling_kv::pool::BlockId;
 use super::sequence::PriorityKey;
 use super::{Scheduler, Sequence};
 use crate::error::SubmitError;
-use crate::interface::{IncomingBlocks, MigratedSequence, SequenceId, SequenceRequest};
+use crate::interface::{SequenceId, SequenceRequest};
+use crate::kv_cache::{IncomingBlocks, MigratedSequence};
 
 impl Scheduler {
     /// Pins a sequence's full blocks, skipping the first `from`, which the caller has already

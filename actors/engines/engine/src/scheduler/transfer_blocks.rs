@@ -10,16 +10,9 @@ use starling_kv::pool::{BlockId, BlockKey, CommitOutcome};
 use super::Scheduler;
 
 impl Scheduler {
-    /// Pins the cached prefix of `tokens`, skipping the first `from` blocks, which the caller has
-    /// already pinned. Both `hashes` (one per full block) and tokens must match.
-    pub fn pin_prefix(
-        &mut self,
-        hashes: &[BlockHash],
-        tokens: &[TokenId],
-        from: usize,
-    ) -> Vec<BlockId> {
+    /// Pins the cached prefix of `tokens`. Both `hashes` (one per full block) and tokens must match.
+    pub fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId> {
         let mut block_ids = self.pool.match_prefix(hashes, tokens);
-        block_ids.drain(..from.min(block_ids.len()));
         block_ids.truncate(self.transfer_capacity());
         block_ids
             .iter()

@@ -10,7 +10,7 @@ use starling_kv_transport::Region;
 
 use super::text_generator::{GeneratorState, TextGenerator};
 use super::timing::{StepWork, TimingModel};
-use crate::backend::{Backend, Batch, BatchItem, BlockId, ForwardOutput, KvMemory, LogitsRow};
+use crate::backend::{Backend, Batch, BatchItem, ForwardOutput, KvMemory, LogitsRow};
 use crate::error::EngineError;
 
 /// A [`Backend`] that generates synthetic tokens and models step latency.
@@ -124,35 +124,11 @@ impl Backend for SimBackend {
         })
     }
 
-    fn read_block(&self, block_id: BlockId) -> Vec<u8> {
-        let mut bytes = vec![0; self.block_size * GeneratorState::BYTES];
-        let offset = block_id.0 as u64 * bytes.len() as u64;
-        let read = self
-            .memory
-            .as_ref()
-            .and_then(|memory| memory.read(offset, &mut bytes));
-        read.map(|()| bytes).unwrap_or_default()
-    }
-
     fn memory(&self) -> Option<KvMemory> {
         let block_bytes = (self.block_size * GeneratorState::BYTES) as u64;
         self.memory.as_ref().map(|region| KvMemory {
             region: region.clone(),
             block_bytes,
-        })
-    }
-
-    fn write_block(&mut self, block_id: BlockId, bytes: &[u8]) -> Result<(), EngineError> {
-        let expected = self.block_size * GeneratorState::BYTES;
-        let memory = self.memory.as_ref().filter(|_| bytes.len() == expected);
-        let written =
-            memory.and_then(|memory| memory.write(block_id.0 as u64 * expected as u64, bytes));
-        written.ok_or_else(|| {
-            let actual = bytes.len();
-            EngineError::Block(format!(
-                "got {actual} bytes for block {}, expected {expected}",
-                block_id.0
-            ))
         })
     }
 }

@@ -12,11 +12,15 @@ use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
+use starling_protocol::load::EngineLoad;
+use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::FinishReason;
 use thiserror::Error;
 
-use crate::error::{EngineError, SubmitError};
-use crate::interface::{Engine, SequenceDelta, SequenceId, SequenceRequest, StepOutput};
+use crate::{
+    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, SequenceDelta, SequenceId,
+    SequenceRequest, StepOutput, SubmitError, UnavailableError, Waker,
+};
 
 /// Maximum factor of [`InjectedFault::Slow`].
 pub const MAX_SLOWDOWN: f64 = 1_000.0;
@@ -175,6 +179,23 @@ impl FaultyEngine {
         }
     }
 
+    fn apply_submit_fault(
+        &self,
+        mut request: SequenceRequest,
+    ) -> Result<SequenceRequest, SubmitError> {
+        match self.switch.current() {
+            InjectedFault::Reject => {
+                let waiting = self.inner.load().waiting as usize;
+                let limit = waiting;
+                return Err(SubmitError::QueueFull { waiting, limit });
+            }
+            // A grammar could end the sequence before the fixed output is complete.
+            InjectedFault::FixedOutput(_) => request.structured_output = None,
+            _ => {}
+        }
+        Ok(request)
+    }
+
     fn apply_event_fault(&self, events: Vec<KvEvent>) -> Vec<KvEvent> {
         if self.switch.current() == InjectedFault::WrongEvents {
             events.into_iter().filter_map(corrupt_event).collect()
@@ -196,25 +217,21 @@ fn corrupt_event(event: KvEvent) -> Option<KvEvent> {
 }
 
 impl Engine for FaultyEngine {
-    crate::delegate_engine! {
-        capabilities load take_error inventory memory pin_prefix release_blocks
-        reserve commit_blocks pin_sequence_blocks migrate_out migrate_in
-        open_tiers tier_inventory tier_stats tier_reader close
+    fn capabilities(&self) -> &Capabilities {
+        self.inner.capabilities()
     }
 
-    fn submit(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
-        if self.switch.current() == InjectedFault::Reject {
-            let waiting = self.inner.load().waiting as usize;
-            return Err(SubmitError::QueueFull {
-                waiting,
-                limit: waiting,
-            });
-        }
-        if matches!(self.switch.current(), InjectedFault::FixedOutput(_)) {
-            // A grammar could end the sequence before the fixed output is complete.
-            request.structured_output = None;
-        }
-        self.inner.submit(request)
+    fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
+        self.inner.submit(self.apply_submit_fault(request)?)
+    }
+
+    fn submit_phase(
+        &mut self,
+        request: SequenceRequest,
+        phase: DisaggPhase,
+    ) -> Result<(), SubmitError> {
+        let request = self.apply_submit_fault(request)?;
+        self.inner.submit_phase(request, phase)
     }
 
     fn cancel(&mut self, id: SequenceId) -> bool {
@@ -237,14 +254,29 @@ impl Engine for FaultyEngine {
         Ok(output)
     }
 
+    fn load(&self) -> EngineLoad {
+        self.inner.load()
+    }
+
+    fn check_available(&self) -> Result<(), UnavailableError> {
+        self.inner.check_available()
+    }
+
+    fn set_waker(&mut self, waker: Waker) {
+        self.inner.set_waker(waker);
+    }
+
+    fn inventory(&self) -> CacheInventory {
+        self.inner.inventory()
+    }
+
     fn take_events(&mut self) -> Vec<KvEvent> {
         let events = self.inner.take_events();
         self.apply_event_fault(events)
     }
 
-    fn clear_cache(&mut self) -> Vec<KvEvent> {
-        let events = self.inner.clear_cache();
-        self.apply_event_fault(events)
+    fn kv(&mut self) -> Option<&mut dyn KvCache> {
+        self.inner.kv()
     }
 }
 
@@ -337,11 +369,11 @@ mod tests {
 
     #[test]
     fn slow_scales_step_time_and_reject_fails_submit() {
-        let (mut engine, switch, model) = faulty_engine();
+        let (mut engine, _, model) = faulty_engine();
         engine.submit(request(&model)).expect("accepted");
         let baseline = engine.step().expect("step should succeed").simulated_time;
-        engine.cancel(SequenceId(1));
-        engine.clear_cache();
+
+        let (mut engine, switch, model) = faulty_engine();
         switch.set(InjectedFault::Slow(3.0));
         engine.submit(request(&model)).expect("accepted");
         assert_eq!(
@@ -351,6 +383,10 @@ mod tests {
         assert_eq!(switch.set(InjectedFault::Reject), InjectedFault::Slow(3.0));
         assert!(matches!(
             engine.submit(request(&model)),
+            Err(SubmitError::QueueFull { .. })
+        ));
+        assert!(matches!(
+            engine.submit_phase(request(&model), DisaggPhase::Prefill),
             Err(SubmitError::QueueFull { .. })
         ));
     }
@@ -414,6 +450,7 @@ mod tests {
         {}
         let cached: Vec<BlockHash> = engine
             .inventory()
+            .device
             .into_iter()
             .map(|(_, hash)| hash)
             .collect();
@@ -427,7 +464,6 @@ mod tests {
                 && !stored.is_empty()
                 && stored.iter().all(|hash| !cached.contains(hash))
         );
-        engine.clear_cache();
     }
 
     #[test]

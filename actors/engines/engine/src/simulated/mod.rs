@@ -79,25 +79,21 @@ impl SimulatedModel {
     /// Fails if the timing is invalid, the model files are unreadable, or the tokenizer cannot
     /// encode the generated text.
     pub fn with_timing(options: &ModelOptions, timing: TimingModel) -> Result<Self, LoadError> {
-        let timing = timing
-            .validated()
-            .map_err(|error| LoadError::Options(error.to_string()))?;
+        let timing = timing.validated().map_err(LoadError::options)?;
         let overrides = &options.overrides;
         let metadata = match options.path.as_ref().or(overrides.tokenizer.as_ref()) {
             Some(path) => read_metadata(path, overrides)?,
             None => byte_level_metadata().with_overrides(overrides),
         };
-        let malformed = |reason| LoadError::Malformed {
-            path: options.path.clone().unwrap_or_default(),
-            reason,
-        };
+        let malformed =
+            |reason| LoadError::malformed(&options.path.clone().unwrap_or_default(), reason);
         let generator = TextGenerator::new(&metadata.bundle.tokenizer_json, &metadata.eos_ids)
             .map_err(malformed)?;
-        let invalid_name = |error: starling_ids::NameError| LoadError::Options(error.to_string());
+
         let id = options
             .served_name
             .clone()
-            .map_or_else(|| ModelId::new("simulated").map_err(invalid_name), Ok)?;
+            .map_or_else(|| ModelId::new("simulated").map_err(LoadError::options), Ok)?;
         let bundle_digest = metadata.bundle.digest();
         let identity = KvIdentity {
             model: &id,

@@ -244,23 +244,6 @@ fn preemption_does_not_change_output() {
 }
 
 #[test]
-fn clear_cache_evicts_all_blocks() {
-    let model = model();
-    let prompt = encode(&model, &"a long prompt ".repeat(8));
-    let mut engine = model.core_engine();
-    engine
-        .submit(request(&model, 1, &prompt))
-        .expect("has capacity");
-    run(&mut engine);
-    assert!(engine.load().blocks_cached > 0);
-    assert_eq!(
-        engine.clear_cache(),
-        [starling_kv::events::KvEvent::Cleared]
-    );
-    assert_eq!(engine.load().blocks_cached, 0);
-}
-
-#[test]
 fn kv_events_match_inventory() {
     let model = SimulatedModel::load(&ModelOptions {
         kv_bytes: 0,
@@ -297,6 +280,7 @@ fn kv_events_match_inventory() {
         }
         let cached: std::collections::HashSet<_> = engine
             .inventory()
+            .device
             .into_iter()
             .map(|(_, hash)| hash)
             .collect();

@@ -47,15 +47,23 @@ pub(super) struct GeneratorState {
     pub(super) ended: u32,
 }
 
+/// Why a tokenizer cannot produce the generated text.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum VocabularyError {
+    #[error("tokenizer: {0}")]
+    Tokenizer(tokenizers::Error),
+    #[error("tokenizer has no end-of-sequence token")]
+    NoEos,
+    #[error("the tokenizer has no token for {0:?}")]
+    UnknownWord(String),
+}
+
 impl TextGenerator {
     /// Tokenizes the word list. Fails if the tokenizer is invalid or has no EOS token.
-    pub(super) fn new(tokenizer_json: &str, eos_ids: &[TokenId]) -> Result<Self, String> {
-        let tokenizer: Tokenizer = tokenizer_json
-            .parse()
-            .map_err(|error| format!("tokenizer: {error}"))?;
-        let eos = *eos_ids
-            .first()
-            .ok_or("tokenizer has no end-of-sequence token")?;
+    pub(super) fn new(tokenizer_json: &str, eos_ids: &[TokenId]) -> Result<Self, VocabularyError> {
+        let tokenizer: Tokenizer = tokenizer_json.parse().map_err(VocabularyError::Tokenizer)?;
+        let eos = *eos_ids.first().ok_or(VocabularyError::NoEos)?;
+
         let capitalized = WORDS
             .iter()
             .map(|word| word[..1].to_uppercase() + &word[1..]);
@@ -63,9 +71,9 @@ impl TextGenerator {
         for text in capitalized.chain(WORDS.iter().map(|word| format!(" {word}"))) {
             let encoded = tokenizer
                 .encode_fast(text.as_str(), false)
-                .map_err(|error| format!("{text:?}: {error}"))?;
+                .map_err(VocabularyError::Tokenizer)?;
             if encoded.get_ids().is_empty() {
-                return Err(format!("the tokenizer has no token for {text:?}"));
+                return Err(VocabularyError::UnknownWord(text));
             }
             words.push(encoded.get_ids().to_vec());
         }

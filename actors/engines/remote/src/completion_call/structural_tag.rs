@@ -19,7 +19,7 @@ use starling_protocol::structured_output::{
 
 use super::{Attempt, parse_error_response, send};
 use crate::http::read_body;
-use crate::protocol::types::{ResponseChunk, ResponseParser, StreamEnd};
+use crate::protocol::types::{ResponseChunk, ResponseError, ResponseParser, StreamEnd};
 use crate::protocol::{EngineProtocol, response_parser, structured_output};
 use crate::task_context::{EventSender, IoRequest, TaskContext};
 use crate::tokenizer::TextCodec;
@@ -80,7 +80,7 @@ fn prepare_request(
         &constraint,
         &mut request.http_request.body,
     )
-    .map_err(|error| SequenceError::Rejected(error.to_string()))?;
+    .map_err(SequenceError::rejected)?;
     let inner = response_parser(context.protocol, sequence, &context.codec);
     request.parser = match deferred {
         Some(block) if !block.is_open => Box::new(ReasoningGuard {
@@ -108,7 +108,7 @@ async fn defers_grammar(
         return Ok(known);
     }
     let probe = json!({
-        "prompt": context.codec.encode(&block.begin).map_err(SequenceError::Rejected)?,
+        "prompt": context.codec.encode(&block.begin).map_err(SequenceError::rejected)?,
         "max_tokens": 1,
         "temperature": 0,
         "structured_outputs": {"choice": [PROBE_OUTPUT]},
@@ -141,7 +141,7 @@ fn append_empty_reasoning(
         .encode(&format!("{}{}", block.begin, block.end));
     let prompt = [
         &sequence.prompt[..],
-        &empty.map_err(SequenceError::Rejected)?,
+        &empty.map_err(SequenceError::rejected)?,
     ]
     .concat();
     let context_length = context.expected.context_length.unwrap_or(u32::MAX) as usize;
@@ -204,7 +204,7 @@ impl ReasoningGuard {
 }
 
 impl ResponseParser for ReasoningGuard {
-    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
         let chunk = self.inner.parse_event(data)?;
         Ok(self.check(chunk))
     }

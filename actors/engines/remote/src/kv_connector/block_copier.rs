@@ -66,7 +66,7 @@ impl BlockCopier {
             let mut pages = Vec::with_capacity(blocks.len() * rank.pages.len());
             for layout in &rank.pages {
                 pages.extend(blocks.iter().map(|block| Page {
-                    local: block_offset(&self.host, block.host_block) + offset_in_block,
+                    local: self.host.offset(block.host_block) + offset_in_block,
                     remote: layout.offset + u64::from(block.engine_block) * u64::from(layout.size),
                     len: layout.size,
                 }));
@@ -76,10 +76,6 @@ impl BlockCopier {
         }
         Ok(())
     }
-}
-
-pub(super) fn block_offset(host: &KvMemory, block_id: BlockId) -> u64 {
-    u64::from(block_id.0) * host.block_bytes
 }
 
 /// Returns whether a host block holds the unmodified data of the block with `hash`.
@@ -92,7 +88,7 @@ fn is_intact(host: &KvMemory, block_id: BlockId, hash: BlockHash) -> bool {
 
 /// Returns the offset of a block's trailer and the value that matches the block's current pages.
 fn compute_trailer(host: &KvMemory, block_id: BlockId, hash: BlockHash) -> Option<(u64, Trailer)> {
-    let start = block_offset(host, block_id);
+    let start = host.offset(block_id);
     let page_bytes = host.block_bytes - TRAILER_BYTES;
     let checksum = host.region.checksum(start, page_bytes)?;
     Some((start + page_bytes, encode_trailer(hash, checksum)))
@@ -104,8 +100,7 @@ pub(super) fn read_verified(
     block_id: BlockId,
     hash: BlockHash,
 ) -> Option<Vec<u8>> {
-    let mut bytes = vec![0; host.block_bytes as usize];
-    host.region.read(block_offset(host, block_id), &mut bytes)?;
+    let bytes = host.read_block(block_id)?;
     let (pages, trailer): (_, &Trailer) = bytes.split_last_chunk()?;
     (*trailer == encode_trailer(hash, page_checksum(pages))).then_some(bytes)
 }

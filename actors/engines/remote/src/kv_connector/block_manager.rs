@@ -13,7 +13,7 @@ use starling_engine::backend::BlockId;
 use starling_engine::{EngineError, SequenceId, SequenceRequest, Waker};
 use starling_kv::offload::OffloadStore;
 
-use super::block_copier::{BlockMapping, block_offset};
+use super::block_copier::BlockMapping;
 use super::connection::{Job, JobKind};
 use super::copy_thread::CopyThread;
 use super::host_cache::{BlockTable, HostCache};
@@ -245,8 +245,7 @@ impl BlockManager {
             let host = &load.connection.copier.host;
             let read_block = |block_id: &BlockId| {
                 let (_, block) = stream.next_block()?;
-                host.region
-                    .write(block_offset(host, *block_id), &block.bytes)
+                host.region.write(host.offset(*block_id), &block.bytes)
             };
             let num_read = block_ids.iter().map_while(read_block).count();
             let result = CopyResult::ReadFromDisk {

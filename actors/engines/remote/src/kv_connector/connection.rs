@@ -17,6 +17,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::block_copier::BlockCopier;
 use super::messages::{JobRequest, NodeMessage};
+use super::rejection::Rejection;
 
 /// Limit on unfinished jobs, which bounds all queues of the connector. The Python side's
 /// `MAX_JOBS` is lower.
@@ -83,9 +84,9 @@ impl Job {
         kind: JobKind,
         request: JobRequest,
         connection: &Arc<Connection>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, Rejection> {
         if connection.num_jobs.fetch_add(1, Ordering::Relaxed) >= MAX_JOBS {
-            return Err(format!("the engine has more than {MAX_JOBS} pending jobs"));
+            return Err(Rejection::TooManyJobs(MAX_JOBS));
         }
         Ok(Self {
             kind,

@@ -7,17 +7,19 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::{
-    Engine, EngineError, IdentityOptions, IncomingBlocks, MigratedSequence, SequenceId,
-    SequenceRequest, StepOutput, SubmitError, Waker, delegate_engine,
+    CacheInventory, DisaggPhase, Engine, EngineError, IdentityOptions, IncomingBlocks, KvCache,
+    MigratedSequence, SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError,
+    Waker,
 };
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{
-    DiskError, OffloadBlockSpec, OffloadOptions, OffloadStats, OffloadStore, TierInventory,
-    TierReader,
+    DiskError, OffloadBlockSpec, OffloadOptions, OffloadStats, OffloadStore, TierReader,
 };
 use starling_metrics::Metric;
+use starling_protocol::load::EngineLoad;
+use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::FinishReason;
 
 use super::block_manager::BlockManager;
@@ -257,7 +259,9 @@ fn thread_error(error: std::io::Error) -> EngineError {
 }
 
 impl Engine for ConnectorEngine {
-    delegate_engine!(capabilities load take_error inventory clear_cache);
+    fn capabilities(&self) -> &Capabilities {
+        self.inner.capabilities()
+    }
 
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
         if request.pass_through.is_some() {
@@ -267,11 +271,19 @@ impl Engine for ConnectorEngine {
         self.add_sequence(request, false)
     }
 
-    fn submit_prefill(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
+    fn submit_phase(
+        &mut self,
+        mut request: SequenceRequest,
+        phase: DisaggPhase,
+    ) -> Result<(), SubmitError> {
+        if let DisaggPhase::Native(_) = phase {
+            return Err(SubmitError::UnsupportedTransfer("native disaggregation"));
+        }
         if self.connection.is_none() {
             let reason = "the KV connector is disconnected";
             return Err(SubmitError::Unavailable(reason.to_owned()));
         }
+
         // The decode worker discards this token and samples its own.
         request.stop.max_tokens = 1;
         request.stop.min_tokens = 0;
@@ -310,10 +322,14 @@ impl Engine for ConnectorEngine {
         Ok(output)
     }
 
-    fn check_available(&self) -> Result<(), String> {
+    fn load(&self) -> EngineLoad {
+        self.inner.load()
+    }
+
+    fn check_available(&self) -> Result<(), UnavailableError> {
         self.inner.check_available()?;
         match self.registration_deadline {
-            Some(_) => Err("waiting for the KV connector to register".to_owned()),
+            Some(_) => Err(UnavailableError::ConnectorPending),
             None => Ok(()),
         }
     }
@@ -323,21 +339,33 @@ impl Engine for ConnectorEngine {
         self.inner.set_waker(waker);
     }
 
+    fn inventory(&self) -> CacheInventory {
+        CacheInventory {
+            offloaded: self.cache().map(HostCache::inventory).unwrap_or_default(),
+            ..self.inner.inventory()
+        }
+    }
+
+    fn take_events(&mut self) -> Vec<KvEvent> {
+        let events = self.cache_mut().map(HostCache::take_events);
+        events.unwrap_or_default()
+    }
+
+    fn kv(&mut self) -> Option<&mut dyn KvCache> {
+        Some(self)
+    }
+}
+
+impl KvCache for ConnectorEngine {
     fn memory(&self) -> Option<KvMemory> {
         Some(self.cache()?.memory.clone())
     }
 
-    fn pin_prefix(
-        &mut self,
-        hashes: &[BlockHash],
-        tokens: &[TokenId],
-        from: usize,
-    ) -> Vec<BlockId> {
+    fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId> {
         let Some(cache) = self.cache_mut() else {
             return Vec::new();
         };
-        let mut block_ids = cache.pool().match_prefix(hashes, tokens);
-        block_ids.drain(..from.min(block_ids.len()));
+        let block_ids = cache.pool().match_prefix(hashes, tokens);
         cache.pin(&block_ids);
         block_ids
     }
@@ -362,22 +390,16 @@ impl Engine for ConnectorEngine {
         Some(block_ids)
     }
 
-    fn commit_blocks(
-        &mut self,
-        seed: HashSeed,
-        tokens: &[TokenId],
-        first: usize,
-        block_ids: &[BlockId],
-    ) {
+    fn commit_blocks(&mut self, seed: HashSeed, tokens: &[TokenId], first: usize, ids: &[BlockId]) {
         let mut table = BlockTable::new(seed, self.block_size(), tokens);
         let Some(cache) = self.cache_mut() else {
             return;
         };
         cache.pin_cached(&mut table, first);
         if table.blocks.len() == first {
-            cache.commit(&mut table, block_ids);
+            cache.commit(&mut table, ids);
         } else {
-            cache.release(block_ids);
+            cache.release(ids);
         }
         cache.release(&table.blocks);
     }
@@ -428,30 +450,17 @@ impl Engine for ConnectorEngine {
         request: SequenceRequest,
         incoming: IncomingBlocks,
     ) -> Result<(), SubmitError> {
-        let first = incoming.local.len();
-        self.commit_blocks(
-            request.hash_seed,
-            &request.prompt,
-            first,
-            &incoming.received,
-        );
-        self.release_blocks(&incoming.local);
+        let local = &incoming.local;
+        let received = &incoming.received;
+        self.commit_blocks(request.hash_seed, &request.prompt, local.len(), received);
+        self.release_blocks(local);
         self.submit(request)
-    }
-
-    fn take_events(&mut self) -> Vec<KvEvent> {
-        let events = self.cache_mut().map(HostCache::take_events);
-        events.unwrap_or_default()
     }
 
     /// The tiers open when the engine registers, because their block size is unknown until then.
     fn open_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError> {
         self.tiers = options.clone();
         Ok(())
-    }
-
-    fn tier_inventory(&self) -> Vec<TierInventory> {
-        self.cache().map(HostCache::inventory).unwrap_or_default()
     }
 
     fn tier_stats(&self) -> Option<OffloadStats> {
@@ -462,7 +471,7 @@ impl Engine for ConnectorEngine {
         self.cache()?.disk.as_ref().map(OffloadStore::reader)
     }
 
-    fn close(&mut self, timeout: Duration) {
+    fn close_tiers(&mut self, timeout: Duration) {
         if let Some(cache) = self.cache_mut() {
             cache.close(timeout);
         }

@@ -20,6 +20,7 @@ use starling_engine::{EngineError, SequenceId, Waker};
 use super::connection::{Connection, Job, JobKind, send};
 use super::messages::{EngineMessage, EngineStatus, Hello, NodeMessage, PROTOCOL_VERSION};
 use super::registration::{Registrar, Registration};
+use super::rejection::Rejection;
 
 /// How often a blocked listener thread checks whether its worker has stopped.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -129,7 +130,7 @@ enum SessionError {
     /// The connection ended, and the engine will reconnect if it is still running.
     Io(io::Error),
     /// A configuration or protocol error, which is logged and sent to the engine.
-    Rejected(String),
+    Rejected(Rejection),
 }
 
 impl ListenerThread {
@@ -152,7 +153,8 @@ impl ListenerThread {
                     tracing::debug!(%error, "KV connector session ended");
                     last_rejection = None;
                 }
-                Err(SessionError::Rejected(reason)) => {
+                Err(SessionError::Rejected(rejection)) => {
+                    let reason = rejection.to_string();
                     send(&stream, &NodeMessage::Rejected { reason: &reason });
                     if last_rejection.as_ref() != Some(&reason) {
                         tracing::error!(reason, "KV transfer and offloading are disabled");
@@ -174,7 +176,7 @@ impl ListenerThread {
         let hello: Hello = self.read_message(&mut reader, Some(Instant::now() + HELLO_TIMEOUT))?;
         let registration = match hello.engine {
             EngineStatus::Cache(cache) => self.registrar.register(cache, fds)?,
-            EngineStatus::Disabled(reason) => return Err(reason.into()),
+            EngineStatus::Disabled(reason) => return Err(Rejection::Disabled(reason).into()),
         };
         let Registration::Accepted {
             copier,
@@ -218,8 +220,7 @@ impl ListenerThread {
                 _ => {}
             }
         }
-        serde_json::from_slice(&line)
-            .map_err(|error| format!("invalid message from the connector: {error}").into())
+        serde_json::from_slice(&line).map_err(|error| Rejection::InvalidMessage(error).into())
     }
 
     fn emit(&self, event: ConnectorEvent) {
@@ -233,9 +234,9 @@ impl ListenerThread {
 fn receive_preamble(stream: &UnixStream) -> Result<Vec<OwnedFd>, SessionError> {
     let peer = sockopt::socket_peercred(stream).map_err(io::Error::from)?;
     if peer.uid != rustix::process::geteuid() {
-        let reason = "the engine and the node must run as the same user";
-        return Err(reason.to_owned().into());
+        return Err(Rejection::OtherUser.into());
     }
+
     let mut version = [0];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_RANKS))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -245,12 +246,9 @@ fn receive_preamble(stream: &UnixStream) -> Result<Vec<OwnedFd>, SessionError> {
         return Err(io::Error::from(ErrorKind::UnexpectedEof).into());
     }
     if version != [PROTOCOL_VERSION] {
-        return Err(format!(
-            "the connector uses protocol {}, but the node uses {PROTOCOL_VERSION}; install the Python package from the node's release",
-            version[0]
-        )
-        .into());
+        return Err(Rejection::Protocol(version[0]).into());
     }
+
     let mut fds = Vec::new();
     for message in control.drain() {
         if let RecvAncillaryMessage::ScmRights(rights) = message {

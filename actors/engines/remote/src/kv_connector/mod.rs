@@ -4,7 +4,7 @@
 //! it gathers their pages from every rank into a write-through cache in host memory. When a request
 //! has a prefix in that cache or on disk, the node *loads* it into blocks that the engine allocated.
 //!
-//! The host cache is what [`starling_engine::Engine::memory`] exposes, so disaggregation, peer
+//! The host cache is what [`starling_engine::KvCache::memory`] exposes, so disaggregation, peer
 //! pulls and migration use the same leases and transports as with an in-process engine. Peers never
 //! hold the engine's own blocks, and the cache outlives the engine.
 
@@ -18,6 +18,7 @@ mod host_cache;
 mod listener;
 mod messages;
 mod registration;
+mod rejection;
 #[cfg(test)]
 mod tests;
 

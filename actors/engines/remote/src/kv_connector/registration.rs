@@ -10,6 +10,7 @@ use starling_protocol::model::hash_fields;
 
 use super::block_copier::{BlockCopier, RankCache, TRAILER_BYTES};
 use super::messages::{CacheDescription, MemoryHandle, PROTOCOL_VERSION, PageLayout, WeightSource};
+use super::rejection::Rejection;
 use crate::checkpoint_identity::identify_weights;
 
 const MIN_HOST_BLOCKS: u64 = 8;
@@ -42,17 +43,14 @@ impl Registrar {
         }
     }
 
-    /// Blocks while weights are hashed and memory is faulted in. Errors are meant for the operator.
+    /// Blocks while weights are hashed and memory is faulted in.  
     pub(super) fn register(
         &mut self,
         cache: CacheDescription,
         fds: Vec<OwnedFd>,
-    ) -> Result<Registration, String> {
+    ) -> Result<Registration, Rejection> {
         if cache.block_size != self.block_size {
-            return Err(format!(
-                "the connector's block size is {} tokens, but the node uses {}; check that --engine-url names the same server and that it serves /metrics, then restart the node",
-                cache.block_size, self.block_size
-            ));
+            return Err(Rejection::BlockSize(cache.block_size, self.block_size));
         }
         let layout_digest = self.layout_digest(&cache)?;
         let host = match &self.host {
@@ -60,21 +58,23 @@ impl Registrar {
             Some(_) => return Ok(Registration::LayoutChanged),
             None => self.allocate_host_memory(&cache)?,
         };
+
         let mut fds = fds.into_iter();
         let mut ranks = Vec::new();
         for (index, rank) in cache.ranks.into_iter().enumerate() {
             let memory = map_memory(&rank.memory, &mut fds, &host.region)
-                .map_err(|error| format!("cannot map the KV cache of rank {index}: {error}"))?;
+                .map_err(|error| Rejection::Map(index, error))?;
             let exceeds_memory = |page: &PageLayout| {
                 let bytes = u64::from(cache.num_blocks) * u64::from(page.size);
                 page.offset.saturating_add(bytes) > memory.size()
             };
             if rank.pages.iter().any(exceeds_memory) {
-                return Err(format!("the pages of rank {index} exceed its KV cache"));
+                return Err(Rejection::PagesOutOfBounds(index));
             }
             let pages = rank.pages;
             ranks.push(RankCache { memory, pages });
         }
+
         if self.host.is_none() {
             // Only an optimization: otherwise the first copies fault the pages in.
             host.region.populate().ok();
@@ -93,7 +93,7 @@ impl Registrar {
 
     /// Digests everything that determines a block's bytes apart from its tokens. Peers and the disk
     /// tier exchange blocks only under the same digest.
-    fn layout_digest(&self, cache: &CacheDescription) -> Result<u64, String> {
+    fn layout_digest(&self, cache: &CacheDescription) -> Result<u64, Rejection> {
         let weights = match &cache.weights {
             Some(WeightSource::HubCommit(commit)) => Some(commit.clone()),
             Some(WeightSource::Path(path)) => identify_weights(path, &self.identity),
@@ -101,7 +101,7 @@ impl Registrar {
         };
         let revision = self.identity.revision.clone();
         if weights.is_none() && revision.is_none() {
-            return Err("cannot identify the engine's weights; start the node with --label revision=NAME, and change NAME whenever the weights change".to_owned());
+            return Err(Rejection::UnknownWeights);
         }
 
         let mut fields = vec![
@@ -118,23 +118,21 @@ impl Registrar {
         Ok(hash_fields(fields) as u64)
     }
 
-    fn allocate_host_memory(&self, cache: &CacheDescription) -> Result<KvMemory, String> {
+    fn allocate_host_memory(&self, cache: &CacheDescription) -> Result<KvMemory, Rejection> {
         let pages = cache.ranks.iter().flat_map(|rank| &rank.pages);
         let page_bytes: u64 = pages.map(|page| u64::from(page.size)).sum();
         let block_bytes = page_bytes + TRAILER_BYTES;
         if page_bytes == 0 || block_bytes > u64::from(MAX_PAGE_BYTES) {
-            return Err(format!(
-                "a KV block has {page_bytes} bytes, but must have 1 to {MAX_PAGE_BYTES}; lower the engine's --block-size"
-            ));
+            return Err(Rejection::BlockBytes(page_bytes));
         }
+
         let bytes = match self.host_bytes {
             0 => default_host_bytes(u64::from(cache.num_blocks) * block_bytes, cache.ranks.len()),
             bytes => bytes,
         };
         let num_blocks = bytes / block_bytes;
         if num_blocks < MIN_HOST_BLOCKS {
-            let min_bytes = MIN_HOST_BLOCKS * block_bytes;
-            return Err(format!("--kv-host-size must be at least {min_bytes} bytes"));
+            return Err(Rejection::HostCacheTooSmall(MIN_HOST_BLOCKS * block_bytes));
         }
         if num_blocks < cache.num_blocks.into() {
             tracing::warn!(
@@ -142,10 +140,10 @@ impl Registrar {
                 (u64::from(cache.num_blocks) * block_bytes).div_ceil(1 << 20)
             );
         }
+
         let len = usize::try_from(num_blocks * block_bytes).unwrap_or(usize::MAX);
-        let region = Region::shared("starling-host-cache", len).map_err(|error| {
-            format!("cannot allocate {len} bytes: {error}; lower --kv-host-size")
-        })?;
+        let region = Region::shared("starling-host-cache", len)
+            .map_err(|error| Rejection::Allocate(len, error.into()))?;
         Ok(KvMemory {
             region,
             block_bytes,
@@ -156,11 +154,11 @@ impl Registrar {
 /// Returns twice the engine's cache size, limited so that the ranks of an 8-GPU machine together use
 /// at most half of its memory.
 fn default_host_bytes(engine_bytes: u64, num_ranks: usize) -> u64 {
-    (2 * engine_bytes).min(memory_limit() / 16 * num_ranks.min(8) as u64)
+    (2 * engine_bytes).min(memory_limit().unwrap_or(0) / 16 * num_ranks.min(8) as u64)
 }
 
-/// Returns the memory of the machine or the container in bytes, or 0 if it is unknown.
-pub fn memory_limit() -> u64 {
+/// Returns the memory of the machine or the container in bytes, if it is known.
+pub fn memory_limit() -> Option<u64> {
     let first_number = |path: &str| -> Option<u64> {
         let text = std::fs::read_to_string(path).ok()?;
         text.split_whitespace().find_map(|word| word.parse().ok())
@@ -170,7 +168,7 @@ pub fn memory_limit() -> u64 {
         first_number("/sys/fs/cgroup/memory.max"),
         first_number("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
     ];
-    limits.into_iter().flatten().min().unwrap_or(0)
+    limits.into_iter().flatten().min()
 }
 
 fn map_memory(

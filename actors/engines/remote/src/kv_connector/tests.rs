@@ -16,7 +16,6 @@ use starling_engine::{IdentityOptions, SequenceId, Waker};
 use starling_kv::hash::HashSeed;
 
 use super::ConnectorSocket;
-use super::block_copier::block_offset;
 use super::block_manager::BlockManager;
 use super::connection::{Connection, Job, JobKind};
 use super::host_cache::{BlockTable, HostCache};
@@ -64,7 +63,7 @@ fn register_with(
     registrar: &mut Registrar,
     key: &str,
     value: Value,
-) -> Result<Registration, String> {
+) -> Result<Registration, super::rejection::Rejection> {
     let mut cache = description();
     cache[key] = value;
     let fds = engine_memory().map(Into::into);
@@ -183,7 +182,9 @@ fn corrupt_block_is_not_loaded_and_is_evicted_with_its_descendants() {
     fixture.run(JobKind::Save, 1, [0, 1, 2]);
     let cache = &fixture.manager.cache;
     let (_, hash) = cache.pool().inventory()[1];
-    let offset = block_offset(&cache.memory, cache.pool().find_by_hash(hash).unwrap());
+    let offset = cache
+        .memory
+        .offset(cache.pool().find_by_hash(hash).unwrap());
     cache.memory.region.write(offset, &[0xff]).unwrap();
     let untouched = fixture.engine_block(5);
     fixture.run(JobKind::Load, 2, [4, 5, 6]);
@@ -223,7 +224,13 @@ fn engine_reads_eof_only_after_the_last_job_has_ended() {
 fn unidentified_weights_are_shared_only_under_a_revision() {
     for weights in [Value::Null, json!({"path": "/nonexistent"})] {
         let rejected = register_with(&mut registrar(None), "weights", weights.clone());
-        assert!(rejected.err().unwrap().contains("--label revision=NAME"));
+        assert!(
+            rejected
+                .err()
+                .unwrap()
+                .to_string()
+                .contains("--label revision=NAME")
+        );
         assert!(register_with(&mut registrar(Some("1")), "weights", weights).is_ok());
     }
 }
@@ -254,7 +261,7 @@ fn inconsistent_description_is_rejected() {
         let error = register_with(&mut registrar(None), key, value)
             .err()
             .unwrap();
-        assert!(error.contains(reason), "{error}");
+        assert!(error.to_string().contains(reason), "{error}");
     }
 }
 

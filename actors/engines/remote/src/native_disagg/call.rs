@@ -316,8 +316,8 @@ fn redeem(ticket: PrefillTicket, read_by: Instant) -> Option<Value> {
     serde_json::from_str(&ticket.redeem(read_by)?).ok()
 }
 
-fn unavailable(reason: impl Into<String>) -> SequenceError {
-    SequenceError::Unavailable(reason.into())
+fn unavailable(reason: impl ToString) -> SequenceError {
+    SequenceError::Unavailable(reason.to_string())
 }
 
 fn record_recompute(reason: &'static str) {

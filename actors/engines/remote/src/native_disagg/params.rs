@@ -7,6 +7,17 @@ use crate::options::{BootstrapAddress, DataParallelRank};
 use crate::protocol::EngineProtocol;
 use crate::protocol::json_fields::array_items;
 
+/// A prefill response without the parameters for a decode request.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum MissingParams {
+    #[error("the response has no disaggregated_params; set cache_transceiver_config on the server")]
+    Trtllm,
+    #[error(
+        "the response has no kv_transfer_params; start vLLM with NixlConnector in --kv-transfer-config"
+    )]
+    Vllm,
+}
+
 /// Sets the fields of the object `params` in `body`.
 pub(super) fn merge(body: &mut Value, params: Value) {
     if let (Value::Object(body), Value::Object(params)) = (body, params) {
@@ -36,7 +47,7 @@ pub(super) fn prefill_params(protocol: EngineProtocol) -> Value {
 pub(super) fn decode_params(
     protocol: EngineProtocol,
     response: &Value,
-) -> Result<Option<Value>, &'static str> {
+) -> Result<Option<Value>, MissingParams> {
     if protocol == EngineProtocol::Trtllm {
         let choice = &response["choices"][0];
         if choice["finish_reason"] == "stop" {
@@ -44,19 +55,16 @@ pub(super) fn decode_params(
         }
         let mut params = choice["disaggregated_params"].clone();
         if params["ctx_request_id"].is_null() {
-            return Err(
-                "the response has no disaggregated_params; set cache_transceiver_config on the server",
-            );
+            return Err(MissingParams::Trtllm);
         }
         params["request_type"] = json!("generation_only");
         return Ok(Some(json!({"disaggregated_params": params})));
     }
+
     let params = &response["kv_transfer_params"];
     // Parameters without block IDs fail an assertion in the decode server's scheduler.
     if params["do_remote_prefill"] != true || array_items(&params["remote_block_ids"]).is_empty() {
-        return Err(
-            "the response has no kv_transfer_params; start vLLM with NixlConnector in --kv-transfer-config",
-        );
+        return Err(MissingParams::Vllm);
     }
     Ok(Some(json!({"kv_transfer_params": params})))
 }

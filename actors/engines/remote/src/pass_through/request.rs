@@ -11,7 +11,7 @@ use starling_protocol::pass_through::{
 
 use crate::protocol::EngineProtocol;
 use crate::protocol::json_fields::{cache_salt, classify_error};
-use crate::protocol::types::{HttpRequest, RequestContext};
+use crate::protocol::types::{HttpRequest, RequestContext, RequestError};
 
 /// Returns the fields that the worker adds to the client's. Fails if the server would silently
 /// ignore part of the request.
@@ -20,11 +20,9 @@ pub(crate) fn build_request(
     sequence: &SequenceRequest,
     request: &PassThroughRequest,
     context: &RequestContext<'_>,
-) -> Result<HttpRequest, String> {
+) -> Result<HttpRequest, RequestError> {
     if let Some(name) = find_unsupported(protocol, request) {
-        return Err(format!(
-            "`{name}` is not supported by the {protocol} engine"
-        ));
+        return Err(RequestError::Unsupported(name.to_owned(), protocol));
     }
     let mut body = json!({"model": context.model});
     match &sequence.adapter {

@@ -8,7 +8,7 @@ use starling_protocol::pass_through::{
 };
 
 use crate::protocol::json_fields::{array_items, parse_count, parse_error_event, parse_token_ids};
-use crate::protocol::types::{ResponseChunk, ResponseParser, StreamEnd};
+use crate::protocol::types::{ResponseChunk, ResponseError, ResponseParser, StreamEnd};
 
 /// Holds back the finish reason until the trailing usage event has arrived. Events without output,
 /// such as the initial role, yield nothing, so that the request can still be retried after them.
@@ -30,7 +30,7 @@ pub(crate) struct StreamParser {
 }
 
 impl ResponseParser for StreamParser {
-    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
@@ -42,7 +42,7 @@ impl ResponseParser for StreamParser {
                 .unwrap_or_default(),
             token_ids: parse_token_ids(&choice["token_ids"]).unwrap_or_default(),
             logprobs: parse_logprobs(&choice["logprobs"])
-                .ok_or("the server sent malformed logprobs")?,
+                .ok_or(ResponseError::Malformed("malformed logprobs"))?,
             ..PassThroughOutput::default()
         };
         for call in array_items(&delta["tool_calls"]) {
@@ -115,7 +115,7 @@ impl StreamParser {
 
     /// Renumbers a tool call update. Some servers repeat a call's name in every update, and some
     /// give all calls the same index, so only a new index or a new ID starts a call.
-    fn parse_tool_call(&mut self, call: &Value) -> Result<Option<ToolCallChunk>, String> {
+    fn parse_tool_call(&mut self, call: &Value) -> Result<Option<ToolCallChunk>, ResponseError> {
         let server_index = call["index"].as_i64();
         let name = first_text([&call["function"]["name"]]);
         let id = first_text([&call["id"]]).filter(|_| name.is_some());
@@ -133,7 +133,7 @@ impl StreamParser {
         }
         match (&name, &arguments) {
             (None, None) => return Ok(None),
-            (None, Some(_)) => return Err("the server sent a tool call without a name".to_owned()),
+            (None, Some(_)) => return Err(ResponseError::Malformed("a tool call without a name")),
             (Some(_), _) => self.tool_calls.push((server_index, id.clone())),
         }
         Ok(Some(ToolCallChunk {
@@ -151,13 +151,13 @@ fn first_text<const N: usize>(values: [&Value; N]) -> Option<String> {
     texts.find(|text| !text.is_empty()).map(str::to_owned)
 }
 
-fn parse_finish_reason(reason: &str) -> Result<StreamEnd, String> {
+fn parse_finish_reason(reason: &str) -> Result<StreamEnd, ResponseError> {
     match reason {
         "stop" | "tool_calls" => Ok(StreamEnd::Stop {
             has_stop_token: true,
         }),
         "length" | "repetition" | "content_filter" => Ok(StreamEnd::Length),
-        other => Err(format!("unexpected finish_reason {other:?}")),
+        other => Err(ResponseError::FinishReason(other.to_owned())),
     }
 }
 

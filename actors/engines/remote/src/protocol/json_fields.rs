@@ -6,6 +6,8 @@ use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::sampling::SampledToken;
 
+use super::types::ResponseError;
+
 /// Returns a cache salt if the request's block hash seed differs from the model's default `seed`,
 /// as it does for an isolated tenant or a LoRA adapter. The salt encodes the request's seed, so
 /// that block hashes can be recomputed from the server's KV events.
@@ -86,13 +88,13 @@ fn sampling_seed(request: &SequenceRequest) -> Option<u64> {
     (sampling.temperature > 0.0 && !sampling.is_seed_generated).then_some(seed & (u64::MAX >> 1))
 }
 
-pub(super) fn parse_token_id(value: &Value) -> Result<TokenId, String> {
+pub(super) fn parse_token_id(value: &Value) -> Result<TokenId, ResponseError> {
     let id = value.as_u64().and_then(|id| TokenId::try_from(id).ok());
-    id.ok_or_else(|| format!("invalid token id {value}"))
+    id.ok_or_else(|| ResponseError::TokenId(Box::new(value.clone())))
 }
 
-pub(crate) fn parse_token_ids(value: &Value) -> Result<Vec<TokenId>, String> {
-    let list = value.as_array().ok_or("expected an array of token ids")?;
+pub(crate) fn parse_token_ids(value: &Value) -> Result<Vec<TokenId>, ResponseError> {
+    let list = value.as_array().ok_or(ResponseError::TokenIdList)?;
     list.iter().map(parse_token_id).collect()
 }
 

@@ -14,7 +14,9 @@ use super::json_fields::{
     add_standard_sampling, array_items, parse_count, parse_error_event, parse_token_id,
     parse_token_ids, without_logprobs,
 };
-use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
+use super::types::{
+    HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
+};
 use crate::tokenizer::TextCodec;
 
 pub(super) fn build_request(
@@ -80,10 +82,11 @@ impl LlamaCppParser {
     }
 
     /// Returns an event's tokens, including any that the server omitted.
-    fn parse_new_tokens(&mut self, data: &Value) -> Result<Vec<SampledToken>, String> {
+    fn parse_new_tokens(&mut self, data: &Value) -> Result<Vec<SampledToken>, ResponseError> {
         let ids = parse_token_ids(&data["tokens"])?;
         let text = data["content"].as_str().unwrap_or_default();
-        let total = parse_count(&data["tokens_predicted"]).ok_or("tokens_predicted is missing")?;
+        let total = parse_count(&data["tokens_predicted"])
+            .ok_or(ResponseError::Missing("tokens_predicted"))?;
         let num_new = total.saturating_sub(self.num_received) as usize;
         self.num_received = total;
         if ids.len() < num_new && !text.is_empty() {
@@ -101,7 +104,7 @@ fn parse_sampled_token(
     id: u32,
     probs: Option<&Value>,
     num_logprobs: Option<u8>,
-) -> Result<SampledToken, String> {
+) -> Result<SampledToken, ResponseError> {
     let logprob = |value: &Value| value["logprob"].as_f64().unwrap_or(f64::NEG_INFINITY) as f32;
     let (Some(probs), Some(count)) = (probs, num_logprobs) else {
         return Ok(SampledToken::without_logprobs(id));
@@ -122,7 +125,7 @@ fn parse_sampled_token(
 }
 
 impl ResponseParser for LlamaCppParser {
-    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
@@ -135,14 +138,13 @@ impl ResponseParser for LlamaCppParser {
                     has_stop_token: !tokens.is_empty(),
                 },
                 Some("limit") => StreamEnd::Length,
-                other => return Err(format!("unexpected stop_type {other:?}")),
+                other => return Err(ResponseError::StopType(other.map(str::to_owned))),
             };
             return Ok(ResponseChunk {
                 tokens,
                 cached_tokens,
                 end: Some(end),
-                pass_through: None,
-                prompt_logprobs: Vec::new(),
+                ..ResponseChunk::default()
             });
         }
         let has_no_text = data["content"].as_str().is_none_or(str::is_empty);
@@ -154,9 +156,7 @@ impl ResponseParser for LlamaCppParser {
         Ok(ResponseChunk {
             tokens,
             cached_tokens,
-            end: None,
-            pass_through: None,
-            prompt_logprobs: Vec::new(),
+            ..ResponseChunk::default()
         })
     }
 }

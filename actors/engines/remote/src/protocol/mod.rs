@@ -26,7 +26,7 @@ use starling_engine::SequenceRequest;
 use starling_kv::hash::HashSeed;
 use starling_protocol::extra_params::{LLAMA_CPP_PARAMS, ParamTable, VLLM_PARAMS};
 use starling_protocol::sampling::SamplingDefaults;
-use types::{HttpRequest, RequestContext, ResponseParser};
+use types::{HttpRequest, RequestContext, RequestError, ResponseParser};
 
 use crate::tokenizer::TextCodec;
 
@@ -105,7 +105,7 @@ pub(crate) fn build_request(
     protocol: EngineProtocol,
     request: &SequenceRequest,
     context: &RequestContext<'_>,
-) -> Result<HttpRequest, String> {
+) -> Result<HttpRequest, RequestError> {
     let mut http_request = match protocol {
         EngineProtocol::Vllm => vllm::build_request(request, context),
         EngineProtocol::Sglang => sglang::build_request(request, context),
@@ -114,8 +114,7 @@ pub(crate) fn build_request(
         EngineProtocol::OpenAi => openai::build_request(request, context)?,
     };
     if let Some(constraint) = &request.structured_output {
-        structured_output::insert(protocol, constraint, &mut http_request.body)
-            .map_err(|error| error.to_string())?;
+        structured_output::insert(protocol, constraint, &mut http_request.body)?;
     }
     for (name, value) in request.sampling.extra.values(forwarded_params(protocol)) {
         http_request.body[name] = value;

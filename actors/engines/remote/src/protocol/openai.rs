@@ -10,13 +10,16 @@ use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
 
 use super::json_fields::{add_standard_sampling, parse_count, parse_error_event, without_logprobs};
-use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
+use super::types::{
+    HttpRequest, RequestContext, RequestError, ResponseChunk, ResponseError, ResponseParser,
+    StreamEnd,
+};
 use crate::tokenizer::TextCodec;
 
 pub(super) fn build_request(
     request: &SequenceRequest,
     context: &RequestContext<'_>,
-) -> Result<HttpRequest, String> {
+) -> Result<HttpRequest, RequestError> {
     let stop = &request.stop;
     let mut body = json!({
         "prompt": context.codec.decode(&request.prompt)?,
@@ -44,7 +47,7 @@ impl OpenAiParser {
 }
 
 impl ResponseParser for OpenAiParser {
-    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
@@ -63,14 +66,13 @@ impl ResponseParser for OpenAiParser {
                 has_stop_token: false,
             }),
             Some("length") => Some(StreamEnd::Length),
-            Some(other) => return Err(format!("unexpected finish_reason {other:?}")),
+            Some(other) => return Err(ResponseError::FinishReason(other.to_owned())),
         };
         Ok(ResponseChunk {
             tokens,
             cached_tokens,
             end,
-            pass_through: None,
-            prompt_logprobs: Vec::new(),
+            ..ResponseChunk::default()
         })
     }
 }

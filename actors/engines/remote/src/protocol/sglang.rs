@@ -11,10 +11,13 @@ use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_fields::{
-    add_extended_sampling, array_items, cache_salt, num_prompt_logprobs, num_top_logprobs,
-    parse_count, parse_error_event, parse_token_id, parse_token_ids, remaining_min_tokens,
+    add_extended_sampling, array_items, cache_salt, classify_error, num_prompt_logprobs,
+    num_top_logprobs, parse_count, parse_error_event, parse_token_id, parse_token_ids,
+    remaining_min_tokens,
 };
-use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
+use super::types::{
+    HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
+};
 
 pub(super) fn build_request(
     request: &SequenceRequest,
@@ -80,18 +83,18 @@ impl SglangParser {
         &mut self,
         data: &Value,
         total: usize,
-    ) -> Result<Vec<SampledToken>, String> {
-        let ids = parse_token_ids(&data["output_ids"])
-            .map_err(|_| "response has no output_ids; upgrade SGLang".to_owned())?;
+    ) -> Result<Vec<SampledToken>, ResponseError> {
+        let ids = parse_token_ids(&data["output_ids"]).map_err(|_| ResponseError::OldSglang)?;
         let num_new = total
             .checked_sub(self.num_received)
             .filter(|num_new| *num_new <= ids.len());
-        let num_new = num_new.ok_or_else(|| {
-            let num_received = self.num_received;
-            let num_ids = ids.len();
-            format!("completion_tokens is {total}, but received {num_ids} output_ids after {num_received} tokens")
-        })?;
+        let num_new = num_new.ok_or(ResponseError::TokenCount(
+            total,
+            ids.len(),
+            self.num_received,
+        ))?;
         self.num_received = total;
+
         let meta = &data["meta_info"];
         let tail = |key: &str| {
             let list = array_items(&meta[key]);
@@ -110,7 +113,7 @@ impl SglangParser {
         id: TokenId,
         chosen: Option<&Value>,
         top: Option<&Value>,
-    ) -> Result<SampledToken, String> {
+    ) -> Result<SampledToken, ResponseError> {
         if self.logprobs.is_none() {
             return Ok(SampledToken::without_logprobs(id));
         }
@@ -127,7 +130,7 @@ impl ResponseParser for SglangParser {
         self.num_prompt_logprobs
     }
 
-    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
@@ -137,7 +140,7 @@ impl ResponseParser for SglangParser {
             return Ok(ResponseChunk::error(parse_abort(reason)));
         }
         let total = parse_count(&meta["completion_tokens"])
-            .ok_or_else(|| "completion_tokens is missing".to_owned())?;
+            .ok_or(ResponseError::Missing("completion_tokens"))?;
         // Later events repeat the prompt's logprobs.
         let prompt_logprobs = if self.num_prompt_logprobs > 0 && self.num_received == 0 {
             parse_prompt_logprobs(meta)?
@@ -161,7 +164,7 @@ impl ResponseParser for SglangParser {
                     has_stop_token: !tokens.is_empty(),
                 })
             }
-            Some(other) => return Err(format!("unexpected finish_reason {other:?}")),
+            Some(other) => return Err(ResponseError::FinishReason(other.to_owned())),
         };
         Ok(ResponseChunk {
             tokens,
@@ -173,7 +176,7 @@ impl ResponseParser for SglangParser {
     }
 }
 
-fn parse_prompt_logprobs(meta: &Value) -> Result<Vec<SampledToken>, String> {
+fn parse_prompt_logprobs(meta: &Value) -> Result<Vec<SampledToken>, ResponseError> {
     let parse_token = |(index, entry): (usize, &Value)| {
         let top = array_items(&meta["input_top_logprobs"][index]);
         Ok(SampledToken {
@@ -193,15 +196,11 @@ fn parse_abort(reason: &Value) -> SequenceError {
         .chars()
         .take(300)
         .collect();
-    match reason["status_code"].as_u64() {
-        Some(400) => SequenceError::Rejected(message),
-        Some(429 | 503) => SequenceError::Busy(message),
-        _ => SequenceError::Unavailable(message),
-    }
+    classify_error(reason["status_code"].as_u64(), message)
 }
 
 /// Parses a `[logprob, token_id, text]` entry.
-fn parse_logprob(entry: &Value) -> Result<TokenLogprob, String> {
+fn parse_logprob(entry: &Value) -> Result<TokenLogprob, ResponseError> {
     let logprob = entry[0].as_f64().unwrap_or(f64::NEG_INFINITY) as f32;
     Ok(TokenLogprob {
         id: parse_token_id(&entry[1])?,

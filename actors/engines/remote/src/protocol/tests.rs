@@ -320,7 +320,10 @@ fn vllm_final_chunk_waits_for_usage() {
         .expect("event should parse");
     assert_eq!(last, ResponseChunk::default());
     let usage = json!({"choices": [], "usage": {"prompt_tokens": 1, "prompt_tokens_details": {"cached_tokens": 48}}});
-    assert_eq!(parser.parse_event(&usage), Ok(ResponseChunk::default()));
+    assert_eq!(
+        parser.parse_event(&usage).unwrap(),
+        ResponseChunk::default()
+    );
     let end = parser.finish();
     assert_eq!(
         (ids(&end), end.cached_tokens, end.end),
@@ -338,16 +341,29 @@ fn vllm_final_chunk_waits_for_usage() {
 fn vllm_invalid_events_are_reported() {
     let mut parser = response_parser(EngineProtocol::Vllm, &request(1, &[3]), &codec());
     let old = json!({"choices": [{"text": "Hi", "finish_reason": null}]});
-    assert!(parser.parse_event(&old).unwrap_err().contains("0.10.2"));
+    assert!(
+        parser
+            .parse_event(&old)
+            .unwrap_err()
+            .to_string()
+            .contains("0.10.2")
+    );
     let invalid = json!({"choices": [{"text": "Hi", "finish_reason": null, "token_ids": [1, -5]}]});
     assert!(
         parser
             .parse_event(&invalid)
             .unwrap_err()
+            .to_string()
             .contains("invalid token id -5")
     );
     let aborted = json!({"choices": [{"text": "", "finish_reason": "abort", "token_ids": []}]});
-    assert!(parser.parse_event(&aborted).unwrap_err().contains("abort"));
+    assert!(
+        parser
+            .parse_event(&aborted)
+            .unwrap_err()
+            .to_string()
+            .contains("abort")
+    );
     let error =
         json!({"error": {"message": "out of memory", "type": "InternalServerError", "code": 500}});
     let end = parser.parse_event(&error).expect("event should parse").end;
@@ -403,7 +419,13 @@ fn sglang_parses_cumulative_and_incremental_streams() {
         )))
     );
     let lost = json!({"text": "", "output_ids": [1], "meta_info": {"finish_reason": null, "completion_tokens": 5}});
-    assert!(parser.parse_event(&lost).unwrap_err().contains("5"));
+    assert!(
+        parser
+            .parse_event(&lost)
+            .unwrap_err()
+            .to_string()
+            .contains("5")
+    );
 }
 
 #[test]

@@ -9,10 +9,12 @@ use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
 
 use super::json_fields::{
-    add_extended_sampling, parse_count, parse_error_event, parse_token_id, parse_token_ids,
-    remaining_min_tokens, without_logprobs,
+    add_extended_sampling, parse_count, parse_error_event, parse_token_ids, remaining_min_tokens,
+    without_logprobs,
 };
-use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
+use super::types::{
+    HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
+};
 use crate::tokenizer::TextCodec;
 
 pub(super) fn build_request(
@@ -55,7 +57,7 @@ impl TrtllmParser {
 }
 
 impl ResponseParser for TrtllmParser {
-    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
@@ -69,11 +71,10 @@ impl ResponseParser for TrtllmParser {
             // Whether the output includes the EOS token depends on the server's backend.
             Some("stop") => Some(StreamEnd::Stop {
                 has_stop_token: ids.last().is_some_and(|last| {
-                    self.codec.eos_ids.contains(last)
-                        || parse_token_id(&choice["stop_reason"]) == Ok(*last)
+                    self.codec.eos_ids.contains(last) || choice["stop_reason"] == *last
                 }),
             }),
-            Some(other) => return Err(format!("unexpected finish_reason {other:?}")),
+            Some(other) => return Err(ResponseError::FinishReason(other.to_owned())),
         };
         let cached_tokens = parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"])
             .filter(|_| !std::mem::replace(&mut self.cached_reported, true));
@@ -81,8 +82,7 @@ impl ResponseParser for TrtllmParser {
             tokens: without_logprobs(ids),
             cached_tokens,
             end,
-            pass_through: None,
-            prompt_logprobs: Vec::new(),
+            ..ResponseChunk::default()
         })
     }
 }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
     use crate::tests::simulated;
 
-    fn parse_end(choice: Value) -> Result<Option<StreamEnd>, String> {
+    fn parse_end(choice: Value) -> Result<Option<StreamEnd>, ResponseError> {
         let codec = TextCodec::new(simulated().bundle(), &[257], 258)?;
         let mut parser = TrtllmParser::new(Arc::new(codec));
         Ok(parser.parse_event(&json!({"choices": [choice]}))?.end)
@@ -107,8 +107,8 @@ mod tests {
         {
             let choice = json!({"token_ids": [id], "finish_reason": "stop", "stop_reason": reason});
             assert_eq!(
-                parse_end(choice),
-                Ok(Some(StreamEnd::Stop { has_stop_token }))
+                parse_end(choice).unwrap(),
+                Some(StreamEnd::Stop { has_stop_token })
             );
         }
     }

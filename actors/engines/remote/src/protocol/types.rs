@@ -3,12 +3,51 @@
 use std::sync::Arc;
 
 use serde_json::Value;
-use starling_engine::SequenceError;
+use starling_engine::{SequenceError, SubmitError};
 use starling_kv::hash::HashSeed;
 use starling_protocol::pass_through::PassThroughOutput;
 use starling_protocol::sampling::SampledToken;
 
-use crate::tokenizer::TextCodec;
+use super::EngineProtocol;
+use crate::tokenizer::{CodecError, TextCodec};
+
+/// Why a request cannot be expressed in a server's protocol.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error("`{0}` is not supported by the {1} engine")]
+    Unsupported(String, EngineProtocol),
+    #[error(transparent)]
+    Constraint(#[from] SubmitError),
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+}
+
+/// Why a server's event cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ResponseError {
+    #[error("{0} is missing")]
+    Missing(&'static str),
+    #[error("the server sent {0}")]
+    Malformed(&'static str),
+    #[error("invalid token id {0}")]
+    TokenId(Box<Value>),
+    #[error("expected an array of token ids")]
+    TokenIdList,
+    #[error("invalid logprob token key {0:?}")]
+    LogprobKey(String),
+    #[error("unexpected finish_reason {0:?}")]
+    FinishReason(String),
+    #[error("unexpected stop_type {0:?}")]
+    StopType(Option<String>),
+    #[error("completion_tokens is {0}, but received {1} output_ids after {2} tokens")]
+    TokenCount(usize, usize, usize),
+    #[error("response has no output_ids; upgrade SGLang")]
+    OldSglang,
+    #[error("response has no token_ids; vLLM 0.10.2 or later is required")]
+    OldVllm,
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+}
 
 /// A JSON POST request.
 #[derive(Debug, Clone, PartialEq)]
@@ -65,7 +104,7 @@ impl ResponseChunk {
 /// Stateful parser for one response stream.
 pub(crate) trait ResponseParser: Send {
     /// Parses the JSON payload of one server-sent event.
-    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String>;
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError>;
     /// Returns how many prompt logprobs an event may hold, which raises its size limit.
     fn num_prompt_logprobs(&self) -> usize {
         0

@@ -13,7 +13,9 @@ use super::json_fields::{
     add_extended_sampling, cache_salt, num_prompt_logprobs, num_top_logprobs, parse_count,
     parse_error_event, parse_token_ids, remaining_min_tokens,
 };
-use super::types::{HttpRequest, RequestContext, ResponseChunk, ResponseParser, StreamEnd};
+use super::types::{
+    HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
+};
 
 pub(super) fn build_request(
     request: &SequenceRequest,
@@ -74,7 +76,7 @@ impl VllmParser {
 }
 
 impl ResponseParser for VllmParser {
-    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, String> {
+    fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
@@ -85,7 +87,7 @@ impl ResponseParser for VllmParser {
         };
         let ids = &choice["token_ids"];
         if ids.is_null() && choice["text"].as_str().is_some_and(|text| !text.is_empty()) {
-            return Err("response has no token_ids; vLLM 0.10.2 or later is required".to_owned());
+            return Err(ResponseError::OldVllm);
         }
         let ids = if ids.is_null() {
             Vec::new()
@@ -110,14 +112,13 @@ impl ResponseParser for VllmParser {
                 has_stop_token: !sampled.is_empty(),
             },
             Some("length" | "repetition") => StreamEnd::Length,
-            Some(other) => return Err(format!("unexpected finish_reason {other:?}")),
+            Some(other) => return Err(ResponseError::FinishReason(other.to_owned())),
         };
         self.final_chunk = Some(ResponseChunk {
             tokens: sampled,
-            cached_tokens: None,
             end: Some(end),
-            pass_through: None,
             prompt_logprobs,
+            ..ResponseChunk::default()
         });
         Ok(ResponseChunk::default())
     }
@@ -140,7 +141,7 @@ fn attach_logprobs(
     ids: &[TokenId],
     payload: &Value,
     start: usize,
-) -> Result<Vec<SampledToken>, String> {
+) -> Result<Vec<SampledToken>, ResponseError> {
     let parse_token = |(index, &id): (usize, &TokenId)| {
         let logprob = payload["token_logprobs"][index].as_f64();
         let candidates = payload["top_logprobs"][index].as_object();
@@ -159,11 +160,11 @@ fn attach_logprobs(
 }
 
 /// Parses a `top_logprobs` entry with a key such as `token_id:17`.
-fn parse_logprob(name: &str, logprob: &Value) -> Result<TokenLogprob, String> {
+fn parse_logprob(name: &str, logprob: &Value) -> Result<TokenLogprob, ResponseError> {
     let id = name
         .strip_prefix("token_id:")
         .and_then(|id| id.parse().ok())
-        .ok_or_else(|| format!("invalid logprob token key {name:?}"))?;
+        .ok_or_else(|| ResponseError::LogprobKey(name.to_owned()))?;
     Ok(TokenLogprob {
         id,
         logprob: logprob.as_f64().unwrap_or(f64::NEG_INFINITY) as f32,

@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 use starling_ids::{ModelId, TokenId};
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{BlockFile, DiskOptions, OffloadOptions};
+use starling_kv_transport::Region;
 use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use super::super::*;
-use crate::backend::{BlockId, ForwardOutput};
+use crate::backend::ForwardOutput;
 
 const BLOCK_SIZE: usize = 4;
 /// KV bytes per token: previous digest, token, next digest and a fill pattern.
@@ -58,19 +59,22 @@ fn state_bytes(before: u64, token: TokenId) -> [u8; STATE_BYTES] {
 /// Verifies every byte of the cached prefix on each forward pass.
 #[derive(Debug)]
 struct VerifyingBackend {
-    memory: Vec<u8>,
+    memory: Region,
 }
 
 impl VerifyingBackend {
-    fn offset(item: &BatchItem<'_>, position: usize) -> usize {
-        item.blocks[position / BLOCK_SIZE].0 as usize * BLOCK_BYTES
-            + position % BLOCK_SIZE * STATE_BYTES
+    fn offset(item: &BatchItem<'_>, position: usize) -> u64 {
+        let block = item.blocks[position / BLOCK_SIZE].0 as usize;
+        (block * BLOCK_BYTES + position % BLOCK_SIZE * STATE_BYTES) as u64
     }
 
     fn verify_prefix(&self, item: &BatchItem<'_>) -> u64 {
         let mut state = 7;
         for position in 0..item.start {
-            let bytes = &self.memory[Self::offset(item, position)..][..STATE_BYTES];
+            let mut bytes = [0; STATE_BYTES];
+            self.memory
+                .read(Self::offset(item, position), &mut bytes)
+                .expect("in bounds");
             let token = TokenId::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
             assert_eq!(
                 bytes,
@@ -91,8 +95,9 @@ impl Backend for VerifyingBackend {
             let mut state = self.verify_prefix(item);
             for (index, token) in item.tokens.iter().enumerate() {
                 let offset = Self::offset(item, item.start + index);
-                self.memory[offset..offset + STATE_BYTES]
-                    .copy_from_slice(&state_bytes(state, *token));
+                self.memory
+                    .write(offset, &state_bytes(state, *token))
+                    .expect("in bounds");
                 state = digest(state, *token);
             }
             tokens += item.tokens.len() as u32;
@@ -106,13 +111,11 @@ impl Backend for VerifyingBackend {
         })
     }
 
-    fn read_block(&self, block_id: BlockId) -> Vec<u8> {
-        self.memory[block_id.0 as usize * BLOCK_BYTES..][..BLOCK_BYTES].to_vec()
-    }
-
-    fn write_block(&mut self, block_id: BlockId, bytes: &[u8]) -> Result<(), EngineError> {
-        self.memory[block_id.0 as usize * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(bytes);
-        Ok(())
+    fn memory(&self) -> Option<KvMemory> {
+        Some(KvMemory {
+            region: self.memory.clone(),
+            block_bytes: BLOCK_BYTES as u64,
+        })
     }
 }
 
@@ -136,7 +139,7 @@ fn engine(kv_blocks: u32, options: &OffloadOptions) -> CoreEngine<VerifyingBacke
         kv_blocks,
     };
     let backend = VerifyingBackend {
-        memory: vec![0; kv_blocks as usize * BLOCK_BYTES],
+        memory: Region::private(kv_blocks as usize * BLOCK_BYTES).expect("memory"),
     };
     let mut engine = CoreEngine::new(
         backend,
@@ -378,14 +381,12 @@ fn cancellations_under_load_leak_no_blocks() {
     }
     assert_idle(&engine);
     assert!(engine.tier_stats().expect("offloading is enabled").fetched > 0);
-    engine.clear_cache();
+    engine.scheduler.pool_mut().clear();
     assert_eq!(
         engine.scheduler.pool().counts().free,
         48,
         "all blocks are free"
     );
-    let stats = engine.tier_stats().expect("offloading is enabled");
-    assert_eq!((stats.host.blocks, stats.disk.blocks), (0, 0));
 }
 
 #[test]
@@ -407,11 +408,12 @@ fn disk_cache_survives_restart() {
         0,
         "nothing was evicted"
     );
-    first.close(Duration::from_secs(30));
+    first.close_tiers(Duration::from_secs(30));
     drop(first);
     let mut second = engine(64, &options);
     let persisted: usize = second
-        .tier_inventory()
+        .inventory()
+        .offloaded
         .iter()
         .map(|(_, blocks)| blocks.len())
         .sum();
@@ -426,7 +428,7 @@ fn disk_cache_survives_restart() {
         .expect("offloading is enabled")
         .disk
         .stored;
-    second.close(Duration::from_secs(30));
+    second.close_tiers(Duration::from_secs(30));
     assert_eq!(before, 0);
 }
 
@@ -437,7 +439,7 @@ fn corrupt_disk_block_is_recomputed() {
     let long_prompt = prompt(5, 62);
     let mut first = engine(64, &options);
     run_one(&mut first, 1, &long_prompt);
-    first.close(Duration::from_secs(30));
+    first.close_tiers(Duration::from_secs(30));
     drop(first);
     // Blocks were written to disk in prompt order, so this corrupts the prompt's seventh block.
     let path = dir.path().join("blocks");

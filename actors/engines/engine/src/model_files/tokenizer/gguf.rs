@@ -6,7 +6,7 @@ use starling_protocol::tokenizer::TokenizerBundle;
 
 use super::builder::{self, Merge, Token, TokenKind};
 use super::sentencepiece::{PrefixSpace, with_metaspace};
-use super::{LoadedTokenizer, split_patterns as patterns};
+use super::{LoadedTokenizer, TokenizerError, split_patterns as patterns};
 use crate::model_files::gguf::Gguf;
 
 /// Control tokens that end a turn in common chat formats, in addition to the declared ones.
@@ -27,7 +27,7 @@ const EOS_TOKENS: [&str; 13] = [
 ];
 
 /// Builds the tokenizer from a file's metadata.
-pub(crate) fn convert(gguf: &Gguf) -> Result<LoadedTokenizer, String> {
+pub(crate) fn convert(gguf: &Gguf) -> Result<LoadedTokenizer, TokenizerError> {
     let tokens = read_tokens(gguf)?;
     let model = gguf.text("tokenizer.ggml.model").unwrap_or("(none)");
     let pre_tokenizer = gguf.text("tokenizer.ggml.pre").unwrap_or("default");
@@ -44,7 +44,12 @@ pub(crate) fn convert(gguf: &Gguf) -> Result<LoadedTokenizer, String> {
         "gpt2" => byte_level_bpe(&tokens, &read_merges(gguf)?, pre_tokenizer)?,
         "llama" => metaspace_bpe(&builder::derive_merges(&tokens)),
         "gemma4" => metaspace_bpe(&read_merges(gguf)?),
-        _ => return Err(format!("GGUF tokenizer model {model:?} is not supported")),
+        _ => {
+            return Err(TokenizerError::GgufKind(
+                "tokenizer model",
+                model.to_owned(),
+            ));
+        }
     };
     let add_bos = gguf.bool("tokenizer.ggml.add_bos_token");
     let mut bundle = TokenizerBundle {
@@ -104,10 +109,10 @@ fn declared_token<'a>(gguf: &'a Gguf, role: &str) -> Option<(TokenId, &'a str)> 
     Some((id, gguf.texts("tokenizer.ggml.tokens")?.get(id as usize)?))
 }
 
-fn read_tokens(gguf: &Gguf) -> Result<Vec<Token>, String> {
+fn read_tokens(gguf: &Gguf) -> Result<Vec<Token>, TokenizerError> {
     let texts = gguf
         .texts("tokenizer.ggml.tokens")
-        .ok_or("tokenizer.ggml.tokens is missing")?;
+        .ok_or(TokenizerError::Missing("tokenizer.ggml.tokens"))?;
     let kinds = gguf
         .numbers("tokenizer.ggml.token_type")
         .unwrap_or_default();
@@ -129,16 +134,16 @@ fn read_tokens(gguf: &Gguf) -> Result<Vec<Token>, String> {
 }
 
 /// A merge is two tokens with a space between; the tokens hold no space themselves.
-fn read_merges(gguf: &Gguf) -> Result<Vec<Merge<'_>>, String> {
+fn read_merges(gguf: &Gguf) -> Result<Vec<Merge<'_>>, TokenizerError> {
     let merges = gguf
         .texts("tokenizer.ggml.merges")
-        .ok_or("tokenizer.ggml.merges is missing")?;
+        .ok_or(TokenizerError::Missing("tokenizer.ggml.merges"))?;
     merges
         .iter()
         .map(|merge| {
             merge
                 .split_once(' ')
-                .ok_or_else(|| format!("merge {merge:?} is not two tokens"))
+                .ok_or_else(|| TokenizerError::Merge(merge.clone()))
         })
         .collect()
 }
@@ -147,7 +152,7 @@ fn byte_level_bpe(
     tokens: &[Token],
     merges: &[Merge<'_>],
     pre_tokenizer: &str,
-) -> Result<Value, String> {
+) -> Result<Value, TokenizerError> {
     let (splits, ignore_merges): (&[&str], bool) = match pre_tokenizer {
         "default" | "gpt2" | "gpt-2" | "phi-2" | "mpt" | "olmo" | "exaone4" => {
             (&[patterns::GPT2], false)
@@ -168,7 +173,7 @@ fn byte_level_bpe(
         "deepseek-coder" => (&patterns::DEEPSEEK_CODER, false),
         "deepseek-llm" => (&patterns::DEEPSEEK_LLM, false),
         "falcon" => (&patterns::FALCON, false),
-        other => return Err(format!("GGUF pre-tokenizer {other:?} is not supported")),
+        other => return Err(TokenizerError::GgufKind("pre-tokenizer", other.to_owned())),
     };
     Ok(builder::byte_level_bpe(
         tokens,

@@ -32,6 +32,41 @@ const FILE_NAMES: [&str; 5] = [
     "spiece.model",
 ];
 
+/// Why a tokenizer cannot be converted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TokenizerError {
+    #[error("not a JSON, tiktoken or SentencePiece tokenizer")]
+    UnknownFormat,
+    #[error("not {0}: {1}")]
+    Json(&'static str, serde_json::Error),
+    #[error(
+        "file format version {0} is not supported, only version 1.0, which tokenizers 0.x writes"
+    )]
+    Version(String),
+    #[error("{0} is missing")]
+    Missing(&'static str),
+    #[error("GGUF {0} {1:?} is not supported")]
+    GgufKind(&'static str, String),
+    #[error("merge {0:?} is not two tokens")]
+    Merge(String),
+    #[error("SentencePiece's treat_whitespace_as_suffix is not supported")]
+    WhitespaceSuffix,
+    #[error("SentencePiece model type {0} is not supported")]
+    ModelType(i32),
+    #[error("added token ID {0} is out of range")]
+    AddedToken(usize),
+    #[error("special token {0} exceeds default_num_special_tokens")]
+    SpecialToken(usize),
+    #[error("line {line} does not define rank {0}", line = .0 + 1)]
+    Rank(usize),
+    #[error("the token of rank {0} is not Base64: {1}")]
+    Base64(usize, base64::DecodeError),
+    #[error(
+        "the split pattern of this tiktoken vocabulary is unknown (supported: Kimi, Llama 3, Llama 4)"
+    )]
+    UnknownSplitPattern,
+}
+
 /// A converted tokenizer with its chat templates.
 pub(crate) struct LoadedTokenizer {
     pub(super) bundle: TokenizerBundle,
@@ -82,7 +117,10 @@ pub(super) fn load(path: &Path, model_dir: &Path) -> Result<LoadedTokenizer, Loa
 
 /// Detects the format from the contents, since `tokenizer.model` is the name of both SentencePiece
 /// and tiktoken files.
-fn convert(bytes: &[u8], settings: &TokenizerSettings) -> Result<TokenizerDefinition, String> {
+fn convert(
+    bytes: &[u8],
+    settings: &TokenizerSettings,
+) -> Result<TokenizerDefinition, TokenizerError> {
     if tiktoken::is_rank_file(bytes) {
         return tiktoken::convert(bytes, settings);
     }
@@ -90,7 +128,7 @@ fn convert(bytes: &[u8], settings: &TokenizerSettings) -> Result<TokenizerDefini
         return sentencepiece::convert(bytes, settings);
     }
     let json: Value =
-        serde_json::from_slice(bytes).map_err(|error| format!("not JSON: {error}"))?;
+        serde_json::from_slice(bytes).map_err(|error| TokenizerError::Json("JSON", error))?;
     if json["vocab"].is_array() {
         return tekken::convert(json);
     }
@@ -99,9 +137,7 @@ fn convert(bytes: &[u8], settings: &TokenizerSettings) -> Result<TokenizerDefini
             json,
             ..Default::default()
         }),
-        Some(version) => Err(format!(
-            "file format version {version} is not supported, only version 1.0, which tokenizers 0.x writes"
-        )),
+        Some(version) => Err(TokenizerError::Version(version.to_owned())),
     }
 }
 

@@ -4,6 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use prost::Message;
 use serde_json::{Value, json};
 
+use super::TokenizerError;
 use super::builder::{self, Token, TokenKind, TokenizerDefinition};
 use super::settings::TokenizerSettings;
 
@@ -68,13 +69,13 @@ pub(super) enum PrefixSpace {
 pub(super) fn convert(
     bytes: &[u8],
     settings: &TokenizerSettings,
-) -> Result<TokenizerDefinition, String> {
+) -> Result<TokenizerDefinition, TokenizerError> {
     let model = ModelProto::decode(bytes)
         .ok()
         .filter(|model| !model.pieces.is_empty())
-        .ok_or("not a JSON, tiktoken or SentencePiece tokenizer")?;
+        .ok_or(TokenizerError::UnknownFormat)?;
     if model.trainer.treat_whitespace_as_suffix {
-        return Err("SentencePiece's treat_whitespace_as_suffix is not supported".to_owned());
+        return Err(TokenizerError::WhitespaceSuffix);
     }
     let to_token = |piece: &Piece| Token {
         score: piece.score.into(),
@@ -91,7 +92,7 @@ pub(super) fn convert(
     let json = match model.trainer.model_type() {
         MODEL_TYPE_BPE => builder::bpe(&tokens, &builder::derive_merges(&tokens)),
         MODEL_TYPE_UNIGRAM => builder::unigram(&tokens),
-        other => return Err(format!("SentencePiece model type {other} is not supported")),
+        other => return Err(TokenizerError::ModelType(other)),
     };
     let prefix = model.normalizer.prefix_space(&settings.config);
     let text = |id: i32| Some(tokens.get(usize::try_from(id).ok()?)?.text.clone());

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use super::TokenizerError;
 use super::builder::{Token, TokenKind};
 use crate::error::LoadError;
 use crate::model_files::json_file::{read_json, read_optional_json};
@@ -83,7 +84,7 @@ impl TokenizerSettings {
     }
 
     /// Adds the configured tokens to a vocabulary that is indexed by token ID.
-    pub(super) fn add_tokens(&self, tokens: &mut Vec<Token>) -> Result<(), String> {
+    pub(super) fn add_tokens(&self, tokens: &mut Vec<Token>) -> Result<(), TokenizerError> {
         let legacy = entries(&self.legacy_added_tokens).filter_map(|(text, id)| {
             Some((id.as_u64()? as usize, Token::new(text, TokenKind::Control)))
         });
@@ -101,7 +102,7 @@ impl TokenizerSettings {
         });
         for (id, token) in legacy.chain(current) {
             if id > MAX_TOKEN_ID {
-                return Err(format!("added token ID {id} is out of range"));
+                return Err(TokenizerError::AddedToken(id));
             }
             if tokens
                 .get(id)

@@ -3,6 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::TokenizerError;
 use super::builder::{Token, TokenKind, TokenizerDefinition};
 use super::tiktoken;
 
@@ -37,9 +38,9 @@ struct SpecialToken {
     token_str: String,
 }
 
-pub(super) fn convert(json: Value) -> Result<TokenizerDefinition, String> {
-    let file: TekkenFile =
-        serde_json::from_value(json).map_err(|error| format!("not a Tekken file: {error}"))?;
+pub(super) fn convert(json: Value) -> Result<TokenizerDefinition, TokenizerError> {
+    let file: TekkenFile = serde_json::from_value(json)
+        .map_err(|error| TokenizerError::Json("a Tekken file", error))?;
     let mut tokens: Vec<_> = (0..file.config.default_num_special_tokens)
         .map(|id| Token::new(format!("<SPECIAL_{id}>"), TokenKind::Control))
         .collect();
@@ -51,7 +52,7 @@ pub(super) fn convert(json: Value) -> Result<TokenizerDefinition, String> {
         None => DEFAULT_SPECIAL_TOKENS.split(' ').enumerate().collect(),
     };
     for (id, text) in names {
-        let out_of_range = || format!("special token {id} exceeds default_num_special_tokens");
+        let out_of_range = || TokenizerError::SpecialToken(id);
         tokens.get_mut(id).ok_or_else(out_of_range)?.text = text.to_owned();
     }
     for (rank, entry) in file.vocab.iter().enumerate() {

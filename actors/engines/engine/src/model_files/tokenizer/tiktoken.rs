@@ -7,6 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use itertools::Itertools;
 use serde_json::Value;
 
+use super::TokenizerError;
 use super::builder::{self, Token, TokenKind, TokenizerDefinition};
 use super::settings::TokenizerSettings;
 use super::split_patterns;
@@ -71,19 +72,17 @@ pub(super) fn is_rank_file(bytes: &[u8]) -> bool {
 pub(super) fn convert(
     bytes: &[u8],
     settings: &TokenizerSettings,
-) -> Result<TokenizerDefinition, String> {
+) -> Result<TokenizerDefinition, TokenizerError> {
     let text = String::from_utf8_lossy(bytes);
     let lines = text.trim_end().lines().enumerate();
     let mut tokens: Vec<_> = lines
         .map(|(rank, line)| match line.split_once(' ') {
             Some((encoded, number)) if number.parse() == Ok(rank) => ranked_token(encoded, rank),
-            _ => Err(format!("line {} does not define rank {rank}", rank + 1)),
+            _ => Err(TokenizerError::Rank(rank)),
         })
         .try_collect()?;
     let num_ranks = tokens.len();
-    let family = detect_family(num_ranks, settings).ok_or(
-        "the split pattern of this tiktoken vocabulary is unknown (supported: Kimi, Llama 3, Llama 4)",
-    )?;
+    let family = detect_family(num_ranks, settings).ok_or(TokenizerError::UnknownSplitPattern)?;
     tracing::info!(
         family = family.name,
         "selected the split pattern of a tiktoken vocabulary"
@@ -125,10 +124,10 @@ pub(super) fn build(tokens: &[Token], pattern: &str) -> Value {
 }
 
 /// Creates a token from its Base64-encoded bytes.
-pub(super) fn ranked_token(encoded: &str, rank: usize) -> Result<Token, String> {
+pub(super) fn ranked_token(encoded: &str, rank: usize) -> Result<Token, TokenizerError> {
     let bytes = BASE64_STANDARD
         .decode(encoded)
-        .map_err(|error| format!("the token of rank {rank} is not Base64: {error}"))?;
+        .map_err(|error| TokenizerError::Base64(rank, error))?;
     let text: String = bytes.into_iter().map(byte_to_char).collect();
     Ok(Token {
         score: -(rank as f64),

@@ -1,7 +1,7 @@
 //! Tests live migration between two schedulers.
 
 use super::*;
-use crate::interface::IncomingBlocks;
+use crate::kv_cache::IncomingBlocks;
 
 struct Migration {
     id: SequenceId,
@@ -51,11 +51,9 @@ impl Migration {
         let full = migrated.tokens.len() / BLOCK_SIZE;
         let hashes =
             starling_kv::hash::block_hashes(request.hash_seed, &migrated.tokens, BLOCK_SIZE);
-        let local_blocks = target.scheduler.pin_prefix(
-            &hashes[..full.min(self.pinned.len())],
-            &migrated.tokens,
-            0,
-        );
+        let local_blocks = target
+            .scheduler
+            .pin_prefix(&hashes[..full.min(self.pinned.len())], &migrated.tokens);
         let received = target
             .scheduler
             .reserve(self.pinned.len() - local_blocks.len())
@@ -269,7 +267,7 @@ fn queued_migration_without_blocks_counts_cache_hits_at_admission() {
         let other: Vec<TokenId> = prompt[..4].to_vec();
         let hashes = starling_kv::hash::block_hashes(HashSeed(1), &other, BLOCK_SIZE);
         let local_blocks = if mismatched {
-            target.scheduler.pin_prefix(&hashes, &other, 0)
+            target.scheduler.pin_prefix(&hashes, &other)
         } else {
             Vec::new()
         };
