@@ -17,7 +17,7 @@ use starling_telemetry::request_span;
 use tokio::time::timeout;
 use tracing::field::Empty;
 
-use super::agent::connector::KvConnector;
+use super::agent::connector::KvPoolHandle;
 use super::agent::layout_conversion::LayoutConversion;
 use super::agent::lease_guards::ConsumerLease;
 use super::agent::message::{ConsumerOp, LeaseEvent, TransferRoute};
@@ -32,7 +32,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 pub(crate) struct PullRequest<'a> {
     pub(crate) mesh: &'a Mesh,
-    pub(crate) kv: &'a Arc<KvConnector>,
+    pub(crate) kv: &'a Arc<KvPoolHandle>,
     pub(crate) source: &'a KvSource,
     pub(crate) spec: &'a GenerateSpec,
     pub(crate) context: &'a Context,
@@ -249,7 +249,7 @@ async fn open_stream(
 
 /// Returns the conversion that the producer's blocks need, if any.
 fn layout_conversion(
-    kv: &KvConnector,
+    kv: &KvPoolHandle,
     opened: &KvTransferAccepted,
 ) -> Result<Option<LayoutConversion>, LeaseOutcome> {
     if opened.memory.layout_digest == kv.pool.layout_digest {

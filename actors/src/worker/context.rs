@@ -34,7 +34,7 @@ use crate::engine_handle::handle::EngineHandle;
 use crate::handle_slot::HandleSlot;
 use crate::kv_cache_stats;
 use crate::kv_cache_stats::CacheTierStats;
-use crate::transfer::{KvConnector, TransferAgentHandle};
+use crate::transfer::{KvPoolHandle, TransferAgentHandle};
 
 /// Maximum engines per worker: the current one plus hung ones that restarts have abandoned. Each
 /// holds a KV pool until its thread exits.
@@ -65,7 +65,7 @@ pub struct WorkerContext {
     /// Fault injection; `None` unless the engine is simulated.
     pub(super) faults: Option<FaultSwitch>,
     pub(crate) engine_handle: Arc<HandleSlot<EngineHandle>>,
-    pub(crate) kv_pool: Arc<HandleSlot<KvConnector>>,
+    pub(crate) kv_pool: Arc<HandleSlot<KvPoolHandle>>,
     pub(crate) draining: AtomicBool,
     /// Whether running requests should migrate to other workers.
     pub(crate) should_migrate: watch::Sender<bool>,
@@ -214,7 +214,7 @@ impl WorkerContext {
     }
 
     /// Returns the KV pool of `engine`, if that engine is running and supports KV transfer.
-    pub(crate) fn kv_pool_of(&self, engine: &Arc<EngineHandle>) -> Option<Arc<KvConnector>> {
+    pub(crate) fn kv_pool_of(&self, engine: &Arc<EngineHandle>) -> Option<Arc<KvPoolHandle>> {
         self.kv_pool
             .get()
             .filter(|kv| Arc::ptr_eq(&kv.engine, engine))

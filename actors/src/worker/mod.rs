@@ -50,7 +50,7 @@ use crate::engine_handle::command::MAX_QUEUED_COMMANDS;
 use crate::engine_handle::handle::{CancelQueue, EngineHandle};
 use crate::engine_handle::response_streams::ResponseStreams;
 use crate::handle_slot::SlotGuard;
-use crate::transfer::{KvConnector, TransferPeer};
+use crate::transfer::{KvPoolHandle, TransferPeer};
 
 /// Limit on a worker's tasks, such as KV event subscriptions and KV transfers.
 const MAX_TASKS: usize = 16_384;
@@ -95,7 +95,7 @@ pub(crate) struct Worker;
 /// tasks and response streams are aborted.
 pub(crate) struct WorkerState {
     _handle_guard: SlotGuard<EngineHandle>,
-    _kv_pool: Option<SlotGuard<KvConnector>>,
+    _kv_pool: Option<SlotGuard<KvPoolHandle>>,
     engine: Arc<EngineHandle>,
     _engine_thread: EngineThread,
     _tasks: TaskOwner,
@@ -193,7 +193,7 @@ impl Actor for Worker {
                     incarnation: worker.incarnation,
                 };
                 let kv_pool =
-                    KvConnector::new(peer_id, *pool, state.engine.clone(), worker.agent.clone());
+                    KvPoolHandle::new(peer_id, *pool, state.engine.clone(), worker.agent.clone());
                 state._kv_pool = Some(worker.kv_pool.install(Arc::new(kv_pool)));
                 Ok(())
             }

@@ -20,12 +20,12 @@ use super::errors::{admission_error, restarting};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::EngineHandle;
 use crate::engine_handle::request::{AdmissionReceiver, EngineRequestId, RequestOutput};
-use crate::transfer::{KvConnector, PullRequest};
+use crate::transfer::{KvPoolHandle, PullRequest};
 
 /// A request that starts with a remote prefill, a prefix pull or a migration.
 pub(crate) struct RemoteKvRequest {
     pub(super) worker: Arc<WorkerContext>,
-    pub(super) kv: Arc<KvConnector>,
+    pub(super) kv: Arc<KvPoolHandle>,
     pub(super) spec: GenerateSpec,
     pub(super) context: Context,
     pub(super) seed: HashSeed,

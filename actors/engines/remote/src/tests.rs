@@ -23,6 +23,9 @@ use super::*;
 
 #[path = "../../../../tests/system/support/fake_engine.rs"]
 mod fake_engine;
+#[allow(dead_code, reason = "the system tests use the rest")]
+#[path = "../../../../tests/system/support/ports.rs"]
+mod ports;
 
 use fake_engine::{FakeEngine, InjectedFault, expected_tokens};
 

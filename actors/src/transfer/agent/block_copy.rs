@@ -11,7 +11,7 @@ use starling_kv_transport::{Batch, Page, PeerRejection, TransferError};
 use starling_metrics::Metric;
 use tokio::sync::watch;
 
-use super::connector::KvConnector;
+use super::connector::KvPoolHandle;
 use super::data_plane::run_blocking;
 use super::layout_conversion::LayoutConversion;
 use super::message::{AgentMsg, ConsumerOp, TableId, TransferRoute};
@@ -32,7 +32,7 @@ pub(super) struct TransferSource {
 
 /// Keeps the destination blocks reserved, and reports the result to the agent when dropped.
 pub(super) struct InflightTransfer {
-    kv: Arc<KvConnector>,
+    kv: Arc<KvPoolHandle>,
     table: TableId,
     lease_id: ConsumerLeaseId,
     copies: Vec<BlockCopy>,
@@ -43,7 +43,7 @@ pub(super) struct InflightTransfer {
 
 impl InflightTransfer {
     pub(super) fn new(
-        kv: &Arc<KvConnector>,
+        kv: &Arc<KvPoolHandle>,
         table: TableId,
         lease_id: ConsumerLeaseId,
         copies: Vec<BlockCopy>,

@@ -115,8 +115,8 @@ impl TransferAgentHandle {
     }
 }
 
-/// Connects one engine's KV pool to the agent. A restarted worker creates a new connector.
-pub(crate) struct KvConnector {
+/// Connects one engine's KV pool to the agent. A restarted worker creates a new handle.
+pub(crate) struct KvPoolHandle {
     pub(crate) peer_id: TransferPeer,
     pub(crate) pool: KvPoolInfo,
     /// Limits concurrent reads of offloaded prefixes.
@@ -127,7 +127,7 @@ pub(crate) struct KvConnector {
     lease_permits: Arc<Semaphore>,
 }
 
-impl KvConnector {
+impl KvPoolHandle {
     pub(crate) fn new(
         peer_id: TransferPeer,
         pool: KvPoolInfo,

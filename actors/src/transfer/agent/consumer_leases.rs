@@ -10,7 +10,7 @@ use starling_metrics::Metric;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 
 use super::block_copy::{InflightTransfer, TransferSource, run_transfer};
-use super::connector::KvConnector;
+use super::connector::KvPoolHandle;
 use super::lease_guards::ConsumerLease;
 use super::message::{ConsumerOp, LeaseEvent, TableId};
 use crate::engine_handle::block_guards::BlockGuard;
@@ -34,14 +34,14 @@ struct Entry {
 /// Drives a [`ConsumerCore`] and performs its effects. Dropping the table ends its leases.
 pub(super) struct ConsumerLeases {
     id: TableId,
-    pub(super) kv: Arc<KvConnector>,
+    pub(super) kv: Arc<KvPoolHandle>,
     tasks: TaskSpawner,
     leases: ConsumerCore,
     entries: HashMap<ConsumerLeaseId, Entry>,
 }
 
 impl ConsumerLeases {
-    pub(super) fn new(id: TableId, kv: Arc<KvConnector>, tasks: TaskSpawner) -> Self {
+    pub(super) fn new(id: TableId, kv: Arc<KvPoolHandle>, tasks: TaskSpawner) -> Self {
         Self {
             id,
             kv,

@@ -16,7 +16,7 @@ use starling_kv_transport::{
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::connector::KvConnector;
+use super::connector::KvPoolHandle;
 use super::message::{AgentMsg, OpenProducer};
 use super::sessions::{ConnectResult, SessionCache};
 use crate::transfer::lease::TransferPeer;
@@ -28,8 +28,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct DataPlane {
     mesh: Mesh,
     pub(super) fabric: Arc<Fabric>,
-    /// Registered pools. A connector lives as long as its worker or any of its leases.
-    regions: Vec<(Weak<KvConnector>, RegionId)>,
+    /// Registered pools. A pool handle lives as long as its worker or any of its leases.
+    regions: Vec<(Weak<KvPoolHandle>, RegionId)>,
     /// Peers' read requests that are waiting for a local pool to be registered. Bounded by the
     /// semaphore permit that each holds.
     deferred: Vec<OpenProducer>,
@@ -51,7 +51,7 @@ impl DataPlane {
     }
 
     /// Returns the ID of a local KV pool, or `None` if the pool is not registered yet.
-    pub(super) fn region_id(&self, kv: &Arc<KvConnector>) -> Option<RegionId> {
+    pub(super) fn region_id(&self, kv: &Arc<KvPoolHandle>) -> Option<RegionId> {
         let entry = self
             .regions
             .iter()
@@ -92,7 +92,7 @@ impl DataPlane {
     /// requests.
     pub(super) fn finish_registration(
         &mut self,
-        kv: &Arc<KvConnector>,
+        kv: &Arc<KvPoolHandle>,
         id: Option<RegionId>,
     ) -> Vec<OpenProducer> {
         self.regions.extend(id.map(|id| (Arc::downgrade(kv), id)));

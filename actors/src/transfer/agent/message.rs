@@ -16,7 +16,7 @@ use starling_ids::AttemptId;
 use starling_kv_transport::{GrantToken, RegionDescriptor, RegionId, Session, TransferError};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::connector::KvConnector;
+use super::connector::KvPoolHandle;
 use super::layout_conversion::LayoutConversion;
 use super::lease_guards::{ConsumerLease, ProducerLease};
 use super::sessions::ConnectResult;
@@ -45,7 +45,7 @@ pub(crate) enum AgentMsg {
     /// Reports that registering a local pool with the transports has finished, so the leases
     /// waiting for it can be opened.
     PoolRegistered {
-        kv: Arc<KvConnector>,
+        kv: Arc<KvPoolHandle>,
         result: Result<RegionId, TransferError>,
     },
     /// Updates a producer lease.
@@ -56,7 +56,7 @@ pub(crate) enum AgentMsg {
     },
     /// Opens a lease that pulls a peer's blocks into `reserved`.
     OpenConsumer {
-        kv: Arc<KvConnector>,
+        kv: Arc<KvPoolHandle>,
         spec: ConsumerLeaseSpec,
         reserved: BlockGuard,
         permit: OwnedSemaphorePermit,
@@ -87,7 +87,7 @@ pub(crate) enum AgentMsg {
 impl ractor::Message for AgentMsg {}
 
 pub(crate) struct OpenProducer {
-    pub(super) kv: Arc<KvConnector>,
+    pub(super) kv: Arc<KvPoolHandle>,
     pub(super) request: Box<LeaseRequest>,
     pub(super) permit: OwnedSemaphorePermit,
     pub(super) reply: RpcReplyPort<Result<ProducerLease, RpcError>>,

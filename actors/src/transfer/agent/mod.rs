@@ -22,7 +22,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use connector::{KvConnector, TransferAgentHandle};
+use connector::{KvPoolHandle, TransferAgentHandle};
 use consumer_leases::ConsumerLeases;
 use data_plane::DataPlane;
 use message::{AgentMsg, OpenProducer, TableId};
@@ -77,7 +77,7 @@ impl AgentState {
         open.reply.send(lease).ok();
     }
 
-    fn producer_table(&mut self, kv: Arc<KvConnector>) -> &mut ProducerLeases {
+    fn producer_table(&mut self, kv: Arc<KvPoolHandle>) -> &mut ProducerLeases {
         let existing = self
             .producers
             .iter()
@@ -88,7 +88,7 @@ impl AgentState {
             .or_insert_with(|| ProducerLeases::new(id, kv, self.data_plane.fabric.grants().clone()))
     }
 
-    fn consumer_table(&mut self, kv: Arc<KvConnector>) -> &mut ConsumerLeases {
+    fn consumer_table(&mut self, kv: Arc<KvPoolHandle>) -> &mut ConsumerLeases {
         let existing = self
             .consumers
             .iter()

@@ -11,7 +11,7 @@ use starling_kv_transport::{Grant, GrantTable, GrantToken, RegionDescriptor, Reg
 use starling_metrics::Metric;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::connector::KvConnector;
+use super::connector::KvPoolHandle;
 use super::lease_guards::ProducerLease;
 use super::message::{ProducerOp, TableId};
 use crate::engine_handle::block_guards::BlockGuard;
@@ -32,14 +32,14 @@ struct Entry {
 /// Drives a [`ProducerCore`] and performs its effects. Dropping the table ends its leases.
 pub(super) struct ProducerLeases {
     id: TableId,
-    pub(super) kv: Arc<KvConnector>,
+    pub(super) kv: Arc<KvPoolHandle>,
     grants: Arc<GrantTable>,
     leases: ProducerCore,
     entries: HashMap<ProducerLeaseId, Entry>,
 }
 
 impl ProducerLeases {
-    pub(super) fn new(id: TableId, kv: Arc<KvConnector>, grants: Arc<GrantTable>) -> Self {
+    pub(super) fn new(id: TableId, kv: Arc<KvPoolHandle>, grants: Arc<GrantTable>) -> Self {
         let leases = ProducerCore::new(
             kv.peer_id.clone(),
             kv.pool.layout_digest,

@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::Span;
 
-use super::agent::connector::KvConnector;
+use super::agent::connector::KvPoolHandle;
 use super::agent::lease_guards::ProducerLease;
 use super::agent::message::ProducerOp;
 use super::lease::producer::LeaseOp;
@@ -41,7 +41,7 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// An open producer lease and the request that it serves.
 pub(crate) struct ProducerTask {
-    pub(crate) kv: Arc<KvConnector>,
+    pub(crate) kv: Arc<KvPoolHandle>,
     request: KvTransferRequest,
     tokens: Arc<[TokenId]>,
     lease: ProducerLease,
@@ -54,7 +54,7 @@ impl ProducerTask {
     /// Opens a lease for `request`. Also returns the encoded reply that accepts the consumer's
     /// stream.
     pub(crate) async fn open(
-        kv: Arc<KvConnector>,
+        kv: Arc<KvPoolHandle>,
         request: KvTransferRequest,
         card: &ModelCard,
     ) -> Result<(Self, Bytes), RpcError> {

@@ -4,7 +4,7 @@
 //! The engine thread only reserves blocks. A blocking thread checks each block against the
 //! requested prefix, copies it and computes its checksum. The device copies are released when the
 //! transfer ends. On any failure onboarding stops and the consumer recomputes the rest.
-//! [`KvConnector::onboard_permits`] limits concurrency.
+//! [`KvPoolHandle::onboard_permits`] limits concurrency.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tokio::sync::{SemaphorePermit, mpsc};
 use super::ProducerTask;
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::handle::EngineHandle;
-use crate::transfer::agent::connector::KvConnector;
+use crate::transfer::agent::connector::KvPoolHandle;
 use crate::transfer::lease::GrantedBlock;
 
 /// Time limit for reading one prefix. The consumer may give up earlier.
@@ -101,7 +101,7 @@ impl OnboardJob {
     }
 }
 
-async fn run(kv: Arc<KvConnector>, job: OnboardJob, sender: mpsc::Sender<OnboardedBlocks>) {
+async fn run(kv: Arc<KvPoolHandle>, job: OnboardJob, sender: mpsc::Sender<OnboardedBlocks>) {
     let setup = async {
         let permit = kv.onboard_permits.try_acquire().ok()?;
         let hashes = job.hashes.get(job.first_block..)?;

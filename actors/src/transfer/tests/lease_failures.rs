@@ -20,7 +20,7 @@ use super::{
     wait_until_released,
 };
 use crate::test_harness::{TestNode, eventually, with_timeout};
-use crate::transfer::KvConnector;
+use crate::transfer::KvPoolHandle;
 use crate::transfer::agent::message::ProducerOp;
 use crate::transfer::lease::consumer::ConsumerLeaseSpec;
 use crate::transfer::lease::producer::{LeaseOp, LeaseRequest};
@@ -33,7 +33,7 @@ use crate::transfer::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, 
 /// invalid ones.
 struct TestConsumer<'a> {
     harness: &'a TestNode,
-    kv: Arc<KvConnector>,
+    kv: Arc<KvPoolHandle>,
     request: RequestId,
     spec: GenerateSpec,
 }
@@ -342,7 +342,7 @@ async fn layout_mismatch_is_rejected_and_worker_keeps_serving() {
 }
 
 /// Reserves four blocks and opens a consumer lease on them.
-async fn open_consumer(kv: &Arc<KvConnector>) -> impl Future<Output = impl Sized> {
+async fn open_consumer(kv: &Arc<KvPoolHandle>) -> impl Future<Output = impl Sized> {
     let reserved = kv
         .engine
         .reserve_blocks(Vec::new(), Default::default(), 4)
@@ -446,7 +446,7 @@ async fn dropping_the_connector_unmaps_its_pool() {
     let peer = TestConsumer::new(&harness, "pool").await;
     let mut pool = peer.kv.pool.clone();
     pool.memory.region = starling_kv_transport::Region::shared("dropped-pool", 4096).unwrap();
-    let kv = Arc::new(KvConnector::new(
+    let kv = Arc::new(KvPoolHandle::new(
         peer.kv.peer_id.clone(),
         pool,
         peer.kv.engine.clone(),

@@ -104,8 +104,8 @@ async fn concurrent_pulls_open_one_session_per_worker() {
     let harness = TestNode::with_model("single-flight", simulated_model(), 2).await;
     let workers = harness.node.workers();
     // The simulated engine's own pools, which must support shared memory.
-    let pools =
-        [0, 1].map(|index| RemotePool::serve(&workers[index].kv.get().unwrap().pool.memory.region));
+    let pools = [0, 1]
+        .map(|index| RemotePool::serve(&workers[index].kv_pool.get().unwrap().pool.memory.region));
 
     let pull = |index: u16| {
         pools[usize::from(index % 2)].pull(&workers[0].agent, worker_of(&harness, index % 2))

@@ -30,7 +30,7 @@ use super::response_stream::{MigrationTrigger, RequestStream, StreamTxGuard, for
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::{CancelGuard, EngineHandle};
 use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
-use crate::transfer::KvConnector;
+use crate::transfer::KvPoolHandle;
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::disagg::native::NativeDecode;
 use crate::worker::disagg::remote_prefill;
@@ -102,11 +102,11 @@ struct AdmittedRequest {
 /// Where the KV blocks of a request's prompt come from.
 enum AdmissionPlan {
     /// The worker that is running the request.
-    Migrate(MigrationSource, Arc<KvConnector>),
+    Migrate(MigrationSource, Arc<KvPoolHandle>),
     /// A prefill server, from which the engine fetches them itself.
     NativeDecode(KvSource, NativeDisaggSupport),
     /// A worker that has cached the prefix or computes it.
-    Pull(KvSource, Arc<KvConnector>),
+    Pull(KvSource, Arc<KvPoolHandle>),
     /// The local engine.
     Local,
 }
@@ -115,7 +115,7 @@ impl AdmissionPlan {
     fn select(
         worker: &WorkerContext,
         request: &WorkerRequest,
-        kv: Option<Arc<KvConnector>>,
+        kv: Option<Arc<KvPoolHandle>>,
     ) -> Result<Self, RpcError> {
         if let Some(source) = request.migrate_from.clone() {
             let kv =
@@ -123,7 +123,7 @@ impl AdmissionPlan {
             return Ok(Self::Migrate(source, kv));
         }
 
-        let is_eligible = |kv: &KvConnector| {
+        let is_eligible = |kv: &KvPoolHandle| {
             let kv_blocks = kv.engine.limits.get().map_or(0, |limits| limits.kv_blocks);
             remote_prefill::is_eligible(&*worker.model, &request.spec, kv_blocks)
         };
