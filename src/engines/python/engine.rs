@@ -128,23 +128,26 @@ impl EngineContext {
         })
     }
 
-    fn tokenize(&self, chunk: &[u8]) -> Result<Vec<TokenId>, String> {
-        let chunk = decode(chunk).map_err(|_| "a model must yield str or a list of token IDs")?;
+    fn tokenize(&self, chunk: &[u8]) -> Result<Vec<TokenId>, SequenceError> {
+        let failed = |reason: &dyn ToString| SequenceError::Failed(reason.to_string());
+        let chunk =
+            decode(chunk).map_err(|_| failed(&"a model must yield str or a list of token IDs"))?;
         let tokens = match (chunk, &self.text_encoding) {
             (Chunk::Tokens(tokens), _) => tokens,
             (Chunk::Text(text), TextEncoding::Bytes) => {
                 text.bytes().map(TextModel::token).collect()
             }
-            (Chunk::Text(text), TextEncoding::Tokenizer) => self
-                .codec
-                .encode(&text)
-                .map_err(|error| error.to_string())?,
+            (Chunk::Text(text), TextEncoding::Tokenizer) => {
+                self.codec.encode(&text).map_err(|error| failed(&error))?
+            }
             (Chunk::Text(_), TextEncoding::Unsupported) => {
-                return Err("this tokenizer cannot encode text in chunks; yield token IDs".into());
+                let reason = "this tokenizer cannot encode text in chunks; yield token IDs";
+                return Err(failed(&reason));
             }
         };
+
         let checked = self.check_vocabulary(&tokens);
-        checked.map(|()| tokens).map_err(|error| error.to_string())
+        checked.map(|()| tokens).map_err(|error| failed(&error))
     }
 }
 
@@ -169,7 +172,7 @@ impl Sequence {
             output.extend(eos.map(SampledToken::without_logprobs));
             return Ok(Some(FinishReason::Stop));
         };
-        for id in context.tokenize(&chunk).map_err(SequenceError::Failed)? {
+        for id in context.tokenize(&chunk)? {
             output.push(SampledToken::without_logprobs(id));
             self.num_output_tokens += 1;
             if self.num_output_tokens > self.stop.min_tokens && self.stop.token_ids.contains(&id) {

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use itertools::Itertools;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
@@ -161,7 +162,7 @@ impl Scaler for KubernetesScaler {
             let target = target.ok_or_else(|| format!("no Deployment runs worker {worker}"))?;
             let checking =
                 async { Ok(self.read_state(&target.name).await?.check_removal(worker)?) };
-            Ok(with_timeout(target, CHECK_TIMEOUT, Box::pin(checking)).await?)
+            with_timeout(target, CHECK_TIMEOUT, Box::pin(checking)).await
         })
     }
 
@@ -177,13 +178,13 @@ impl Scaler for KubernetesScaler {
             }
             for worker in &request.remove {
                 if !self.can_remove(&request.model, worker) {
-                    errors.push(ScaleError::PodNotFound(worker.node.clone()).to_string());
+                    errors.push(ScaleError::PodNotFound(worker.node.clone()).into());
                 }
             }
             if errors.is_empty() {
                 Ok(())
             } else {
-                Err(errors.join("; ").into())
+                Err(errors.iter().join("; ").into())
             }
         })
     }
@@ -194,10 +195,10 @@ async fn with_timeout(
     target: &DeploymentTarget,
     limit: Duration,
     operation: BoxFuture<'_, Result<(), ScaleError>>,
-) -> Result<(), String> {
+) -> Result<(), ScalerError> {
     let result = tokio::time::timeout(limit, operation).await;
     let result = result.unwrap_or(Err(ScaleError::Timeout(limit)));
-    result.map_err(|error| format!("Deployment {}: {error}", target.name))
+    result.map_err(|error| format!("Deployment {}: {error}", target.name).into())
 }
 
 /// Returns the pod's state, or `None` if it no longer counts as a replica.
