@@ -61,7 +61,7 @@ miri:           ## region locking and the compute pool under Miri; needs `rustup
 		cargo +nightly miri test -p starling-kv-transport -p starling-backend-cpu --lib --target-dir target/miri -- $(UNSAFE_TESTS)
 
 model:          ## download the default model from the Hugging Face hub and print its folder
-	@cargo run --locked --quiet --bin starling --features workspace-hack -- fetch
+	@cargo run --locked --quiet --bin starling -- fetch
 
 bench:          ## list the benchmarks, or run one: ARGS="links --all"
 	@python3 bench/run.py $(ARGS)

@@ -4,5 +4,5 @@ set -eu
 cd "$(dirname "$0")/.."
 
 scripts/need.sh cargo cc
-cargo build --locked --bin starling --features workspace-hack
+cargo build --locked --bin starling
 exec "${CARGO_TARGET_DIR:-target}/debug/starling" up "$@"

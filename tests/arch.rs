@@ -5,6 +5,7 @@ mod arch {
     pub(crate) mod modules;
 }
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -204,24 +205,24 @@ impl Package {
     }
 }
 
-fn workspace_packages() -> Vec<Package> {
+fn cargo(arguments: &str) -> String {
     let output = Command::new(env!("CARGO"))
-        .args([
-            "metadata",
-            "--format-version",
-            "1",
-            "--no-deps",
-            "--offline",
-        ])
+        .args(arguments.split(' '))
+        .arg("--offline")
         .current_dir(ROOT)
         .output()
-        .expect("failed to run cargo metadata");
+        .expect("failed to run cargo");
     assert!(
         output.status.success(),
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    serde_json::from_slice::<Metadata>(&output.stdout)
+
+    String::from_utf8(output.stdout).expect("cargo printed invalid UTF-8")
+}
+
+fn workspace_packages() -> Vec<Package> {
+    serde_json::from_str::<Metadata>(&cargo("metadata --format-version 1 --no-deps"))
         .expect("invalid cargo metadata")
         .packages
 }
@@ -274,6 +275,27 @@ fn crates_depend_only_on_allowed_crates() {
             assert!(!is_forbidden, "{name} must not depend on {used}");
         }
     }
+}
+
+#[test]
+fn tests_build_the_binarys_dependencies_with_the_same_features() {
+    let features = |selection| {
+        cargo(&format!(
+            "tree --prefix none --format {{p}}|{{f}} {selection}"
+        ))
+        .lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .filter(|line| !line.starts_with("starling "))
+        .collect::<BTreeSet<_>>()
+    };
+    let in_binary = features("--edges no-dev");
+    let in_tests = features("--workspace");
+
+    let rebuilt: Vec<_> = in_binary.difference(&in_tests).collect();
+    assert!(
+        rebuilt.is_empty(),
+        "`make test` would compile these again; enable its features in workspace-hack: {rebuilt:#?}"
+    );
 }
 
 #[test]
