@@ -245,12 +245,15 @@ def main():
     parser.add_argument("--peers", type=Path, default=ROOT / ".venv", metavar="DIR")
     parser.add_argument("--load", default=RELEASE / "http-load", help="load generator binary")
     args = parser.parse_args()
+
     _, max_open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_open_files, max_open_files))
+
     with contextlib.ExitStack() as cleanup:
         gateways = [start_gateway(name, args, cleanup) for name in args.gateways.split(",")]
         if args.baseline:
             gateways.append(start_starling("baseline", args.baseline, args, cleanup))
+
         latencies = ["first byte ms p50 / p99", "total ms p50 / p99"]
         cpu = ["CPU ms/request", "CPU µs/token", "workers' CPU µs/token"]
         print_header("case", "gateway", "requests/s", "tokens/s", *latencies, *cpu)
@@ -261,6 +264,7 @@ def main():
                     results[gateway.name].append(measure(args, gateway, case))
             for name, rounds in results.items():
                 report(name, case, rounds, results.get("baseline"))
+
         if args.memory:
             print_header("gateway", "RSS MB before", "RSS MB after 100,000 prompts")
             for gateway in gateways:

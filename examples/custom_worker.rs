@@ -39,7 +39,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let [seed, key] = &args[..] else {
         return Err("usage: custom_worker HOST:PORT KEY_FILE".into());
     };
+
     let mesh = Mesh::join(JoinConfig::new("alphabet-1").key_file(key).seed(seed)).await?;
+
     let model = Arc::new(TextModel::new("alphabet", || Alphabet)?);
     let worker = WorkerConfig {
         model,
@@ -55,6 +57,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         },
     )
     .await?;
+
     node.ready().await;
     println!("ready {}", mesh.address());
     println!("node failed: {}", mesh.failed().await);

@@ -58,6 +58,7 @@ async fn count_words(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
+
     // The first process to start generates the shared key file.
     let config = |name: &str| JoinConfig::new(name).key_file_or_new("cluster.key");
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
@@ -73,6 +74,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             if !client.wait_for(1, Duration::from_secs(10)).await {
                 return Err("no word count server found in the cluster".into());
             }
+
             let (lines, mut responses) = client.duplex().await?.split();
             let text = std::io::read_to_string(std::io::stdin())?;
             let feed = async {
@@ -82,6 +84,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
                 lines.end();
                 Ok::<_, Box<dyn Error>>(())
             };
+
             let print = async {
                 while let Some(response) = responses.next().await {
                     match response? {
@@ -91,6 +94,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
                 }
                 Ok(())
             };
+
             tokio::try_join!(feed, print)?;
             mesh.leave().await;
         }

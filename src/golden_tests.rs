@@ -49,6 +49,7 @@ fn control_messages() {
     let operations = operations.as_array().unwrap().iter();
     let store_requests = operations
         .map(|operation| json!({"id": (vec![7; 24]), "tenant": "a", "operation": operation}));
+
     Fixtures::check("operations", |fixtures| {
         fixtures.named::<NodeRow>("node", node);
         fixtures.named::<InstanceRow>("instance", instance);
@@ -84,12 +85,14 @@ fn planner_status() {
         "hook": true, "evaluation": evaluation,
         "history": [{"ago_secs": 8, "action": "c", "reason": "d", "outcome": "e"}],
     });
+
     let worker = json!({"node": "a", "index": 1});
     let actions = json!([
         {"Switch": {"worker": worker, "from": "prefill", "to": "decode"}},
         {"Scale": {"desired": replicas(2), "remove": [worker]}},
         {"Drain": {"worker": worker, "role": "both"}},
     ]);
+
     Fixtures::check("planner", |fixtures| {
         fixtures.named::<Vec<ModelScalingStatus>>("statuses", json!([status]));
         fixtures.named::<Vec<ScalingAction>>("actions", actions);
@@ -108,10 +111,12 @@ fn block_hashes_and_layout_digest() {
     };
     let seed = identity.hash_seed().scoped(Some("adapter"), Some("salt"));
     let tokens: Vec<_> = (0..64).collect();
+
     let layout = json!({
         "layers": 1, "kv_heads": 2, "head_dim": 64, "dtype": "f16", "block_size": 16,
         "order": "layer_kv_head_token_dim", "tp_rank": 0, "tp_size": 1,
     });
+
     Fixtures::check("kv_hashes", |fixtures| {
         let mut digest = SetDigest::default();
         for block_size in [16, 32] {
@@ -120,6 +125,7 @@ fn block_hashes_and_layout_digest() {
             digest.toggle(last);
         }
         fixtures.exact("set_digest", digest.0.to_be_bytes());
+
         let layout: KvLayout = fixtures.positional("layout", layout);
         fixtures.exact("layout_digest", layout.digest().to_be_bytes());
     });

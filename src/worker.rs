@@ -68,11 +68,13 @@ impl TextModel {
             max_num_batched_tokens: MAX_NUM_BATCHED_TOKENS,
             identity: Default::default(),
         })?;
+
         let mut capabilities = base.create_engine().capabilities().clone();
         "custom".clone_into(&mut capabilities.card.architecture);
         let make_engine = Box::new(move |capabilities| {
             Box::new(CoreEngine::new(make_backend(), capabilities)) as Box<dyn Engine>
         });
+
         Ok(Self {
             capabilities,
             bundle: base.bundle().clone(),
@@ -151,6 +153,7 @@ mod tests {
     fn byte_mapping_matches_tokenizer_bundle() {
         let model = TextModel::new("silent", || FailingBackend).unwrap();
         assert_eq!(model.card().eos_ids, [TextModel::EOS]);
+
         let bundle: serde_json::Value =
             serde_json::from_str(&model.bundle().tokenizer_json).unwrap();
         for byte in b'!'..=b'~' {
@@ -164,10 +167,12 @@ mod tests {
             TextModel::token(b' '),
             "a space is written as U+0120"
         );
+
         for byte in 0..=u8::MAX {
             assert_eq!(TextModel::byte(TextModel::token(byte)), Some(byte));
         }
         assert_eq!(TextModel::byte(TextModel::EOS), None);
+
         assert_eq!(
             model.create_engine().capabilities().card.id,
             ModelId::new("silent").unwrap()

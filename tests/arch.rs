@@ -329,6 +329,7 @@ fn io_free_modules_use_no_io_clock_or_unseeded_randomness() {
     {
         violations.push(format!("{path} is listed but does not exist"));
     }
+
     for module in workspace_packages()
         .iter()
         .flat_map(Package::module_trees)
@@ -337,6 +338,7 @@ fn io_free_modules_use_no_io_clock_or_unseeded_randomness() {
         if !is_under(&module.file, IO_FREE) || is_under(&module.file, IO_FREE_EXCEPTIONS) {
             continue;
         }
+
         for segments in module.references() {
             let path = segments.join("::");
             let is_io = IO_PATHS
@@ -347,6 +349,7 @@ fn io_free_modules_use_no_io_clock_or_unseeded_randomness() {
             }
         }
     }
+
     assert!(
         violations.is_empty(),
         "return effects, and take time and seeds as arguments:\n{}",

@@ -67,6 +67,7 @@ pub(crate) fn collect_tier_stats(
         timeouts: 0,
         bytes_per_second: 0.0,
     };
+
     let offload_row = |stats: &OffloadStats, tier: &str, load: &TierUsage| CacheTierStats {
         tier: tier.to_owned(),
         blocks: load.blocks,
@@ -81,6 +82,7 @@ pub(crate) fn collect_tier_stats(
         bytes_per_second: load.bytes_per_second,
         ..device.clone()
     };
+
     let mut rows = vec![device.clone()];
     if let Some(stats) = stats {
         for (tier, usage) in [("host", &stats.host), ("disk", &stats.disk)] {
@@ -112,6 +114,7 @@ mod tests {
             ..EngineLoad::default()
         };
         assert_eq!(collect_tier_stats(&worker, &load, None).len(), 1);
+
         let disk = TierUsage {
             blocks: 5,
             max_blocks: 100,
@@ -126,6 +129,7 @@ mod tests {
             disk,
             ..OffloadStats::default()
         };
+
         let rows = collect_tier_stats(&worker, &load, Some(&stats));
         let tiers: Vec<&str> = rows.iter().map(|row| row.tier.as_str()).collect();
         assert_eq!(tiers, ["device", "disk"]);

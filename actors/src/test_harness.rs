@@ -59,6 +59,7 @@ impl TestModel {
             chat_template: None,
             ..Default::default()
         };
+
         let parts = SeedParts {
             model: "test",
             tokenizer_digest: "t",
@@ -76,6 +77,7 @@ impl TestModel {
             hash_seed: HashSeed::new(parts),
             processing: Default::default(),
         };
+
         Self {
             step_time: Duration::ZERO,
             prefill_time_per_token: Duration::ZERO,
@@ -117,6 +119,7 @@ impl LoadedModel for TestModel {
             layout_digest: 1,
             limits,
         };
+
         Box::new(TestEngine {
             capabilities,
             peak_sequences: self.peak_sequences.clone(),
@@ -161,6 +164,7 @@ impl TestEngine {
         let cached = (hits * BLOCK_SIZE).min(request.prompt.len() - 1) as u32;
         self.load.tokens_cached += u64::from(cached);
         self.load.tokens_prefilled += request.prompt.len() as u64 - u64::from(cached);
+
         let parent = hits.checked_sub(1).map(|last| hashes[last]);
         let mut previous = parent;
         for hash in &hashes[hits..] {
@@ -174,6 +178,7 @@ impl TestEngine {
                 blocks: hashes[hits..].to_vec(),
             });
         }
+
         let sampled = request.resumed_tokens;
         self.running.push(RunningSequence {
             request,
@@ -225,6 +230,7 @@ impl Engine for TestEngine {
             };
             self.start(request, &mut output.events);
         }
+
         output.idle = self.running.is_empty();
         let prefilled = u32::try_from(self.load.tokens_prefilled - before).unwrap_or(u32::MAX);
         output.simulated_time = if output.idle {
@@ -232,6 +238,7 @@ impl Engine for TestEngine {
         } else {
             self.step_time + self.prefill_time_per_token * prefilled
         };
+
         for running in &mut self.running {
             let prompt = &running.request.prompt;
             assert!(!prompt.contains(&PANIC_TOKEN), "injected engine panic");
@@ -239,6 +246,7 @@ impl Engine for TestEngine {
                 starling_engine::stall::report_progress();
                 std::thread::park_timeout(Duration::from_millis(10));
             }
+
             let first = running.sampled == running.request.resumed_tokens;
             running.sampled += 1;
             self.load.tokens_generated += 1;
@@ -249,6 +257,7 @@ impl Engine for TestEngine {
                     >= running.request.stop.max_tokens)
                     .then_some(FinishReason::Length)
             };
+
             let seed = running.request.sampling.seed as TokenId;
             let token = SampledToken {
                 id: seed * 1_000 + running.sampled,
@@ -264,6 +273,7 @@ impl Engine for TestEngine {
                 prompt_logprobs: Vec::new(),
             });
         }
+
         let finished: Vec<_> = output
             .deltas
             .iter()
@@ -431,6 +441,7 @@ impl TestNode {
             expects_peers: !seeds.is_empty(),
             ..options
         };
+
         let dir = tempfile::tempdir().expect("create temp dir");
         let config = ClusterConfig {
             name: NodeId::new(name).expect("name"),
@@ -445,6 +456,7 @@ impl TestNode {
             software: "test".to_owned(),
             timeouts: starling_cluster::config::LinkTimeouts::default(),
         };
+
         let mesh = Mesh::start(config).await.expect("mesh starts");
         let node = Node::start(&mesh, options).await.expect("node starts");
         Self {

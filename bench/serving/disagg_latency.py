@@ -94,11 +94,13 @@ def measure_itl(args, cluster, prefill_cluster):
     """Returns the mean ratio of ITL during a prefill to ITL without one."""
     streams = [cluster.stream(random_prompt(60, 200 + seed), 1500).read_in_background() for seed in range(args.streams)]
     wait_for("decoding", lambda: all(len(stream.chunk_times) >= 20 for stream in streams))
+
     pids = {name: node.process.pid for name, node in (cluster.nodes | prefill_cluster.nodes).items()}
     pids["client"] = os.getpid()
     baseline = ItlRecorder(streams, pids)
     loaded = ItlRecorder(streams, pids)
     ratios = []
+
     for seed in range(args.prefills):
         with baseline.window():
             time.sleep(1)
@@ -108,10 +110,12 @@ def measure_itl(args, cluster, prefill_cluster):
             time.sleep(1)
         ratios.append(loaded.window_means[-1] / statistics.mean(baseline.window_means[-2:]))
         print(f"  with {len(streams)} streams: TTFT {prefill.ttft_ms:.0f} ms, ITL ratio {ratios[-1]:.3f}", flush=True)
+
     if not all(stream.reader.is_alive() for stream in streams):
         print("  warning: the streams finished before the last prefill")
     for stream in streams:
         stream.cancel()
+
     baseline.report("without prefill", args.thread_stats)
     loaded.report("during prefill", args.thread_stats)
     return statistics.mean(ratios)

@@ -26,6 +26,7 @@ def main():
     parser.add_argument("--tokens", type=int, default=1500, help="prompt length")
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
+
     computed = []
     restored = []
     for index in range(args.rounds):
@@ -34,6 +35,7 @@ def main():
             cold = serve_once(cluster, prompt)
             disk_bytes = sum(file.stat().st_size for file in (cluster.directory / "kv").rglob("blocks"))
             warm = serve_once(cluster, prompt)
+
         print(
             f"round {index + 1}: computed {cold.ttft_ms:.0f} ms, restored {warm.ttft_ms:.0f} ms, "
             f"{warm.cached_tokens} of {cold.usage['prompt_tokens']} tokens from disk ({disk_bytes / 2**20:.0f} MiB)",
@@ -41,8 +43,10 @@ def main():
         )
         if cold.text != warm.text:
             raise SystemExit("the output differs after the restart")
+
         computed.append(cold.ttft_ms)
         restored.append(warm.ttft_ms)
+
     cold_ms = statistics.median(computed)
     warm_ms = statistics.median(restored)
     print(f"median: computed {cold_ms:.0f} ms, restored {warm_ms:.0f} ms, ratio {warm_ms / cold_ms:.3f} (target 0.4)")

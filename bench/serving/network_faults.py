@@ -47,10 +47,12 @@ def main():
     parser.add_argument("--short", action="store_true", help="use the short faults and evenly spaced packet loss of `make test`")
     parser.add_argument("--json", type=Path, help="write measurements and failures to this file")
     args = parser.parse_args()
+
     if os.geteuid() != 0:
         sys.exit("network namespaces require root")
     executable = build_tests()
     tests = re.findall(r"^(mesh_.*): test$", run(executable, "--list", "--include-ignored"), re.MULTILINE)
+
     measurements = collections.defaultdict(list)
     failures = []
     with tempfile.NamedTemporaryFile("r") as results:
@@ -67,6 +69,7 @@ def main():
                 failures.append({"test": name, "error": error})
         for sample in json_lines(results.read()):
             measurements[sample["name"]].append(sample)
+
     passed = not failures
     print_header("measurement", "runs", "median", "worst", "target", "result")
     for name, samples in measurements.items():
@@ -75,6 +78,7 @@ def main():
         passed &= met
         summary = [len(values), f"{statistics.median(values):.2f}", f"{max(values):.2f}"]
         print_row(name, *summary, samples[0]["target"], "met" if met else "**missed**")
+
     for failure in failures:
         print(f"failed: {failure['test']}: {failure['error']}")
     if args.json:

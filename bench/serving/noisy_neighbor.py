@@ -180,16 +180,19 @@ def main():
     parser.add_argument("--cases", nargs="+", choices=ABUSES, default=list(ABUSES))
     parser.add_argument("--seconds", type=float, default=10, help="duration of each case")
     args = parser.parse_args()
+
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with Cluster(args.binary) as cluster:
         cluster.add_gateway(*cluster.use_api_keys(f"{QUIET_KEY} tenant=quiet", f"{NOISY_KEY} tenant=noisy"))
         cluster.add_node("workers", "--engine", "simulated", "--served-model-name", MODEL, "--workers", "2")
         cluster.wait_ready(2)
+
         numbers = itertools.count()
         measure(cluster, 1, numbers)  # Warm-up.
         print(f"{'case':20} requests errors  p50 ms  p99 ms quiet p99  ratio  /live ms  RSS MB  abuser's outcomes")
         quiet = measure(cluster, args.seconds, numbers)
         passed = report("quiet", quiet, quiet)
+
         for name in args.cases:
             receiver, sender = multiprocessing.Pipe(duplex=False)
             abuser = multiprocessing.Process(
@@ -201,6 +204,7 @@ def main():
             passed &= report(name, measure(cluster, args.seconds, numbers), quiet, receiver.recv())
             abuser.join()
             cluster.wait_for_zero("starling_gateway_requests_in_flight")
+
     print("no errors, and RSS within its limit" if passed else "FAILED")
     return 0 if passed else 1
 

@@ -133,6 +133,7 @@ def main():
     parser.add_argument("--max-tokens", type=int, default=16)
     parser.add_argument("--only", default=",".join(PATHS), help="default: %(default)s")
     args = parser.parse_args()
+
     flags = ["--threads", 1]
     if args.model:
         flags += ["--model", args.model]
@@ -140,10 +141,12 @@ def main():
         # Simulated output depends on the KV bytes. A small token budget makes prefill slower than a transfer.
         flags += ["--engine", "simulated", "--max-num-batched-tokens", 64]
     prompts = [random_prompt(272 + index * 37 % 16, 5_000 + index) for index in range(args.prompts)]
+
     with Cluster(args.binary, *flags) as cluster:
         cluster.add_worker("w0", *KV_CACHE)
         cluster.wait_ready(1)
         expected = [cluster.complete(prompt, max(MIGRATION_MIN_TOKENS, args.max_tokens)).text for prompt in prompts]
+
     passed = True
     for name in args.only.split(","):
         with Cluster(args.binary, *flags) as cluster:
@@ -159,6 +162,7 @@ def main():
             f"{recomputed:.0f} tokens recomputed",
             flush=True,
         )
+
     sys.exit(not passed)
 
 

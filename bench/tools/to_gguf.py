@@ -96,6 +96,7 @@ def convert(directory, path, quantization, pre="smollm"):
     writer = gguf.GGUFWriter(f"{path}.part", "llama")
     write_metadata(writer, directory, config)
     write_tokenizer(writer, directory, config, pre)
+
     heads = {"attn_q": config["num_attention_heads"], "attn_k": config["num_key_value_heads"]}
     for file in sorted(directory.glob("*.safetensors")):
         for name, values in read_tensors(file):
@@ -108,6 +109,7 @@ def convert(directory, path, quantization, pre="smollm"):
                 embedding = part in ("token_embd", "output")
                 dtype = gguf.GGMLQuantizationType.Q8_0 if embedding else gguf.GGMLQuantizationType.Q4_1
             writer.add_tensor(f"{name}.weight", gguf.quantize(numpy.ascontiguousarray(values), dtype), raw_dtype=dtype)
+
     writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q4_1 if quantization == "q4_1" else gguf.LlamaFileType.ALL_F32)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()

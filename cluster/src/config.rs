@@ -112,6 +112,7 @@ impl ClusterConfig {
                 rule: rule.to_owned(),
             })
         };
+
         if self
             .advertise
             .is_some_and(|address| address.ip().is_unspecified())
@@ -121,6 +122,7 @@ impl ClusterConfig {
                 "0.0.0.0 and [::] cannot be dialed; specify an address of this machine",
             );
         }
+
         Seeds::new(&self.seeds).map_err(ConfigError::invalid_seeds)?;
         let is_invalid_label = |(key, value): (&String, &String)| {
             key.is_empty() || key.len() > MAX_LABEL_BYTES || value.len() > MAX_LABEL_BYTES
@@ -131,6 +133,7 @@ impl ClusterConfig {
             );
             return invalid("labels", &rule);
         }
+
         if self.timeouts.ping_interval.is_zero()
             || self.timeouts.keepalive_timeout < self.timeouts.ping_interval * 2
         {
@@ -139,6 +142,7 @@ impl ClusterConfig {
                 "ping_interval must be positive and at most half of keepalive_timeout",
             );
         }
+
         Ok(())
     }
 }
@@ -205,6 +209,7 @@ mod tests {
                 .field,
             "seeds"
         );
+
         let labels = [(String::new(), "x".to_owned())].into();
         assert_eq!(
             ClusterConfig { labels, ..config() }
@@ -213,6 +218,7 @@ mod tests {
                 .field,
             "labels"
         );
+
         let timeouts = LinkTimeouts {
             keepalive_timeout: Duration::from_secs(1),
             ..LinkTimeouts::default()

@@ -53,6 +53,7 @@ impl Connector {
                 limit: limits::MAX_FRAME_PAYLOAD,
             });
         }
+
         let is_local = *node == self.node;
         let current = if is_local {
             Some(self.incarnation)

@@ -380,6 +380,7 @@ mod tests {
                 false,
             ),
         ];
+
         for (error, layer, advice, executed) in table {
             assert_eq!(
                 (

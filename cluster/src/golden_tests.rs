@@ -32,6 +32,7 @@ fn link_frames() {
         "Unavailable",
         "Internal",
     ]);
+
     Fixtures::check("link", |fixtures| {
         fixtures.exact("alpn", [Alpn::Link.name(), Alpn::Session.name()].concat());
         fixtures.named::<Vec<RpcErrorKind>>("error_kinds", error_kinds);
@@ -40,6 +41,7 @@ fn link_frames() {
         fixtures.named::<Vec<CloseReason>>("close_reasons", reasons);
         let reasons = json!([{"Error": error}, {"Dropped": "a"}]);
         fixtures.named::<Vec<FailReason>>("fail_reasons", reasons);
+
         let stream = 1;
         let payload = || Bytes::from_static(b"payload");
         let frames = [
@@ -72,6 +74,7 @@ fn link_frames() {
             Frame::Pong(4),
             Frame::Goodbye(CloseReason::Idle),
         ];
+
         let mut bytes = BytesMut::new();
         frames.iter().for_each(|frame| encode(frame, &mut bytes));
         fixtures.readable("frames", bytes, |bytes| {
@@ -109,6 +112,7 @@ fn discovery_messages() {
             "endpoint": "a/b/c", "kind": 0, "lifecycle": 2, "model": "m", "modified_version": 7,
         }],
     });
+
     let query = json!({"node": "a", "incarnation": 1, "base_version": 2});
     let requests = json!([
         {"r": 1}, {"l": [[2], "a"]}, {"h": [entry]},
@@ -118,13 +122,16 @@ fn discovery_messages() {
         "s", {"b": [1]}, {"e": [[entry], true]}, "n",
         {"p": {"num_processed": 1, "patches": [patch]}},
     ]);
+
     Fixtures::check("discovery", |fixtures| {
         fixtures.positional::<Vec<DirectoryRequest>>("requests", requests);
         fixtures.positional::<Vec<DirectoryResponse>>("responses", responses);
+
         let entry: DigestEntry = fixtures.positional("digest_entry", entry);
         let mut digest = VersionDigest::default();
         digest.set(&entry.node, Some(entry.stamp));
         fixtures.exact("digest_root", digest.root().to_be_bytes());
+
         let kinds = [
             InstanceKind::Worker,
             InstanceKind::Router,
@@ -132,6 +139,7 @@ fn discovery_messages() {
             InstanceKind::Service,
         ];
         fixtures.exact("instance_kinds", kinds.map(u8::from));
+
         let states = [
             Lifecycle::Joining,
             Lifecycle::Warming,

@@ -132,6 +132,7 @@ impl RequestError {
             Self::SlowReader => (StatusCode::REQUEST_TIMEOUT, "slow_reader"),
             Self::Frame(_) => (StatusCode::INTERNAL_SERVER_ERROR, "engine_error"),
         };
+
         let retryable =
             status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS;
         let retry_after = match self {
@@ -141,6 +142,7 @@ impl RequestError {
             ) => Duration::from_millis(*retry_after_ms),
             _ => DEFAULT_RETRY_AFTER,
         };
+
         ApiError {
             status,
             code,
@@ -335,6 +337,7 @@ mod tests {
             node: NodeId::new("n").expect("valid"),
             index: 0,
         };
+
         let table = [
             (
                 GenerateError::UnknownAdapter {
@@ -378,12 +381,14 @@ mod tests {
             (GenerateError::Deadline, 504),
             (GenerateError::Internal(String::new()), 500),
         ];
+
         for (error, status) in table {
             assert_eq!(
                 RequestError::Generate(error).to_api_error().status.as_u16(),
                 status
             );
         }
+
         let busy = RequestError::Generate(GenerateError::Overloaded {
             retry_after_ms: 1_200,
         })

@@ -131,6 +131,7 @@ impl Limits {
         check_range("tenant_share_percent", self.tenant_share_percent, 1, 100)?;
         check_range("tenant_slots_percent", self.tenant_slots_percent, 1, 100)?;
         check_range("tokenizer_threads", self.tokenizer_threads, 0, 1_024)?;
+
         let durations = [
             ("cold_start_timeout", self.cold_start_timeout),
             ("header_timeout", self.header_timeout),
@@ -145,6 +146,7 @@ impl Limits {
                 return Err(ConfigError { field, rule });
             }
         }
+
         Ok(())
     }
 }

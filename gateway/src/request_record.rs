@@ -65,6 +65,7 @@ impl RequestRecord {
         if is_monitoring_path(request.uri().path()) {
             return Self(None);
         }
+
         let span = request_span!(
             trace_parent.as_deref(),
             "request",
@@ -82,9 +83,11 @@ impl RequestRecord {
             gen_ai.usage.output_tokens = Empty,
             gen_ai.latency.time_to_first_token = Empty,
         );
+
         if span.is_disabled() && !access_log {
             return Self(None);
         }
+
         starling_telemetry::inject_trace_parent(&span, trace_parent);
         Self(Some(Arc::new(SharedRecord {
             request_id,
@@ -136,6 +139,7 @@ impl SharedRecord {
         let span = &self.span;
         span.record("http.route", self.route());
         span.record("starling.tenant", summary.tenant.as_deref());
+
         let operation = self.route().and_then(gen_ai_operation);
         let name = match (operation.zip(summary.model.as_ref()), self.route()) {
             (Some((operation, model)), _) => {
@@ -148,6 +152,7 @@ impl SharedRecord {
             (None, None) => self.method.to_owned(),
         };
         starling_telemetry::set_span_name(span, name);
+
         if let Some(usage) = summary.usage {
             for (field, tokens) in [
                 ("gen_ai.usage.input_tokens", usage.prompt_tokens),
@@ -157,10 +162,12 @@ impl SharedRecord {
                 span.record(field, i64::try_from(tokens).ok());
             }
         }
+
         let ttft_secs = summary.ttft.map(|ttft| ttft.as_secs_f64());
         span.record("gen_ai.latency.time_to_first_token", ttft_secs);
         let status_code = summary.status.map(|status| i64::from(status.as_u16()));
         span.record("http.response.status_code", status_code);
+
         let error = match summary.status {
             None => Some(CANCELLED),
             Some(status) if status.is_server_error() => Some("server_error"),

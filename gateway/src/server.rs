@@ -149,6 +149,7 @@ impl Gateway {
         let acceptor = self.tls.as_ref().map(ServerTls::acceptor);
         let routes = (self.routes)(app.clone(), self.storage.clone());
         let mut connections = Connections::new(routes, app.config.limits, acceptor);
+
         tokio::select! {
             () = shutdown => {}
             () = connections.accept(&listener) => {}
@@ -156,6 +157,7 @@ impl Gateway {
             () = preload_tokenizers(&app) => {}
             () = expire_responses(&self.storage) => {}
         }
+
         app.admission.drain();
         let drained = async {
             tokio::select! {
@@ -168,6 +170,7 @@ impl Gateway {
             Ok(()) => (0, CLOSE_TIMEOUT),
             Err(_) => (app.admission.in_flight(), Duration::ZERO),
         };
+
         drop(listener);
         connections.close(close_timeout).await;
         DrainReport { aborted }
@@ -257,6 +260,7 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
         .route("/openapi.json", get(openapi::document))
         .route("/v1/models", get(models::list))
         .route("/v1/models/{*id}", get(models::retrieve));
+
     with_admin(api, app)
 }
 
@@ -289,6 +293,7 @@ async fn handle_request(
     let is_anthropic = anthropic::error::is_anthropic_request(&request);
     let request_id = context.response_header.clone();
     request.extensions_mut().insert(context);
+
     let mut response = match origin_policy::check(&app.config, &request) {
         Err(error) => {
             json_response::reject(&error.into(), app.admission.begin_request(Route::Unknown))
@@ -300,6 +305,7 @@ async fn handle_request(
         }
         Ok(()) => next.run(request).await,
     };
+
     if is_anthropic {
         anthropic::error::adapt_response(&mut response, &request_id);
     }

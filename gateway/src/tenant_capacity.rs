@@ -121,10 +121,12 @@ impl Reservation {
             self.release(self.amount - amount);
             return Ok(());
         }
+
         let resource = self.quota.resource;
         if amount > self.tenant.share_of(resource.capacity) {
             return Err(QuotaError::TooLarge(resource));
         }
+
         let extra = amount - self.amount;
         let mut usage = self.quota.usage.lock();
         if usage.total + extra > resource.capacity {
@@ -135,6 +137,7 @@ impl Reservation {
         if held + extra > self.tenant.share_of(resource.capacity - held_by_others) {
             return Err(QuotaError::TenantShare(resource));
         }
+
         usage.total += extra;
         usage
             .by_tenant

@@ -125,12 +125,14 @@ impl EventCursor {
     /// Accepts a batch and returns the events that can now be applied.
     pub fn accept(&mut self, batch: EventBatch) -> Result<CursorOutput, WrongIncarnation> {
         self.check_incarnation(batch.incarnation)?;
+
         let mut output = CursorOutput::default();
         let end = batch.seq.saturating_add(batch.events.len() as u64);
         if end <= self.next_seq {
             output.duplicates = batch.events.len();
             return Ok(output);
         }
+
         if batch.seq > self.next_seq {
             output.resync = !std::mem::replace(&mut self.resyncing, true);
             let should_buffer = match self.buffered.get(&batch.seq) {
@@ -142,6 +144,7 @@ impl EventCursor {
             }
             return Ok(output);
         }
+
         self.append_new(batch.seq, batch.events, &mut output);
         self.drain(&mut output);
         // A late batch that closes the gap makes the resync unnecessary.

@@ -26,14 +26,17 @@ class Fixture:
         engine_socket, self.node_socket = socket.socketpair()
         self.node_socket.setblocking(False)
         self.session = Session(engine_socket)
+
         self.block_pool = self
         self.held: list[int] = []
         self.num_gpu_blocks = 20
         self.now = 0.0
+
         stand_in: Any = self
         self.scheduler = ConnectorScheduler(
             stand_in, stand_in, BLOCK_SIZE, TIMEOUT - 1, lambda: self.now
         )
+
         self.request: Any = SimpleNamespace(
             request_id="a",
             kv_transfer_params={

@@ -38,6 +38,7 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
     register(mesh, op::INSTANCES, move |mesh, _| {
         std::future::ready(encode(&instance_rows(&mesh.snapshot(), &client.catalog())))
     });
+
     register(mesh, op::ACTORS_LOCAL, async |mesh, _| {
         encode(&local_actors(&mesh))
     });
@@ -50,6 +51,7 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
     register(mesh, op::PLAN, async |mesh, _| {
         encode(&collect_plans(&mesh).await)
     });
+
     register(mesh, op::WHY, async |mesh, body| {
         encode(&explain_request(&mesh, body).await)
     });
@@ -58,6 +60,7 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
             .map_err(|_| RpcError::invalid("the body must be a number of requests"))?;
         encode(&recent_requests(&mesh, count).await?)
     });
+
     register(mesh, op::ROLE, async |mesh, body| {
         encode(&forward_to_worker(admin_endpoints::set_role(&mesh), &body).await?)
     });
@@ -67,6 +70,7 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
     register(mesh, op::FAULT, async |mesh, body| {
         encode(&forward_to_worker(admin_endpoints::inject_fault(&mesh), &body).await?)
     });
+
     register(mesh, op::KEYS, async |mesh, body| {
         encode(&super::key_rotation::handle(&mesh, &body).await?)
     });
@@ -194,10 +198,12 @@ pub(super) async fn fan_out<T: DeserializeOwned>(
         .buffer_unordered(MAX_CONCURRENT_CALLS)
         .collect()
         .await;
+
     let decode = |bytes: Bytes| {
         starling_codec::decode::<Vec<T>>(&bytes)
             .map_err(|error| RpcError::internal(error.to_string()))
     };
+
     let mut rows = Vec::new();
     let mut missing = Vec::new();
     for (node, response) in responses {
@@ -209,6 +215,7 @@ pub(super) async fn fan_out<T: DeserializeOwned>(
             }),
         }
     }
+
     (rows, missing)
 }
 

@@ -138,6 +138,7 @@ mod tests {
                 error,
             })
         };
+
         let response = KeysResponse {
             key: None,
             nodes: vec![
@@ -145,6 +146,7 @@ mod tests {
                 node("b", None, Some("timed out")),
             ],
         };
+
         let id = ring.primary().id().to_string();
         assert_eq!(
             (

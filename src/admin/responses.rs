@@ -143,6 +143,7 @@ pub(super) fn request_row(
     record: &DecisionRecord,
 ) -> RequestRow {
     let chosen = record.candidates.get(record.chosen);
+
     RequestRow {
         request: record.request.to_string(),
         ago_ms: age.as_secs_f64() * 1e3,
@@ -251,12 +252,14 @@ pub(super) fn node_rows(
             .filter(|_| view.record.node == *local_node)
             .map(|address| address.to_string()),
     };
+
     snapshot.nodes.iter().map(row).collect()
 }
 
 /// Lists instances, sorted by endpoint and node.
 pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<InstanceRow> {
     let routed: BTreeSet<&WorkerId> = catalog.workers().map(|(_, worker)| &worker.id).collect();
+
     let exclusion_reason = |view: &NodeView, instance: &Instance| {
         let id = WorkerId {
             node: view.record.node.clone(),
@@ -272,11 +275,13 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
         let reason = rejection.map_or("model card not fetched yet", |(_, reason)| reason);
         Some(reason.to_owned())
     };
+
     let modes: BTreeMap<String, &str> = catalog
         .models
         .iter()
         .map(|(key, model)| (key.version.to_string(), model.card.processing.into()))
         .collect();
+
     let mut rows = Vec::new();
     for view in &snapshot.nodes {
         for instance in &view.record.instances {
@@ -286,6 +291,7 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
                 Routability::LastResort if excluded.is_none() => "last resort",
                 _ => "no",
             };
+
             let mut labels = instance.labels.clone();
             if instance.kind == InstanceKind::Worker
                 && let Some(revision) = view.record.labels.get(REVISION_LABEL)
@@ -294,6 +300,7 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
             }
             let version = labels.remove(MODEL_VERSION_LABEL);
             let mode = version.as_ref().and_then(|version| modes.get(version));
+
             rows.push(InstanceRow {
                 endpoint: instance.endpoint.to_string(),
                 node: view.record.node.to_string(),
@@ -311,6 +318,7 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
             });
         }
     }
+
     rows.sort_by(|a, b| (&a.endpoint, &a.node).cmp(&(&b.endpoint, &b.node)));
     rows
 }
@@ -362,6 +370,7 @@ mod tests {
                 Lifecycle::Serving,
             )
         };
+
         let view = |name: &str, state, instances| NodeView {
             record: Arc::new(NodeRecord {
                 version: 1,
@@ -377,6 +386,7 @@ mod tests {
             }),
             state,
         };
+
         let worker = instance("starling/worker-0/generate", InstanceKind::Worker);
         let router = instance("starling/router/route", InstanceKind::Router);
         Snapshot {
@@ -425,11 +435,13 @@ mod tests {
             max_num_batched_tokens: 16,
             kv_blocks: 4,
         };
+
         let rows = rows_with_card(&CardState::Loaded(Arc::new(Capabilities {
             card,
             layout_digest: 0,
             limits,
         })));
+
         let order: Vec<_> = rows
             .iter()
             .map(|row| (row.kind.as_str(), row.node.as_str()))

@@ -304,11 +304,13 @@ impl BenchArgs {
 impl ReplayArgs {
     fn run(&self) -> Result<(), CliError> {
         self.validate()?;
+
         let (workload, traffic) = self.load_workload()?;
         let slo = Slo {
             ttft_ms: self.slo_ttft_ms,
             itl_ms: self.slo_itl_ms,
         };
+
         let mut points = Vec::new();
         for workers in &self.workers {
             for gateways in &self.gateways {
@@ -321,6 +323,7 @@ impl ReplayArgs {
                 points.extend(sweep_points);
             }
         }
+
         let report = ReplayReport {
             traffic,
             requests: workload.len(),
@@ -329,6 +332,7 @@ impl ReplayArgs {
             points,
         };
         self.write_report(&report)?;
+
         let failed: usize = report.points.iter().map(|point| point.summary.failed).sum();
         if failed > 0 {
             Err(CliError::Failed(format!("{failed} requests failed")))
@@ -350,10 +354,12 @@ impl ReplayArgs {
                 )));
             }
         }
+
         if self.turns < 1.0 || !self.turns.is_finite() {
             let message = format!("--turns {}: must be at least 1", self.turns);
             return Err(CliError::Usage(message));
         }
+
         for (flag, values) in [("--workers", &self.workers), ("--gateways", &self.gateways)] {
             if values.iter().any(|value| !(1..=10_000).contains(value)) {
                 return Err(CliError::Usage(format!(
@@ -361,11 +367,13 @@ impl ReplayArgs {
                 )));
             }
         }
+
         let injects_faults = self.kill_owner_at.is_some() || self.freeze_gateway_at.is_some();
         if injects_faults && self.gateways.iter().any(|gateways| *gateways < 2) {
             let message = "--kill-owner-at and --freeze-gateway-at need --gateways 2 or more";
             return Err(CliError::Usage(message.to_owned()));
         }
+
         if self
             .kill_owner_at
             .is_some_and(|at| !(0.0..=1e9).contains(&at))
@@ -374,11 +382,13 @@ impl ReplayArgs {
                 "--kill-owner-at: must be a non-negative number of seconds".to_owned(),
             ));
         }
+
         Ok(())
     }
 
     fn load_workload(&self) -> Result<(Vec<TraceRequest>, String), CliError> {
         let limit = self.requests.unwrap_or(usize::MAX);
+
         match (&self.trace, self.sessions, self.agentic) {
             (Some(path), ..) => {
                 let mut workload = read_mooncake(path).map_err(CliError::failed)?;
@@ -439,6 +449,7 @@ impl ReplayArgs {
         let workers = sweep.base.workers;
         let gateways = sweep.base.gateways;
         let total = sweep.trace.len();
+
         let mut capacity = 0.0;
         let load_levels: Vec<ArrivalMode> = if !self.concurrency.is_empty() {
             let limits = self.concurrency.iter().map(|&limit| limit.max(1));
@@ -453,6 +464,7 @@ impl ReplayArgs {
         } else {
             vec![ArrivalMode::Speedup(1.0)]
         };
+
         println!(
             "{workers} workers, {gateways} gateways, {total} requests, seed {}",
             self.seed
@@ -463,6 +475,7 @@ impl ReplayArgs {
                 .map_err(CliError::failed)?;
             println!("capacity {capacity:.2} requests/s");
         }
+
         let mut points = Vec::new();
         for level in load_levels {
             for policy in &self.policy {
@@ -544,6 +557,7 @@ fn print_hit_sources(points: &[SweepPoint]) {
         "unbounded",
         "remote prefills",
     ]);
+
     for point in points {
         let summary = &point.summary;
         let sources = summary.hit_sources;
@@ -560,6 +574,7 @@ fn print_hit_sources(points: &[SweepPoint]) {
         row.push(summary.remote_prefills.to_string());
         out.add_row(row);
     }
+
     table::print(out);
 }
 
@@ -587,8 +602,10 @@ fn print_results(points: &[SweepPoint]) {
         "failed",
     ];
     let mut out = table::with_columns(&columns);
+
     let format_quantiles =
         |q: &Quantiles, digits: usize| [q.p50, q.p90, q.p99].map(|ms| format!("{ms:.digits$}"));
+
     for point in points {
         let summary = &point.summary;
         let mut row = vec![
@@ -611,6 +628,7 @@ fn print_results(points: &[SweepPoint]) {
         row.extend([summary.fallbacks, summary.failed].map(|count| count.to_string()));
         out.add_row(row);
     }
+
     table::print(out);
 }
 

@@ -103,6 +103,7 @@ impl ChatArgs {
         // Plain HTTP needs no root certificates, so skip loading the system's, which may be
         // missing.
         let without_roots = |client: ClientBuilder| client.tls_certs_only([]);
+
         if let Some(url) = self.url.as_deref().map(base_url) {
             let client = match &self.ca_file {
                 _ if !url.starts_with("https:") => without_roots(client),
@@ -111,6 +112,7 @@ impl ChatArgs {
             };
             return Ok((url, client));
         }
+
         let node = find_local_node(self.data_dir.clone())?;
         let http = node.http.ok_or_else(|| {
             CliError::Unreachable(format!(
@@ -118,6 +120,7 @@ impl ChatArgs {
                 node.name
             ))
         })?;
+
         Ok(match &node.tls_cert_file {
             Some(path) => (
                 format!("https://{http}"),
@@ -224,6 +227,7 @@ impl ChatSession {
         let started = Instant::now();
         let request = self.http.post(format!("{}/v1/chat/completions", self.url));
         let response = send_request(request.json(body), &self.url).await?;
+
         let mut events = sse::SseDecoder::default();
         let mut text = String::new();
         let mut stats = ResponseStats {
@@ -232,6 +236,7 @@ impl ChatSession {
             prompt_tokens: 0,
             output_tokens: 0,
         };
+
         let mut chunks = response.bytes_stream();
         loop {
             let chunk = tokio::select! {
@@ -248,6 +253,7 @@ impl ChatSession {
                 let reason = format_error_chain(&error);
                 CliError::Failed(format!("response stream failed: {reason}"))
             })?;
+
             let mut payloads = Vec::new();
             events
                 .push(&chunk, &mut payloads)
@@ -278,10 +284,12 @@ impl ChatSession {
             println!();
             return Err(CliError::Failed(error.message));
         }
+
         if let Some(usage) = event.usage {
             stats.prompt_tokens = usage.prompt_tokens;
             stats.output_tokens = usage.completion_tokens;
         }
+
         for choice in event.choices {
             let Some(content) = choice.delta.content.filter(|content| !content.is_empty()) else {
                 continue;
@@ -290,6 +298,7 @@ impl ChatSession {
             text.push_str(&content);
             print!("{content}");
         }
+
         std::io::stdout().flush().map_err(CliError::failed)
     }
 }

@@ -78,6 +78,7 @@ impl ConfigArgs {
                 help: setting.help,
             }
         });
+
         if self.json {
             return print_json(&rows.collect::<Vec<_>>());
         }

@@ -48,6 +48,7 @@ impl DoctorArgs {
         self.flags.add_seeds(self.members);
         let settings = Config::layers(join, self.flags.file, &self.flags.values);
         let findings = Box::pin(diagnose(join, settings, self.engine_command)).await;
+
         if self.json {
             print_json(&findings)?;
         } else {
@@ -61,6 +62,7 @@ impl DoctorArgs {
             }
             table::print(out);
         }
+
         let statuses = findings.iter().map(|finding| finding.status);
         match statuses.filter(|status| *status == Status::Error).count() {
             0 => Ok(()),

@@ -37,6 +37,7 @@ impl InstancesArgs {
         if self.admin.json {
             return print_json(&rows);
         }
+
         let columns = [
             "endpoint",
             "node",
@@ -67,6 +68,7 @@ impl InstancesArgs {
                 table::labels(&row.labels),
             ]);
         }
+
         table::print(out);
         Ok(())
     }

@@ -104,6 +104,7 @@ impl KeysArgs {
                 let text = text
                     .transpose()
                     .map_err(|error| CliError::Usage(error.to_string()))?;
+
                 run_rotation_step(&admin, KeysRequest::Add(text), "added").await
             }
             KeysCommand::Use { id, admin } => {

@@ -39,6 +39,7 @@ impl NodesArgs {
         if self.admin.json {
             return print_json(&rows);
         }
+
         let columns = [
             "name",
             "state",
@@ -69,6 +70,7 @@ impl NodesArgs {
                 row.software,
             ]);
         }
+
         table::print(out);
         Ok(())
     }

@@ -45,6 +45,7 @@ impl PlanArgs {
         if self.admin.json {
             return print_json(&response);
         }
+
         let columns = [
             "model",
             "role",
@@ -62,6 +63,7 @@ impl PlanArgs {
         let mut out = table::with_columns(&columns);
         out.add_rows(response.plans.iter().flat_map(format_rows));
         table::print(out);
+
         for plan in &response.plans {
             println!("\n{}", decision_lines(plan).join("\n"));
         }
@@ -78,6 +80,7 @@ fn format_rows(plan: &ModelScalingStatus) -> Vec<[String; 12]> {
     let roles = [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode].into_iter();
     let active_roles =
         roles.filter(|role| evaluation.current.count(*role) + evaluation.desired.count(*role) > 0);
+
     let row = |role: WorkerRole| {
         let (required, utilization) = role_demand(evaluation, role);
         [
@@ -95,6 +98,7 @@ fn format_rows(plan: &ModelScalingStatus) -> Vec<[String; 12]> {
             plan.leader.clone(),
         ]
     };
+
     active_roles.map(row).collect()
 }
 
@@ -189,6 +193,7 @@ mod tests {
             prefill: 0.62,
             decode: 0.9,
         };
+
         let evaluation = Evaluation {
             decision,
             current,
@@ -198,6 +203,7 @@ mod tests {
             metrics,
             cooldown_remaining: Duration::ZERO,
         };
+
         ModelScalingStatus {
             model: "m".to_owned(),
             leader: "a".to_owned(),

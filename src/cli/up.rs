@@ -78,10 +78,12 @@ pub(super) async fn run(
         .map_err(CliError::usage)?;
     let config = Config::from_layers(join, launch.settings())?.validate()?;
     EngineLaunch::check_role(&config).map_err(CliError::usage)?;
+
     let mut signals = init_process(&config)?;
 
     let mut engine = launch.start().await.map_err(CliError::failed)?;
     let result = run_node(&config, Some(&mut engine), &mut signals).await;
+
     if !matches!(result, Ok(ExitReason::Forced)) {
         tokio::select! {
             () = engine.stop() => {}
@@ -119,6 +121,7 @@ async fn run_once(
     signals: &mut ShutdownSignals,
 ) -> Result<ExitReason, CliError> {
     let show_banner = !config.join;
+
     let startup = async {
         let node = Box::pin(Node::start(config.clone()));
         match engine {
@@ -136,6 +139,7 @@ async fn run_once(
         Err(StartError::StaleIncarnation(_)) => return Ok(ExitReason::StaleIncarnation),
         node => node.map_err(CliError::failed)?,
     };
+
     let summary = node.summary();
     if show_banner {
         println!("{}", summary.banner());

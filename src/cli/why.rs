@@ -59,6 +59,7 @@ fn print_decision(router: &str, record: &DecisionRecord) {
         "router {router}, policy {}: {} workers, {} prompt tokens, {} near the lowest cost",
         record.policy, record.workers, record.prompt_tokens, record.num_ties
     );
+
     let terms = term_names(record);
     let mut columns = vec![
         "",
@@ -70,6 +71,7 @@ fn print_decision(router: &str, record: &DecisionRecord) {
     ];
     columns.extend(&terms);
     let mut out = table::with_columns(&columns);
+
     for (index, candidate) in record.candidates.iter().enumerate() {
         let mut row = vec![
             if index == record.chosen { "chosen" } else { "" }.to_owned(),
@@ -86,12 +88,14 @@ fn print_decision(router: &str, record: &DecisionRecord) {
         out.add_row(row);
     }
     table::print(out);
+
     for candidate in &record.candidates {
         if let Some(offloaded) = &candidate.offloaded {
             let worker = candidate.worker.to_string();
             println!("{}", format_offloaded_hits(&worker, offloaded));
         }
     }
+
     if record.waited_ms > 0.0 {
         let reason = if record.queue_reason.is_empty() {
             "worker capacity"
@@ -103,6 +107,7 @@ fn print_decision(router: &str, record: &DecisionRecord) {
             record.waited_ms
         );
     }
+
     for (worker, breaker) in &record.open_breakers {
         println!("{worker} skipped after repeated failures: circuit breaker {breaker}");
     }
@@ -117,6 +122,7 @@ fn print_decision(router: &str, record: &DecisionRecord) {
     for miss in &record.cache_misses {
         println!("{}", format_cache_miss(miss));
     }
+
     match record.outcome {
         Some(outcome) => println!(
             "outcome: {} of {} prompt tokens cached, TTFT {:.0} ms, {} output tokens in {:.0} ms, {} failovers",
@@ -184,6 +190,7 @@ fn format_offloaded_hits(worker: &str, offloaded: &OffloadEstimate) -> String {
         loaded,
         rates,
     } = offloaded;
+
     let mut tiers = Vec::new();
     if *host_blocks > 0 {
         tiers.push(format!(
@@ -197,6 +204,7 @@ fn format_offloaded_hits(worker: &str, offloaded: &OffloadEstimate) -> String {
             rates.disk_ms, rates.disk_wait_ms
         ));
     }
+
     let recomputed = (host_blocks + disk_blocks).saturating_sub(*loaded);
     let choice = match (*loaded, recomputed) {
         (0, _) => "recomputing is faster".to_owned(),
@@ -228,10 +236,12 @@ mod tests {
             disk: 0,
             read_ms: 0,
         };
+
         assert_eq!(
             format_kv_source(&source),
             "prefix pulled from a/0 (93 blocks)"
         );
+
         source.host = 20;
         source.disk = 40;
         source.read_ms = 61;
@@ -239,6 +249,7 @@ mod tests {
             format_kv_source(&source),
             "prefix pulled from a/0 (93 blocks, 20 from host memory and 40 from disk, read in 61 ms)"
         );
+
         source.compute = true;
         assert_eq!(
             format_kv_source(&source),
@@ -260,13 +271,16 @@ mod tests {
             loaded: 90,
             rates,
         };
+
         assert_eq!(
             format_offloaded_hits("a/0", &offloaded),
             "a/0 has 60 blocks in host memory, 0.10 ms each and 30 blocks on disk, 1.50 ms each after 0.5 ms: \
              loading is faster than recomputing"
         );
+
         offloaded.loaded = 60;
         assert!(format_offloaded_hits("a/0", &offloaded).ends_with("loads 60, recomputes 30"));
+
         offloaded = OffloadEstimate {
             host_blocks: 0,
             loaded: 0,

@@ -23,26 +23,31 @@ pub(super) fn resolve_options(
             .filter(|text| !text.is_empty())
     };
     let env_path = |name: &str| env_text(name).map(PathBuf::from);
+
     let home = env_path("HF_HOME")
         .or_else(|| env_path("XDG_CACHE_HOME").map(|cache| cache.join("huggingface")))
         .or_else(|| env_path("HOME").map(|home| home.join(".cache/huggingface")));
     let cache = cache
         .or_else(|| env_path("HF_HUB_CACHE"))
         .or_else(|| home.as_ref().map(|home| home.join("hub")))?;
+
     let token_file = env_path("HF_TOKEN_PATH").or_else(|| home.map(|home| home.join("token")));
     let stored_token = || {
         Some(std::fs::read_to_string(token_file?).ok()?.trim().to_owned())
             .filter(|token| !token.is_empty())
     };
+
     let env_timeout = |name: &str, default_secs: f64| {
         let configured = env_text(name)
             .and_then(|text| text.parse::<f64>().ok())
             .filter(|secs| *secs > 0.0);
         Duration::from_secs_f64(configured.unwrap_or(default_secs).min(MAX_TIMEOUT_SECS))
     };
+
     let endpoint = endpoint
         .or_else(|| env_text("HF_ENDPOINT"))
         .unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned());
+
     Some(HubOptions {
         endpoint: endpoint.trim_end_matches('/').to_owned(),
         cache,
@@ -93,11 +98,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("token"), "hf_kept\n").unwrap();
         let home = ("HF_HOME", dir.path().to_str().unwrap());
+
         let defaults = options_from_env(&[home]).unwrap();
         assert_eq!(
             (defaults.token, defaults.endpoint.as_str()),
             (Some(AccessToken("hf_kept".into())), DEFAULT_ENDPOINT)
         );
+
         let overrides = [
             ("HF_TOKEN", "hf_env"),
             ("HF_ENDPOINT", "http://mirror:1/hub/"),

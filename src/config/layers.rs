@@ -82,6 +82,7 @@ pub(super) fn merge(
     for (key, text) in flags {
         set(*key, text.clone(), SettingSource::Flag);
     }
+
     Ok(values)
 }
 
@@ -131,6 +132,7 @@ fn parse_file(text: &str) -> Result<Vec<(Key, String)>, ConfigFileError> {
         };
         values.push((setting.key, text));
     }
+
     Ok(values)
 }
 
@@ -168,6 +170,7 @@ mod tests {
             (name == "STARLING_WORKERS" || name == "STARLING_KV_CACHE_MEMORY_MIB")
                 .then(|| "5".to_owned())
         };
+
         let values = merge(
             false,
             file("workers = 4\nkv-cache-memory-mib = 64\nthreads = 3"),
@@ -175,6 +178,7 @@ mod tests {
             &[(Key::workers, "6".into())],
         )
         .unwrap();
+
         assert_eq!(
             (
                 values[&Key::workers].text.as_str(),

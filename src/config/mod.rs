@@ -194,6 +194,7 @@ impl Config {
                 self.check_source(Key::tokenizer, self.tokenizer.as_ref())?;
             }
         }
+
         Ok(self)
     }
 
@@ -288,11 +289,13 @@ mod tests {
         )
         .unwrap();
         assert_eq!((config.bind, config.http, config.workers), (None, None, 1));
+
         let config =
             parse_config(true, &[("role", "router,gateway"), ("seeds", "a:1,b:2")]).unwrap();
         assert_eq!(config.http.map(|a| a.port()), Some(0));
         assert_eq!(config.workers, 0);
         assert_eq!(config.seeds, ["a:1", "b:2"]);
+
         let config = parse_config(
             true,
             &[
@@ -317,6 +320,7 @@ mod tests {
                 .map(|config| config.model.unwrap())
         };
         let hub = |text: &str| ModelSource::Hub(text.parse().unwrap());
+
         assert_eq!(model("org/name@v1").unwrap(), hub("org/name@v1"));
         assert_eq!(
             parse_config(false, &[("download-dir", "/c")])
@@ -329,6 +333,7 @@ mod tests {
             ModelSource::Path("src/config".into()),
             "the path exists in the working directory"
         );
+
         for text in ["models/x.gguf", "./org/name", "name", "a/b/c"] {
             let error = model(text).unwrap_err().to_string();
             assert!(
@@ -336,6 +341,7 @@ mod tests {
                 "{error}"
             );
         }
+
         assert!(
             parse_config(false, &[("hub-endpoint", "huggingface.co")])
                 .unwrap_err()
@@ -400,11 +406,13 @@ mod tests {
             parse_config(false, &[&[("engine", "simulated")], flags].concat())
                 .map(|config| config.planner_options())
         };
+
         let default = planner(&[]).unwrap();
         assert_eq!(
             (default.config.mode, default.scaler.is_some()),
             (PlannerMode::Advise, false)
         );
+
         let hook = [
             ("planner", "act"),
             ("planner-hook", "/bin/true"),
@@ -416,11 +424,13 @@ mod tests {
             (PlannerMode::Act, 8)
         );
         assert!(acting.scaler.is_some());
+
         let error = |flags: &[(&'static str, &str)]| planner(flags).unwrap_err().to_string();
         assert!(error(&[("planner-min-replicas", "9")]).contains("planner-max-replicas"));
         let to_zero = [&hook[..], &[("planner-min-replicas", "0")]].concat();
         assert!(error(&to_zero).contains("--planner-models"));
         assert!(planner(&[&to_zero[..], &[("planner-models", "m")]].concat()).is_ok());
+
         let deployments = [("planner-deployments", "pool=m")];
         assert!(error(&[&hook[..], &deployments].concat()).contains("mutually exclusive"));
         if cfg!(feature = "kubernetes") {
@@ -446,6 +456,7 @@ mod tests {
             (InjectedFault::Slow(2.5), true)
         );
         assert_eq!(engine_options.adapters, ["law", "poems"]);
+
         let engine_options = parse_config(false, &[("engine", "simulated")])
             .unwrap()
             .engine_options;
@@ -453,6 +464,7 @@ mod tests {
             (engine_options.fault, engine_options.adapters.len()),
             (InjectedFault::None, 0)
         );
+
         let result = parse_config(false, &[("engine", "embedded"), ("adapters", "law")]);
         assert!(
             result
@@ -460,6 +472,7 @@ mod tests {
                 .to_string()
                 .contains("--adapters requires --engine simulated")
         );
+
         let result = parse_config(false, &[("engine", "embedded"), ("fault", "hang")])
             .and_then(Config::validate);
         assert!(
@@ -476,22 +489,26 @@ mod tests {
         let path = dir.path().to_str().unwrap();
         let vllm = ("engine", "vllm");
         let url = ("engine-url", "http://127.0.0.1:8001");
+
         let config = parse_config(false, &[vllm, url, ("model", path)]).unwrap();
         assert_eq!(config.workers, 1);
         assert_eq!(
             config.remote_engine.unwrap().url.to_string(),
             "http://127.0.0.1:8001"
         );
+
         let events = ("kv-events-endpoint", "tcp://127.0.0.1:5557");
         let config = parse_config(false, &[vllm, url, events, ("model", path)]).unwrap();
         assert!(
             !config.engine_options.kv_events_disabled
                 && config.remote_engine.unwrap().events.is_some()
         );
+
         let error =
             |flags: &[(&'static str, &str)]| parse_config(false, flags).unwrap_err().to_string();
         assert!(error(&[vllm, ("model", path)]).contains("--engine-url"));
         assert!(error(&[vllm, url, ("engine-ca-file", "ca.pem")]).contains("https://"));
+
         let config = parse_config(false, &[url, events]).unwrap();
         assert_eq!((config.engine, config.model), (EngineKind::Auto, None));
         assert!(
@@ -540,6 +557,7 @@ mod tests {
                 ("native-disaggregation", "main"),
                 setting,
             ];
+
             let error = parse_config(false, &flags).unwrap_err().to_string();
             assert!(error.contains(remedy), "{error}");
         }
@@ -558,6 +576,7 @@ mod tests {
             let config = parse_config(false, &[&common[..], extra_flags].concat()).unwrap();
             config.batch_limits()
         };
+
         assert_eq!(
             [
                 batch("vllm", &[]),
@@ -634,6 +653,7 @@ mod tests {
             )
             .unwrap_err()
             .to_string();
+
             assert!(
                 error.starts_with(name) && error.contains("flag") && error.contains("must be"),
                 "{error}"
@@ -678,9 +698,11 @@ mod tests {
             parse_config(false, &[("engine", "simulated"), ("policy", text)])
                 .map(|config| config.policy)
         };
+
         assert_eq!(policy("p2c").unwrap().label(), "p2c");
         let composed = policy("{ scorers = ['prefix', { name = 'batch-utilization', weight = 2.0 }], picker = 'softmin' }").unwrap();
         assert_eq!((composed.label(), composed.scorers.len()), ("composed", 2));
+
         for (text, key, hint) in [
             ("robin", "policy.name", "round-robin"),
             (

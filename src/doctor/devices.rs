@@ -36,12 +36,14 @@ fn check_ucx(config: &Config, has_rdma: bool) -> Finding {
         transports: config.ucx_tls.clone(),
         ..UcxConfig::default()
     };
+
     let is_requested = config.kv_transport.is_some() || ucx != UcxConfig::default();
     let status = if is_requested {
         Status::Error
     } else {
         Status::Warning
     };
+
     match ucx.probe() {
         Ok(_) if has_rdma && !config.allow_unencrypted_kv => Finding::warning(
             "ucx",

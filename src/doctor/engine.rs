@@ -52,6 +52,7 @@ pub(super) async fn check_remote(config: &mut Config) -> Vec<Finding> {
     let Some(server) = config.remote_engine.clone().filter(|_| config.roles.worker) else {
         return Vec::new();
     };
+
     let url = &server.url;
     let protocol = (config.engine != EngineKind::Auto).then_some(server.protocol);
     let metadata = match ServerMetadata::query(&server, protocol).await {
@@ -62,10 +63,12 @@ pub(super) async fn check_remote(config: &mut Config) -> Vec<Finding> {
         }
         Err(error) => return vec![Finding::error("engine", format!("{url}: {error}"))],
     };
+
     let mut findings = vec![match engine_discovery::apply(config, &metadata) {
         Ok(()) => Finding::ok("engine", format!("{} at {url}", metadata.protocol)),
         Err(error) => Finding::error("engine", error),
     }];
+
     if metadata.is_prefix_cache_disabled && !metadata.is_pooling {
         let flag = match metadata.protocol {
             EngineProtocol::Sglang => "without --disable-radix-cache",
@@ -76,6 +79,7 @@ pub(super) async fn check_remote(config: &mut Config) -> Vec<Finding> {
         );
         findings.push(Finding::warning("engine-flags", message));
     }
+
     if metadata.protocol.supports_zmq_kv_events() && !metadata.is_pooling {
         findings.extend(check_kv_events(&server).await);
     }
@@ -134,6 +138,7 @@ fn check_connector(config: &Config) -> Option<Finding> {
             ),
         });
     }
+
     let setting = if config.worker_role != WorkerRole::Both && server.native_disagg.is_none() {
         "--worker-role without --native-disaggregation"
     } else if config.kv_host_size > 0 || config.kv_disk_dir.is_some() {
@@ -141,6 +146,7 @@ fn check_connector(config: &Config) -> Option<Finding> {
     } else {
         return None;
     };
+
     let message = format!(
         "{setting} needs vLLM with the KV connector; set it up as in docs/engines/vllm-connector.md, or remove the setting"
     );

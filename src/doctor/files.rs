@@ -25,6 +25,7 @@ pub(super) fn check_data_dir_and_key(
         }
     };
     findings.push(check_data_dir(&dir));
+
     let (finding, keys) = match data_dir::resolve_key_file(config, &dir) {
         Err(error) => (Finding::error("key-file", error), None),
         Ok((path, true)) if !path.exists() => {
@@ -43,6 +44,7 @@ pub(super) fn check_data_dir_and_key(
             Err(error) => (Finding::error("key-file", error), None),
         },
     };
+
     findings.push(finding);
     keys
 }
@@ -90,9 +92,11 @@ pub(super) fn check_disk_tier(config: &Config) -> Option<Finding> {
             return Some(Finding::error("kv-disk", message));
         }
     };
+
     // A restarted node reuses the space of its tiers, which are in NODE/WORKER/FILE.
     let available = file_system.f_bavail * file_system.f_frsize + allocated_bytes(dir, 3);
     let needed = config.kv_disk_size.saturating_mul(config.workers.into());
+
     let summary = format!(
         "the disk tiers need {}, and {} has {}",
         format_size(needed),

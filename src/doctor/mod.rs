@@ -25,6 +25,7 @@ pub(crate) async fn diagnose(
         Ok(settings) => settings,
         Err(error) => return vec![Finding::error("config", error)],
     };
+
     let launch = if engine_command.is_empty() {
         None
     } else {
@@ -36,11 +37,13 @@ pub(crate) async fn diagnose(
         Some(Err(error)) => return vec![Finding::error("engine", error)],
         None => &settings,
     };
+
     let mut config = match Config::from_layers(join, settings) {
         Ok(config) => config,
         Err(error) => return vec![Finding::error("config", error)],
     };
     let launch = launch.and_then(Result::ok);
+
     let mut findings = vec![match config.clone().validate() {
         Ok(_) => Finding::ok("config", "the settings are valid"),
         Err(error) => Finding::error("config", error),
@@ -53,6 +56,7 @@ pub(crate) async fn diagnose(
         Some(launch) => findings.extend(engine::check_managed(&config, launch)),
         None => findings.extend(engine::check_remote(&mut config).await),
     }
+
     // These checks depend on the worker count, which a remote engine has now reported.
     findings.push(limits::check_open_files(&config));
     if config.roles.worker {
@@ -61,5 +65,6 @@ pub(crate) async fn diagnose(
         findings.extend(launch.and_then(|_| limits::check_shared_memory(&config)));
         findings.extend(devices::check(&config));
     }
+
     findings
 }

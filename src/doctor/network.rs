@@ -35,10 +35,12 @@ pub(super) async fn check(config: &Config, keys: Option<&KeyRing>) -> Vec<Findin
         }
         seeds.extend(addresses);
     }
+
     seeds.sort_unstable();
     seeds.dedup();
 
     let bind = config.bind.unwrap_or_else(|| default_bind_address(&seeds));
+
     let mut findings = check_ports(config, bind);
     match advertise(bind, config.advertise, &seeds) {
         Ok(address) => {
@@ -74,6 +76,7 @@ pub(super) async fn check(config: &Config, keys: Option<&KeyRing>) -> Vec<Findin
             .iter()
             .map(|reason| Finding::new(status, "seeds", reason)),
     );
+
     findings
 }
 
@@ -136,6 +139,7 @@ async fn check_seed(
         .and_then(|bytes| starling_codec::decode(&bytes).ok())
         .unwrap_or_default();
     let find = |name: &str| members.iter().find(|member| member.name == name);
+
     if let Some(owner) = config.name.as_ref().and_then(|name| find(name.as_str())) {
         let message = format!(
             "{seed} knows a node named {} at {}; stop it or choose another --name",

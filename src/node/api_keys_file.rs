@@ -175,6 +175,7 @@ fn parse_line(line: &str) -> Result<ApiKey, FieldError> {
             _ => return Err(FieldError::Unknown),
         }
     }
+
     Ok(entry)
 }
 
@@ -205,6 +206,7 @@ mod tests {
     fn parses_key_options_without_leaking_keys_in_errors() {
         let line = "secret-one tenant=search  weight=4 priority=-10 budget=60000 scopes=pin,select";
         let parsed = parse_keys(line).expect("valid line").remove(0);
+
         let scopes = vec![Scope::Pin, Scope::Select];
         let caller = Caller {
             tenant: "search".into(),
@@ -215,6 +217,7 @@ mod tests {
             cache_group: None,
         };
         assert_eq!(parsed.caller, caller);
+
         for invalid in [
             "key secret",
             "\nkey color=secret",

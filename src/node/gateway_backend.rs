@@ -196,6 +196,7 @@ impl Backend for AdminBackend {
         if !self.ready.load(Ordering::Acquire) {
             return Readiness::NotReady("the node is starting".to_owned());
         }
+
         let snapshot = self.mesh.snapshot();
         // An isolated worker serves nothing, so a rolling update must not count it as available.
         if let [only] = &snapshot.nodes[..]
@@ -205,6 +206,7 @@ impl Backend for AdminBackend {
                 "the node has no peers; check its seeds and cluster key".to_owned(),
             );
         }
+
         let mut instances = snapshot
             .node(self.mesh.node())
             .into_iter()

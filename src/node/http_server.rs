@@ -152,6 +152,7 @@ impl Actor for HttpActor {
             None => settings.bind().await?,
         };
         let reload_keys = api_keys_file::watch(settings.keys_file, settings.config.api_keys)?;
+
         let (stop, mut stopped) = watch::channel(false);
         let mut server_task = JoinSet::new();
         server_task.spawn(FailureSignal::new(&myself).monitor(async move {
@@ -168,6 +169,7 @@ impl Actor for HttpActor {
                 tracing::debug!("HTTP server stopped after its actor exited");
             }
         }));
+
         Ok(HttpActorState {
             stop,
             drain_waiters: Vec::new(),

@@ -161,8 +161,10 @@ impl Node {
     pub async fn start(mut config: Config) -> Result<Self, StartError> {
         let metrics = prometheus::install()?;
         open_file_limit::raise();
+
         let data_dir = DataDir::acquire(&config)?;
         let keys = load_keys(&data_dir)?;
+
         // Built once, because the API keys file may be a pipe.
         let gateway = config
             .http
@@ -170,9 +172,11 @@ impl Node {
             .transpose()?;
 
         let startup_server = Box::pin(start_startup_server(gateway.clone(), &metrics)).await?;
+
         let loading = Box::pin(model_loader::load(&mut config, &data_dir.dir));
         let model = timed_step("model", loading).await?;
         let model_name = model.as_ref().map(|model| model.card().id.to_string());
+
         let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
         let api_key_watch =
             cluster_auth::publish_api_key_use(&mesh, config.api_keys_file.is_some());
@@ -298,6 +302,7 @@ impl Node {
             count: config.workers,
             role: config.worker_role,
         });
+
         let ucx = UcxConfig {
             library: config.ucx_lib.clone(),
             transports: config.ucx_tls.clone(),
@@ -331,6 +336,7 @@ impl Node {
         let ready = Arc::new(AtomicBool::new(false));
         startup_server.stop().await;
         let http = start_http(config, gateway, mesh, &actors, metrics, ready.clone()).await?;
+
         tokio::select! {
             () = timed_step("workers", actors.ready()) => {}
             fatal_error = mesh.failed() => return Err(match fatal_error {
@@ -338,6 +344,7 @@ impl Node {
                 fatal_error => StartError::Aborted(fatal_error),
             }),
         }
+
         ready.store(true, Ordering::Release);
         publish_gateway(mesh, http.as_ref(), Lifecycle::Serving);
         Ok((actors, http))
@@ -413,6 +420,7 @@ async fn start_mesh(
         // Ignore the error here: `Mesh::join` below parses the seeds again and reports it.
         (None, Err(_)) => default_bind_address(&[]),
     };
+
     Mesh::join(ClusterConfig {
         name: data_dir.name.clone(),
         bind,

@@ -37,6 +37,7 @@ pub(crate) async fn resolve_path(
         (Some(ModelSource::Hub(model)), Some(options)) => (model, options),
         _ => return Ok(None),
     };
+
     let hub = Hub::new(options.clone());
     let mut on_progress = |fraction| {
         progress.report(&ProgressUpdate {
@@ -50,6 +51,7 @@ pub(crate) async fn resolve_path(
     if config.engine != EngineKind::Embedded {
         return Ok(Some(metadata_dir));
     }
+
     // Reject an unsupported model before downloading its weights.
     starling_backend_cpu::check_supported(&metadata_dir)?;
     let download = hub.snapshot_download(model, DownloadScope::Full, &mut on_progress);
@@ -117,6 +119,7 @@ pub(crate) async fn load(
     }
 
     let ask_for_model = |error| StartError::Discovery(EngineSetupError::Tokenizer(error));
+
     match result {
         Err(error @ StartError::Model(LoadError::Options(_))) => Err(error),
         Err(StartError::Model(error)) if is_model_detected => Err(ask_for_model(error.into())),

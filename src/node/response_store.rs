@@ -88,6 +88,7 @@ async fn call(mesh: Mesh, request: StoreRequest) -> io::Result<Option<ByteStream
     let Some(owner) = records.find(|record| request.id.is_owned_by(&record.node)) else {
         return Ok(None);
     };
+
     let body = rmp_serde::to_vec(&request)
         .map_err(io::Error::other)?
         .into();
@@ -95,6 +96,7 @@ async fn call(mesh: Mesh, request: StoreRequest) -> io::Result<Option<ByteStream
     let context = Context::new(RequestId::default(), CALL_TIMEOUT);
     let endpoint = endpoint();
     let open = mesh.open(&owner.node, owner.incarnation, &endpoint, context, body);
+
     let OpenedStream { tx, rx, .. } = match timeout_at(deadline, open).await? {
         Ok(opened) => opened,
         Err(StreamError::Rejected(error)) if error.kind == RpcErrorKind::NotFound => {
@@ -103,6 +105,7 @@ async fn call(mesh: Mesh, request: StoreRequest) -> io::Result<Option<ByteStream
         Err(error) => return Err(io::Error::other(error)),
     };
     tx.end();
+
     let chunks = stream::try_unfold(rx, move |mut rx| async move {
         let chunk = timeout_at(deadline, rx.recv()).await?.transpose();
         Ok(chunk.map_err(io::Error::other)?.map(|chunk| (chunk, rx)))

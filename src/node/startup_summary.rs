@@ -62,6 +62,7 @@ impl StartupSummary {
         } else {
             format!(" --key-file {}", self.key_file)
         };
+
         let version = env!("CARGO_PKG_VERSION");
         let mut lines = vec![format!("starling {version} · node {}", self.name)];
         lines.push(format!("  roles     {}", self.components().join(", ")));
@@ -75,6 +76,7 @@ impl StartupSummary {
         if self.allow_unencrypted_kv {
             lines.push("  KV        unencrypted transports are allowed".to_owned());
         }
+
         if let (Some(http), true) = (self.http, self.roles.gateway) {
             let scheme = self.tls_cert_file.as_ref().map_or("http", |_| "https");
             let base = format!("{scheme}://{}", connect_address(http));
@@ -86,6 +88,7 @@ impl StartupSummary {
             lines.push(self.curl_example(&base));
             lines.push(format!("  {} chat", self.executable));
         }
+
         let engine = if self.has_remote_engine {
             " -- ENGINE_COMMAND"
         } else {
@@ -95,6 +98,7 @@ impl StartupSummary {
             "\nAdd a worker:\n  {} join {}{key}{engine}\n",
             self.executable, self.address
         ));
+
         lines.join("\n")
     }
 

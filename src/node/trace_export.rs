@@ -50,6 +50,7 @@ where
             .with_batch_exporter(MonitoredExporter { inner, is_failing })
             .build()
     });
+
     Ok(tracing_opentelemetry::layer()
         .with_tracer(provider.tracer("starling"))
         .with_context_activation(false)

@@ -60,6 +60,7 @@ impl Module {
             UseTree::Rename(rename) => rename.ident.to_string(),
             UseTree::Glob(_) => "*".to_owned(),
         };
+
         let path = if leaf == "self" {
             prefix.to_vec()
         } else {
@@ -69,6 +70,7 @@ impl Module {
             UseTree::Rename(rename) => rename.rename.to_string(),
             _ => path.last().cloned().unwrap_or_default(),
         };
+
         self.imports.push(Import {
             path,
             name,
@@ -158,6 +160,7 @@ impl ModuleTree {
             file_module: file_module.to_vec(),
             ..Module::default()
         };
+
         for item in items {
             let Item::Mod(declaration) = item else {
                 module
@@ -169,6 +172,7 @@ impl ModuleTree {
             if is_test_only(&declaration.attrs) {
                 continue;
             }
+
             let path = child(path, &declaration.ident);
             let directory = directory.join(declaration.ident.to_string());
             match &declaration.content {
@@ -179,6 +183,7 @@ impl ModuleTree {
                 None => self.add_file(&path, &directory.with_extension("rs"), &directory),
             }
         }
+
         self.modules.insert(path.to_vec(), module);
     }
 
@@ -205,6 +210,7 @@ impl ModuleTree {
         let Some((name, rest)) = path.split_first() else {
             return Some(module);
         };
+
         let next = match name.as_str() {
             "*" => return Some(module),
             "crate" => Vec::new(),
@@ -212,6 +218,7 @@ impl ModuleTree {
             "super" => scope.split_last()?.1.to_vec(),
             _ => child(scope, name),
         };
+
         if self.modules.contains_key(&next) {
             return self.walk(&next, rest, depth, true);
         }
@@ -221,6 +228,7 @@ impl ModuleTree {
         if !is_local {
             return None;
         }
+
         let follow = |prefix: &[String], suffix: &[String]| {
             self.walk(scope, &[prefix, suffix].concat(), depth + 1, false)
         };

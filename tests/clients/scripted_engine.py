@@ -24,6 +24,7 @@ def write_model(directory: Path) -> None:
     printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
     remapped = enumerate(sorted(set(range(256)) - set(printable)), start=256)
     vocab = {chr(byte): byte for byte in printable} | {chr(code): byte for code, byte in remapped}
+
     byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False}
     flags = dict.fromkeys(["single_word", "lstrip", "rstrip", "normalized"], False)
     files = {
@@ -47,6 +48,7 @@ def write_model(directory: Path) -> None:
             "chat_template": Path(__file__).with_name("chat_template.jinja").read_text(),
         },
     }
+
     for name, content in files.items():
         (directory / name).write_text(json.dumps(content))
 

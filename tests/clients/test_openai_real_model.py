@@ -66,6 +66,7 @@ def test_streaming_matches_unary(client: openai.OpenAI) -> None:
 
 def test_models_logprobs_and_completions(client: openai.OpenAI) -> None:
     assert MODEL in [entry.id for entry in client.models.list()]
+
     response = client.chat.completions.create(
         model=MODEL,
         messages=[{"role": "user", "content": "Pick a word."}],
@@ -81,6 +82,7 @@ def test_models_logprobs_and_completions(client: openai.OpenAI) -> None:
         for choice in response.choices
         for token in choice.logprobs.content
     )
+
     legacy = client.completions.create(
         model=MODEL, prompt="Once upon a time", max_tokens=12, temperature=0
     )
@@ -118,6 +120,7 @@ def test_structured_output(client: openai.OpenAI) -> None:
         "type": "json_schema",
         "json_schema": {"name": "Publication", "schema": SCHEMA, "strict": True},
     }
+
     for seed in range(5):
         reply = client.chat.completions.create(response_format=schema, seed=seed, n=2, **request)
         for choice in reply.choices:
@@ -126,19 +129,23 @@ def test_structured_output(client: openai.OpenAI) -> None:
             assert list(publication) == SCHEMA["required"]
             assert 1 <= publication["pages"] <= 2000
             assert set(publication["genres"]) <= {"novel", "poetry", "essay"}
+
         text, finish, _ = read_stream(client, response_format=schema, seed=seed, **request)
         assert (text, finish) == (reply.choices[0].message.content, "stop"), (
             text,
             reply.choices[0],
         )
+
     constraint = {"guided_choice": ["yes", "no"]}
     reply = client.chat.completions.create(extra_body=constraint, **request)
     assert reply.choices[0].message.content in constraint["guided_choice"], reply
+
     constraint = {"structured_outputs": {"regex": "[0-9]{4}-[0-9]{2}"}}
     reply = client.completions.create(
         model=MODEL, prompt="It happened in", max_tokens=20, extra_body=constraint
     )
     assert re.fullmatch("[0-9]{4}-[0-9]{2}", reply.choices[0].text), reply
+
     invalid = {
         "type": "json_schema",
         "json_schema": {"name": "Publication", "schema": {"type": "publication"}, "strict": True},

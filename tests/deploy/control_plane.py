@@ -56,11 +56,13 @@ class ControlPlane:
             f"--advertise-client-urls={etcd_url}",
             f"--listen-peer-urls=http://127.0.0.1:{self.port + 2}",
         )
+
         token = secrets.token_hex(16)
         tokens = self.directory / "tokens.csv"
         tokens.write_text(f"{token},admin,admin,system:masters\n")
         signing_key = self.directory / "service-accounts.key"
         run("openssl", "genrsa", "-out", signing_key, "2048")
+
         server = self._spawn(
             "kube-apiserver",
             f"--etcd-servers={etcd_url}",
@@ -76,6 +78,7 @@ class ControlPlane:
             f"--service-account-signing-key-file={signing_key}",
             "--service-cluster-ip-range=10.96.0.0/16,fd00:96::/112",
         )
+
         self.write_kubeconfig(self.kubeconfig, token)
         wait_until(lambda: not server.is_running() or self._is_ready(), "kube-apiserver", 300)
         assert server.is_running(), server.log_tail()

@@ -79,10 +79,12 @@ def compare_ttft(cluster: Cluster, rounds: int) -> None:
     nixl = [start_nixl(cluster), start_nixl(cluster)]
     deployment = Deployment(cluster, Vllm)
     cluster.wait_ready()
+
     samples = defaultdict(list)
     # Round 0 opens the connections and is discarded.
     for index in range(rounds + 1):
         prompt = random_prompt(index, PROMPT_LENGTHS[index % len(PROMPT_LENGTHS)])
+
         # NIXL's progress thread uses a core even when idle.
         for engine in nixl:
             engine.freeze()
@@ -90,10 +92,12 @@ def compare_ttft(cluster: Cluster, rounds: int) -> None:
         for engine in nixl:
             engine.resume()
         times |= measure_nixl(*nixl, prompt)
+
         print(len(prompt), "tokens:", {name: round(ms) for name, ms in times.items()}, flush=True)
         for name, ms in times.items():
             samples[name].append(ms)
     assert prompt_tokens(nixl[1], "external_kv_transfer") > 900 * rounds
+
     medians = {name: median(values[1:]) for name, values in samples.items()}
     for name, ms in medians.items():
         ratios = [

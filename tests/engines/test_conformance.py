@@ -102,6 +102,7 @@ class Backend:
 )
 def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
     kind = request.param.removesuffix("-replay")
+
     with Cluster() as cluster:
         if kind in IN_PROCESS:
             flags = ["--model", model_dir(), "--threads", 1] if kind == "embedded" else []

@@ -202,6 +202,7 @@ def test_drain_migrates_streams_and_recomputes_at_most_one_block_each(
 ) -> None:
     deployment.restart_nodes()
     source, target = deployment.workers
+
     max_tokens = 96 if deployment.is_real else 600
     with ThreadPoolExecutor(8) as pool:
         expected = list(
@@ -213,16 +214,19 @@ def test_drain_migrates_streams_and_recomputes_at_most_one_block_each(
             deployment.gateway.stream, cache_salt=salt, max_tokens=max_tokens, **FORCED_OUTPUT
         )
         streams = list(pool.map(stream, map(prompt, range(8))))
+
     for stream in streams:
         next(stream)
     source.engine.freeze()
     target.node.restart()
     deployment.wait_ready(target)
     source.engine.resume()
+
     computed_before = prompt_tokens(target.engine, "local_compute")
     deployment.gateway.cli("drain", source.node.worker)
     for stream, completion in zip(streams, expected, strict=True):
         assert_same_output(deployment, stream.finish(), completion)
+
     target.wait_idle()
     source.wait_idle()
     assert deployment.gateway.metric("starling_gateway_migrations_total", outcome="migrated") == 8
@@ -277,12 +281,14 @@ def inject_fault(fault: str, worker: Worker, rng: random.Random) -> None:
 def test_faults_cause_no_wrong_token_crash_or_leak(deployment: Deployment) -> None:
     deployment.restart_nodes(("prefill", "decode"))
     rng = random.Random(int(os.environ.get("STARLING_CHAOS_SEED", 1)))
+
     # Starting a real engine is slow, so it is killed less often.
     rounds = {"kill engine": 2, "kill node": 6, "freeze engine": 4, "freeze node": 7}
     rounds["corrupt cache"] = 6
     faults = [name for name, n in rounds.items() for _ in range(n if deployment.is_real else 1)]
     schedule = list(itertools.product(faults, deployment.workers))
     rng.shuffle(schedule)
+
     for index, (fault, victim) in enumerate(schedule):
         seed = rng.randrange(3)
         salt = uuid.uuid4().hex
@@ -293,11 +299,13 @@ def test_faults_cause_no_wrong_token_crash_or_leak(deployment: Deployment) -> No
             fill_cache(deployment, seed, salt, deployment.workers[0])
         delay = rng.uniform(0, 0.15 if is_cached else 1.0) * (1 if deployment.is_real else 0.2)
         print(f"{index + 1}/{len(schedule)}: {fault} of {victim.node.name} after {delay:.3f} s")
+
         with ThreadPoolExecutor(1) as pool:
             response = pool.submit(check_output, deployment, seed, salt)
             time.sleep(delay)
             inject_fault(fault, victim, rng)
             response.result()
+
         deployment.wait_ready()
         # A bad block would now be in a cache.
         for worker in deployment.workers:

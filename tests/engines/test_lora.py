@@ -29,6 +29,7 @@ def write_adapter(directory: Path, seed: int) -> None:
         for module, width in widths.items()
         for factor, shape in [("A", (RANK, hidden)), ("B", (width, RANK))]
     }
+
     rng = random.Random(seed)
     tensors = {}
     data = bytearray()
@@ -37,9 +38,11 @@ def write_adapter(directory: Path, seed: int) -> None:
         count = shape[0] * shape[1]
         data += struct.pack(f"<{count}f", *(rng.gauss(0, 0.15) for _ in range(count)))
         tensors[name] = {"dtype": "F32", "shape": shape, "data_offsets": [start, len(data)]}
+
     header = json.dumps(tensors).encode()
     header += b" " * (-len(header) % 8)
     config = {"peft_type": "LORA", "r": RANK, "lora_alpha": RANK, "target_modules": list(widths)}
+
     directory.mkdir(exist_ok=True)
     (directory / "adapter_config.json").write_text(json.dumps(config))
     weights = directory / "adapter_model.safetensors"

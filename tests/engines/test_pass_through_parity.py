@@ -55,6 +55,7 @@ def test_image(cluster: Cluster) -> None:
     flags = ["--mm-processor-kwargs", one_tile, "--skip-mm-profiling"]
     engine = start_vllm(cluster, "HuggingFaceTB/SmolVLM-256M-Instruct", *flags)
     node = connect(cluster, engine)
+
     answers = set()
     for pixel in [b"\xff\0\0", b"\0\0\xff"]:
         image = base64.b64encode(b"P6 16 16 255\n" + pixel * 256).decode()
@@ -76,6 +77,7 @@ def test_image(cluster: Cluster) -> None:
         assert node.chat("", messages=messages, stream=True).text == expected.text
         assert_same_document(engine, node, "/tokenize", messages=messages)
         answers.add(actual.text)
+
     assert len(answers) == 2
 
 

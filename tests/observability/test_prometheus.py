@@ -98,8 +98,10 @@ def prometheus() -> Iterator[Prometheus]:
             )
             for role in ("prefill", "decode", "decode")
         ]
+
         prometheus = Prometheus(cluster, [gateway, *workers])
         wait_until(lambda: sum(prometheus.values("up")) == 4, "all nodes to be scraped")
+
         with load(gateway):
             transfers = "sum(increase(starling_worker_remote_kv_requests_total[10m])) > 10"
             wait_until(lambda: prometheus.values(transfers), "KV transfers")
@@ -108,6 +110,7 @@ def prometheus() -> Iterator[Prometheus]:
             victim.kill()
             failovers = "rate(starling_gateway_failovers_total[10m])"
             wait_until(lambda: prometheus.values(failovers), "a failover")
+
         yield prometheus
 
 

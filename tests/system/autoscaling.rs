@@ -64,6 +64,7 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
     let mut frontend = cluster
         .up("front", &[&PLANNER_ARGS[..], &targets].concat())
         .await;
+
     // Slow the workers to 0.7 s per prompt and 0.14 s per token, so that they are the bottleneck
     // even on a busy machine.
     let common = [
@@ -89,6 +90,7 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
             &[&common[..], &decode_args].concat(),
         )
         .await;
+
     frontend.model.clone_from(&prefill_node.model);
     let model = frontend.model.clone();
     let replicas = |role: &'static str| replica_count(&cluster, &frontend, role);
@@ -98,6 +100,7 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
         async || replicas("prefill").await == 1 && replicas("decode").await == 3,
     )
     .await;
+
     // Long uncached prompts with short outputs.
     let prefill_heavy = |client_index: usize, request_index: usize| {
         fixed_length_request(
@@ -121,6 +124,7 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
         cluster.lists_instances_of("decode-node", &frontend).await && replicas("decode").await >= 1,
         "at least one decode worker should remain"
     );
+
     let status = planner_status(&cluster, &frontend).await;
     // Find the earliest applied decision. The history is newest first and includes `advised`
     // entries, which were only reported.
@@ -135,6 +139,7 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
             .is_some_and(|reason| reason.contains("prefill needs")),
         "{first}"
     );
+
     // Under decode-heavy load, a prefill worker may become a decode or an aggregated worker.
     let before = replicas("prefill").await;
     let decode_heavy = |client_index: usize, request_index: usize| {
@@ -148,6 +153,7 @@ async fn planner_rebalances_prefill_and_decode_workers_as_load_shifts() {
         async || replicas("decode").await + replicas("both").await > 4 - before,
     )
     .await;
+
     drop(decode_node);
 }
 
@@ -177,6 +183,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
     let (one_hook, one_file) = write_hook_script(&cluster, "one");
     let (two_hook, two_file) = write_hook_script(&cluster, "two");
     let files = [one_file, two_file];
+
     let args_with_hook = |hook: &PathBuf| {
         let hook_args = [
             "--planner-max-replicas",
@@ -191,6 +198,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
             .chain(hook_args)
             .collect::<Vec<String>>()
     };
+
     let args = args_with_hook(&one_hook);
     let one = cluster
         .up("one", &args.iter().map(String::as_str).collect::<Vec<_>>())
@@ -203,6 +211,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
             &args.iter().map(String::as_str).collect::<Vec<_>>(),
         )
         .await;
+
     let worker = ["--role", "worker", "--workers", "1", "--max-num-seqs", "2"];
     let first = cluster.join("first", &[&one.address], &worker).await;
     two.model.clone_from(&first.model);
@@ -212,6 +221,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
             && cluster.serving_workers("first", &two).await == 1
     })
     .await;
+
     let body = |client_index: usize, request_index: usize| {
         fixed_length_request(&model, &format!("{client_index} {request_index}"), 100)
     };
@@ -219,6 +229,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
         read_hook_payload(&files).is_some()
     })
     .await;
+
     let payload = read_hook_payload(&files).unwrap();
     assert_eq!(
         (&payload["version"], &payload["model"]),
@@ -239,6 +250,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
         "{payload}"
     );
     assert_eq!(payload["remove"], json!([]));
+
     // Act as the orchestrator and start the requested worker.
     let second = cluster.join("second", &[&one.address], &worker).await;
     wait_until(
@@ -250,6 +262,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
     files
         .iter()
         .for_each(|file| drop(std::fs::remove_file(file)));
+
     // Without load, the planner drains one worker and passes it to the hook for removal.
     wait_until(
         "the hook receives a scale-down",
@@ -263,6 +276,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
         json!({"role": "both", "current": 1, "desired": 1}),
         "{payload}"
     );
+
     let drained = payload["remove"][0]
         .as_str()
         .expect("a worker to remove")
@@ -278,6 +292,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
         })
     })
     .await;
+
     let leader = planner_status(&cluster, &two).await["leader"]
         .as_str()
         .expect("the planner should have a leader")
@@ -288,6 +303,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
         (&two, &one)
     };
     killed.signal("KILL").await;
+
     let survivor_status = async || planner_status(&cluster, survivor).await;
     wait_until(
         "the surviving router becomes leader",
@@ -301,6 +317,7 @@ async fn hook_receives_scaling_decisions_and_planner_leader_fails_over() {
         async || replica_count(&cluster, survivor, "both").await == 1,
     )
     .await;
+
     drop((first, second));
 }
 
@@ -359,13 +376,16 @@ async fn model_scales_from_zero_for_held_requests_and_back_when_idle() {
     let files = [file];
     let router = cluster.up("router", &scale_to_zero_args(&hook)).await;
     let seeds = [router.address.as_str()];
+
     // The gateway has no planner settings and has never seen a worker.
     let gateway = cluster
         .join("gateway", &seeds, &["--role", "gateway"])
         .await;
+
     let body = fixed_length_request("m", "hello", 4);
     for name in ["first", "second"] {
         assert_ready_and_listed(&gateway).await;
+
         let start_worker = async {
             let payload = take_hook_payload("the hook receives a scale-up", &files).await;
             assert_eq!(
@@ -374,14 +394,17 @@ async fn model_scales_from_zero_for_held_requests_and_back_when_idle() {
             );
             cluster.join(name, &seeds, &WORKER_ARGS).await
         };
+
         let requests = join_all((0..16).map(|_| gateway.chat(&body)));
         let (responses, worker) = tokio::join!(requests, start_worker);
         for (status, response) in responses {
             assert_eq!(status, 200, "{response}");
         }
+
         let payload = take_hook_payload("the hook receives a scale-down", &files).await;
         assert_eq!(payload["remove"], json!([format!("{name}/0")]));
         assert_eq!(payload["roles"][0]["desired"], 0);
+
         worker.signal("TERM").await;
         wait_until("the worker has left", PLANNER_TIMEOUT, async || {
             !cluster.lists_instances_of(name, &gateway).await
@@ -398,6 +421,7 @@ async fn request_is_held_until_single_phase_workers_cover_both_phases() {
         let files = [file];
         let gateway = cluster.up("gateway", &scale_to_zero_args(&hook)).await;
         assert_ready_and_listed(&gateway).await;
+
         let model = write_model(&cluster);
         let blocks = HeldBlocks::default();
         let start_worker = async |role: &'static str| {
@@ -412,6 +436,7 @@ async fn request_is_held_until_single_phase_workers_cover_both_phases() {
             let node = cluster.join(role, &[&gateway.address], &args).await;
             (engine, node)
         };
+
         let start_workers = async {
             take_hook_payload("the hook receives a scale-up", &files).await;
             let worker = start_worker(first).await;
@@ -421,6 +446,7 @@ async fn request_is_held_until_single_phase_workers_cover_both_phases() {
             }
             (worker, start_worker(second).await)
         };
+
         let url = gateway.url("/v1/completions");
         let body = json!({"model": "m", "prompt": (vec![9; 300]), "max_tokens": 2});
         let ((status, response), _workers) = tokio::join!(post(&url, &body), start_workers);
@@ -441,6 +467,7 @@ async fn held_requests_are_bounded_in_number_and_time() {
     ]);
     let gateway = cluster.up("gateway", &args).await;
     assert_ready_and_listed(&gateway).await;
+
     let body = fixed_length_request("m", "hello", 4);
     // The second round finds the queue empty again.
     for _ in 0..2 {
@@ -454,6 +481,7 @@ async fn held_requests_are_bounded_in_number_and_time() {
         assert_eq!(count("--cold-start-timeout-secs"), 2, "{responses:?}");
         assert_eq!(count("--max-cold-start-requests"), 1, "{responses:?}");
     }
+
     let (status, _) = gateway
         .chat(&fixed_length_request("other", "hello", 4))
         .await;
@@ -470,6 +498,7 @@ async fn next_leader_removes_the_worker_that_a_dead_leader_drained() {
     let seeds = [seed.address.as_str()];
     let _manual = cluster.join("manual", &seeds, &WORKER_ARGS).await;
     let _surplus = cluster.join("surplus", &seeds, &WORKER_ARGS).await;
+
     let key = cluster.key_path();
     let drain = [
         "drain",
@@ -483,21 +512,25 @@ async fn next_leader_removes_the_worker_that_a_dead_leader_drained() {
         cluster.run(&drain).await.status.success()
     })
     .await;
+
     let one = cluster
         .join("one", &seeds, &scale_to_zero_args(&one_hook))
         .await;
     let two = cluster
         .join("two", &seeds, &scale_to_zero_args(&two_hook))
         .await;
+
     // The hooks stop nothing, so the leader dies with its change incomplete.
     let payload = take_hook_payload("the leader drains a worker", &files).await;
     assert_eq!(payload["remove"], json!(["surplus/0"]));
+
     let (leader, survivor) = if payload["leader"] == "one" {
         (&one, &two)
     } else {
         (&two, &one)
     };
     leader.signal("KILL").await;
+
     let payload = take_hook_payload("the next leader requests the removal", &files).await;
     assert_eq!(payload["leader"], survivor.name.as_str());
     assert_eq!(payload["remove"], json!(["surplus/0"]));

@@ -116,6 +116,7 @@ impl Deployment {
             if count >= kinds.len() && started.elapsed() >= duration {
                 break;
             }
+
             sleep(Duration::from_millis(rng.random_range(1_000..4_000))).await;
             let node = &mut domain[rng.random_range(0..domain.len())];
             let outage =
@@ -126,12 +127,14 @@ impl Deployment {
                 started.elapsed(),
                 node.name
             );
+
             assert_eq!(
                 node.child.try_wait().unwrap(),
                 None,
                 "{} exited on its own",
                 node.name
             );
+
             match fault {
                 Fault::Kill => node.child.kill().await.unwrap(),
                 Fault::Terminate => {
@@ -144,6 +147,7 @@ impl Deployment {
                 }
                 Fault::Freeze => node.signal("STOP").await,
             }
+
             sleep(outage).await;
             match fault {
                 Fault::Freeze => node.signal("CONT").await,
@@ -168,11 +172,13 @@ async fn complete(gateway: &Node, body: &Value, worker: Option<&str>) -> Result<
     if let Some(worker) = worker {
         request = request.header("x-starling-worker", worker);
     }
+
     let response = request
         .json(body)
         .send()
         .await
         .map_err(|error| format!("{error:?}"))?;
+
     if response.status() != 200 {
         return Err(format!(
             "{}: {:?}",
@@ -180,6 +186,7 @@ async fn complete(gateway: &Node, body: &Value, worker: Option<&str>) -> Result<
             response.text().await
         ));
     }
+
     let output = SseStream::from(response).read_to_end().await;
     if output.done && output.finish_reason.is_some() && output.error.is_none() {
         Ok(output.text)
@@ -229,15 +236,18 @@ async fn run_client(
         if rng.random() {
             request["cache_salt"] = rng.random::<u64>().to_string().into();
         }
+
         assert_eq!(
             complete(gateway, &request, None).await.as_ref(),
             Ok(&sample.expected),
             "at {}",
             gateway.name
         );
+
         completed += 1;
         sleep(Duration::from_millis(100)).await;
     }
+
     completed
 }
 

@@ -29,6 +29,7 @@ async fn invalid_settings_exit_with_2_and_a_one_line_error() {
     let cluster = Cluster::new().await;
     let file = cluster.path().join("wrong.toml");
     std::fs::write(&file, "worker = 2\n").unwrap();
+
     for (args, expected) in [
         (vec!["up", "--workers", "0"], "workers"),
         (vec!["up", "--engine", "tgi"], "embedded, simulated, vllm"),
@@ -120,6 +121,7 @@ async fn closed_stdout_is_not_an_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn first_start_creates_private_key_and_commands_find_node_by_data_dir() {
     let cluster = Cluster::new().await;
+
     // `--key-file` and `--data-dir` default to paths under HOME, which is the temporary directory.
     let args = [
         "up",
@@ -131,6 +133,7 @@ async fn first_start_creates_private_key_and_commands_find_node_by_data_dir() {
         "127.0.0.1:0",
     ];
     let home = cluster.path().join(".local/share/starling");
+
     let mut child = cluster
         .command(&args)
         .stdout(std::process::Stdio::piped())
@@ -145,12 +148,14 @@ async fn first_start_creates_private_key_and_commands_find_node_by_data_dir() {
             "node exited before it was ready: {banner}"
         );
     }
+
     let mode = std::fs::metadata(home.join("cluster.key"))
         .unwrap()
         .permissions()
         .mode();
     assert_eq!(mode & 0o777, 0o600);
     assert!(banner.contains("curl -N http://127.0.0.1:"), "{banner}");
+
     for subcommand in ["nodes", "instances", "actors"] {
         let table = cluster.run(&[subcommand]).await;
         assert!(
@@ -164,6 +169,7 @@ async fn first_start_creates_private_key_and_commands_find_node_by_data_dir() {
             lossy_utf8(&table.stdout)
         );
     }
+
     let chat_output = cluster
         .run(&["chat", "-m", "hello", "--max-tokens", "8", "--stats"])
         .await;
@@ -177,6 +183,7 @@ async fn first_start_creates_private_key_and_commands_find_node_by_data_dir() {
         "{}",
         lossy_utf8(&chat_output.stderr)
     );
+
     let second = cluster.run(&args).await;
     assert_eq!(second.status.code(), Some(1));
     assert!(
@@ -227,6 +234,7 @@ async fn gateway_with_key_file_requires_a_valid_api_key() {
             ],
         )
         .await;
+
     let post = || {
         client()
             .post(node.url("/v1/chat/completions"))
@@ -241,6 +249,7 @@ async fn gateway_with_key_file_requires_a_valid_api_key() {
         body["error"]["message"].is_string() && !body.to_string().contains("secret-of-team-a"),
         "{body}"
     );
+
     assert_eq!(
         post()
             .bearer_auth("secret-of-team-b")
@@ -259,6 +268,7 @@ async fn gateway_with_key_file_requires_a_valid_api_key() {
             .status(),
         200
     );
+
     let url = node.url("");
     let mut chat = cluster.command(&["chat", "-m", "hello", "--max-tokens", "4", "--url", &url]);
     let out = chat

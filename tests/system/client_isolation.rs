@@ -104,6 +104,7 @@ async fn unread_streams_do_not_hold_a_worker() {
 async fn body_of_tiny_objects_uses_bounded_memory() {
     let cluster = Cluster::new().await;
     let node = start(&cluster, 1, &[]).await;
+
     let before = node.memory_kib("VmHWM");
     let tools = vec![r#"{"a":1}"#; 1_000_000].join(",");
     let body = format!(
@@ -118,10 +119,12 @@ async fn body_of_tiny_objects_uses_bounded_memory() {
         .send()
         .await
         .unwrap();
+
     assert!(
         matches!(response.status().as_u16(), 400 | 413),
         "{response:?}"
     );
+
     let growth_mib = node.memory_kib("VmHWM").saturating_sub(before) >> 10;
     assert!(
         growth_mib <= 100,

@@ -21,6 +21,7 @@ async fn sees_all_alive(cluster: &Cluster, node: &Node, names: &[&str]) -> bool 
 async fn three_processes_join_in_any_order() {
     let cluster = Cluster::new().await;
     let [seed_a, seed_b] = free_addresses().map(|address| address.to_string());
+
     // Start the workers before either seed is listening.
     let w1 = cluster.launch("w1", &["join", &seed_a, &seed_b], &[]);
     let w2 = cluster.launch("w2", &["join", &seed_b, &seed_a], &["--bind", &seed_b]);
@@ -32,11 +33,13 @@ async fn three_processes_join_in_any_order() {
     let w1 = w1.ready().await;
     let w2 = w2.ready().await;
     let gateway = gateway.ready().await;
+
     for node in [&w1, &w2, &gateway] {
         let converged = async || sees_all_alive(&cluster, node, &["w1", "w2", "gw"]).await;
         let elapsed = wait_until("every node sees every node", WAIT_TIMEOUT, converged).await;
         eprintln!("{} saw all after {elapsed:?}", node.name);
     }
+
     let is_serving = async || gateway.chat(&chat_request(&w1.model, "hello", 4)).await.0 == 200;
     wait_until(
         "the gateway serves the workers' model",
@@ -79,12 +82,14 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
     let w2 = cluster
         .join("w2", &[&gateway.address], &["--http", "127.0.0.1:0"])
         .await;
+
     let both_serving = async || {
         cluster.serving_workers("w1", &gateway).await
             + cluster.serving_workers("w2", &gateway).await
             == 2
     };
     wait_until("both workers are serving", WAIT_TIMEOUT, both_serving).await;
+
     let story = "The river bends to the east before it meets the hills. ".repeat(30);
     for turn in 0..6 {
         let (status, body) = gateway
@@ -95,6 +100,7 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
             ))
             .await;
         assert_eq!(status, 200, "{body}\n{}", gateway.log_tail());
+
         let cached = body["usage"]["prompt_tokens_details"]["cached_tokens"]
             .as_u64()
             .unwrap();
@@ -103,6 +109,7 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
             turn == 0 || cached * 10 > prompt * 8,
             "turn {turn}: {cached} of {prompt} tokens were cached"
         );
+
         // KV events are asynchronous, so wait until the router has indexed this turn's blocks
         // before sending the next turn.
         let indexed = async || {
@@ -110,6 +117,7 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
         };
         wait_until("the blocks are indexed", WAIT_TIMEOUT, indexed).await;
     }
+
     let w1_tokens = w1
         .metric("starling_worker_tokens_prefilled_total", "")
         .await;
@@ -136,6 +144,7 @@ async fn greedy_outputs_match_between_one_and_three_processes() {
         "--kv-cache-memory-mib",
         "128",
     ];
+
     let prompts = [
         "Name three rivers.",
         "Write a Python function that adds two numbers.",
@@ -150,6 +159,7 @@ async fn greedy_outputs_match_between_one_and_three_processes() {
         .iter()
         .map(|prompt| chat_request("PLACEHOLDER", prompt, 32))
         .collect();
+
     let generate_all = async |node: &Node, model: &str| {
         let bodies: Vec<_> = bodies
             .iter()
@@ -169,9 +179,11 @@ async fn greedy_outputs_match_between_one_and_three_processes() {
         };
         responses.into_iter().map(text).collect::<Vec<_>>()
     };
+
     let one = cluster.up("one", &engine_args).await;
     let single_process_outputs = generate_all(&one, &one.model).await;
     drop(one);
+
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let w1 = cluster.join("w1", &[&gateway.address], &engine_args).await;
     let _w2 = cluster.join("w2", &[&gateway.address], &engine_args).await;
@@ -181,6 +193,7 @@ async fn greedy_outputs_match_between_one_and_three_processes() {
             == 2
     };
     wait_until("both workers are serving", WAIT_TIMEOUT, both_serving).await;
+
     assert_eq!(
         generate_all(&gateway, &w1.model).await,
         single_process_outputs

@@ -86,6 +86,7 @@ async fn dashboard_and_cli_list_recent_requests_from_any_node() {
             &["--engine", "simulated", "--role", "worker"],
         )
         .await;
+
     assert_eq!(
         first
             .chat(&chat_request(&first.model, "where does it go", 4))
@@ -93,9 +94,11 @@ async fn dashboard_and_cli_list_recent_requests_from_any_node() {
             .0,
         200
     );
+
     let request = wait_for_request_outcome(&cluster, &first).await;
     assert_eq!(wait_for_request_outcome(&cluster, &second).await, request);
     assert_eq!(latest_request(&cluster, &second).await["router"], "one");
+
     let listing = ui_data(&first, "requests").await;
     assert_eq!(listing["requests"][0]["request"], request.as_str());
     let nodes = ui_data(&first, "nodes").await;
@@ -124,6 +127,7 @@ async fn traffic_covers_all_nodes_and_remote_prefill_is_not_a_cache_hit() {
     let _prefill = cluster
         .join("p", &seeds, &["--worker-role", "prefill"])
         .await;
+
     let mut num_requests = 0;
     wait_until("a remote prefill is reported", WAIT_TIMEOUT, || {
         num_requests += 1;
@@ -145,9 +149,11 @@ async fn traffic_covers_all_nodes_and_remote_prefill_is_not_a_cache_hit() {
         }
     })
     .await;
+
     let traffic = ui_data(&gateway, "traffic/300").await;
     assert!(!has_traffic(&traffic, "cached_tokens"), "{traffic}");
     assert!(traffic["workers"]["d/0"].is_object(), "{traffic}");
+
     let listing = ui_data(&gateway, "requests").await;
     let mut requests = listing["requests"].as_array().unwrap().iter();
     let transfer = requests
@@ -166,6 +172,7 @@ async fn dashboard_renders_nodes_workers_and_routing_decisions() {
             &["--engine", "simulated", "--label", "zone=<b>north</b>"],
         )
         .await;
+
     assert_eq!(
         node.chat(&chat_request(&node.model, "look at me", 4))
             .await
@@ -173,6 +180,7 @@ async fn dashboard_renders_nodes_workers_and_routing_decisions() {
         200
     );
     let id = wait_for_request_outcome(&cluster, &node).await;
+
     let profile = cluster.path().join("browser");
     for (view, texts) in [
         ("overview", ["2 aggregated", "<canvas"]),
@@ -205,6 +213,7 @@ async fn dashboard_requires_login_when_api_keys_are_set() {
             ],
         )
         .await;
+
     let page = wait_for_page_state(
         browser,
         &cluster.path().join("browser"),
@@ -217,6 +226,7 @@ async fn dashboard_requires_login_when_api_keys_are_set() {
         "{page}"
     );
     assert!(!page.contains("keyed/0"), "{page}");
+
     for (key, status) in [("secret-of-team-a", 403), ("secret-that-sees", 200)] {
         let response = client()
             .get(node.url("/ui/data/nodes"))

@@ -117,6 +117,7 @@ async fn settings_files_and_limits_are_checked() {
     write_file(&cluster, "empty", "", 0o600);
     write_file(&cluster, "typo.toml", "no-such-key = 2", 0o600);
     write_file(&cluster, "corrupt/incarnation", "x", 0o600);
+
     for (line, expected, remedy) in [
         ("--config typo.toml", "error config", "no-such-key"),
         ("--model missing.gguf", "error config", "does not exist"),
@@ -139,6 +140,7 @@ async fn settings_files_and_limits_are_checked() {
     ] {
         assert_finds(&cluster, line, expected, remedy).await;
     }
+
     let all = problems(
         &cluster,
         "--key-file public.key --kv-disk-dir empty --model missing.gguf",
@@ -158,6 +160,7 @@ async fn ports_and_seeds_are_checked() {
     cluster
         .run(&["keys", "new", other_key.to_str().unwrap()])
         .await;
+
     for (line, expected, remedy) in [
         (format!("--http {}", seed.http), "error ports", "--http"),
         (format!("--bind {udp}"), "error ports", "--bind"),
@@ -205,6 +208,7 @@ async fn running_engine_is_checked() {
     let cluster = Cluster::new().await;
     let engine = FakeEngine::start();
     let [free] = free_addresses();
+
     let models = json!({"data": [{"id": "org/name", "owned_by": "vllm"}]});
     let metrics = "vllm:cache_config_info{block_size=\"16\",enable_prefix_caching=\"False\"} 1";
     let app = Router::new()
@@ -214,6 +218,7 @@ async fn running_engine_is_checked() {
     let uncached = format!("--engine-url http://{}", listener.local_addr().unwrap());
     let mut tasks = JoinSet::new();
     tasks.spawn(axum::serve(listener, app).into_future());
+
     let vllm = format!("--engine vllm --engine-url {}", engine.url());
     let events = format!("--kv-events-endpoint tcp://{}", engine.events);
     for (line, expected, remedy) in [
@@ -259,8 +264,10 @@ async fn engine_command_is_checked() {
     // Stands for an environment without the connector, for which the probe exits with 3.
     write_file(&cluster, "python", "#!/bin/sh\nexit 3\n", 0o700);
     symlink("python", cluster.path().join("vllm")).unwrap();
+
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
+
     let vllm = "--kv-connector off -- ./vllm serve org/name";
     for (line, expected, remedy) in [
         (

@@ -26,6 +26,7 @@ async fn respond(
 ) -> (StatusCode, String) {
     let (head, body) = request.into_parts();
     axum::body::to_bytes(body, 1 << 20).await.ok();
+
     let mut state = state.lock().unwrap();
     let body = match head.uri.path() {
         "/health" => String::new(),
@@ -49,6 +50,7 @@ async fn respond(
         }
         _ => return (StatusCode::NOT_FOUND, String::new()),
     };
+
     (state.status, body)
 }
 

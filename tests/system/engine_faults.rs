@@ -42,6 +42,7 @@ async fn index_is_repaired_per_bucket_after_incorrect_kv_events() {
         async || node.metric("starling_index_resyncs_total", "").await >= 2.0,
     )
     .await;
+
     let (status, body) = node
         .chat(&chat_request(
             &node.model,
@@ -52,6 +53,7 @@ async fn index_is_repaired_per_bucket_after_incorrect_kv_events() {
         ))
         .await;
     assert_eq!(status, 200, "{body}");
+
     let resyncs = node.metric("starling_index_resyncs_total", "").await;
     let repaired = async || node.metric("starling_index_repairs_total", "").await > 0.0;
     wait_until(
@@ -60,6 +62,7 @@ async fn index_is_repaired_per_bucket_after_incorrect_kv_events() {
         repaired,
     )
     .await;
+
     assert_eq!(
         inject_fault(&cluster, &node, ["one/0", "none"]).await,
         "one/0: changed from wrong-events to none\n"
@@ -79,6 +82,7 @@ async fn engine_crash_and_rejection_fail_no_request() {
         cluster.serving_workers("two", &node).await == 2
     })
     .await;
+
     let mut streams = Vec::new();
     for n in 0..4 {
         let mut events = node
@@ -91,6 +95,7 @@ async fn engine_crash_and_rejection_fail_no_request() {
         events.first_text().await;
         streams.push(events);
     }
+
     assert_eq!(
         inject_fault(&cluster, &node, ["two/1", "crash"]).await,
         "two/1: changed from none to crash\n"
@@ -103,10 +108,12 @@ async fn engine_crash_and_rejection_fail_no_request() {
             .all(|output| output.error.is_none() && output.done),
         "{outputs:?}"
     );
+
     wait_until("the worker is serving again", WAIT_TIMEOUT, async || {
         cluster.serving_workers("two", &node).await == 2
     })
     .await;
+
     // The crash fault clears itself after firing once.
     assert_eq!(
         inject_fault(&cluster, &node, ["two/0", "reject"]).await,
@@ -118,10 +125,12 @@ async fn engine_crash_and_rejection_fail_no_request() {
             .await;
         assert_eq!(status, 200, "{body}");
     }
+
     assert_eq!(
         inject_fault(&cluster, &node, ["two/1", "slow=2"]).await,
         "two/1: changed from none to slow=2\n"
     );
+
     // Force the engines to emit the three UTF-8 bytes of the euro sign as separate tokens. They
     // must decode to one character.
     inject_fault(&cluster, &node, ["two/1", "output=158,224,105"]).await;
@@ -138,6 +147,7 @@ async fn engine_crash_and_rejection_fail_no_request() {
 async fn invalid_fault_commands_report_correct_usage() {
     let cluster = Cluster::new().await;
     let node = cluster.up("three", &[]).await;
+
     for (args, code, expected) in [
         (["three/0", "slow=0"], 2, "slow=FACTOR"),
         (["three/0", "explode"], 2, "wrong-events"),
@@ -152,6 +162,7 @@ async fn invalid_fault_commands_report_correct_usage() {
             output.status
         );
     }
+
     let rejected = cluster
         .run(&["up", "--engine", "embedded", "--fault", "hang"])
         .await;

@@ -191,6 +191,7 @@ async fn monitor_reports_node_down_when_host_is_killed() {
     let mesh = Mesh::join(config.data_dir(dir.path().join("watcher")))
         .await
         .unwrap();
+
     let node = NodeId::new("host").unwrap();
     mesh.wait_for_node(&node, TIMEOUT).await.unwrap();
     let account = mesh
@@ -198,11 +199,13 @@ async fn monitor_reports_node_down_when_host_is_killed() {
         .await
         .unwrap();
     assert_eq!(account.call(&AccountRequest::Deposit(1)).await.unwrap(), 2);
+
     let mut monitor = account.monitor();
     assert_eq!(
         timeout(TIMEOUT, monitor.next()).await.unwrap(),
         Some(ActorEvent::Started)
     );
+
     let killed_at = Instant::now();
     host.child.kill().await.unwrap();
     assert_eq!(
@@ -214,10 +217,12 @@ async fn monitor_reports_node_down_when_host_is_killed() {
         killed_at.elapsed().as_secs_f64()
     );
     assert_eq!(monitor.next().await, None);
+
     assert!(matches!(
         account.call(&AccountRequest::Deposit(1)).await.unwrap_err(),
         CallError::Directory(DirectoryError::Down(_))
     ));
+
     mesh.leave().await;
 }
 

@@ -37,10 +37,12 @@ impl RecordedStream {
             let Ok(event) = serde_json::from_str::<Value>(&data) else {
                 continue;
             };
+
             recording.error = recording.error.or_else(|| event.get("error").cloned());
             if event["usage"].is_object() {
                 recording.usage = event["usage"]["completion_tokens"].clone();
             }
+
             for choice in event["choices"].as_array().into_iter().flatten() {
                 let index = choice["index"].as_u64().unwrap() as usize;
                 recording.choices.resize_with(
@@ -60,6 +62,7 @@ impl RecordedStream {
                     .as_str()
                     .map(str::to_owned)
                     .or(output.finish.take());
+
                 if !choice["delta"]["content"]
                     .as_str()
                     .unwrap_or_default()
@@ -70,6 +73,7 @@ impl RecordedStream {
                 }
             }
         }
+
         recording
     }
 
@@ -110,6 +114,7 @@ async fn run_streams(
             tokio::spawn(RecordedStream::record(events, chunk_count)),
         ));
     }
+
     let mut killed_at = Instant::now();
     if let Some((victim, min_chunks)) = victim {
         let all_streaming = async || {
@@ -118,6 +123,7 @@ async fn run_streams(
                 .all(|(chunk_count, _)| chunk_count.load(Ordering::Relaxed) >= min_chunks)
         };
         wait_until("every stream has started", 3 * WAIT_TIMEOUT, all_streaming).await;
+
         let running = victim.metric("starling_worker_sequences_running", "").await;
         let expected: u64 = bodies
             .iter()
@@ -127,9 +133,11 @@ async fn run_streams(
             running, expected as f64,
             "all sequences should run on the worker to be killed"
         );
+
         killed_at = Instant::now();
         victim.child.kill().await.unwrap();
     }
+
     let recording = join_all(
         readers
             .into_iter()
@@ -167,6 +175,7 @@ async fn set_worker_role(cluster: &Cluster, name: &str, role: &str, observer: &N
         "--key-file",
         key.to_str().unwrap(),
     ];
+
     let output = cluster
         .run(&[&["role", &worker, role], &node_args[..]].concat())
         .await;
@@ -175,6 +184,7 @@ async fn set_worker_role(cluster: &Cluster, name: &str, role: &str, observer: &N
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
+
     let role_visible = async || {
         let rows = cluster.inspect("instances", observer).await;
         let mut rows = rows.as_array().into_iter().flatten();
@@ -195,9 +205,11 @@ fn stateful_sampling_requests(model: &str) -> Vec<Value> {
         body["stream_options"] = json!({"include_usage": true});
         body
     };
+
     let sampling = json!({"temperature": 0.9, "top_p": 0.95, "seed": 7, "n": 3});
     let penalties = json!({"presence_penalty": 0.7, "frequency_penalty": 0.5});
     let repetition = json!({"temperature": 1.0, "seed": 3, "repetition_penalty": 1.1});
+
     vec![
         merge(
             merge(
@@ -319,6 +331,7 @@ async fn report_stalls(
                 .saturating_sub(recording.median_gap_before(killed_at))
         })
         .collect();
+
     let chunks_before_kill = interrupted
         .iter()
         .map(|recording| {
@@ -344,11 +357,13 @@ async fn report_stalls(
         started.elapsed()
     }));
     let prefill = median(prefills.await);
+
     let added = median(added);
     let longest = stalls.iter().max().copied().unwrap_or_default();
     eprintln!(
         "after the kill: added stall p50 {added:?}, longest stall {longest:?}; p50 of 8 concurrent prefills {prefill:?}"
     );
+
     assert!(
         longest < Duration::from_secs(60),
         "stream stalled for {longest:?}"

@@ -159,6 +159,7 @@ async fn health_check_stays_fast_with_many_slow_readers() {
         "1024",
     ];
     let node = cluster.up("one", &args).await;
+
     let count = fault_duration(300, 1500).as_secs() as usize;
     let body = raw_http_request(&streamed(fixed_length_request(&node.model, "slowly", 2000)));
     let mut readers = Vec::new();
@@ -167,9 +168,11 @@ async fn health_check_stays_fast_with_many_slow_readers() {
         socket.write_all(body.as_bytes()).await.unwrap();
         readers.push(socket);
     }
+
     let in_flight =
         async || node.metric("starling_gateway_requests_in_flight", "").await >= count as f64;
     wait_until("all requests are in flight", WAIT_TIMEOUT, in_flight).await;
+
     let health = client();
     let mut latencies_ms = Vec::new();
     let started = Instant::now();
@@ -185,6 +188,7 @@ async fn health_check_stays_fast_with_many_slow_readers() {
                 );
             }
         }
+
         let sent_at = Instant::now();
         let status = health
             .get(node.url("/health"))
@@ -196,6 +200,7 @@ async fn health_check_stays_fast_with_many_slow_readers() {
         latencies_ms.push(sent_at.elapsed().as_secs_f64() * 1000.0);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     latencies_ms.sort_by(f64::total_cmp);
     // The maximum is dominated by OS scheduling on a busy machine, so its target is looser.
     check_target(
@@ -209,6 +214,7 @@ async fn health_check_stays_fast_with_many_slow_readers() {
         slowest,
         1.0,
     );
+
     drop(readers);
     wait_until_idle(&node, "all slow readers disconnected").await;
 }
@@ -239,6 +245,7 @@ impl Backend for FailingBackend {
 async fn transient_engine_failure_loses_no_tokens() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
+
     let key = KeyRing::load(&cluster.key_path()).unwrap();
     let config = ClusterConfig::application("fragile", key)
         .unwrap()
@@ -249,6 +256,7 @@ async fn transient_engine_failure_loses_no_tokens() {
     })
     .await
     .unwrap();
+
     let steps = Arc::new(AtomicU32::new(0));
     let fails_at = Arc::new(AtomicU32::new(u32::MAX));
     let shared = (steps.clone(), fails_at.clone());
@@ -257,6 +265,7 @@ async fn transient_engine_failure_loses_no_tokens() {
         fails_at: shared.1.clone(),
     };
     let model = Arc::new(TextModel::new("fragile", make_backend).unwrap());
+
     let worker_config = WorkerConfig {
         model,
         engine: "fragile".to_owned(),
@@ -273,12 +282,14 @@ async fn transient_engine_failure_loses_no_tokens() {
     .await
     .unwrap();
     worker.ready().await;
+
     let body = fixed_length_request("fragile", "go on", 12);
     let is_serving = async || gateway.chat(&body).await.0 == 200;
     for failing_step in [0, 5] {
         wait_until("the worker is serving", WAIT_TIMEOUT, is_serving).await;
         for stream in [false, true] {
             wait_until("the worker is serving again", WAIT_TIMEOUT, is_serving).await;
+
             steps.store(0, SeqCst);
             fails_at.store(failing_step, SeqCst);
             let mut body = body.clone();
@@ -293,6 +304,7 @@ async fn transient_engine_failure_loses_no_tokens() {
             let text = response.text().await.unwrap();
             fails_at.store(u32::MAX, SeqCst);
             eprintln!("fails at step {failing_step}, stream {stream}: {status} {text:.300}");
+
             // The request resumes after the engine restarts; the client sees only a pause.
             assert_eq!(status, 200, "{text}");
             assert!(
@@ -300,6 +312,7 @@ async fn transient_engine_failure_loses_no_tokens() {
                 "{text}"
             );
             assert_eq!(text.contains("[DONE]"), stream, "{text}");
+
             for name in [
                 "starling_router_reservations",
                 "starling_gateway_permits_in_use",
@@ -310,6 +323,7 @@ async fn transient_engine_failure_loses_no_tokens() {
             }
         }
     }
+
     worker.stop().await;
     mesh.leave().await;
 }
@@ -324,6 +338,7 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
         cluster.serving_workers("w1", &gateway).await == 1
     })
     .await;
+
     let mut old_streams = Vec::new();
     for n in 0..4 {
         let mut events = gateway
@@ -336,27 +351,32 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
         events.first_text().await;
         old_streams.push(events);
     }
+
     let w2 = cluster.join("w2", &[&gateway.address], &with_http).await;
     wait_until("the worker is serving", WAIT_TIMEOUT, async || {
         cluster.serving_workers("w2", &gateway).await == 1
     })
     .await;
+
     // Freeze the old `w1` process so that its requests end only after a new process has joined
     // under the same name.
     old.signal("STOP").await;
     let is_down = async || cluster.serving_workers("w1", &gateway).await == 0;
     wait_until("the frozen worker is marked down", WAIT_TIMEOUT, is_down).await;
+
     let args = ["--http", "127.0.0.1:0", "--name", "w1"];
     let new = cluster.join("w1-again", &[&gateway.address], &args).await;
     wait_until("the worker is serving", WAIT_TIMEOUT, async || {
         cluster.serving_workers("w1", &gateway).await == 1
     })
     .await;
+
     old.signal("CONT").await;
     for events in old_streams {
         let output = events.read_to_end().await;
         assert!(output.error.is_some() || output.done, "{output:?}");
     }
+
     let exit_status = tokio::time::timeout(WAIT_TIMEOUT, old.child.wait())
         .await
         .expect("the old incarnation should exit")
@@ -366,12 +386,14 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
         gateway.metric("starling_router_reservations", "").await == 0.0
     })
     .await;
+
     for n in 0..20 {
         let (status, body) = gateway
             .chat(&chat_request(&w2.model, &format!("{n} {n} and so on"), 1))
             .await;
         assert_eq!(status, 200, "{body}");
         assert!(gateway.metric("starling_router_reservations", "").await >= 0.0);
+
         // Requests that ended on the old `w1` process must not change the load that the router
         // tracks for the new one.
         let workers = latest_candidates(&cluster, &gateway).await;
@@ -382,6 +404,7 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
             "{workers:?}"
         );
     }
+
     wait_for_shared_burst(&gateway, [&new, &w2]).await;
 }
 
@@ -437,6 +460,7 @@ async fn generated_tokens(node: &Node) -> f64 {
 async fn model_is_servable_as_soon_as_it_is_listed() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
+
     for round in 0..5 {
         let model = format!("model-{round}");
         let launched = cluster.launch(
@@ -444,6 +468,7 @@ async fn model_is_servable_as_soon_as_it_is_listed() {
             &["join", &gateway.address],
             &["--served-model-name", &model],
         );
+
         let listed = async || {
             let list = client()
                 .get(gateway.url("/v1/models"))
@@ -459,6 +484,7 @@ async fn model_is_servable_as_soon_as_it_is_listed() {
         while !listed().await {
             assert!(started.elapsed() < WAIT_TIMEOUT, "{model} is never listed");
         }
+
         let (status, body) = gateway.chat(&chat_request(&model, "first sight", 2)).await;
         assert_eq!(status, 200, "{body}");
         drop(launched.ready().await);
@@ -469,6 +495,7 @@ async fn model_is_servable_as_soon_as_it_is_listed() {
 async fn concurrent_requests_are_balanced_across_workers() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
+
     // The first step outlasts the burst. Otherwise the router rightly prefers whichever worker
     // finishes its prefills first.
     let args = ["--http", "127.0.0.1:0", "--fault", "slow=100"];
@@ -482,12 +509,14 @@ async fn concurrent_requests_are_balanced_across_workers() {
         })
         .await;
     }
+
     let open = async |n| {
         let request = fixed_length_request(&workers[0].model, &format!("{n} at once"), 3000);
         gateway.stream(&request).await
     };
     let first = open(0).await;
     let streams = futures::future::join_all((1..9).map(open)).await;
+
     let sequences = async |worker: &Node| {
         worker.metric("starling_worker_sequences_running", "").await
             + worker.metric("starling_worker_sequences_waiting", "").await
@@ -497,6 +526,7 @@ async fn concurrent_requests_are_balanced_across_workers() {
         counts == [4.0, 5.0] || counts == [5.0, 4.0]
     })
     .await;
+
     drop((first, streams));
 }
 
@@ -512,12 +542,14 @@ async fn sequential_requests_use_every_worker() {
                 .await,
         );
     }
+
     for worker in &workers {
         wait_until("the worker is serving", WAIT_TIMEOUT, async || {
             cluster.serving_workers(&worker.name, &gateway).await == 1
         })
         .await;
     }
+
     for n in 0..200 {
         let (status, body) = gateway
             .chat(&chat_request(
@@ -528,6 +560,7 @@ async fn sequential_requests_use_every_worker() {
             .await;
         assert_eq!(status, 200, "{body}");
     }
+
     let mut tokens_per_worker = Vec::new();
     for worker in &workers {
         tokens_per_worker.push(generated_tokens(worker).await);

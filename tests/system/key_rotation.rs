@@ -94,11 +94,13 @@ impl BackgroundLoad {
         let completed = Arc::new(AtomicU32::new(0));
         let mut clients = tokio::task::JoinSet::new();
         let url = gateway.url("/v1/chat/completions");
+
         for client_index in 0..3 {
             let stopped = stopped.clone();
             let completed = completed.clone();
             let url = url.clone();
             let model = model.to_owned();
+
             clients.spawn(async move {
                 let mut failures = Vec::new();
                 let mut number = 0;
@@ -124,6 +126,7 @@ impl BackgroundLoad {
                 failures
             });
         }
+
         Self {
             stopped,
             completed,
@@ -160,6 +163,7 @@ async fn assert_excluded(
             .contains("accepts none of this node's keys")
     };
     wait_until("the rejection is logged", WAIT_TIMEOUT, rejected).await;
+
     let out = cluster
         .run(&[
             "keys",
@@ -179,11 +183,13 @@ async fn assert_excluded(
         .filter_map(|row| row["node"].as_str())
         .collect();
     assert_eq!(members, [stale_node.name.as_str()]);
+
     let log = stale_node.log_tail();
     assert!(
         !names.iter().any(|name| log.contains(name)),
         "a member name leaked to the excluded node:\n{log}"
     );
+
     stale_node
 }
 
@@ -334,6 +340,7 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
     net.fabric.with_state(|state| state.capture = true);
     let old_key = copy_key_file(&net.cluster, "old");
     let egret_key = copy_key_file(&net.cluster, "egret");
+
     let heron = net
         .start(0, "heron-gateway", &[], &["--role", "router,gateway"])
         .await;
@@ -344,6 +351,7 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
         path_str(&egret_key),
     ];
     let egret = net.start(1, "egret-worker", &[0], &args).await;
+
     let names = ["egret-worker", "heron-gateway"];
     let nodes = [&heron, &egret];
     wait_until_ok("membership converges", WAIT_TIMEOUT, || {
@@ -354,6 +362,7 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
         net.observer.check_instances(&nodes, 3)
     })
     .await;
+
     let run = async |args: &[&str]| {
         let mut command = vec!["keys"];
         command.extend(args);
@@ -374,6 +383,7 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
         let report: Value = serde_json::from_slice(&out.stdout).unwrap();
         report["key"].as_str().unwrap().to_owned()
     };
+
     let list = net
         .run(
             1,
@@ -390,11 +400,13 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
         .await;
     let list: Value = serde_json::from_slice(&list.stdout).unwrap();
     let old_key_id = list["nodes"][0]["primary"].as_str().unwrap().to_owned();
+
     let watch = net.observer.watch(&nodes, &names);
     let new_key_id = run(&["add"]).await;
     let ring = std::fs::read_to_string(&egret_key).unwrap();
     run(&["use", &new_key_id]).await;
     run(&["remove", &old_key_id]).await;
+
     let (status, body) = heron
         .chat(&crate::support::harness::chat_request(
             "ibis-model",
@@ -403,6 +415,7 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
         ))
         .await;
     assert_eq!(status, 200, "{body}");
+
     let stale_node = net
         .launch(
             2,
@@ -418,6 +431,7 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
             .contains("accepts none of this node's keys")
     };
     wait_until("the rejection is logged", WAIT_TIMEOUT, rejected).await;
+
     // Let the stale node retry for a while.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(
@@ -427,17 +441,20 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
         "{}",
         stale_node.log_tail()
     );
+
     assert_eq!(watch.finish(), [], "all members should stay alive");
     wait_until_ok("membership is unchanged", WAIT_TIMEOUT, || {
         net.observer.check_membership(&nodes, &names)
     })
     .await;
+
     let stats = net.finish();
     assert!(
         stats.captured.len() > 30_000,
         "only {} bytes were captured",
         stats.captured.len()
     );
+
     let was_captured = |needle: &[u8]| {
         stats
             .captured
@@ -448,6 +465,7 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
         was_captured(b"starling-link/1"),
         "the capture should contain the plaintext preamble"
     );
+
     for secret in [
         "heron",
         "egret",
@@ -462,6 +480,7 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
             "{secret} can be read on the wire"
         );
     }
+
     for digits in ring
         .lines()
         .filter_map(|line| line.split(' ').next_back())

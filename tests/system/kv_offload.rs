@@ -79,6 +79,7 @@ impl Fixture {
     async fn new(tier: &str, prompts: usize) -> Self {
         let cluster = Cluster::new().await;
         let mut frontend = cluster.up("front", &["--role", "router,gateway"]).await;
+
         let dir = cluster.path().join("blocks");
         let tier_args = if tier == "host" {
             ["--kv-host-size", "64MiB"]
@@ -98,11 +99,13 @@ impl Fixture {
         })
         .await;
         frontend.model.clone_from(&producer.model);
+
         let mut offloaded = Vec::new();
         for prompt_id in 1..=prompts {
             let body = unique_request(&frontend.model, prompt_id);
             offloaded.push((complete(&frontend, &body).await, body));
         }
+
         // Evict the prompts from the device with unrelated requests.
         let stored = async || {
             producer
@@ -118,6 +121,7 @@ impl Fixture {
                 .metric("starling_worker_kv_blocks_cached", "")
                 .await
         };
+
         let mut prompt_id = 100;
         while stored().await <= initially_stored + 1.5 * cached().await {
             assert!(
@@ -128,6 +132,7 @@ impl Fixture {
             complete(&frontend, &unique_request(&frontend.model, prompt_id)).await;
             prompt_id += 1;
         }
+
         // Make the producer busy and slow so that the router prefers the consumer.
         let busy = frontend
             .stream(&fixed_length_request(
@@ -136,6 +141,7 @@ impl Fixture {
                 1_000,
             ))
             .await;
+
         let key = cluster.key_path();
         let fault_args = [
             "fault",
@@ -147,6 +153,7 @@ impl Fixture {
             key.to_str().unwrap(),
         ];
         assert!(cluster.run(&fault_args).await.status.success());
+
         let consumer = cluster
             .join(
                 "consumer",
@@ -158,8 +165,10 @@ impl Fixture {
             cluster.serving_workers("consumer", &frontend).await == 1
         })
         .await;
+
         // One request lets the router learn the consumer's speed.
         complete(&frontend, &unique_request(&frontend.model, 200)).await;
+
         Self {
             cluster,
             frontend,
@@ -197,6 +206,7 @@ async fn assert_pulls_from_tier(tier: &str, expected_explanation: &str) {
         offloaded,
         ..
     } = &fixture;
+
     let prefilled = async || {
         consumer
             .metric("starling_worker_tokens_prefilled_total", "")
@@ -221,6 +231,7 @@ async fn assert_pulls_from_tier(tier: &str, expected_explanation: &str) {
             break;
         }
     }
+
     assert!(
         fixture.completed_pulls().await > 0.0,
         "nothing was pulled:\n{explanation}\n{}\n{}",
@@ -228,6 +239,7 @@ async fn assert_pulls_from_tier(tier: &str, expected_explanation: &str) {
         producer.log_tail()
     );
     assert!(explanation.contains(expected_explanation), "{explanation}");
+
     let onboarded = producer
         .metric(
             "starling_transfer_onboarded_blocks_total",
@@ -238,6 +250,7 @@ async fn assert_pulls_from_tier(tier: &str, expected_explanation: &str) {
         onboarded > 16.0,
         "only {onboarded} blocks were onboarded for the consumer"
     );
+
     fixture.wait_for_lease_release(&[producer, consumer]).await;
 }
 
@@ -265,14 +278,17 @@ async fn producer_freeze_or_kill_during_disk_read_fails_no_request() {
         offloaded,
         ..
     } = &fixture;
+
     for (index, (text, body)) in offloaded.iter().enumerate() {
         let url = frontend.url("/v1/chat/completions");
         let request = body.clone();
         let request_task = tokio::spawn(async move { post(&url, &request).await });
+
         // The sleep varies the timing of the fault.
         tokio::time::sleep(Duration::from_millis(3 * index as u64 * index as u64)).await;
         let last = index + 1 == offloaded.len();
         producer.signal(if last { "KILL" } else { "STOP" }).await;
+
         let (status, response) = request_task.await.unwrap();
         assert_eq!(status, 200, "{response}\n{}", frontend.log_tail());
         assert_eq!(
@@ -281,6 +297,7 @@ async fn producer_freeze_or_kill_during_disk_read_fails_no_request() {
             "output mismatch\n{}",
             consumer.log_tail()
         );
+
         if !last {
             producer.signal("CONT").await;
             fixture.wait_for_lease_release(&[producer]).await;

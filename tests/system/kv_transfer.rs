@@ -15,6 +15,7 @@ const TOKENS: u32 = 240;
 async fn start_nodes(cluster: &Cluster, options: &[&str]) -> [Node; 3] {
     let path = model_path();
     let frontend = cluster.up("front", &["--role", "router,gateway"]).await;
+
     let mut args = vec![
         "--role",
         "worker",
@@ -27,6 +28,7 @@ async fn start_nodes(cluster: &Cluster, options: &[&str]) -> [Node; 3] {
     ];
     args.extend(["--model", path.to_str().unwrap()]);
     args.extend(options);
+
     let one = cluster.join("one", &[&frontend.address], &args).await;
     let two = cluster.join("two", &[&frontend.address], &args).await;
     for node in [&one, &two] {
@@ -35,6 +37,7 @@ async fn start_nodes(cluster: &Cluster, options: &[&str]) -> [Node; 3] {
         })
         .await;
     }
+
     [frontend, one, two]
 }
 
@@ -85,6 +88,7 @@ async fn drain_migrates_streams_without_recomputing_tokens() {
     let [mut frontend, one, two] = start_nodes(&cluster, &[]).await;
     frontend.model.clone_from(&one.model);
     let frontend = frontend;
+
     let baseline = join_all((0..STREAMS).map(async |index| {
         frontend
             .stream(&story_request(&frontend, index, "whole"))
@@ -93,12 +97,14 @@ async fn drain_migrates_streams_without_recomputing_tokens() {
             .await
     }));
     let baseline = baseline.await;
+
     // Make the second worker prefill-only so that most streams start on the first.
     run_cli(&cluster, &frontend, &["role", "two/0", "prefill"]).await;
     wait_until("the role change propagates", WAIT_TIMEOUT, async || {
         lists_label(&cluster, &frontend, "role=prefill").await
     })
     .await;
+
     let starts = (0..STREAMS).map(async |index| {
         let mut stream = frontend
             .stream(&story_request(&frontend, index, "moved"))
@@ -108,6 +114,7 @@ async fn drain_migrates_streams_without_recomputing_tokens() {
     let streams = join_all(starts).await;
     let running = one.metric("starling_worker_sequences_running", "").await;
     assert!(running > 0.0, "some streams should still be running");
+
     run_cli(&cluster, &frontend, &["role", "two/0", "both"]).await;
     let rest = join_all(
         streams
@@ -122,6 +129,7 @@ async fn drain_migrates_streams_without_recomputing_tokens() {
             (baseline.text.clone(), &baseline.finish_reason)
         );
     }
+
     let migrated = frontend
         .metric("starling_gateway_migrations_total", "outcome=\"migrated\"")
         .await;
@@ -129,6 +137,7 @@ async fn drain_migrates_streams_without_recomputing_tokens() {
         migrated >= running,
         "only {migrated} of {running} streams migrated"
     );
+
     for node in [&one, &two] {
         assert_eq!(
             node.metric("starling_worker_tokens_recomputed_total", "")
@@ -144,6 +153,7 @@ async fn drain_migrates_streams_without_recomputing_tokens() {
         wait_for_zero("starling_worker_kv_blocks_pinned").await;
         wait_for_zero("starling_transfer_leases_open").await;
     }
+
     assert!(
         two.metric("starling_worker_tokens_generated_total", "")
             .await

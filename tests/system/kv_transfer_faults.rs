@@ -132,6 +132,7 @@ impl Fixture {
             start_worker(&topology, 1, &gateway, worker_args).await,
         ];
         let reference = topology.cluster().up("reference", &SLOW_PREFILL_ARGS).await;
+
         let mut fixture = Self {
             topology,
             gateway,
@@ -142,6 +143,7 @@ impl Fixture {
             baseline_latency: Duration::from_secs(1),
         };
         fixture.wait_for_disaggregation().await;
+
         let body = fixture.next_request();
         let started = Instant::now();
         let (status, response) = fixture.gateway.chat(&body).await;
@@ -151,6 +153,7 @@ impl Fixture {
             "disaggregated request latency: {:?}",
             fixture.baseline_latency
         );
+
         fixture
     }
 
@@ -174,6 +177,7 @@ impl Fixture {
     /// Sends requests until one uses disaggregated prefill.
     async fn wait_for_disaggregation(&mut self) {
         let started = Instant::now();
+
         loop {
             let labels = "kind=\"remote_prefill\",outcome=\"complete\"";
             let before = self.workers[1]
@@ -188,6 +192,7 @@ impl Fixture {
             if response.0 == 200 && after > before {
                 return;
             }
+
             if started.elapsed() >= 2 * WAIT_TIMEOUT {
                 let rows = self
                     .topology
@@ -262,11 +267,13 @@ impl Fixture {
         let body = self.next_request();
         let (status, expected) = self.reference.chat(&body).await;
         assert_eq!(status, 200, "{expected}");
+
         let url = self.gateway.url("/v1/chat/completions");
         let request_task = tokio::spawn(async move { post(&url, &body).await });
         // The sleep sets the timing of the fault.
         tokio::time::sleep(delay).await;
         self.inject(fault, worker_index).await;
+
         let result = tokio::time::timeout(RESPONSE_TIMEOUT, request_task).await;
         let (status, response) = result
             .unwrap_or_else(|_| panic!("request timed out\n{}", self.gateway.log_tail()))
@@ -279,12 +286,15 @@ impl Fixture {
             "output mismatch\n{}",
             self.gateway.log_tail()
         );
+
         let healthy_release_time = self
             .wait_until_idle(&self.workers[1 - worker_index])
             .await
             .max(self.wait_until_idle(&self.gateway).await);
+
         self.recover(fault, worker_index).await;
         let faulted_release_time = self.wait_until_idle(&self.workers[worker_index]).await;
+
         for node in self.workers.iter_mut().chain([&mut self.gateway]) {
             assert!(
                 node.child.try_wait().unwrap().is_none(),
@@ -293,6 +303,7 @@ impl Fixture {
                 node.log_tail()
             );
         }
+
         (healthy_release_time, faulted_release_time)
     }
 }
@@ -301,6 +312,7 @@ impl Fixture {
 async fn run_fault_schedule(mut fixture: Fixture, kinds: &[Fault], default_runs: u64) {
     let runs = env_number("STARLING_TRANSFER_FAULTS", default_runs);
     let first_seed = env_number("STARLING_TRANSFER_SEED", 1);
+
     let mut slowest = [Duration::ZERO; 2];
     let mut counts = std::collections::BTreeMap::<String, u32>::new();
     for seed in first_seed..first_seed + runs {
@@ -314,6 +326,7 @@ async fn run_fault_schedule(mut fixture: Fixture, kinds: &[Fault], default_runs:
             "seed {seed}: {fault:?} {} after {delay:?}",
             WORKERS[worker_index].0
         );
+
         let (healthy_release_time, faulted_release_time) =
             fixture.run_with_fault(fault, worker_index, delay).await;
         slowest = [
@@ -323,8 +336,10 @@ async fn run_fault_schedule(mut fixture: Fixture, kinds: &[Fault], default_runs:
         *counts
             .entry(format!("{} {fault:?}", WORKERS[worker_index].0))
             .or_default() += 1;
+
         fixture.wait_for_disaggregation().await;
     }
+
     eprintln!(
         "{runs} runs: {counts:?}; max release time: healthy {:?}, faulted {:?}",
         slowest[0], slowest[1]

@@ -216,8 +216,10 @@ async fn connector_is_skipped_if_the_engine_cannot_use_it() {
         let cluster = Cluster::new().await;
         install_connector(&cluster, version);
         let env = format!("PYTORCH_CUDA_ALLOC_CONF={allocator}");
+
         let node = launch_with_env(&cluster, &[], &[&env], &Vec::from_iter(flags.split(' ')));
         node.try_ready().await.unwrap_err();
+
         let log = read_log(&cluster);
         assert!(
             log.contains(warning) && !log.contains("StarlingConnector"),

@@ -32,6 +32,7 @@ async fn duplicate_node_name_is_rejected_without_affecting_the_original() {
         net.observer.check_membership(&all, &["g", "w1"])
     })
     .await;
+
     let watch = net.observer.watch(&all, &["g", "w1"]);
     let (code, log) = net
         .launch(2, "copy", &[0], &["--name", "w1"])
@@ -43,6 +44,7 @@ async fn duplicate_node_name_is_rejected_without_affecting_the_original() {
         log.contains("--name") && log.contains(&net.host(1).mesh_address()),
         "the error should name the existing node's address: {log}"
     );
+
     assert_eq!(watch.finish(), [], "the original node should stay alive");
     let (status, body) = gateway.chat(&chat_request(&w1.model, "hello", 4)).await;
     assert_eq!(status, 200, "{body}");
@@ -52,6 +54,7 @@ async fn duplicate_node_name_is_rejected_without_affecting_the_original() {
         async || w1.log_tail().contains(&net.host(2).ip.to_string()),
     )
     .await;
+
     net.finish();
 }
 
@@ -65,6 +68,7 @@ async fn name_conflict_after_partition_heals_leaves_one_node() {
         net.observer.check_membership(&gateways, &["g1", "g2"])
     })
     .await;
+
     // Start a node named `w1` on each side of a partition, so that the names conflict when it
     // heals.
     net.partition(&[0, 2], &[1, 3]);
@@ -80,6 +84,7 @@ async fn name_conflict_after_partition_heals_leaves_one_node() {
         net.observer.check_membership(&second, &["g2", "w1"])
     })
     .await;
+
     net.heal();
     let exit = tokio::select! {
         code = wait_for_exit(&mut left) => (code, 0),
@@ -90,12 +95,14 @@ async fn name_conflict_after_partition_heals_leaves_one_node() {
     } else {
         (&right, &left)
     };
+
     assert_eq!(exit.0, Some(1), "{}", loser.log_tail());
     assert!(
         loser.log_tail().contains("--name"),
         "the exiting node should log the conflict: {}",
         loser.log_tail()
     );
+
     let remaining = [&g1, &g2, survivor];
     let elapsed = wait_until_stable(
         "exactly one w1 remains",
@@ -108,17 +115,20 @@ async fn name_conflict_after_partition_heals_leaves_one_node() {
     )
     .await;
     check_duration("convergence after a name conflict", elapsed, 15.0);
+
     for gateway in gateways {
         let (status, body) = gateway
             .chat(&chat_request(&survivor.model, "hello", 4))
             .await;
         assert_eq!(status, 200, "{body}");
     }
+
     let address = loser.address.clone();
     wait_until("the survivor logs the conflict", WAIT_TIMEOUT, async || {
         survivor.log_tail().contains(&address)
     })
     .await;
+
     net.finish();
 }
 
@@ -133,9 +143,11 @@ async fn concurrent_joins_with_the_same_name_leave_one_node() {
             .await
     })
     .await;
+
     let left = net.launch(2, "here", &[0], &["--name", "w1"]);
     let right = net.launch(3, "there", &[1], &["--name", "w1"]);
     let (left, right) = tokio::join!(left.try_ready(), right.try_ready());
+
     let mut ready: Vec<Node> = Vec::new();
     for outcome in [left, right] {
         match outcome {
@@ -147,6 +159,7 @@ async fn concurrent_joins_with_the_same_name_leave_one_node() {
         }
     }
     assert!(!ready.is_empty(), "both nodes were rejected");
+
     if let [a, b] = &mut ready[..] {
         let code =
             tokio::select! { code = wait_for_exit(a) => code, code = wait_for_exit(b) => code };
@@ -162,6 +175,7 @@ async fn concurrent_joins_with_the_same_name_leave_one_node() {
             exited.log_tail()
         );
     }
+
     let remaining = [&g1, &g2, &ready[0]];
     wait_until_stable(
         "exactly one w1 remains",
@@ -173,6 +187,7 @@ async fn concurrent_joins_with_the_same_name_leave_one_node() {
         },
     )
     .await;
+
     let (status, body) = g1.chat(&chat_request(&ready[0].model, "hello", 4)).await;
     assert_eq!(status, 200, "{body}");
     net.finish();
@@ -190,12 +205,14 @@ async fn wildcard_bind_advertises_a_routable_address_or_fails() {
         )
         .await;
     assert_eq!(gateway.address, net.host(0).mesh_address());
+
     let worker = net.start(1, "w", &[0], &["--bind", "0.0.0.0:0"]).await;
     assert!(
         worker.address.starts_with(&format!("{}:", net.host(1).ip)),
         "{}",
         worker.address
     );
+
     wait_until_ok("membership converges", WAIT_TIMEOUT, async || {
         net.observer
             .check_membership(&[&gateway, &worker], &["g", "w"])
@@ -210,6 +227,7 @@ async fn wildcard_bind_advertises_a_routable_address_or_fails() {
             == 200
     };
     wait_until("the worker is serving", WAIT_TIMEOUT, is_serving).await;
+
     // Leave machine 2 with only loopback, so that a wildcard bind has no address to advertise.
     net.disconnect(2);
     for args in [vec!["--bind", "0.0.0.0:7400"], vec!["--bind", "[::]:7400"]] {
@@ -222,6 +240,7 @@ async fn wildcard_bind_advertises_a_routable_address_or_fails() {
         assert_eq!(code, Some(1), "{log}");
         assert!(log.contains("--advertise"), "{log}");
     }
+
     net.finish();
 }
 
@@ -234,6 +253,7 @@ async fn node_behind_nat_is_reachable_at_its_advertised_address() {
     let nat_args = ["--bind", &inner, "--advertise", &outer, "--http", "none"];
     let worker = net.start(1, "w", &[0], &nat_args).await;
     assert_eq!(worker.address, outer);
+
     // The router joins through the external address only.
     let router = net
         .launch_with_seed_addresses(2, "r", &[&outer], &["--role", "router"])
@@ -248,12 +268,14 @@ async fn node_behind_nat_is_reachable_at_its_advertised_address() {
         net.observer.check_instances(&all, 4)
     })
     .await;
+
     let rows = net.observer.nodes(&router).await.unwrap();
     assert!(
         rows.iter()
             .any(|row| row.name == "w" && row.address == outer),
         "{rows:?}"
     );
+
     for n in 0..6 {
         let (status, body) = gateway
             .chat(&chat_request(
@@ -264,6 +286,7 @@ async fn node_behind_nat_is_reachable_at_its_advertised_address() {
             .await;
         assert_eq!(status, 200, "{body}");
     }
+
     let key = net.cluster.key_path();
     let args = [
         "actors",
@@ -275,6 +298,7 @@ async fn node_behind_nat_is_reachable_at_its_advertised_address() {
     ];
     let out = net.run(0, &args).await;
     let actors: Value = serde_json::from_slice(&out.stdout).unwrap();
+
     let actor_count = |name: &str| {
         actors["actors"]
             .as_array()
@@ -289,6 +313,7 @@ async fn node_behind_nat_is_reachable_at_its_advertised_address() {
             && actors["missing"].as_array().unwrap().is_empty(),
         "{actors}"
     );
+
     let watch = net.observer.watch(&all, &["g", "r", "w"]);
     tokio::time::sleep(STABLE_PERIOD).await;
     assert_eq!(watch.finish(), []);
@@ -299,6 +324,7 @@ async fn node_behind_nat_is_reachable_at_its_advertised_address() {
 async fn node_behind_port_forward_is_reachable_at_its_advertised_address() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("g", GATEWAY_ARGS).await;
+
     let [inner] = free_addresses();
     let forward = PortForwarder::start(inner).await;
     let bind = inner.to_string();
@@ -311,12 +337,14 @@ async fn node_behind_port_forward_is_reachable_at_its_advertised_address() {
         )
         .await;
     assert_eq!(worker.address, advertise);
+
     wait_until("the worker is serving", WAIT_TIMEOUT, async || {
         cluster.serving_workers("w", &gateway).await == 1
     })
     .await;
     let (status, body) = gateway.chat(&chat_request(&worker.model, "hello", 4)).await;
     assert_eq!(status, 200, "{body}");
+
     let (connections, datagrams) = forward.forwarded_counts();
     assert!(
         connections > 0 && datagrams > 0,

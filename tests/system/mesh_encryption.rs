@@ -10,6 +10,7 @@ use crate::support::network::observer::wait_until_ok;
 async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
     let net = NetworkCluster::new(4).await;
     net.fabric.with_state(|state| state.capture = true);
+
     let gateway = net
         .start(0, "heron-gateway", &[], &["--role", "router,gateway"])
         .await;
@@ -29,6 +30,7 @@ async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
             &["--served-model-name", "ibis-model"],
         )
         .await;
+
     let names = ["egret-worker", "heron-gateway", "stork-worker"];
     let all = [&gateway, &w1, &w2];
     wait_until_ok("membership converges", WAIT_TIMEOUT, || {
@@ -39,6 +41,7 @@ async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
         net.observer.check_instances(&all, 4)
     })
     .await;
+
     for n in 0..4 {
         let (status, body) = gateway
             .chat(&chat_request(
@@ -49,18 +52,21 @@ async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
             .await;
         assert_eq!(status, 200, "{body}");
     }
+
     let other_key = net.cluster.path().join("other.key");
     let keygen = net
         .cluster
         .run(&["keys", "new", other_key.to_str().unwrap()])
         .await;
     assert!(keygen.status.success());
+
     let watch = net.observer.watch(&all, &names);
     let args = ["--key-file", other_key.to_str().unwrap()];
     let outsider: Node = net
         .launch(3, "bittern-stranger", &[0, 1, 2], &args)
         .ready()
         .await;
+
     let key = other_key.to_str().unwrap();
     let check_isolated = async || {
         let out = net
@@ -87,6 +93,7 @@ async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
         check_isolated,
     )
     .await;
+
     tokio::time::sleep(Duration::from_secs(3)).await;
     wait_until_ok("the outsider stays isolated", WAIT_TIMEOUT, check_isolated).await;
     assert_eq!(watch.finish(), [], "all members should stay alive");
@@ -94,6 +101,7 @@ async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
         net.observer.check_membership(&all, &names)
     })
     .await;
+
     w2.signal("TERM").await;
     tokio::time::timeout(WAIT_TIMEOUT, w2.child.wait())
         .await
@@ -104,12 +112,14 @@ async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
         net.observer.check_membership(&remaining, &names[..2])
     })
     .await;
+
     let stats = net.finish();
     assert!(
         stats.captured.len() > 50_000,
         "only {} bytes were captured",
         stats.captured.len()
     );
+
     // Shorter strings would occur in the ciphertext by chance.
     let secrets = [
         "heron-",

@@ -40,12 +40,14 @@ async fn frozen_node_rejoins_soon_after_resuming() {
     for (host, name) in [(1, "n1"), (2, "n2"), (3, "n3"), (4, "n4")] {
         nodes.push(net.start(host, name, &[0], &[]).await);
     }
+
     let all: Vec<&Node> = nodes.iter().collect();
     let names = ["n0", "n1", "n2", "n3", "n4"];
     wait_until_ok("membership converges", WAIT_TIMEOUT, || {
         net.observer.check_membership(&all, &names)
     })
     .await;
+
     let others: Vec<&Node> = nodes.iter().filter(|node| node.name != "n2").collect();
     let watch = net.observer.watch(&others, &["n0", "n1", "n3", "n4"]);
     nodes[2].signal("STOP").await;
@@ -56,6 +58,7 @@ async fn frozen_node_rejoins_soon_after_resuming() {
     })
     .await;
     eprintln!("down everywhere after {:?}", frozen_at.elapsed());
+
     let freeze_duration = fault_duration(20, 60);
     tokio::time::sleep(freeze_duration.saturating_sub(frozen_at.elapsed())).await;
     nodes[2].signal("CONT").await;
@@ -73,6 +76,7 @@ async fn frozen_node_rejoins_soon_after_resuming() {
         rejoin_time,
         5.0,
     );
+
     let false_positives: Vec<_> = watch
         .finish()
         .into_iter()
@@ -84,6 +88,7 @@ async fn frozen_node_rejoins_soon_after_resuming() {
         false_positives.len() as f64,
         0.0,
     );
+
     net.finish();
 }
 
@@ -91,6 +96,7 @@ async fn frozen_node_rejoins_soon_after_resuming() {
 async fn workers_keep_serving_while_a_gateway_is_frozen() {
     let net = NetworkCluster::new(4).await;
     let g1 = net.start(0, "g1", &[], GATEWAY_ARGS).await;
+
     // Use the real engine to measure user-visible latency.
     let path = model_path();
     let engine_args = [
@@ -106,6 +112,7 @@ async fn workers_keep_serving_while_a_gateway_is_frozen() {
     let w1 = net.start(1, "w1", &[0], &engine_args).await;
     let w2 = net.start(2, "w2", &[0], &engine_args).await;
     let g2 = net.start(3, "g2", &[0], GATEWAY_ARGS).await;
+
     let all = [&g1, &w1, &w2, &g2];
     wait_until_ok("membership converges", WAIT_TIMEOUT, || {
         net.observer
@@ -116,6 +123,7 @@ async fn workers_keep_serving_while_a_gateway_is_frozen() {
         net.observer.check_instances(&all, 6)
     })
     .await;
+
     let remaining = [&w1, &w2, &g2];
     let watch = net.observer.watch(&remaining, &["w1", "w2", "g2"]);
     g1.signal("STOP").await;
@@ -126,6 +134,7 @@ async fn workers_keep_serving_while_a_gateway_is_frozen() {
         max_latency,
         5.0,
     );
+
     g1.signal("CONT").await;
     let names = ["g1", "g2", "w1", "w2"];
     let rejoin_time = wait_until_stable(
@@ -136,6 +145,7 @@ async fn workers_keep_serving_while_a_gateway_is_frozen() {
     )
     .await;
     check_duration("rejoin of a frozen gateway", rejoin_time, 5.0);
+
     let false_positives: Vec<_> = watch
         .finish()
         .into_iter()
@@ -146,6 +156,7 @@ async fn workers_keep_serving_while_a_gateway_is_frozen() {
         false_positives.len() as f64,
         0.0,
     );
+
     wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
         net.observer.check_instances(&all, 6)
     })
@@ -161,12 +172,14 @@ async fn killed_node_is_detected_within_seconds() {
     for (host, name) in [(1, "n1"), (2, "n2"), (3, "n3"), (4, "n4")] {
         nodes.push(net.start(host, name, &[0], &[]).await);
     }
+
     let all: Vec<&Node> = nodes.iter().collect();
     wait_until_ok("membership converges", WAIT_TIMEOUT, || {
         net.observer
             .check_membership(&all, &["n0", "n1", "n2", "n3", "n4"])
     })
     .await;
+
     nodes[3].child.kill().await.unwrap();
     let remaining: Vec<&Node> = nodes.iter().filter(|node| node.name != "n3").collect();
     let names = ["n0", "n1", "n2", "n4"];
@@ -178,5 +191,6 @@ async fn killed_node_is_detected_within_seconds() {
     )
     .await;
     check_duration("detection of a killed node", detection_time, 5.0);
+
     net.finish();
 }

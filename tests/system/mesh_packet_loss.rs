@@ -29,6 +29,7 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
     let net = NetworkCluster::new(8).await;
     let gateway: &[&str] = &["--role", "router,gateway"];
     let mut nodes = vec![net.start(0, "n0", &[], gateway).await];
+
     net.set_loss_and_delay(loss, Duration::from_millis(2));
     let percent = loss * 100.0;
     let launched: Vec<_> = (1..8)
@@ -37,6 +38,7 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
     nodes.extend(
         futures::future::join_all(launched.into_iter().map(|launched| launched.ready())).await,
     );
+
     let all: Vec<&Node> = nodes.iter().collect();
     let names = ["n0", "n1", "n2", "n3", "n4", "n5", "n6", "n7"];
     let elapsed = wait_until_ok("membership converges", WAIT_TIMEOUT, || {
@@ -44,6 +46,7 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
     })
     .await;
     eprintln!("joined at {percent} % loss {elapsed:?} after ready");
+
     let watch = net.observer.watch(&all, &names);
     let started = Instant::now();
     let duration = fault_duration(12, 120);
@@ -72,6 +75,7 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
             }
         }
     }
+
     let observations = watch.finish();
     let down: Vec<_> = observations
         .iter()
@@ -80,6 +84,7 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
     eprintln!(
         "{succeeded} succeeded, max latency {max_latency:?}; failed: {failed:?}; marked down: {down:?}"
     );
+
     let scenario = format!("{percent} % loss, {} s", duration.as_secs());
     check_target(
         &format!("{scenario}: pairs in which a healthy node was declared down"),
@@ -91,10 +96,12 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
         f64::from(failed.count),
         0.0,
     );
+
     wait_until_ok("all nodes are alive again", Duration::from_secs(10), || {
         net.observer.check_membership(&all, &names)
     })
     .await;
+
     nodes[7].child.kill().await.unwrap();
     let remaining: Vec<&Node> = nodes[..7].iter().collect();
     let elapsed = wait_until_ok("all members see the node down", WAIT_TIMEOUT, || {
@@ -106,6 +113,7 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
         elapsed,
         6.0,
     );
+
     net.set_loss_and_delay(0.0, Duration::ZERO);
     wait_until_stable(
         "membership stays stable",

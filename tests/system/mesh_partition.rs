@@ -20,6 +20,7 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
     let g2 = net.start(3, "g2", &[0], GATEWAY_ARGS).await;
     let w3 = net.start(4, "w3", &[0, 3], &[]).await;
     let w4 = net.start(5, "w4", &[0, 3], &[]).await;
+
     let all = [&g1, &w1, &w2, &g2, &w3, &w4];
     wait_until_ok("membership converges", WAIT_TIMEOUT, || {
         net.observer.check_membership(&all, &names)
@@ -29,10 +30,12 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
         net.observer.check_instances(&all, 8)
     })
     .await;
+
     net.partition(&[0, 1, 2], &[3, 4, 5]);
     let partitioned_at = Instant::now();
     let partition_duration = fault_duration(20, 60);
     let mut succeeded = 0;
+
     let serve = async {
         while partitioned_at.elapsed() < partition_duration {
             for gateway in [&g1, &g2] {
@@ -52,6 +55,7 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
         }
         succeeded
     };
+
     let detect = async {
         let first_half = async || {
             net.observer
@@ -75,6 +79,7 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
             second_half,
         )
         .await;
+
         let elapsed = partitioned_at.elapsed();
         wait_until_ok("only reachable instances are listed", WAIT_TIMEOUT, || {
             net.observer.check_instances(&all[..3], 4)
@@ -86,10 +91,12 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
         .await;
         elapsed
     };
+
     let (served, detection_time) = tokio::join!(serve, detect);
     eprintln!(
         "served {served} requests during the partition, which was detected after {detection_time:?}"
     );
+
     net.heal();
     let convergence_time =
         wait_until_stable("membership converges", WAIT_TIMEOUT, STABLE_PERIOD, || {
@@ -104,6 +111,7 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
         convergence_time,
         15.0,
     );
+
     let directory_time = wait_until_stable(
         "no stale instances remain",
         WAIT_TIMEOUT,
@@ -112,6 +120,7 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
     )
     .await;
     eprintln!("directory converged {directory_time:?} later");
+
     for gateway in [&g1, &g2] {
         let (status, body) = gateway.chat(&chat_request(&w1.model, "whole", 4)).await;
         assert_eq!(status, 200, "{body}");
@@ -130,6 +139,7 @@ async fn isolated_node_fails_readiness_and_rejoins_after_being_marked_down() {
         net.observer.check_membership(&all, &["a", "b", "c"])
     })
     .await;
+
     let health = async || {
         client()
             .get(c.url("/health"))
@@ -143,6 +153,7 @@ async fn isolated_node_fails_readiness_and_rejoins_after_being_marked_down() {
         health().await == 200
     })
     .await;
+
     net.partition(&[2], &[0, 1]);
     let partitioned_at = Instant::now();
     wait_until_ok(
@@ -156,6 +167,7 @@ async fn isolated_node_fails_readiness_and_rejoins_after_being_marked_down() {
         partitioned_at.elapsed(),
         10.0,
     );
+
     wait_until(
         "the isolated gateway fails readiness",
         WAIT_TIMEOUT,
@@ -168,6 +180,7 @@ async fn isolated_node_fails_readiness_and_rejoins_after_being_marked_down() {
         async || net.observer.check_membership(&[&a, &b], &["a", "b"]).await,
     )
     .await;
+
     tokio::time::sleep(fault_duration(12, 60).saturating_sub(partitioned_at.elapsed())).await;
     net.heal();
     let convergence_time =
@@ -180,6 +193,7 @@ async fn isolated_node_fails_readiness_and_rejoins_after_being_marked_down() {
         convergence_time,
         15.0,
     );
+
     wait_until("the gateway is ready again", WAIT_TIMEOUT, async || {
         health().await == 200
     })
@@ -197,12 +211,14 @@ async fn run_one_way_partition(block_outbound: bool) {
     nodes.extend(
         futures::future::join_all(launched.into_iter().map(|launched| launched.ready())).await,
     );
+
     let all: Vec<&Node> = nodes.iter().collect();
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     wait_until_stable("membership converges", WAIT_TIMEOUT, STABLE_PERIOD, || {
         net.observer.check_membership(&all, &names)
     })
     .await;
+
     let watch = net.observer.watch(&all[..9], &names[..9]);
     let others: Vec<usize> = (0..9).collect();
     let (from, to): (&[usize], &[usize]) = if block_outbound {
@@ -211,6 +227,7 @@ async fn run_one_way_partition(block_outbound: bool) {
         (&others, &[9])
     };
     net.set_blocked(from, to, true);
+
     let partitioned_at = Instant::now();
     let partition_duration = fault_duration(20, 300);
     let mut failed = Vec::new();
@@ -228,12 +245,14 @@ async fn run_one_way_partition(block_outbound: bool) {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     eprintln!("requests that failed: {failed:?}");
+
     net.heal();
     let convergence_time =
         wait_until_stable("membership converges", WAIT_TIMEOUT, STABLE_PERIOD, || {
             net.observer.check_membership(&all, &names)
         })
         .await;
+
     let observations = watch.finish();
     let down: Vec<_> = observations
         .iter()
@@ -241,6 +260,7 @@ async fn run_one_way_partition(block_outbound: bool) {
         .collect();
     let suspected = observations.len() - down.len();
     eprintln!("seen suspect or unreachable: {suspected} pairs; down: {down:?}");
+
     let scenario = if block_outbound {
         "outbound partition of 1 node in 10"
     } else {
@@ -263,6 +283,7 @@ async fn run_one_way_partition(block_outbound: bool) {
         failed.len() as f64,
         0.0,
     );
+
     net.finish();
 }
 

@@ -64,6 +64,7 @@ async fn terminate(node: &mut Node) {
 async fn killed_node_rejoins_within_seconds() {
     let net = NetworkCluster::new(3).await;
     let [seed, mut w1, w2] = start_nodes(&net).await;
+
     w1.child.kill().await.unwrap();
     let restarted = net.launch(1, "w1", &[0], &[]);
     let observers = [&seed, &w2];
@@ -77,6 +78,7 @@ async fn killed_node_rejoins_within_seconds() {
         rejoin_time,
         3.0,
     );
+
     let restarted = restarted.ready().await;
     wait_until_ok("membership converges", WAIT_TIMEOUT, async || {
         net.observer
@@ -134,6 +136,7 @@ async fn node_rejoins_from_a_new_address_within_seconds() {
     let net = NetworkCluster::new(4).await;
     let [seed, mut w1, w2] = start_nodes(&net).await;
     let observers = [&seed, &w2];
+
     w1.child.kill().await.unwrap();
     let new_port_address = format!("{}:7777", net.host(1).ip);
     let launched = net.launch(1, "w1", &[0], &["--bind", &new_port_address]);
@@ -146,6 +149,7 @@ async fn node_rejoins_from_a_new_address_within_seconds() {
     .await;
     check_duration("rejoin on a new port after a kill", rejoin_time, 5.0);
     let mut w1 = launched.ready().await;
+
     terminate(&mut w1).await;
     let new_host_address = net.host(3).mesh_address();
     let launched = net.launch(3, "w1", &[0], &[]);
@@ -162,6 +166,7 @@ async fn node_rejoins_from_a_new_address_within_seconds() {
         5.0,
     );
     let mut w1 = launched.ready().await;
+
     w1.child.kill().await.unwrap();
     let original_address = net.host(1).mesh_address();
     let launched = net.launch(1, "w1", &[0], &[]);
@@ -174,6 +179,7 @@ async fn node_rejoins_from_a_new_address_within_seconds() {
     .await;
     check_duration("rejoin on the original host after a kill", rejoin_time, 5.0);
     let w1 = launched.ready().await;
+
     wait_until_ok("membership converges", WAIT_TIMEOUT, async || {
         net.observer
             .check_membership(&[&seed, &w1, &w2], &["seed", "w1", "w2"])
@@ -228,8 +234,10 @@ async fn node_rejoins_immediately_after_graceful_leave() {
 #[tokio::test(flavor = "multi_thread")]
 async fn twenty_nodes_converge_after_simultaneous_restart() {
     const COUNT: usize = 20;
+
     let net = NetworkCluster::new(COUNT).await;
     let names: Vec<String> = (0..COUNT).map(|n| format!("n{n:02}")).collect();
+
     // There is no bootstrap node: all nodes, including the seeds, join through the same three
     // seeds.
     let start = |host: usize| {
@@ -245,6 +253,7 @@ async fn twenty_nodes_converge_after_simultaneous_restart() {
         futures::future::join_all(launched.into_iter().map(|launched| launched.ready())).await
     };
     let expected: Vec<&str> = names.iter().map(String::as_str).collect();
+
     let mut nodes = all_ready().await;
     let all: Vec<&Node> = nodes.iter().collect();
     let elapsed = wait_until_stable("membership converges", WAIT_TIMEOUT, STABLE_PERIOD, || {
@@ -256,12 +265,14 @@ async fn twenty_nodes_converge_after_simultaneous_restart() {
         elapsed,
         10.0,
     );
+
     for node in &mut nodes {
         node.child.start_kill().unwrap();
     }
     for node in &mut nodes {
         node.child.wait().await.unwrap();
     }
+
     let nodes = all_ready().await;
     let all: Vec<&Node> = nodes.iter().collect();
     let elapsed = wait_until_stable(
@@ -276,6 +287,7 @@ async fn twenty_nodes_converge_after_simultaneous_restart() {
         elapsed,
         10.0,
     );
+
     wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
         net.observer.check_instances(&all, COUNT - 3 + 6)
     })

@@ -31,6 +31,7 @@ impl Fixture {
     async fn start(output_tokens: u32) -> Self {
         let cluster = Cluster::new().await;
         let mut frontend = cluster.up("front", &["--role", "router,gateway"]).await;
+
         let args = [
             "--role",
             "worker",
@@ -41,6 +42,7 @@ impl Fixture {
         ];
         let one = cluster.join("one", &[&frontend.address], &args).await;
         let two = cluster.join("two", &[&frontend.address], &args).await;
+
         for node in [&one, &two] {
             wait_until("the worker is serving", WAIT_TIMEOUT, async || {
                 cluster.serving_workers(&node.name, &frontend).await == 1
@@ -48,6 +50,7 @@ impl Fixture {
             .await;
         }
         frontend.model.clone_from(&one.model);
+
         Self {
             cluster,
             frontend,
@@ -108,6 +111,7 @@ impl Fixture {
                 (stream.first_text().await, stream)
             };
             let streams = join_all((0..STREAMS).map(start_stream)).await;
+
             let [one, two] = &self.workers;
             let both_busy = async || {
                 self.running_sequences(one).await > 1.0 && self.running_sequences(two).await > 1.0
@@ -121,6 +125,7 @@ impl Fixture {
             {
                 return streams;
             }
+
             join_all(
                 streams
                     .into_iter()
@@ -128,6 +133,7 @@ impl Fixture {
             )
             .await;
         }
+
         panic!("one worker never received at least 2 of {STREAMS} streams");
     }
 
@@ -160,6 +166,7 @@ impl Fixture {
                 (baseline.text.clone(), &baseline.finish_reason)
             );
         }
+
         for node in &self.workers {
             assert_eq!(
                 node.metric("starling_worker_tokens_recomputed_total", "")
@@ -190,6 +197,7 @@ async fn requests_migrate_off_a_slow_worker() {
             .metric("starling_router_rebalanced_total", "")
             .await
     };
+
     // The router migrates requests off a worker that is 2x slower than another. A 20x slowdown
     // exceeds that even if a busy machine also slows the other worker.
     fixture.run_cli(&["fault", "one/0", "slow=20"]).await;
@@ -204,6 +212,7 @@ async fn requests_migrate_off_a_slow_worker() {
         rebalance_count().await > 0.0,
         "the router should have triggered the migrations"
     );
+
     fixture.run_cli(&["fault", "one/0", "none"]).await;
     fixture.assert_streams_complete(streams, &baseline).await;
 }

@@ -15,12 +15,14 @@ async fn model_stays_listed_when_one_worker_dies() {
     let second = cluster
         .join("w2", &[&gateway.address], &["--served-model-name", "model"])
         .await;
+
     let both_serving = async || {
         cluster.serving_workers("w1", &gateway).await
             + cluster.serving_workers("w2", &gateway).await
             == 2
     };
     wait_until("both workers are serving", WAIT_TIMEOUT, both_serving).await;
+
     let list_models = async || {
         let response = client()
             .get(gateway.url("/v1/models"))
@@ -36,11 +38,13 @@ async fn model_stays_listed_when_one_worker_dies() {
             .map(|model| model["id"].to_string())
             .collect::<Vec<_>>()
     };
+
     first
         .child
         .kill()
         .await
         .expect("the worker should be running");
+
     // The model must be listed both before and after the failure is detected.
     let removed = async || {
         assert_eq!(list_models().await, ["\"model\""]);
@@ -65,6 +69,7 @@ async fn link_failure_does_not_trigger_index_resync() {
         cluster.serving_workers("w1", &gateway).await == 1
     })
     .await;
+
     let blocks = async || gateway.metric("starling_index_blocks", "").await;
     let send_request = async |topic: &str| {
         let prompt = topic.repeat(20);
@@ -77,6 +82,7 @@ async fn link_failure_does_not_trigger_index_resync() {
         };
         wait_until("the request succeeds", WAIT_TIMEOUT, request_succeeds).await;
     };
+
     send_request("the sea and the moon ").await;
     wait_until("the blocks are indexed", WAIT_TIMEOUT, async || {
         blocks().await > 0.0
@@ -84,6 +90,7 @@ async fn link_failure_does_not_trigger_index_resync() {
     .await;
     let before = blocks().await;
     let resyncs = gateway.metric("starling_index_resyncs_total", "").await;
+
     let key = cluster.key_path();
     let args = [
         "debug",
@@ -100,6 +107,7 @@ async fn link_failure_does_not_trigger_index_resync() {
         "{}",
         String::from_utf8_lossy(&out.stderr)
     );
+
     send_request("a mountain far away from both ").await;
     wait_until("the KV event stream resumes", WAIT_TIMEOUT, async || {
         blocks().await > before

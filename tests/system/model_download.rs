@@ -49,6 +49,7 @@ async fn cached_model_is_served_offline() {
             .exists()
     });
     let cache = cache.expect("STARLING_TEST_MODEL must be the default model in a hub cache");
+
     let cluster = Cluster::new().await;
     let args = [
         "--engine",
@@ -67,6 +68,7 @@ async fn cached_model_is_served_offline() {
         )
         .await;
     assert_eq!(node.model, DEFAULT_MODEL);
+
     let (status, body) = node
         .chat(&chat_request(DEFAULT_MODEL, "Say hello.", 8))
         .await;

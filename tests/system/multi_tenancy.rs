@@ -64,6 +64,7 @@ async fn prefix_cache_is_shared_only_within_a_tenant_or_cache_group() {
         ("test-key-6", false),
         ("test-key-7 tenant=e cache-group=public", true),
     ];
+
     let node = fast_node(
         &cluster,
         &[
@@ -72,6 +73,7 @@ async fn prefix_cache_is_shared_only_within_a_tenant_or_cache_group() {
         ],
     )
     .await;
+
     for (line, hit) in cases {
         let reply = complete(&node, line.split(' ').next().unwrap()).await;
         assert_eq!(
@@ -96,6 +98,7 @@ async fn engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation
             "test-key-2 tenant=b cache-group=public",
         ],
     );
+
     let model = model_path();
     let engine = [
         "--engine",
@@ -108,6 +111,7 @@ async fn engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation
     let node = cluster
         .up("a", &[&engine[..], &["--api-keys-file", &keys]].concat())
         .await;
+
     let reply = complete(&node, "test-key-1").await;
     assert!(
         reply["error"]["message"]
@@ -116,6 +120,7 @@ async fn engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation
             .contains("cache-group=public"),
         "{reply}"
     );
+
     let reply = complete(&node, "test-key-2").await;
     assert!(reply["error"].is_null(), "{reply}");
 }
@@ -131,6 +136,7 @@ async fn rate_limit_holds_under_parallel_requests_with_and_without_max_tokens() 
         ],
     );
     let node = fast_node(&cluster, &["--api-keys-file", &keys]).await;
+
     for (key, max_tokens) in [("test-key-1", Some(1_000)), ("test-key-2", None)] {
         let body = json!({"messages": [{"role": "user", "content": "a"}], "max_tokens": max_tokens, "ignore_eos": true});
         let started = Instant::now();
@@ -140,6 +146,7 @@ async fn rate_limit_holds_under_parallel_requests_with_and_without_max_tokens() 
             .iter()
             .filter_map(|reply| reply["usage"]["total_tokens"].as_u64())
             .collect();
+
         // Allow one minute's quota (1,200 tokens), the refill since the start (20 per second) and
         // 600 tokens of burst. The gateway may admit a second burst if its call to the cluster's
         // quota server times out.
@@ -155,6 +162,7 @@ async fn rate_limit_holds_under_parallel_requests_with_and_without_max_tokens() 
 async fn keys_reload_on_symlink_swap_and_survive_an_unusable_file() {
     let cluster = Cluster::new().await;
     let root = cluster.path();
+
     let publish = |version: &str, content: Option<&str>| {
         fs::create_dir(root.join(version)).unwrap();
         if let Some(content) = content {
@@ -163,6 +171,7 @@ async fn keys_reload_on_symlink_swap_and_survive_an_unusable_file() {
         symlink(version, root.join("..next")).unwrap();
         fs::rename(root.join("..next"), root.join("..data")).unwrap();
     };
+
     publish("v1", Some("secret-old"));
     symlink("..data/keys", root.join("keys")).unwrap();
     let node = cluster
@@ -171,16 +180,19 @@ async fn keys_reload_on_symlink_swap_and_survive_an_unusable_file() {
             &["--api-keys-file", root.join("keys").to_str().unwrap()],
         )
         .await;
+
     node.signal("HUP").await;
     wait_until("SIGHUP reloads", WAIT_TIMEOUT, async || {
         node.log_tail().contains("reloaded API keys")
     })
     .await;
+
     publish("v2", Some("secret-new"));
     wait_until("the new key works", WAIT_TIMEOUT, async || {
         accepts(&node, "secret-new").await
     })
     .await;
+
     for (content, reason) in [
         (Some("secret-old secret-typo"), "line 1"),
         (Some("secret-old weight=0"), "key number 1"),

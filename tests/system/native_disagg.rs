@@ -49,6 +49,7 @@ impl Fixture {
         let held = HeldBlocks::default();
         let decode = StrictEngine::start(engine, "decode", &held).await;
         let prefill = StrictEngine::start(engine, "prefill", &held).await;
+
         let model = write_model(&cluster);
         let common = [
             "--engine",
@@ -62,9 +63,11 @@ impl Fixture {
         let gateway = cluster
             .up("d", &[&common[..], &flags, decode_flags].concat())
             .await;
+
         let flags = ["--engine-url", &prefill.url, "--worker-role", "prefill"];
         let flags = [&common[..], &flags, prefill_flags].concat();
         let _prefill_node = cluster.join("p", &[&gateway.address], &flags).await;
+
         Self {
             cluster,
             gateway,
@@ -217,6 +220,7 @@ async fn trtllm_gets_only_known_fields_and_reports_its_cache() {
     let fixture = Fixture::new("trtllm", &[], &[]).await;
     let sampling = json!({"seed": 1, "top_k": 5, "min_tokens": 1, "logit_bias": {"7": 1}, "stop_token_ids": [3]});
     fixture.assert_correct(sampling).await;
+
     fixture
         .assert_correct(json!({"structured_outputs": {"choice": [EXPECTED_TEXT]}}))
         .await;
@@ -225,10 +229,12 @@ async fn trtllm_gets_only_known_fields_and_reports_its_cache() {
         last["response_format"],
         json!({"type": "regex", "regex": "(cb)"})
     );
+
     for (field, value) in [("logprobs", json!(1)), ("cache_salt", json!("a"))] {
         let (status, response) = fixture.send(json!({field: value})).await;
         assert_eq!((status, &response["error"]["param"]), (400, &json!(field)));
     }
+
     wait_until(
         "the 288 tokens of full blocks are indexed",
         WAIT_TIMEOUT,

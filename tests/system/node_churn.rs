@@ -53,6 +53,7 @@ async fn bootstrap_node_rejoins_with_higher_incarnation_after_data_loss() {
         .launch("first", &args, &["--role", "router"])
         .ready()
         .await;
+
     first.child.kill().await.unwrap();
     let mut second = cluster
         .launch("first", &args, &["--role", "router"])
@@ -65,9 +66,11 @@ async fn bootstrap_node_rejoins_with_higher_incarnation_after_data_loss() {
             .map(|(_, incarnation)| incarnation),
         Some(2)
     );
+
     second.child.kill().await.unwrap();
     let down = async || member_state(&cluster, "first", &other).await.is_none();
     wait_until("the first node is down", WAIT_TIMEOUT, down).await;
+
     // Deleting the data directory resets the node's incarnation (boot counter) to 1, below the
     // value its peer remembers. The node has no seeds, so it learns this only when the peer
     // contacts it.
@@ -76,6 +79,7 @@ async fn bootstrap_node_rejoins_with_higher_incarnation_after_data_loss() {
         .launch("first", &args, &["--role", "router"])
         .ready()
         .await;
+
     let rejoined = async || {
         let incarnation = member_state(&cluster, "first", &other)
             .await
@@ -97,6 +101,7 @@ async fn worker_drains_on_sigterm() {
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let mut w1 = start_worker(&cluster, "w1", &gateway).await;
     let w2 = start_worker(&cluster, "w2", &gateway).await;
+
     let mut streams = Vec::new();
     for n in 0..6 {
         let mut events = gateway
@@ -110,6 +115,7 @@ async fn worker_drains_on_sigterm() {
         streams.push(events);
     }
     assert!(w1.metric("starling_worker_sequences_running", "").await > 0.0);
+
     let shutdown = terminate(&mut w1);
     let new_requests = async {
         wait_until(
@@ -127,6 +133,7 @@ async fn worker_drains_on_sigterm() {
     };
     let outputs = futures::future::join_all(streams.into_iter().map(|events| events.read_to_end()));
     let (code, (), outputs) = tokio::join!(shutdown, new_requests, outputs);
+
     assert_eq!(code, Some(0));
     assert!(
         outputs
@@ -134,6 +141,7 @@ async fn worker_drains_on_sigterm() {
             .all(|output| output.error.is_none() && output.done && output.finish_reason.is_some()),
         "{outputs:?}"
     );
+
     let removed = async || member_state(&cluster, "w1", &gateway).await.is_none();
     let elapsed = wait_until("the worker leaves the member list", WAIT_TIMEOUT, removed).await;
     check_duration("graceful leave", elapsed, 1.0);
@@ -144,6 +152,7 @@ async fn gateway_drains_on_sigterm() {
     let cluster = Cluster::new().await;
     let mut gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let w1 = start_worker(&cluster, "w1", &gateway).await;
+
     let mut streams = Vec::new();
     for n in 0..10 {
         let mut events = gateway
@@ -156,6 +165,7 @@ async fn gateway_drains_on_sigterm() {
         events.first_text().await;
         streams.push(events);
     }
+
     gateway.signal("TERM").await;
     let rejected = async || {
         gateway
@@ -169,6 +179,7 @@ async fn gateway_drains_on_sigterm() {
         wait_until("new requests are rejected", WAIT_TIMEOUT, rejected),
         outputs
     );
+
     assert!(
         outputs
             .iter()
@@ -183,6 +194,7 @@ async fn gateway_drains_on_sigterm() {
             .code(),
         Some(0)
     );
+
     let idle = async || w1.metric("starling_worker_sequences_running", "").await == 0.0;
     wait_until("the worker is idle", WAIT_TIMEOUT, idle).await;
 }
@@ -192,6 +204,7 @@ async fn actor_listing_reports_frozen_member_as_missing() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let w1 = start_worker(&cluster, "w1", &gateway).await;
+
     let listing = cluster.inspect("actors", &gateway).await;
     let actor_count = |node: &str| {
         listing["actors"]
@@ -206,6 +219,7 @@ async fn actor_listing_reports_frozen_member_as_missing() {
         gateway.metric("starling_sessions_open", "").await >= 1.0,
         "the query should open a ractor session to the peer"
     );
+
     w1.signal("STOP").await;
     let sent_at = Instant::now();
     let listing = cluster.inspect("actors", &gateway).await;
@@ -228,6 +242,7 @@ async fn frozen_router_fails_no_request() {
             .await,
     ];
     let w1 = start_worker(&cluster, "w1", &gateway).await;
+
     for router in &routers {
         router.signal("STOP").await;
         for n in 0..4 {
@@ -242,6 +257,7 @@ async fn frozen_router_fails_no_request() {
             assert_eq!(status, 200, "{body}");
             check_duration("request with a frozen router", sent_at.elapsed(), 5.0);
         }
+
         router.signal("CONT").await;
         let rejoined = async || {
             member_state(&cluster, &router.name, &gateway)
@@ -260,6 +276,7 @@ async fn cluster_key_mismatch_is_rejected_and_logged_on_both_nodes() {
         node.metric("starling_gossip_members", "").await == 1.0
     })
     .await;
+
     let other = cluster.path().join("other.key");
     let keygen = cluster.run(&["keys", "new", other.to_str().unwrap()]).await;
     assert!(keygen.status.success());
@@ -268,6 +285,7 @@ async fn cluster_key_mismatch_is_rejected_and_logged_on_both_nodes() {
         .launch("stranger", &["join", &node.address], &args)
         .ready()
         .await;
+
     let mismatch_logged = async || {
         outsider.log_tail().contains("no seed responds")
             && node.log_tail().contains("another cluster key")
@@ -307,6 +325,7 @@ async fn node_with_wildcard_bind_is_reachable() {
 async fn worker_churn_leaks_no_actors_or_file_descriptors() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
+
     let open_files = || {
         std::fs::read_dir(format!("/proc/{}/fd", gateway.pid))
             .unwrap()
@@ -319,6 +338,7 @@ async fn worker_churn_leaks_no_actors_or_file_descriptors() {
             .filter(|row| !row["path"].as_str().unwrap().contains("client"))
             .count()
     };
+
     let files = open_files();
     let before = actors().await;
     for round in 0..6 {
@@ -327,12 +347,14 @@ async fn worker_churn_leaks_no_actors_or_file_descriptors() {
             .iter()
             .map(async |name| cluster.join(name, &[&gateway.address], &[]).await);
         let mut nodes = futures::future::join_all(starts).await;
+
         let listed = async || cluster.serving_workers(&names[0], &gateway).await == 1;
         wait_until("a worker is listed", WAIT_TIMEOUT, listed).await;
         let (status, body) = gateway
             .chat(&chat_request(&nodes[0].model, &format!("round {round}"), 2))
             .await;
         assert_eq!(status, 200, "{body}");
+
         for (n, node) in nodes.iter_mut().enumerate() {
             if n % 2 == 0 {
                 assert_eq!(terminate(node).await, Some(0));
@@ -341,6 +363,7 @@ async fn worker_churn_leaks_no_actors_or_file_descriptors() {
             }
         }
     }
+
     let alone = async || {
         cluster
             .inspect("nodes", &gateway)
@@ -355,6 +378,7 @@ async fn worker_churn_leaks_no_actors_or_file_descriptors() {
         async || actors().await == before,
     )
     .await;
+
     // The CLI's connection may still be closing.
     let closed = async || open_files() <= files + 2;
     wait_until(

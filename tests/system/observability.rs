@@ -303,12 +303,14 @@ async fn why_explains_cache_misses_within_a_tenant() {
     let cluster = Cluster::new().await;
     let node = up_with_tenants(&cluster, &[]).await;
     let key_file = cluster.key_path();
+
     let why = async |key: &str, prompt: Vec<u32>| {
         let body = json!({"model": node.model, "prompt": prompt, "max_tokens": 2});
         let request = client().post(node.url("/v1/completions")).json(&body);
         let response = request.bearer_auth(key).send().await.unwrap();
         assert_eq!(response.status(), 200);
         let id = response.headers()["x-request-id"].to_str().unwrap();
+
         let admin = [
             "--node",
             &node.address,
@@ -316,6 +318,7 @@ async fn why_explains_cache_misses_within_a_tenant() {
             key_file.to_str().unwrap(),
         ];
         let output = cluster.run(&[&["why", id][..], &admin].concat()).await;
+
         let json = client().get(node.url(&format!("/ui/data/why/{id}")));
         let json: Value = json
             .bearer_auth(KEYS[0])
@@ -328,16 +331,20 @@ async fn why_explains_cache_misses_within_a_tenant() {
         let text = String::from_utf8(output.stdout).unwrap();
         (text, json["decisions"][0][1]["cache_misses"].clone())
     };
+
     let miss = |reason: &str, start: u32| json!([{"reason": reason, "start_token": start, "end_token": 160, "worker": null}]);
     let prompt = vec![70; 160];
     assert_eq!(why(KEYS[0], prompt.clone()).await.1, miss("first_seen", 0));
+
     let (text, misses) = why(KEYS[0], [vec![70; 100], vec![71; 60]].concat()).await;
     assert!(
         text.contains("diverged from earlier prompts at token 96"),
         "{text}"
     );
     assert_eq!(misses, miss("diverged", 96));
+
     assert_eq!(why(KEYS[1], prompt).await.1, miss("first_seen", 0));
+
     for (metric, filter, tokens) in [
         ("starling_gateway_prompt_tokens_total", "", 480.0),
         ("starling_gateway_cached_tokens_total", "", 96.0),

@@ -55,6 +55,7 @@ async fn rate_limit_is_shared_across_gateways() {
     let lines =
         "key-of-search tenant=search budget=600\nkey-of-ads tenant=ads budget=600\nkey-unlimited\n";
     std::fs::write(&keys, lines).unwrap();
+
     let args = ["--api-keys-file", keys.to_str().unwrap()];
     let one = cluster.up("one", &args).await;
     let gateway_args = [&["--role", "gateway", "--http", "127.0.0.1:0"], &args[..]].concat();
@@ -67,6 +68,7 @@ async fn rate_limit_is_shared_across_gateways() {
             .is_ok_and(|reply| reply.status() == 200)
     })
     .await;
+
     let started = Instant::now();
     let (first, rejection) = exhaust_quota(&one, &one.model, "key-of-search").await;
     let (second, _) = exhaust_quota(&two, &one.model, "key-of-search").await;
@@ -79,6 +81,7 @@ async fn rate_limit_is_shared_across_gateways() {
         first > 0.0 && first + second <= bound,
         "{first} and {second} tokens, bound {bound}"
     );
+
     assert_eq!(rejection.status(), 429);
     let retry_after: u64 = rejection.headers()["retry-after"]
         .to_str()
@@ -98,12 +101,14 @@ async fn rate_limit_is_shared_across_gateways() {
             .contains("search"),
         "{body}"
     );
+
     assert!(
         one.metric("starling_rate_limit_granted_tokens_total", "")
             .await
             > 0.0
     );
     assert!(one.metric("starling_rate_limit_rejected_total", "").await > 0.0);
+
     // Other tenants and unlimited keys are unaffected.
     assert!(exhaust_quota(&two, &one.model, "key-of-ads").await.0 > 0.0);
     for _ in 0..20 {

@@ -106,6 +106,7 @@ async fn stream_fails_over_when_remote_engine_dies() {
         .servers
         .iter()
         .for_each(|server| server.set_token_delay(Duration::from_millis(20)));
+
     let expected = {
         let (status, response) = post(
             &fixture.url(),
@@ -115,6 +116,7 @@ async fn stream_fails_over_when_remote_engine_dies() {
         assert_eq!(status, 200, "{response}");
         response["choices"][0]["text"].as_str().unwrap().to_owned()
     };
+
     // Cache the prompt on both engines, since either may be the failover target.
     for server in &fixture.servers {
         post(
@@ -123,9 +125,11 @@ async fn stream_fails_over_when_remote_engine_dies() {
         )
         .await;
     }
+
     let mut request = fixture.completion_request(&prompt(1, 40), 60);
     request["stream_options"] = json!({"include_usage": true});
     let mut events = open_stream(&fixture.url(), &request).await;
+
     let mut text = String::new();
     let mut usage = Value::Null;
     let mut finish = None;
@@ -141,6 +145,7 @@ async fn stream_fails_over_when_remote_engine_dies() {
             .as_str()
             .map(str::to_owned)
             .or(finish);
+
         if killed.is_none() && text.len() > 20 {
             let busy = fixture
                 .servers
@@ -157,6 +162,7 @@ async fn stream_fails_over_when_remote_engine_dies() {
             killed = Some((busy, ports));
         }
     }
+
     let (busy, ports) = killed.expect("the engine should be killed mid-stream");
     assert_eq!((text, finish.as_deref()), (expected, Some("length")));
     assert!(
@@ -172,10 +178,12 @@ async fn stream_fails_over_when_remote_engine_dies() {
         ),
         (&json!(40), &json!(0))
     );
+
     wait_until("the worker stops serving", WAIT_TIMEOUT, async || {
         fixture.serving_workers().await == 1
     })
     .await;
+
     fixture.servers[busy] = FakeEngine::start_on_ports(ports);
     wait_until("the worker is serving again", WAIT_TIMEOUT, async || {
         fixture.serving_workers().await == 2
@@ -244,6 +252,7 @@ async fn kv_events_route_requests_to_the_cached_prefix() {
         )
         .await;
     }
+
     // Use a prompt long enough that the router prefers queueing at the engine that has it cached to
     // prefilling it on the other.
     let shared = prompt(3, 640);
@@ -254,6 +263,7 @@ async fn kv_events_route_requests_to_the_cached_prefix() {
         .expect("one engine should have received the prompt");
     let indexed = async || fixture.nodes[0].metric("starling_index_blocks", "").await >= 40.0;
     wait_until("the blocks are indexed", WAIT_TIMEOUT, indexed).await;
+
     for turn in 0..4 {
         let mut longer = shared.clone();
         longer.extend(expected_tokens(&prompt(turn, 8), 12));
@@ -261,6 +271,7 @@ async fn kv_events_route_requests_to_the_cached_prefix() {
             post(&fixture.url(), &fixture.completion_request(&longer, 4)).await;
         assert_eq!(status, 200, "{response}");
     }
+
     assert_eq!(
         (
             fixture.count_requests_with_prefix(cache_owner, &shared),
@@ -277,6 +288,7 @@ async fn remote_400_is_propagated_and_503_is_retried() {
         .servers
         .iter()
         .for_each(|server| server.set_fault(InjectedFault::Status(400)));
+
     let (status, response) = post(
         &fixture.url(),
         &fixture.completion_request(&prompt(1, 20), 4),
@@ -287,12 +299,14 @@ async fn remote_400_is_propagated_and_503_is_retried() {
         (400, Some("invalid_request_error")),
         "{response}"
     );
+
     let calls: usize = fixture
         .servers
         .iter()
         .map(|server| server.calls().len())
         .sum();
     assert_eq!(calls, 1, "an invalid request should not be retried");
+
     fixture.servers[0].set_fault(InjectedFault::None);
     fixture.servers[1].set_fault(InjectedFault::Status(503));
     for seed in 0..6 {

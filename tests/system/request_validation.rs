@@ -14,6 +14,7 @@ fn invalid_chat_requests(model: &str) -> Vec<(&'static str, Value, &'static str)
         body
     };
     let message = |message: Value| json!({"model": model, "messages": [message]});
+
     vec![
         ("no messages", json!({"model": model}), "messages"),
         (
@@ -152,6 +153,7 @@ async fn send_raw(node: &Node, head: &str, body: &[u8]) -> (u16, Value) {
         writer.write_all(head.as_bytes()).await?;
         writer.write_all(body).await
     };
+
     let mut response = Vec::new();
     let (written, read) = tokio::join!(write, reader.read_to_end(&mut response));
     if let Err(error) = written.and(read) {
@@ -160,6 +162,7 @@ async fn send_raw(node: &Node, head: &str, body: &[u8]) -> (u16, Value) {
             response.len()
         );
     }
+
     let response = String::from_utf8_lossy(&response).into_owned();
     let status = response
         .split(' ')
@@ -214,12 +217,14 @@ fn assert_client_error(description: &str, status: u16, body: &Value, field: Opti
 async fn malformed_requests_are_rejected_with_the_field_name() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &[]).await;
+
     let mut sent = 0;
     for (description, body, field) in invalid_chat_requests(&node.model) {
         let (status, response) = node.chat(&body).await;
         assert_client_error(description, status, &response, Some(field));
         sent += 1;
     }
+
     let deep = format!("{}1{}", "[".repeat(100_000), "]".repeat(100_000));
     let huge = format!("{{\"model\": \"{}\"}}", "x".repeat(80 << 20));
     let invalid = b"{\"model\": \"\xff\xfe\", \"messages\": []}".to_vec();
@@ -237,9 +242,11 @@ async fn malformed_requests_are_rejected_with_the_field_name() {
         assert_client_error(description, status, &response, None);
         sent += 1;
     }
+
     let (status, response) = post(&node.url("/v1/nothing-here"), &json!({})).await;
     assert_client_error("unknown path", status, &response, None);
     assert_eq!(sent + 1, 40);
+
     let (status, body) = node
         .chat(&chat_request(&node.model, "still here?", 4))
         .await;

@@ -59,8 +59,10 @@ async fn memory_is_flat_over_two_thousand_short_requests() {
     const MAX_ROUNDS: u32 = 15;
     /// Maximum memory growth over two consecutive rounds.
     const MAX_GROWTH_KIB: u64 = 3 << 10;
+
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &["--kv-cache-memory-mib", "32"]).await;
+
     let load = async |from: u32, count: u32| {
         for start in (from..from + count).step_by(20) {
             let bodies: Vec<_> = (start..start + 20)
@@ -74,6 +76,7 @@ async fn memory_is_flat_over_two_thousand_short_requests() {
             );
         }
     };
+
     // Caches fill and the allocator maps huge pages at unpredictable times, so any one round may
     // grow. A leak grows in every round.
     let mut resident_kib = Vec::new();
@@ -86,5 +89,6 @@ async fn memory_is_flat_over_two_thousand_short_requests() {
             return wait_until_idle(&node).await;
         }
     }
+
     panic!("resident memory keeps growing: {resident_kib:?} KiB");
 }

@@ -360,9 +360,11 @@ async fn request_queued_for_a_draining_version_is_served_by_its_successor() {
     let old = deployment
         .add_worker("old", &["--label", "revision=1", "--max-num-seqs", "1"])
         .await;
+
     let long = fixed_length_request(MODEL, "hello", 20_000);
     let mut running = deployment.gateway.stream(&long).await;
     running.first_text().await;
+
     let rollout = async {
         let queued = async || {
             deployment
@@ -372,6 +374,7 @@ async fn request_queued_for_a_draining_version_is_served_by_its_successor() {
                 > 0.0
         };
         wait_until("a request is queued", WAIT_TIMEOUT, queued).await;
+
         let new = deployment
             .add_worker("new", &["--label", "revision=2"])
             .await;
@@ -381,12 +384,14 @@ async fn request_queued_for_a_draining_version_is_served_by_its_successor() {
         drop(running);
         new
     };
+
     let short = chat_request(MODEL, "hi", 2);
     let (completions, _new) = join(
         join_all((0..6).map(|_| deployment.complete(&short))),
         rollout,
     )
     .await;
+
     let successor = deployment.routable_version("new").await.unwrap();
     assert!(
         completions

@@ -45,6 +45,7 @@ async fn real_model_serves_chat_and_reuses_prefix() {
             ],
         )
         .await;
+
     let (status, body) = node
         .chat(&chat_request(
             &node.model,
@@ -55,6 +56,7 @@ async fn real_model_serves_chat_and_reuses_prefix() {
     assert_eq!(status, 200, "{body}\n{}", node.log_tail());
     let text = body["choices"][0]["message"]["content"].as_str().unwrap();
     assert!(text.contains("Paris"), "{text}");
+
     let (_, repeated) = node
         .chat(&chat_request(
             &node.model,
@@ -70,6 +72,7 @@ async fn real_model_serves_chat_and_reuses_prefix() {
         .as_u64()
         .unwrap();
     assert!(cached >= 16 && cached % 16 == 0, "{repeated}");
+
     let output = node
         .stream(&chat_request(
             &node.model,
@@ -88,6 +91,7 @@ async fn models_health_and_completions_endpoints_respond() {
     let node = cluster
         .up("one", &["--served-model-name", "test model"])
         .await;
+
     let list: serde_json::Value = client()
         .get(node.url("/v1/models"))
         .send()
@@ -97,6 +101,7 @@ async fn models_health_and_completions_endpoints_respond() {
         .await
         .unwrap();
     assert_eq!(list["data"][0]["id"], "test model");
+
     for path in ["/health", "/live", "/metrics"] {
         assert_eq!(
             client().get(node.url(path)).send().await.unwrap().status(),
@@ -104,6 +109,7 @@ async fn models_health_and_completions_endpoints_respond() {
             "{path}"
         );
     }
+
     let body = json!({"model": "test model", "prompt": "once", "max_tokens": 8, "temperature": 0});
     let (status, body) = post(&node.url("/v1/completions"), &body).await;
     assert_eq!(

@@ -29,6 +29,7 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
     let peer = cluster.join("two", &[&node.address], &[]).await;
     let is_serving = async || cluster.serving_workers("two", &node).await == 1;
     wait_until("the second node serves", WAIT_TIMEOUT, is_serving).await;
+
     let key = cluster.key_path();
     let rows = actors(&cluster, &node).await;
     assert!(!rows.is_empty());
@@ -41,6 +42,7 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
         if kind == "supervisor" || kinds.contains(&kind) || path.contains("client") {
             continue;
         }
+
         let args = [
             "debug",
             "panic",
@@ -56,6 +58,7 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
             "{path}: {}",
             String::from_utf8_lossy(&out.stderr)
         );
+
         let restarted = async || {
             let rows = actors(&cluster, &node).await;
             let row = rows.iter().find(|row| row["path"] == path.as_str());
@@ -72,6 +75,7 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
             restarted,
         )
         .await;
+
         let serving = async || {
             node.chat(&chat_request(&node.model, &format!("after {kind}"), 4))
                 .await
@@ -84,8 +88,10 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
             serving,
         )
         .await;
+
         kinds.push(kind);
     }
+
     eprintln!("panicked: {kinds:?}");
     assert!(kinds.len() >= 4, "{kinds:?}");
     let (status, body) = peer_chat(&node, &peer).await;

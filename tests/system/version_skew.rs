@@ -80,6 +80,7 @@ async fn nodes_lists_a_member_of_a_distant_release_as_incompatible() {
         .software(FUTURE_RELEASE)
         .seed(&node.address);
     let member = Box::pin(Mesh::join(config)).await.unwrap();
+
     let is_listed_as = async |state: &str| {
         let rows = cluster.inspect("nodes", &node).await;
         rows[1]["software"] == FUTURE_RELEASE && rows[1]["state"] == state
@@ -88,11 +89,13 @@ async fn nodes_lists_a_member_of_a_distant_release_as_incompatible() {
         is_listed_as("alive")
     })
     .await;
+
     let published = member.publish(|record| record.protocol = Some(FUTURE_PROTOCOL));
     published.unwrap();
     wait_until("the member is incompatible", WAIT_TIMEOUT, || {
         is_listed_as("incompatible")
     })
     .await;
+
     member.leave().await;
 }

@@ -142,6 +142,7 @@ async fn frozen_worker_is_removed_and_rejoins_after_resuming() {
         w1,
         w2,
     } = start_cluster().await;
+
     w1.signal("STOP").await;
     let frozen_at = Instant::now();
     let unroutable = async || cluster.serving_workers("w1", &gateway).await == 0;
@@ -152,12 +153,15 @@ async fn frozen_worker_is_removed_and_rejoins_after_resuming() {
     )
     .await;
     eprintln!("not routable after {elapsed:?}");
+
     let (status, body) = gateway.chat(&chat_request(&w2.model, "meanwhile", 4)).await;
     assert_eq!(status, 200, "{body}");
+
     // Stay frozen long enough for gossip to mark the member down.
     tokio::time::sleep(Duration::from_secs(12).saturating_sub(frozen_at.elapsed())).await;
     w1.signal("CONT").await;
     let thawed_at = Instant::now();
+
     for node in [&gateway, &w2, &w1] {
         let rejoined = async || {
             cluster.serving_workers("w1", node).await == 1

@@ -236,6 +236,7 @@ mod tests {
         ] {
             assert!(matches(matching), "{matching}");
         }
+
         for non_matching in [
             "zone=south",
             "!gpu",
@@ -246,6 +247,7 @@ mod tests {
         ] {
             assert!(!matches(non_matching), "{non_matching}");
         }
+
         for invalid in ["", ",", "=north", "a b", "!!x", "!a=b", "a=b,,c"] {
             assert!(LabelSelector::parse(invalid).is_err(), "{invalid:?}");
         }
@@ -262,12 +264,14 @@ mod tests {
             index,
         };
         let tainted = labels(&[("taint.batch", "yes"), ("zone", "north")]);
+
         let unconstrained = RoutingConstraints::default();
         assert!(
             unconstrained.allows(&worker(0), &Labels::new())
                 && !unconstrained.allows(&worker(0), &tainted)
         );
         assert_eq!(unconstrained.describe(), None);
+
         let tolerant = RoutingConstraints {
             tolerations: vec!["batch".to_owned()],
             selector: "zone=north".to_owned(),
@@ -283,6 +287,7 @@ mod tests {
             }
             .allows(&worker(0), &tainted)
         );
+
         let adapter = labels(&[("adapter.law", "yes"), ("adapterless", "yes")]);
         for (digest, is_allowed) in [("yes", true), ("other", false)] {
             let pinned = RoutingConstraints {
@@ -292,6 +297,7 @@ mod tests {
             };
             assert_eq!(pinned.allows(&worker(0), &adapter), is_allowed);
         }
+
         let with_adapter = |name: &str| RoutingConstraints {
             adapter: Some(name.to_owned()),
             ..unconstrained.clone()
@@ -311,6 +317,7 @@ mod tests {
                     .expect("constraints are set")
                     .contains("law")
         );
+
         let pinned = RoutingConstraints {
             worker: Some(worker(1)),
             ..unconstrained

@@ -344,6 +344,7 @@ mod tests {
                 WorkerMessage::Frame(frame)
             );
         }
+
         for event in [
             MigrationEvent::Requested,
             MigrationEvent::Completed,
@@ -356,6 +357,7 @@ mod tests {
                 WorkerMessage::Migration(event)
             );
         }
+
         assert!(
             WorkerMessage::decode(&[]).is_err()
                 && WorkerMessage::decode(&[0x94, 1]).is_err()

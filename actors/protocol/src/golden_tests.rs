@@ -54,6 +54,7 @@ fn generate_messages() {
         "migrate_from": {"worker": worker(2), "incarnation": 16, "attempt": 17},
         "supports_migration": true,
     });
+
     let text_logprob = json!({"token": "t", "logprob": -0.5, "bytes": [116]});
     let pass_through = json!({
         "text": "a", "reasoning": "b",
@@ -62,10 +63,12 @@ fn generate_messages() {
         "prompt_token_ids": [3], "prompt_text": "f", "stop_string": "g", "document": "h",
         "new_tokens": 4, "prompt_tokens": 5, "reasoning_tokens": 6,
     });
+
     let frame = json!({
         "choice": 1, "tokens": [{"id": 2, "logprob": -0.5, "top": [{"id": 3, "logprob": -1.5}]}],
         "cached_tokens": 4, "finish": "Stop", "prompt_logprobs": [], "pass_through": pass_through,
     });
+
     let value = |enforcement: &str, syntax: Json| {
         let schema = json!({"text": "{}", "enforcement": enforcement});
         json!({"Value": [schema, syntax]})
@@ -83,6 +86,7 @@ fn generate_messages() {
         {"Schema": "{}"}, {"Regex": "a"}, {"Choice": ["b"]}, {"Grammar": "c"},
         {"Tag": {"reasoning": reasoning, "format": {"Sequence": formats}}},
     ]);
+
     Fixtures::check("generate", |fixtures| {
         fixtures.positional::<WorkerRequest>("request", request);
         fixtures.positional::<GenerateFrame>("frame", frame);
@@ -118,6 +122,7 @@ fn route_messages() {
         "session": "s", "allow_queueing": true, "is_resumed": false, "weight": 7,
         "constraints": constraints, "migrate_from": worker(4), "best_effort": true,
     });
+
     let candidate = json!({
         "worker": worker(1), "incarnation": 2, "hit_blocks": 3, "in_flight": 4, "queued_tokens": 5,
         "cost": 6.5, "terms": [["prefill", 7.5]], "ttft_ms": 8.5,
@@ -130,10 +135,12 @@ fn route_messages() {
         "source": [worker(3), source()], "regret_ms": 8.5, "migration": [worker(4), 9.5, 10.5],
         "queue_reason": "busy",
     });
+
     let reply = json!({
         "worker": worker(1), "incarnation": 2, "hit_blocks": 3, "source": source(),
         "record": record,
     });
+
     Fixtures::check("route", |fixtures| {
         fixtures.positional::<RouteRequest>("request", request);
         fixtures.positional::<RouteReply>("reply", reply);
@@ -155,6 +162,7 @@ fn worker_events() {
         "blocks_total": 6, "tokens_generated": 7, "tokens_prefilled": 8, "tokens_cached": 9,
         "tokens_recomputed": 10,
     });
+
     let events = json!({
         "snapshot": {"Snapshot": {
             "worker": worker(1), "incarnation": 2, "seq": 3, "has_more": true,
@@ -177,10 +185,12 @@ fn worker_events() {
             "has_more": true, "blocks": [5],
         }},
     });
+
     Fixtures::check("worker_events", |fixtures| {
         for (name, event) in events.as_object().unwrap() {
             fixtures.positional::<WorkerEvent>(name, event.clone());
         }
+
         let subscribe = json!({"digests": true, "resume_from": {"epoch": 1, "seq": 2}});
         fixtures.positional::<SubscribeRequest>("subscribe", subscribe);
         fixtures.positional::<ResyncRequest>("resync", json!({"tier": "Device", "buckets": 1}));
@@ -197,6 +207,7 @@ fn model_identity() {
         },
         "tool_parser": "f", "reasoning_parser": "g",
     });
+
     let capabilities = |processing: &str| {
         json!({
             "card": {
@@ -210,6 +221,7 @@ fn model_identity() {
             },
         })
     };
+
     Fixtures::check("model", |fixtures| {
         let bundle: TokenizerBundle = fixtures.positional("tokenizer", bundle);
         fixtures.exact("tokenizer_digest", bundle.digest());

@@ -92,6 +92,7 @@ impl ModelVersion {
             hash_seed,
             processing,
         } = card;
+
         let numbers = [context_length, vocab_size, block_size]
             .into_iter()
             .chain(eos_ids);
@@ -105,6 +106,7 @@ impl ModelVersion {
             &numbers,
             &[*processing as u8],
         ]);
+
         Self((digest >> 80) as u64)
     }
 }

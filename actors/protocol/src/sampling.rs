@@ -184,6 +184,7 @@ mod tests {
             ..SamplingDefaults::default()
         };
         assert_eq!(model_defaults, expected);
+
         let client = SamplingDefaults {
             temperature: Some(0.0),
             min_p: Some(0.1),
@@ -197,6 +198,7 @@ mod tests {
                 ..expected
             }
         );
+
         assert_eq!(
             SamplingDefaults::from_generation_config(&Value::Null),
             SamplingDefaults::default()

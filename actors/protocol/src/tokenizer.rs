@@ -69,6 +69,7 @@ impl TokenizerBundle {
             min_p,
             repetition_penalty,
         } = sampling_defaults;
+
         let fields = (
             tokenizer_json,
             chat_template,
@@ -81,6 +82,7 @@ impl TokenizerBundle {
             tool_parser,
             reasoning_parser,
         );
+
         let encoded = rmp_serde::to_vec(&fields).expect("strings and numbers serialize");
         hex::encode(Sha256::digest(encoded))
     }

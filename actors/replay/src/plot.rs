@@ -28,6 +28,7 @@ pub fn render_svg(points: &[SweepPoint], title: &str) -> String {
          <text x=\"{LEFT}\" y=\"20\" font-size=\"14\">{}</text>",
         escape_xml(title)
     );
+
     let p50 = Panel {
         x: LEFT,
         name: "time to first token, p50, ms",
@@ -40,6 +41,7 @@ pub fn render_svg(points: &[SweepPoint], title: &str) -> String {
     };
     write_panel(&mut out, points, &policies, &p50);
     write_panel(&mut out, points, &policies, &p99);
+
     for (index, policy) in policies.iter().enumerate() {
         let x = LEFT + 150.0 * (index % 4) as f64;
         let y = TOP + HEIGHT + 62.0 + 18.0 * (index / 4) as f64;
@@ -47,6 +49,7 @@ pub fn render_svg(points: &[SweepPoint], title: &str) -> String {
         write_line(&mut out, &[(x, y - 4.0), (x + 22.0, y - 4.0)], color);
         write_text(&mut out, x + 28.0, y, "start", policy);
     }
+
     out.push_str("</svg>\n");
     out
 }
@@ -65,6 +68,7 @@ fn write_panel(out: &mut String, points: &[SweepPoint], policies: &[&str], panel
     let (min, max) = range(points.iter().map(panel.value).map(log_scale));
     let low = min.floor();
     let high = max.ceil().max(low + 1.0);
+
     let center = panel.x + WIDTH / 2.0;
     let x = |load: f64| {
         if to > from {
@@ -74,6 +78,7 @@ fn write_panel(out: &mut String, points: &[SweepPoint], policies: &[&str], panel
         }
     };
     let y = |ms: f64| TOP + HEIGHT * (1.0 - (log_scale(ms) - low) / (high - low));
+
     write_grid(out, panel.x, low, high, &y);
     for value in points.iter().map(load).sorted_by(f64::total_cmp).dedup() {
         let label = if by_load {
@@ -83,6 +88,7 @@ fn write_panel(out: &mut String, points: &[SweepPoint], policies: &[&str], panel
         };
         write_text(out, x(value), TOP + HEIGHT + 16.0, "middle", &label);
     }
+
     write_text(out, panel.x, TOP - 8.0, "start", panel.name);
     let x_label = if by_load {
         "offered load (% of capacity)"
@@ -90,6 +96,7 @@ fn write_panel(out: &mut String, points: &[SweepPoint], policies: &[&str], panel
         "requests/s"
     };
     write_text(out, center, TOP + HEIGHT + 34.0, "middle", x_label);
+
     for (index, policy) in policies.iter().enumerate() {
         let coords: Vec<(f64, f64)> = points
             .iter()

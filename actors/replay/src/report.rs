@@ -126,11 +126,13 @@ pub fn summarize(
         ms(request.ttft) <= slo.ttft_ms && ms(request.itl_mean) <= slo.itl_ms
     };
     let total = completed.len().max(1) as f64;
+
     let busy: Vec<f64> = result.busy_time.iter().map(Duration::as_secs_f64).collect();
     let mut request_counts = vec![0.0; result.busy_time.len()];
     completed
         .iter()
         .for_each(|request| request_counts[request.worker] += 1.0);
+
     let ideal_hit = |request: &RequestStats| ideal_cached.get(request.index).copied().unwrap_or(0);
     let ideal = |request: &RequestStats| {
         config.unloaded_ttft_ms(request.prompt_tokens.saturating_sub(ideal_hit(request)))

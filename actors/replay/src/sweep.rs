@@ -109,6 +109,7 @@ impl<'a> Sweep<'a> {
             ArrivalMode::ClosedLoop(_) => 1.0,
         };
         let scaled_trace = scale_arrivals(self.trace, factor);
+
         let mut config = self.base.with_policy(policy);
         config.concurrency = match mode {
             ArrivalMode::ClosedLoop(concurrency) => Some(concurrency),

@@ -130,6 +130,7 @@ fn burst_across_eight_gateways_is_balanced() {
         ..TraceRequest::default()
     };
     let trace: Vec<TraceRequest> = (0..64).map(request).collect();
+
     for seed in 1..=5 {
         let run = run(
             &ReplayConfig {
@@ -139,6 +140,7 @@ fn burst_across_eight_gateways_is_balanced() {
             },
             &trace,
         );
+
         let mut request_counts = [0u32; 4];
         run.completed
             .iter()
@@ -160,6 +162,7 @@ fn cache_affinity_and_balance_are_independent_of_gateway_count() {
         },
         1,
     );
+
     let stats_for = |gateways| {
         run_and_summarize(
             &ReplayConfig {
@@ -173,6 +176,7 @@ fn cache_affinity_and_balance_are_independent_of_gateway_count() {
     };
     let one = stats_for(1);
     let eight = stats_for(8);
+
     for stats in [&one, &eight] {
         assert_eq!(
             (stats.requests, stats.failed, stats.fallbacks),
@@ -187,6 +191,7 @@ fn cache_affinity_and_balance_are_independent_of_gateway_count() {
             "{stats:?}"
         );
     }
+
     assert!(
         (one.follow_up_share - eight.follow_up_share).abs() < 0.01,
         "{one:?} {eight:?}"
@@ -204,6 +209,7 @@ fn no_request_fails_on_router_kill_and_gateway_freeze() {
         &trace,
     );
     assert_eq!(baseline.fallbacks, 0);
+
     let faults = FaultSchedule {
         kill_owner: Some(Duration::from_secs(5)),
         freeze_gateway: Some((Duration::from_secs(7), Duration::from_secs(6))),
@@ -216,6 +222,7 @@ fn no_request_fails_on_router_kill_and_gateway_freeze() {
         },
         &trace,
     );
+
     assert_eq!((degraded.requests, degraded.failed), (trace.len(), 0));
     assert!(
         degraded.fallbacks > 0,
@@ -245,6 +252,7 @@ fn invalid_faults_and_oversized_prompts_are_rejected() {
             .expect("invalid config")
             .to_string()
     };
+
     let faults = FaultSchedule {
         kill_owner: Some(Duration::from_secs(1)),
         ..FaultSchedule::default()
@@ -260,6 +268,7 @@ fn invalid_faults_and_oversized_prompts_are_rejected() {
         )
         .contains("two gateways")
     );
+
     let long = TraceRequest {
         prompt_tokens: 100_000,
         output_tokens: 1,
@@ -287,6 +296,7 @@ fn mooncake_reader_parses_traces_and_reports_errors() {
             "{{\"timestamp\":{at},\"input_length\":{length},\"output_length\":5,\"hash_ids\":[{ids}]}}\n"
         )
     };
+
     write(&(line(0, 700, "1,2") + &line(0, 1_030, "1,3,4") + "\n" + &line(1_000, 2_000, "9")));
     let trace = read_mooncake(&file).expect("valid trace");
     assert_eq!(
@@ -310,6 +320,7 @@ fn mooncake_reader_parses_traces_and_reports_errors() {
         "tokens without a hash ID should form a separate segment"
     );
     assert_eq!(ideal_cached_tokens(&trace), [0, 512, 0]);
+
     write(&(line(0, 700, "1,2") + "{\"timestamp\":1}\n"));
     let error = read_mooncake(&file)
         .expect_err("missing fields")
@@ -318,6 +329,7 @@ fn mooncake_reader_parses_traces_and_reports_errors() {
         error.contains("line 2") && error.contains("input_length"),
         "{error}"
     );
+
     write(&line(0, 0, ""));
     assert!(
         read_mooncake(&file)
@@ -325,6 +337,7 @@ fn mooncake_reader_parses_traces_and_reports_errors() {
             .to_string()
             .contains("input_length 0")
     );
+
     write("\n");
     assert!(
         read_mooncake(&file)
@@ -332,6 +345,7 @@ fn mooncake_reader_parses_traces_and_reports_errors() {
             .to_string()
             .contains("no requests")
     );
+
     std::fs::remove_file(&file).expect("trace file is removed");
 }
 
@@ -339,6 +353,7 @@ fn mooncake_reader_parses_traces_and_reports_errors() {
 fn sweep_produces_points_and_plot() {
     let trace = chat_trace(40, 10.0);
     let sweep = Sweep::new(&trace, small_config(), Slo::default());
+
     let mut points = Vec::new();
     for policy in [PolicyName::Starling, PolicyName::RoundRobin] {
         for speedup in [1.0, 4.0] {
@@ -359,11 +374,13 @@ fn sweep_produces_points_and_plot() {
             )
             .expect("simulation succeeds"),
     );
+
     assert!(
         points
             .iter()
             .all(|point| point.summary.failed == 0 && point.rate > 0.0)
     );
+
     let plot = render_svg(&points, "a <small> cluster");
     assert!(
         plot.contains("&lt;small&gt;")

@@ -116,6 +116,7 @@ impl MooncakeRecord {
             }
             remaining -= tokens;
         }
+
         if remaining > 0 {
             // Tokens not covered by a hash ID are unique to this request.
             segments.push(PromptSegment {
@@ -123,6 +124,7 @@ impl MooncakeRecord {
                 tokens: remaining,
             });
         }
+
         TraceRequest {
             arrival_offset: Duration::from_secs_f64(self.timestamp / 1e3),
             prompt_tokens: self.input_length,
@@ -159,6 +161,7 @@ pub fn read_mooncake(path: &Path) -> Result<Vec<TraceRequest>, TraceError> {
         })?;
         trace.push(record.into_request(mix(u64::MAX, number as u64)));
     }
+
     if trace.is_empty() {
         return Err(TraceError::Empty { path: name() });
     }

@@ -89,10 +89,12 @@ impl ReplayWorker {
         if tiers.is_some() {
             scheduler.pool_mut().track_evictions();
         }
+
         let transfer_rate = config.kv.network_bandwidth.map(|bandwidth| KvTransferRate {
             block_bytes: config.kv.block_bytes(),
             bytes_per_ms: bandwidth / 1e3,
         });
+
         Self {
             id,
             scheduler,
@@ -172,6 +174,7 @@ impl ReplayWorker {
         if self.current_step.is_some() {
             return None;
         }
+
         // The scheduler ignores the completion of a canceled fetch.
         drop(self.scheduler.take_canceled_fetches());
         let mut planner = FetchPlanner {
@@ -181,11 +184,13 @@ impl ReplayWorker {
         };
         let scheduled = self.scheduler.schedule(&mut planner);
         let deadline = planner.deadline;
+
         self.offload_evicted(now);
         let fetches = scheduled.fetches.iter();
         let fetches = fetches
             .filter_map(|fetch| self.start_fetch(fetch, now, deadline))
             .collect();
+
         let scheduler = &self.scheduler;
         let is_scheduled = |id: &mut SequenceId| {
             scheduler
@@ -193,6 +198,7 @@ impl ReplayWorker {
                 .is_none_or(|sequence| !sequence.blocks().is_empty())
         };
         let started = self.queued.extract_if(.., is_scheduled).collect();
+
         Some(StepStart {
             duration: (!scheduled.items.is_empty()).then(|| self.execute(&scheduled, now)),
             started,
@@ -231,12 +237,14 @@ impl ReplayWorker {
             .clone()
             .map(|item| item.start..item.start + item.num_tokens);
         let duration = self.timing.batch_time(chunks.clone(), self.cache_tokens);
+
         let tokens: Vec<TokenId> = items
             .filter(|item| item.needs_logits)
             .map(|item| mix(item.id.0, (item.start + item.num_tokens) as u64))
             .map(|random| (random % u64::from(VOCAB_SIZE)) as TokenId)
             .collect();
         let outcomes: Vec<_> = tokens.iter().copied().map(SampleOutcome::Token).collect();
+
         let prefilled_before = self.scheduler.load().tokens_prefilled;
         let updates = self.scheduler.update_from_output(scheduled, &outcomes);
         self.inflight_prefill_tokens = self.scheduler.load().tokens_prefilled - prefilled_before;
@@ -245,12 +253,14 @@ impl ReplayWorker {
             prefill_tokens: self.inflight_prefill_tokens,
             sampled_tokens: tokens.len() as u64,
         });
+
         let total_tokens: usize = chunks.map(|chunk| chunk.len()).sum();
         if let Some(tiers) = &mut self.tiers
             && 2 * self.inflight_prefill_tokens > total_tokens as u64
         {
             tiers.store.record_prefill(total_tokens, duration);
         }
+
         let tokens = std::iter::zip(tokens, updates).map(|(id, update)| StepToken { id, update });
         self.current_step = Some(tokens.collect());
         self.busy_time += duration;

@@ -88,6 +88,7 @@ pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequ
     let mut rng = WorkloadRng(mix(seed, 1));
     let mut trace = Vec::new();
     let mut start_secs = 0.0;
+
     for session in 0..workload.count as u64 {
         start_secs += rng.exponential(1.0 / workload.rate.max(1e-9));
         let application = rng.next_bounded(workload.applications.max(1));
@@ -98,6 +99,7 @@ pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequ
         };
         let mut segments = vec![system];
         let mut last: Option<usize> = None;
+
         for turn in 0u64.. {
             let (id, mean_tokens) = match turn {
                 0 => (segment_seed, workload.first_turn_tokens),
@@ -105,6 +107,7 @@ pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequ
             };
             let tokens = rng.sample_length(mean_tokens);
             segments.push(PromptSegment { id, tokens });
+
             let arrival_offset = match last {
                 None => Duration::from_secs_f64(start_secs),
                 Some(_) => rng.sample_delay(workload.think_time),
@@ -117,6 +120,7 @@ pub fn generate_sessions(workload: &SessionWorkload, seed: u64) -> Vec<TraceRequ
                 arrival_offset,
                 output_tokens,
             ));
+
             if rng.next_f64() >= 1.0 - 1.0 / workload.turns.max(1.0) {
                 break;
             }
@@ -131,6 +135,7 @@ pub fn generate_agents(workload: &AgentWorkload, seed: u64) -> Vec<TraceRequest>
     let mut rng = WorkloadRng(mix(seed, 11));
     let mut trace = Vec::new();
     let mut start_secs = 0.0;
+
     for agent in 0..workload.count as u64 {
         start_secs += rng.exponential(1.0 / workload.rate.max(1e-9));
         let mut builder = AgentTraceBuilder {
@@ -140,6 +145,7 @@ pub fn generate_agents(workload: &AgentWorkload, seed: u64) -> Vec<TraceRequest>
             segment_seed: mix(mix(seed, 12), agent),
             num_segments: 0,
         };
+
         let system = PromptSegment {
             id: mix(seed, 13),
             tokens: workload.system_tokens,
@@ -148,9 +154,11 @@ pub fn generate_agents(workload: &AgentWorkload, seed: u64) -> Vec<TraceRequest>
         let start = Duration::from_secs_f64(start_secs);
         let first = builder.add_request(vec![system, task], Vec::new(), start);
         let fork_point = builder.add_steps(first, workload.steps.saturating_sub(1));
+
         let subagents: Vec<usize> = (0..workload.branches)
             .map(|_| builder.add_subagent(fork_point))
             .collect();
+
         // Join: append the subagents' results to the agent's context.
         let results: Vec<PromptSegment> = (0..workload.branches.max(1))
             .map(|_| builder.next_segment())
@@ -160,6 +168,7 @@ pub fn generate_agents(workload: &AgentWorkload, seed: u64) -> Vec<TraceRequest>
         let joined = builder.add_request(results, dependencies, pause);
         builder.add_steps(joined, workload.steps.saturating_sub(1));
     }
+
     trace
 }
 

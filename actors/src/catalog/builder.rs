@@ -35,12 +35,14 @@ pub fn build_catalog(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> CardStat
     for (view, instance, routable) in snapshot.routable(InstanceKind::Worker) {
         add_worker(&mut catalog, view, instance, routable, &cards);
     }
+
     for (view, instance) in snapshot.instances(InstanceKind::Worker) {
         catalog.announced.extend(instance.model.clone());
         for (name, _) in advertised_adapters(&instance.labels) {
             let parents = catalog.adapter_parents.entry(name.to_owned()).or_default();
             parents.extend(instance.model.clone());
         }
+
         if instance.lifecycle != Lifecycle::Serving {
             continue;
         }
@@ -52,8 +54,10 @@ pub fn build_catalog(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> CardStat
             catalog.disconnected.insert((id, view.record.incarnation));
         }
     }
+
     let has_unsynced_nodes = snapshot.nodes.iter().any(|view| view.record.version == 0);
     catalog.is_syncing = has_unsynced_nodes && catalog.announced.is_empty();
+
     for (view, instance, routable) in snapshot.routable(InstanceKind::Router) {
         add_partition_counts(&mut catalog, instance);
         let list = if routable == Routability::LastResort {
@@ -63,6 +67,7 @@ pub fn build_catalog(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> CardStat
         };
         list.push(view.record.node.clone());
     }
+
     catalog.on_demand = snapshot
         .instances(InstanceKind::Router)
         .flat_map(|(_, router)| router.labels.keys())
@@ -106,6 +111,7 @@ fn add_worker(
     let Some(digest) = instance.card.filter(|_| !view.record.partial) else {
         return;
     };
+
     let capabilities = match cards(digest) {
         CardState::Loaded(capabilities) => capabilities,
         CardState::Missing => {
@@ -119,6 +125,7 @@ fn add_worker(
             return;
         }
     };
+
     let role = instance.labels.get("role");
     let worker = CatalogWorker {
         id,
@@ -129,6 +136,7 @@ fn add_worker(
         suspect: routable == Routability::LastResort,
         labels: Arc::new(merge_labels(view, instance)),
     };
+
     let card = &capabilities.card;
     let key = VersionedModel::from_card(card);
     let model = catalog.models.entry(key).or_insert_with(|| CatalogModel {

@@ -80,6 +80,7 @@ impl CatalogCache {
         {
             return cached.catalog.clone();
         }
+
         let blobs = self.mesh.blobs();
         let catalog = Arc::new(build_catalog(&snapshot, |digest| {
             self.cards.get(&blobs, digest)
@@ -87,6 +88,7 @@ impl CatalogCache {
         for digest in &catalog.missing_cards {
             self.spawn_fetch(BlobDigest(*digest));
         }
+
         // Remember removed models before publishing the new catalog. Otherwise `is_known_model`
         // could briefly find them in neither place.
         if let Some(previous) = self.cached.load().as_ref() {
@@ -95,6 +97,7 @@ impl CatalogCache {
                 self.recent_models.lock().record(model, now);
             }
         }
+
         self.cached.store(Some(Arc::new(CachedCatalog {
             snapshot,
             generation,

@@ -166,12 +166,14 @@ impl<E: Environment> RequestDispatcher<E> {
         if would_restart || !can_fail_over(error) {
             return None;
         }
+
         self.failovers_without_progress += 1;
         self.num_failovers += 1;
         if self.failovers_without_progress > MAX_FAILOVERS_WITHOUT_PROGRESS {
             count_failover("exhausted");
             return None;
         }
+
         tracing::info!(request = %self.route_request.request, %worker, %error, "worker lost; failing over request");
         self.route_request.is_resumed = true;
         let wait_deadline = self.deadline.min(E::now() + FAILOVER_TIMEOUT);
@@ -189,6 +191,7 @@ impl<E: Environment> RequestDispatcher<E> {
             }
         });
         let outcome = timeout_at::<E, _>(wait_deadline, resume).await.flatten();
+
         count_failover(outcome.as_ref().map_or("failed", |_| "resumed"));
         outcome
     }
@@ -243,11 +246,13 @@ impl<E: Environment> RequestDispatcher<E> {
         let mut num_requeues = 0;
         self.route_builder
             .update_for_resume(&mut self.route_request, &self.spec);
+
         while attempt < MAX_ATTEMPTS {
             if attempt > 0 && !self.client.failures.try_acquire_retry() {
                 metrics::counter!(Metric::GatewayRetriesDenied.name()).increment(1);
                 break;
             }
+
             self.context.time_left = self.deadline.saturating_duration_since(E::now());
             self.route_request.exclude.clone_from(&history.exclude);
             self.route_request.failed.clone_from(&history.failed);
@@ -259,6 +264,7 @@ impl<E: Environment> RequestDispatcher<E> {
                         break;
                     }
                 };
+
             let worker = &reply.worker;
             // A request must not migrate to its own source.
             if self.route_request.migrate_from.as_ref() == Some(worker) {
@@ -267,6 +273,7 @@ impl<E: Environment> RequestDispatcher<E> {
             if attempt + num_requeues > 0 {
                 metrics::counter!(Metric::GatewayRetries.name()).increment(1);
             }
+
             // The request may have waited in the router's queue.
             self.context.time_left = self.deadline.saturating_duration_since(E::now());
             let opened = self.open(&reply).await;
@@ -275,6 +282,7 @@ impl<E: Environment> RequestDispatcher<E> {
                 Ok(opened) => return Ok(self.start_attempt(id, opened, reply, reservation)),
                 Err(error) => error,
             };
+
             if is_worker_failure(&error) && E::now() < self.deadline {
                 self.record_worker_failure(worker, reply.incarnation, Some(&reservation));
             }
@@ -289,11 +297,13 @@ impl<E: Environment> RequestDispatcher<E> {
             } else {
                 attempt += 1;
             }
+
             // Release the reservation before routing again.
             drop(reservation);
             tracing::debug!(request = %self.route_request.request, %worker, %error, "failed to dispatch request to worker");
             history.record_worker_error(worker, error)?;
         }
+
         Err(history.into_error())
     }
 
@@ -316,6 +326,7 @@ impl<E: Environment> RequestDispatcher<E> {
         {
             reservation.report_progress(RequestProgress::Admitted(position));
         }
+
         // The whole request was sent when the stream was opened, so close the sending half.
         opened.tx.end();
         Attempt {

@@ -108,6 +108,7 @@ impl AttemptHistory {
                 self.failed.push(worker.clone())
             }
         }
+
         Ok(())
     }
 }
@@ -225,10 +226,12 @@ mod tests {
         ] {
             assert!(!is_worker_failure(&rejected(kind)), "{kind:?}");
         }
+
         assert!(
             !is_worker_failure(&StreamError::Cancelled)
                 && !is_worker_failure(&rejected(RpcErrorKind::DeadlineExceeded))
         );
+
         let node = NodeId::new("n").expect("name");
         assert!(
             is_worker_failure(&StreamError::Connect {
@@ -281,6 +284,7 @@ mod tests {
                 retry_after_ms: 700
             }
         );
+
         let mut history = AttemptHistory::default();
         history
             .record_worker_error(&worker(), StreamError::Broken("gone".to_owned()))

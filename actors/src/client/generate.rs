@@ -33,6 +33,7 @@ pub(crate) async fn generate<E: Environment>(
         .env
         .wait_for_model(&call.spec.model, wait_deadline)
         .await;
+
     let card = pin_version(client, &mut call)?;
     let request = ChargeRequest {
         tenant: &call.tenant,
@@ -47,6 +48,7 @@ pub(crate) async fn generate<E: Environment>(
             .ok_or(GenerateError::Deadline)??,
         None => None,
     };
+
     let route_builder = RouteRequestBuilder::new(&call.spec, &card);
     let route_request = route_builder.build(&call);
     let is_pass_through = call.spec.pass_through.is_some();
@@ -54,6 +56,7 @@ pub(crate) async fn generate<E: Environment>(
         // The routing key is not made of tokens, so it must never reach an engine.
         call.spec.prompt = Vec::new();
     }
+
     // The sub-requests of an API request (several prompts or `n > 1`) share a request ID. Make it
     // unique, because workers identify migrations and KV transfers by it.
     let id = RequestId(call.request.0 ^ (u128::from(call.part.index) << 96));
@@ -62,6 +65,7 @@ pub(crate) async fn generate<E: Environment>(
     context.baggage = call.baggage;
     context.tenant = call.tenant;
     context.priority = call.priority;
+
     let mut dispatcher = RequestDispatcher::new(
         client.clone(),
         route_request,
@@ -71,6 +75,7 @@ pub(crate) async fn generate<E: Environment>(
         deadline,
     );
     dispatcher.trace = call.trace;
+
     let attempt = dispatcher.dispatch().await?;
     let stream = GenerateStream::new(attempt, dispatcher, charge);
     if is_pass_through {
@@ -93,6 +98,7 @@ fn pin_version<E: Environment>(
         adapter: spec.adapter.clone(),
         ..call.constraints.clone()
     };
+
     let mut candidates = catalog.eligible_versions(name, &constraints);
     candidates.retain(|served| spec.version.is_none_or(|version| version == served.version));
     let context_length = |served: &ServedModel| served.card.context_length as usize;
@@ -105,9 +111,11 @@ fn pin_version<E: Environment>(
             GenerateError::UnknownModel(name.clone())
         });
     };
+
     if let Some(adapter) = &spec.adapter {
         check_adapter(&catalog, name, adapter)?;
     }
+
     let key = match &call.session {
         Some(session) => XxHash3_64::oneshot(session.as_bytes()),
         None => call.request.0 as u64,
@@ -121,6 +129,7 @@ fn pin_version<E: Environment>(
             prompt: prompt_len,
             context: max_context_length,
         })?;
+
     call.spec.adapter_digest = catalog
         .versions(name)
         .find(|(other, _)| *other == version)

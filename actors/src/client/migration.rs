@@ -75,6 +75,7 @@ impl<E: Environment> MigrationState<E> {
                         }
                         _ => None,
                     };
+
                     if let Self::AwaitingCutover(attempt) = std::mem::take(self) {
                         *self = Self::Resumed(attempt, position);
                     }

@@ -78,11 +78,13 @@ impl GenerateStream {
             outcome: RequestOutcome::default(),
             failed: false,
         };
+
         // Box the reader, because `unfold` moves its state on every frame.
         let frames = stream::unfold(Box::new(reader), |mut reader| async move {
             let item = reader.next().await?;
             Some((item, reader))
         });
+
         Self {
             worker,
             incarnation,
@@ -139,6 +141,7 @@ impl<E: Environment> ResponseReader<E> {
                     continue;
                 }
             };
+
             let item = match received {
                 // Keepalive.
                 Some(Ok(bytes)) if bytes.is_empty() => continue,
@@ -156,6 +159,7 @@ impl<E: Environment> ResponseReader<E> {
                 None if self.num_unfinished == 0 => break,
                 None => Err(self.worker_lost("the stream ended before all choices finished")),
             };
+
             if item.is_err() {
                 self.failed = true;
                 self.attempt.reservation = None;
@@ -216,6 +220,7 @@ impl<E: Environment> ResponseReader<E> {
                 param: rpc_error.param.clone(),
             });
         }
+
         if !self.attempt.has_first_token
             && is_worker_failure(&error)
             && E::now() < self.dispatcher.deadline
@@ -226,6 +231,7 @@ impl<E: Environment> ResponseReader<E> {
                 self.attempt.reservation.as_ref(),
             );
         }
+
         // Release the failed worker's reservation before routing again.
         self.attempt.reservation = None;
         let num_output_tokens = self.dispatcher.num_unfinished_output_tokens();
@@ -234,6 +240,7 @@ impl<E: Environment> ResponseReader<E> {
             self.switch_to(attempt);
             return Ok(());
         }
+
         let worker = match &self.attempt.source {
             Some(source) if is_prefill_failure(&error) => source,
             _ => &self.attempt.worker,
@@ -279,6 +286,7 @@ impl<E: Environment> ResponseReader<E> {
         if !frame.has_output() {
             return;
         }
+
         let previous = self.pause.last_token.replace(E::now());
         if std::mem::take(&mut self.pause.migrated)
             && let Some(previous) = previous
@@ -286,6 +294,7 @@ impl<E: Environment> ResponseReader<E> {
             metrics::histogram!(Metric::GatewayMigrationPauseSeconds.name())
                 .record((E::now() - previous).as_secs_f64());
         }
+
         if self.outcome.output_tokens == 0 {
             self.outcome.ttft_ms = elapsed_ms::<E>(self.dispatcher.started_at);
         }
@@ -297,6 +306,7 @@ impl<E: Environment> ResponseReader<E> {
             let failures = &self.dispatcher.client.failures;
             failures.record_success(&self.attempt.worker, self.attempt.incarnation);
         }
+
         self.outcome.output_tokens = self
             .outcome
             .output_tokens

@@ -30,6 +30,7 @@ impl RouteRequestBuilder {
 
     pub(super) fn build(self, call: &GenerateCall) -> RouteRequest {
         let spec = &call.spec;
+
         RouteRequest {
             request: call.request,
             model: VersionedModel {
@@ -154,6 +155,7 @@ mod tests {
             ),
             (3, 300, 1)
         );
+
         let output = |len: usize, finished| PartialOutput {
             tokens: vec![9; len],
             finished,
@@ -162,6 +164,7 @@ mod tests {
         builder.update_for_resume(&mut request, &resumed);
         assert_eq!((request.choices, request.max_output_tokens), (2, 87 + 98));
         assert_eq!((request.prompt_tokens, request.hashes.len()), (33, 2));
+
         // Another choice becomes the longest, so its hashes replace the previous ones.
         resumed.partial_outputs[1].finished = true;
         resumed.partial_outputs[2].tokens = vec![8; 40];

@@ -143,10 +143,12 @@ pub(super) async fn route<E: Environment>(
             ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable => break,
         }
     }
+
     metrics::counter!(Metric::RouterFallbacks.name()).increment(1);
     if let Some(reply) = route_locally(client, &client.env.catalog(), request) {
         return Ok(new_assignment(client, reply, None));
     }
+
     let mut message = format!("no worker is available for `{}`", request.model);
     if let Some(constraints) = request.constraints.describe() {
         message += &format!(" that {constraints}");
@@ -175,17 +177,20 @@ async fn query_shards<E: Environment>(
         request.hashes.first().copied(),
         catalog.num_partitions(model),
     );
+
     let mut shards = rank_routers(model, partition, catalog.routers.clone());
     shards.extend(rank_routers(
         model,
         partition,
         catalog.suspect_routers.clone(),
     ));
+
     let is_terminal = |rejection: &RpcError| match rejection.kind {
         RpcErrorKind::Overloaded | RpcErrorKind::DeadlineExceeded => true,
         RpcErrorKind::Invalid => rejection.param.as_deref() == Some(CONSTRAINTS_PARAM),
         _ => false,
     };
+
     for shard in shards.iter().take(MAX_SHARDS_TRIED) {
         let mut was_queued = false;
         match query_shard(client, shard, request, context, &mut was_queued).await {
@@ -219,21 +224,25 @@ async fn query_shard<E: Environment>(
     let codec_error = |error: &dyn std::fmt::Display| {
         StreamError::Broken(format!("invalid route message: {error}"))
     };
+
     let incarnation = env
         .incarnation(shard)
         .ok_or_else(|| StreamError::UnknownNode(shard.clone()))?;
     let body = rmp_serde::to_vec(request).map_err(|error| codec_error(&error))?;
     let endpoint = endpoints::router_route();
+
     let opening = pin!(env.open(shard, incarnation, &endpoint, context.clone(), body.into()));
     let opened = timeout_at::<E, _>(E::now() + SHARD_TIMEOUT, opening)
         .await
         .ok_or(StreamError::Deadline)?;
     let ClientStream { mut reply, tx, rx } = opened?;
+
     let mut stream = RouteStream::<E> { tx: Some(tx), rx };
     if reply.is_empty() {
         *was_queued = true;
         reply = stream.wait_for_reply().await?;
     }
+
     let reply = starling_codec::decode(&reply).map_err(|error| codec_error(&error))?;
     Ok((reply, stream))
 }
@@ -255,11 +264,13 @@ fn route_locally<E: Environment>(
     if workers.is_empty() {
         workers = eligible().collect();
     }
+
     let breaker_allows =
         |worker: &&CatalogWorker| client.failures.allows(&worker.id, worker.incarnation);
     if workers.iter().any(breaker_allows) {
         workers.retain(breaker_allows);
     }
+
     let in_flight = |worker: &CatalogWorker| {
         let key = (worker.id.clone(), worker.incarnation);
         client.in_flight.get(&key)
@@ -269,6 +280,7 @@ fn route_locally<E: Environment>(
             in_flight(worker) + request.choices <= best_effort_limit(worker.limits.max_num_seqs)
         });
     }
+
     let incarnations = workers
         .iter()
         .map(|worker| (&worker.id, worker.incarnation));
@@ -281,6 +293,7 @@ fn route_locally<E: Environment>(
         .zip(statuses)
         .map(|(worker, status)| in_flight(worker).max(reported_load(status)))
         .collect();
+
     let strategy = PickStrategy::PowerOfTwoChoices(E::random());
     let chosen = workers.get(strategy.pick(loads.len(), |index| loads[index])?)?;
     Some(RouteReply {

@@ -59,6 +59,7 @@ async fn fetch(
             card.id
         ))
     };
+
     catalog_cache
         .wait_for_model(&card.id, Instant::now() + MODEL_WAIT_TIMEOUT)
         .await;
@@ -69,11 +70,13 @@ async fn fetch(
         .filter(|model| model.card.bundle_digest == card.bundle_digest)
         .find_map(|model| model.bundle)
         .ok_or_else(|| unavailable(&"no node serves it"))?;
+
     let blobs = catalog_cache.mesh().blobs();
     let fetched = blobs.get(BlobDigest(digest), FETCH_TIMEOUT).await;
     let bytes = fetched.map_err(|error| unavailable(&error))?;
     let bundle: TokenizerBundle =
         starling_codec::decode(&bytes).map_err(|error| unavailable(&error))?;
+
     if bundle.digest() != card.bundle_digest {
         return Err(unavailable(&"its content does not match its digest"));
     }

@@ -86,6 +86,7 @@ impl EngineRequest {
             outbox,
             admission,
         };
+
         (engine_request, admission_rx)
     }
 }

@@ -34,6 +34,7 @@ impl Watchdog {
     ) {
         let mut timer = StallTimer::default();
         let mut previous = 0;
+
         while !timer.exceeds(timeout) {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let count = self.heartbeat.count();
@@ -49,11 +50,13 @@ impl Watchdog {
                 }
                 timer.tick(Duration::ZERO);
             }
+
             previous = count;
             let silence_ms =
                 u64::try_from(timer.time_since_progress().as_millis()).unwrap_or(u64::MAX);
             self.ms_since_progress.store(silence_ms, Ordering::Relaxed);
         }
+
         self.stalled.store(true, Ordering::Relaxed);
     }
 }

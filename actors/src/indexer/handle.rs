@@ -122,6 +122,7 @@ impl IndexHandle {
                 .or_default();
             *deepest = prefix_match.depth.max(*deepest);
         }
+
         let statuses = self.statuses.borrow();
         let status = |(worker, incarnation): (&WorkerId, Incarnation)| {
             let status = statuses
@@ -134,6 +135,7 @@ impl IndexHandle {
                 is_healthy: status.is_healthy(now),
             })
         };
+
         workers.into_iter().map(status).collect()
     }
 

@@ -153,6 +153,7 @@ impl Actor for Indexer {
             #[cfg(test)]
             IndexerMsg::InjectTaskPanic => drop(state.spawn(async { panic!("injected") })),
         }
+
         drop(envelope.permit);
         Ok(())
     }
@@ -166,6 +167,7 @@ impl IndexerState {
             .workers()
             .map(|(_, worker)| (&worker.id, worker))
             .collect();
+
         self.subscriptions.retain(|id, subscription| {
             // Keep an unreachable worker's blocks in the index: within seconds it either reconnects
             // or is declared dead.
@@ -177,6 +179,7 @@ impl IndexerState {
             }
             keep
         });
+
         for (id, worker) in routable {
             if self.subscriptions.contains_key(id) {
                 continue;
@@ -189,6 +192,7 @@ impl IndexerState {
                 }
             }
         }
+
         if self.warned != catalog.rejected {
             let is_new = |rejected: &&(WorkerId, String)| !self.warned.contains(rejected);
             for (worker, reason) in catalog.rejected.iter().filter(is_new) {

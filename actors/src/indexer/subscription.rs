@@ -61,6 +61,7 @@ impl SubscriptionTask {
             resume_from: self.resume_from,
         })
         .unwrap_or_default();
+
         let opening = self.mesh.open(
             &self.worker.node,
             self.incarnation,
@@ -72,12 +73,14 @@ impl SubscriptionTask {
             .await
             .map_err(|_| StreamError::Deadline)??;
         rx.set_inactivity_timeout(Some(INACTIVITY_TIMEOUT));
+
         let message = IndexerMsg::Connected {
             worker: self.worker.clone(),
             token: self.token,
             sender: tx,
         };
         self.indexer.send(message).await;
+
         loop {
             let frame = rx.recv().await.ok_or(SubscriptionError::Closed)??;
             let event: Box<WorkerEvent> = starling_codec::decode(&frame)?;
@@ -85,6 +88,7 @@ impl SubscriptionTask {
             if worker != self.worker {
                 return Err(SubscriptionError::WrongWorker(worker));
             }
+
             let message = IndexerMsg::Event {
                 worker,
                 token: self.token,

@@ -107,6 +107,7 @@ impl IndexWriter {
             approx_index: None,
         };
         self.workers.insert(worker.clone(), tracked);
+
         let status = PublishedStatus {
             incarnation,
             discovered_at: self.handle.now(),
@@ -120,6 +121,7 @@ impl IndexWriter {
         self.handle.statuses.send_modify(|statuses| {
             statuses.insert(worker.clone(), status);
         });
+
         Ok(self.last_token)
     }
 
@@ -211,17 +213,20 @@ impl IndexWriter {
         if part.has_more {
             return Ok(());
         }
+
         let blocks = std::mem::take(&mut tracked.snapshot_parts);
         let had_estimate = tracked.approx_index.take().is_some();
         let mut cursor = EventCursor::new(tracked.incarnation);
         cursor.finish_resync(part.incarnation, part.seq)?;
         tracked.cursor = Some(cursor);
         tracked.epoch = part.epoch;
+
         if had_estimate {
             // The engine may have restarted with an empty cache.
             self.apply_approximate(worker, part.incarnation, &KvEvent::Cleared);
             self.publish(worker, |status| status.next_expiry = None);
         }
+
         let index = &self.handle.index;
         index.reset(worker, part.incarnation, &blocks[Tier::Device as usize])?;
         for tier in [Tier::Host, Tier::Disk] {
@@ -231,6 +236,7 @@ impl IndexWriter {
                 index.reset_cache(worker, part.incarnation, cache, blocks)?;
             }
         }
+
         self.publish(worker, |status| status.synced = true);
         metrics::counter!(Metric::IndexResyncs.name()).increment(1);
         self.update_gauge();
@@ -272,6 +278,7 @@ impl IndexWriter {
         let cursor = tracked.cursor.as_ref().ok_or(ApplyError::MissingSnapshot)?;
         let next_seq = cursor.next_seq();
         let incarnation = tracked.incarnation;
+
         // Digests follow the events that they cover. If the worker has gone idle, no later batch
         // would reveal that some are missing.
         if reported.incarnation == incarnation && reported.seq > next_seq {
@@ -280,6 +287,7 @@ impl IndexWriter {
                 actual: reported.seq,
             });
         }
+
         // A full index evicts blocks, so its digests are expected to differ. Resyncing those blocks
         // would only evict others.
         let is_full =
@@ -287,6 +295,7 @@ impl IndexWriter {
         if reported.incarnation != incarnation || reported.seq != next_seq || is_full {
             return Ok(None);
         }
+
         let tier = reported.tier;
         let indexed = self.handle.index.digests(worker, CacheId { rank: 0, tier });
         let buckets = std::iter::zip(indexed.buckets(), &reported.digests)
@@ -311,10 +320,12 @@ impl IndexWriter {
             tracked.bucket_blocks = Vec::new();
             return Ok(());
         }
+
         tracked.bucket_blocks.extend(part.blocks);
         if part.has_more {
             return Ok(());
         }
+
         let blocks = std::mem::take(&mut tracked.bucket_blocks);
         let cache = CacheId {
             rank: 0,
@@ -327,6 +338,7 @@ impl IndexWriter {
         self.handle
             .index
             .repair(worker, part.incarnation, cache, contents)?;
+
         metrics::counter!(Metric::IndexRepairs.name()).increment(1);
         self.update_gauge();
         Ok(())
@@ -348,11 +360,13 @@ impl IndexWriter {
         let Some(tracked) = tracked else {
             return;
         };
+
         let approx_index = tracked.approx_index.get_or_insert_default();
         let mut removed = approx_index.expire(now);
         removed.extend(approx_index.insert(&chain, max_blocks as usize, now));
         let next_expiry = approx_index.next_expiry();
         self.publish(worker, |status| status.next_expiry = next_expiry);
+
         let stored = KvEvent::Stored {
             parent: None,
             blocks: chain,

@@ -265,6 +265,7 @@ impl PlannerState {
         if self.models.is_empty() {
             return;
         }
+
         let mesh = self.shared.catalog_cache.mesh();
         let traffic = rpc::fetch_traffic(mesh, catalog.live_routers()).await;
         let now = self.now();
@@ -281,6 +282,7 @@ impl PlannerState {
             let Some(observation) = tracker.update(snapshot, now) else {
                 continue;
             };
+
             let evaluation = autoscaler.evaluate(&observation, now);
             let should_apply = autoscaler.should_apply(&evaluation.decision.action);
             publish_metrics(&model, evaluation.desired, evaluation.load_ratio);
@@ -299,6 +301,7 @@ impl PlannerState {
             let routers = catalog.live_routers().to_vec();
             rendezvous::rank_routers(model, 0, routers).first() == Some(&local_node)
         };
+
         let mut draining = rpc::draining_workers(&self.shared.catalog_cache.mesh().snapshot());
         draining.retain(|(_, worker)| worker.state != DrainState::External);
         let mut names: BTreeSet<&ModelId> =
@@ -311,6 +314,7 @@ impl PlannerState {
             .take(MAX_MODELS)
             .cloned()
             .collect();
+
         let mut status = self.shared.status.lock();
         self.models.retain(|model, _| {
             let is_owned = owned.contains(model);
@@ -323,6 +327,7 @@ impl PlannerState {
         });
         self.scale_requests
             .retain(|request| owned.contains(&request.model));
+
         for model in owned {
             if !self.models.contains_key(&model) {
                 tracing::info!(%model, mode = %self.shared.options.config.mode, "acquired planner leadership");
@@ -335,6 +340,7 @@ impl PlannerState {
                 self.models.insert(model, state);
             }
         }
+
         // The count is far below 2^52, so the cast is exact.
         metrics::gauge!(Metric::PlannerLeaderModels.name()).set(self.models.len() as f64);
     }

@@ -41,6 +41,7 @@ pub(super) fn serve(shared: &Arc<PlannerShared>) {
             traffic.ok_or_else(|| RpcError::unavailable("the router shard is starting"))
         }
     });
+
     let planner = shared.clone();
     Endpoint::<ModelId, ()>::new(&mesh, endpoints::planner_activate()).serve_unlisted(
         move |model| {
@@ -48,6 +49,7 @@ pub(super) fn serve(shared: &Arc<PlannerShared>) {
             std::future::ready(Ok(()))
         },
     );
+
     let planner = shared.clone();
     let status_handler =
         move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
@@ -85,6 +87,7 @@ pub(super) async fn build_snapshot(
     traffic: &TrafficByRouter,
 ) -> CounterSnapshot {
     let draining = observe_draining(shared.catalog_cache.mesh(), model).await;
+
     // The planner sizes the model as a whole, across versions.
     let largest = catalog
         .versions(model)
@@ -96,10 +99,12 @@ pub(super) async fn build_snapshot(
     // The catalog may be older than the list of draining workers.
     workers.retain(|worker| draining.iter().all(|other| other.id != worker.id));
     workers.sort_by_key(|worker| &worker.id);
+
     let routers = traffic.iter().map(|(router, counters)| {
         let counters = counters.as_ref().map(|counters| counters.for_model(model));
         (router.clone(), counters)
     });
+
     let incarnations = workers
         .iter()
         .map(|worker| (&worker.id, worker.incarnation));
@@ -111,6 +116,7 @@ pub(super) async fn build_snapshot(
         observe_worker(worker, status, removable)
     };
     let workers = workers.iter().copied().zip(statuses).map(worker).collect();
+
     CounterSnapshot {
         routers: routers.collect(),
         workers,
@@ -166,6 +172,7 @@ fn observe_worker(
     let report = status.and_then(|status| status.report);
     let report = report.as_ref().map(|(_, report)| report);
     let load = report.map(|report| report.load).unwrap_or_default();
+
     WorkerObservation {
         id: worker.id.clone(),
         incarnation: worker.incarnation,

@@ -132,6 +132,7 @@ async fn communicate(mut child: Child, document: &str) -> io::Result<(Option<i32
             stdin.write_all(b"\n").await.ok();
         }
     };
+
     let mut stderr_output = Vec::new();
     let wait_for_exit = async {
         let reading = async {
@@ -144,6 +145,7 @@ async fn communicate(mut child: Child, document: &str) -> io::Result<(Option<i32
                     .ok();
             }
         };
+
         tokio::pin!(reading);
         let mut all_read = false;
         let status = loop {
@@ -152,12 +154,14 @@ async fn communicate(mut child: Child, document: &str) -> io::Result<(Option<i32
                 () = &mut reading, if !all_read => all_read = true,
             }
         };
+
         if !all_read {
             // The hook's children may hold stderr open indefinitely.
             timeout(STDERR_DRAIN_TIMEOUT, &mut reading).await.ok();
         }
         status
     };
+
     let ((), status) = tokio::join!(write, wait_for_exit);
     let code = status?.code();
     Ok((code, String::from_utf8_lossy(&stderr_output).into_owned()))

@@ -114,12 +114,14 @@ impl PlannerStatus {
         let Some(entry) = self.entries.get_mut(model) else {
             return false;
         };
+
         let previous = entry.last_evaluation.replace((now, evaluation.clone()));
         let action = &evaluation.decision.action;
         let is_repeat = previous.is_some_and(|(_, previous)| previous.decision.action == *action);
         if *action == ScalingAction::Hold || (is_repeat && !applied) {
             return false;
         }
+
         entry.history.push_front(HistoryEntry {
             at: now,
             action: action.clone(),
@@ -151,6 +153,7 @@ impl PlannerStatus {
             reason: event.reason.clone(),
             outcome: event.outcome.clone(),
         };
+
         let row = |(model, entry): (&ModelId, &ModelEntry)| ModelScalingStatus {
             model: model.to_string(),
             leader: leader.to_string(),
@@ -170,6 +173,7 @@ impl PlannerStatus {
                 .map(|(_, evaluation)| evaluation.clone()),
             history: entry.history.iter().map(to_event).collect(),
         };
+
         self.entries.iter().map(row).collect()
     }
 }

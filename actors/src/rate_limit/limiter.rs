@@ -95,11 +95,13 @@ impl QuotaCharge {
                         prompt_logprobs: Vec::new(),
                     }),
                 };
+
                 if matches!(item, Err(GenerateError::Invalid { .. })) && charge.is_prompt_estimated
                 {
                     // A request that the engine rejects is refunded like one that no worker accepts.
                     charge.generated.take_if(|generated| *generated == 0);
                 }
+
                 if let Ok(frame) = &item
                     && !charge.record(frame).await
                 {
@@ -109,9 +111,11 @@ impl QuotaCharge {
                     );
                     frames = None;
                 }
+
                 Some((item, (charge, frames)))
             },
         );
+
         metered.boxed()
     }
 
@@ -138,6 +142,7 @@ impl QuotaCharge {
         {
             self.settle_prompt(actual.into());
         }
+
         let previous = self.generated.unwrap_or(0);
         let generated = previous.saturating_add_signed(frame.num_new_tokens().into());
         self.generated = Some(generated);
@@ -145,6 +150,7 @@ impl QuotaCharge {
         if excess == 0 {
             return true;
         }
+
         self.reserved = generated;
         let limiter = &self.limiter;
         let tenant = &self.tenant;
@@ -154,10 +160,12 @@ impl QuotaCharge {
             .get_or_insert_with(|| limiter.count_gateways());
         let share = self.per_minute / gateways as u64;
         quota.lock().charge_output(tenant, excess, limiter.now());
+
         let is_due = || quota.lock().is_renewal_due(tenant, share, limiter.now());
         if !is_due() {
             return true;
         }
+
         let _renewal = limiter.lock_renewal(tenant).await;
         if is_due() {
             let request = quota
@@ -217,6 +225,7 @@ impl RateLimiter {
         let Some(per_minute) = per_minute else {
             return Ok(None);
         };
+
         let prompt = if part.prompt_charged {
             0
         } else {
@@ -227,6 +236,7 @@ impl RateLimiter {
             fills_context: spec.prompt.len() + spec.stop.max_tokens as usize
                 >= context_length as usize,
         };
+
         let quota = || self.quota.lock();
         quota().set_limit(tenant, per_minute, self.now());
         let per_choice = quota().reservation(tenant, per_minute, limit, self.now());
@@ -241,6 +251,7 @@ impl RateLimiter {
                 retry_after_ms: RETRY_AFTER_MS,
             });
         }
+
         let mut renewal_guard = None;
         let mut renewals = 0;
         loop {
@@ -267,6 +278,7 @@ impl RateLimiter {
                 }
             }
         }
+
         Ok(Some(QuotaCharge {
             limiter: self.clone(),
             tenant: tenant.to_owned(),

@@ -41,11 +41,13 @@ async fn exhaust_quota(gateways: &[&TestNode], tenant: &str) -> Usage {
         retry_after_ms: 0,
     };
     let mut rejected = vec![false; gateways.len()];
+
     for seed in 0.. {
         let index = seed as usize % gateways.len();
         if rejected.iter().all(|rejected| *rejected) {
             break;
         }
+
         let gateway = gateways[index];
         let start = Instant::now();
         match gateway
@@ -70,6 +72,7 @@ async fn exhaust_quota(gateways: &[&TestNode], tenant: &str) -> Usage {
         }
         usage.may_have_timed_out |= start.elapsed() > Duration::from_millis(1_300);
     }
+
     usage
 }
 
@@ -114,6 +117,7 @@ async fn two_gateways_share_one_rate_limit() {
     let gateway_b = TestNode::join("budget-gw2", None, false, seeds).await;
     wait_for_routers(&gateway_a, 1).await;
     wait_for_routers(&gateway_b, 1).await;
+
     let usage = exhaust_quota(&[&gateway_a, &gateway_b], "search").await;
     usage.assert_within_bound(1.0, 2.0);
     assert!(
@@ -126,6 +130,7 @@ async fn two_gateways_share_one_rate_limit() {
         "{}",
         usage.retry_after_ms
     );
+
     // Other tenants and unlimited requests are unaffected.
     let other = gateway_a
         .node
@@ -145,6 +150,7 @@ async fn two_gateways_share_one_rate_limit() {
         .expect("unlimited request is admitted");
     collect_frames(other).await.expect("request completes");
     collect_frames(unlimited).await.expect("request completes");
+
     for fixture in [gateway_a, gateway_b, backend] {
         fixture.shutdown().await;
     }
@@ -163,9 +169,11 @@ async fn quota_ownership_fails_over_to_next_router() {
     .await;
     let gateway = TestNode::join("budget-r-gw", None, false, seeds).await;
     wait_for_routers(&gateway, 2).await;
+
     let nodes = [first.mesh.node().clone(), second.mesh.node().clone()];
     let before = exhaust_quota(&[&gateway], "search").await;
     before.assert_within_bound(1.0, 1.0);
+
     let (owner, successor) = if rank_owners("search", nodes.to_vec())[0] == nodes[0] {
         (first, second)
     } else {
@@ -173,6 +181,7 @@ async fn quota_ownership_fails_over_to_next_router() {
     };
     owner.shutdown().await;
     wait_for_routers(&gateway, 1).await;
+
     // The gateway may still be backing off, so retry until a request is admitted.
     let start = Instant::now();
     let mut after = exhaust_quota(&[&gateway], "search").await;
@@ -181,12 +190,14 @@ async fn quota_ownership_fails_over_to_next_router() {
         after = exhaust_quota(&[&gateway], "search").await;
     }
     assert!(after.tokens > 0.0, "the new owner should grant leases");
+
     let total = Usage {
         tokens: before.tokens + after.tokens,
         may_have_timed_out: before.may_have_timed_out || after.may_have_timed_out,
         ..before
     };
     total.assert_within_bound(2.0, 1.0);
+
     gateway.shutdown().await;
     successor.shutdown().await;
 }

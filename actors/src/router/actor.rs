@@ -65,6 +65,7 @@ impl Actor for RouterShard {
         let tasks = TaskOwner::new(usize::MAX, &myself);
         let mailbox = shared.handle().pinned_to(myself);
         shared.index.mark_reports_unread();
+
         Ok(ShardState {
             core: RouterCore::new(
                 shared.config.policy.clone(),
@@ -132,6 +133,7 @@ impl Actor for RouterShard {
             #[cfg(test)]
             ShardMsg::MigrateAll => state.streams.broadcast(&Bytes::from_static(MIGRATE_FRAME)),
         }
+
         state.publish_gauges();
         while let Some(effect) = state.core.poll_effect() {
             state.apply_effect(effect, now)?;
@@ -227,12 +229,14 @@ impl ShardState {
                     metrics::counter!(Metric::RouterMissedTokens.name(), "reason" => reason)
                         .increment(u64::from(miss.num_tokens()));
                 }
+
                 metrics::counter!(Metric::RouterHitBlocksPredicted.name())
                     .increment(u64::from(decision.hit_blocks));
                 if let Some(queue_time) = assignment.queue_time {
                     metrics::histogram!(Metric::RouterQueueWaitSeconds.name())
                         .record(queue_time.as_secs_f64());
                 }
+
                 let reply = RouteReply {
                     worker: decision.worker,
                     incarnation: decision.incarnation,

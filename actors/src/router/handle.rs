@@ -102,6 +102,7 @@ impl ShardHandle {
                 return reject(acceptor, error);
             }
         };
+
         // `Unavailable` makes the client try the next shard or route locally.
         if !self.handle.is_running() {
             let error = RpcError::unavailable("the router shard is starting");
@@ -111,10 +112,12 @@ impl ShardHandle {
             let error = RpcError::unavailable("the router shard has too many open streams");
             return reject(acceptor, error);
         };
+
         let spans = RouteSpans::start(&context);
         let overlaps = self.index.overlaps(&request.hashes);
         let snapshot = self.catalog_cache.mesh().snapshot();
         let origin = snapshot.node(&incoming.peer);
+
         let input = Box::new(RouteInput {
             request,
             tenant: context.tenant.as_str().into(),
@@ -128,6 +131,7 @@ impl ShardHandle {
             permit,
             spans,
         };
+
         // If the actor has just stopped, dropping the message rejects the stream.
         self.handle
             .cast(ShardMsg::Route {

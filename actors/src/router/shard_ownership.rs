@@ -121,6 +121,7 @@ mod tests {
             !should_own_partitions(&first, &local_node, true, || true),
             "the node has not found its peers"
         );
+
         let second = Catalog {
             routers: vec![other, local_node.clone()],
             ..Catalog::default()
@@ -129,6 +130,7 @@ mod tests {
             !should_own_partitions(&second, &local_node, false, || false)
                 && should_own_partitions(&second, &local_node, false, || true)
         );
+
         let unsynced = Catalog {
             is_syncing: true,
             ..Catalog::default()
@@ -147,6 +149,7 @@ mod tests {
             ownership.directory_entry(),
             (Lifecycle::Warming, BTreeMap::new())
         );
+
         ownership.mark_warm();
         assert!(
             !ownership.update_partitions(vec![(model.clone(), 1)]),
@@ -157,6 +160,7 @@ mod tests {
                 && !ownership.update_partitions(vec![(model.clone(), 4)])
         );
         assert_eq!(ownership.directory_entry().1["parts.m"], "4");
+
         assert!(
             ownership.update_partitions(vec![(model, 1)]),
             "labels persist, so a return to 1 must be published"
@@ -168,6 +172,7 @@ mod tests {
                 BTreeMap::from([("parts.m".to_owned(), "1".to_owned())])
             )
         );
+
         ownership.drain();
         assert_eq!(ownership.directory_entry().0, Lifecycle::Draining);
     }

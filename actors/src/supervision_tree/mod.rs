@@ -128,10 +128,12 @@ impl Node {
             shard: None,
             supervisors: Vec::new(),
         };
+
         if let Some(worker_config) = &options.worker {
             node.start_workers(worker_config, &options).await?;
         }
         node.dynamic_workers.set_configured(&node.workers);
+
         if let Some(index) = index {
             let config = ShardConfig {
                 policy: options.policy,
@@ -144,6 +146,7 @@ impl Node {
             node.start_planner(&catalog_cache, &shard, options.planner)
                 .await?;
         }
+
         Ok(node)
     }
 
@@ -225,12 +228,14 @@ impl Node {
         let supervisor = self.add_supervisor("workers", policy).await?;
         let bundle = model_cards::publish_blob(&self.mesh, worker_config.model.bundle())
             .ok_or(NodeError::Bundle)?;
+
         let agent = TransferAgentHandle::new(&self.mesh, options.transport.clone());
         let handle = agent.handle();
         let shared = agent.clone();
         let factory = move || (TransferAgent, shared.clone());
         let spec = child("transfer", "transfer-agent", Permanent, handle, factory);
         supervisor.add(spec).await?;
+
         for index in 0..worker_config.count {
             let shared = WorkerContext::new(
                 &self.mesh,
@@ -248,6 +253,7 @@ impl Node {
             let spec = child(name, "worker", Permanent, &Handle::new(), factory);
             supervisor.add(spec).await?;
         }
+
         register_admin_ops(&self.mesh, &self.workers);
         Ok(())
     }
@@ -262,6 +268,7 @@ impl Node {
         // shutdown: clients can route without a shard.
         let policy = RestartPolicy::without_escalation();
         let supervisor = self.add_supervisor("router", policy).await?;
+
         let args = IndexerArgs {
             catalog_cache: catalog_cache.clone(),
             index: index.clone(),
@@ -269,6 +276,7 @@ impl Node {
         let factory = move || (Indexer, args.clone());
         let spec = child("indexer", "indexer", Permanent, &Handle::new(), factory);
         supervisor.add(spec).await?;
+
         let shared = ShardHandle::new(catalog_cache, index, config)?;
         serve_decision_log(&self.mesh, &shared);
         self.shard = Some(shared.clone());
@@ -276,6 +284,7 @@ impl Node {
         let factory = move || (RouterShard, shard.clone());
         let spec = child("shard", "router-shard", Permanent, shared.handle(), factory);
         supervisor.add(spec).await?;
+
         let handle = Handle::new();
         rate_limit::actor::serve(&self.mesh, &handle);
         let factory = || (QuotaActor, ());

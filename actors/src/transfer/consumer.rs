@@ -93,11 +93,13 @@ pub(crate) async fn pull_blocks(
         starling.kv.bytes = Empty,
     );
     starling_telemetry::inject_trace_parent(&span, &mut context.trace_parent);
+
     let request = PullRequest {
         context: &context,
         ..*request
     };
     let (received, outcome) = run_lease(&request, reserved, on_event).await;
+
     let blocks = received.as_ref().map_or(0, |guard| guard.block_ids().len());
     let bytes = blocks as u64 * request.kv.pool.memory.block_bytes;
     span.record("starling.kv.blocks", i64::try_from(blocks).ok());
@@ -124,6 +126,7 @@ async fn run_lease(
         reserved: reserved.block_ids().to_vec(),
         block_bytes: request.kv.pool.memory.block_bytes,
     };
+
     let Ok(mut lease) = request.kv.open_consumer_lease(spec, reserved).await else {
         return (None, LeaseOutcome::Failed);
     };
@@ -131,6 +134,7 @@ async fn run_lease(
         Ok(lease_stream) => receive_blocks(request, &mut lease, lease_stream, &mut on_event).await,
         Err(outcome) => outcome,
     };
+
     lease.close(outcome);
     // In-flight transfers have their own deadlines, so this wait is bounded.
     while let Some(event) = lease.events.recv().await {
@@ -182,6 +186,7 @@ async fn open_stream(
         kv_layout: kv.pool.kv_layout,
         numerics_digest: kv.pool.numerics_digest,
     };
+
     let transfer_request = KvTransferRequest {
         lease_request,
         spec: request.spec.clone(),
@@ -203,6 +208,7 @@ async fn open_stream(
         opened = timeout(OPEN_TIMEOUT, opening) => opened,
         () = request.wait_for_deadline() => return Err(LeaseOutcome::TimedOut),
     };
+
     let stream = match opened {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
@@ -240,6 +246,7 @@ async fn open_stream(
         })
         .await
         .map_err(|_| LeaseOutcome::Expired)?;
+
     Ok(LeaseStream {
         remote_id: opened.lease_id,
         attempt,
@@ -280,6 +287,7 @@ async fn receive_blocks(
     // A migrating request keeps running on the source until its initial blocks are received.
     let mut needs_cutover = request.migrating_attempt.is_some();
     let mut cutover_at = None;
+
     let outcome = loop {
         if all_granted
             && first_token_done
@@ -295,6 +303,7 @@ async fn receive_blocks(
             lease_stream.send(LeaseOp::Cutover);
             on_event(PullEvent::CutoverRequested);
         }
+
         tokio::select! {
             biased;
             message = lease_stream.stream.rx.recv() => match message.and_then(Result::ok).map(|bytes| starling_codec::decode(&bytes)) {
@@ -340,6 +349,7 @@ async fn receive_blocks(
             () = request.wait_for_deadline() => break LeaseOutcome::TimedOut,
         }
     };
+
     lease_stream.send(if outcome == LeaseOutcome::Complete {
         LeaseOp::Complete
     } else {

@@ -26,6 +26,7 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
             Box::pin(std::future::ready(response.map(Bytes::from)))
         };
     mesh.serve_op(endpoints::OP_CACHES, Arc::new(cache_stats_handler));
+
     serve(&admin_endpoints::set_role(mesh), workers, |worker, role| {
         let previous = worker.role();
         if role != previous && worker.is_single_phase() {
@@ -36,15 +37,18 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
         worker.set_role(role);
         Ok(previous)
     });
+
     serve(&admin_endpoints::drain(mesh), workers, |worker, ()| {
         worker.drain();
         Ok(worker.num_in_flight())
     });
+
     let drain_for_removal = admin_endpoints::drain_for_removal(mesh);
     serve(&drain_for_removal, workers, |worker, ()| {
         worker.drain_for_removal();
         Ok(worker.num_in_flight())
     });
+
     let inject_fault = admin_endpoints::inject_fault(mesh);
     serve(&inject_fault, workers, |worker, fault| {
         if !worker.allow_fault_injection {
@@ -53,6 +57,7 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
                 worker.id().node
             )));
         }
+
         let invalid = RpcError::invalid(format!("invalid fault: {fault}"));
         let fault = fault.validated().ok_or(invalid)?;
         worker.set_fault(fault).ok_or_else(|| {

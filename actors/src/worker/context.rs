@@ -100,16 +100,19 @@ impl WorkerContext {
         if let Some(disk) = &mut tiers.disk {
             disk.dir.push(format!("worker-{index}"));
         }
+
         let faults = (config.engine == SIMULATED_ENGINE).then(FaultSwitch::default);
         if let Some(switch) = &faults {
             switch.set(options.fault);
         }
+
         // Simulated adapters have no weights to digest.
         let adapters = options
             .adapters
             .into_iter()
             .map(|name| (name, SIMULATED_ENGINE.to_owned()))
             .collect();
+
         Arc::new(Self {
             id: WorkerId {
                 node: mesh.node().clone(),
@@ -283,6 +286,7 @@ impl WorkerContext {
         labels.insert("epoch".to_owned(), epoch.to_string());
         let adapters = self.adapters.read();
         labels.extend(adapter_labels(&adapters));
+
         if let Some(capabilities) = capabilities {
             let version = ModelVersion::from_card(&capabilities.card);
             self.version.store(version.0, Ordering::SeqCst);
@@ -297,6 +301,7 @@ impl WorkerContext {
         if self.kv_events_disabled {
             labels.insert(KV_EVENTS_LABEL.to_owned(), "off".to_owned());
         }
+
         let endpoint = endpoints::worker_generate(self.id.index);
         let instance = Instance {
             model: Some(self.model.card().id.clone()),

@@ -141,6 +141,7 @@ impl KvEventPublisher {
         if self.subscribers.len() >= MAX_SUBSCRIBERS {
             return None;
         }
+
         let mut parts = Vec::new();
         if !self.disabled {
             let offloaded = offloaded.iter().map(|(tier, blocks)| (*tier, &blocks[..]));
@@ -151,6 +152,7 @@ impl KvEventPublisher {
         if parts.is_empty() {
             parts.push((Tier::Device, &[]));
         }
+
         let (sender, queue) = mpsc::channel(parts.len() + MAX_QUEUED_FRAMES);
         let last = parts.len() - 1;
         for (index, (tier, blocks)) in parts.into_iter().enumerate() {
@@ -165,6 +167,7 @@ impl KvEventPublisher {
             });
             sender.try_send(encode(&event)?).ok()?;
         }
+
         Some((self.add_subscriber(sender, options), queue))
     }
 
@@ -173,6 +176,7 @@ impl KvEventPublisher {
         if events.is_empty() || self.disabled {
             return;
         }
+
         self.dirty = true;
         let seq = self.next_seq;
         self.next_seq += events.len() as u64;
@@ -180,6 +184,7 @@ impl KvEventPublisher {
             // The first subscriber starts from a snapshot, so nothing needs buffering yet.
             return;
         }
+
         let batch = EventBatch {
             worker: self.worker.clone(),
             incarnation: self.incarnation,
@@ -191,6 +196,7 @@ impl KvEventPublisher {
             self.subscribers.clear();
             return;
         };
+
         self.buffer_for_replay(seq, frame.clone());
         self.subscribers
             .retain(|subscriber| subscriber.queue.try_send(frame.clone()).is_ok());
@@ -234,10 +240,12 @@ impl KvEventPublisher {
         let blocks = device.len() + num_offloaded;
         self.digest_interval = DIGEST_INTERVAL
             * u32::try_from(1 + blocks / BLOCKS_PER_DIGEST_INTERVAL).unwrap_or(u32::MAX);
+
         for tier in Tier::ALL {
             let blocks = tier_blocks(tier, device, offloaded);
             let mut digests = BucketDigests::default();
             blocks.iter().for_each(|(_, hash)| digests.toggle(*hash));
+
             let event = WorkerEvent::Digests(CacheDigests {
                 worker: self.worker.clone(),
                 incarnation: self.incarnation,
@@ -271,6 +279,7 @@ impl KvEventPublisher {
             if parts.is_empty() {
                 parts.push(&[]);
             }
+
             let last = parts.len() - 1;
             for (index, part) in parts.into_iter().enumerate() {
                 let event = WorkerEvent::Bucket(BucketPart {
@@ -406,6 +415,7 @@ mod tests {
             .subscribe(&[], &[], EVENTS_ONLY)
             .expect("subscribed")
             .1;
+
         for index in 0..MAX_QUEUED_FRAMES as u128 + 10 {
             publisher.publish(stored(index));
             while read(&mut fast).is_some() {
@@ -413,6 +423,7 @@ mod tests {
             }
         }
         assert_eq!(fast_count, MAX_QUEUED_FRAMES + 11);
+
         let mut slow_count = 0;
         while read(&mut slow).is_some() {
             slow_count += 1;
@@ -458,6 +469,7 @@ mod tests {
             None,
             "no subscriber requested digests"
         );
+
         let (id, mut queue) = publisher
             .subscribe(
                 &[],
@@ -473,6 +485,7 @@ mod tests {
             read(&mut plain).is_some() && read(&mut queue).is_some(),
             "initial snapshots"
         );
+
         let cached = [
             (None, BlockHash(5)),
             (None, BlockHash(6)),
@@ -489,6 +502,7 @@ mod tests {
             publisher.time_until_digests(now + Duration::from_secs(1)),
             Some(Duration::from_secs(4))
         );
+
         let Some(WorkerEvent::Digests(message)) = read(&mut queue) else {
             panic!("expected cache digests")
         };
@@ -503,6 +517,7 @@ mod tests {
             if message.digests == vec![Default::default(); 64])),
             "offload tiers are empty"
         );
+
         publisher.send_buckets(
             id,
             ResyncRequest {
@@ -549,6 +564,7 @@ mod tests {
             digests: false,
             resume_from: Some(EventPosition { epoch, seq }),
         };
+
         publisher.publish(stored(1));
         let mut queue = publisher
             .subscribe(&[], &[], EVENTS_ONLY)
@@ -557,8 +573,10 @@ mod tests {
         assert!(
             matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if part.epoch == 3 && part.seq == 1)
         );
+
         publisher.publish([stored(2), stored(3)].concat());
         publisher.publish(stored(4));
+
         let seqs = |queue: &mut mpsc::Receiver<Bytes>| {
             let events = std::iter::from_fn(|| read(queue));
             events
@@ -576,12 +594,14 @@ mod tests {
                 .resume(from(epoch, seq))
                 .map(|(_, mut queue)| (seqs(&mut queue), queue))
         };
+
         // Resuming within a batch replays the whole batch.
         assert_eq!(resumed(&mut publisher, 3, 1).expect("replayable").0, [1, 3]);
         assert_eq!(resumed(&mut publisher, 3, 2).expect("replayable").0, [1, 3]);
         let (missed, mut queue) = resumed(&mut publisher, 3, 4).expect("replayable");
         publisher.publish(stored(5));
         assert_eq!((missed, seqs(&mut queue)), (vec![3], vec![4]));
+
         assert!(
             resumed(&mut publisher, 3, 0).is_none(),
             "events before the first subscription are not buffered"
@@ -598,11 +618,13 @@ mod tests {
         let queue = publisher
             .subscribe(&[], &[], EVENTS_ONLY)
             .expect("subscribed");
+
         for index in 0..20_000u128 {
             publisher.publish(vec![KvEvent::Removed {
                 blocks: (0..16).map(|hash| BlockHash(index << 64 | hash)).collect(),
             }]);
         }
+
         assert!(
             publisher.replay_bytes <= MAX_REPLAY_BYTES && publisher.replay_buffer.len() > 1_000
         );
@@ -615,6 +637,7 @@ mod tests {
                     .enumerate()
                     .all(|(index, (seq, _))| *seq == first + index as u64)
         );
+
         assert!(
             publisher
                 .resume(SubscribeRequest {

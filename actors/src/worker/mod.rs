@@ -128,6 +128,7 @@ impl Actor for Worker {
         if !worker.draining.load(Ordering::SeqCst) {
             worker.publish(Lifecycle::Warming, None);
         }
+
         let tasks = TaskOwner::new(MAX_TASKS, &myself);
         let (commands, inbox) = sync_channel(MAX_QUEUED_COMMANDS);
         let (load_sender, load) = watch::channel(initial_load_report(&worker));
@@ -150,6 +151,7 @@ impl Actor for Worker {
         let watchdog = report_stall(engine.clone(), worker.stall_timeout, myself.clone());
         engine.tasks.spawn(watchdog);
         engine.tasks.spawn(stream_driver);
+
         let args = EngineArgs {
             worker: worker.id.clone(),
             incarnation: worker.incarnation,
@@ -169,6 +171,7 @@ impl Actor for Worker {
             notify: Box::new(move |event| drop(myself.send_message(WorkerMsg::Engine(event)))),
         };
         let engine_thread = EngineThread::start(args, commands, worker.engine_permits.clone())?;
+
         Ok(WorkerState {
             _handle_guard: worker.engine_handle.install(engine.clone()),
             _kv_pool: None,
@@ -186,6 +189,7 @@ impl Actor for Worker {
         state: &mut WorkerState,
     ) -> Result<(), ActorProcessingErr> {
         let worker = &state.routing_guard.0;
+
         match message {
             WorkerMsg::Engine(EngineLoopEvent::KvPool(pool)) => {
                 let peer_id = TransferPeer {
@@ -201,6 +205,7 @@ impl Actor for Worker {
                 if !worker.draining.load(Ordering::SeqCst) {
                     worker.publish(Lifecycle::Serving, Some(&capabilities));
                 }
+
                 let card = &capabilities.card;
                 tracing::info!(
                     worker = %worker.id,

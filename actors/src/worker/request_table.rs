@@ -125,6 +125,7 @@ impl<O> RequestTable<O> {
         if delta.finish.is_some() {
             self.sequences.remove(&delta.id);
         }
+
         let Some(entry) = self.requests.get_mut(&key) else {
             return DeltaOutcome::Unknown;
         };
@@ -134,6 +135,7 @@ impl<O> RequestTable<O> {
         if let Some(FinishReason::Cancelled | FinishReason::Error) = delta.finish {
             return DeltaOutcome::Failed { key };
         }
+
         entry.num_output_tokens += delta.tokens.len() as u64;
         let last = entry.unfinished.is_empty();
         let frame = GenerateFrame {

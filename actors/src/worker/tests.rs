@@ -39,6 +39,7 @@ async fn streams_tokens_in_order_with_finish_reason() {
         .complete(spec(prompt(1, 40), 20))
         .await
         .expect("request succeeds");
+
     let tokens: Vec<_> = frames
         .iter()
         .flat_map(|frame| frame.tokens.iter().map(|token| token.id))
@@ -47,6 +48,7 @@ async fn streams_tokens_in_order_with_finish_reason() {
     assert_eq!(frames[0].cached_tokens, Some(0));
     let finishes: Vec<_> = frames.iter().filter_map(|frame| frame.finish).collect();
     assert_eq!(finishes, [FinishReason::Length]);
+
     let again = harness
         .complete(spec(prompt(1, 40), 1))
         .await
@@ -56,6 +58,7 @@ async fn streams_tokens_in_order_with_finish_reason() {
         Some(32),
         "two full blocks of the first prompt"
     );
+
     harness.shutdown().await;
 }
 
@@ -66,6 +69,7 @@ async fn each_choice_has_its_own_frames_and_its_own_seed() {
     request.choices = 3;
     request.sampling.seed = 7;
     let frames = harness.complete(request).await.expect("request succeeds");
+
     for choice in 0..3 {
         let choice_frames: Vec<_> = frames
             .iter()
@@ -89,6 +93,7 @@ async fn each_choice_has_its_own_frames_and_its_own_seed() {
             1
         );
     }
+
     harness.shutdown().await;
 }
 
@@ -100,6 +105,7 @@ async fn client_disconnect_frees_sequences() {
         .get()
         .expect("engine is running");
     let running = || engine.load.borrow().load.running;
+
     let mut stream = harness
         .generate(spec(prompt(1, 20), 4_000))
         .await
@@ -109,9 +115,11 @@ async fn client_disconnect_frees_sequences() {
         .expect("a frame")
         .expect("a token");
     assert_eq!(harness.node.in_flight(), 1);
+
     drop(stream);
     harness.wait_until_idle().await;
     eventually("the sequence is canceled", || running() == 0).await;
+
     // Disconnect before the first token, then before the worker accepts.
     drop(
         harness
@@ -128,6 +136,7 @@ async fn client_disconnect_frees_sequences() {
     );
     harness.wait_until_idle().await;
     eventually("the sequences are canceled", || running() == 0).await;
+
     drop(engine);
     harness.shutdown().await;
 }
@@ -154,6 +163,7 @@ async fn stalled_client_does_not_block_other_requests() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_stale_incarnation() {
     let harness = TestNode::start_ready("worker-stale", TestModel::new(), 1).await;
+
     let shared = &harness.node.workers()[0];
     let incarnation = Incarnation(shared.incarnation.0 + 1);
     let request = WorkerRequest {
@@ -165,6 +175,7 @@ async fn rejects_stale_incarnation() {
         supports_migration: false,
     };
     let body = Bytes::from(rmp_serde::to_vec(&request).expect("encodes"));
+
     let context = Context::new(RequestId(1), Duration::from_secs(5));
     let local_node = (harness.mesh.node(), harness.mesh.incarnation());
     let error = harness
@@ -178,6 +189,7 @@ async fn rejects_stale_incarnation() {
         )
         .await
         .expect_err("rejected");
+
     assert!(
         matches!(&error, StreamError::Rejected(fault) if fault.kind == RpcErrorKind::StaleIncarnation),
         "{error}"
@@ -200,6 +212,7 @@ impl StreamHandler for RecordingHandler {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_context_propagates_to_worker() {
     let harness = TestNode::start_ready("worker-context", TestModel::new(), 1).await;
+
     let handler = harness
         .mesh
         .endpoints()
@@ -210,12 +223,14 @@ async fn request_context_propagates_to_worker() {
         endpoints::worker_generate(0),
         Arc::new(RecordingHandler(handler, sender)),
     );
+
     let mut call = harness.call(spec(prompt(1, 20), 1), Duration::from_secs(20));
     call.trace_parent = Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned());
     call.baggage.set("user", "Ada").expect("fits");
     call.tenant = "acme".to_owned();
     call.priority = 2;
     let sent = call.clone();
+
     collect_frames(
         harness
             .node
@@ -226,6 +241,7 @@ async fn request_context_propagates_to_worker() {
     )
     .await
     .expect("request succeeds");
+
     let context = contexts.try_recv().expect("one request");
     assert_eq!(
         (context.request, &context.trace_parent),
@@ -236,6 +252,7 @@ async fn request_context_propagates_to_worker() {
         (&sent.tenant, 2, &sent.baggage)
     );
     assert!(context.time_left <= sent.time_left);
+
     harness.shutdown().await;
 }
 
@@ -256,6 +273,7 @@ async fn full_worker_rejects_at_admission() {
         },
     )
     .await;
+
     let mut first = harness
         .generate(spec(prompt(1, 20), 4_000))
         .await
@@ -268,6 +286,7 @@ async fn full_worker_rejects_at_admission() {
         .generate(spec(prompt(2, 20), 1))
         .await
         .expect("the second request is queued");
+
     let error = harness
         .generate(spec(prompt(3, 20), 1))
         .await
@@ -276,6 +295,7 @@ async fn full_worker_rejects_at_admission() {
         matches!(error, GenerateError::Overloaded { retry_after_ms } if retry_after_ms > 0),
         "{error:?}"
     );
+
     drop(first);
     assert_eq!(
         collect_frames(second)
@@ -284,6 +304,7 @@ async fn full_worker_rejects_at_admission() {
             .len(),
         1
     );
+
     harness.shutdown().await;
 }
 
@@ -298,6 +319,7 @@ async fn invalid_requests_are_client_errors() {
         matches!(&empty_prompt_error, GenerateError::Invalid { param: Some(param), .. } if param == "prompt"),
         "{empty_prompt_error:?}"
     );
+
     let long_prompt_error = harness
         .generate(spec(prompt(1, 5_000), 1))
         .await
@@ -309,17 +331,20 @@ async fn invalid_requests_are_client_errors() {
             context: 4_096
         }
     );
+
     let mut unknown = spec(prompt(1, 20), 1);
     unknown.model = starling_ids::ModelId::new("other").expect("name");
     assert!(matches!(
         harness.generate(unknown).await,
         Err(GenerateError::UnknownModel(_))
     ));
+
     let mut many = spec(prompt(1, 20), 1);
     many.choices = 17;
     assert!(
         matches!(harness.generate(many).await, Err(GenerateError::Invalid { param: Some(param), .. }) if param == "n")
     );
+
     harness.shutdown().await;
 }
 
@@ -350,6 +375,7 @@ async fn poison_request_fails_and_other_requests_recover() {
         .generate(spec(prompt(1, 40), 1_000))
         .await
         .expect("accepted");
+
     let error = harness
         .complete(spec(vec![1, 2, PANIC_TOKEN], 5))
         .await
@@ -362,6 +388,7 @@ async fn poison_request_fails_and_other_requests_recover() {
         harness.restarts("workers/0") == 3
     })
     .await;
+
     let tokens: Vec<_> = collect_frames(running)
         .await
         .expect("stream continues")
@@ -372,11 +399,13 @@ async fn poison_request_fails_and_other_requests_recover() {
         tokens.iter().map(|token| token.id).eq(1..=1_000),
         "no token lost, none repeated"
     );
+
     let frames = harness
         .complete(spec(prompt(1, 40), 3))
         .await
         .expect("the worker recovers");
     assert_eq!(frames.len(), 3);
+
     harness.shutdown().await;
 }
 
@@ -392,6 +421,7 @@ async fn worker_panic_fails_no_requests() {
                 .expect("accepted"),
         );
     }
+
     let affected = streams
         .iter()
         .filter(|stream| stream.worker.index == 0)
@@ -400,6 +430,7 @@ async fn worker_panic_fails_no_requests() {
         (1..4).contains(&affected),
         "worker 0 has {affected} of 4 requests"
     );
+
     assert!(
         harness
             .mesh
@@ -407,6 +438,7 @@ async fn worker_panic_fails_no_requests() {
             .inject_panic("workers/0")
             .await
     );
+
     for stream in streams {
         let frames = collect_frames(stream)
             .await
@@ -419,6 +451,7 @@ async fn worker_panic_fails_no_requests() {
                 .eq(1..=300)
         );
     }
+
     assert_eq!(
         harness
             .complete(spec(prompt(9, 40), 3))
@@ -427,6 +460,7 @@ async fn worker_panic_fails_no_requests() {
             .len(),
         3
     );
+
     eventually("restarted", restarted(&harness, "workers/0")).await;
     eventually("both workers are serving", || {
         harness
@@ -437,6 +471,7 @@ async fn worker_panic_fails_no_requests() {
             .is_some_and(|model| model.workers == 2)
     })
     .await;
+
     harness.shutdown().await;
 }
 
@@ -451,6 +486,7 @@ async fn drain_finishes_running_requests_and_rejects_new_ones() {
         .generate(spec(prompt(2, 40), 100))
         .await
         .expect("accepted");
+
     let (drained, first, second, ()) = futures::join!(
         harness.node.drain(Duration::from_secs(15)),
         collect_frames(first),
@@ -464,6 +500,7 @@ async fn drain_finishes_running_requests_and_rejects_new_ones() {
             assert!(matches!(error, GenerateError::Unavailable(_)), "{error:?}");
         }
     );
+
     assert!(drained);
     assert_eq!(
         (
@@ -475,6 +512,7 @@ async fn drain_finishes_running_requests_and_rejects_new_ones() {
     for worker in harness.node.workers() {
         assert_eq!(*worker.lifecycle.borrow(), Lifecycle::Drained);
     }
+
     harness.shutdown().await;
 }
 
@@ -494,6 +532,7 @@ async fn kv_transfer_without_a_step_is_followed_by_digests() {
     let harness = TestNode::start_ready("transfer-digests", TestModel::new(), 1).await;
     let worker = &harness.node.workers()[0];
     let engine = worker.engine_handle.get().expect("the worker is running");
+
     let options = SubscribeRequest {
         digests: true,
         resume_from: None,
@@ -502,9 +541,11 @@ async fn kv_transfer_without_a_step_is_followed_by_digests() {
     let subscribe = EngineCommand::Subscribe(options, reply);
     assert!(engine.commands.try_send(subscribe).is_ok());
     let (_, mut frames) = subscribed.await.expect("a reply").expect("subscribed");
+
     let reserved = engine.reserve_blocks(Vec::new(), Vec::new().into(), 1);
     // The test engine has no KV pool, but the command still runs between steps.
     assert!(reserved.await.expect("the engine responds").is_none());
+
     with_timeout("digests are published", async {
         loop {
             let frame = frames.recv().await.expect("the subscription is open");
@@ -514,6 +555,7 @@ async fn kv_transfer_without_a_step_is_followed_by_digests() {
         }
     })
     .await;
+
     harness.shutdown().await;
 }
 

@@ -87,6 +87,7 @@ pub(crate) async fn run(address: SocketAddr, config: &LoadConfig) -> Result<(), 
     let pool = (0..config.distinct_prompts)
         .map(|_| prompts.next_body().into())
         .collect();
+
     let start = Instant::now();
     let generator = Rc::new(LoadGenerator {
         address,
@@ -100,10 +101,12 @@ pub(crate) async fn run(address: SocketAddr, config: &LoadConfig) -> Result<(), 
         issued: RefCell::default(),
         stats: RefCell::default(),
     });
+
     let tasks = LocalSet::new();
     (0..config.connections)
         .for_each(|_| drop(tasks.spawn_local(generator.clone().run_connection())));
     tasks.await;
+
     generator.print_report();
     Ok(())
 }
@@ -161,6 +164,7 @@ impl LoadGenerator {
             tokio::task::spawn_local(connection);
             *cached_sender = Some(sender);
         }
+
         let Some(sender) = cached_sender else {
             return Err("no connection".into());
         };
@@ -170,6 +174,7 @@ impl LoadGenerator {
             .header(CONTENT_TYPE, "application/json")
             .body(Full::new(body))?;
         let response = sender.send_request(request).await?;
+
         let status = response.status();
         let mut body = response.into_body();
         let mut first_byte_at = None;
@@ -182,9 +187,11 @@ impl LoadGenerator {
                 last_chunk = data;
             }
         }
+
         if !status.is_success() {
             return Err(format!("{status}: {}", String::from_utf8_lossy(&last_chunk)).into());
         }
+
         let ms = |instant: Instant| instant.duration_since(due).as_secs_f64() * 1e3;
         let mut stats = self.stats.borrow_mut();
         stats.events += events;

@@ -121,6 +121,7 @@ async fn handle_request(
     let body = request.into_body().collect().await?.to_bytes();
     let json_response =
         |value: Value| Response::new(Either::Left(Full::new(value.to_string().into())));
+
     if path == "/metrics" {
         return Ok(Response::new(Either::Left(METRICS.into())));
     }
@@ -133,12 +134,14 @@ async fn handle_request(
             _ => json!({"model_path": "mock", "served_model_name": "mock", "status": "ok"}),
         }));
     }
+
     let params: Value = serde_json::from_slice(&body).unwrap_or_default();
     // Some routers rewrite `max_tokens` to `max_completion_tokens`.
     let tokens = ["max_tokens", "max_completion_tokens"]
         .iter()
         .find_map(|name| params[name].as_u64());
     let tokens = tokens.unwrap_or(16) as usize;
+
     let mut response = if params["stream"] == true {
         let events = match path.as_str() {
             "/v1/completions" => COMPLETION_EVENTS,
@@ -156,6 +159,7 @@ async fn handle_request(
             "choices": [choice], "usage": usage}),
         )
     };
+
     let content_type = if params["stream"] == true {
         "text/event-stream"
     } else {

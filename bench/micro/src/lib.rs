@@ -43,14 +43,17 @@ impl RunMetadata {
             .unwrap_or("unknown CPU");
         let name = name.trim_start_matches(['\t', ':', ' ']);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
+
         let load = read("/proc/loadavg")
             .split(' ')
             .next()
             .unwrap_or("")
             .to_owned();
+
         let dirty = git(&["status", "--porcelain", "--untracked-files=no"])
             .is_some_and(|text| !text.is_empty());
         let commit = git(&["rev-parse", "--short", "HEAD"]).unwrap_or_else(|| "unknown".to_owned());
+
         Self {
             machine: format!("{name}, {cores} cores"),
             load,

@@ -33,6 +33,7 @@ pub(crate) fn measure() -> Result<(), BoxError> {
         );
     }
     drop(shared);
+
     let private = (
         prefault(Region::private(REGION_BYTES)?)?,
         prefault(Region::private(REGION_BYTES)?)?,
@@ -49,6 +50,7 @@ pub(crate) fn measure() -> Result<(), BoxError> {
         );
     }
     drop(private);
+
     let (mut child, address) = spawn("serve-bare")?;
     let outcome = WORKLOADS.into_iter().try_for_each(|workload| {
         println!(
@@ -62,6 +64,7 @@ pub(crate) fn measure() -> Result<(), BoxError> {
         );
         Ok(())
     });
+
     child.kill()?;
     child.wait()?;
     outcome
@@ -106,10 +109,12 @@ fn measure_tcp_pulls(address: &str, workload: Workload) -> Result<Vec<Duration>,
     let memory = prefault(Region::shared("here", REGION_BYTES)?)?;
     let mut socket = TcpStream::connect(address)?;
     socket.set_nodelay(true)?;
+
     let mut sampler = PageSampler::new(5);
     let mut durations = Vec::with_capacity(workload.repeats);
     for _ in 0..=workload.repeats {
         let pages = sampler.sample_pages(workload);
+
         let start = Instant::now();
         let mut request = Vec::with_capacity(16 + pages.len() * 8);
         request.extend_from_slice(&(pages.len() as u64).to_le_bytes());
@@ -118,6 +123,7 @@ fn measure_tcp_pulls(address: &str, workload: Workload) -> Result<Vec<Duration>,
             .iter()
             .for_each(|(_, remote)| request.extend_from_slice(&(*remote as u64).to_le_bytes()));
         socket.write_all(&request)?;
+
         for chunk in pages.chunks(MAX_IOVECS) {
             let mut slices = Vec::with_capacity(chunk.len());
             for (local, _) in chunk {
@@ -127,6 +133,7 @@ fn measure_tcp_pulls(address: &str, workload: Workload) -> Result<Vec<Duration>,
                     std::slice::from_raw_parts_mut(start, workload.page_bytes)
                 }));
             }
+
             let mut remaining = &mut slices[..];
             while !remaining.is_empty() {
                 let received = socket.read_vectored(remaining)?;
@@ -136,8 +143,10 @@ fn measure_tcp_pulls(address: &str, workload: Workload) -> Result<Vec<Duration>,
                 IoSliceMut::advance_slices(&mut remaining, received);
             }
         }
+
         durations.push(start.elapsed());
     }
+
     durations.remove(0);
     Ok(durations)
 }
@@ -166,12 +175,14 @@ fn serve_connection(mut socket: TcpStream, memory: &Region) -> Result<(), BoxErr
         let pages = u64::from_le_bytes(buffer) as usize;
         socket.read_exact(&mut buffer)?;
         let page_bytes = u64::from_le_bytes(buffer) as usize;
+
         let mut offset_bytes = vec![0; pages * 8];
         socket.read_exact(&mut offset_bytes)?;
         let mut offsets = Vec::with_capacity(pages);
         for bytes in offset_bytes.chunks_exact(8) {
             offsets.push(u64::from_le_bytes(bytes.try_into()?) as usize);
         }
+
         for chunk in offsets.chunks(MAX_IOVECS) {
             let mut slices = Vec::with_capacity(chunk.len());
             for offset in chunk {
@@ -181,6 +192,7 @@ fn serve_connection(mut socket: TcpStream, memory: &Region) -> Result<(), BoxErr
                     std::slice::from_raw_parts(start, page_bytes)
                 }));
             }
+
             let mut remaining = &mut slices[..];
             while !remaining.is_empty() {
                 let sent = socket.write_vectored(remaining)?;

@@ -47,6 +47,7 @@ pub(crate) fn measure(runs: usize) -> Result<(), BoxError> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -96,6 +97,7 @@ fn inject_fault(
     if peer.descriptor.address(kind).is_none() {
         return Ok(None);
     }
+
     let session = local_fabric.connect(&peer.descriptor, kind)?;
     let local = Region::shared("faults", FAULT_PAGES as usize * PAGE_BYTES)?;
     let stopped = fault == Signal::STOP;
@@ -104,6 +106,7 @@ fn inject_fault(
     } else {
         Duration::from_secs(60)
     });
+
     let posted = Instant::now();
     let transfer = start_transfer(&session, batch);
     peer.signal(fault)?;
@@ -112,6 +115,7 @@ fn inject_fault(
     } else {
         Instant::now()
     };
+
     let outcome = match transfer.wait() {
         Ok(_) => "done before the fault".to_owned(),
         Err(TransferError::PeerDisconnected) => "peer disconnected".to_owned(),
@@ -134,6 +138,7 @@ pub(crate) fn measure_idle(seconds: u64) -> Result<(), BoxError> {
         if peer.descriptor.address(kind).is_none() {
             continue;
         }
+
         let session = local_fabric.connect(&peer.descriptor, kind)?;
         let page = vec![Page {
             local: 0,
@@ -143,11 +148,13 @@ pub(crate) fn measure_idle(seconds: u64) -> Result<(), BoxError> {
         session
             .submit(Batch::new(&local, peer.descriptor.region, page, TOKEN))
             .wait()?;
+
         let pid = std::process::id();
         sleep(Duration::from_millis(500));
         let before = (cpu_time_ns(pid)?, cpu_time_ns(peer.pid())?);
         sleep(Duration::from_secs(seconds));
         let after = (cpu_time_ns(pid)?, cpu_time_ns(peer.pid())?);
+
         let utilization =
             |before: u64, after: u64| (after - before) as f64 / (seconds as f64 * 1e9);
         let initiator_cpu = utilization(before.0, after.0);
@@ -157,6 +164,7 @@ pub(crate) fn measure_idle(seconds: u64) -> Result<(), BoxError> {
             json!({"transport": kind.to_string(), "idle": {"initiator": initiator_cpu, "owner": owner_cpu}})
         );
     }
+
     Ok(())
 }
 

@@ -27,6 +27,7 @@ pub(crate) fn measure(only: &[String]) -> Result<(), BoxError> {
     let local_fabric = start_fabric()?;
     let (pull_target, _) = register_region(&local_fabric)?;
     let bytes: Arc<[u8]> = pattern().into();
+
     for kind in local_fabric.kinds() {
         if !only.is_empty() && !only.contains(&kind.to_string()) {
             continue;
@@ -38,6 +39,7 @@ pub(crate) fn measure(only: &[String]) -> Result<(), BoxError> {
             remote,
             bytes: Arc::clone(&bytes),
         };
+
         with_peer(&local_fabric, kind, make_fixture, |fixture| {
             warm_up(fixture)?;
             for workload in WORKLOADS {
@@ -50,6 +52,7 @@ pub(crate) fn measure(only: &[String]) -> Result<(), BoxError> {
             Ok(())
         })?;
     }
+
     Ok(())
 }
 
@@ -91,6 +94,7 @@ fn warm_up(fixture: &TransferFixture) -> Result<(), BoxError> {
         .step_by(WARMUP_PAGE_BYTES)
         .map(page)
         .collect();
+
     fixture
         .session
         .submit(Batch::new(

@@ -168,6 +168,7 @@ mod tests {
             missing_file_error.starts_with("key file /"),
             "{missing_file_error}"
         );
+
         let created =
             ClusterConfig::try_from(JoinConfig::new("shop-1").key_file_or_new(&path)).unwrap();
         assert_eq!(created.data_dir, Path::new(".starling/shop-1"));
@@ -180,6 +181,7 @@ mod tests {
             (joined.keys.ids(), joined.data_dir.as_path()),
             (created.keys.ids(), Path::new("d"))
         );
+
         let key = ClusterKey::generate;
         for (config, field) in [
             (JoinConfig::new("shop-1"), "key: "),

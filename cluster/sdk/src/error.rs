@@ -198,6 +198,7 @@ impl From<StreamError> for CallError {
             StreamError::Cancelled => RequestError::Cancelled,
             StreamError::TooLarge { len, limit } => RequestError::TooLarge { len, limit },
         };
+
         request_error.into()
     }
 }
@@ -230,6 +231,7 @@ mod tests {
             let error = CallError::from(error);
             (error.retry_advice(), error.may_have_executed())
         };
+
         assert_eq!(
             classify(StreamError::UnknownNode(node.clone())),
             (RetryAdvice::RetryElsewhere, false)
@@ -241,6 +243,7 @@ mod tests {
             }),
             (RetryAdvice::RetryElsewhere, false)
         );
+
         let overloaded = RpcError::overloaded("full").retry_after_ms(5);
         assert_eq!(
             classify(StreamError::Rejected(overloaded.clone())),
@@ -250,6 +253,7 @@ mod tests {
             classify(StreamError::Failed(overloaded)),
             (RetryAdvice::RetryElsewhere, true)
         );
+
         let internal = RpcError::internal("panic");
         assert_eq!(
             classify(StreamError::Rejected(internal)),
@@ -260,6 +264,7 @@ mod tests {
             classify(StreamError::Broken("cut".into())),
             (RetryAdvice::RetryElsewhere, true)
         );
+
         let invalid = RpcError::invalid("no");
         assert_eq!(
             classify(StreamError::Rejected(invalid)),

@@ -134,6 +134,7 @@ impl Mesh {
                 // Reject malformed arguments before spawning. Each start decodes its own copy.
                 decode_request::<Args>(&request.args)?;
                 let construct = move || constructor(decode_request(&request.args)?);
+
                 let params = SpawnParams {
                     restart: request.restart,
                     id: request.id,
@@ -144,6 +145,7 @@ impl Mesh {
             }
             .boxed()
         };
+
         SdkRegistry::from_mesh(self).add_factory(name, Arc::new(factory));
     }
 
@@ -173,6 +175,7 @@ impl Mesh {
             .name
             .unwrap_or_else(|| format!("{factory}-{:08x}", id >> 32));
         actor_endpoint(&name)?;
+
         let owner = Owner::current(self);
         // An actor spawned locally by non-actor code needs no link: it already stops with this
         // node.
@@ -186,6 +189,7 @@ impl Mesh {
             args: ByteBuf::from(Vec::from(encode_reply(args)?)),
             owner: linked.then_some(owner),
         })?;
+
         let deadline = Instant::now() + options.timeout;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());

@@ -77,6 +77,7 @@ impl<Req, Resp> Group<Req, Resp> {
                 instance.labels.insert(label, "member".to_owned());
                 return;
             }
+
             let instance =
                 Instance::new(endpoint.clone(), InstanceKind::Service, Lifecycle::Serving);
             record.instances.push(Instance {
@@ -84,11 +85,13 @@ impl<Req, Resp> Group<Req, Resp> {
                 ..instance
             });
         })?;
+
         // If the actor terminated concurrently, its cleanup may have run before the publish above.
         let registry = SdkRegistry::from_mesh(&actor.mesh);
         if registry.status(actor.name()).is_none() {
             unpublish_actor(&actor.mesh, &endpoint);
         }
+
         Ok(GroupMember {
             mesh: actor.mesh.clone(),
             label: self.label.clone(),

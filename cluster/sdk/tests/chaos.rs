@@ -115,6 +115,7 @@ async fn start(key: &ClusterKey, name: &str, dir: &Path, seed: Option<&Mesh>) ->
     }
     let mesh = Mesh::join(config).await.unwrap();
     mesh.register_factory("sum", |from: u64| Ok(Sum(from)));
+
     let sum = mesh
         .spawn("sum", Restart::Permanent, || Sum(0))
         .await
@@ -129,6 +130,7 @@ async fn start(key: &ClusterKey, name: &str, dir: &Path, seed: Option<&Mesh>) ->
             sum.call(amount).await
         }
     });
+
     let streaming = endpoint::<u64, u64>(&mesh, "many").serve_stream(|count| async move {
         Ok(emit(move |out| async move {
             for n in 0..count {
@@ -140,6 +142,7 @@ async fn start(key: &ClusterKey, name: &str, dir: &Path, seed: Option<&Mesh>) ->
             Ok(())
         }))
     });
+
     let duplex = endpoint::<u64, u64>(&mesh, "both").serve_duplex(double_numbers);
     TestNode {
         mesh,
@@ -247,11 +250,13 @@ async fn exercise_remote_actor(from: &Mesh, target: &Mesh, n: u64) -> Result<(),
         timeout: CALL_TIMEOUT,
         ..SpawnOptions::default()
     };
+
     let spawned = from
         .spawn_on_with::<Sum>(target.node(), "sum", &n, options)
         .await;
     let sum: RemoteActor<Sum> =
         spawned.map_err(|error| format!("spawn {:?}", RpcError::from(error).kind))?;
+
     for amount in 1..10 {
         match sum.send(&amount) {
             Ok(()) | Err(SendError::Full | SendError::Directory(_) | SendError::Closed) => {}
@@ -263,6 +268,7 @@ async fn exercise_remote_actor(from: &Mesh, target: &Mesh, n: u64) -> Result<(),
         .unary(&1)
         .await
         .map_err(|error| error_variant(&error))?;
+
     if n.is_multiple_of(4) {
         // Crash the actor to force a restart.
         sum.client()
@@ -272,6 +278,7 @@ async fn exercise_remote_actor(from: &Mesh, target: &Mesh, n: u64) -> Result<(),
             .map_err(|error| error_variant(&error))
             .ok();
     }
+
     sum.stop()
         .await
         .map_err(|error| format!("stop {:?}", error.kind))?;
@@ -291,6 +298,7 @@ async fn run_caller(number: u64, nodes: SharedNodes, stop: Arc<AtomicBool>, stat
                 nodes[rng.next_below(3) as usize].clone(),
             )
         };
+
         let n = 1 + rng.next_below(400);
         let (label, call) = match rng.next_below(4) {
             0 => (
@@ -323,6 +331,7 @@ async fn run_caller(number: u64, nodes: SharedNodes, stop: Arc<AtomicBool>, stat
                 Box::pin(exercise_remote_actor(&from, &target, n)) as CallFuture<'_>,
             ),
         };
+
         let Ok(outcome) = timeout(HANG_TIMEOUT, call).await else {
             panic!("a {label} call from {from:?} hangs")
         };
@@ -375,6 +384,7 @@ async fn inject_fault(
     restart: impl AsyncFn(&str) -> TestNode,
 ) {
     let index = 1 + rng.next_below(2) as usize;
+
     match rng.next_below(3) {
         0 | 1 => {
             let name = nodes[index].mesh.node().to_string();
@@ -386,6 +396,7 @@ async fn inject_fault(
                 })
                 .await;
             }
+
             nodes[index] = restart(&name).await;
             shared.lock().unwrap()[index] = nodes[index].mesh.clone();
         }
@@ -405,6 +416,7 @@ async fn calls_complete_without_leaks_under_crashes() {
     let rounds: u32 = rounds
         .and_then(|(_, value)| value.parse().ok())
         .unwrap_or(8);
+
     let key = ClusterKey::generate();
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = vec![start(&key, "a", dir.path(), None).await];
@@ -414,6 +426,7 @@ async fn calls_complete_without_leaks_under_crashes() {
     let first = nodes[0].mesh.clone();
     let restart = async |name: &str| start(&key, name, dir.path(), Some(&first)).await;
     wait_until("cluster converges", || has_converged(&nodes)).await;
+
     let shared: SharedNodes = Arc::new(Mutex::new(
         nodes.iter().map(|node| node.mesh.clone()).collect(),
     ));
@@ -428,6 +441,7 @@ async fn calls_complete_without_leaks_under_crashes() {
             stats.clone(),
         ));
     }
+
     let mut rng = XorShift(0x5851_f42d_4c95_7f2d);
     for _ in 0..rounds {
         let before = stats.succeeded.load(Ordering::Relaxed);
@@ -437,10 +451,12 @@ async fn calls_complete_without_leaks_under_crashes() {
         })
         .await;
     }
+
     stop.store(true, Ordering::Relaxed);
     while let Some(result) = callers.join_next().await {
         result.unwrap();
     }
+
     wait_until("cluster converges again", || has_converged(&nodes)).await;
     for node in &nodes {
         // Repeat the calls to reach several instances.
@@ -450,6 +466,7 @@ async fn calls_complete_without_leaks_under_crashes() {
             call_duplex(&node.mesh, n).await.unwrap();
         }
     }
+
     let succeeded = &stats.succeeded;
     let failed = &stats.failed;
     println!(
@@ -458,6 +475,7 @@ async fn calls_complete_without_leaks_under_crashes() {
         failed.load(Ordering::Relaxed),
         stats.errors
     );
+
     let gauge = |name: &str| gauges.0.lock().unwrap().get(name).copied().unwrap_or(0.0);
     for name in [
         "starling_streams_open",
@@ -470,6 +488,7 @@ async fn calls_complete_without_leaks_under_crashes() {
         )
         .await;
     }
+
     for node in nodes.iter().rev() {
         node.mesh.leave().await;
     }

@@ -50,6 +50,7 @@ pub(super) async fn fetch(
                 matches!(&error, StreamError::Rejected(rejection) if rejection.kind == RpcErrorKind::NotFound)
             })
         };
+
         match first_success(select_candidates(blobs, digest), request, &timer).await {
             Ok(bytes) => {
                 metrics::counter!(Metric::BlobsFetched.name(), "outcome" => "fetched").increment(1);
@@ -61,12 +62,14 @@ pub(super) async fn fetch(
             }
             Err(all_not_found) => not_found_rounds += u32::from(all_not_found),
         }
+
         if not_found_rounds >= MAX_NOT_FOUND_ROUNDS {
             break;
         }
         let backoff = INITIAL_BACKOFF.saturating_mul(1 << round.min(8));
         tokio::time::sleep(backoff.min(MAX_BACKOFF)).await;
     }
+
     metrics::counter!(Metric::BlobsFetched.name(), "outcome" => "not_found").increment(1);
     Err(BlobError::NotFound(digest))
 }
@@ -112,6 +115,7 @@ where
     let mut inflight = FuturesUnordered::new();
     let mut all_not_found = true;
     let mut start_next = true;
+
     loop {
         let should_hedge =
             Instant::now() >= timer.deadline() && inflight.len() < MAX_HEDGED_REQUESTS;
@@ -121,6 +125,7 @@ where
             timer.reset();
             inflight.push(request(candidate, timer));
         }
+
         tokio::select! {
             result = inflight.next() => match result {
                 Some(Ok(blob)) => return Ok(blob),
@@ -176,6 +181,7 @@ async fn fetch_from_peer(
         .await?;
     tx.end();
     timer.reset();
+
     let length = <[u8; 8]>::try_from(reply.as_ref())
         .map(u64::from_le_bytes)
         .map_err(|_| broken("invalid blob length header"))?;
@@ -183,6 +189,7 @@ async fn fetch_from_peer(
         .ok()
         .filter(|length| *length <= MAX_BLOB_BYTES);
     let length = length.ok_or_else(|| broken("blob exceeds the size limit"))?;
+
     let mut bytes = Vec::new();
     while let Some(chunk) = rx.recv().await {
         let chunk = chunk?;
@@ -192,6 +199,7 @@ async fn fetch_from_peer(
         }
         bytes.extend_from_slice(&chunk);
     }
+
     if BlobDigest::compute(&bytes) != digest {
         metrics::counter!(Metric::BlobsFetched.name(), "outcome" => "corrupt").increment(1);
         return Err(broken("blob digest mismatch"));
@@ -238,6 +246,7 @@ mod tests {
         let timer = HedgeTimer::new(SHORT_DELAY);
         let inflight = AtomicUsize::new(0);
         let peak = AtomicUsize::new(0);
+
         let request = |(node, _): Candidate, _: &HedgeTimer| {
             peak.fetch_max(
                 inflight.fetch_add(1, Ordering::Relaxed) + 1,
@@ -255,6 +264,7 @@ mod tests {
                 }
             }
         };
+
         // Two peers stall while the next ones fail in sequence.
         first_success(nodes(9), request, &timer).await.unwrap();
         assert_eq!(peak.into_inner(), MAX_HEDGED_REQUESTS);

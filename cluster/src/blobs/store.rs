@@ -41,12 +41,14 @@ impl BlobStore {
         if bytes.len() > MAX_BLOB_BYTES {
             return Err(BlobError::TooLarge { len: bytes.len() });
         }
+
         self.clock += 1;
         if let Some(entry) = self.entries.get_mut(&digest) {
             entry.pinned |= pinned;
             entry.last_used = self.clock;
             return Ok(());
         }
+
         let pinned_bytes: usize = self
             .entries
             .values()
@@ -56,6 +58,7 @@ impl BlobStore {
         if pinned_bytes + bytes.len() > self.max_bytes {
             return Err(BlobError::Full);
         }
+
         while self.used_bytes + bytes.len() > self.max_bytes {
             let oldest = self
                 .entries
@@ -66,6 +69,7 @@ impl BlobStore {
             self.used_bytes -= entry.bytes.len();
             self.entries.remove(&oldest);
         }
+
         self.used_bytes += bytes.len();
         let blob = StoredBlob {
             bytes,

@@ -106,6 +106,7 @@ async fn peer_with_corrupt_blob_is_skipped() {
     let corrupt = start(&key, "la", dir.path(), &[]).await;
     let healthy = start(&key, "lb", dir.path(), &[corrupt.address()]).await;
     let reader = start(&key, "lc", dir.path(), &[corrupt.address()]).await;
+
     let digest = healthy.blobs().put(&b"the truth"[..]).unwrap();
     // Store content that does not match the digest.
     corrupt
@@ -117,6 +118,7 @@ async fn peer_with_corrupt_blob_is_skipped() {
         .unwrap();
     advertise(&corrupt, digest);
     advertise(&healthy, digest);
+
     wait_for(&reader, "both advertisements", |snapshot| {
         snapshot.instances(InstanceKind::Worker).count() == 2
     })
@@ -125,6 +127,7 @@ async fn peer_with_corrupt_blob_is_skipped() {
         reader.blobs().get(digest, TIMEOUT).await.unwrap(),
         &b"the truth"[..]
     );
+
     for mesh in [reader, healthy, corrupt] {
         mesh.leave().await;
     }

@@ -87,12 +87,14 @@ impl SessionsHandle {
         let timeout_error =
             || RpcError::deadline_exceeded(format!("{op} request to {node} timed out"));
         check_body_size(body.len(), RpcErrorKind::Invalid)?;
+
         if *node == self.inner.local_id.0 {
             let response = self.inner.ops.dispatch(node.clone(), op, body);
             return timeout_at(deadline, response)
                 .await
                 .map_err(|_| timeout_error())?;
         }
+
         let (incarnation, address) = self.resolve(node, timeout.min(DISCOVERY_TIMEOUT)).await?;
         let (response_tx, response_rx) = oneshot::channel();
         let request = PendingCall {
@@ -106,6 +108,7 @@ impl SessionsHandle {
         self.inner
             .handle
             .cast(SessionsMsg::Call(request, address))?;
+
         match timeout_at(deadline, response_rx).await {
             Ok(Ok(response)) => response,
             Ok(Err(_)) => Err(RpcError::unavailable("sessions actor dropped the request")),

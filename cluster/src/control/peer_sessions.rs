@@ -108,15 +108,18 @@ impl Actor for Sessions {
             .with_max_inbound_frame_size(MAX_FRAME_BYTES);
         let (server, _join_handle) =
             Actor::spawn_linked(None, server, (), myself.get_cell()).await?;
+
         let subscription = Box::new(SessionEventForwarder(myself.clone()));
         server.cast(NodeServerMessage::SubscribeToEvents {
             id: "sessions".into(),
             subscription,
         })?;
+
         let tasks = TaskOwner::new(MAX_TASKS, &myself);
         if !tasks.spawner().spawn(run_sweep_timer(myself)) {
             return Err("failed to start the session sweep timer".into());
         }
+
         Ok(State {
             args,
             server,
@@ -154,6 +157,7 @@ impl Actor for Sessions {
             SessionsMsg::Touch(peer_id) => state.table.touch(&peer_id, now),
             SessionsMsg::Sweep => state.sweep(now),
         }
+
         Ok(())
     }
 }
@@ -170,6 +174,7 @@ impl State {
         if let Some(stale_session) = self.table.update_address(&peer_id, address, now) {
             stale_session.stop(Some("peer address changed".into()));
         }
+
         match self.table.acquire(&peer_id, request, now) {
             SessionAction::Send(session, request) => self.spawn_call(session, request),
             SessionAction::Dial => self.dial(myself, peer_id, address, now),
@@ -257,6 +262,7 @@ impl State {
             }
             !timed_out
         });
+
         let snapshot = self.args.sessions.snapshot();
         let is_member = |(node, incarnation): &PeerId| {
             snapshot
@@ -264,6 +270,7 @@ impl State {
                 .is_some_and(|view| view.record.incarnation == *incarnation)
         };
         let swept = self.table.sweep(is_member, now, rand::random());
+
         for session in swept.close {
             session.stop(Some("peer is idle or no longer a member".into()));
         }
@@ -272,6 +279,7 @@ impl State {
                 RpcError::unavailable(format!("failed to establish a session to {}", request.to.0));
             reject(request, error);
         }
+
         self.publish_open_peers();
     }
 

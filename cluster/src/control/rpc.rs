@@ -67,6 +67,7 @@ async fn call_control_actors(
     loop {
         let is_remote = |cell: &ActorCell| matches!(cell.get_id(), ActorId::Remote { .. });
         let children = session.get_children().into_iter().filter(is_remote);
+
         let mut failed = false;
         for control in children
             .filter(|cell| !tried.contains(&cell.get_id()))
@@ -82,6 +83,7 @@ async fn call_control_actors(
                 Err(_) => failed = true,
             }
         }
+
         if failed || session.get_status() >= ractor::ActorStatus::Stopping {
             return Err(session_lost_error());
         }

@@ -96,6 +96,7 @@ impl State {
         let timeout = Duration::from_millis(envelope.deadline_ms).min(MAX_HANDLER_TIMEOUT);
         let body = Bytes::from(envelope.body.into_vec());
         let handler = self.sessions.ops().dispatch(from.0, &op, body);
+
         // Share the reply port so that an error can still be sent if the spawn is rejected.
         let port = Arc::new(Mutex::new(Some(reply)));
         let task_port = port.clone();
@@ -112,6 +113,7 @@ impl State {
                 send(reply, response);
             }
         });
+
         if !started && let Some(reply) = port.lock().take() {
             let error =
                 RpcError::overloaded("too many in-flight control requests").retry_after_ms(100);

@@ -104,17 +104,20 @@ impl<S: Clone, W> SessionTable<S, W> {
         if !self.peers.contains_key(peer_id) && self.peers.len() >= MAX_PEERS {
             return SessionAction::Full(waiter);
         }
+
         let peer = self.get_or_insert_peer(peer_id, now);
         peer.last_used = now;
         if let Some(session) = &peer.session {
             return SessionAction::Send(session.clone(), waiter);
         }
+
         if peer.waiters.len() >= MAX_WAITERS_PER_PEER {
             return SessionAction::Full(waiter);
         }
         if peer.connect_deadline.is_none() && now < peer.retry_at {
             return SessionAction::Backoff(waiter, peer.retry_at - now);
         }
+
         peer.waiters.push(waiter);
         if peer.connect_deadline.is_some() {
             return SessionAction::Wait;
@@ -185,6 +188,7 @@ impl<S: Clone, W> SessionTable<S, W> {
     ) -> SweepResult<S, W> {
         let mut close = Vec::new();
         let mut fail = Vec::new();
+
         let overdue =
             |peer: &PeerState<S, W>| peer.connect_deadline.is_some_and(|deadline| now > deadline);
         let timed_out: Vec<PeerId> = self
@@ -196,6 +200,7 @@ impl<S: Clone, W> SessionTable<S, W> {
         for peer_id in timed_out {
             fail.extend(self.on_connect_failed(&peer_id, now, jitter));
         }
+
         self.peers.retain(|peer_id, peer| {
             if is_member(peer_id) {
                 peer.last_seen_as_member = now;
@@ -210,6 +215,7 @@ impl<S: Clone, W> SessionTable<S, W> {
             fail.append(&mut peer.waiters);
             false
         });
+
         SweepResult { close, fail }
     }
 
@@ -269,6 +275,7 @@ mod tests {
         let now = Instant::now();
         let [first_address, second_address]: [SocketAddr; 2] =
             [([10, 0, 0, 1], 7).into(), ([10, 0, 0, 2], 7).into()];
+
         assert_eq!(table.acquire(&peer_id(1), 1, now), SessionAction::Dial);
         assert_eq!(table.update_address(&peer_id(1), first_address, now), None);
         assert_eq!(table.on_connect_failed(&peer_id(1), now, 1.0), [1]);
@@ -276,12 +283,14 @@ mod tests {
             table.acquire(&peer_id(1), 2, now),
             SessionAction::Backoff(..)
         ));
+
         assert_eq!(table.update_address(&peer_id(1), second_address, now), None);
         assert_eq!(
             table.acquire(&peer_id(1), 3, now),
             SessionAction::Dial,
             "backoff must reset for a new address"
         );
+
         assert_eq!(table.on_ready(&peer_id(1), 9, now), [3]);
         assert_eq!(table.update_address(&peer_id(1), second_address, now), None);
         assert_eq!(
@@ -323,6 +332,7 @@ mod tests {
         assert!(table.on_ready(&peer_id(1), 1, start).is_empty());
         assert!(table.on_ready(&peer_id(2), 2, start).is_empty());
         assert_eq!(table.acquire(&peer_id(3), 33, start), SessionAction::Dial);
+
         let is_member = |peer_id: &PeerId| peer_id.1 != Incarnation(2);
         assert!(
             table
@@ -330,6 +340,7 @@ mod tests {
                 .close
                 .is_empty()
         );
+
         let swept = table.sweep(
             is_member,
             start + NON_MEMBER_TIMEOUT + Duration::from_millis(1),
@@ -340,6 +351,7 @@ mod tests {
             (vec![2], Vec::new()),
             "no longer a member"
         );
+
         let swept = table.sweep(
             |_: &PeerId| true,
             start + DIAL_TIMEOUT + Duration::from_millis(1),
@@ -350,6 +362,7 @@ mod tests {
             (Vec::new(), vec![33]),
             "never became ready"
         );
+
         table.touch(&peer_id(1), start + Duration::from_secs(30));
         assert!(
             table

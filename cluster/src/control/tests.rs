@@ -73,16 +73,19 @@ async fn start_node(
         .unwrap();
     let sessions =
         SessionsHandle::new(name(text), Incarnation(incarnation), ops.clone(), snapshots);
+
     let dials = Arc::new(Mutex::new(0));
     let dial_count = dials.clone();
     let dial: SessionDialer = Arc::new(move |_node, address| {
         *dial_count.lock().unwrap() += 1;
         Box::pin(async move { Ok(Box::new(TcpStream::connect(address).await?) as SessionStream) })
     });
+
     root.add(sessions_child(&sessions, "cookie".to_owned(), dial))
         .await
         .unwrap();
     root.add(control_child(&sessions)).await.unwrap();
+
     let mut accepting = JoinSet::new();
     let acceptor = sessions.clone();
     accepting.spawn(async move {
@@ -90,6 +93,7 @@ async fn start_node(
             acceptor.accept(Box::new(stream), from);
         }
     });
+
     TestNode {
         name: name(text),
         sessions,
@@ -147,6 +151,7 @@ async fn call_with_retry(from: &TestNode, to: &TestNode, op: &str) -> Bytes {
 async fn calls_in_both_directions_share_one_session() {
     let (nodes, _snapshot_tx) = start_nodes(&[("sa", 1), ("sb", 4)]).await;
     nodes.iter().for_each(|node| serve_echo(&node.ops));
+
     let responses = futures::future::join_all(
         (0..20).map(|_| call(&nodes[0], &nodes[1], "test/echo", b"hi", TIMEOUT)),
     )
@@ -162,6 +167,7 @@ async fn calls_in_both_directions_share_one_session() {
         1,
         "concurrent calls must share one dial"
     );
+
     assert_eq!(
         call(&nodes[1], &nodes[0], "test/echo", b"yo", TIMEOUT).await,
         Ok(Bytes::from_static(b"sb: yo"))
@@ -171,6 +177,7 @@ async fn calls_in_both_directions_share_one_session() {
         0,
         "the reverse direction must reuse the session"
     );
+
     assert_eq!(
         call(&nodes[0], &nodes[0], "test/echo", b"me", TIMEOUT).await,
         Ok(Bytes::from_static(b"sa: me"))
@@ -189,6 +196,7 @@ async fn failures_map_to_error_kinds() {
         "test/huge",
         Arc::new(|_, _| Box::pin(std::future::ready(Ok(vec![0; MAX_BODY_BYTES + 1].into())))),
     );
+
     let kind = |result: Result<Bytes, RpcError>| result.expect_err("call should fail").kind;
     assert_eq!(
         kind(call(&nodes[0], &nodes[1], "test/none", b"", TIMEOUT).await),
@@ -198,17 +206,20 @@ async fn failures_map_to_error_kinds() {
         kind(call(&nodes[0], &nodes[1], "test/huge", b"", TIMEOUT).await),
         RpcErrorKind::Internal
     );
+
     let short_timeout = Duration::from_millis(50);
     assert_eq!(
         kind(call(&nodes[0], &nodes[1], "test/never", b"", short_timeout).await),
         RpcErrorKind::DeadlineExceeded
     );
+
     let oversized_body = Bytes::from(vec![0; MAX_BODY_BYTES + 1]);
     let result = nodes[0]
         .sessions
         .call(&nodes[1].name, "test/echo", oversized_body, TIMEOUT)
         .await;
     assert_eq!(kind(result), RpcErrorKind::Invalid);
+
     let max_size_body = Bytes::from(vec![7; MAX_BODY_BYTES - 4]);
     let result = nodes[0]
         .sessions
@@ -219,6 +230,7 @@ async fn failures_map_to_error_kinds() {
         Ok(MAX_BODY_BYTES),
         "a body at the limit must be accepted"
     );
+
     assert_eq!(
         kind(
             nodes[0]
@@ -228,6 +240,7 @@ async fn failures_map_to_error_kinds() {
         ),
         RpcErrorKind::NotFound
     );
+
     // Publish an incarnation that the peer is not running.
     let snapshot = snapshot_tx.borrow().clone();
     let stale = record("fb", 9, snapshot.node(&name("fb")).unwrap().record.address);
@@ -256,6 +269,7 @@ async fn calls_recover_after_actor_restart() {
         call_with_retry(&nodes[0], &nodes[1], "test/echo").await,
         Bytes::from_static(b"ra: hi")
     );
+
     for path in ["control", "sessions"] {
         assert!(nodes[1].registry.inject_panic(path).await, "{path}");
         let restarted = |node: &TestNode| {
@@ -264,6 +278,7 @@ async fn calls_recover_after_actor_restart() {
                 .iter()
                 .any(|row| row.path == path && row.restarts > 0)
         };
+
         let attempts = async {
             while !restarted(&nodes[1]) {
                 // The injected panic fires on the next message.
@@ -280,6 +295,7 @@ async fn calls_recover_after_actor_restart() {
         tokio::time::timeout(TIMEOUT, attempts)
             .await
             .expect("actor should restart");
+
         assert_eq!(
             call_with_retry(&nodes[0], &nodes[1], "test/echo").await,
             Bytes::from_static(b"ra: hi"),
@@ -296,10 +312,12 @@ async fn calls_to_stopped_peer_fail_fast() {
         call_with_retry(&nodes[0], &nodes[1], "test/echo").await,
         Bytes::from_static(b"ga: hi")
     );
+
     nodes[1].ops.serve(
         "test/never",
         Arc::new(|_, _| Box::pin(std::future::pending())),
     );
+
     let stopped_node = nodes.pop().unwrap();
     let pending = nodes[0]
         .sessions
@@ -316,6 +334,7 @@ async fn calls_to_stopped_peer_fail_fast() {
         started.elapsed() < TIMEOUT,
         "call must fail before its deadline"
     );
+
     drop(stopped_node);
     let mut kinds = Vec::new();
     for _ in 0..3 {

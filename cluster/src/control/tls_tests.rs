@@ -32,6 +32,7 @@ async fn start_proxy(upstream: SocketAddr, frozen: watch::Receiver<bool>) -> Pro
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let datagrams = UdpSocket::bind(address).await.unwrap();
+
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         let mut buffer = [0; 2000];
@@ -42,6 +43,7 @@ async fn start_proxy(upstream: SocketAddr, frozen: watch::Receiver<bool>) -> Pro
                 .unwrap();
         }
     });
+
     tasks.spawn(async move {
         let mut copy_tasks = JoinSet::new();
         while let Ok((outside, _)) = listener.accept().await {
@@ -54,6 +56,7 @@ async fn start_proxy(upstream: SocketAddr, frozen: watch::Receiver<bool>) -> Pro
             copy_tasks.spawn(copy(from_inside, to_outside, frozen.clone()));
         }
     });
+
     Proxy {
         address,
         _tasks: tasks,
@@ -97,6 +100,7 @@ async fn start(
         ..ClusterConfig::application(name, key.clone()).unwrap()
     });
     let mesh = mesh.await.unwrap();
+
     mesh.serve_op(
         "test/echo",
         Arc::new(|_, body| Box::pin(std::future::ready(Ok(body)))),
@@ -105,6 +109,7 @@ async fn start(
         "test/huge",
         Arc::new(|_, _| Box::pin(std::future::ready(Ok(vec![0; MAX_BODY_BYTES + 1].into())))),
     );
+
     mesh
 }
 
@@ -123,6 +128,7 @@ impl NodePair {
         let key = ClusterKey::generate();
         let dir = tempfile::tempdir().unwrap();
         let frozen = watch::Sender::new(false);
+
         // Hold each node's port until it starts, so that no other socket is assigned the port.
         let reserved_a = bind_pair("127.0.0.1:0".parse().unwrap()).unwrap();
         let reserved_b = bind_pair("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -132,6 +138,7 @@ impl NodePair {
             start_proxy(address_a, frozen.subscribe()).await,
             start_proxy(address_b, frozen.subscribe()).await,
         ];
+
         drop(reserved_b);
         let b = start(&key, "tb", dir.path(), address_b, proxies[1].address, None).await;
         drop(reserved_a);
@@ -144,12 +151,14 @@ impl NodePair {
             Some(proxies[1].address),
         )
         .await;
+
         let mut watch = a.watch();
         let discovered = watch.wait_for(|snapshot| snapshot.node(b.node()).is_some());
         tokio::time::timeout(TIMEOUT, discovered)
             .await
             .expect("node a should discover node b")
             .unwrap();
+
         let pair = Self {
             a,
             b,
@@ -219,6 +228,7 @@ async fn call_to_frozen_peer_times_out_and_session_recovers() {
     let pair = NodePair::start().await;
     let scenario = async || {
         assert_eq!(pair.echo("one", TIMEOUT).await?, "one");
+
         pair.frozen.send_replace(true);
         let started = Instant::now();
         let error = pair
@@ -233,10 +243,12 @@ async fn call_to_frozen_peer_times_out_and_session_recovers() {
             elapsed >= Duration::from_millis(700) && elapsed < Duration::from_secs(20),
             "{elapsed:?}"
         );
+
         pair.frozen.send_replace(false);
         assert_eq!(pair.echo("three", TIMEOUT).await?, "three");
         Ok(())
     };
+
     pair.retry_on_session_loss(scenario).await;
     pair.stop().await;
 }

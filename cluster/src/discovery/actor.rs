@@ -172,6 +172,7 @@ impl Actor for DirectoryActor {
     ) -> Result<DirectoryState, ActorProcessingErr> {
         let local_record = directory.local_record();
         let machine = DirectoryStateMachine::new(local_record, rand::random(), Duration::ZERO);
+
         let tasks = TaskOwner::new(4 * MAX_CONCURRENT_PULLS, &myself);
         let started_at = Instant::now();
         let deadline = watch::Sender::new(started_at);
@@ -179,6 +180,7 @@ impl Actor for DirectoryActor {
         if !tasks.spawner().spawn(timer) {
             return Err("failed to spawn the directory timer".into());
         }
+
         myself.cast(DirectoryMsg::MembersChanged)?;
         Ok(DirectoryState {
             machine,
@@ -199,6 +201,7 @@ impl Actor for DirectoryActor {
         state: &mut DirectoryState,
     ) -> Result<(), ActorProcessingErr> {
         let now = state.started_at.elapsed();
+
         // Check for a new local record on every message, because a `LocalRecordChanged` sent while
         // the actor restarts is lost.
         if state.directory.local_record.get().version
@@ -207,6 +210,7 @@ impl Actor for DirectoryActor {
             let (local_record, delta) = state.directory.local_record.get_with_delta();
             state.machine.set_local_record(local_record, delta, now);
         }
+
         match message {
             // Handled above.
             DirectoryMsg::LocalRecordChanged => {}
@@ -226,6 +230,7 @@ impl Actor for DirectoryActor {
             }
             DirectoryMsg::Tick => state.machine.tick(now),
         }
+
         state.refresh_members(now);
         state.apply_effects(&myself);
         Ok(())
@@ -277,6 +282,7 @@ impl DirectoryState {
                 }
             }
         }
+
         let next = self.started_at + self.machine.next_tick();
         let next = match self.members_refreshed_at {
             Some(refreshed_at) if self.members_stale => next.min(refreshed_at + COALESCE_INTERVAL),

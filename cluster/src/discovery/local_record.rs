@@ -83,6 +83,7 @@ impl LocalRecord {
         let before = shared.record.clone();
         let mut record = NodeRecord::clone(&before);
         change(&mut record);
+
         record.node = before.node.clone();
         record.incarnation = before.incarnation;
         record.version = before.version + 1;
@@ -93,11 +94,13 @@ impl LocalRecord {
         record
             .instances
             .dedup_by(|later, first| later.endpoint == first.endpoint);
+
         validate_and_track_changes(&before, &mut record)?;
         let len = encoded_len(&record);
         if len > MAX_RECORD_BYTES {
             return Err(PublishError::TooLarge { len });
         }
+
         shared.recent.record(&before, &record);
         shared.record = Arc::new(record);
         Ok(shared.record.clone())
@@ -111,6 +114,7 @@ fn validate_and_track_changes(
     record: &mut NodeRecord,
 ) -> Result<(), PublishError> {
     check_labels(&record.labels)?;
+
     for instance in &mut record.instances {
         check_labels(&instance.labels)?;
         let previous = before.instance(&instance.endpoint);
@@ -124,16 +128,19 @@ fn validate_and_track_changes(
                 })?;
             instance.modified_version = previous.modified_version;
         }
+
         if previous != Some(&*instance) {
             instance.modified_version = record.version;
         }
     }
+
     for previous in &before.instances {
         if record.instance(&previous.endpoint).is_none() {
             let hash = endpoint_hash(&previous.endpoint);
             record.removals.add(hash, record.version);
         }
     }
+
     Ok(())
 }
 

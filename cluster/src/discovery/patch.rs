@@ -89,6 +89,7 @@ impl RecordPatch {
             && base_version <= record.version
             && !record.partial;
         let base_version = if can_diff { base_version } else { 0 };
+
         let included: Vec<&Instance> = record
             .instances
             .iter()
@@ -108,6 +109,7 @@ impl RecordPatch {
         };
         // A replica built from a summary has no details to send.
         let record_details = (!record.partial).then_some(record_details);
+
         Self {
             base_version,
             record_details,
@@ -159,6 +161,7 @@ impl RecordPatch {
         {
             return Err(PatchError::VersionGap);
         }
+
         let partial = self.record_details.is_none();
         let details = match self.record_details {
             Some(details) if details.instance_details.len() == self.summaries.len() => details,
@@ -166,6 +169,7 @@ impl RecordPatch {
             _ => return Err(PatchError::Malformed),
         };
         let removals = details.removals;
+
         let mut instances: BTreeMap<EndpointName, Instance> = BTreeMap::new();
         if self.base_version > 0 {
             let is_retained = |instance: &&Instance| {
@@ -178,6 +182,7 @@ impl RecordPatch {
             instances
                 .extend(retained.map(|instance| (instance.endpoint.clone(), instance.clone())));
         }
+
         let mut instance_details = details.instance_details.into_iter();
         for summary in self.summaries {
             let details = instance_details.next().unwrap_or_default();
@@ -195,6 +200,7 @@ impl RecordPatch {
             };
             instances.insert(summary.endpoint, instance);
         }
+
         if instances.len() != self.num_instances as usize
             || removals.recent.len() > RemovalLog::MAX_ENTRIES
         {
@@ -204,6 +210,7 @@ impl RecordPatch {
                 PatchError::Malformed
             });
         }
+
         let record = NodeRecord {
             node: self.node,
             incarnation: self.incarnation,
@@ -219,6 +226,7 @@ impl RecordPatch {
             partial,
             uses_api_keys: self.uses_api_keys,
         };
+
         if encoded_len(&record) > MAX_RECORD_BYTES {
             Err(PatchError::Malformed)
         } else {

@@ -146,11 +146,13 @@ fn handle_pull(
     let mut remaining_bytes = MAX_PULL_RESPONSE_BYTES;
     let mut patches = Vec::new();
     let mut num_processed = queries.len();
+
     for (index, query) in queries.iter().enumerate() {
         let record = store.record(&query.node);
         let Some(record) = record.filter(|record| record.incarnation == query.incarnation) else {
             continue;
         };
+
         let patch = if summary_only {
             RecordPatch::summary(record)
         } else {
@@ -159,14 +161,17 @@ fn handle_pull(
         if !summary_only && (record.partial || record.version <= query.base_version) {
             continue;
         }
+
         let len = encoded_len(&patch);
         if len > remaining_bytes && !patches.is_empty() {
             num_processed = index;
             break;
         }
+
         remaining_bytes = remaining_bytes.saturating_sub(len);
         patches.push(patch);
     }
+
     DirectoryResponse::Patches {
         num_processed: u32::try_from(num_processed).unwrap_or(u32::MAX),
         patches,
@@ -190,6 +195,7 @@ pub(super) fn diff_page(
             .is_none_or(|stamp| stamp < entry.stamp)
     });
     let newer_on_peer: Vec<DigestEntry> = newer_on_peer.cloned().collect();
+
     // A well-formed page is sorted, so its last entry ends the range.
     let (mut local_entries, _) = local.entries(buckets, after, usize::MAX);
     let sort_key = |node: &NodeId| (VersionDigest::bucket(node), node.clone());
@@ -209,5 +215,6 @@ pub(super) fn diff_page(
             .is_none_or(|stamp| *stamp < entry.stamp)
     };
     local_entries.retain(|entry| in_page(entry) && is_stale_on_peer(entry));
+
     (newer_on_peer, local_entries)
 }

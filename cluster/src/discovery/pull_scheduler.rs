@@ -127,10 +127,12 @@ impl PullScheduler {
         {
             self.on_failure(request_id, rng, now);
         }
+
         let mut free_slots = MAX_CONCURRENT_PULLS.saturating_sub(self.inflight.len());
         if free_slots == 0 {
             return Vec::new();
         }
+
         let due = |(_, pull): &(&NodeId, &PendingPull)| !pull.inflight && pull.not_before <= now;
         let due = self
             .pending
@@ -140,6 +142,7 @@ impl PullScheduler {
         let (missing, stale): (Vec<NodeId>, Vec<NodeId>) =
             due.partition(|node| store.record(node).is_none());
         let summary_only = missing.len() > SUMMARY_THRESHOLD;
+
         let mut batches: Vec<InflightRequest> = Vec::new();
         let mut random_peer = None;
         let missing = missing.into_iter().map(|node| (node, summary_only));
@@ -148,6 +151,7 @@ impl PullScheduler {
             let Some(peer) = self.select_peer(&node, store, &mut random_peer, rng) else {
                 continue;
             };
+
             let can_join = |batch: &&mut InflightRequest| {
                 batch.peer == peer && batch.summary_only == summary_only && !batch.is_full()
             };
@@ -164,10 +168,12 @@ impl PullScheduler {
                     });
                 }
             }
+
             if batches.last().is_some_and(InflightRequest::is_full) {
                 random_peer = None;
             }
         }
+
         batches
             .into_iter()
             .map(|batch| self.start_request(store, batch, last_request_id))
@@ -185,6 +191,7 @@ impl PullScheduler {
             let Some((member, pull)) = store.member(node).zip(self.pending.get_mut(node)) else {
                 continue;
             };
+
             pull.inflight = true;
             let base = store
                 .record(node)
@@ -196,6 +203,7 @@ impl PullScheduler {
                 base_version,
             });
         }
+
         *last_request_id += 1;
         let peer = batch.peer.clone();
         let request = DirectoryRequest::Pull {
@@ -239,14 +247,17 @@ impl PullScheduler {
         let Some(request) = self.inflight.remove(&request_id) else {
             return;
         };
+
         for (index, node) in request.nodes.iter().enumerate() {
             if !store.outdated().contains(node) {
                 self.pending.remove(node);
                 continue;
             }
+
             let Some(pull) = self.pending.get_mut(node) else {
                 continue;
             };
+
             pull.inflight = false;
             let summary_received = request.summary_only && store.record(node).is_some();
             if summary_received || (index >= num_processed && num_processed > 0) {

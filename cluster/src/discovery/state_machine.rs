@@ -138,17 +138,20 @@ impl DirectoryStateMachine {
         let diff = self.store.set_members(members);
         let outdated = self.store.outdated();
         self.pulls.retain(|node| outdated.contains(node));
+
         for (node, incarnation) in diff.removed {
             if !members.contains_key(&node) {
                 self.effects.push(DirectoryEffect::Down(node, incarnation));
             }
         }
+
         let just_joined = was_alone && !diff.added.is_empty();
         if just_joined {
             let version = self.store.local_record().version;
             self.effects.push(DirectoryEffect::Announce(version, None));
             self.next_sync = now;
         }
+
         // The grace period only serves to spread pulls across peers. Skip it in a small cluster, or
         // if this node has just joined and needs every record.
         let wait = if just_joined || self.store.num_peers() <= 16 {
@@ -160,6 +163,7 @@ impl DirectoryStateMachine {
             let not_before = now + wait + self.jitter();
             self.pulls.enqueue(&node, None, not_before);
         }
+
         self.flush(now);
     }
 
@@ -223,6 +227,7 @@ impl DirectoryStateMachine {
             .sync
             .as_ref()
             .is_some_and(|sync| sync.request_id == request_id);
+
         match response.filter(DirectoryResponse::is_within_limits) {
             Some(response) if is_sync_response => self.advance_sync(response, now),
             None if is_sync_response => self.sync = None,
@@ -245,6 +250,7 @@ impl DirectoryStateMachine {
                 }
             }
         }
+
         self.flush(now);
     }
 
@@ -286,6 +292,7 @@ impl DirectoryStateMachine {
         let Some(mut sync) = self.sync.take() else {
             return;
         };
+
         let should_continue = match response {
             DirectoryResponse::BucketSums(sums) if sync.pages == 0 => {
                 sync.buckets = self.store.digest().differing_buckets(&sums);
@@ -299,17 +306,20 @@ impl DirectoryStateMachine {
                     entries.as_slice(),
                     has_more,
                 );
+
                 newer_on_peer
                     .iter()
                     .for_each(|entry| self.on_remote_entry(entry, &sync.peer, now));
                 for hint in stale_on_peer.chunks(MAX_DIGEST_ENTRIES) {
                     self.send_request(sync.peer.clone(), DirectoryRequest::Hint(hint.to_vec()));
                 }
+
                 sync.after = entries.last().map(|entry| entry.node.clone());
                 has_more && sync.after.is_some()
             }
             _ => false,
         };
+
         sync.pages += 1;
         if should_continue && sync.pages <= MAX_SYNC_PAGES {
             let request = DirectoryRequest::ListVersions(sync.buckets.clone(), sync.after.clone());
@@ -351,6 +361,7 @@ impl DirectoryStateMachine {
     /// Starts due pulls and publishes a snapshot if needed.
     fn flush(&mut self, now: Duration) {
         self.now = self.now.max(now);
+
         for (request_id, to, request) in self.pulls.schedule(
             &self.store,
             &mut self.last_request_id,
@@ -363,6 +374,7 @@ impl DirectoryStateMachine {
                 request,
             });
         }
+
         self.stale_snapshot |= self.store.take_changed();
         let interval_elapsed = self
             .published_at

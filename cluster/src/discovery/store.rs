@@ -132,10 +132,12 @@ impl RecordStore {
             let is_current = members.get(node).is_some_and(is_same_process);
             (!is_current).then(|| (node.clone(), peer.incarnation))
         };
+
         diff.removed = self.peers.iter().filter_map(removed_entry).collect();
         for (node, _) in &diff.removed {
             self.remove_peer(node);
         }
+
         let local_node = self.local_record.node.clone();
         for (node, member) in members.iter().filter(|(node, _)| **node != local_node) {
             match self.peers.get_mut(node) {
@@ -160,6 +162,7 @@ impl RecordStore {
                 }
             }
         }
+
         diff
     }
 
@@ -184,8 +187,10 @@ impl RecordStore {
         if broadcast.version <= peer.record.version {
             return BroadcastOutcome::Ignored;
         }
+
         let is_newer = broadcast.version > peer.latest_version;
         peer.latest_version = peer.latest_version.max(broadcast.version);
+
         let delta = broadcast.delta.as_ref();
         match delta.and_then(|delta| delta.apply(&peer.record, broadcast.version)) {
             Some(record) => {
@@ -219,6 +224,7 @@ impl RecordStore {
         if patch.node == self.local_record.node {
             return Err(PatchRejectReason::Invalid);
         }
+
         let peer = self
             .peers
             .get(&patch.node)
@@ -226,6 +232,7 @@ impl RecordStore {
         if patch.incarnation != peer.member.incarnation || patch.address != peer.member.address {
             return Err(PatchRejectReason::Stale);
         }
+
         let incoming = VersionStamp {
             incarnation: patch.incarnation,
             address_hash: address_hash(patch.address),
@@ -243,6 +250,7 @@ impl RecordStore {
             }
             _ => {}
         }
+
         let record = patch.apply(&peer.record).map_err(|error| match error {
             PatchError::VersionGap => PatchRejectReason::VersionGap,
             PatchError::Malformed => PatchRejectReason::Invalid,

@@ -105,6 +105,7 @@ impl VersionDigest {
         let start = cursor
             .and_then(|(bucket, _)| buckets.iter().position(|index| *index == bucket))
             .unwrap_or(0);
+
         let mut page = Vec::new();
         for bucket in &buckets[start..] {
             let from = match cursor {
@@ -122,6 +123,7 @@ impl VersionDigest {
                 });
             }
         }
+
         (page, false)
     }
 

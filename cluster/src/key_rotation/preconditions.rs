@@ -165,11 +165,13 @@ mod tests {
         let unresponsive = NodeKeyStatus::unresponsive(NodeId::new("c").unwrap(), "frozen".into());
         let old_id = key(1).id();
         let new_id = key(2).id();
+
         assert!(
             RotationStep::Add(key(2))
                 .check(&[status("b", &first), unresponsive.clone()])
                 .is_ok()
         );
+
         let key_missing = RotationError::KeyMissing {
             node: NodeId::new("b").unwrap(),
             key: new_id,
@@ -182,6 +184,7 @@ mod tests {
             RotationStep::Promote(new_id).check(&[status("a", &added), status("b", &promoted)]),
             Ok(())
         );
+
         let still_primary = RotationError::StillPrimary {
             node: NodeId::new("b").unwrap(),
             key: old_id,
@@ -194,6 +197,7 @@ mod tests {
             RotationStep::Remove(old_id).check(&[status("a", &promoted), status("b", &promoted)]),
             Ok(())
         );
+
         for step in [RotationStep::Promote(new_id), RotationStep::Remove(old_id)] {
             let error = step
                 .check(&[status("a", &promoted), unresponsive.clone()])
@@ -214,16 +218,19 @@ mod tests {
         let is_noop = |step: RotationStep, ring: &KeyRing, peers: &[NodeKeyStatus]| {
             step.apply(ring, peers).map(|ring| ring.is_none())
         };
+
         assert_eq!(is_noop(RotationStep::Add(key(2)), &promoted, &[]), Ok(true));
         assert_eq!(
             is_noop(RotationStep::Promote(key(2).id()), &promoted, &[]),
             Ok(true)
         );
+
         let lagging = [status("b", &promoted)];
         assert_eq!(
             is_noop(RotationStep::Remove(key(1).id()), &removed, &lagging),
             Ok(true)
         );
+
         assert_eq!(
             is_noop(RotationStep::Remove(key(1).id()), &removed, &[]),
             Err(KeyRingError::Unknown(key(1).id()))
@@ -236,6 +243,7 @@ mod tests {
             is_noop(RotationStep::Remove(key(2).id()), &promoted, &[]),
             Err(KeyRingError::CannotRemovePrimary(key(2).id()))
         );
+
         assert_eq!(
             is_noop(RotationStep::Remove(key(1).id()), &promoted, &[]),
             Ok(false)
@@ -257,6 +265,7 @@ mod tests {
             )
             .error
         };
+
         assert_eq!(status_error(&target, None), None);
         assert!(
             status_error(&target, Some("disk full"))
@@ -266,6 +275,7 @@ mod tests {
             status_error(&KeyRingSummary::from(&first), None)
                 .is_some_and(|error| error.contains("again"))
         );
+
         let later = KeyRingSummary {
             version: 9,
             ..target.clone()

@@ -110,21 +110,25 @@ impl KeyRotator {
 
     async fn step(&self, step: RotationStep) -> Result<RotationReport, RotationError> {
         let _guard = self.0.step_lock.lock().await;
+
         // The exchange also updates the local ring if it is stale.
         let peers = self.exchange_with_peers(false).await;
         let next = step.apply(&self.0.keys.ring(), &peers)?;
         step.check(&peers)?;
+
         let key = step.key();
         let before = self.ring();
         let previous_rings: BTreeMap<NodeId, KeyRingSummary> = peers
             .iter()
             .filter_map(|peer| Some((peer.node.clone(), peer.after.clone()?)))
             .collect();
+
         let mut persist_error = None;
         if next.is_some() {
             let update = self.apply_locally(step, peers).await?;
             persist_error = update.persisted.err().map(|error| error.to_string());
         }
+
         let target = self.ring();
         let peers = self.exchange_with_peers(true).await;
         let peers = peers.into_iter().map(|peer| {
@@ -143,6 +147,7 @@ impl KeyRotator {
                 },
             }
         });
+
         Ok(RotationReport {
             key,
             nodes: self.with_local_status(peers.collect(), before, target, persist_error),

@@ -64,6 +64,7 @@ pub(crate) async fn catch_up(
         .map(|seed| async move { (seed, exchange_with_address(keys, seed).await) })
         .collect();
     let mut results = futures::stream::iter(exchanges).buffer_unordered(MAX_SEEDS);
+
     let mut result = Ok(());
     let first_success = async {
         let mut rejections = RejectionLogger::default();
@@ -77,6 +78,7 @@ pub(crate) async fn catch_up(
             }
         }
     };
+
     if tokio::time::timeout(CATCH_UP_TIMEOUT, first_success)
         .await
         .is_err()
@@ -110,6 +112,7 @@ impl RejectionLogger {
             self.0 = None;
             return true;
         };
+
         let logged_recently = self
             .0
             .is_some_and(|logged_at| logged_at.elapsed() < REJECTION_LOG_INTERVAL);
@@ -123,6 +126,7 @@ impl RejectionLogger {
         } else {
             tracing::debug!(%from, %error, "key exchange failed");
         }
+
         false
     }
 }
@@ -174,6 +178,7 @@ impl KeySyncLoop {
     async fn tick(&mut self) {
         let snapshot = self.args.snapshots.borrow().clone();
         self.record_addresses(&snapshot);
+
         let now = Instant::now();
         let nodes = snapshot.nodes.iter().map(|view| &view.record.node);
         let peers = nodes.filter(|node| **node != self.args.node);

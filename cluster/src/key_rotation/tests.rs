@@ -227,11 +227,13 @@ async fn stale_joiner_or_seed_catches_up() {
     let a = start(&old, "j-a", dir.path(), &[]).await;
     let new = a.keys().add(None).await.unwrap().key;
     a.keys().promote(new).await.unwrap();
+
     // Stale joiner: the ring is updated before gossip starts.
     let b = start(&old, "j-b", dir.path(), &[a.address()]).await;
     assert_eq!(ring_state(&b), ring_state(&a));
     wait_for_members(&b, &["j-a", "j-b"]).await;
     wait_for_members(&a, &["j-a", "j-b"]).await;
+
     // Stale seed: the joiner pushes its newer ring.
     let ring = a.keys().ring();
     b.leave().await;
@@ -243,6 +245,7 @@ async fn stale_joiner_or_seed_catches_up() {
     wait_for_members(&c, &["j-alone", "j-c"]).await;
     assert_eq!(ring_state(&stale_seed), (2, newer.ids()));
     assert_eq!(a.keys().ring(), ring, "unrelated node is unchanged");
+
     for mesh in [c, stale_seed, a] {
         mesh.leave().await;
     }
@@ -255,6 +258,7 @@ async fn unresponsive_member_blocks_promotion() {
     let a = start(&key, "w-a", dir.path(), &[]).await;
     let b = start(&key, "w-b", dir.path(), &[a.address()]).await;
     wait_for_members(&a, &["w-a", "w-b"]).await;
+
     // Make key exchanges with `b` hang.
     b.serve_op(
         "keys/exchange",
@@ -267,12 +271,14 @@ async fn unresponsive_member_blocks_promotion() {
         .map(|row| row.node.clone())
         .collect();
     assert_eq!(failed, [NodeId::new("w-b").unwrap()], "{added:?}");
+
     let error = a.keys().promote(added.key).await.unwrap_err();
     assert!(
         matches!(&error, RotationError::Unresponsive { node, .. } if node.as_str() == "w-b"),
         "{error}"
     );
     assert_eq!(ring_state(&a).1[0], key.id(), "nothing was changed");
+
     for mesh in [b, a] {
         mesh.leave().await;
     }
@@ -285,6 +291,7 @@ async fn removing_key_disconnects_peers_that_still_use_it() {
     let a = start(&key, "x-a", dir.path(), &[]).await;
     let b = start(&key, "x-b", dir.path(), &[a.address()]).await;
     wait_for_members(&a, &["x-a", "x-b"]).await;
+
     assert_echo(&mut open(&a, &b).await.unwrap(), 1).await;
     let links = |mesh: &Mesh| {
         mesh.actor_registry()
@@ -294,6 +301,7 @@ async fn removing_key_disconnects_peers_that_still_use_it() {
             .count()
     };
     wait_until("one link each", || (links(&a), links(&b)) == (1, 1)).await;
+
     // Make key exchanges with `b` hang, then force the rotation on `a`.
     b.serve_op(
         "keys/exchange",
@@ -306,6 +314,7 @@ async fn removing_key_disconnects_peers_that_still_use_it() {
         .remove(key.id())
         .unwrap();
     assert!(a.keys().adopt(ring.clone()).unwrap());
+
     wait_until("the link of the removed key is closed", || {
         links(&a) == 0 && links(&b) == 0
     })
@@ -313,6 +322,7 @@ async fn removing_key_disconnects_peers_that_still_use_it() {
     wait_for_members(&a, &["x-a"]).await;
     wait_for_members(&b, &["x-b"]).await;
     assert_eq!(ring_state(&b), (0, vec![key.id()]));
+
     for mesh in [b, a] {
         mesh.leave().await;
     }

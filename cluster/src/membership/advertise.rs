@@ -58,6 +58,7 @@ fn select_address(
         };
         return Ok(SocketAddr::new(configured.ip(), port));
     }
+
     if !bound.ip().is_unspecified() {
         let is_local = |ip: IpAddr| ip.is_loopback() || source(ip) == Some(ip);
         let remote_seed = seeds
@@ -67,6 +68,7 @@ fn select_address(
             Err(AdvertiseError::LoopbackOnly(bound, *seed))
         });
     }
+
     let reachable = |ip: &IpAddr| bound.is_ipv6() || ip.is_ipv4();
     let ips = seeds
         .iter()
@@ -150,6 +152,7 @@ mod tests {
         let wildcard = addr("0.0.0.0:7");
         let wildcard_v6 = addr("[::]:7");
         let ipv4_only = || fake_routes(&["10.0.0.5"]);
+
         assert_eq!(
             select_address(wildcard, None, &[], ipv4_only()),
             Ok(addr("10.0.0.5:7"))
@@ -181,6 +184,7 @@ mod tests {
             ),
             Ok(addr("10.0.0.5:7"))
         );
+
         // Hosts with only loopback or link-local addresses.
         for unroutable in [fake_routes(&[]), fake_routes(&["fe80::5"])] {
             for bound in [wildcard, wildcard_v6] {

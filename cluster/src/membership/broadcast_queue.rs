@@ -124,11 +124,13 @@ impl TransmitQueue {
         let mut count = 0;
         let mut misses = 0;
         let mut requeue: Vec<(usize, (u64, u32))> = Vec::new();
+
         'full: for transmits in 0..self.by_transmits.len() {
             while let Some((key, seq)) = self.by_transmits[transmits].pop_front() {
                 let Some(item) = items.get(&key).filter(|item| item.seq == seq) else {
                     continue;
                 };
+
                 if out.len() + item.bytes.len() > end {
                     self.by_transmits[transmits].push_front((key, seq));
                     misses += 1;
@@ -138,6 +140,7 @@ impl TransmitQueue {
                     // Keep FIFO order within this bucket and try the next one.
                     break;
                 }
+
                 out.extend_from_slice(&item.bytes);
                 count += 1;
                 if transmits + 1 < usize::from(item.max_transmits) {
@@ -147,6 +150,7 @@ impl TransmitQueue {
                 }
             }
         }
+
         for (transmits, entry) in requeue {
             self.push(transmits, entry);
         }
@@ -185,6 +189,7 @@ mod tests {
             queue.add(&Member::alive(id(&format!("joined-{i}"))), 2);
         }
         queue.add(&Member::down(id("dead")), 3);
+
         let mut transmits = HashMap::new();
         let mut packets = 0;
         while queue.len() > 0 {
@@ -195,14 +200,17 @@ mod tests {
             if packets < 3 {
                 assert_eq!(members[0], Member::down(id("dead")));
             }
+
             let names: std::collections::BTreeSet<u64> =
                 members.iter().map(|member| member.id().key()).collect();
             assert_eq!(names.len(), members.len(), "nothing twice in one packet");
             for member in members {
                 *transmits.entry(member.id().key()).or_insert(0) += 1;
             }
+
             packets += 1;
         }
+
         assert_eq!(transmits.remove(&id("dead").key()), Some(3));
         assert!(transmits.len() == 100 && transmits.values().all(|times| *times == 2));
     }

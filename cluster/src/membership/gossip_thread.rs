@@ -67,6 +67,7 @@ impl GossipThread {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
+
         let thread = std::thread::Builder::new()
             .name("gossip".into())
             .spawn(move || {
@@ -77,9 +78,11 @@ impl GossipThread {
                     Ok(run) => runtime.block_on(run),
                     Err(error) => tracing::error!(%error, "failed to open gossip socket"),
                 }
+
                 // Do not wait for blocking tasks: a hung DNS lookup must not delay shutdown.
                 runtime.shutdown_background();
             })?;
+
         let handle = Self {
             commands,
             stop: Some(stop),
@@ -134,6 +137,7 @@ impl GossipLoop {
         )?;
         let identity = Identity::new(args.node, args.address, args.incarnation)
             .with_generation(actor.generation.load(Ordering::Relaxed));
+
         Ok(Self {
             driver: SwimDriver::new(identity, rand::random(), Duration::ZERO),
             socket,
@@ -161,11 +165,13 @@ impl GossipLoop {
     ) {
         // Report this node in the gauge even before it has peers.
         set_member_gauge(self.driver.member_count());
+
         while !self.finished {
             let mut tick_at = self.epoch + self.driver.next_tick();
             if self.unpublished {
                 tick_at = tick_at.min(self.next_publish);
             }
+
             tokio::select! {
                 biased;
                 _ended = &mut stopped => break,
@@ -182,17 +188,20 @@ impl GossipLoop {
                 Some(resolved) = self.resolving.join_next() => self.on_seeds_resolved(resolved),
                 () = tokio::time::sleep_until(tick_at.into()) => {}
             }
+
             let now = self.epoch.elapsed();
             self.driver.tick(now);
             self.resolve_when_due();
             self.warn_if_isolated();
             self.apply_effects();
         }
+
         self.resolving.abort_all();
     }
 
     fn handle_command(&mut self, command: GossipCommand) {
         let now = self.epoch.elapsed();
+
         match command {
             GossipCommand::AnnounceVersion(version, delta) => {
                 self.driver.announce_version(version, delta)
@@ -288,10 +297,12 @@ impl GossipLoop {
                 }
             }
         }
+
         let is_small_cluster = self.driver.member_count() <= MAX_UNTHROTTLED_MEMBERS;
         if self.unpublished && (is_small_cluster || Instant::now() >= self.next_publish) {
             self.publish();
         }
+
         // Save the next rejoin counter, so that a restarted thread's identity supersedes the one
         // that peers know.
         let next = self.driver.identity().generation.saturating_add(1);

@@ -93,6 +93,7 @@ fn decode_swim(packet: &[u8]) -> Option<GossipPayload<'_>> {
     let mut rest = packet;
     let header: Header<Identity> = PostcardCodec.decode_header(&mut rest).ok()?;
     let header_bytes = &packet[..packet.len() - rest.len()];
+
     let mut valid = is_valid_member(&header.src);
     if let Message::PingReq { target: other, .. }
     | Message::IndirectPing { origin: other, .. }
@@ -101,6 +102,7 @@ fn decode_swim(packet: &[u8]) -> Option<GossipPayload<'_>> {
     {
         valid &= is_valid_member(other);
     }
+
     let mut updates = Vec::new();
     if let Some((count, members)) = rest.split_first_chunk::<2>()
         && header.message != Message::Broadcast
@@ -112,6 +114,7 @@ fn decode_swim(packet: &[u8]) -> Option<GossipPayload<'_>> {
             updates.push(member);
         }
     }
+
     valid.then_some(GossipPayload::Swim {
         header,
         updates,
@@ -243,6 +246,7 @@ mod tests {
         else {
             panic!("expected a SWIM packet")
         };
+
         let stripped = encode_swim(&without_updates(
             header_bytes,
             broadcast_bytes,
@@ -252,6 +256,7 @@ mod tests {
             decode(&stripped).map(|decoded| matches!(decoded, GossipPayload::Swim { updates, .. } if updates.is_empty())),
             Ok(true)
         );
+
         let rebuilt =
             encode_swim_with_updates(&stripped[1..], header_bytes.len(), |_max_bytes, out| {
                 PostcardCodec
@@ -264,6 +269,7 @@ mod tests {
             (header.src, updates),
             (id("a"), vec![Member::alive(id("c"))])
         );
+
         for control in [
             ControlMessage::NameLookup(NodeId::new("a").expect("name")),
             ControlMessage::NameClaimRejected(id("a"), true),

@@ -77,6 +77,7 @@ pub async fn claim(claim: NameClaim<'_>) -> Result<Incarnation, NameClaimError> 
     if seeds.is_empty() {
         return Ok(incarnation);
     }
+
     let mut socket = SealedSocket::new(
         claim.socket,
         claim.keys,
@@ -84,6 +85,7 @@ pub async fn claim(claim: NameClaim<'_>) -> Result<Incarnation, NameClaimError> 
         claim.node,
         incarnation,
     )?;
+
     let started = Instant::now();
     let mut deadline = started + SEED_TIMEOUT;
     let mut live_owner = None;
@@ -101,9 +103,11 @@ pub async fn claim(claim: NameClaim<'_>) -> Result<Incarnation, NameClaimError> 
             None => {}
         }
     }
+
     let Some(owner) = live_owner else {
         return Ok(incarnation);
     };
+
     let duplicate = Identity::new(claim.node.clone(), claim.address, incarnation);
     notify_owner(&mut socket, &owner, duplicate);
     Err(NameClaimError::Taken {
@@ -133,6 +137,7 @@ async fn query_owner(
         Ok(request) => seeds.iter().for_each(|seed| socket.send(*seed, &request)),
         Err(error) => tracing::error!(%error, "failed to encode gossip control message"),
     }
+
     let deadline = Instant::now() + QUERY_INTERVAL;
     let mut best: Option<Option<(Identity, bool)>> = None;
     while let Ok((_, payload)) = timeout_at(deadline, socket.receive()).await {
@@ -144,6 +149,7 @@ async fn query_owner(
         if name != *node {
             continue;
         }
+
         let better = match (&best, &owner) {
             (Some(Some((current, _))), Some((candidate, _))) => candidate.supersedes(current),
             (Some(Some(_)), None) => false,
@@ -153,5 +159,6 @@ async fn query_owner(
             best = Some(owner);
         }
     }
+
     best
 }

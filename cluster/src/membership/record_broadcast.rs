@@ -65,6 +65,7 @@ impl BroadcastHandler<Identity> for RecordBroadcastHandler {
         if data.len() > MAX_BROADCAST_BYTES {
             return Err(InvalidBroadcast);
         }
+
         let broadcast: RecordBroadcast =
             starling_codec::decode(data).map_err(|_| InvalidBroadcast)?;
         let version = (broadcast.incarnation, broadcast.version);
@@ -76,10 +77,12 @@ impl BroadcastHandler<Identity> for RecordBroadcastHandler {
         {
             return Ok(None);
         }
+
         if self.latest.len() >= MAX_TRACKED_NODES {
             self.latest.clear();
         }
         self.latest.insert(process, version);
+
         // The SWIM driver owns both this handler and the receiver, so the channel stays open.
         let received = RecordBroadcast {
             sender: sender.and_then(|sender| sender.node.clone()),
@@ -99,6 +102,7 @@ mod tests {
         let (tx, rx) = mpsc::channel();
         let mut handler = RecordBroadcastHandler::new(tx);
         let node = NodeId::new("w1").expect("name");
+
         let mut offer_at = |addr_hash, incarnation, version| {
             let node = node.clone();
             let incarnation = Incarnation(incarnation);
@@ -115,6 +119,7 @@ mod tests {
                 .expect("valid broadcast")
                 .is_some()
         };
+
         let mut offer = |incarnation, version| offer_at(5, incarnation, version);
         let forwarded = [
             offer(1, 1),
@@ -125,12 +130,15 @@ mod tests {
             offer(1, 9),
         ];
         assert_eq!(forwarded, [true, false, true, false, true, false]);
+
         assert!(
             offer_at(6, 2, 1) && !offer_at(6, 2, 1),
             "same name and incarnation at another address"
         );
         assert_eq!(rx.try_iter().count(), 4);
+
         assert!(handler.receive_item(b"\xc1 no", None).is_err());
+
         let longest = RecordBroadcast {
             node: NodeId::new(&"x".repeat(48)).expect("name"),
             incarnation: Incarnation(u64::MAX - 1),

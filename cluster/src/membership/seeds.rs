@@ -161,6 +161,7 @@ impl Seeds {
                 entries.push(seed.clone());
                 continue;
             };
+
             let listed = match read_seed_file(path).await {
                 Ok(listed) => listed,
                 Err(error) => {
@@ -169,6 +170,7 @@ impl Seeds {
                     continue;
                 }
             };
+
             results.push((seed.to_string(), Ok(Vec::new())));
             for (line, text) in listed {
                 match text.parse() {
@@ -185,6 +187,7 @@ impl Seeds {
             .iter()
             .map(|entry| async move { (entry.to_string(), self.look_up(entry).await) });
         results.extend(futures::future::join_all(lookups).await);
+
         self.update_cache(results)
     }
 
@@ -236,6 +239,7 @@ impl Seeds {
             }
             next.insert(seed, resolution);
         }
+
         *cache = next;
 
         let failing = cache.values().filter(|entry| entry.error.is_some()).count();
@@ -340,6 +344,7 @@ mod tests {
             "file:/etc/seeds".parse(),
             Ok(Seed::File("/etc/seeds".into()))
         );
+
         for bad in [
             "",
             "nowhere",
@@ -392,18 +397,21 @@ mod tests {
             errors["pods:7"].contains("no such name") && errors["hangs:7"].contains("timed out"),
             "{errors:?}"
         );
+
         set(&zone, "pods", &["10.0.0.1", "10.0.0.2"]);
         assert_eq!(
             seeds.resolve().await,
             ["10.0.0.1:7", "10.0.0.2:7", "10.0.0.9:7"].map(addr)
         );
         assert!(!seeds.errors().contains_key("pods:7"));
+
         // The name now resolves to a different pod.
         set(&zone, "pods", &["10.0.0.3"]);
         assert_eq!(
             seeds.resolve().await,
             ["10.0.0.3:7", "10.0.0.9:7"].map(addr)
         );
+
         set(&zone, "pods", &[]);
         assert_eq!(
             seeds.resolve().await,
@@ -420,12 +428,14 @@ mod tests {
         let path = dir.path().join("seeds");
         let text = format!("file:{}", path.display());
         let seeds = seeds(&[&text, "10.0.0.9:7"], &zone);
+
         assert_eq!(
             seeds.resolve().await,
             [addr("10.0.0.9:7")],
             "a missing file is not fatal"
         );
         assert!(seeds.errors().contains_key(&text));
+
         std::fs::write(
             &path,
             "# our nodes\n\npods:7   # all of them\n10.0.0.2:7\nnonsense\nfile:/etc/passwd\n",
@@ -437,12 +447,14 @@ mod tests {
         );
         let errors: Vec<_> = seeds.errors().into_keys().collect();
         assert_eq!(errors, [format!("{text} line 5"), format!("{text} line 6")]);
+
         std::fs::write(&path, "10.0.0.3:7").expect("written");
         assert_eq!(
             seeds.resolve().await,
             ["10.0.0.3:7", "10.0.0.9:7"].map(addr)
         );
         assert!(seeds.errors().is_empty());
+
         std::fs::remove_file(&path).expect("removed");
         assert_eq!(
             seeds.resolve().await,

@@ -71,10 +71,12 @@ impl SealedSocket {
         let primary = seal_keys
             .first()
             .ok_or_else(|| io::Error::other("key ring has no gossip encryption key"))?;
+
         let send_socket = socket.try_clone()?;
         let socket = socket.try_clone()?;
         socket.set_nonblocking(true)?;
         let is_ipv6 = socket.local_addr()?.is_ipv6();
+
         let sender = SenderId::new(node, incarnation, rand::random());
         Ok(Self {
             socket: UdpSocket::from_std(socket)?,
@@ -132,6 +134,7 @@ impl SealedSocket {
                     continue;
                 }
             };
+
             self.refresh_keys();
             let from = SocketAddr::new(from.ip().to_canonical(), from.port());
             match self.opener.open(&self.buffer[..length]) {
@@ -206,6 +209,7 @@ mod tests {
         let keys_b = LiveKeyRing::from(&old);
         let (mut a, _) = socket("127.0.0.1:0", &keys_a, "a").await;
         let (mut b, to) = socket("127.0.0.1:0", &keys_b, "b").await;
+
         let mut seq = 0u8;
         let mut assert_delivered = async |a: &mut SealedSocket, b: &mut SealedSocket| {
             seq += 1;
@@ -213,19 +217,23 @@ mod tests {
             assert_eq!(recv(b).await.1, [seq]);
         };
         assert_delivered(&mut a, &mut b).await;
+
         for keys in [&keys_b, &keys_a] {
             keys.update(|ring| ring.add(new.clone())).expect("added");
             assert_delivered(&mut a, &mut b).await;
         }
+
         for keys in [&keys_a, &keys_b] {
             keys.update(|ring| ring.promote(new.id()))
                 .expect("key should become the primary key");
             assert_delivered(&mut a, &mut b).await;
         }
+
         keys_b
             .update(|ring| ring.remove(old.id()))
             .expect("removed");
         assert_delivered(&mut a, &mut b).await;
+
         // A node that missed the rotation is rejected and its address is reported.
         let (mut late, _) = socket("127.0.0.1:0", &LiveKeyRing::from(&old), "c").await;
         let mut unknown_senders = keys_b.unknown_key_senders();

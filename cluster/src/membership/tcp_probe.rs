@@ -46,6 +46,7 @@ pub fn new_tcp_prober(pingers: Vec<ConnectionPinger>, tls: ClusterTls) -> TcpPro
     let pingers = Arc::new(pingers);
     let limiter = HandshakeLimiter::default();
     let connect_permits = Arc::new(Semaphore::new(MAX_CONNECT_PROBES));
+
     Arc::new(move |peer, kind| {
         let pingers = pingers.clone();
         let limiter = limiter.clone();
@@ -65,6 +66,7 @@ pub fn new_tcp_prober(pingers: Vec<ConnectionPinger>, tls: ClusterTls) -> TcpPro
                             None => {}
                         }
                     }
+
                     let permit = limiter.try_acquire(Instant::now())?;
                     let result = probe_handshake(&tls, &peer).await;
                     permit.record_result(result);
@@ -187,6 +189,7 @@ mod tests {
     fn handshakes_are_limited_and_back_off_on_failure() {
         let limiter = HandshakeLimiter::default();
         let mut now = Instant::now();
+
         let first = limiter
             .try_acquire(now)
             .expect("first handshake should be allowed");
@@ -201,21 +204,25 @@ mod tests {
             limiter.try_acquire(now + 9 * INITIAL_BACKOFF).is_none(),
             "at most two handshakes may run concurrently"
         );
+
         drop(second);
         first.record_result(TcpProbeResult::NoResponse);
         drop(first);
+
         now += 9 * INITIAL_BACKOFF;
         let third = limiter
             .try_acquire(now)
             .expect("third handshake should be allowed");
         third.record_result(TcpProbeResult::NoResponse);
         drop(third);
+
         assert!(limiter.try_acquire(now + INITIAL_BACKOFF).is_none());
         let fourth = limiter
             .try_acquire(now + 2 * INITIAL_BACKOFF)
             .expect("backoff has elapsed");
         fourth.record_result(TcpProbeResult::Alive);
         drop(fourth);
+
         assert!(limiter.try_acquire(now + 7 * INITIAL_BACKOFF).is_some());
         assert!(
             limiter.try_acquire(now + 8 * INITIAL_BACKOFF).is_some(),

@@ -90,6 +90,7 @@ mod tests {
             owner: Some(owner.clone()),
             down,
         };
+
         let expected = FatalError::StaleIncarnation {
             node: node.clone(),
             last_incarnation: Incarnation(41),
@@ -98,11 +99,13 @@ mod tests {
             FatalError::from_name_conflict(&node, &conflict(true)),
             expected
         );
+
         let text = FatalError::from_name_conflict(&node, &conflict(false)).to_string();
         assert_eq!(
             text,
             "the name w is held by the node at 10.0.0.9:7; choose another --name"
         );
+
         let unknown = FatalError::from_name_conflict(
             &node,
             &NameConflict {

@@ -118,11 +118,13 @@ impl Mesh {
     pub async fn start(config: ClusterConfig) -> Result<Self, ClusterError> {
         config.validate()?;
         let seeds = Seeds::new(&config.seeds).map_err(ConfigError::invalid_seeds)?;
+
         let bind_error = |error| ClusterError::Bind(config.bind, error);
         let (listener, gossip) = bind_pair(config.bind).map_err(bind_error)?;
         let bound = listener.local_addr().map_err(bind_error)?;
         let seed_addresses = seeds.resolve().await;
         let address = advertise(bound, config.advertise, &seed_addresses)?;
+
         let keys = LiveKeyRing::from(&config.keys);
         catch_up(&keys, &seed_addresses, address).await?;
         let incarnation = claim(NameClaim {
@@ -135,9 +137,11 @@ impl Mesh {
             data_dir: &config.data_dir,
         })
         .await?;
+
         let listener =
             TcpListener::from_std(listener).map_err(|error| ClusterError::Bind(bound, error))?;
         let tls = ClusterTls::new(&keys, &config.name)?;
+
         // `max_failures` counts the failures of all root children together. A single crash-looping
         // child is throttled by its restart backoff instead.
         let policy = RestartPolicy {
@@ -145,6 +149,7 @@ impl Mesh {
             ..RestartPolicy::default()
         };
         let root = SupervisorHandle::root(ActorRegistry::default(), policy).await?;
+
         let startup = NodeStartup {
             config,
             address,

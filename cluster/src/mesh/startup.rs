@@ -49,11 +49,13 @@ impl NodeStartup {
         let ops = OpRegistry::default();
         let endpoints = Endpoints::default();
         let root = self.root.clone();
+
         let control_handler = Arc::new(ControlEndpoint(ops.clone()));
         endpoints.serve(EndpointName::new(CONTROL_ENDPOINT)?, control_handler);
         let blob_cache = Arc::new(BlobCache::default());
         let blob_handler = Arc::new(BlobHandler(blob_cache.clone()));
         endpoints.serve(EndpointName::new(BLOB_ENDPOINT)?, blob_handler);
+
         let directory = DirectoryHandle::new(self.initial_record());
         let membership = MembershipHandle::default();
         let sessions = SessionsHandle::new(
@@ -62,14 +64,17 @@ impl NodeStartup {
             ops.clone(),
             directory.watch(),
         );
+
         let handlers = start_handlers(&root).await?;
         let setup = self.link_setup(&endpoints, &handlers, &directory, &membership, &sessions);
         let links = LinkLayer::start(&root, setup).await?;
+
         // The cluster name serves as `ractor_cluster`'s cookie. It need not be secret, because TLS
         // has already authenticated both ends.
         let spec = sessions_child(&sessions, CLUSTER_NAME.to_owned(), self.session_dialer());
         root.add(spec).await?;
         root.add(control_child(&sessions)).await?;
+
         let view = view_watch();
         let watch = view.subscribe();
         let caller = sessions.caller();
@@ -80,6 +85,7 @@ impl NodeStartup {
             ops: ops.clone(),
         };
         root.add(directory_child(&directory, args)).await?;
+
         let rotator = KeyRotator::new(
             self.config.name.clone(),
             self.tls.keys().clone(),
@@ -88,6 +94,7 @@ impl NodeStartup {
             directory.watch(),
         );
         let key_sync = self.key_sync_spec(&caller, &directory);
+
         let args = MembershipArgs {
             node: self.config.name.clone(),
             incarnation: self.incarnation,
@@ -104,7 +111,9 @@ impl NodeStartup {
         };
         root.add(membership_child(&membership, args)).await?;
         root.add(key_sync).await?;
+
         links.listen(&root, Arc::new(listener)).await?;
+
         let connector = Arc::new(Connector {
             node: self.config.name.clone(),
             incarnation: self.incarnation,
@@ -180,6 +189,7 @@ impl NodeStartup {
         let session_sink = sessions.clone();
         let membership = membership.clone();
         let tls = self.tls.clone();
+
         LinkLayerArgs {
             hello: Hello::new(
                 PeerKind::Node,

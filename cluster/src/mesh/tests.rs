@@ -54,6 +54,7 @@ async fn start(key: &ClusterKey, name: &str, data_dir: &Path, seeds: &[SocketAdd
         timeouts: LinkTimeouts::default(),
     });
     let mesh = mesh.await.unwrap();
+
     mesh.endpoints().serve(endpoint(), Arc::new(Echo));
     mesh.serve_op(
         "test/hello",
@@ -67,6 +68,7 @@ async fn start(key: &ClusterKey, name: &str, data_dir: &Path, seeds: &[SocketAdd
             })
         }),
     );
+
     mesh
 }
 
@@ -197,10 +199,12 @@ async fn node_recovers_from_actor_panics() {
     let b = start(&key, "actors-b", dir.path(), &[a.address()]).await;
     wait_for_snapshot(&a, "b", |snapshot| snapshot.node(&id("actors-b")).is_some()).await;
     echo(&a, &b).await.unwrap();
+
     // The number of failures must stay below the supervisors' restart limits.
     for path in ["handlers", "links/actors-b", "connection-pool", "listener"] {
         assert!(a.actor_registry().inject_panic(path).await, "{path}");
     }
+
     let has_restarted = |path: &'static str| {
         let rows = a.actor_registry().snapshot();
         rows.into_iter()
@@ -217,9 +221,11 @@ async fn node_recovers_from_actor_panics() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
+
     echo(&a, &b).await.unwrap();
     echo(&b, &a).await.unwrap();
     echo(&a, &a).await.unwrap();
+
     for mesh in [a, b] {
         mesh.leave().await;
     }

@@ -42,6 +42,7 @@ impl RecordDelta {
         {
             return None;
         }
+
         let mut record = current.clone();
         for change in &self.changes {
             let (InstanceChange::Lifecycle(hash, _) | InstanceChange::Label(hash, ..)) = change;
@@ -49,6 +50,7 @@ impl RecordDelta {
                 .instances
                 .iter_mut()
                 .find(|instance| endpoint_hash(&instance.endpoint) == *hash)?;
+
             match change {
                 InstanceChange::Lifecycle(_, lifecycle) => target.lifecycle = *lifecycle,
                 InstanceChange::Label(_, key, value) if !current.partial => {
@@ -59,6 +61,7 @@ impl RecordDelta {
             }
             target.modified_version = version;
         }
+
         record.version = version;
         Some(record)
     }
@@ -123,6 +126,7 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
     if !same_node_fields {
         return None;
     }
+
     let mut changes = Vec::new();
     for (old, new) in before.instances.iter().zip(&after.instances) {
         let hash = endpoint_hash(&new.endpoint);
@@ -134,6 +138,7 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
                 changes.push(InstanceChange::Label(hash, key.clone(), value.clone()));
             }
         }
+
         let label_removed = old.labels.keys().any(|key| !new.labels.contains_key(key));
         let reverted = Instance {
             lifecycle: old.lifecycle,
@@ -145,6 +150,7 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
             return None;
         }
     }
+
     Some(changes)
 }
 

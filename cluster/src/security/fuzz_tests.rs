@@ -39,6 +39,7 @@ fn corpus(seed: u64) -> Vec<Vec<u8>> {
         .iter_mut()
         .skip(1)
         .for_each(|driver| driver.set_seeds(vec![address(1)]));
+
     let mut payloads = Vec::new();
     let mut now = Duration::from_secs(1);
     for step in 0..200u64 {
@@ -55,6 +56,7 @@ fn corpus(seed: u64) -> Vec<Vec<u8>> {
                 }
             }
         }
+
         for (from, to, payload) in sent {
             let to = usize::from(to.port()) - 1;
             if let Some(driver) = drivers.get_mut(to) {
@@ -63,6 +65,7 @@ fn corpus(seed: u64) -> Vec<Vec<u8>> {
             payloads.push(payload);
         }
     }
+
     assert!(
         payloads.len() > 100 && drivers[0].members().len() == 3,
         "{} payloads",
@@ -131,6 +134,7 @@ impl Harness {
         let pick = |rng: &mut StdRng| corpus[rng.random_range(0..corpus.len())].clone();
         let mut payload = pick(rng);
         let other = pick(rng);
+
         let mut datagram = match rng.random_range(0..4) {
             // An insider can authenticate arbitrary payloads.
             0 => {
@@ -152,11 +156,13 @@ impl Harness {
                 .seal(&payload)
                 .expect("payload should fit in a datagram"),
         };
+
         if rng.random_bool(0.3) {
             mutate(&mut datagram, rng, &other);
         } else if self.captured.len() < 64 {
             self.captured.push(datagram.clone());
         }
+
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             let first = self.receive(&datagram, now);
             let replay = self.receive(&datagram, now);
@@ -168,6 +174,7 @@ impl Harness {
             replay.is_err(),
             "replayed datagram was accepted: {datagram:?}"
         );
+
         datagram
     }
 }
@@ -181,17 +188,20 @@ fn fuzz_gossip_datagrams() {
     let mut rng = StdRng::seed_from_u64(seed);
     let corpus = corpus(seed);
     let mut harness = Harness::new(seed);
+
     let mut rounds = 0_u64;
     while Instant::now() < end {
         rounds += 1;
         if rounds.is_multiple_of(ROUNDS_PER_RESET) {
             harness = Harness::new(seed.wrapping_add(rounds));
         }
+
         harness.round(
             &mut rng,
             &corpus,
             Duration::from_secs(1) + Duration::from_millis(rounds),
         );
+
         let sent = harness
             .victim
             .take_effects()
@@ -212,6 +222,7 @@ fn fuzz_gossip_datagrams() {
             "response of {longest} bytes, seed {seed}, round {rounds}"
         );
     }
+
     println!("{rounds} datagrams");
 }
 
@@ -230,6 +241,7 @@ fn drop_reasons_have_distinct_labels() {
         .outsider
         .seal(b"x")
         .expect("encryption should succeed");
+
     let now = Duration::from_secs(1);
     let actual: Vec<&str> = [
         &forged[..],
@@ -248,6 +260,7 @@ fn drop_reasons_have_distinct_labels() {
             .label()
     })
     .collect();
+
     let labels = [
         "forged",
         "version",

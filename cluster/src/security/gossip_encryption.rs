@@ -255,6 +255,7 @@ impl GossipOpener {
         let (key_id, sender, counter) = parse_header(datagram)?;
         let aad = aad(&datagram[..HEADER_LEN], &self.cluster);
         let sealed = &datagram[HEADER_LEN..];
+
         self.clock += 1;
         if let Some(state) = self.senders.get_mut(&(key_id, sender)) {
             state.window.check(counter)?;
@@ -263,6 +264,7 @@ impl GossipOpener {
             state.last_seen = self.clock;
             return Ok(payload);
         }
+
         // Allocate sender state only after authentication.
         let key = self
             .keys
@@ -271,8 +273,10 @@ impl GossipOpener {
             .ok_or(DropReason::UnknownKey)?;
         let cipher = key.cipher(sender);
         let payload = cipher.open(counter, &aad, sealed)?;
+
         let mut window = ReplayWindow::default();
         window.mark_seen(counter);
+
         self.evict_if_full();
         let state = SenderState {
             cipher,

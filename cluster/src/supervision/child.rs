@@ -55,6 +55,7 @@ pub fn child<A: Actor>(
     let stats = handle.stats().clone();
     let handle = handle.clone();
     let factory = Mutex::new(factory);
+
     let start = move |supervisor: ActorCell| {
         let (inner, arguments) = (factory.lock())();
         let handle = handle.clone();
@@ -69,6 +70,7 @@ pub fn child<A: Actor>(
         }
         .boxed()
     };
+
     ChildSpec {
         name: name.into(),
         kind,

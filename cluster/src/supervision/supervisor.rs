@@ -210,11 +210,13 @@ impl State {
         };
         let child = &mut self.children[index];
         child.cell = None;
+
         let should_restart = match child.spec.restart {
             Restart::Permanent => true,
             Restart::Transient => failure.is_some(),
             Restart::Temporary => false,
         };
+
         if child.removal_waiters.is_some() || !should_restart {
             let child = self.children.remove(index);
             self.shared.unregister(&child.spec);
@@ -226,6 +228,7 @@ impl State {
             }
             return Ok(());
         }
+
         let reason = failure.as_deref().unwrap_or("exited normally");
         self.schedule_restart(myself, index, reason)
     }
@@ -242,6 +245,7 @@ impl State {
         let child = &mut self.children[index];
         let path = child.spec.stats.path();
         child.spec.stats.set_state(ActorState::Restarting);
+
         if self.failures.record(now, &policy) {
             tracing::error!(actor = %path, reason, "restart limit exceeded; failing the supervisor");
             return Err(format!(
@@ -251,6 +255,7 @@ impl State {
             )
             .into());
         }
+
         let healthy = now.saturating_duration_since(child.started) >= policy.healthy_after;
         child.consecutive_failures = if healthy {
             1
@@ -260,6 +265,7 @@ impl State {
         child.epoch += 1;
         let delay = policy.delay(child.consecutive_failures);
         tracing::warn!(actor = %path, reason, delay_ms = delay.as_millis() as u64, "actor failed, will be restarted");
+
         let myself = myself.clone();
         let name = child.spec.name.clone();
         let epoch = child.epoch;
@@ -283,15 +289,18 @@ impl State {
         let Some(index) = self.children.iter().position(due) else {
             return Ok(());
         };
+
         let spec = self.children[index].spec.clone();
         spec.stats.record_restart();
         metrics::counter!(Metric::ActorRestarts.name(), "kind" => spec.kind).increment(1);
+
         let started = (spec.start)(myself.get_cell()).await;
         self.children[index].started = Instant::now();
         let cell = match started {
             Ok(cell) => cell,
             Err(error) => return self.schedule_restart(myself, index, &error.to_string()),
         };
+
         let registry = &self.shared.registry;
         registry.insert(&spec.stats.path(), spec.kind, spec.stats, cell.clone());
         self.children[index].cell = Some(cell);

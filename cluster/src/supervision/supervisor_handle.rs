@@ -105,6 +105,7 @@ impl SupervisorHandle {
             specs: Mutex::default(),
         });
         handle.stats().set_path("root");
+
         let actor = Supervised {
             inner: Supervisor,
             stats: handle.stats().clone(),
@@ -114,6 +115,7 @@ impl SupervisorHandle {
             path: "root".to_owned(),
             reason: error.to_string(),
         })?;
+
         let cell = handle.set(actor);
         shared
             .registry

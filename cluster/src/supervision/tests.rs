@@ -134,6 +134,7 @@ async fn resources_are_released_on_every_exit_path() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
         .await
         .unwrap();
+
     type ExitCase = (&'static str, fn(&Handle<TestMsg>));
     let cases: [ExitCase; 6] = [
         ("panic", |handle| handle.cast(TestMsg::Panic).unwrap()),
@@ -146,10 +147,12 @@ async fn resources_are_released_on_every_exit_path() {
         ("stop", |handle| handle.actor().unwrap().stop(None)),
         ("drain", |handle| handle.actor().unwrap().drain().unwrap()),
     ];
+
     for (case, terminate) in cases {
         let tracker = ResourceTracker::default();
         let handle = spawn_test_actor(&root, "temporary", &tracker, Restart::Temporary).await;
         assert_eq!(tracker.live_count(), 1, "{case}");
+
         terminate(&handle);
         wait_until(case, || tracker.live_count() == 0).await;
         wait_until("actor unregistered", || {
@@ -158,6 +161,7 @@ async fn resources_are_released_on_every_exit_path() {
         .await;
         assert!(ping(&handle).await.is_none(), "{case}");
     }
+
     // Resources are also released when the parent panics or stops.
     for kill in [true, false] {
         let tracker = ResourceTracker::default();
@@ -166,6 +170,7 @@ async fn resources_are_released_on_every_exit_path() {
             .await
             .unwrap();
         spawn_test_actor(&parent, "leaf", &tracker, Restart::Temporary).await;
+
         if kill {
             let panicked = root.registry().inject_panic("parent").await;
             assert!(panicked);
@@ -176,6 +181,7 @@ async fn resources_are_released_on_every_exit_path() {
         })
         .await;
     }
+
     root.stop_all().await.unwrap();
 }
 
@@ -186,12 +192,14 @@ async fn permanent_child_restarts_and_handle_stays_valid() {
         .unwrap();
     let tracker = ResourceTracker::default();
     let handle = spawn_test_actor(&root, "a", &tracker, Restart::Permanent).await;
+
     for restarts in 1..=3u64 {
         match restarts {
             1 => handle.cast(TestMsg::Panic).unwrap(),
             2 => handle.actor().unwrap().kill(),
             _ => assert!(root.registry().inject_panic("a").await),
         }
+
         wait_until("restarted", || {
             handle.stats().restarts() == restarts && handle.is_running()
         })
@@ -200,12 +208,14 @@ async fn permanent_child_restarts_and_handle_stays_valid() {
         assert_eq!(tracker.live_count(), 1);
         assert_eq!(handle.stats().mailbox_depth(), 0);
     }
+
     let rows = root.registry().snapshot();
     assert_eq!(
         rows.iter().map(|row| row.path.as_str()).collect::<Vec<_>>(),
         ["a", "root"]
     );
     assert_eq!((rows[0].restarts, rows[0].state), (3, ActorState::Running));
+
     root.stop_all().await.unwrap();
     assert!(root.registry().snapshot().is_empty());
 }
@@ -249,9 +259,11 @@ async fn exceeding_restart_limit_escalates_and_restarts_subtree() {
         )
         .await
         .unwrap();
+
     let tracker = ResourceTracker::default();
     let crashing = spawn_test_actor(&branch, "bad", &tracker, Restart::Permanent).await;
     let sibling = spawn_test_actor(&branch, "good", &tracker, Restart::Permanent).await;
+
     for restarts in 0..3 {
         wait_until("the actor is running", || {
             crashing.is_running() && crashing.stats().restarts() == restarts
@@ -259,11 +271,13 @@ async fn exceeding_restart_limit_escalates_and_restarts_subtree() {
         .await;
         crashing.cast(TestMsg::Panic).unwrap();
     }
+
     wait_until("the branch was restarted", || {
         sibling.stats().restarts() == 1 && sibling.is_running() && crashing.is_running()
     })
     .await;
     assert_eq!(ping(&sibling).await, Some(7));
+
     let branch_row = root
         .registry()
         .snapshot()
@@ -271,6 +285,7 @@ async fn exceeding_restart_limit_escalates_and_restarts_subtree() {
         .find(|row| row.path == "branch")
         .unwrap();
     assert_eq!(branch_row.restarts, 1);
+
     root.stop_all().await.unwrap();
     wait_until("resources released", || tracker.live_count() == 0).await;
 }
@@ -380,6 +395,7 @@ async fn drain_processes_all_enqueued_messages() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
         .await
         .unwrap();
+
     let handled = Arc::new(AtomicUsize::new(0));
     let handle = Handle::<CountMsg>::new();
     let child_count = handled.clone();
@@ -387,6 +403,7 @@ async fn drain_processes_all_enqueued_messages() {
         (Counter, child_count.clone())
     });
     root.add(spec).await.unwrap();
+
     let sender = handle.clone();
     let sending = tokio::task::spawn_blocking(move || {
         (0..100_000)
@@ -397,12 +414,14 @@ async fn drain_processes_all_enqueued_messages() {
         handled.load(Ordering::Relaxed) > 100
     })
     .await;
+
     let actor = handle.actor().unwrap();
     actor
         .drain_and_wait(Some(Duration::from_secs(20)))
         .await
         .unwrap();
     assert_eq!(sending.await.unwrap(), handled.load(Ordering::Relaxed));
+
     root.stop_all().await.unwrap();
 }
 

@@ -20,10 +20,12 @@ pub(super) fn translate_conversation(fields: &mut FieldReader, chat: &mut ChatBu
         chat.add_part(Role::System, text_part(text), "system");
         block.finish(&[])?;
     }
+
     let messages = take_objects(fields, "messages")?;
     if messages.is_empty() {
         return Err(fields.invalid("messages", "must contain at least one message"));
     }
+
     for mut message in messages {
         let role = match message.required("role", FieldReader::string)?.as_str() {
             "user" => Role::User,
@@ -31,11 +33,13 @@ pub(super) fn translate_conversation(fields: &mut FieldReader, chat: &mut ChatBu
             "system" => Role::System,
             _ => return Err(message.invalid("role", "must be one of user, assistant, system")),
         };
+
         for block in message.required("content", take_parts)? {
             translate_block(block, role, message.path(), chat)?;
         }
         message.finish(&[])?;
     }
+
     Ok(())
 }
 
@@ -61,6 +65,7 @@ fn translate_block(
         }
         (Role::User, "tool_result") => {
             let id = block.required("tool_use_id", FieldReader::bounded_string)?;
+
             let mut parts = Vec::new();
             // Chat templates have no error flag.
             if block.boolean("is_error")? == Some(true) {
@@ -71,6 +76,7 @@ fn translate_block(
                 translate_content(&kind, &mut nested, &mut parts)?;
                 nested.finish(&[])?;
             }
+
             chat.add_tool_result(id, parts, source);
         }
         _ => {
@@ -81,6 +87,7 @@ fn translate_block(
             }
         }
     }
+
     block.finish(&[])
 }
 
@@ -103,6 +110,7 @@ fn translate_content(kind: &str, block: &mut FieldReader, parts: &mut Vec<Value>
         "document" => {
             parts.extend(block.string("title")?.map(text_part));
             parts.extend(block.string("context")?.map(text_part));
+
             let mut source = block.required("source", FieldReader::object)?;
             match source.required("type", FieldReader::string)?.as_str() {
                 "text" => parts.push(text_part(source.required("data", FieldReader::string)?)),
@@ -115,6 +123,7 @@ fn translate_content(kind: &str, block: &mut FieldReader, parts: &mut Vec<Value>
             return Err(block.invalid("type", rule));
         }
     }
+
     Ok(())
 }
 

@@ -155,6 +155,7 @@ impl ResponseEncoder for MessageEncoder {
                         Some(Block::ToolCall { .. }) => ("input_json_delta", "partial_json"),
                         Some(Block::Text) | None => ("text_delta", "text"),
                     };
+
                     self.write_block_delta(out, kind, key, &text);
                 }
             }

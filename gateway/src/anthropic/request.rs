@@ -17,15 +17,18 @@ pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translati
         reject_field(&mut fields, field, "; run tools in the client")?;
     }
     reject_field(&mut fields, "thread", "; send the whole conversation")?;
+
     // Chat Completions has these fields too, with other values.
     fields.take("service_tier");
     fields.take("metadata");
+
     let mut chat = ChatBuilder::default();
     content::translate_conversation(&mut fields, &mut chat)?;
     if chat.ends_with_assistant_text() {
         chat.set("continue_final_message", true, "messages");
         chat.set("add_generation_prompt", false, "messages");
     }
+
     let max_tokens = fields.peek("max_tokens").as_u64();
     chat.set_from("stop", &mut fields, "stop_sequences");
     for tool in take_objects(&mut fields, "tools")? {
@@ -34,8 +37,10 @@ pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translati
     if let Some(choice) = fields.object("tool_choice")? {
         translate_tool_choice(choice, &mut chat)?;
     }
+
     translate_thinking(&mut fields, &mut chat)?;
     translate_output_config(&mut fields, &mut chat)?;
+
     let (body, paths) = chat.finish(fields)?;
     Ok(Translation {
         body,

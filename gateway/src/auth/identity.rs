@@ -232,6 +232,7 @@ mod tests {
             tokens_per_minute: Some(9),
             ..Caller::default()
         };
+
         assert_eq!(
             caller
                 .request_identity(Some(7), Some(-5))
@@ -253,6 +254,7 @@ mod tests {
                 tokens_per_minute: Some(9)
             })
         );
+
         assert_eq!(
             caller
                 .request_identity(None, Some(-6))
@@ -267,6 +269,7 @@ mod tests {
                 .param(),
             Some(PRIORITY_HEADER)
         );
+
         assert_eq!(
             Caller {
                 min_priority: 9,
@@ -302,6 +305,7 @@ mod tests {
             cache_group: group.map(str::to_owned),
             ..Caller::default()
         };
+
         let victim = caller("ab", None).cache_salt(None);
         let mut salts = std::collections::HashSet::new();
         for caller in [
@@ -324,6 +328,7 @@ mod tests {
                 );
             }
         }
+
         assert_eq!(caller("", None).cache_salt(None), None);
         assert_eq!(caller("a", Some("public")).cache_salt(None), None);
     }

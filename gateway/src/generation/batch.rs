@@ -101,6 +101,7 @@ impl BatchDispatcher {
                 prompt,
                 choices: 0..call.spec.choices,
             });
+
         Self {
             unsent: unsent.collect(),
             backend,
@@ -134,6 +135,7 @@ impl BatchDispatcher {
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<(usize, GenerateFrame)>, RequestError>> {
         self.dispatch(cx)?;
+
         for index in 0..self.running.len() {
             let part = &mut self.running[index];
             let Poll::Ready(event) = part.events.poll_next_unpin(cx) else {
@@ -144,12 +146,14 @@ impl BatchDispatcher {
                     "the worker's stream ended before the response was complete".to_owned();
                 return Poll::Ready(Err(GenerateError::Internal(message).into()));
             };
+
             let choice = part.sequences.choices.clone().nth(frame.choice as usize);
             frame.choice = choice.ok_or(FrameError::UnknownChoice(frame.choice))?;
             let prompt = part.sequences.prompt;
             self.running.rotate_left(index + 1);
             return Poll::Ready(Ok(Some((prompt, frame))));
         }
+
         if self.is_idle() && self.unsent.is_empty() {
             Poll::Ready(Ok(None))
         } else {
@@ -194,6 +198,7 @@ impl BatchDispatcher {
                 self.retry_timer = None;
                 self.credits += 1;
             }
+
             while self.credits > 0
                 && self.pending.len() < MAX_PENDING_CALLS
                 && let Some(sequences) = self.unsent.pop_front()
@@ -201,6 +206,7 @@ impl BatchDispatcher {
                 self.credits -= 1;
                 self.send(sequences);
             }
+
             let mut pending = self.pending.iter_mut().enumerate();
             let ready = pending.find_map(|(index, part)| match part.events.poll_next_unpin(cx) {
                 Poll::Ready(event) => Some((index, event)),
@@ -209,6 +215,7 @@ impl BatchDispatcher {
             let Some((index, event)) = ready else {
                 return Ok(());
             };
+
             let part = self.pending.remove(index);
             if let Some(Err(error)) = event {
                 self.requeue(part, error)?;
@@ -225,6 +232,7 @@ impl BatchDispatcher {
     fn send(&mut self, sequences: SequenceRange) {
         let Range { start, end } = sequences.choices;
         let best_effort = end - start > 1 || !self.may_queue();
+
         let mut call = self.prompts[sequences.prompt].clone();
         let index = sequences.prompt as u32 * call.spec.choices + start;
         call.part = BatchPart {
@@ -237,6 +245,7 @@ impl BatchDispatcher {
         call.deadline = self.deadline.map_or(NO_DEADLINE, |deadline| {
             deadline.saturating_duration_since(Instant::now())
         });
+
         let mut events: CallStream = self
             .backend
             .generate(call)
@@ -249,6 +258,7 @@ impl BatchDispatcher {
         if let Some(budget) = &self.buffer {
             events = ReadAhead::new(events, budget).boxed();
         }
+
         self.pending.push(InFlightCall {
             sequences,
             best_effort,
@@ -273,6 +283,7 @@ impl BatchDispatcher {
         if !retryable {
             return Err(error);
         }
+
         let SequenceRange { prompt, choices } = part.sequences;
         for choice in choices.rev() {
             self.unsent.push_front(SequenceRange {
@@ -280,6 +291,7 @@ impl BatchDispatcher {
                 choices: choice..choice + 1,
             });
         }
+
         // Skip the backoff if a rejected best-effort call can be resent as one that waits in the
         // router queue.
         self.credits = usize::from(part.best_effort && self.may_queue());
@@ -287,6 +299,7 @@ impl BatchDispatcher {
             self.retry_timer = Some(Box::pin(sleep(self.backoff)));
             self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         }
+
         Ok(())
     }
 }

@@ -122,6 +122,7 @@ impl OutputStream {
         let timeout = app.config.request_timeout();
         let deadline = timeout.map(|timeout| (permit.arrived_at() + timeout).into());
         let idle_timeout = Duration::from_millis(app.config.stream_idle_timeout_ms);
+
         let mut prompt_outputs = params.prompt_outputs.into_iter();
         let new_state = |spec: &GenerateSpec| match &params.postprocess {
             None => PromptState::PassThrough(PassThroughDecoder::new(spec)),
@@ -132,6 +133,7 @@ impl OutputStream {
             },
         };
         let prompts = specs.iter().map(new_state).collect();
+
         let mut decision_traces = Vec::new();
         let mut calls = Vec::with_capacity(specs.len());
         for mut spec in specs {
@@ -152,6 +154,7 @@ impl OutputStream {
                 decision_trace,
             });
         }
+
         let tenant = permit.tenant().filter(|_| params.streaming).cloned();
         let buffer = tenant.map(|tenant| BufferBudget {
             quota: app.stream_buffer.clone(),
@@ -171,6 +174,7 @@ impl OutputStream {
             decision_traces,
             structured_output_field: params.structured_output_field,
         };
+
         let admitted = poll_fn(|cx| match stream.batch.poll_admitted(cx) {
             Poll::Pending => stream.timeouts.poll_expired(cx).map(Err),
             ready @ Poll::Ready(_) => ready,
@@ -265,18 +269,21 @@ impl OutputStream {
         delta: &mut ChoiceDelta,
     ) -> Poll<Result<Option<u32>, RequestError>> {
         delta.clear();
+
         while let Poll::Ready(next) = self.batch.poll_frame(cx) {
             let Some((prompt, mut frame)) = next.map_err(|error| self.with_field_name(error))?
             else {
                 return Poll::Ready(Ok(None));
             };
             self.timeouts.idle_since = None;
+
             let decoder = &mut self.prompts[prompt];
             let has_tokens = frame.num_new_tokens() > 0;
             match decoder {
                 PromptState::Tokens { decoder, .. } => decoder.decode_frame(&frame, delta)?,
                 PromptState::PassThrough(decoder) => decoder.decode_frame(&mut frame, delta)?,
             }
+
             if has_tokens {
                 record_token_latency(&mut self.last_token_at, &self.permit, &self.record);
                 if let Some(timing) = &mut self.timing {
@@ -284,15 +291,18 @@ impl OutputStream {
                         .record_output(self.permit.arrived_at().elapsed(), !delta.text.is_empty());
                 }
             }
+
             if decoder.is_finished(frame.choice) {
                 self.batch
                     .remove_finished(prompt, |choice| decoder.is_finished(choice));
             }
+
             if !delta.is_empty() {
                 let choice = prompt as u32 * self.choices_per_prompt + frame.choice;
                 return Poll::Ready(Ok(Some(choice)));
             }
         }
+
         self.timeouts.poll_expired(cx).map(Err)
     }
 

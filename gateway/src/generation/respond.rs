@@ -52,6 +52,7 @@ pub(crate) async fn respond(
             parser_config: job.parser_config,
         }
     });
+
     let metadata = ResponseMetadata {
         request_id: meta.context.request_id,
         client_request_id: job.params.request_id,
@@ -63,6 +64,7 @@ pub(crate) async fn respond(
         decoder: postprocess.as_ref().map(|config| config.decoder.clone()),
         tool_call_id_seed: rand::random(),
     };
+
     let api_adapter = meta.api_adapter;
     let stream_params = OutputStreamParams {
         app,
@@ -74,6 +76,7 @@ pub(crate) async fn respond(
         streaming: matches!(job.params.response_mode, ResponseMode::Stream { .. }),
     };
     let mut stream = OutputStream::start(permit, stream_params, job.specs).await?;
+
     let mode = job.params.response_mode;
     let include_usage = matches!(mode, ResponseMode::Stream { include_usage } if include_usage);
     let encoder = match api_adapter {
@@ -84,9 +87,11 @@ pub(crate) async fn respond(
             include_usage,
         )),
     };
+
     if mode == ResponseMode::Unary {
         return respond_unary(app, stream, encoder).await;
     }
+
     stream.release_body();
     let keep_alive = app.config.limits.sse_keep_alive;
     Ok(sse::respond(stream, encoder, keep_alive))
@@ -98,6 +103,7 @@ async fn respond_unary(
     mut encoder: Box<dyn ResponseEncoder>,
 ) -> Result<Response, FailedRequest> {
     let output = stream.collect().await;
+
     stream.record_end(None);
     let usage = stream.usage();
     let decision_records = stream.decision_records(MAX_HEADER_CANDIDATES);
@@ -106,6 +112,7 @@ async fn respond_unary(
         Ok(output) => output,
         Err(error) => return Err(FailedRequest { error, permit }),
     };
+
     let estimated_bytes = permit.memory_bytes();
     let serialize = move || {
         let mut out = BytesMut::with_capacity(estimated_bytes);
@@ -117,6 +124,7 @@ async fn respond_unary(
         Ok(document) => json_response::ok(document, permit),
         Err(error) => return Err(FailedRequest { error, permit }),
     };
+
     // The JSON is all ASCII, including its node names, so it is always a valid header value.
     if let Some(value) = decision_records.and_then(|line| HeaderValue::try_from(line).ok()) {
         response.headers_mut().insert(DECISION_RECORD_HEADER, value);

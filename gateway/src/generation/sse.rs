@@ -57,8 +57,10 @@ pub(crate) fn respond(
         last_write: now,
         ended: false,
     };
+
     let usage = body.stream.usage();
     body.encoder.write_start(&mut body.buffer, &usage);
+
     let mut response = Response::new(Body::new(body));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
@@ -80,6 +82,7 @@ impl SseBody {
                         self.fail(&error);
                         return true;
                     }
+
                     let usage = || self.stream.usage();
                     self.encoder
                         .write_delta(&mut self.buffer, choice, &self.delta, &usage);
@@ -94,6 +97,7 @@ impl SseBody {
                 }
             }
         }
+
         false
     }
 

@@ -47,12 +47,14 @@ impl RoutingHeaders {
             let invalid = || invalid_header(WORKER_HEADER, "must be NODE/INDEX, for example box/0");
             constraints.worker = Some(parse_worker_id(text).ok_or_else(invalid)?);
         }
+
         if let Some(text) = header_str(headers, SELECT_HEADER)? {
             caller.require_scope(Scope::Select, SELECT_HEADER)?;
             LabelSelector::parse(text)
                 .map_err(|error| invalid_header(SELECT_HEADER, error.to_string()))?;
             text.clone_into(&mut constraints.selector);
         }
+
         if let Some(text) = header_str(headers, TOLERATE_HEADER)? {
             caller.require_scope(Scope::Select, TOLERATE_HEADER)?;
             let taints: Vec<String> = text.split(',').map(|taint| taint.trim().into()).collect();
@@ -62,6 +64,7 @@ impl RoutingHeaders {
             }
             constraints.tolerations = taints;
         }
+
         constraints.revision = parse_name(headers, REVISION_HEADER)?;
         let adapter = parse_name(headers, ADAPTER_HEADER)?;
         constraints.explain = match header_str(headers, DECISION_RECORD_HEADER)? {
@@ -69,9 +72,11 @@ impl RoutingHeaders {
             Some("1") => true,
             Some(_) => return Err(invalid_header(DECISION_RECORD_HEADER, "must be 1 or 0")),
         };
+
         // Session IDs are opaque and only compared, so any bytes are allowed.
         let session = headers.get(session_header).map(|value| value.as_bytes());
         check_length(session_header, session, MAX_SESSION_BYTES)?;
+
         Ok(Self {
             session: session.map(|bytes| String::from_utf8_lossy(bytes).into_owned()),
             constraints,

@@ -150,6 +150,7 @@ impl ResponseWriter {
             };
             self.write_content_chunk(out, choice, details.take(), write_reasoning);
         }
+
         let has_details =
             !delta.logprobs.is_empty() || !delta.token_ids.is_empty() || delta.prompt.is_some();
         let only_details = has_details && delta.reasoning.is_empty() && delta.tool_calls.is_empty();
@@ -158,6 +159,7 @@ impl ResponseWriter {
                 self.write_text(out, &delta.text)
             });
         }
+
         for call in &delta.tool_calls {
             if let Some(name) = &call.name {
                 let id = self
@@ -173,6 +175,7 @@ impl ResponseWriter {
                 });
             }
         }
+
         if let Some(finish) = delta.finish_reason {
             self.write_chunk(out, choice, Some(finish), |out| {
                 if self.metadata.kind == CompletionKind::Chat {
@@ -241,6 +244,7 @@ impl ResponseWriter {
     fn write_choice(&self, out: &mut BytesMut, index: u64, output: &ChoiceOutput) {
         out.extend_from_slice(b"{\"index\":");
         json_writer::write_integer(out, index);
+
         match self.metadata.kind {
             CompletionKind::Chat => {
                 out.extend_from_slice(br#","message":{"role":"assistant","content":"#);
@@ -252,10 +256,12 @@ impl ResponseWriter {
                     json_writer::write_string(out, &output.text);
                 }
                 out.extend_from_slice(b",\"refusal\":null");
+
                 if !output.reasoning.is_empty() {
                     out.extend_from_slice(b",");
                     write_reasoning_fields(out, &output.reasoning);
                 }
+
                 if !output.tool_calls.is_empty() {
                     out.extend_from_slice(b",\"tool_calls\":[");
                     let calls = (0..).zip(&output.tool_calls);
@@ -275,6 +281,7 @@ impl ResponseWriter {
                 self.write_prompt(out, output);
             }
         }
+
         out.extend_from_slice(b",\"logprobs\":");
         self.write_logprobs(out, &output.logprobs);
         if self.metadata.output.token_ids {

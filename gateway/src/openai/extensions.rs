@@ -45,6 +45,7 @@ pub fn parse_output_options(
             "needs `stream` to be false",
         ));
     }
+
     let hide_reasoning = fields.boolean("include_reasoning")? == Some(false);
     let mut flag = |field| fields.boolean(field).map(Option::unwrap_or_default);
     Ok(OutputOptions {
@@ -72,6 +73,7 @@ pub fn parse_extra_params(fields: &mut FieldReader) -> Result<ExtraParams, Valid
         else {
             continue;
         };
+
         // vLLM also reads its KV cache settings from `vllm_xargs`.
         let mut keys = value.as_object().into_iter().flat_map(|map| map.keys());
         if let Some(key) = keys
@@ -82,11 +84,13 @@ pub fn parse_extra_params(fields: &mut FieldReader) -> Result<ExtraParams, Valid
                 "controls engine internals, so remove it",
             ));
         }
+
         extra.insert(name, &value);
         if extra.json_bytes() > MAX_EXTRA_PARAM_BYTES {
             let rule = format!("exceeds the limit of {MAX_EXTRA_PARAM_BYTES} bytes");
             return Err(invalid_value(name, rule));
         }
     }
+
     Ok(extra)
 }

@@ -44,6 +44,7 @@ impl FieldReader {
                 param: enclosing_field(&body[..position]),
             }
         })?;
+
         match budget.parse_body(text) {
             Ok(ParsedBody { root, prompt }) if root.is_object() => Ok(Self {
                 prompt,
@@ -304,6 +305,7 @@ fn enclosing_field(body: &[u8]) -> Option<String> {
     let mut string_start = 0;
     let mut key = None;
     let mut expects_key = false;
+
     for (position, byte) in body.iter().enumerate() {
         match (in_string, byte) {
             (true, _) if escaped => escaped = false,
@@ -337,6 +339,7 @@ fn enclosing_field(body: &[u8]) -> Option<String> {
             _ => {}
         }
     }
+
     key.map(|name| name.chars().take(100).collect())
 }
 
@@ -393,6 +396,7 @@ mod tests {
             "invalid_value"
         );
         assert_eq!(reader.number("f", 0.0, 1.0), Ok(Some(1.0)));
+
         let mut reader = fields(json!({"a": 0, "b": 1e-60, "c": 1, "d": "x"}));
         let error = reader.positive("a", 1.0).expect_err("zero").to_string();
         assert_eq!(error, "`a` must be above 0 and at most 1, not 0");
@@ -427,6 +431,7 @@ mod tests {
             (b"", None),
             (b"{", None),
         ];
+
         for (body, param) in cases {
             let error = FieldReader::parse(body, &ValueBudget::new(100)).expect_err("rejected");
             assert_eq!(

@@ -20,6 +20,7 @@ pub fn build_spec(
     if prompt.is_empty() {
         return Err(invalid_value(prompt_field, "must not be empty"));
     }
+
     let context = card.context_length as usize;
     let remaining_context = context.saturating_sub(prompt.len());
     if remaining_context == 0 {
@@ -29,11 +30,13 @@ pub fn build_spec(
             context,
         });
     }
+
     check_token_ids(prompt_field, &prompt, card.vocab_size)?;
     check_token_ids("stop_token_ids", &params.stop_token_ids, card.vocab_size)?;
     for (id, _) in &params.logit_bias {
         check_token_ids("logit_bias", &[*id], card.vocab_size)?;
     }
+
     let max_tokens = match params.max_tokens {
         Some(limit) if limit.clamp => limit.tokens.min(remaining_context as u32),
         None => params.default_max_tokens.min(remaining_context as u32),
@@ -51,6 +54,7 @@ pub fn build_spec(
         let rule = format!("must be at most {max_tokens}, the output token limit");
         return Err(invalid_value("min_tokens", rule));
     }
+
     Ok(GenerateSpec {
         partial_outputs: Vec::new(),
         adapter: None,

@@ -144,11 +144,13 @@ impl<'a> LogprobWriter<'a> {
             let Some(logprob) = token.logprob else {
                 return out.extend_from_slice(b"null");
             };
+
             let id = token.id;
             let ranked = (1..).zip(&token.top);
             let rank = ranked
                 .clone()
                 .find_map(|(rank, top)| (top.id == id).then_some(rank));
+
             out.extend_from_slice(b"{");
             self.write_ranked_token(out, TokenLogprob { id, logprob }, rank);
             for (rank, top) in ranked.take(count.into()).filter(|(_, top)| top.id != id) {

@@ -41,11 +41,13 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
     let mut fields = FieldReader::new(param, item)?;
     // Templates define roles of their own, such as Llama's `ipython`.
     let role = fields.required("role", FieldReader::bounded_string)?;
+
     let content = parse_content(&mut fields)?;
     let tool_calls = parse_tool_calls(&mut fields, budget)?;
     if tool_calls.is_some() && role != "assistant" {
         return Err(fields.invalid("tool_calls", "is only allowed in assistant messages"));
     }
+
     let reasoning = fields.string("reasoning_content")?;
     let reasoning = match fields.take("reasoning") {
         Some(Value::String(text)) if !text.is_empty() => Some(text),
@@ -59,6 +61,7 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
         None if tool_calls.is_none() && reasoning.is_none() => Some("".into()),
         content => content,
     };
+
     let mut normalized = Map::new();
     normalized.insert("role".into(), role.into());
     normalized.insert("content".into(), content.unwrap_or_default());
@@ -74,6 +77,7 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
     if let Some(reasoning) = reasoning {
         normalized.insert("reasoning_content".into(), reasoning.into());
     }
+
     fields.finish(&[
         ("audio", ": send the transcript as `content`"),
         ("function_call", ": use `tool_calls`"),
@@ -94,10 +98,12 @@ fn parse_content(fields: &mut FieldReader) -> Result<Option<Value>, ValidationEr
     if parts.is_empty() {
         return Err(invalid_value(param, "must not be an empty list"));
     }
+
     let is_media = |part: &Value| MEDIA_PART_TYPES.iter().any(|kind| part["type"] == *kind);
     if parts.iter().any(is_media) {
         return Ok(Some(parts.into()));
     }
+
     let mut texts = Vec::with_capacity(parts.len());
     for (index, part) in parts.into_iter().enumerate() {
         let mut fields = FieldReader::new(&format!("{param}[{index}]"), part)?;
@@ -108,6 +114,7 @@ fn parse_content(fields: &mut FieldReader) -> Result<Option<Value>, ValidationEr
         texts.push(fields.required("text", FieldReader::string)?);
         fields.finish(&[])?;
     }
+
     Ok(Some(texts.join("\n").into()))
 }
 
@@ -123,6 +130,7 @@ fn parse_tool_calls(
     if items.is_empty() {
         return Ok(None);
     }
+
     let mut calls = Vec::with_capacity(items.len());
     for (index, item) in items.into_iter().enumerate() {
         let mut call = FieldReader::new(&format!("{param}[{index}]"), item)?;
@@ -130,6 +138,7 @@ fn parse_tool_calls(
         if call.string("type")?.is_some_and(|kind| kind != "function") {
             return Err(call.invalid("type", "must be \"function\""));
         }
+
         let mut function = call.required("function", FieldReader::object)?;
         let name = function.required("name", FieldReader::bounded_string)?;
         let arguments = match function.string("arguments")? {
@@ -141,10 +150,12 @@ fn parse_tool_calls(
             },
         };
         function.finish(&[])?;
+
         // Ignore `index`, which clients copy from streaming deltas. The list order already gives
         // it.
         call.integer("index", 0, i64::MAX)?;
         call.finish(&[])?;
+
         let mut normalized = Map::new();
         if let Some(id) = id {
             normalized.insert("id".into(), id.into());
@@ -154,6 +165,7 @@ fn parse_tool_calls(
         normalized.insert("function".into(), function);
         calls.push(Value::Object(normalized));
     }
+
     Ok(Some(Value::Array(calls)))
 }
 
@@ -187,6 +199,7 @@ mod tests {
                  {"id": "c3", "type": "function", "function": {"name": "h", "arguments": "{broken"}}]},
             {"role": "tool", "tool_call_id": "c1", "content": "42"},
         ]);
+
         let parsed = parse_messages(Some(history)).expect("valid");
         assert_eq!(parsed[0], json!({"role": "user", "content": "a\nb"}));
         assert_eq!(
@@ -234,6 +247,7 @@ mod tests {
             ),
             (json!(["hi"]), "messages[0]"),
         ];
+
         for (messages, param) in cases {
             assert_eq!(
                 parse_messages(Some(messages.clone()))

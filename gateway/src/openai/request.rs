@@ -207,21 +207,25 @@ impl ChatRequest {
     ) -> Result<Self, ValidationError> {
         let messages =
             messages::parse_messages(fields.take("messages"), limits.max_messages, value_budget)?;
+
         let token_limit = parse_token_limit(&mut fields, "max_tokens", 1)?;
         // `max_completion_tokens` takes precedence.
         let token_limit =
             parse_token_limit(&mut fields, "max_completion_tokens", 1)?.or(token_limit);
+
         let logprobs_enabled = fields.boolean("logprobs")?.unwrap_or(false);
         let top_logprobs = fields.integer("top_logprobs", 0, MAX_TOP_LOGPROBS as i64)?;
         if top_logprobs.is_some_and(|count| count > 0) && !logprobs_enabled {
             return Err(invalid_value("top_logprobs", "needs `logprobs` to be true"));
         }
         let logprobs = logprobs_enabled.then_some(top_logprobs.unwrap_or(0) as u8);
+
         let tools = tools::parse_tools(&mut fields, limits.max_tools)?;
         let template_kwargs = parse_template_kwargs(&mut fields)?;
         let prompt_end = parse_prompt_end(&mut fields)?;
         let params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
         fields.finish_request()?;
+
         Ok(Self {
             messages,
             tools,
@@ -250,23 +254,27 @@ impl ParsedRequest for CompletionRequest {
         let mut fields = FieldReader::parse(body, &value_budget)?;
         let model = parse_model(&mut fields)?;
         let prompts = parse_prompts(fields.prompt(), limits.max_prompts)?;
+
         let is_unlimited = fields.is_null("max_tokens");
         let token_limit = parse_token_limit(&mut fields, "max_tokens", 0)?;
         let logprobs = fields
             .integer("logprobs", 0, MAX_TOP_LOGPROBS as i64)?
             .map(|count| count as u8);
+
         let mut params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
         params.output.echo_logprobs = logprobs.filter(|_| params.output.echo);
         params.output.prompt_only = token_limit.is_some_and(|limit| limit.tokens == 0);
         if !is_unlimited {
             params.default_max_tokens = DEFAULT_COMPLETION_TOKENS;
         }
+
         let max = limits.max_choices;
         if prompts.len() * params.choices as usize > max {
             let rule =
                 format!("results in more than {max} choices over all prompts (--max-choices)");
             return Err(invalid_value("n", rule));
         }
+
         fields.finish_request()?;
         Ok(Self { prompts, params })
     }
@@ -307,9 +315,11 @@ fn parse_common_params(
             hint: " unless it equals `n`",
         });
     }
+
     let streaming = fields.boolean("stream")?.unwrap_or(false);
     let mut output = parse_output_options(fields, streaming)?;
     let response_mode = parse_response_mode(fields, streaming, &mut output)?;
+
     // llama.cpp's name for `repetition_penalty`.
     let repeat_penalty = fields.positive("repeat_penalty", 2.0)?;
     Ok(CommonParams {
@@ -400,6 +410,7 @@ pub(crate) fn parse_prompts(
                 let rule = format!("may contain at most {max} prompts (--max-prompts)");
                 return Err(invalid_value("prompt", rule));
             }
+
             rest.into_iter()
                 .enumerate()
                 .map(|(index, node)| parse_prompt(&format!("prompt[{index}]"), node))

@@ -52,6 +52,7 @@ pub(super) fn parse_logit_bias(
         let rule = format!("may contain at most {MAX_LOGIT_BIAS_ENTRIES} tokens");
         return Err(invalid_value("logit_bias", rule));
     }
+
     let parse_entry = |(key, value): (&String, &Value)| {
         let id = key.parse::<TokenId>().map_err(|_| {
             let invalid = map.keys().filter(|key| key.parse::<TokenId>().is_err());
@@ -66,6 +67,7 @@ pub(super) fn parse_logit_bias(
         })?;
         Ok((id, parse_number("logit_bias", value, -100.0, 100.0)?))
     };
+
     map.iter().map(parse_entry).collect()
 }
 

@@ -73,6 +73,7 @@ fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
     let Some(mut format) = fields.object("response_format")? else {
         return Ok(None);
     };
+
     let kind = format.required("type", FieldReader::string)?;
     let requested = match kind.as_str() {
         "text" => None,
@@ -91,6 +92,7 @@ fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
                 .take("schema")
                 .ok_or_else(|| ValidationError::Missing(FIELD.to_owned()))?;
             json_schema.finish(&[])?;
+
             Some(reduce_schema(
                 &parse_schema(schema, FIELD)?,
                 is_strict,
@@ -102,6 +104,7 @@ fn parse_response_format(fields: &mut FieldReader) -> ParseResult {
             return Err(format.invalid("type", rule));
         }
     };
+
     format.finish(&[])?;
     Ok(requested)
 }
@@ -141,6 +144,7 @@ fn parse_structured_outputs(fields: &mut FieldReader) -> ParseResult {
     let Some(mut options) = fields.object("structured_outputs")? else {
         return Ok(None);
     };
+
     let constraint_fields = [
         ("structured_outputs.json", ConstraintKind::Json),
         ("structured_outputs.regex", ConstraintKind::Regex),
@@ -157,6 +161,7 @@ fn parse_structured_outputs(fields: &mut FieldReader) -> ParseResult {
             field: "structured_outputs.json_object",
         });
     }
+
     let unsupported = [
         "structural_tag",
         "whitespace_pattern",
@@ -164,6 +169,7 @@ fn parse_structured_outputs(fields: &mut FieldReader) -> ParseResult {
         "disable_additional_properties",
     ];
     options.finish(&unsupported.map(|other| (other, "")))?;
+
     if requested.len() != 1 {
         let rule =
             "must contain exactly one of `json`, `regex`, `choice`, `grammar` and `json_object`";
@@ -207,6 +213,7 @@ fn parse_constraint(
             texts.transpose()?.map(StructuredOutput::Choice)
         }
     };
+
     constraint
         .map(|constraint| StructuredOutputParam::validated(constraint, field))
         .transpose()

@@ -25,6 +25,7 @@ pub fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, Validati
         Some(Value::Object(map)) => map,
         Some(other) => return Err(type_error(KWARGS_FIELD, "an object", &other)),
     };
+
     if let Some(key) = RESERVED_VARIABLES
         .iter()
         .find(|key| kwargs.contains_key(**key))
@@ -32,14 +33,17 @@ pub fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, Validati
         let param = format!("{KWARGS_FIELD}.{key}");
         return Err(invalid_value(param, "is set by the server"));
     }
+
     if let Some(documents) = fields.list("documents")? {
         kwargs.insert("documents".into(), documents.into());
     }
+
     // The switch that SGLang and DeepSeek's API use.
     if let Some(thinking) = fields.take("thinking") {
         let enabled = thinking != false && thinking["type"] != "disabled";
         set_reasoning_switch(&mut kwargs, enabled);
     }
+
     if let Some(effort) = fields.string("reasoning_effort")? {
         if !REASONING_EFFORTS.contains(&effort.as_str()) {
             let rule = format!("must be one of {}", REASONING_EFFORTS.join(", "));
@@ -48,6 +52,7 @@ pub fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, Validati
         set_reasoning_switch(&mut kwargs, effort != "none");
         kwargs.insert("reasoning_effort".into(), effort.into());
     }
+
     Ok(if kwargs.is_empty() {
         Value::Null
     } else {

@@ -69,8 +69,10 @@ pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, V
         let rule = format!("may contain at most {max} tools (--max-tools), not {count}");
         return Err(invalid_value("tools", rule));
     }
+
     let parse_item = |(index, item)| parse_tool(&format!("tools[{index}]"), item);
     let mut tools: Vec<_> = (0..).zip(items).map(parse_item).collect::<Result<_, _>>()?;
+
     let parallel = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
     let choice = parse_tool_choice(fields.take("tool_choice"), &mut tools)?;
     if choice.is_none() {
@@ -78,6 +80,7 @@ pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, V
     }
     let choice = choice.unwrap_or(ToolChoice::Auto);
     let parallel = parallel && !matches!(choice, ToolChoice::Named(_));
+
     let policies = tools.iter().map(|parsed| parsed.policy).collect();
     let (definitions, available): (Vec<_>, Vec<_>) = tools
         .into_iter()
@@ -97,8 +100,10 @@ fn parse_tool(param: &str, item: Value) -> Result<ParsedTool, ValidationError> {
     if fields.required("type", FieldReader::string)? != "function" {
         return Err(fields.invalid("type", "must be \"function\""));
     }
+
     let mut function = fields.required("function", FieldReader::object)?;
     fields.finish(&[])?;
+
     let name = function.required("name", FieldReader::bounded_string)?;
     // Restrict the characters, because tool names appear unescaped inside the tags and quotes of
     // prompts and tool calls.
@@ -106,6 +111,7 @@ fn parse_tool(param: &str, item: Value) -> Result<ParsedTool, ValidationError> {
     if !name.chars().all(is_allowed) {
         return Err(function.invalid("name", "may contain only letters, digits and _ - . : /"));
     }
+
     // Default to an empty string, because some chat templates fail on a null description.
     let description = function.string("description")?.unwrap_or_default();
     let parameters = match function.take("parameters") {
@@ -121,6 +127,7 @@ fn parse_tool(param: &str, item: Value) -> Result<ParsedTool, ValidationError> {
         is_allowed: true,
     };
     function.finish(&[])?;
+
     let definition = json!({
         "type": "function",
         "function": {"name": name, "description": description, "parameters": parameters},
@@ -169,6 +176,7 @@ fn parse_selection(choice: Value, tools: &mut [ParsedTool]) -> Result<ToolChoice
         .iter()
         .map(|parsed| parsed.tool.name.as_str())
         .collect();
+
     let mut selected = HashSet::new();
     let mut select = |mut fields: FieldReader| {
         let mut function = fields.required("function", FieldReader::object)?;
@@ -181,6 +189,7 @@ fn parse_selection(choice: Value, tools: &mut [ParsedTool]) -> Result<ToolChoice
         selected.insert(name.clone());
         Ok(name)
     };
+
     let mut fields = FieldReader::new("tool_choice", choice)?;
     let choice = match fields.string("type")?.as_deref() {
         Some("function") => ToolChoice::Named(select(fields)?),
@@ -194,12 +203,14 @@ fn parse_selection(choice: Value, tools: &mut [ParsedTool]) -> Result<ToolChoice
                 item.string("type")?;
                 select(item)?;
             }
+
             allowed.finish(&[])?;
             fields.finish(&[])?;
             mode
         }
         _ => return Err(invalid_value("tool_choice", TOOL_CHOICE_RULE)),
     };
+
     for parsed in tools {
         parsed.policy.is_allowed = selected.contains(&parsed.tool.name);
     }
@@ -222,6 +233,7 @@ mod tests {
         let schema = json!({"type": "object", "properties": {"b": {"type": "string"}, "a": {}}});
         let input = json!([{"function": {"strict": true, "parameters": schema, "name": "f"}, "type": "function"},
             {"type": "function", "function": {"name": "g", "description": "does g", "strict": null}}]);
+
         let tools =
             parse_tools(json!({"tools": input, "parallel_tool_calls": false})).expect("valid");
         assert_eq!(
@@ -232,6 +244,7 @@ mod tests {
             (tools.available[0].parameters.clone(), tools.parallel),
             (schema, false)
         );
+
         assert!(
             parse_tools(json!({"tools": input, "tool_choice": "none"}))
                 .expect("valid")
@@ -255,6 +268,7 @@ mod tests {
             body["tool_choice"] = choice;
             body
         };
+
         let cases = [
             (json!({"tools": 5}), "tools"),
             (json!({"tools": vec![0; 17]}), "tools"),
@@ -295,6 +309,7 @@ mod tests {
             (json!({"tool_choice": "required"}), "tool_choice"),
             (json!({"parallel_tool_calls": "no"}), "parallel_tool_calls"),
         ];
+
         for (body, param) in cases {
             assert_eq!(
                 parse_tools(body.clone()).expect_err("rejected").param(),

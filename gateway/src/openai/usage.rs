@@ -26,6 +26,7 @@ pub(super) fn write_usage(out: &mut BytesMut, usage: &Usage) {
 /// values, and only a stream has a time to first content.
 pub(super) fn write_metrics(out: &mut BytesMut, usage: &Usage, streaming: bool) {
     let Some(timing) = usage.timing else { return };
+
     let since_accepted = |at: Duration| at.saturating_sub(timing.accepted).as_secs_f64() * 1e3;
     let total_ms = since_accepted(timing.last_token);
     let ttft_ms = timing.first_token.map(since_accepted);
@@ -38,6 +39,7 @@ pub(super) fn write_metrics(out: &mut BytesMut, usage: &Usage, streaming: bool) 
     let itl_ms = generation_ms
         .filter(|_| tokens > 1.0)
         .map(|ms| ms / (tokens - 1.0));
+
     let metrics = [
         ("queue_time_ms", Some(timing.accepted.as_secs_f64() * 1e3)),
         ("time_to_first_token_ms", ttft_ms),
@@ -49,6 +51,7 @@ pub(super) fn write_metrics(out: &mut BytesMut, usage: &Usage, streaming: bool) 
     let reported = metrics
         .into_iter()
         .filter(|(_, value)| value.is_some() || !streaming);
+
     out.extend_from_slice(b",\"metrics\":");
     out.extend_from_slice(reported.collect::<Value>().to_string().as_bytes());
 }

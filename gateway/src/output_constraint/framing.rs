@@ -34,6 +34,7 @@ impl Framing {
         }) else {
             return Self::default();
         };
+
         let block = reasoning_block(config);
         let prompt = prompt_suffix.trim_end();
         let starts_in_content = prompt_end == PromptEnd::OpenMessage
@@ -42,6 +43,7 @@ impl Framing {
         if starts_in_content && !block.is_open {
             return Self::default();
         }
+
         let mut framing = Self {
             reasoning: Some(block),
             ..Self::default()
@@ -67,6 +69,7 @@ impl Framing {
             }
             _ => {}
         }
+
         framing
     }
 

@@ -45,9 +45,11 @@ pub(crate) fn build(
         let format = framing.content(content_format(&content.constraint));
         return StructuredOutputParam::validated(framing.message(format, &[]), content.field);
     }
+
     let syntax = CallSyntax::of(format);
     // A call that began inside the reasoning would escape the constraint.
     let excludes = format.call_prefixes();
+
     Enforcement::try_non_strict_levels(|lenient| {
         let calls = ToolCalls::new(&syntax, tools, lenient)?;
         let (constraint, field) = match (&tools.choice, content) {

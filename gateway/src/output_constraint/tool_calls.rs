@@ -35,6 +35,7 @@ impl<'a> ToolCalls<'a> {
             forbidden: Vec::new(),
             parallel: tools.parallel,
         };
+
         let mut bytes = 0;
         let entries = tools.available.iter().zip(&tools.policies).enumerate();
         for (index, (tool, policy)) in entries.unique_by(|(_, (tool, _))| &tool.name) {
@@ -42,6 +43,7 @@ impl<'a> ToolCalls<'a> {
                 calls.forbidden.push(&tool.name);
                 continue;
             }
+
             let enforcement = if policy.is_strict {
                 Enforcement::Strict
             } else {
@@ -50,12 +52,14 @@ impl<'a> ToolCalls<'a> {
             let body = call_body(syntax, &tool.parameters, enforcement).map_err(|error| {
                 unenforceable(&format!("tools[{index}].function.parameters"), &error)
             })?;
+
             bytes += body.size_bytes();
             if bytes > MAX_CONSTRAINT_BYTES {
                 return Err(unenforceable("tools", &StructuredOutputError::too_large()));
             }
             calls.allowed.push((&tool.name, body));
         }
+
         Ok(calls)
     }
 
@@ -71,6 +75,7 @@ impl<'a> ToolCalls<'a> {
         let CallSyntax { open, begin, .. } = *self.syntax;
         let mut rules = Vec::new();
         let mut excludes = Vec::new();
+
         match self.syntax.trigger {
             Trigger::Section(marker) => {
                 rules.push((marker.to_owned(), self.list(after(open, marker))))
@@ -92,6 +97,7 @@ impl<'a> ToolCalls<'a> {
                 }
             }
         }
+
         Format::Triggered { rules, excludes }
     }
 

@@ -79,6 +79,7 @@ impl<'a> ElementBuilder<'a> {
         let required = schema::required(schema);
         self.charge(schema["required"].to_string().len() + end.len())?;
         self.enforcement.skip_undeclared_properties(schema)?;
+
         let properties = schema["properties"].as_object();
         let is_free_form = match &schema["additionalProperties"] {
             Value::Null => properties.is_none(),
@@ -90,6 +91,7 @@ impl<'a> ElementBuilder<'a> {
             }
             return Ok(Format::until(end));
         }
+
         let mut elements = Vec::new();
         for (key, property) in properties.into_iter().flatten() {
             self.charge(1)?;
@@ -99,6 +101,7 @@ impl<'a> ElementBuilder<'a> {
                 elements.push(self.element(key, property, depth)?.optional());
             }
         }
+
         elements.push(Format::literal(end));
         Ok(Format::sequence(elements))
     }
@@ -133,6 +136,7 @@ impl<'a> ElementBuilder<'a> {
     ) -> BuildResult<Vec<(&'static str, Format)>> {
         let padded_end = format!("{}{end}", self.syntax.padding);
         let literal = |text: &str| Format::Literal(format!("{text}{padded_end}"));
+
         let mut values = Vec::new();
         if let Some(constants) = schema::constants(schema) {
             for constant in constants {
@@ -142,6 +146,7 @@ impl<'a> ElementBuilder<'a> {
             }
             return Ok(values);
         }
+
         for type_name in schema::types(schema) {
             let format = match type_name {
                 "null" => literal("null"),
@@ -164,6 +169,7 @@ impl<'a> ElementBuilder<'a> {
             };
             values.push((type_name, format));
         }
+
         Ok(values)
     }
 

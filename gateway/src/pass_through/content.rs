@@ -29,6 +29,7 @@ pub(super) fn sanitize_messages(messages: &mut [Value]) -> Result<bool, Validati
         if let Value::Object(members) = message {
             members.retain(|name, _| MESSAGE_FIELDS.contains(&name.as_str()));
         }
+
         match message.get_mut("content") {
             Some(Value::Array(parts)) => {
                 for (index, part) in parts.iter_mut().enumerate() {
@@ -44,6 +45,7 @@ pub(super) fn sanitize_messages(messages: &mut [Value]) -> Result<bool, Validati
             }
         }
     }
+
     Ok(has_media)
 }
 
@@ -53,13 +55,16 @@ fn sanitize_part(param: &str, part: &mut Value) -> Result<bool, ValidationError>
     if part.is_string() {
         return Ok(false);
     }
+
     let mut kinds = ["text", "refusal"].into_iter().chain(MEDIA_PART_TYPES);
     let Some(kind) = kinds.find(|kind| part["type"] == *kind) else {
         return Err(invalid_value(format!("{param}.type"), PART_TYPE_RULE));
     };
+
     if let Value::Object(members) = part {
         members.retain(|name, _| name == "type" || name == kind);
     }
+
     let payload = &part[kind];
     if kind == "input_audio" {
         let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || b"+/=\r\n".contains(&byte);
@@ -80,5 +85,6 @@ fn sanitize_part(param: &str, part: &mut Value) -> Result<bool, ValidationError>
             return Err(invalid_value(format!("{param}.{kind}.url"), rule));
         }
     }
+
     Ok(MEDIA_PART_TYPES.contains(&kind))
 }

@@ -46,6 +46,7 @@ impl PassThroughDecoder {
         let Some(choice) = self.choices.get_mut(frame.choice as usize) else {
             return Err(FrameError::UnknownChoice(frame.choice));
         };
+
         // The rate limiter ends a choice with a frame that has no output.
         let output = *frame.pass_through.take().unwrap_or_default();
         let usage = &mut self.usage;
@@ -57,8 +58,10 @@ impl PassThroughDecoder {
         if let Some(cached) = frame.cached_tokens.filter(|_| frame.choice == 0) {
             usage.cached_tokens = cached.into();
         }
+
         choice.has_tool_calls |= !output.tool_calls.is_empty();
         choice.is_finished = frame.finish.is_some();
+
         out.text = output.text;
         out.reasoning = output.reasoning;
         out.token_ids = output.token_ids;
@@ -70,11 +73,13 @@ impl PassThroughDecoder {
                 name: call.name,
                 arguments: call.arguments,
             }));
+
         for logprobs in output.logprobs {
             let num_chars = logprobs.sampled.token.chars().count();
             out.logprobs.push(build_entry(logprobs, choice.char_offset));
             choice.char_offset += num_chars;
         }
+
         if !output.prompt_token_ids.is_empty() || !output.prompt_text.is_empty() {
             out.prompt = Some(Box::new(PromptDetails {
                 token_ids: output.prompt_token_ids,
@@ -82,6 +87,7 @@ impl PassThroughDecoder {
                 logprobs: Vec::new(),
             }));
         }
+
         out.finish_reason = match frame.finish {
             None => None,
             Some(FinishReason::Stop) if choice.has_tool_calls => {

@@ -117,6 +117,7 @@ impl ForwardedFields {
                 return Err(ValidationError::Unsupported { param, hint });
             }
         }
+
         let mut forwarded = Self::default();
         forwarded.take_extensions(fields, PROMPT_EXTENSIONS);
         match api {
@@ -136,6 +137,7 @@ impl ForwardedFields {
             }
             EngineApi::Detokenize => forwarded.take_standard(fields, &["tokens"]),
         }
+
         Ok(forwarded)
     }
 
@@ -214,6 +216,7 @@ impl ForwardedFields {
         let Some(Value::Array(mut tools)) = self.members.remove("tools") else {
             return;
         };
+
         if choice["type"] == "allowed_tools" {
             let allowed = choice.get("allowed_tools").unwrap_or(&choice);
             let listed = allowed["tools"].as_array().into_iter().flatten();
@@ -223,9 +226,11 @@ impl ForwardedFields {
             tools.retain(|tool| names.contains(&tool["function"]["name"]));
             choice = allowed["mode"].clone();
         }
+
         if tools.is_empty() {
             return;
         }
+
         self.insert("tools", tools);
         if choice.is_object() {
             self.extensions.push(NAMED_TOOL_CHOICE.to_owned());
@@ -237,12 +242,14 @@ impl ForwardedFields {
 
     fn take_embeddings(&mut self, fields: &mut FieldReader) -> Result<(), ValidationError> {
         self.take_extensions(fields, POOLING_EXTENSIONS);
+
         if let Some(format) = fields.string("encoding_format")? {
             if format != "float" && format != "base64" {
                 return Err(invalid_value("encoding_format", "must be float or base64"));
             }
             self.insert("encoding_format", format);
         }
+
         let Some(input) = fields.take("input") else {
             self.take_messages(fields)?;
             if self.get("messages").is_null() {
@@ -250,6 +257,7 @@ impl ForwardedFields {
             }
             return Ok(());
         };
+
         // Engines also accept objects here, which could name local files.
         let is_prompt = |value: &Value| match value {
             Value::Array(ids) => !ids.is_empty() && ids.iter().all(Value::is_u64),
@@ -261,6 +269,7 @@ impl ForwardedFields {
             );
             return Err(invalid_value("input", rule));
         }
+
         self.insert("input", input);
         Ok(())
     }

@@ -57,6 +57,7 @@ pub(crate) async fn preprocess(
         );
         return Err(invalid_value("model", rule).into());
     }
+
     let (api, prompt_field) = match kind {
         CompletionKind::Chat => (EngineApi::Chat, "messages"),
         CompletionKind::Text => (EngineApi::Completions, "prompt"),
@@ -68,10 +69,12 @@ pub(crate) async fn preprocess(
             .map(|specs| (specs, params))
     };
     let (specs, params) = app.pool.run(permit.tenant(), cost, job).await??;
+
     let sizes = specs
         .iter()
         .map(|spec| params.generation_bytes(spec.prompt.len()) + body_bytes(spec));
     permit.set_memory(sizes.sum())?;
+
     Ok(PreprocessedRequest {
         tokenizer: None,
         params,

@@ -28,12 +28,14 @@ pub(crate) fn build_generation_specs(
 ) -> Result<Vec<GenerateSpec>, ValidationError> {
     let mut reader = FieldReader::parse(body, &ValueBudget::new(limits.request.max_json_values))?;
     let mut fields = ForwardedFields::take(api, &mut reader)?;
+
     let context = card.context_length;
     let default_limit = Some(params.default_max_tokens).filter(|tokens| *tokens < context);
     let mut max_tokens = params
         .max_tokens
         .map(|limit| limit.tokens)
         .or(default_limit);
+
     let mut specs = if api == EngineApi::Chat {
         let key = build_key(&fields, card);
         if params.max_tokens.is_some_and(|limit| limit.clamp) {
@@ -48,6 +50,7 @@ pub(crate) fn build_generation_specs(
         let prompts = parse_prompts(reader.prompt(), limits.request.max_prompts)?;
         split_by_prompt(&fields, &prompts, card, limits.max_body_size)?
     };
+
     for (index, spec) in (0..).zip(&mut specs) {
         spec.choices = params.choices;
         spec.cache_salt.clone_from(&params.cache_salt);
@@ -57,6 +60,7 @@ pub(crate) fn build_generation_specs(
         spec.sampling.seed = params.seed.unwrap_or(distinct_seed);
         spec.sampling.is_seed_generated = params.seed.is_none();
     }
+
     Ok(specs)
 }
 
@@ -73,6 +77,7 @@ fn split_by_prompt(
         );
         return Err(invalid_value("prompt", rule));
     }
+
     let build = |prompt: &PromptInput| {
         let mut key = build_key(fields, card);
         // Token IDs are spliced in as text, because a JSON value for each is 18 times their size.
@@ -90,6 +95,7 @@ fn split_by_prompt(
         let body = [b"{\"prompt\":", json.as_slice(), b",", &shared[1..]].concat();
         build_spec(EngineApi::Completions, fields, body, key, card)
     };
+
     Ok(prompts.iter().map(build).collect())
 }
 
@@ -192,6 +198,7 @@ fn build_spec(
         .or(fields.get("documents").as_array());
     let max_tokens = inputs.map_or(1, Vec::len) * card.context_length as usize;
     let estimate = key.estimated_tokens.min(max_tokens);
+
     let request = PassThroughRequest {
         api,
         body: body.into(),
@@ -199,6 +206,7 @@ fn build_spec(
         estimated_prompt_tokens: estimate.try_into().unwrap_or(u32::MAX),
         has_media: fields.has_media,
     };
+
     GenerateSpec {
         model: card.id.clone(),
         version: Some(ModelVersion::from_card(card)),

@@ -83,17 +83,21 @@ impl FrameDecoder {
             Some(FinishReason::Cancelled) => return Err(FrameError::Cancelled),
             Some(FinishReason::Stop | FinishReason::Length) | None => {}
         }
+
         let Some(choice) = self.choices.get_mut(frame.choice as usize) else {
             return Err(FrameError::UnknownChoice(frame.choice));
         };
+
         // Report only choice 0's prefix cache hits. With `n > 1`, the other choices reuse the
         // blocks that it computed, which would inflate the count.
         if frame.choice == 0 && frame.cached_tokens.is_some() {
             self.cached_tokens = frame.cached_tokens;
         }
+
         if choice.finish_reason().is_some() || (frame.tokens.is_empty() && frame.finish.is_none()) {
             return Ok(());
         }
+
         let options = self.config.output;
         let is_first = choice.num_tokens() == 0;
         let num_entries = out.logprobs.len();
@@ -105,18 +109,21 @@ impl FrameDecoder {
         if choice.has_failed() {
             return Err(FrameError::MalformedToolCall);
         }
+
         for entry in &mut out.logprobs[num_entries..] {
             entry.char_offset += self.echo_chars;
         }
         if options.hide_reasoning {
             out.reasoning.clear();
         }
+
         if is_first && let Some(prompt) = &self.prompt {
             if options.engine_prompt_logprobs().is_some() && frame.prompt_logprobs.is_empty() {
                 return Err(FrameError::MissingPromptLogprobs);
             }
             prompt.prepend(&self.config, &frame.prompt_logprobs, out);
         }
+
         Ok(())
     }
 

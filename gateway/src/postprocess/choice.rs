@@ -117,25 +117,31 @@ impl ChoiceDecoder {
             if self.finish_reason.is_some() {
                 return;
             }
+
             self.num_tokens += 1;
             if self.config.output.token_ids {
                 out.token_ids.push(token.id);
             }
+
             if finish_reason == Some(FinishReason::Stop) && index + 1 == tokens.len() {
                 self.push_stop_token(token, out);
                 break;
             }
+
             if self.config.stop_tokens.contains(&token.id) {
                 if self.config.output.token_ids {
                     self.record_logprob(token);
                 }
                 return self.flush_and_finish(ChoiceFinishReason::Stop, out);
             }
+
             self.push_token(token, out);
         }
+
         if self.finish_reason.is_some() {
             return;
         }
+
         match finish_reason {
             Some(FinishReason::Stop) => self.flush_and_finish(ChoiceFinishReason::Stop, out),
             Some(FinishReason::Length) => self.flush_and_finish(ChoiceFinishReason::Length, out),

@@ -144,12 +144,14 @@ fn append_utf8(partial_char: &mut Vec<u8>, bytes: &[u8], out: &mut String) {
     if bytes.is_empty() {
         return;
     }
+
     if partial_char.is_empty()
         && let Ok(text) = std::str::from_utf8(bytes)
     {
         out.push_str(text);
         return;
     }
+
     partial_char.extend_from_slice(bytes);
     let joined = std::mem::take(partial_char);
     let mut chunks = joined.utf8_chunks().peekable();
@@ -159,6 +161,7 @@ fn append_utf8(partial_char: &mut Vec<u8>, bytes: &[u8], out: &mut String) {
         if invalid.is_empty() {
             continue;
         }
+
         let unfinished =
             std::str::from_utf8(invalid).is_err_and(|error| error.error_len().is_none());
         if unfinished && chunks.peek().is_none() {

@@ -88,6 +88,7 @@ impl MessageParser {
         let Some(parser) = self.reasoning.as_mut().filter(|parser| !parser.is_done()) else {
             return;
         };
+
         let mut content = String::new();
         let mut out = SplitOutput {
             reasoning: &mut delta.reasoning,
@@ -98,6 +99,7 @@ impl MessageParser {
             parser.finish(&mut out);
         }
         text.clone_from(&content);
+
         if let Some(tools) = &mut self.tools
             && let Some(tag) = parser.take_unclosed_tag()
         {

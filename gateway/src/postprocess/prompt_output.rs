@@ -49,6 +49,7 @@ impl PromptOutput {
         let mut entries = Vec::with_capacity(scored.len());
         let mut text = String::new();
         let mut char_offset = 0;
+
         for (index, token) in scored.iter().enumerate() {
             text.clear();
             if index > 0 || !self.has_added_bos {
@@ -56,6 +57,7 @@ impl PromptOutput {
             } else if self.is_truncated {
                 continue;
             }
+
             let mut token = token.clone();
             token.top.truncate(count.into());
             entries.push(LogprobEntry {
@@ -65,6 +67,7 @@ impl PromptOutput {
             });
             char_offset += text.chars().count();
         }
+
         entries
     }
 }

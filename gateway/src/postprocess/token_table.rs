@@ -59,17 +59,20 @@ impl TokenTable {
     /// The table of a tokenizer, or `None` when its decoder needs context.
     pub fn new(tokenizer: &Tokenizer) -> Option<Self> {
         let options = DecoderOptions::from_tokenizer(tokenizer)?;
+
         let added = tokenizer.get_added_tokens_decoder();
         let vocab = tokenizer.get_vocab(true);
         let mut texts: Vec<_> = vocab.into_iter().map(|(text, id)| (id, text)).collect();
         texts.sort_unstable();
         let size = texts.last().map_or(0, |(id, _)| *id as usize + 1);
+
         let mut table = Self {
             bytes: Vec::with_capacity(size * 6),
             ends: Vec::with_capacity(size),
             special: vec![false; size],
             strips_first_space: options.strips_first_space,
         };
+
         for (id, text) in texts {
             let index = id as usize;
             // Unassigned IDs get no bytes, and duplicate IDs are skipped.
@@ -79,6 +82,7 @@ impl TokenTable {
             if table.ends.len() > index {
                 continue;
             }
+
             match added.get(&id) {
                 Some(token) => {
                     table.special[index] = token.special;
@@ -88,6 +92,7 @@ impl TokenTable {
             }
             table.ends.push(table.bytes.len() as u32);
         }
+
         Some(table)
     }
 
@@ -116,6 +121,7 @@ impl DecoderOptions {
             Some(list) => list.clone(),
             None => vec![decoder],
         };
+
         for step in &steps {
             match step.get("type")?.as_str()? {
                 "ByteLevel" => options.byte_level = true,
@@ -134,6 +140,7 @@ impl DecoderOptions {
                 _ => return None,
             }
         }
+
         (options.byte_level != uses_metaspace).then_some(options)
     }
 
@@ -151,6 +158,7 @@ impl DecoderOptions {
             }
             return;
         }
+
         if self.byte_fallback
             && let Some(rest) = text.strip_prefix("<0x")
             && let Some(byte) = rest.strip_suffix('>')
@@ -160,6 +168,7 @@ impl DecoderOptions {
             out.push(byte);
             return;
         }
+
         out.extend_from_slice(text.replace('\u{2581}', " ").as_bytes());
     }
 }

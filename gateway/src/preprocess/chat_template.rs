@@ -144,6 +144,7 @@ impl ChatTemplate {
         for (name, text) in bundle.token_variables() {
             environment.add_global(name.to_owned(), text);
         }
+
         let mut compiled = Self {
             environment,
             default: NamedTemplate {
@@ -154,6 +155,7 @@ impl ChatTemplate {
             max_output_bytes: limits.output_bytes,
             has_hit_limit: AtomicBool::new(false),
         };
+
         compiled.default = compiled.add_template(DEFAULT_TEMPLATE, source)?;
         if let Some(source) = &bundle.tool_chat_template {
             compiled.tool_use = Some(compiled.add_template(TOOL_TEMPLATE, source)?);
@@ -208,6 +210,7 @@ impl ChatTemplate {
     ) -> Result<String, PromptError> {
         let template = self.environment.get_template(name);
         let template = template.map_err(PromptError::invalid_template)?;
+
         let Conversation {
             messages,
             tools,
@@ -222,6 +225,7 @@ impl ChatTemplate {
             unix_s_now => unix_s,
             ..if template_kwargs.is_null() { Value::from(Serde(json!({}))) } else { Value::from(Serde(template_kwargs)) }
         };
+
         let mut output = BoundedOutput {
             bytes: Vec::with_capacity(1024),
             limit: self.max_output_bytes,

@@ -30,6 +30,7 @@ impl ParserSelection {
                 .iter()
                 .chain(&bundle.tool_chat_template)
         };
+
         let detected_reasoning =
             sources().find_map(|source| ReasoningFormat::from_template(source));
         if detected_reasoning.is_none()
@@ -42,6 +43,7 @@ impl ParserSelection {
                  the content; set --reasoning-parser or serve the model in pass-through mode"
             );
         }
+
         Ok(Self {
             tool_parser: parse_choice("--tool-call-parser", bundle.tool_parser.as_deref())?,
             reasoning_parser: parse_choice(

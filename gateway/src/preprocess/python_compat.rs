@@ -62,6 +62,7 @@ impl JsonStyle {
             None if self.indent.is_some() => (",", ": "),
             None => (", ", ": "),
         };
+
         out.push(brackets[0]);
         let mut empty = true;
         for (item, key) in items {
@@ -69,6 +70,7 @@ impl JsonStyle {
                 out.push_str(item_separator);
             }
             empty = false;
+
             self.write_indent(level, out);
             if let Some(key) = key {
                 self.write_string(&key.to_string(), out);
@@ -76,6 +78,7 @@ impl JsonStyle {
             }
             self.write(&item, level + 1, out);
         }
+
         if !empty {
             self.write_indent(level - 1, out);
         }
@@ -151,6 +154,7 @@ fn repr(value: &Value) -> String {
             } else {
                 '\''
             };
+
             let mut out = String::from(quote);
             for c in text.chars() {
                 match c {
@@ -167,6 +171,7 @@ fn repr(value: &Value) -> String {
                     }),
                 }
             }
+
             out.push(quote);
             out
         }
@@ -222,6 +227,7 @@ pub fn strftime(unix_s: i64, format: &str) -> String {
     let month_name = MONTHS[month as usize - 1];
     let hour = second / 3_600;
     let hour12 = if hour % 12 == 0 { 12 } else { hour % 12 };
+
     let mut out = String::new();
     let mut chars = format.chars();
     while let Some(c) = chars.next() {
@@ -229,6 +235,7 @@ pub fn strftime(unix_s: i64, format: &str) -> String {
             out.push(c);
             continue;
         }
+
         match chars.next() {
             Some('Y') => out.push_str(&year.to_string()),
             Some('y') => out.push_str(&format!("{:02}", year.rem_euclid(100))),
@@ -259,6 +266,7 @@ pub fn strftime(unix_s: i64, format: &str) -> String {
             None => out.push('%'),
         }
     }
+
     out
 }
 

@@ -21,6 +21,7 @@ pub fn render_tool_call(format: ToolFormat, name: &str, arguments: &Json) -> Str
     let json = unquoted(arguments);
     let object = format!("{{\"name\": \"{name}\", \"arguments\": {json}}}");
     let fields = render_fields(format, arguments);
+
     match format {
         ToolFormat::Hermes => format!("<tool_call>\n{object}\n</tool_call>"),
         ToolFormat::Llama3Json => format!("{{\"name\": \"{name}\", \"parameters\": {json}}}"),
@@ -118,6 +119,7 @@ fn render_fields(format: ToolFormat, arguments: &Json) -> String {
             _ => String::new(),
         }
     };
+
     let separator = match format {
         ToolFormat::Pythonic => ", ",
         ToolFormat::Gemma4 => ",",
@@ -160,11 +162,13 @@ pub fn detect_tool_format(
             single_call: false,
             first_call_number: 0,
         });
+
         let mut delta = ChoiceDelta::default();
         let mut aggregated = AggregatedOutput::new(1);
         parser.push(text, &mut delta);
         parser.finish(false, &mut delta);
         aggregated.append(0, &mut delta);
+
         let [call] = aggregated.outputs[0].tool_calls.as_slice() else {
             return false;
         };
@@ -172,6 +176,7 @@ pub fn detect_tool_format(
             && serde_json::from_str::<Json>(&call.arguments)
                 .is_ok_and(|parsed| parsed == *arguments)
     };
+
     // Tells apart formats that share a parser, or whose parser tolerates other outer tags.
     let is_candidate = |format: &ToolFormat| match format {
         ToolFormat::Llama3Json | ToolFormat::Pythonic => false,
@@ -182,6 +187,7 @@ pub fn detect_tool_format(
         ToolFormat::MinimaxM2 => text.contains("<minimax:tool_call>"),
         _ => true,
     };
+
     let tagged = ToolFormat::VARIANTS.iter().copied().filter(is_candidate);
     let untagged = allow_untagged.then_some([ToolFormat::Llama3Json, ToolFormat::Pythonic]);
     tagged.chain(untagged.into_iter().flatten()).find(parses)

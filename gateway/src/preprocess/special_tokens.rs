@@ -155,6 +155,7 @@ impl TokenEscaper {
                 used.extend(text.chars().filter(|c| is_placeholder(*c)));
             });
         }
+
         let mut free = PLACEHOLDER_RANGE
             .filter_map(char::from_u32)
             .filter(|c| !used.contains(c));
@@ -165,11 +166,13 @@ impl TokenEscaper {
             placeholders.insert(text, placeholder);
             originals.insert(placeholder, text.to_owned());
         }
+
         for value in texts.iter_mut().flat_map(|values| values.iter_mut()) {
             for_each_string(value, &mut |text| {
                 *text = replace_all(matcher, &placeholders, text)
             });
         }
+
         Some(Self { originals })
     }
 

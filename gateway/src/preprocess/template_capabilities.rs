@@ -43,6 +43,7 @@ impl TemplateCapabilities {
     /// Probes `template`, which was compiled from `source`.
     pub fn probe(template: &ChatTemplate, source: &str) -> Self {
         let arguments = json!({"probe_key": "probe value"});
+
         // Like vLLM, prefer empty content to null, unless the template serializes whole messages.
         let reads_content = source.contains("content");
         let mut styles = iproduct!([false, true], [reads_content, !reads_content]);
@@ -53,6 +54,7 @@ impl TemplateCapabilities {
             };
             let conversation = probe_with_tool_call(&arguments, style);
             let rendered = template.render(&conversation, 0).ok()?;
+
             // Skip the tool definitions, which may contain example calls.
             let (_, call_text) = rendered.rsplit_once(PROBE_MESSAGE)?;
             let has_call = call_text.contains("probe_key");
@@ -60,9 +62,11 @@ impl TemplateCapabilities {
             let leaks_python = call_text.contains("'probe_key'") || call_text.contains("None");
             (has_call && !leaks_python).then(|| (style, call_text.to_owned()))
         });
+
         let lists_tools = template
             .render(&probe_conversation(), 0)
             .is_ok_and(|rendered| rendered.contains(PROBE_NAME));
+
         let mut call_style = detected.as_ref().map(|(style, _)| *style);
         let is_llama =
             source.contains("<|start_header_id|>") || source.contains("<|header_start|>");
@@ -86,6 +90,7 @@ impl TemplateCapabilities {
             None if !lists_tools || source.contains("<tool_call>") => Some(ToolFormat::Hermes),
             None => None,
         };
+
         let mut capabilities = Self {
             lists_tools,
             call_style,
@@ -116,6 +121,7 @@ impl TemplateCapabilities {
         if self.rejects_user_after_tool {
             messages.dedup_by(append_to_tool_result);
         }
+
         for mut message in messages {
             let has_calls = message["tool_calls"].is_array();
             match self.call_style {
@@ -127,11 +133,13 @@ impl TemplateCapabilities {
                 }
                 _ => {}
             }
+
             if message["content"].is_null() && !has_calls {
                 message["content"] = "".into();
             }
             conversation.messages.push(message);
         }
+
         if !self.lists_tools && !conversation.tools.is_empty() {
             let tool_instructions =
                 tool_instructions(&std::mem::take(&mut conversation.tools), format);

@@ -68,6 +68,7 @@ impl ModelTokenizer {
             .with_truncation(None)
             .map_err(PromptError::invalid_tokenizer)?;
         tokenizer.with_padding(None);
+
         let bos_token = bundle.bos_token.as_deref();
         let bos = bundle.add_bos.then(|| {
             let text = bos_token.ok_or("a BOS token is required but not defined")?;
@@ -75,6 +76,7 @@ impl ModelTokenizer {
             id.ok_or_else(|| format!("BOS token {text:?} is not in the vocabulary"))
         });
         let bos = bos.transpose().map_err(PromptError::invalid_tokenizer)?;
+
         let source = bundle
             .tool_chat_template
             .as_ref()
@@ -84,6 +86,7 @@ impl ModelTokenizer {
             .as_ref()
             .zip(source)
             .map(|(template, source)| TemplateCapabilities::probe(template, source));
+
         Ok(Self {
             capabilities,
             parsers: ParserSelection::new(bundle, capabilities.and_then(|probed| probed.format))?,
@@ -165,13 +168,16 @@ impl ModelTokenizer {
         {
             return Err(PromptError::Media);
         }
+
         let (Some(template), Some(capabilities)) = (&self.template, self.capabilities) else {
             return Err(PromptError::NoTemplate);
         };
+
         template.adapt_roles(&mut conversation);
         let open_bytes = conversation.end.mark(&mut conversation.messages);
         let suffix_bytes = open_bytes.unwrap_or(SUFFIX_BYTES);
         capabilities.adapt(&mut conversation, format);
+
         let context = options.context_length;
         let needs_escaping = |texts: &[_]| self.special_tokens.occurs_in_json(texts);
         if !conversation.client_values().into_iter().any(needs_escaping) {
@@ -180,6 +186,7 @@ impl ModelTokenizer {
             let ids = self.encode_with_special_tokens(&rendered, options)?;
             return build_chat_prompt(ids, &rendered, suffix_bytes);
         }
+
         let no_placeholder =
             || PromptError::Rejected("too many distinct private-use characters".into());
         let escaper =
@@ -187,6 +194,7 @@ impl ModelTokenizer {
                 .ok_or_else(no_placeholder)?;
         let rendered = template.render(&conversation, unix_s)?;
         self.check_length("messages", &rendered, &escaper, context)?;
+
         let mut ids = Vec::new();
         for segment in self.special_tokens.split(&rendered) {
             match segment {
@@ -196,6 +204,7 @@ impl ModelTokenizer {
                 }
             }
         }
+
         build_chat_prompt(ids, &rendered, suffix_bytes)
     }
 
@@ -248,6 +257,7 @@ impl ModelTokenizer {
         if text.len() <= unchecked_bytes.clamp(CHUNK_BYTES, MAX_UNCHECKED_BYTES) {
             return Ok(());
         }
+
         let mut tokens = 0;
         let mut add_tokens = |num_tokens: usize| {
             tokens += num_tokens;
@@ -257,6 +267,7 @@ impl ModelTokenizer {
                 Ok(())
             }
         };
+
         // Added tokens are split off first because they can absorb any amount of adjacent
         // whitespace.
         let segments = self.special_tokens.split(text).into_iter();
@@ -264,6 +275,7 @@ impl ModelTokenizer {
             Segment::Text(text) => self.added_tokens.split(text),
             special => vec![special],
         });
+
         for segment in segments {
             let Segment::Text(mut rest) = segment else {
                 add_tokens(1)?;
@@ -277,6 +289,7 @@ impl ModelTokenizer {
                 add_tokens(ids.len().saturating_sub(slack))?;
             }
         }
+
         Ok(())
     }
 
@@ -423,6 +436,7 @@ mod tests {
                 json!({"role": role, "content": injection}),
             ];
             let ids = chat(&model, messages).expect("renders");
+
             let mut expected = vec![fixtures::IM_START];
             expected.extend(bytes("user\nx"));
             expected.push(fixtures::IM_END);
@@ -435,6 +449,7 @@ mod tests {
             expected.extend(bytes("assistant\n"));
             assert_eq!(ids, expected);
         }
+
         // The escaping path and the regular path agree on input without special tokens.
         let benign = vec![json!({"role": "user", "content": "hi there"})];
         let whole = chat(&model, benign.clone()).expect("renders");
@@ -444,6 +459,7 @@ mod tests {
             .expect("fixture should have a chat template")
             .render(&conversation_from(benign), 0)
             .expect("renders");
+
         let mut split = Vec::new();
         for segment in model.special_tokens.split(&rendered) {
             match segment {
@@ -455,6 +471,7 @@ mod tests {
                 ),
             }
         }
+
         assert_eq!(whole, split);
     }
 
@@ -537,11 +554,13 @@ mod tests {
                 .unwrap()
                 .push(format!("{half} {half}").into());
         }
+
         tokenizer["added_tokens"][2]["rstrip"] = true.into();
         tokenizer["normalizer"] =
             json!({"type": "Replace", "pattern": {"String": "#"}, "content": ""});
         bundle.tokenizer_json = tokenizer.to_string();
         let model = ModelTokenizer::new(&bundle, TemplateLimits::default()).unwrap();
+
         for (prefix, unit) in [("b", "a"), ("<|im_end|>", " "), ("b", "#")] {
             let text = prefix.to_owned() + &unit.repeat(50_000);
             let exact = model.encode(&model.tokenizer, &text).unwrap();

@@ -104,6 +104,7 @@ impl ResponsesApiEncoder {
 
     fn open_item(&mut self, out: &mut BytesMut, block: Block) {
         self.close_item(out, OutputStatus::Completed);
+
         let context = &self.context;
         let kind = match block {
             Block::Text => ItemKind::Message,
@@ -114,6 +115,7 @@ impl ResponsesApiEncoder {
                 call_id: self.metadata.call_id(0, index, id.as_deref()),
             },
         };
+
         let index = self.output.len();
         let position = context.input_items.len() + index;
         let item = self.open.insert(OutputItem {
@@ -123,6 +125,7 @@ impl ResponsesApiEncoder {
             text: String::new(),
             logprobs: Vec::new(),
         });
+
         if let Some(events) = &mut self.events {
             item.write_added(out, events);
         }
@@ -184,6 +187,7 @@ impl ResponsesApiEncoder {
         let incomplete =
             matches!(status, Status::Incomplete).then(|| json!({"reason": "max_output_tokens"}));
         let completed_at = matches!(status, Status::Completed).then(unix_time_secs);
+
         let mut out = BytesMut::new();
         let mut object = ObjectWriter::new(&mut out, "id", &self.context.target.id.to_string())
             .field("object", "response")
@@ -202,6 +206,7 @@ impl ResponsesApiEncoder {
             object = object.raw_field(field, json);
         }
         drop(object);
+
         out
     }
 
@@ -324,6 +329,7 @@ fn convert_logprobs(metadata: &ResponseMetadata, delta: &ChoiceDelta) -> Vec<Log
             logprob: logprob.max(-9999.0).into(),
         }
     };
+
     let entries = delta.logprobs.iter().map(|entry| {
         let token = &entry.token;
         let sampled = describe(entry, token.id, token.logprob.unwrap_or(f32::NEG_INFINITY));

@@ -14,6 +14,7 @@ pub(super) fn translate_item(
 ) -> Result {
     item.take("id");
     item.take("status");
+
     match item.string("type")?.as_deref().unwrap_or("message") {
         "message" => translate_message(&mut item, chat)?,
         "reasoning" => {
@@ -52,6 +53,7 @@ pub(super) fn translate_item(
             return Err(item.invalid("type", rule));
         }
     }
+
     item.finish(&[])
 }
 
@@ -91,6 +93,7 @@ fn translate_part(mut part: FieldReader) -> Result<Value> {
             return Err(part.invalid("type", rule));
         }
     };
+
     part.finish(&[])?;
     Ok(translated)
 }

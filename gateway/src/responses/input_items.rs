@@ -21,6 +21,7 @@ impl PageQuery {
             ascending: false,
             after: None,
         };
+
         // No valid value needs percent-encoding.
         for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
             match name {
@@ -39,6 +40,7 @@ impl PageQuery {
                 _ => {}
             }
         }
+
         Ok(page)
     }
 
@@ -52,6 +54,7 @@ impl PageQuery {
             lines.retain(|(position, _)| self.after.is_none_or(|after| *position < after));
             lines.reverse();
         }
+
         let page = lines.iter().take(self.limit).map(|(position, line)| {
             let mut item = Value::Object(serde_json::from_str(line).unwrap_or_default());
             // IDs that the client chose may repeat, so they cannot serve as cursors.
@@ -60,6 +63,7 @@ impl PageQuery {
             item
         });
         let data: Vec<_> = page.collect();
+
         json!({
             "object": "list",
             "first_id": data.first().map(|item| &item["id"]),

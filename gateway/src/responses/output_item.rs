@@ -80,6 +80,7 @@ impl OutputItem {
     pub(super) fn to_json(&self, status: OutputStatus, logprobs: Vec<LogProb>) -> BytesMut {
         let id = self.id.clone();
         let text = (status != OutputStatus::InProgress).then(|| self.text.clone());
+
         to_json(match &self.kind {
             ItemKind::Message => WireItem::Message(OutputMessage {
                 id,
@@ -177,6 +178,7 @@ impl OutputItem {
                 .field("name", &tool.name)
                 .field("arguments", &self.text),
         };
+
         self.write_part(out, events, "done");
         events
             .event(out, "response.output_item.done")

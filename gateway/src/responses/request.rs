@@ -60,9 +60,11 @@ impl ResponsesRequest {
         let root = Value::Object(FieldReader::parse(body, &budget)?.into_unread());
         let heap_bytes = heap_bytes(&root);
         let mut fields = FieldReader::new("", root)?;
+
         for (field, hint) in UNSUPPORTED_FIELDS {
             reject_field(&mut fields, field, hint)?;
         }
+
         let reference = |param, id: &str| {
             Input::Reference(Reference {
                 param,
@@ -70,10 +72,12 @@ impl ResponsesRequest {
                 items: Vec::new(),
             })
         };
+
         let mut inputs = Vec::new();
         if let Some(id) = fields.peek(PREVIOUS_RESPONSE_ID).as_str() {
             inputs.push(reference(PREVIOUS_RESPONSE_ID.to_owned(), id));
         }
+
         let items = match fields.take("input") {
             None if inputs.is_empty() => return Err(ValidationError::Missing("input".into())),
             None => Vec::new(),
@@ -86,6 +90,7 @@ impl ResponsesRequest {
             let rule = format!("may contain at most {max} items (--max-messages)");
             return Err(invalid_value("input", rule));
         }
+
         for (index, item) in items.into_iter().enumerate() {
             let is_untyped = item["type"].is_null() && item["role"].is_null();
             inputs.push(match item["id"].as_str() {
@@ -95,6 +100,7 @@ impl ResponsesRequest {
                 _ => Input::Item { index, item },
             });
         }
+
         Ok(Self {
             store: fields.boolean("store")?.unwrap_or(true),
             heap_bytes,
@@ -116,6 +122,7 @@ impl ResponsesRequest {
         let mut fields = self.fields;
         let echoed_fields = echoed_fields(&fields);
         let reasoning_as_summary = fields.peek("reasoning")["summary"].is_string();
+
         let mut chat = ChatBuilder::default();
         chat.paths.insert("messages", "input");
         let mut tools = ToolTable::default();
@@ -123,6 +130,7 @@ impl ResponsesRequest {
         if let Some(text) = fields.string("instructions")? {
             chat.add_part(Role::System, text_part(text), "instructions");
         }
+
         let mut input_items = ItemLog::default();
         let mut add_item = |path: &str, item: Value| {
             if target.store.is_some() {
@@ -141,11 +149,13 @@ impl ResponsesRequest {
                 }
             }
         }
+
         if let Some(choice) = fields.take("tool_choice") {
             chat.set_tool_choice(tools.translate_choice(choice)?);
         }
         translate_params(&mut fields, &mut chat)?;
         let (body, paths) = chat.finish(fields)?;
+
         let context = ResponseContext {
             target,
             echoed_fields,
@@ -191,17 +201,20 @@ fn translate_params(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result 
     fields.string(PREVIOUS_RESPONSE_ID)?;
     fields.object("metadata")?;
     chat.set_from("max_tokens", fields, "max_output_tokens");
+
     if let Some(mut reasoning) = fields.object("reasoning")? {
         chat.set_from("reasoning_effort", &mut reasoning, "effort");
         reasoning.string("summary")?;
         reasoning.finish(&[])?;
     }
+
     let include = fields.list("include")?.unwrap_or_default();
     if include.contains(&json!("message.output_text.logprobs")) {
         chat.set("logprobs", true, "include");
     } else {
         fields.take("top_logprobs");
     }
+
     let Some(mut text) = fields.object("text")? else {
         return Ok(());
     };

@@ -63,11 +63,13 @@ async fn translate(
     let received = ReceivedRequest::receive(app, permit, request).await?;
     let tenant = received.caller.tenant.clone();
     let limits = app.config.limits;
+
     let body = received.body.clone();
     let mut bytes = body.len();
     let parse = move || ResponsesRequest::parse(&body, &limits.request);
     let mut request = app.pool.run(permit.tenant(), bytes, parse).await??;
     permit.set_memory(request.heap_bytes)?;
+
     for reference in request.references_mut() {
         reference.items = resolve(storage, permit, &tenant, reference).await?;
         bytes += reference.items.len();
@@ -179,17 +181,20 @@ async fn run_operation(
 ) -> Result<Bytes, RequestError> {
     let caller = app.authenticate(request.headers())?;
     app.admit(permit, &caller, &request)?;
+
     let uri = request.uri().clone();
     let query = uri.query().unwrap_or_default();
     if query.split('&').any(|pair| pair == "stream=true") {
         return Err(invalid_value("stream", "must be false: events are not stored").into());
     }
+
     let not_stored = || HttpError::NotStored("response_id".into());
     let id = uri
         .path()
         .split('/')
         .find_map(ResponseId::parse)
         .ok_or_else(not_stored)?;
+
     let store_request = StoreRequest {
         id,
         tenant: caller.tenant,
@@ -198,6 +203,7 @@ async fn run_operation(
     let result = execute(storage, permit, store_request)
         .await?
         .ok_or_else(not_stored)?;
+
     match operation {
         StoreOperation::Delete => {
             let deleted = json!({"id": id.to_string(), "object": "response", "deleted": true});

@@ -52,6 +52,7 @@ impl ToolTable {
             tool.required("type", FieldReader::string)?;
             return tool.finish(&[]);
         }
+
         let custom = tool.required("type", FieldReader::string)? == "custom";
         let name = tool.required("name", FieldReader::bounded_string)?;
         let function_name = function_name(namespace.as_deref(), &name);
@@ -60,12 +61,14 @@ impl ToolTable {
             name,
             custom,
         };
+
         match self.0.insert(function_name.clone(), declared.clone()) {
             None => {}
             // Input items may declare a tool again.
             Some(previous) if previous == declared => return Ok(()),
             Some(_) => return Err(tool.invalid("name", "conflicts with another tool; rename one")),
         }
+
         let parameters = if custom {
             Some(custom_parameters(&mut tool)?)
         } else {
@@ -77,6 +80,7 @@ impl ToolTable {
             "parameters": parameters,
             "strict": tool.take("strict"),
         });
+
         chat.add_tool(function, tool.path());
         tool.finish(&[])
     }

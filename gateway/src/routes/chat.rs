@@ -40,6 +40,7 @@ impl ApiRequest for ChatRequest {
         let mut params = self.params;
         let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
+
         let job_tokenizer = tokenizer.clone();
         let options = EncodeOptions {
             context_length: params
@@ -48,11 +49,13 @@ impl ApiRequest for ChatRequest {
             cache_salt: params.cache_salt.clone(),
         };
         let now = unix_time_secs().cast_signed();
+
         let parsers = tokenizer.parsers();
         let format = match parsers.tool_format(app.config.tool_parser) {
             Err(_) if tools.available.is_empty() => None,
             format => format?,
         };
+
         let first_call_number = next_call_number(&self.messages);
         let echo = echoed_message(&self.messages, &params);
         let conversation = Conversation {
@@ -62,6 +65,7 @@ impl ApiRequest for ChatRequest {
             end: self.prompt_end,
         };
         let prompt_tool_format = parsers.prompt_tool_format(format);
+
         let cost = if tokenizer.has_expensive_template() {
             usize::MAX
         } else {
@@ -70,6 +74,7 @@ impl ApiRequest for ChatRequest {
         let job =
             move || job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options);
         let prompt = app.pool.run(permit.tenant(), cost, job).await??;
+
         let output = OutputFormats {
             tool_format: prompt_tool_format,
             parses_tools: format.is_some(),
@@ -85,9 +90,11 @@ impl ApiRequest for ChatRequest {
         let parser_config = output
             .configure(app, permit, &prompt, tools, &mut params)
             .await?;
+
         let mut tokens = params.prompt.chat_tokens(prompt.ids, tokenizer.added_bos());
         let available = params.max_prompt_tokens(card.context_length as usize);
         params.prompt.truncate(&mut tokens, available);
+
         let mut texts = PromptTexts {
             echo,
             rendered: String::new(),
@@ -100,6 +107,7 @@ impl ApiRequest for ChatRequest {
                 .run(permit.tenant(), ids.len(), move || tokenizer.decode(&ids))
                 .await??;
         }
+
         let prompt_output = prompt_output::prepare(&params, permit, &tokens, texts)?;
         let spec = build_spec(&params, &card, tokens.ids, PROMPT_FIELD, rand::random())?;
         Ok(PreprocessedRequest {
@@ -151,6 +159,7 @@ impl OutputFormats {
         // If a tool call is forced on a model not trained for tool calling, allow only one. It
         // would otherwise keep emitting calls until `max_tokens`.
         tools.parallel &= allows_text || self.supports_tools;
+
         // A forced call is parsed even if the tool call parser is disabled.
         let parses_tools = !tools.available.is_empty() && (self.parses_tools || !allows_text);
         let tool_parser = parses_tools.then(|| ToolParserConfig {
@@ -159,6 +168,7 @@ impl OutputFormats {
             single_call: !tools.parallel,
             first_call_number: self.first_call_number,
         });
+
         let schema_copies = format.schema_copies() * params.choices as usize;
         let tools_bytes = tools.heap_bytes() * (1 + schema_copies);
         if output_constraint::is_needed(&tools, params.structured_output.as_ref()) {
@@ -169,6 +179,7 @@ impl OutputFormats {
             params.structured_output = Some(app.pool.run(permit.tenant(), cost, job).await??);
         }
         permit.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
+
         Ok(MessageParserConfig {
             reasoning: self.reasoning,
             tools: tool_parser,

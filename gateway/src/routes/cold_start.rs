@@ -22,6 +22,7 @@ pub(super) async fn wait_for_model(
     let Some(cold_start) = app.with_timeout(arrived_at, activation).await? else {
         return Ok(());
     };
+
     let _reservation = permit.reserve_cold_start()?;
     let timeout = app.config.limits.cold_start_timeout;
     let total = app.config.request_timeout().unwrap_or(Duration::MAX);

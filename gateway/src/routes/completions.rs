@@ -38,6 +38,7 @@ impl ApiRequest for CompletionRequest {
         let mut params = self.params;
         let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
+
         let job_tokenizer = tokenizer.clone();
         let context_length = card.context_length as usize;
         let options = BatchOptions {
@@ -55,10 +56,12 @@ impl ApiRequest for CompletionRequest {
         };
         let job = move || tokenize(&job_tokenizer, self.prompts, &options);
         let prompts = app.pool.run(permit.tenant(), bytes, job).await??;
+
         let sizes = prompts
             .iter()
             .map(|(prompt, _)| params.generation_bytes(prompt.ids.len()));
         permit.set_memory(sizes.sum())?;
+
         let mut seed = rand::random::<u64>();
         let mut specs = Vec::with_capacity(prompts.len());
         let mut prompt_outputs = Vec::new();
@@ -69,6 +72,7 @@ impl ApiRequest for CompletionRequest {
             // the client set `seed`, `build_spec` uses that for every prompt instead.
             seed = seed.wrapping_add(params.choices.into());
         }
+
         Ok(PreprocessedRequest {
             tokenizer: Some(tokenizer),
             params,
@@ -100,6 +104,7 @@ fn tokenize(
     let context = options.context_length;
     let mut batch = Vec::with_capacity(inputs.len());
     let mut echo_bytes = 0;
+
     for input in inputs {
         let (mut prompt, text) = match input {
             PromptInput::Text(text) => {
@@ -111,6 +116,7 @@ fn tokenize(
             }
             PromptInput::Tokens(ids) => (ids.into(), None),
         };
+
         options
             .prompt
             .truncate(&mut prompt, options.max_prompt_tokens);
@@ -123,6 +129,7 @@ fn tokenize(
             }
             .into());
         }
+
         let mut texts = PromptTexts::default();
         if let Some(max) = options.max_echo_bytes {
             texts.echo = match text {
@@ -136,7 +143,9 @@ fn tokenize(
                 return Err(invalid_value("echo", rule).into());
             }
         }
+
         batch.push((prompt, texts));
     }
+
     Ok(batch)
 }

@@ -162,19 +162,24 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             api_adapter,
             priority,
         } = received;
+
         let arrived_at = permit.arrived_at();
         let parsing = parse(app, permit, body.clone());
         let mut parsed: R = app.with_timeout(arrived_at, parsing).await?;
+
         let params = parsed.params_mut();
         let identity = caller.request_identity(priority, params.priority)?;
         let cache_salt = caller.cache_salt(params.cache_salt.as_deref());
+
         let model = resolve_model(app, permit, &params.model, &mut routing).await?;
         // A joining node may have learned of API keys while it waited for the model.
         app.check_decision_record_access(&routing, &caller)?;
+
         let conversation = match &routing.session {
             Some(session) => ConversationKey::from_session((&identity.tenant, &model), session),
             None => parsed.conversation_key(&identity.tenant),
         };
+
         Ok(Self {
             body,
             api_adapter,
@@ -196,6 +201,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     ) -> Response {
         let mut tried = Vec::new();
         let mut failures = Vec::new();
+
         while tried.len() < MAX_VERSIONS_TRIED
             && let Some(served_model) = self.next_version(app, &tried)
         {
@@ -220,6 +226,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 Err(failure) => return json_response::reject(&failure.error, failure.permit),
             }
         }
+
         // No version served the request. Report a retryable error if there is one, otherwise the
         // error of the version with the longest context.
         let best = failures
@@ -246,14 +253,17 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         } else {
             ProcessingPath::Engine
         };
+
         context
             .record
             .update(|summary| summary.model = Some(served_model.card.id.clone()));
+
         loop {
             let span = request_span!(context.trace_parent.as_deref(), "preprocess");
             let preprocessing = self.preprocess(app, &mut permit, served_model.card.clone(), path);
             let job = app.with_timeout(arrived_at, preprocessing).await;
             drop(span);
+
             let meta = RequestMeta {
                 context,
                 identity: &self.identity,
@@ -268,6 +278,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             let Err(failure) = result else {
                 return result;
             };
+
             let clamps_limit = self.api_adapter.is_some();
             path = match path {
                 ProcessingPath::Gateway if pass_through::should_fall_back(mode, &failure.error) => {
@@ -312,6 +323,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             Some(request) => request,
             None => parse(app, permit, self.body.clone()).await?,
         };
+
         request.params_mut().cache_salt.clone_from(&self.cache_salt);
         if let Some(limit) = &mut request.params_mut().max_tokens {
             limit.clamp = self.api_adapter.is_some();
@@ -319,6 +331,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 limit.tokens = card.context_length;
             }
         }
+
         if path != ProcessingPath::Gateway {
             let params = request.params_mut().clone();
             let body = self.body.clone();

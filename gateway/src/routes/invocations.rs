@@ -29,6 +29,7 @@ pub(crate) async fn invoke(
 ) -> Response {
     let mut permit = app.admission.begin_request(Route::Invocations);
     let arrived_at = permit.arrived_at();
+
     let receiving = async {
         let received = ReceivedRequest::receive(&app, &mut permit, request).await?;
         let body = received.body.clone();
@@ -41,6 +42,7 @@ pub(crate) async fn invoke(
             .await?;
         Ok((received, has_prompt))
     };
+
     match app.with_timeout(arrived_at, receiving).await {
         Ok((received, true)) => {
             received

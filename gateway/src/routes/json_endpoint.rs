@@ -32,6 +32,7 @@ async fn serve(
     let mut permit = app.admission.begin_request(route);
     let arrived_at = permit.arrived_at();
     let mut identity = None;
+
     let work = async {
         let receiving = ReceivedRequest::receive(&app, &mut permit, request);
         let received = app.with_timeout(arrived_at, receiving).await?;
@@ -41,10 +42,12 @@ async fn serve(
         identity = Some(received.caller.request_identity(None, None)?);
         unary::call_engine(&app, &context, &mut permit, received, api, None).await
     };
+
     let mut response = match work.await {
         Ok(document) => json_response::ok(document, permit),
         Err(error) => json_response::reject(&error, permit),
     };
+
     if let Some(status) = identity.and_then(|identity| app.backend.rate_limit_status(&identity)) {
         rate_limit_headers::insert(response.headers_mut(), status);
     }

@@ -88,12 +88,15 @@ async fn count(
     let arrived_at = permit.arrived_at();
     let parsing = dispatch::parse(app, permit, received.body.clone());
     let mut request: ChatRequest = app.with_timeout(arrived_at, parsing).await?;
+
     let params = &mut request.params;
     params.cache_salt = received.caller.cache_salt(params.cache_salt.as_deref());
     params.max_tokens = None;
+
     let model = dispatch::resolve_model(app, permit, &params.model, &mut received.routing).await?;
     let card = app.model_card(model.as_str())?;
     let mode = card.processing;
+
     let preprocessing = request.preprocess(app, permit, card);
     let tokens = match app.with_timeout(arrived_at, preprocessing).await {
         Err(error) if pass_through::should_fall_back(mode, &error) => {
@@ -109,5 +112,6 @@ async fn count(
         }
         job => job?.specs.iter().map(|spec| spec.prompt.len()).sum(),
     };
+
     Ok(json!({"input_tokens": tokens}).to_string().into())
 }

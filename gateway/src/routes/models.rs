@@ -52,11 +52,13 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
     if let Err(error) = app.authenticate(&headers) {
         return json_response::reject(&error.into(), permit);
     }
+
     // A model may be served in several versions. List it once, with the longest context length
     // among them.
     let mut models = app.backend.models();
     models.sort_by_key(|served| (served.card.id.clone(), Reverse(served.card.context_length)));
     models.dedup_by(|a, b| a.card.id == b.card.id);
+
     let entries = models.iter().flat_map(|served| {
         let mut adapters = app.backend.adapters(&served.card.id);
         // Omit adapters that `model` cannot select, because their name is taken or ambiguous.
@@ -64,9 +66,11 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
         let variants = std::iter::once(None).chain(adapters.into_iter().map(Some));
         variants.map(|adapter| ModelEntry::routable(&served.card, adapter))
     });
+
     let mut scaled_to_zero = app.backend.models_scaled_to_zero();
     scaled_to_zero.retain(|model| models.iter().all(|served| served.card.id != *model));
     let entries = entries.chain(scaled_to_zero.into_iter().map(ModelEntry::scaled_to_zero));
+
     if headers.contains_key(anthropic::VERSION_HEADER) {
         let data: Vec<_> = entries.map(|entry| anthropic_model(&entry)).collect();
         let list = json!({
@@ -77,6 +81,7 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
         });
         return json_response::ok(list.to_string().into(), permit);
     }
+
     let mut out = response_buffer();
     out.extend_from_slice(b"{\"object\":\"list\",\"data\":[");
     write_comma_separated(&mut out, entries, |out, entry| write_model(out, &entry));

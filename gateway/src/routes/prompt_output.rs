@@ -34,6 +34,7 @@ pub(super) fn prepare(
     if !options.returns_prompt() {
         return Ok(None);
     }
+
     let choices = params.choices as usize;
     let top = options.engine_prompt_logprobs();
     // Remote engines return the same number of top logprobs for prompt and output tokens.
@@ -41,6 +42,7 @@ pub(super) fn prepare(
         usize::from(top.max(params.logprobs.unwrap_or(0))) + 1
     });
     let num_logprobs = choices * prompt.ids.len() * per_token;
+
     let max = match params.response_mode {
         ResponseMode::Unary => MAX_PROMPT_LOGPROBS,
         ResponseMode::Stream { .. } => MAX_STREAMED_PROMPT_LOGPROBS,
@@ -54,16 +56,19 @@ pub(super) fn prepare(
         );
         return Err(invalid_value(param, rule).into());
     }
+
     let token_ids = if options.token_ids {
         prompt.ids.clone()
     } else {
         Vec::new()
     };
+
     // Every choice holds a copy, and the serialized response holds another.
     let text_bytes = |text: &str| text.len() + escaped_len(text);
     let choice_bytes =
         text_bytes(&texts.echo) + text_bytes(&texts.rendered) + token_ids.len() * TOKEN_ID_BYTES;
     permit.add_memory(choices * choice_bytes + num_logprobs * LOGPROB_BYTES)?;
+
     Ok(Some(PromptOutput {
         echo: texts.echo,
         has_added_bos: prompt.has_added_bos,

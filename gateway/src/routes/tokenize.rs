@@ -48,10 +48,12 @@ pub(super) async fn call_tokenizer(
     let parsing = app.pool.run(permit.tenant(), permit.body_bytes(), job);
     let mut request = app.with_timeout(arrived_at, parsing).await??;
     permit.set_memory(request.heap_bytes())?;
+
     let name = request.model.take().map_or_else(|| sole_model(app), Ok)?;
     let model = resolve_model(app, permit, &name, &mut received.routing).await?;
     let card = app.model_card(model.as_str())?;
     let cache_salt = received.caller.cache_salt(None);
+
     let mode = card.processing;
     let converting = convert(app, permit, request, card, cache_salt);
     let document = match app.with_timeout(arrived_at, converting).await {
@@ -60,6 +62,7 @@ pub(super) async fn call_tokenizer(
         }
         document => document?,
     };
+
     permit.set_memory(document.len())?;
     Ok(Bytes::from(document))
 }
@@ -85,10 +88,12 @@ async fn convert(
 ) -> Result<String, RequestError> {
     let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
     let max_model_len = card.context_length;
+
     // Clients count tokens to find out whether a prompt fits, so longer ones must work.
     let limit = max_tokenize_len(max_model_len as usize);
     let max_tokens = 2 * limit;
     let cost = permit.body_bytes();
+
     let tokens = match request.input {
         TokenizerInput::Tokens(ids) if ids.len() > max_tokens => {
             return Err(
@@ -120,6 +125,7 @@ async fn convert(
             specs.into_iter().flat_map(|spec| spec.prompt).collect()
         }
     };
+
     let serialize = move || {
         let entries = tokens.iter().map(|id| tokenizer.vocabulary_entry(*id));
         let token_strs = request.return_token_strs.then(|| entries.collect());

@@ -39,6 +39,7 @@ pub(super) async fn call_engine(
         priority,
         ..
     } = received;
+
     let limits = app.config.limits;
     let cost = body.len();
     let job = move || UnaryRequest::parse(api, &body, model, &limits);
@@ -47,16 +48,20 @@ pub(super) async fn call_engine(
     let mut request = app.with_timeout(arrived_at, parsing).await??;
     permit.release_body();
     permit.set_memory(request.heap_bytes())?;
+
     request.cache_salt = caller.cache_salt(request.cache_salt.as_deref());
     let identity = caller.request_identity(priority, request.priority)?;
+
     let name = std::mem::take(&mut request.model);
     let model = resolve_model(app, permit, &name, &mut routing).await?;
     let card = select_version(app, &model, &routing, api)?;
     context.record.update(|summary| summary.model = Some(model));
+
     let job = move || request.into_spec(&card);
     let converting = app.pool.run(permit.tenant(), cost, job);
     let mut spec = app.with_timeout(arrived_at, converting).await?;
     permit.set_memory(body_bytes(&spec))?;
+
     spec.adapter = routing.adapter;
     let call = BackendRequest {
         request: context.request_id,
@@ -70,6 +75,7 @@ pub(super) async fn call_engine(
         constraints: routing.constraints,
         decision_trace: None,
     };
+
     app.with_timeout(arrived_at, fetch_document(app, permit, call, name))
         .await
 }

@@ -80,6 +80,7 @@ impl RequestContext {
         let generated = || {
             HeaderValue::from_str(&request_id.to_string()).unwrap_or(HeaderValue::from_static("-"))
         };
+
         let trace = headers
             .get("traceparent")
             .and_then(|value| value.to_str().ok());
@@ -88,6 +89,7 @@ impl RequestContext {
             .map(str::to_owned);
         let record =
             RequestRecord::start(request, request_id, &mut trace_parent, config.access_log);
+
         Self {
             request_id,
             response_header: provided.cloned().unwrap_or_else(generated),
@@ -264,6 +266,7 @@ impl AppState {
                 .record
                 .update(|summary| summary.tenant = Some(caller.tenant.clone()));
         }
+
         let share_percent = if self.has_other_tenants(caller) {
             self.config.limits.tenant_share_percent
         } else {
@@ -274,6 +277,7 @@ impl AppState {
             share_percent,
         };
         permit.admit(&tenant)?;
+
         if let Some(open) = request.extensions().get::<Arc<OpenRequest>>() {
             open.admit(&tenant)?;
         }
@@ -295,6 +299,7 @@ impl AppState {
         if expected > limit as u64 {
             return Err(HttpError::BodyTooLarge { limit });
         }
+
         let read = async {
             let mut buffer = Vec::new();
             while let Some(frame) = body.frame().await {
@@ -305,6 +310,7 @@ impl AppState {
                 if length > limit {
                     return Err(HttpError::BodyTooLarge { limit });
                 }
+
                 if length > buffer.capacity() {
                     let capacity = length
                         .next_power_of_two()
@@ -317,6 +323,7 @@ impl AppState {
             }
             Ok(buffer)
         };
+
         let timeout = self.config.limits.body_timeout;
         tokio::time::timeout(timeout, read)
             .await

@@ -97,6 +97,7 @@ impl VersionAffinity {
             self.get(prefix)
                 .is_some_and(|entry| entry.continuations >= MAX_CONTINUATIONS)
         };
+
         let (hash, pinned) = match key {
             ConversationKey::Session(hash) => (hash, self.get(hash)),
             ConversationKey::FirstTurn(hash) => (if is_shared(hash) { random } else { hash }, None),
@@ -113,6 +114,7 @@ impl VersionAffinity {
                 }
             }
         };
+
         version_selection::rank(candidates, hash);
         if let Some(pinned) = pinned {
             candidates.sort_by_key(|served| served.version != pinned.version);

@@ -48,6 +48,7 @@ fn an_agent_conversation_becomes_chat_messages() {
             ]},
         ],
     }));
+
     let expected = json!([
         {"role": "system", "content": "rules"},
         {"role": "user", "content": "a\nreminder"},
@@ -177,6 +178,7 @@ async fn anthropic_clients_get_their_authentication_errors_and_model_list() {
         ..GatewayConfig::default()
     };
     let gateway = TestGateway::with_config(&cluster, config);
+
     let get = async |path, key| {
         let request = Request::get(path)
             .header("anthropic-version", "2023-06-01")
@@ -186,8 +188,10 @@ async fn anthropic_clients_get_their_authentication_errors_and_model_list() {
             .await
             .json()
     };
+
     let models = get("/v1/models", "secret-key").await;
     assert_eq!(models["data"][0]["display_name"], "m");
+
     for (path, kind) in [
         ("/v1/models", "authentication_error"),
         ("/v1/messages", "invalid_request_error"),

@@ -36,10 +36,12 @@ async fn chat_response_matches_the_openai_format() {
             frame(0, &[byte_token(b'i'), IM_END], Some(FinishReason::Stop)),
         ])
     });
+
     let response = TestGateway::new(&cluster)
         .chat(json!({"seed": 7, "temperature": 0}))
         .await;
     assert_eq!(response.status, 200);
+
     let value = response.json();
     assert!(
         value["id"]
@@ -51,12 +53,14 @@ async fn chat_response_matches_the_openai_format() {
     let choice = json!({"index": 0, "message": {"role": "assistant", "content": "Hi", "refusal": null},
         "logprobs": null, "finish_reason": "stop"});
     assert_eq!(value["choices"], json!([choice]));
+
     let prompt = "user\nhi".len() + "assistant\n".len() + 1 + 3;
     assert_eq!(
         value["usage"],
         json!({"prompt_tokens": prompt, "completion_tokens": 3, "total_tokens": prompt + 3,
             "prompt_tokens_details": {"cached_tokens": 16}, "completion_tokens_details": {"reasoning_tokens": 0}})
     );
+
     let spec = &cluster.calls()[0].spec;
     assert_eq!((spec.sampling.seed, spec.sampling.temperature), (7, 0.0));
     assert_eq!(spec.prompt[0], IM_START);
@@ -94,6 +98,7 @@ async fn model_lookup_requires_the_exact_name() {
         MockResponse::text("x", FinishReason::Stop)
     });
     let gateway = TestGateway::new(&cluster);
+
     for absent in [json!(null), json!("")] {
         let response = gateway.chat(json!({"model": absent})).await;
         assert_eq!(
@@ -101,6 +106,7 @@ async fn model_lookup_requires_the_exact_name() {
             (400, Some("model"))
         );
     }
+
     for other in ["M", "m ", "o", "\n"] {
         let response = gateway.chat(json!({"model": other})).await;
         assert_eq!(
@@ -112,6 +118,7 @@ async fn model_lookup_requires_the_exact_name() {
         assert!(other == "\n" || response.json()["error"]["code"] == "model_not_found");
     }
     assert!(cluster.calls().is_empty());
+
     assert_eq!(gateway.chat(json!({"model": "n"})).await.status, 200);
     assert_eq!(
         cluster.calls()[0].spec.model,
@@ -126,6 +133,7 @@ async fn unusual_model_names_are_listed_and_served() {
     let gateway = TestGateway::new(&MockCluster::with_models(cards, |_| {
         MockResponse::text("x", FinishReason::Stop)
     }));
+
     let list = gateway.get("/v1/models").await.json();
     let listed: Vec<_> = list["data"]
         .as_array()
@@ -134,6 +142,7 @@ async fn unusual_model_names_are_listed_and_served() {
         .map(|model| model["id"].clone())
         .collect();
     assert_eq!(listed, names);
+
     let paths = [
         "%2Fdata%2Fm",
         "a/b/c",
@@ -148,6 +157,7 @@ async fn unusual_model_names_are_listed_and_served() {
         );
         assert_eq!(gateway.chat(json!({"model": name})).await.status, 200);
     }
+
     let missing = gateway.get("/v1/models/nope").await;
     assert_eq!(
         (missing.status.as_u16(), missing.error_param().as_deref()),
@@ -165,6 +175,7 @@ async fn choices_follow_prompt_order_and_support_echo() {
         MockResponse::frames(frames.collect())
     });
     let gateway = TestGateway::new(&cluster);
+
     let texts = |value: Value| -> Vec<String> {
         let choices = value["choices"].as_array().expect("choices").clone();
         assert!(
@@ -178,6 +189,7 @@ async fn choices_follow_prompt_order_and_support_echo() {
             .map(|choice| choice["text"].as_str().expect("text").to_owned())
             .collect()
     };
+
     let ids = [byte_token(b'x'), byte_token(b'y')];
     let cases = [
         (json!("ab"), vec!["a"], vec!["aba"]),
@@ -203,6 +215,7 @@ async fn choices_follow_prompt_order_and_support_echo() {
             ),
             echoed
         );
+
         let stream = gateway
             .completions(json!({"prompt": prompt, "echo": true, "stream": true}))
             .await;
@@ -213,6 +226,7 @@ async fn choices_follow_prompt_order_and_support_echo() {
             .collect();
         assert_eq!(streamed, echoed);
     }
+
     let several = gateway
         .completions(json!({"prompt": ["ab", "cd"], "n": 2}))
         .await
@@ -220,6 +234,7 @@ async fn choices_follow_prompt_order_and_support_echo() {
     assert_eq!(several["usage"]["completion_tokens"], 4);
     assert_eq!(several["usage"]["prompt_tokens"], 4);
     assert_eq!(texts(several), ["a", "a", "c", "c"]);
+
     let bad = gateway.completions(json!({"prompt": [999_999]})).await;
     assert_eq!(
         (bad.status.as_u16(), bad.error_param().as_deref()),
@@ -270,6 +285,7 @@ async fn worker_validation_error_returns_400_with_its_message() {
         message: "no such grammar".into(),
         param: Some("grammar".into()),
     });
+
     let response = TestGateway::new(&cluster)
         .chat(json!({"stream": true}))
         .await;
@@ -279,6 +295,7 @@ async fn worker_validation_error_returns_400_with_its_message() {
     );
     assert_eq!(response.json()["error"]["message"], "no such grammar");
     assert_eq!(cluster.calls().len(), 1, "not retried");
+
     let long = rejecting_cluster(GenerateError::ContextLength {
         prompt: 9,
         context: 5,
@@ -323,9 +340,11 @@ async fn engine_error_returns_500_or_one_error_event() {
             MockResponse::frames(frames)
         };
         let gateway = TestGateway::new(&MockCluster::new(move |_| script()));
+
         let unary = gateway.chat(json!({})).await;
         assert_eq!(unary.status, 500);
         unary.error_param();
+
         let stream = gateway.chat(json!({"stream": true})).await;
         let events = stream.events();
         assert_eq!(
@@ -343,6 +362,7 @@ async fn engine_error_returns_500_or_one_error_event() {
             events.last().expect("an event")["error"]["type"],
             "server_error"
         );
+
         assert_eq!(
             (
                 gateway.app.admission.in_flight(),
@@ -351,6 +371,7 @@ async fn engine_error_returns_500_or_one_error_event() {
             (0, 4096)
         );
     }
+
     // A stream that ends without a finish reason is an error.
     let gateway = TestGateway::new(&MockCluster::new(|_| {
         MockResponse::frames(vec![frame(0, &[byte_token(b'a')], None)])
@@ -380,10 +401,12 @@ async fn api_key_is_required_when_keys_are_configured() {
         ..Default::default()
     };
     let gateway = TestGateway::with_config(&hello_cluster(), config);
+
     assert_eq!(gateway.get("/v1/models").await.status, 401);
     let rejected = gateway.chat(json!({})).await;
     assert_eq!(rejected.json()["error"]["code"], "invalid_api_key");
     assert_eq!(gateway.get("/live").await.status, 200);
+
     for (key, status) in [
         ("key-number-two", 200),
         ("key-number-tw", 401),
@@ -447,6 +470,7 @@ async fn api_key_determines_tenant_and_allowed_priority() {
             ..Default::default()
         },
     );
+
     let send = async |priority: &str, extra: Value| {
         let request = Request::post("/v1/chat/completions")
             .header("authorization", "Bearer key-of-search")
@@ -459,8 +483,10 @@ async fn api_key_determines_tenant_and_allowed_priority() {
             )
             .await
     };
+
     assert_eq!(send("5", json!({})).await.status, 200);
     assert_eq!(send("5", json!({"priority": -10})).await.status, 200);
+
     let identities: Vec<_> = cluster
         .calls()
         .into_iter()
@@ -473,6 +499,7 @@ async fn api_key_determines_tenant_and_allowed_priority() {
         tokens_per_minute: Some(600),
     };
     assert_eq!(identities, [identity(5), identity(-10)]);
+
     for (header, extra, param) in [
         ("5", json!({"priority": -11}), "priority"),
         ("5", json!({"priority": 101}), "priority"),
@@ -516,12 +543,14 @@ async fn request_id_is_propagated() {
 async fn trace_context_is_propagated_and_excess_baggage_is_dropped() {
     let cluster = hello_cluster();
     let gateway = TestGateway::new(&cluster);
+
     let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let many: Vec<_> = (0..50).map(|n| format!("k{n}=v")).collect();
     let request = Request::post("/v1/chat/completions")
         .header("traceparent", trace)
         .header("baggage", "user=Ada%20L;hops=3, not a pair")
         .header("baggage", many.join(","));
+
     let response = gateway
         .send(
             request
@@ -530,6 +559,7 @@ async fn trace_context_is_propagated_and_excess_baggage_is_dropped() {
         )
         .await;
     assert_eq!(response.status, 200);
+
     let call = &cluster.calls()[0];
     assert_eq!(call.trace_parent.as_deref(), Some(trace));
     assert_eq!(
@@ -545,6 +575,7 @@ async fn trace_context_is_propagated_and_excess_baggage_is_dropped() {
 #[tokio::test]
 async fn unknown_routes_return_an_error_envelope() {
     let gateway = TestGateway::new(&hello_cluster());
+
     for (response, status, code) in [
         (gateway.get("/v1/nope").await, 404, "unknown_url"),
         (
@@ -562,8 +593,10 @@ async fn unknown_routes_return_an_error_envelope() {
         assert_eq!(response.json()["error"]["code"], code);
         assert_eq!(response.error_param(), None);
     }
+
     assert_eq!(gateway.get("/health").await.status, 200);
     assert_eq!(gateway.get("/metrics").await.text(), "metrics\n");
+
     let empty = TestGateway::new(&MockCluster::with_models(vec![], |_| {
         MockResponse::frames(vec![])
     }));

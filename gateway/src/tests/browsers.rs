@@ -60,6 +60,7 @@ async fn loopback_origins_can_read_responses_and_their_headers() {
 async fn foreign_origins_start_no_work() {
     let cluster = cluster();
     let gateway = TestGateway::new(&cluster);
+
     for origin in [
         "http://evil.example",
         "http://localhost.evil.example",
@@ -80,6 +81,7 @@ async fn foreign_origins_start_no_work() {
             assert!(!response.headers.contains_key(ALLOW_ORIGIN));
         }
     }
+
     assert!(cluster.calls().is_empty());
 }
 

@@ -96,6 +96,7 @@ async fn permits_are_released_on_disconnect_and_held_while_streaming() {
         1 => MockResponse::hang(Vec::new()),
         _ => MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]),
     });
+
     let config = GatewayConfig {
         limits: Limits {
             max_requests: 2,
@@ -104,6 +105,7 @@ async fn permits_are_released_on_disconnect_and_held_while_streaming() {
         ..Default::default()
     };
     let server = TestServer::new(&cluster, config).await;
+
     for seed in 0..20 {
         let mut stream = server
             .send_chat(json!({"stream": seed % 2 == 0, "seed": seed}))
@@ -114,6 +116,7 @@ async fn permits_are_released_on_disconnect_and_held_while_streaming() {
         drop(stream);
     }
     cluster.wait_for_running(0).await;
+
     // Permits are released shortly after cancellation, so retry until both are acquired.
     let mut streams = Vec::new();
     let acquire_both = async {
@@ -130,12 +133,14 @@ async fn permits_are_released_on_disconnect_and_held_while_streaming() {
     tokio::time::timeout(Duration::from_secs(10), acquire_both)
         .await
         .expect("both permits are released");
+
     let mut third = server.send_chat(json!({"stream": true, "seed": 2})).await;
     let rejected = read_until(&mut third, "overloaded").await;
     assert!(
         rejected.starts_with("HTTP/1.1 503") && rejected.contains("retry-after: 1"),
         "{rejected}"
     );
+
     drop(streams);
     cluster.wait_for_running(0).await;
 }
@@ -153,11 +158,13 @@ async fn permit_is_released_after_unary_streaming_and_error_responses() {
             ..Default::default()
         },
     );
+
     for _ in 0..3 {
         assert_eq!(gateway.chat(json!({})).await.status, 200);
         assert_eq!(gateway.chat(json!({"stream": true})).await.status, 200);
         assert_eq!(gateway.chat(json!({"max_tokens": 0})).await.status, 400);
     }
+
     assert_eq!(
         (
             gateway.app.admission.in_flight(),
@@ -181,6 +188,7 @@ async fn concurrency_limit_covers_all_generation_routes() {
         },
     )
     .await;
+
     let many = json!({"model": "m", "prompt": ["a", "b", "c"], "stream": true}).to_string();
     let one = json!({"model": "m", "prompt": "a"}).to_string();
     let mut streams = vec![server.send_chat(json!({"stream": true})).await];
@@ -189,10 +197,12 @@ async fn concurrency_limit_covers_all_generation_routes() {
     cluster.wait_for_running(4).await;
     streams.push(server.send_post("/v1/completions", &one).await);
     cluster.wait_for_running(5).await;
+
     for path in ["/v1/completions", "/v1/chat/completions"] {
         let rejected = read_until(&mut server.send_post(path, &one).await, "overloaded").await;
         assert!(rejected.starts_with("HTTP/1.1 503"), "{path}: {rejected}");
     }
+
     drop(streams);
     cluster.wait_for_running(0).await;
 }

@@ -44,6 +44,7 @@ async fn wait_until_held(cluster: &MockCluster, count: usize) {
 #[tokio::test]
 async fn one_tenant_cannot_fill_the_cold_start_queue() {
     let cluster = cold_cluster();
+
     let key = |name: &str| ApiKey {
         key: name.into(),
         caller: Caller {
@@ -56,10 +57,12 @@ async fn one_tenant_cannot_fill_the_cold_start_queue() {
         ..with_capacity(4)
     };
     let gateway = TestGateway::with_config(&cluster, config);
+
     let send = |tenant: &str| {
         let request = Request::post("/v1/chat/completions").header("x-api-key", tenant);
         gateway.send(request.body(Body::from(chat_body(json!({})))).unwrap())
     };
+
     let noisy = join_all([send("noisy-tenant"), send("noisy-tenant")]);
     let quiet = async {
         wait_until_held(&cluster, 2).await;
@@ -72,6 +75,7 @@ async fn one_tenant_cannot_fill_the_cold_start_queue() {
         };
         tokio::join!(send("quiet-tenant"), start).0
     };
+
     let (noisy, quiet) = tokio::join!(noisy, quiet);
     assert!(noisy.iter().all(|response| response.status == 200));
     assert_eq!(quiet.status, 200);

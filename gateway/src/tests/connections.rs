@@ -42,16 +42,19 @@ async fn connection_limit_returns_503_but_serves_health_checks() {
         },
     )
     .await;
+
     let mut streams = Vec::new();
     for _ in 0..2 {
         let mut stream = server.send_chat(json!({"stream": true})).await;
         read_until(&mut stream, "\"a\"").await;
         streams.push(stream);
     }
+
     for _ in 0..100 {
         assert!(server.get("/health").await.starts_with("HTTP/1.1 200"));
     }
     assert!(server.get("/metrics").await.starts_with("HTTP/1.1 200"));
+
     let rejected = read_to_end(server.send_chat(json!({})).await).await;
     assert!(rejected.starts_with("HTTP/1.1 503"), "{rejected}");
     assert!(rejected.contains("retry-after: 1"), "{rejected}");
@@ -59,8 +62,10 @@ async fn connection_limit_returns_503_but_serves_health_checks() {
         rejected.contains("limit of 2 connections") && rejected.contains("\"code\":\"overloaded\""),
         "{rejected}"
     );
+
     drop(streams);
     cluster.wait_for_running(0).await;
+
     let wait_until_accepted = async {
         while !read_until(
             &mut server.send_chat(json!({"stream": true})).await,
@@ -90,6 +95,7 @@ async fn idle_connections_are_closed() {
         },
     )
     .await;
+
     for sent in [
         "",
         "P",
@@ -122,11 +128,13 @@ async fn oversize_body_is_rejected_before_100_continue() {
              connection: close\r\nexpect: 100-continue\r\ncontent-length: {length}\r\n\r\n"
         )
     };
+
     let rejected = read_to_end(connect_and_send(&server, head(9 << 20).as_bytes()).await).await;
     assert!(
         rejected.starts_with("HTTP/1.1 413") && rejected.contains("request_too_large"),
         "{rejected}"
     );
+
     let body = chat_body(json!({}));
     let mut stream = connect_and_send(&server, head(body.len()).as_bytes()).await;
     assert!(

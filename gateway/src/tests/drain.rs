@@ -22,6 +22,7 @@ async fn drain_finishes_in_flight_requests_and_rejects_new_ones() {
         }
     });
     let mut server = TestServer::new(&cluster, GatewayConfig::default()).await;
+
     let mut streams = Vec::new();
     for _ in 0..10 {
         streams.push(server.send_chat(json!({"stream": true})).await);
@@ -30,6 +31,7 @@ async fn drain_finishes_in_flight_requests_and_rejects_new_ones() {
     for stream in &mut streams {
         read_until(stream, "HTTP/1.1 200").await;
     }
+
     server.stop();
     // Draining starts asynchronously, so poll the health check.
     while !server.get("/health").await.starts_with("HTTP/1.1 503") {}
@@ -38,6 +40,7 @@ async fn drain_finishes_in_flight_requests_and_rejects_new_ones() {
         late.starts_with("HTTP/1.1 503") && late.contains("shutting_down"),
         "{late}"
     );
+
     for sender in senders.lock().expect("not poisoned").drain(..) {
         sender
             .send(frame(
@@ -47,6 +50,7 @@ async fn drain_finishes_in_flight_requests_and_rejects_new_ones() {
             ))
             .expect("the stream is open");
     }
+
     for stream in streams {
         assert!(read_to_end(stream).await.contains("data: [DONE]"));
     }

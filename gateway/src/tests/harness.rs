@@ -42,6 +42,7 @@ impl TestResponse {
         let error = value["error"]
             .as_object()
             .unwrap_or_else(|| panic!("no envelope: {value}"));
+
         assert!(
             error["message"]
                 .as_str()
@@ -63,6 +64,7 @@ impl TestResponse {
             error["code"].is_string() || error["code"].is_null(),
             "{value}"
         );
+
         error["param"].as_str().map(str::to_owned)
     }
 

@@ -10,6 +10,7 @@ use crate::fixtures::cluster::{MockCluster, MockResponse};
 async fn malformed_requests_are_rejected_with_the_field_name() {
     let cluster = MockCluster::new(|_| MockResponse::text("x", FinishReason::Stop));
     let gateway = TestGateway::new(&cluster);
+
     let deep = format!(
         r#"{{"model":"m","messages":{}{}}}"#,
         "[".repeat(1000),
@@ -34,6 +35,7 @@ async fn malformed_requests_are_rejected_with_the_field_name() {
             Some("model"),
         ),
     ];
+
     for (body, status, param) in raw {
         let response = gateway.post("/v1/chat/completions", body.to_vec()).await;
         let excerpt = String::from_utf8_lossy(&body[..body.len().min(80)]).into_owned();
@@ -43,6 +45,7 @@ async fn malformed_requests_are_rejected_with_the_field_name() {
             "{excerpt}"
         );
     }
+
     let fields = [
         (json!({"model": 5}), 400, "model"),
         (json!({"model": "unknown"}), 404, "model"),
@@ -128,6 +131,7 @@ async fn malformed_requests_are_rejected_with_the_field_name() {
         (json!({"lora_path": "x"}), 400, "lora_path"),
     ];
     assert!(raw.len() + fields.len() >= 40);
+
     for (extra, status, param) in fields {
         let response = gateway
             .post("/v1/chat/completions", chat_body(extra.clone()))
@@ -139,6 +143,7 @@ async fn malformed_requests_are_rejected_with_the_field_name() {
             extra.to_string().chars().take(120).collect::<String>()
         );
     }
+
     for name in ["%ff", "%00", "%20"] {
         let response = gateway.get(&format!("/v1/models/{name}")).await;
         assert_eq!(
@@ -147,6 +152,7 @@ async fn malformed_requests_are_rejected_with_the_field_name() {
             "{name}"
         );
     }
+
     assert!(cluster.calls().is_empty(), "no request reached a worker");
     assert_eq!(gateway.chat(json!({"best_of": 1})).await.status, 200);
     assert_eq!(gateway.chat(json!({})).await.status, 200);

@@ -117,6 +117,7 @@ async fn client_input_creates_no_new_series() {
 async fn gauges_track_streams_and_disconnects_are_counted() {
     let recorder = TestRecorder::default();
     let _guard = metrics::set_default_local_recorder(&recorder);
+
     let senders = Arc::new(Mutex::new(Vec::new()));
     let shared_senders = senders.clone();
     let cluster = MockCluster::new(move |_| {
@@ -128,9 +129,11 @@ async fn gauges_track_streams_and_disconnects_are_counted() {
         }
     });
     let gateway = TestGateway::new(&cluster);
+
     let in_flight = Metric::GatewayRequestsInFlight.name();
     let permits = Metric::GatewayPermitsInUse.name();
     let gauges = || (recorder.value(in_flight), recorder.value(permits));
+
     let script = async {
         cluster.wait_for_running(1).await;
         let sender = senders.lock().expect("not poisoned").remove(0);
@@ -145,9 +148,11 @@ async fn gauges_track_streams_and_disconnects_are_counted() {
             .send(frame(0, &[IM_END], Some(FinishReason::Stop)))
             .expect("the stream is open");
     };
+
     let (response, ()) = tokio::join!(gateway.chat(json!({"stream": true})), script);
     assert_eq!(response.streamed_choices(1)[0].0, "aaaaa");
     assert_eq!(gauges(), (0.0, 0.0));
+
     // Drop the handler mid-request.
     let disconnect = async {
         tokio::select! {
@@ -159,6 +164,7 @@ async fn gauges_track_streams_and_disconnects_are_counted() {
     cluster.wait_for_running(0).await;
     assert_eq!(gauges(), (0.0, 0.0));
     assert_eq!(recorder.value(Metric::GatewayCancelled.name()), 1.0);
+
     let name = Metric::GatewayRequests.name();
     assert_eq!(
         recorder.value(&format!("{name} route=chat_completions class=cancelled")),

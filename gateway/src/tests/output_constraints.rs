@@ -154,6 +154,7 @@ async fn any_output_of_a_forced_choice_parses_to_valid_calls() {
     schema["$defs"] =
         json!({"point": object(json!({"x": {"type": "integer", "minimum": -3, "maximum": 12}}))});
     let request = json!({"tools": [tool("f", true, schema)], "tool_choice": "required"});
+
     for format in ToolFormat::VARIANTS {
         let model = Model::with_format(*format);
         for seed in 0..4 {
@@ -179,6 +180,7 @@ async fn strict_tool_is_enforced_with_automatic_choice() {
     let schema = object(json!({"n": {"type": "integer"}, "text": {"type": "string"}}));
     let request = json!({"tools": [tool("f", true, schema)]});
     let valid = json!({"n": 2, "text": " <b>\"é\"</b>\n"});
+
     for format in ToolFormat::VARIANTS {
         let model = Model::with_format(*format);
         let header = if *format == ToolFormat::Muse {
@@ -193,6 +195,7 @@ async fn strict_tool_is_enforced_with_automatic_choice() {
             std::slice::from_ref(&valid),
             "{format}"
         );
+
         assert!(
             model
                 .accepts(&request, r#"a < b, [c] {"name": "Ann"}"#)
@@ -278,6 +281,7 @@ async fn constraint_begins_after_the_reasoning() {
                 .replace("WHY", "1 < 2</div>")
                 .replace("WHAT", content)
         };
+
         for request in [
             json!({"response_format": response_format(json!({"type": "integer"}))}),
             json!({"guided_regex": "[0-9]+"}),
@@ -334,6 +338,7 @@ async fn named_choice_yields_one_call_with_bounded_whitespace_even_without_a_par
 #[tokio::test]
 async fn non_strict_schema_is_never_refused() {
     let model = Model::new("hermes", "none");
+
     for property in [
         json!({"type": "array", "uniqueItems": true}),
         json!({"type": "object", "propertyNames": {"pattern": "^a"}}),
@@ -345,6 +350,7 @@ async fn non_strict_schema_is_never_refused() {
         let schema = object(json!({"a": property}));
         let request = json!({"response_format": response_format(schema.clone())});
         assert!(!model.accepts(&request, "{}").await, "{schema}");
+
         let request = json!({"tools": [tool("f", false, schema)], "tool_choice": "required"});
         for format in [
             ToolFormat::Hermes,
@@ -358,6 +364,7 @@ async fn non_strict_schema_is_never_refused() {
             );
         }
     }
+
     let huge = object(json!({"a": {"const": "a".repeat(100_000)}}));
     assert!(
         model

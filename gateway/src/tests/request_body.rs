@@ -32,12 +32,14 @@ async fn size_limit_applies_to_decoded_bytes_before_dispatch() {
             ..Default::default()
         },
     );
+
     let path = "/v1/chat/completions";
     assert_eq!(
         gateway.post(path, body_of_size(2_100_000)).await.status,
         200
     );
     assert_eq!(gateway.post(path, body_of_size(3 << 20)).await.status, 200);
+
     let chunked = |size: usize| {
         let bytes = Bytes::from(body_of_size(size));
         let chunks: Vec<_> = bytes
@@ -47,6 +49,7 @@ async fn size_limit_applies_to_decoded_bytes_before_dispatch() {
         Body::from_stream(stream::iter(chunks))
     };
     assert_eq!(gateway.post(path, chunked(3 << 20)).await.status, 200);
+
     let calls = cluster.calls().len();
     for body in [
         Body::from(body_of_size((3 << 20) + 1)),
@@ -88,6 +91,7 @@ async fn only_uncompressed_json_is_accepted() {
     let gateway = TestGateway::new(&MockCluster::new(|_| {
         MockResponse::text("x", FinishReason::Stop)
     }));
+
     let send = async |name: &str, value: &str| {
         let request = Request::post("/v1/chat/completions").header(name, value);
         gateway
@@ -98,6 +102,7 @@ async fn only_uncompressed_json_is_accepted() {
             )
             .await
     };
+
     assert_eq!(
         send("content-type", "application/json; charset=utf-8")
             .await
@@ -106,6 +111,7 @@ async fn only_uncompressed_json_is_accepted() {
     );
     assert_eq!(send("x-no-type", "1").await.status, 200);
     assert_eq!(send("content-encoding", "Identity").await.status, 200);
+
     for (name, value) in [("content-type", "text/plain"), ("content-encoding", "gzip")] {
         let response = send(name, value).await;
         assert_eq!(response.status, 415);

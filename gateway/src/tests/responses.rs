@@ -74,6 +74,7 @@ async fn replayed_referenced_and_chained_items_give_the_same_prompt() {
     let output =
         r#"ok<tool_call>{"name": "fs__patch", "arguments": {"input": "a\nb"}}</tool_call>"#;
     let (cluster, gateway) = start(output, FinishReason::Stop);
+
     let tools = json!([
         {"type": "namespace", "name": "fs", "tools": [{"type": "custom", "name": "patch"}]},
     ]);
@@ -85,6 +86,7 @@ async fn replayed_referenced_and_chained_items_give_the_same_prompt() {
         ["type", "namespace", "name", "input"].map(|field| &call[field]),
         ["custom_tool_call", "fs", "patch", "a\nb"]
     );
+
     let user = json!({"role": "user", "content": "hi"});
     let result =
         json!({"type": "custom_tool_call_output", "call_id": call["call_id"], "output": "1"});
@@ -96,12 +98,14 @@ async fn replayed_referenced_and_chained_items_give_the_same_prompt() {
     ] {
         assert_eq!(create(&gateway, fields).await.status, 200);
     }
+
     let turns = [
         user,
         json!({"role": "assistant", "content": output}),
         json!({"role": "tool", "content": "1"}),
     ];
     assert_eq!(gateway.chat(json!({"messages": turns})).await.status, 200);
+
     let calls = cluster.calls();
     assert!(calls[1..].iter().map(|call| &call.spec.prompt).all_equal());
 }

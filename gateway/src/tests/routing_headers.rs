@@ -37,6 +37,7 @@ async fn send_with_headers(gateway: &TestGateway, headers: &[(&str, &str)]) -> T
 async fn session_is_read_from_the_configured_header() {
     let cluster = hello_cluster();
     let gateway = TestGateway::new(&cluster);
+
     assert_eq!(
         send_with_headers(&gateway, &[("x-session-id", "chat 7")])
             .await
@@ -50,11 +51,13 @@ async fn session_is_read_from_the_configured_header() {
         (Some("chat 7"), None)
     );
     assert_eq!(calls[0].constraints, RoutingConstraints::default());
+
     let long = send_with_headers(&gateway, &[("x-session-id", &"s".repeat(257))]).await;
     assert_eq!(
         (long.status.as_u16(), long.json()["error"]["code"].as_str()),
         (400, Some("invalid_header"))
     );
+
     let custom = TestGateway::with_config(
         &cluster,
         GatewayConfig {
@@ -69,6 +72,7 @@ async fn session_is_read_from_the_configured_header() {
         200
     );
     assert_eq!(cluster.calls()[2].session.as_deref(), Some("t"));
+
     let invalid = GatewayConfig {
         session_header: "X Thread".to_owned(),
         ..Default::default()
@@ -92,6 +96,7 @@ async fn routing_constraints_require_a_scope() {
             ..Caller::default()
         },
     };
+
     let keys = vec![
         key("key-without", &[]),
         key("key-that-pins", &[Scope::Pin]),
@@ -104,6 +109,7 @@ async fn routing_constraints_require_a_scope() {
             ..Default::default()
         },
     );
+
     for (key, header, value, status) in [
         ("key-without", "x-starling-worker", "box/0", 403),
         ("key-without", "x-starling-select", "zone=north", 403),
@@ -140,6 +146,7 @@ async fn routing_constraints_require_a_scope() {
             );
         }
     }
+
     let calls = cluster.calls();
     assert_eq!(calls[5].spec.adapter.as_deref(), Some("law"));
     let constraints: Vec<RoutingConstraints> =
@@ -156,6 +163,7 @@ async fn routing_constraints_require_a_scope() {
     assert_eq!(constraints[2].tolerations, ["batch", "gpu"]);
     assert!(constraints[3].explain);
     assert_eq!(constraints[4].revision.as_deref(), Some("2026-11"));
+
     // Anonymous callers have no scopes.
     let unauthenticated = TestGateway::new(&cluster);
     assert_eq!(
@@ -181,6 +189,7 @@ fn decision_record(worker: &str) -> DecisionRecord {
         ttft_ms: 1.0,
         offloaded: None,
     };
+
     DecisionRecord {
         request: RequestId(7),
         policy: "starling".to_owned(),

@@ -22,11 +22,13 @@ async fn stream_has_text_finish_reason_usage_and_done() {
     let response = TestGateway::new(&cluster)
         .chat(json!({"stream": true, "stream_options": {"include_usage": true}}))
         .await;
+
     assert_eq!(response.headers["content-type"], "text/event-stream");
     assert_eq!(
         response.streamed_choices(1),
         [(text.to_owned(), vec!["stop".to_owned()])]
     );
+
     let events = response.events();
     assert_eq!(
         events[0]["choices"][0]["delta"],
@@ -38,6 +40,7 @@ async fn stream_has_text_finish_reason_usage_and_done() {
             .iter()
             .all(|event| event["usage"].is_null())
     );
+
     let end = &events[events.len() - 3..];
     assert_eq!(end[0]["choices"][0]["finish_reason"], "stop");
     assert_eq!(end[1]["choices"], json!([]));
@@ -73,6 +76,7 @@ async fn stop_strings_and_single_token_outputs_match_in_both_modes() {
             ("\u{FFFD}", "length"),
         ),
     ];
+
     for (fields, script, (text, finish)) in cases {
         let crate::fixtures::cluster::MockFrames::List(list) = script.frames else {
             unreachable!("every case uses MockFrames::List")
@@ -82,9 +86,11 @@ async fn stop_strings_and_single_token_outputs_match_in_both_modes() {
             .map(|frame| frame.expect("valid"))
             .collect();
         let gateway = TestGateway::new(&cluster_with_frames(frames));
+
         let unary = gateway.chat(fields.clone()).await.json();
         assert_eq!(unary["choices"][0]["message"]["content"], text);
         assert_eq!(unary["choices"][0]["finish_reason"], finish);
+
         let mut streaming = fields;
         streaming["stream"] = json!(true);
         let response = gateway.chat(streaming).await;
@@ -127,12 +133,14 @@ async fn choices_are_independent_and_usage_is_summed() {
         ),
     ];
     let gateway = TestGateway::new(&cluster_with_frames(frames));
+
     let unary = gateway.chat(json!({"n": 2})).await.json();
     let texts: Vec<_> = (0..2)
         .map(|index| unary["choices"][index]["message"]["content"].clone())
         .collect();
     assert_eq!(texts, ["abc", "éxy"]);
     assert_eq!(unary["usage"]["completion_tokens"], 8);
+
     let stream = gateway.chat(json!({"n": 2, "stream": true})).await;
     let expected = [
         ("abc".to_owned(), vec!["length".to_owned()]),
@@ -176,6 +184,7 @@ async fn logprobs_have_one_entry_per_token_in_both_modes() {
         })
         .collect();
     let gateway = TestGateway::new(&cluster_with_frames(frames));
+
     let fields = json!({"logprobs": true, "top_logprobs": 2, "stop": ["END"]});
     let unary = gateway.chat(fields.clone()).await.json();
     let entries = unary["choices"][0]["logprobs"]["content"]
@@ -192,6 +201,7 @@ async fn logprobs_have_one_entry_per_token_in_both_modes() {
         entries[1]["top_logprobs"][1],
         json!({"token": "z", "logprob": -9999, "bytes": [b'z']})
     );
+
     let mut streaming = fields;
     streaming["stream"] = json!(true);
     let streamed: Vec<Value> = gateway
@@ -207,6 +217,7 @@ async fn logprobs_have_one_entry_per_token_in_both_modes() {
         .flatten()
         .collect();
     assert_eq!(streamed, entries);
+
     let raw = gateway.completions(json!({"logprobs": 1})).await.json();
     let logprobs = &raw["choices"][0]["logprobs"];
     assert_eq!(logprobs["text_offset"], json!([0, 1, 2, 2, 2, 3]));
@@ -215,6 +226,7 @@ async fn logprobs_have_one_entry_per_token_in_both_modes() {
         text.len()
     );
     assert_eq!(logprobs["top_logprobs"][0]["a"], -0.5);
+
     // Invalid UTF-8 is escaped so that distinct tokens have distinct keys.
     assert_eq!(logprobs["tokens"][2], "bytes:\\xec");
     assert_eq!(
@@ -244,6 +256,7 @@ async fn text_completion_top_logprobs_include_the_sampled_token() {
         tokens,
         ..frame(0, &[], Some(FinishReason::Length))
     }];
+
     let raw = TestGateway::new(&cluster_with_frames(frames))
         .completions(json!({"logprobs": 1}))
         .await

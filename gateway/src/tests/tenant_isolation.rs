@@ -127,6 +127,7 @@ async fn tenant_share_of_permits_applies_only_with_several_tenants() {
                 },
             ),
         );
+
         let mut held: Vec<_> = (0..admitted)
             .map(|_| Box::pin(gateway.send(request(NOISY, unfinished_body(1)))))
             .collect();
@@ -134,12 +135,14 @@ async fn tenant_share_of_permits_applies_only_with_several_tenants() {
             held.iter_mut()
                 .all(|response| response.now_or_never().is_none())
         );
+
         let rejected = gateway.send(request(NOISY, padded_body(0))).await;
         assert_eq!(rejected.status, status);
         assert!(
             rejected.headers.contains_key("retry-after")
                 && rejected.text().contains("--max-concurrent-requests")
         );
+
         if tenants.contains(&QUIET) {
             assert_eq!(
                 gateway.send(request(QUIET, padded_body(0))).await.status,
@@ -156,8 +159,10 @@ async fn unfinished_bodies_exhaust_only_their_tenants_memory() {
         ..Limits::default()
     };
     let gateway = TestGateway::with_config(&cluster(), config(&[NOISY, QUIET], limits));
+
     let mut held = Box::pin(gateway.send(request(NOISY, unfinished_body(512 << 10))));
     assert!(held.as_mut().now_or_never().is_none());
+
     assert_eq!(
         gateway
             .send(request(NOISY, padded_body(100_000)))
@@ -177,6 +182,7 @@ async fn unfinished_bodies_exhaust_only_their_tenants_memory() {
             .status,
         200
     );
+
     drop(held);
     assert_eq!(gateway.app.admission.available_memory(), 1 << 20);
 }
@@ -194,6 +200,7 @@ async fn buffered_responses_count_against_the_memory_budget() {
             },
         ),
     );
+
     let mut logprobs = json!({"prompt": ["a", "b"], "max_tokens": 5_000, "logprobs": 1});
     let echo = json!({"prompt": "a ".repeat(20_000), "max_tokens": 1, "n": 16, "echo": true});
     for body in [logprobs.clone(), echo] {
@@ -205,6 +212,7 @@ async fn buffered_responses_count_against_the_memory_budget() {
         );
         cluster.wait_for_running(0).await;
     }
+
     logprobs["stream"] = true.into();
     assert!(
         gateway
@@ -232,6 +240,7 @@ async fn json_values_are_limited_in_every_field_except_prompt_token_ids() {
             },
         ),
     );
+
     for field in [
         "tools",
         "messages",
@@ -247,6 +256,7 @@ async fn json_values_are_limited_in_every_field_except_prompt_token_ids() {
         assert_eq!(response.json()["error"]["code"], "too_many_values");
         assert_eq!(response.error_param().as_deref(), Some(field));
     }
+
     let call =
         json!({"function": {"name": "f", "arguments": json!({"a": vec![0; 60]}).to_string()}});
     let response = gateway
@@ -256,10 +266,12 @@ async fn json_values_are_limited_in_every_field_except_prompt_token_ids() {
         response.error_param().as_deref(),
         Some("messages[0].tool_calls[1].function.arguments")
     );
+
     let response = gateway
         .chat(json!({"guided_json": json!({"enum": vec![0; 40_000]}).to_string()}))
         .await;
     assert!(response.text().contains("JSON values"));
+
     for prompt in [json!(vec![7; 1_000]), json!(vec![vec![7; 500]; 2])] {
         let response = gateway
             .completions(json!({"prompt": prompt, "max_tokens": 1}))
@@ -272,6 +284,7 @@ async fn json_values_are_limited_in_every_field_except_prompt_token_ids() {
 async fn runaway_templates_stop_at_the_fuel_or_output_limit() {
     let looping = "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}";
     let doubling = "{% set ns = namespace(s='a') %}{% for a in range(60) %}{% set ns.s = ns.s ~ ns.s %}{% endfor %}";
+
     for (template, limit) in [
         (looping, "fuel limit"),
         (doubling, "fuel limit"),
@@ -284,6 +297,7 @@ async fn runaway_templates_stop_at_the_fuel_or_output_limit() {
             max_body_size: 1024,
             ..Limits::default()
         };
+
         let response = TestGateway::with_config(&cluster, config(&[], limits))
             .chat(json!({}))
             .await;
@@ -309,6 +323,7 @@ async fn early_rejection_leaves_the_connection_usable() {
     )
     .await;
     let mut socket = TcpStream::connect(server.address).await.unwrap();
+
     for (tenant, bytes, status) in [
         ("unknown", 60_000, "401"),
         (QUIET, 60_000, "413"),
@@ -363,6 +378,7 @@ async fn unauthenticated_connections_are_evicted_before_authenticated_ones() {
     .await;
     let mut authenticated = TcpStream::connect(server.address).await.unwrap();
     let body = padded_body(0);
+
     for sent in [
         "",
         "POST /v1",
@@ -375,12 +391,14 @@ async fn unauthenticated_connections_are_evicted_before_authenticated_ones() {
                 .await
                 .starts_with("HTTP/1.1 200")
         );
+
         let mut flood = Vec::new();
         for _ in 0..40 {
             let mut socket = TcpStream::connect(server.address).await.unwrap();
             socket.write_all(sent.as_bytes()).await.unwrap();
             flood.push(socket);
         }
+
         assert!(
             eventually(server.get("/live"))
                 .await

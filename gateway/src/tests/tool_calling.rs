@@ -25,6 +25,7 @@ fn aggregate_stream(response: &TestResponse, choice: u64) -> (Value, Value) {
     let mut message =
         json!({"role": null, "content": "", "reasoning_content": "", "tool_calls": []});
     let mut finish = json!(null);
+
     for event in response.events() {
         for chunk in event["choices"]
             .as_array()
@@ -34,6 +35,7 @@ fn aggregate_stream(response: &TestResponse, choice: u64) -> (Value, Value) {
         {
             assert!(finish.is_null(), "chunk after the finish reason: {chunk}");
             finish = chunk["finish_reason"].clone();
+
             let delta = &chunk["delta"];
             for field in ["content", "reasoning_content"] {
                 let text = message[field].as_str().expect("text").to_owned()
@@ -43,6 +45,7 @@ fn aggregate_stream(response: &TestResponse, choice: u64) -> (Value, Value) {
             if delta["role"].is_string() {
                 message["role"] = delta["role"].clone();
             }
+
             for call in delta["tool_calls"].as_array().into_iter().flatten() {
                 let calls = message["tool_calls"].as_array_mut().expect("a list");
                 if call["id"].is_string() {
@@ -54,6 +57,7 @@ fn aggregate_stream(response: &TestResponse, choice: u64) -> (Value, Value) {
                         call["function"]["arguments"], "",
                         "the first delta should have the name and no arguments"
                     );
+
                     let mut new_call = call.clone();
                     new_call
                         .as_object_mut()
@@ -74,6 +78,7 @@ fn aggregate_stream(response: &TestResponse, choice: u64) -> (Value, Value) {
             }
         }
     }
+
     (message, finish)
 }
 
@@ -95,13 +100,16 @@ pub(super) async fn chat_in_both_modes(gateway: &TestGateway, mut fields: Value)
             );
         }
     };
+
     let unary = gateway.chat(fields.clone()).await.json();
     fields["stream"] = json!(true);
     let (mut streamed, finish) = aggregate_stream(&gateway.chat(fields).await, 0);
+
     let choice = &unary["choices"][0];
     let mut message = choice["message"].clone();
     strip_call_ids(&mut message);
     strip_call_ids(&mut streamed);
+
     for field in ["content", "reasoning_content", "tool_calls"] {
         let empty = |value: &Value| value.is_null() || *value == "" || *value == json!([]);
         let left = &message[field];
@@ -112,6 +120,7 @@ pub(super) async fn chat_in_both_modes(gateway: &TestGateway, mut fields: Value)
         );
     }
     assert_eq!(choice["finish_reason"], finish);
+
     (message, finish)
 }
 
@@ -121,11 +130,13 @@ async fn tool_calls_are_parsed_in_both_modes() {
         <tool_call>\n{\"name\": \"weather\", \"arguments\": {}}\n</tool_call>";
     let cluster = cluster_with_output(output, FinishReason::Stop);
     let gateway = TestGateway::new(&cluster);
+
     let (message, finish) = chat_in_both_modes(&gateway, json!({"tools": weather_tools()})).await;
     let call = |arguments: &str| json!({"id": null, "type": "function", "function": {"name": "weather", "arguments": arguments}});
     let expected = json!({"role": "assistant", "content": "I look.", "refusal": null,
         "tool_calls": [call("{\"city\": \"Köln\"}"), call("{}")]});
     assert_eq!((message, finish), (expected, json!("tool_calls")));
+
     let prompt = String::from_utf8(
         cluster.calls()[0]
             .spec
@@ -136,6 +147,7 @@ async fn tool_calls_are_parsed_in_both_modes() {
     );
     let listed = r#"{"type": "function", "function": {"name": "weather", "description": "of a city", "parameters": {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]}}}"#;
     assert!(prompt.expect("text").contains(listed));
+
     // Without parallel calls, generation is canceled after the first call.
     let cluster = MockCluster::new(move |_| {
         MockResponse::hang(
@@ -145,6 +157,7 @@ async fn tool_calls_are_parsed_in_both_modes() {
                 .collect(),
         )
     });
+
     let (message, finish) = chat_in_both_modes(
         &TestGateway::new(&cluster),
         json!({"tools": weather_tools(), "parallel_tool_calls": false}),
@@ -212,14 +225,17 @@ async fn reasoning_is_extracted_and_counted() {
         ..Default::default()
     };
     let gateway = TestGateway::with_config(&cluster, config);
+
     let (message, finish) = chat_in_both_modes(&gateway, json!({})).await;
     let expected = json!({"role": "assistant", "content": "Yes.", "refusal": null, "reasoning": "hm", "reasoning_content": "hm"});
     assert_eq!((message, finish), (expected, json!("stop")));
+
     let usage = &gateway.chat(json!({})).await.json()["usage"];
     assert_eq!(
         usage["completion_tokens_details"],
         json!({"reasoning_tokens": "<think>\nhm\n</think>".len()})
     );
+
     // With `enable_thinking`, the template opens the reasoning block. Without a parser, reasoning
     // stays in the content.
     let cluster = cluster_with_output("hm</think>Yes.", FinishReason::Stop);
@@ -229,6 +245,7 @@ async fn reasoning_is_extracted_and_counted() {
         (&message["reasoning_content"], &message["content"]),
         (&json!("hm"), &json!("Yes."))
     );
+
     let off = GatewayConfig {
         reasoning_parser: ParserChoice::None,
         ..Default::default()
@@ -256,6 +273,7 @@ async fn logprobs_cover_reasoning_content_and_tool_calls() {
         MockResponse::frames(frames.iter().cloned().chain([end.clone()]).collect())
     });
     let gateway = TestGateway::new(&cluster);
+
     let fields = json!({"tools": weather_tools(), "logprobs": true, "stream": true});
     let streamed = gateway.chat(fields).await.events();
     let entries = streamed
@@ -266,6 +284,7 @@ async fn logprobs_cover_reasoning_content_and_tool_calls() {
         .map(|entry| entry["bytes"][0].as_u64().expect("a byte") as u8)
         .collect();
     assert_eq!(String::from_utf8(text).expect("text"), output);
+
     let unary = gateway
         .chat(json!({"tools": weather_tools(), "logprobs": true}))
         .await
@@ -283,9 +302,11 @@ async fn tool_call_renders_back_to_the_generated_tokens() {
     let output = "I look.<tool_call>{\"name\": \"weather\", \"arguments\": {\"city\": \"Köln\"}}</tool_call>";
     let cluster = cluster_with_output(output, FinishReason::Stop);
     let gateway = TestGateway::new(&cluster);
+
     let response =
         gateway.chat(json!({"tools": weather_tools()})).await.json()["choices"][0]["message"]
             .clone();
+
     let result = json!({"role": "tool", "tool_call_id": response["tool_calls"][0]["id"], "content": "rain<|im_end|>"});
     let messages = json!([{"role": "user", "content": "hi"}, response, result]);
     assert_eq!(
@@ -295,6 +316,7 @@ async fn tool_call_renders_back_to_the_generated_tokens() {
             .status,
         200
     );
+
     let prompts: Vec<_> = cluster
         .calls()
         .into_iter()
@@ -311,6 +333,7 @@ async fn tool_call_renders_back_to_the_generated_tokens() {
             .copied()),
         "the next prompt extends the cached prefix"
     );
+
     // The special token in the tool result is escaped.
     assert!(
         prompts[1]

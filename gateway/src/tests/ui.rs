@@ -15,6 +15,7 @@ async fn assets_are_served_with_a_content_security_policy() {
     let gateway = TestGateway::new(&MockCluster::with_models(vec![], |_| {
         MockResponse::frames(vec![])
     }));
+
     for (path, content_type, expected) in [
         ("/ui", "text/html", "src=\"/ui/assets/main.js\""),
         ("/ui/assets/style.css", "text/css", "color-scheme"),
@@ -63,6 +64,7 @@ async fn unknown_data_paths_return_404() {
     let gateway = TestGateway::new(&MockCluster::with_models(vec![], |_| {
         MockResponse::frames(vec![])
     }));
+
     assert_eq!(
         gateway.get("/ui/data/nodes").await.json(),
         serde_json::json!({"shown": "Nodes"})
@@ -71,6 +73,7 @@ async fn unknown_data_paths_return_404() {
         gateway.get("/ui/data/traffic/30").await.json(),
         serde_json::json!({"shown": "Traffic(30)"})
     );
+
     let id = "6f1c9a0e5b7d4f2a8c3e1d0b9a876543";
     assert!(
         gateway
@@ -79,6 +82,7 @@ async fn unknown_data_paths_return_404() {
             .text()
             .contains(id)
     );
+
     for path in [
         "/ui/data/secrets",
         "/ui/data/why/not-an-id",
@@ -121,6 +125,7 @@ async fn data_requires_the_view_scope() {
         &MockCluster::with_models(vec![], |_| MockResponse::frames(vec![])),
         config,
     );
+
     for (key, status) in [
         (None, 401),
         (Some("wrong-key"), 401),
@@ -136,6 +141,7 @@ async fn data_requires_the_view_scope() {
             .await;
         assert_eq!(response.status, status, "{key:?}: {}", response.text());
     }
+
     // The page itself contains no data and prompts for the key.
     assert_eq!(gateway.get("/ui").await.status, 200);
 }

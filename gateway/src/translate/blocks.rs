@@ -47,6 +47,7 @@ impl BlockSplitter {
         self.reasoning.push_str(&delta.reasoning);
         self.text.push_str(&delta.text);
         self.has_text |= !delta.text.trim().is_empty();
+
         for call in &delta.tool_calls {
             if let Some(name) = call.name.clone() {
                 self.flush();
@@ -63,15 +64,18 @@ impl BlockSplitter {
                 self.interleaved |= !call.arguments.is_empty();
             }
         }
+
         let finished = delta.finish_reason.is_some();
         if finished || self.open_call().is_none() {
             self.flush();
         }
+
         // Clients expect at least one block.
         if finished && self.open.is_none() {
             self.has_text = true;
             self.flush();
         }
+
         take(&mut self.events)
     }
 

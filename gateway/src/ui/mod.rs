@@ -33,14 +33,17 @@ async fn serve_data(
     headers: HeaderMap,
 ) -> Response {
     let permit = app.admission.begin_request(Route::Ui);
+
     let result = async {
         let caller = app.authenticate(&headers)?;
         app.require_view_scope(&caller)?;
+
         let unknown = || HttpError::UnknownRoute {
             method: "GET".to_owned(),
             path: format!("/ui/data/{resource:.100}"),
         };
         let query = parse_query(&resource).ok_or_else(unknown)?;
+
         app.with_timeout(permit.arrived_at(), async {
             // The semaphore is never closed.
             let _query_permit = app.inspection_permits.acquire().await.ok();
@@ -51,6 +54,7 @@ async fn serve_data(
         })
         .await
     };
+
     match result.await {
         Ok(json) => json_response::ok(json, permit),
         Err(error) => json_response::reject(&error, permit),

@@ -43,10 +43,12 @@ impl IpcMapping {
         let mut bytes = [0; 64];
         hex::decode_to_slice(ipc_handle, &mut bytes)
             .map_err(|_| CudaError::InvalidAllocation("`ipc_handle` must be 128 hex digits"))?;
+
         MAPPINGS.acquire(bytes, || {
             context
                 .bind_to_thread()
                 .operation("bind the CUDA context")?;
+
             let handle = sys::CUipcMemHandle {
                 reserved: bytes.map(|byte| c_char::from_ne_bytes([byte])),
             };
@@ -56,6 +58,7 @@ impl IpcMapping {
             unsafe { sys::cuIpcOpenMemHandle_v2(&raw mut base, handle, flags) }
                 .result()
                 .operation("open the engine's CUDA IPC handle")?;
+
             Ok(Self {
                 context: Arc::clone(context),
                 base,

@@ -136,6 +136,7 @@ pub fn decode(payload: &[u8]) -> Result<EngineBatch, EventDecodeError> {
     if payload.len() > MAX_PAYLOAD_BYTES {
         return Err(EventDecodeError::TooLong(payload.len()));
     }
+
     #[expect(clippy::disallowed_methods, reason = "engines define this format")]
     let batch: EngineBatch = rmp_serde::from_slice(payload)?;
 
@@ -144,6 +145,7 @@ pub fn decode(payload: &[u8]) -> Result<EngineBatch, EventDecodeError> {
             EngineEvent::Stored(stored) if stored.is_full_attention() => stored,
             _ => continue,
         };
+
         let block_size = stored.block_size;
         let blocks = stored.hashes.len();
         let tokens = stored.tokens.len();
@@ -158,12 +160,14 @@ pub fn decode(payload: &[u8]) -> Result<EngineBatch, EventDecodeError> {
             });
         }
     }
+
     Ok(batch)
 }
 
 impl<'de> Deserialize<'de> for EngineBatch {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct BatchVisitor;
+
         impl<'de> Visitor<'de> for BatchVisitor {
             type Value = EngineBatch;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -192,6 +196,7 @@ impl<'de> Deserialize<'de> for EngineBatch {
                 Ok(batch)
             }
         }
+
         deserializer.deserialize_any(BatchVisitor)
     }
 }
@@ -316,6 +321,7 @@ impl EventFields {
 impl<'de> Deserialize<'de> for EngineEvent {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct EventVisitor;
+
         impl<'de> Visitor<'de> for EventVisitor {
             type Value = EngineEvent;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -330,6 +336,7 @@ impl<'de> Deserialize<'de> for EngineEvent {
                     "BlockRemoved" => &REMOVED_FIELDS,
                     _ => &[],
                 };
+
                 let mut fields = EventFields::default();
                 for name in names {
                     fields.read(name, &mut SeqSource(&mut seq))?;
@@ -349,6 +356,7 @@ impl<'de> Deserialize<'de> for EngineEvent {
                 Ok(fields.into_event(&kind.ok_or_else(|| A::Error::missing_field("type"))?))
             }
         }
+
         deserializer.deserialize_any(EventVisitor)
     }
 }

@@ -46,6 +46,7 @@ impl DynamicValue {
 impl<'de> Deserialize<'de> for DynamicValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct ValueVisitor;
+
         impl<'de> Visitor<'de> for ValueVisitor {
             type Value = DynamicValue;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -92,6 +93,7 @@ impl<'de> Deserialize<'de> for DynamicValue {
                 Ok(DynamicValue::Map(pairs))
             }
         }
+
         deserializer.deserialize_any(ValueVisitor)
     }
 }

@@ -211,11 +211,13 @@ impl EventTranslator {
                 self.skipped.over_limit += remaining;
                 break;
             }
+
             let chain_parent = cursor.parent;
             cursor = self.store(*hash, parent, tokens, tier, cursor);
             self.publish(hash, chain_parent, tokens.len(), &mut chain, out);
             parent = Some(*hash);
         }
+
         chain.flush(out);
         Ok(())
     }
@@ -266,10 +268,12 @@ impl EventTranslator {
             block.ref_counts[tier as usize] = block.ref_counts[tier as usize].saturating_add(1);
             return block.end.clone();
         }
+
         let (completed_hashes, end) = advance_cursor(cursor, tokens, self.block_size);
         for router_hash in &completed_hashes {
             self.link_partial_blocks(parent, *router_hash, tokens.len());
         }
+
         let mut ref_counts = [0; NUM_TIERS];
         ref_counts[tier as usize] = 1;
         let block = EngineBlock {
@@ -316,6 +320,7 @@ impl EventTranslator {
         let Some(block) = self.engine_blocks.get_mut(hash) else {
             return;
         };
+
         let was_published = std::mem::replace(&mut block.published[chain.tier as usize], true);
         let mut parent = chain_parent.block();
         for router_hash in &block.completed_hashes {
@@ -324,6 +329,7 @@ impl EventTranslator {
             if *ref_count == 0 {
                 chain.push(parent, *router_hash, out);
             }
+
             // If an earlier engine block of this router block was removed and stored again, the
             // count is zero even though `was_published` is set.
             if !was_published || *ref_count == 0 {
@@ -362,6 +368,7 @@ impl EventTranslator {
             self.skipped.unknown_medium += count;
             return;
         };
+
         let mut blocks = Vec::new();
         let mut release = |hash, count| release_refs(&mut self.router_blocks, hash, tier, count);
         for hash in &removed.hashes {
@@ -373,6 +380,7 @@ impl EventTranslator {
             if *ref_count > 0 {
                 continue;
             }
+
             // Removing any engine block that a router block spans invalidates it, regardless of its
             // reference count.
             for router_hash in &block.partial_hashes {
@@ -383,10 +391,12 @@ impl EventTranslator {
                     blocks.extend(release(*router_hash, 1));
                 }
             }
+
             if block.ref_counts == [0; NUM_TIERS] {
                 self.engine_blocks.remove(hash);
             }
         }
+
         if !blocks.is_empty() {
             out.push(match tier {
                 Tier::Device => KvEvent::Removed { blocks },

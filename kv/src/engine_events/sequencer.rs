@@ -88,9 +88,11 @@ impl EventSequencer {
             self.next_seq = 0;
             self.replay_requested = false;
         }
+
         if seq < self.next_seq {
             return Ok(output);
         }
+
         self.buffered.entry(seq).or_insert(events);
         self.drain(&mut output.events)?;
         if self.buffered.is_empty() {
@@ -100,6 +102,7 @@ impl EventSequencer {
         } else if !std::mem::replace(&mut self.replay_requested, true) {
             output.replay_from = Some(self.next_seq);
         }
+
         Ok(output)
     }
 

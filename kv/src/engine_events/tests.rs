@@ -140,6 +140,7 @@ fn array_and_map_encodings_decode_equally() {
         "group_idx": 0, "new_in_a_later_version": {"a": [1]}, "type": "BlockStored",
     }));
     assert_eq!(array, map);
+
     assert_eq!(
         event(serde_json::json!(["AllBlocksCleared"])),
         EngineEvent::Cleared
@@ -152,6 +153,7 @@ fn array_and_map_encodings_decode_equally() {
         event(serde_json::json!(["SomethingNew", 1, [2]])),
         EngineEvent::Other
     );
+
     let removed = RemovedBlocks {
         hashes: vec![EngineHash(9)],
         medium: Some("CPU".into()),
@@ -161,6 +163,7 @@ fn array_and_map_encodings_decode_equally() {
         event(serde_json::json!(["BlockRemoved", [9], "CPU"])),
         EngineEvent::Removed(removed)
     );
+
     let batch = decode(&pack(
         &serde_json::json!({"ts": 1.0, "events": [], "data_parallel_rank": 3}),
     ))
@@ -203,10 +206,12 @@ fn router_block_requires_all_single_token_pages() {
     let store = |hashes: &[u64], parent: Option<u64>, tokens: &[u32]| {
         serde_json::json!(["BlockStored", hashes, parent, tokens, 1])
     };
+
     assert_eq!(
         apply(&mut translator, store(&[1, 2, 3], None, &[10, 11, 12])),
         []
     );
+
     let router_hashes = block_hashes(SEED, &[10, 11, 12, 13, 14, 15, 16, 17], 4);
     let first = KvEvent::Stored {
         parent: None,
@@ -216,6 +221,7 @@ fn router_block_requires_all_single_token_pages() {
         apply(&mut translator, store(&[4, 5], Some(3), &[13, 14])),
         [first]
     );
+
     let second = KvEvent::Stored {
         parent: Some(router_hashes[0]),
         blocks: vec![router_hashes[1]],
@@ -224,6 +230,7 @@ fn router_block_requires_all_single_token_pages() {
         apply(&mut translator, store(&[6, 7, 8], Some(5), &[15, 16, 17])),
         [second]
     );
+
     // Removing one single-token engine block removes the 4-token router block that contains it.
     // Removing the others then emits nothing.
     let removed = KvEvent::Removed {
@@ -269,6 +276,7 @@ fn shared_prefix_of_larger_engine_blocks_is_reference_counted() {
         |hash: u64, last: u32| serde_json::json!(["BlockStored", [hash], null, [1, 2, 3, last], 4]);
     let one = block_hashes(SEED, &[1, 2, 3, 4], 2);
     let other = block_hashes(SEED, &[1, 2, 3, 5], 2);
+
     assert_eq!(
         apply(&mut translator, store(7, 4)),
         [KvEvent::Stored {
@@ -276,11 +284,13 @@ fn shared_prefix_of_larger_engine_blocks_is_reference_counted() {
             blocks: one.clone()
         }]
     );
+
     let second = KvEvent::Stored {
         parent: Some(one[0]),
         blocks: vec![other[1]],
     };
     assert_eq!(apply(&mut translator, store(8, 5)), [second]);
+
     // A duplicate store needs its own removal.
     assert_eq!(apply(&mut translator, store(7, 4)), []);
     assert_eq!(
@@ -294,6 +304,7 @@ fn shared_prefix_of_larger_engine_blocks_is_reference_counted() {
         apply(&mut translator, serde_json::json!(["BlockRemoved", [7]])),
         [rest]
     );
+
     let last = KvEvent::Removed {
         blocks: vec![one[0], other[1]],
     };
@@ -318,6 +329,7 @@ fn media_map_to_tiers_and_unknown_media_are_skipped() {
             medium
         ])
     };
+
     assert_eq!(
         apply(&mut translator, store("GPU")),
         [KvEvent::Stored {
@@ -325,14 +337,17 @@ fn media_map_to_tiers_and_unknown_media_are_skipped() {
             blocks: router_hashes.clone()
         }]
     );
+
     let offloaded = KvEvent::OffloadStored {
         tier: Tier::Host,
         parent: None,
         blocks: router_hashes.clone(),
     };
     assert_eq!(apply(&mut translator, store("CPU_PINNED")), [offloaded]);
+
     assert_eq!(apply(&mut translator, store("EXTERNAL")), []);
     assert_eq!(translator.skipped().unknown_medium, 2);
+
     let removed = KvEvent::Removed {
         blocks: vec![router_hashes[0]],
     };
@@ -343,10 +358,12 @@ fn media_map_to_tiers_and_unknown_media_are_skipped() {
         ),
         [removed]
     );
+
     // A block can be stored on the device even though its sequence's first block is now only on the
     // host.
     let more = serde_json::json!(["BlockStored", [3], 2, [14, 15], 2, null, "GPU"]);
     assert_eq!(apply(&mut translator, more).len(), 1);
+
     let cleared = apply(&mut translator, serde_json::json!(["AllBlocksCleared"]));
     assert_eq!(
         cleared,
@@ -391,6 +408,7 @@ fn hashes_include_adapter_and_salt_and_skip_multimodal_blocks() {
             [extra]
         ])
     };
+
     let hashes_for = |adapter, salt| block_hashes(SEED.scoped(adapter, salt), &[10, 11], 2);
     let mut translator = EventTranslator::new(SEED, 2, 100);
     let null = serde_json::Value::Null;
@@ -399,6 +417,7 @@ fn hashes_include_adapter_and_salt_and_skip_multimodal_blocks() {
             Some(KvEvent::Stored { blocks, .. }) => blocks,
             other => panic!("{other:?}"),
         };
+
     assert_eq!(
         stored_hashes(null.clone(), serde_json::json!("sql"), 1),
         hashes_for(Some("sql"), None)
@@ -423,6 +442,7 @@ fn hashes_include_adapter_and_salt_and_skip_multimodal_blocks() {
         ),
         hashes_for(None, Some("tenant-2"))
     );
+
     assert_eq!(
         apply(
             &mut translator,
@@ -438,6 +458,7 @@ fn hashes_include_adapter_and_salt_and_skip_multimodal_blocks() {
         []
     );
     assert_eq!(translator.skipped().unhashable, 2);
+
     assert_eq!(
         apply(
             &mut translator,
@@ -537,6 +558,7 @@ fn gap_requests_one_replay_and_recovers() {
             .len(),
         1
     );
+
     assert_eq!(
         sequencer
             .handle_message(3, message(3), MessageSource::Live)
@@ -552,6 +574,7 @@ fn gap_requests_one_replay_and_recovers() {
             .unwrap(),
         SequencerOutput::default()
     );
+
     assert_eq!(
         sequencer
             .handle_message(1, message(1), MessageSource::Replayed)
@@ -574,6 +597,7 @@ fn gap_requests_one_replay_and_recovers() {
             .unwrap(),
         SequencerOutput::default()
     );
+
     assert_eq!(
         sequencer.finish_replay().unwrap(),
         SequencerOutput::default()
@@ -596,6 +620,7 @@ fn unrecovered_gap_clears_tracked_blocks() {
     sequencer
         .handle_message(2, message(2), MessageSource::Live)
         .unwrap();
+
     let output = sequencer.finish_replay().unwrap();
     assert_eq!(output.events[0], KvEvent::Cleared);
     assert_eq!(
@@ -605,6 +630,7 @@ fn unrecovered_gap_clears_tracked_blocks() {
         ),
         (1, 1)
     );
+
     // Without a replay, the gap is skipped when the buffer overflows.
     for seq in 4..=4 + MAX_BUFFERED_MESSAGES as u64 {
         sequencer
@@ -699,6 +725,7 @@ impl ReferenceEngine {
         let paths: Vec<Vec<TokenId>> = self.0.keys().cloned().collect();
         let pick =
             |position: usize| (!paths.is_empty()).then(|| paths[position % paths.len()].clone());
+
         match *apply {
             EngineOp::Extend {
                 parent_index,
@@ -710,6 +737,7 @@ impl ReferenceEngine {
                 } else {
                     pick(parent_index).unwrap_or_default()
                 };
+
                 let mut events = Vec::new();
                 for _ in 0..blocks {
                     // A common prefix makes larger engine blocks share router blocks.
@@ -741,11 +769,13 @@ impl ReferenceEngine {
                 {
                     return Vec::new();
                 }
+
                 let remaining = self.0.get_mut(&path).unwrap();
                 *remaining -= 1;
                 if *remaining == 0 {
                     self.0.remove(&path);
                 }
+
                 let hashes = vec![engine_hash(&path)];
                 vec![EngineEvent::Removed(RemovedBlocks {
                     hashes,

@@ -52,11 +52,13 @@ fn adapter_salt_and_model_change_the_first_hash() {
         first(plain.scoped(None, Some("x"))),
         first(plain.scoped(Some("x"), Some("x"))),
     ];
+
     for (i, a) in first_hashes.iter().enumerate() {
         for b in &first_hashes[i + 1..] {
             assert_ne!(a, b);
         }
     }
+
     assert_eq!(plain, plain.scoped(None, None));
     assert_ne!(
         plain,

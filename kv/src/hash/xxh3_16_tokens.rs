@@ -38,6 +38,7 @@ pub(super) fn hash(parent_hash: u128, tokens: &[TokenId; 16]) -> u128 {
     let third = pair(2);
     let fourth = pair(3);
     let parent = [parent_hash as u64, (parent_hash >> 64) as u64];
+
     let mut low = INPUT_BYTES.wrapping_mul(PRIME_1);
     let mut high = 0u64;
     // Bytes 32 to 47 twice, then 16 to 31 with 48 to 63, then 0 to 15 with 64 to 79.
@@ -47,6 +48,7 @@ pub(super) fn hash(parent_hash: u128, tokens: &[TokenId; 16]) -> u128 {
     high = high.wrapping_add(mix(third, 6)) ^ sum(first);
     low = low.wrapping_add(mix(parent, 0)) ^ sum(fourth);
     high = high.wrapping_add(mix(fourth, 2)) ^ sum(parent);
+
     let folded_low = avalanche(low.wrapping_add(high));
     let mixed = low
         .wrapping_mul(PRIME_1)

@@ -87,6 +87,7 @@ impl BlockStore {
                 pages: from,
             };
         }
+
         let within =
             |offset: usize, pages: usize| offset < chain.len().min(from + pages * PAGE_SLOTS);
         while within(cursor.buckets, 2 * PREFETCH_PAGES) {
@@ -94,6 +95,7 @@ impl BlockStore {
                 .prefetch(Fingerprint::from_hash(chain[cursor.buckets]));
             cursor.buckets += PAGE_SLOTS;
         }
+
         while within(cursor.pages, PREFETCH_PAGES) {
             let fingerprint = Fingerprint::from_hash(chain[cursor.pages]);
             if let Some(slot) = self.heads.probe_unverified(fingerprint) {
@@ -237,12 +239,14 @@ impl BlockStore {
         let old = join_slot(page_id, offset);
         let hash = self.pages.get(page_id).hashes[offset];
         let was_head = self.pages.get(page_id).links >> offset & 1 == 0;
+
         let new = self.pages.append(hash);
         let (target_page, target_offset) = split_slot(new);
         let linked = target_offset > 0 && parent.is_some_and(|parent| parent + 1 == new);
         if linked && let Some(page) = self.pages.get_mut(target_page) {
             page.links |= 1 << target_offset;
         }
+
         let fingerprint = Fingerprint::from_hash(hash);
         match (was_head, linked) {
             (true, false) => self.heads.relocate(fingerprint, old, new),
@@ -250,6 +254,7 @@ impl BlockStore {
             (false, false) => self.heads.insert(fingerprint, new, &self.pages),
             (false, true) => {}
         }
+
         self.pages
             .copy_owners(page_id, offset, target_page, target_offset, retired_lanes);
         new
@@ -308,6 +313,7 @@ mod tests {
                     page.live.count_ones() as usize,
                     self.pages.live_slots(page_id)
                 );
+
                 for offset in set_bits(page.live) {
                     let slot = join_slot(page_id, offset);
                     let found = self.find_head(
@@ -318,6 +324,7 @@ mod tests {
                     heads += usize::from(head);
                     assert_eq!(found, head.then_some(slot), "a block is a head or linked");
                 }
+
                 for (segment, common) in page.common_owners.iter().enumerate() {
                     let exact = page.device[segment * 16..][..16]
                         .iter()
@@ -325,6 +332,7 @@ mod tests {
                     assert_eq!(common & !exact, 0, "segment summary contains an extra lane");
                 }
             }
+
             assert_eq!(heads, self.heads.len());
         }
     }

@@ -88,6 +88,7 @@ impl Shard {
         let page = self.blocks.pages.get(page_id);
         let live = page.live;
         let links = page.links;
+
         let mut last: Option<(usize, u32)> = None;
         let mut moved = 0u64;
         for offset in set_bits(live) {
@@ -97,6 +98,7 @@ impl Shard {
             if owners == 0 {
                 continue;
             }
+
             let parent = last
                 .filter(|(old, _)| *old + 1 == offset && links >> offset & 1 == 1)
                 .map(|(_, new)| new);
@@ -105,9 +107,11 @@ impl Shard {
             let old = join_slot(page_id, offset);
             set_bits(owners)
                 .for_each(|lane| self.lanes[lane].table.relocate(fingerprint, old, new));
+
             last = Some((offset, new));
             moved |= 1 << offset;
         }
+
         self.blocks.pages.free_slots(page_id, moved);
         self.blocks.free_slots(page_id, live & !moved);
     }
@@ -124,6 +128,7 @@ impl Shard {
                 }
                 self.sweep_range = 0..self.blocks.pages.id_limit();
             }
+
             let Some(page_id) = self.sweep_range.next() else {
                 return;
             };
@@ -134,6 +139,7 @@ impl Shard {
                 self.blocks.free_slots(page_id, unowned);
             }
         }
+
         if self.sweep_range.is_empty() {
             set_bits(self.sweeping).for_each(|lane| self.lanes[lane].table = SlotTable::default());
             self.sweeping = 0;
@@ -178,6 +184,7 @@ impl Shard {
         {
             self.rebuild_eviction_queue();
         }
+
         let mut evicted = 0;
         // Two passes suffice, because the first clears the reference bits.
         for _ in 0..self.eviction_queue.len() + 2 * (self.blocks.pages.count() + 1) {
@@ -191,11 +198,13 @@ impl Shard {
             if self.blocks.pages.get(page_id).created_at != created_at {
                 continue;
             }
+
             evicted += self.evict_from(page_id, lane, max_entries - evicted);
             if evicted >= max_entries {
                 self.eviction_queue.push_front((page_id, created_at));
             }
         }
+
         self.entries -= evicted;
         self.run_maintenance(evicted);
         evicted
@@ -217,6 +226,7 @@ impl Shard {
         let Some(page) = self.blocks.pages.get_mut(page_id) else {
             return 0;
         };
+
         let referenced = *page.referenced.get_mut();
         let mut evicted = 0;
         let mut removed = 0u64;
@@ -233,6 +243,7 @@ impl Shard {
                 spared |= 1 << offset;
                 continue;
             }
+
             for tier in Tier::ALL {
                 if page.remove_owner(tier, offset, bit) {
                     let summary = &mut self.lanes[lane].summaries[tier as usize];
@@ -245,16 +256,19 @@ impl Shard {
             removed |= 1 << offset;
             unowned |= u64::from(page.owners(offset) & live_lanes == 0) << offset;
         }
+
         // Clear reference bits only when the clock hand moves past this page.
         if evicted < max_entries {
             *page.referenced.get_mut() &= !spared;
         }
+
         let pages = &self.blocks.pages;
         for offset in set_bits(removed) {
             let slot = join_slot(page_id, offset);
             let fingerprint = Fingerprint::from_hash(pages.hash(slot));
             self.lanes[lane].table.remove(fingerprint, slot, pages);
         }
+
         self.blocks.free_slots(page_id, unowned);
         evicted
     }

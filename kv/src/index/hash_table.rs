@@ -370,6 +370,7 @@ impl SlotTable {
         let segment = self.segment_of(fingerprint);
         let buckets = &self.segments[segment].buckets;
         let mut index = fingerprint.bucket(self.mask);
+
         for _ in 0..=self.mask {
             let bucket = &buckets[index];
             let mut found = bucket.match_tag(fingerprint.tag());
@@ -384,11 +385,13 @@ impl SlotTable {
                 }
                 found &= found - 1;
             }
+
             if bucket.overflow_count() == 0 {
                 return None;
             }
             index = (index + 1) & self.mask;
         }
+
         None
     }
 
@@ -514,20 +517,24 @@ impl SlotTable {
             });
             return true;
         }
+
         let depth = self.segments[segment].depth;
         if depth >= ((self.len / (SPLIT_LOAD * SEGMENT_BUCKETS) + 1).ilog2() + 4).min(MAX_DEPTH) {
             return false;
         }
+
         if depth == self.global_depth {
             let doubled = self.directory.iter().flat_map(|segment| [*segment; 2]);
             self.directory = doubled.collect();
             self.global_depth += 1;
         }
+
         let other = self.segments.len();
         self.segments.push(Segment::new(SEGMENT_BUCKETS, depth + 1));
         let span = 1usize << (self.global_depth - depth);
         let start = self.directory_index(fingerprint) & !(span - 1);
         self.directory[start + span / 2..start + span].fill(other as u32);
+
         if depth < PREFIX_BITS {
             self.split(segment, other, hashes);
         } else {
@@ -580,6 +587,7 @@ impl SlotTable {
             slots: [0; SEGMENT_BUCKETS * WAYS],
             len: 0,
         };
+
         for (index, bucket) in buckets.iter().enumerate() {
             for way in bucket.occupied_ways() {
                 drained.fingerprints[drained.len] =
@@ -588,6 +596,7 @@ impl SlotTable {
                 drained.len += 1;
             }
         }
+
         let needs_rehash = |index: &usize| drained.fingerprints[*index].is_none();
         (0..drained.len)
             .filter(needs_rehash)
@@ -596,6 +605,7 @@ impl SlotTable {
             drained.fingerprints[index]
                 .get_or_insert_with(|| Fingerprint::from_hash(hashes.hash(drained.slots[index])));
         }
+
         buckets.fill(Bucket::EMPTY);
         *len = 0;
         drained
@@ -699,6 +709,7 @@ mod tests {
     fn grows_and_releases_memory() {
         let mut table = SlotTable::default();
         let empty = table.heap_bytes();
+
         let count = 200_000u32;
         let mut max_bytes_per_entry = 0;
         for slot in 0..count {
@@ -708,12 +719,14 @@ mod tests {
             }
         }
         assert!(max_bytes_per_entry < 26, "{max_bytes_per_entry}");
+
         for slot in 0..count {
             assert_eq!(
                 table.probe(fingerprint(slot), |found| found == slot),
                 Some(slot)
             );
         }
+
         for slot in 0..count {
             table.remove(fingerprint(slot), slot, &FnHashSource(hash));
         }

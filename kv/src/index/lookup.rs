@@ -34,6 +34,7 @@ impl Shard {
         if self.offloaded > 0 {
             return self.match_prefix_tiered(chain, candidates, on_match);
         }
+
         let mut end_match = |lanes: u64, depth: usize| {
             let overlap = LaneOverlap {
                 device: depth as u32,
@@ -45,6 +46,7 @@ impl Shard {
                 set_bits(lanes).for_each(|lane| on_match(lane, overlap));
             }
         };
+
         let mut matching = self.active & candidates;
         let depth = self.for_each_run(chain, |page, offset, len, depth| {
             matching = match_run(page, offset..offset + len, matching, |lanes, k| {
@@ -65,12 +67,14 @@ impl Shard {
         let mut depth = 0;
         let mut next_slot = None;
         let mut prefetch_cursor = PrefetchCursor::default();
+
         while depth < chain.len() {
             let hash = chain[depth];
             let find_head = || self.blocks.find_head(Fingerprint::from_hash(hash), hash);
             let Some(slot) = next_slot.take().or_else(find_head) else {
                 break;
             };
+
             let (page_id, offset) = split_slot(slot);
             let page = self.blocks.pages.get(page_id);
             let next = depth + PAGE_SLOTS - offset;
@@ -81,6 +85,7 @@ impl Shard {
                 // The chain usually continues on the next page.
                 self.blocks.pages.get(page.next).prefetch_from(0);
             }
+
             let len = page.match_len(offset, &chain[depth..]);
             page.touch(offset, len);
             let keep_going = visit(page, offset, len, depth);
@@ -88,10 +93,12 @@ impl Shard {
             if !keep_going {
                 break;
             }
+
             if let Some(hash) = chain.get(depth) {
                 next_slot = self.blocks.next_slot(page, page_id, offset + len, *hash);
             }
         }
+
         depth
     }
 
@@ -105,25 +112,30 @@ impl Shard {
         let mut overlaps = [LaneOverlap::default(); LANES];
         let mut matching = self.active & candidates;
         let mut device = self.active & candidates;
+
         let depth = self.for_each_run(chain, |page, offset, len, depth| {
             for k in 0..len {
                 let on_device = page.device[offset + k];
                 let host = page.owners_on(Tier::Host, offset + k);
                 let disk = page.owners_on(Tier::Disk, offset + k);
+
                 set_bits(device & !on_device)
                     .for_each(|lane| overlaps[lane].device = (depth + k) as u32);
                 device &= on_device;
+
                 let dropped = matching & !(on_device | host | disk);
                 matching &= on_device | host | disk;
                 for lane in set_bits(dropped).filter(|_| depth + k > 0) {
                     overlaps[lane].total = (depth + k) as u32;
                     on_match(lane, overlaps[lane]);
                 }
+
                 set_bits(matching & !on_device & host).for_each(|lane| overlaps[lane].host += 1);
                 set_bits(matching & !on_device & !host).for_each(|lane| overlaps[lane].disk += 1);
             }
             matching != 0
         });
+
         for lane in set_bits(matching).filter(|_| depth > 0) {
             if device >> lane & 1 == 1 {
                 overlaps[lane].device = depth as u32;
@@ -151,6 +163,7 @@ fn match_run(
             offset += SEGMENT_SLOTS;
             continue;
         }
+
         let dropped = matching & !page.device[offset];
         if dropped != 0 {
             end_match(dropped, offset - offsets.start);
@@ -159,7 +172,9 @@ fn match_run(
                 break;
             }
         }
+
         offset += 1;
     }
+
     matching
 }

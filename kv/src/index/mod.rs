@@ -219,8 +219,10 @@ impl PrefixIndex {
             | KvEvent::OffloadCleared { tier } => *tier,
             KvEvent::Stored { .. } | KvEvent::Removed { .. } | KvEvent::Cleared => cache.tier,
         };
+
         let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
         let to_index_error = |LaneRetired| unknown_worker(id);
+
         match event {
             KvEvent::Stored { parent, blocks } | KvEvent::OffloadStored { parent, blocks, .. } => {
                 let mut stats = self
@@ -275,10 +277,12 @@ impl PrefixIndex {
     pub fn matches(&self, chain: &[BlockHash], limit: usize) -> Vec<PrefixMatch> {
         let mut overlaps = Vec::new();
         self.overlaps(chain, &mut overlaps);
+
         let registry = self.registry.read();
         let with_identity =
             |overlap: Overlap| Some((overlap, registry.resolve_owner(overlap.owner)?));
         let mut matches: Vec<_> = overlaps.into_iter().filter_map(with_identity).collect();
+
         matches.sort_unstable_by(|(a, a_identity), (b, b_identity)| {
             let depths = (b.device, b.total).cmp(&(a.device, a.total));
             depths
@@ -286,6 +290,7 @@ impl PrefixIndex {
                 .then(a_identity.rank.cmp(&b_identity.rank))
         });
         matches.truncate(limit);
+
         let to_match =
             |(overlap, identity): (Overlap, &worker_registry::RankIdentity)| PrefixMatch {
                 worker: identity.worker.clone(),
@@ -393,10 +398,12 @@ impl PrefixIndex {
     ) -> Result<ApplyStats, IndexError> {
         let owner = self.get_or_create_owner(id, incarnation, cache.rank)?;
         let (shard, target) = locate(owner, cache.tier);
+
         let uses_other_tiers = self.with_shard_mut(shard, |shard| {
             let lane = shard.lane(target.lane, target.generation)?;
             Ok(lane.entries() > lane.summaries[cache.tier as usize].blocks)
         });
+
         let to_index_error = |LaneRetired| unknown_worker(id);
         let mut stats = if uses_other_tiers.map_err(to_index_error)? {
             let old = self
@@ -407,6 +414,7 @@ impl PrefixIndex {
         } else {
             self.rebuild_lane(id, incarnation, cache, inventory)?
         };
+
         stats.evicted = self.enforce_limit();
         Ok(stats)
     }
@@ -478,6 +486,7 @@ impl PrefixIndex {
             self.replace(owner, cache.tier, &[], inventory)
                 .map_err(|LaneRetired| unknown_worker(id))
         };
+
         let spare = if inventory.is_empty() {
             None
         } else {
@@ -491,6 +500,7 @@ impl PrefixIndex {
             let filled = fill(self.get_or_create_owner(id, incarnation, cache.rank)?)?;
             return Ok(ApplyStats { removed, ..filled });
         };
+
         let new = CacheOwner::new(shard, lane, generation);
         let swapped = fill(new).and_then(|filled| {
             let removed = self.swap_lane(id, incarnation, cache.rank, old, Some(new))?;
@@ -512,6 +522,7 @@ impl PrefixIndex {
         if registry.find(id, incarnation, rank)? != Some(old) {
             return Err(unknown_worker(id));
         }
+
         let (shard_index, target) = locate(old, Tier::Device);
         let lock = self
             .shard_lock(shard_index)
@@ -519,6 +530,7 @@ impl PrefixIndex {
         let mut shard = lock.write();
         let removed = shard.retire(target.lane);
         self.num_entries.fetch_sub(removed, Ordering::Relaxed);
+
         let new = match new {
             Some(new) => {
                 shard.activate(new.lane as usize % LANES);
@@ -531,6 +543,7 @@ impl PrefixIndex {
             }
         };
         drop(shard);
+
         registry.assign_lane(id, rank, new);
         Ok(removed)
     }
@@ -617,12 +630,14 @@ impl PrefixIndex {
     ) -> Result<(), LaneRetired> {
         let lock = self.shard_lock(shard).ok_or(LaneRetired)?;
         let readers_waiting = || lock.has_waiting_readers();
+
         while !blocks.is_empty() {
             let mut shard = lock.write_after_readers();
             let written = write(&mut shard, blocks, &readers_waiting)?;
             let needs = shard.maintenance_needs();
             drop(shard);
             blocks = &blocks[written.blocks..];
+
             // One critical section per maintenance task, so that lookups can interleave.
             if needs.spare_pages {
                 // Allocate outside the lock.
@@ -634,6 +649,7 @@ impl PrefixIndex {
                 lock.write_after_readers().run_maintenance(written.blocks);
             }
         }
+
         Ok(())
     }
 
@@ -718,6 +734,7 @@ impl PrefixIndex {
         if self.num_entries() <= limit {
             return 0;
         }
+
         let low_watermark = limit - limit / 1024;
         let mut evicted = 0;
         while let excess @ 1.. = self.num_entries().saturating_sub(low_watermark) {
@@ -728,6 +745,7 @@ impl PrefixIndex {
             let Some((_, lock, lane)) = largest_lanes.max_by_key(|(entries, ..)| *entries) else {
                 break;
             };
+
             let mut shard = lock.write_after_readers();
             let removed = shard.evict(lane, excess.min(MAINTENANCE_BATCH));
             self.num_entries.fetch_sub(removed, Ordering::Relaxed);
@@ -736,6 +754,7 @@ impl PrefixIndex {
             }
             evicted += removed;
         }
+
         evicted
     }
 }

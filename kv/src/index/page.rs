@@ -316,6 +316,7 @@ impl Page {
         self.common_owners
             .iter_mut()
             .for_each(|common_owners| *common_owners &= !lanes);
+
         if let Some(OffloadOwners { host, disk }) = self.offloaded.as_deref_mut() {
             for (offset, (host, disk)) in host.iter_mut().zip(disk).enumerate() {
                 all_owners |= *host | *disk;
@@ -326,6 +327,7 @@ impl Page {
                 }
             }
         }
+
         if all_owners & lanes == 0 {
             0
         } else {
@@ -510,6 +512,7 @@ impl PageArena {
         let host = page.owners_on(Tier::Host, offset) & !retired_lanes;
         let disk = page.owners_on(Tier::Disk, offset) & !retired_lanes;
         let referenced = page.referenced.load(Ordering::Relaxed) >> offset & 1;
+
         let Some(page) = self.get_mut(to) else { return };
         page.device[target_offset] = device;
         if host | disk != 0 {
@@ -518,6 +521,7 @@ impl PageArena {
             offloaded.disk[target_offset] = disk;
         }
         *page.referenced.get_mut() |= referenced << target_offset;
+
         if target_offset % SEGMENT_SLOTS == SEGMENT_SLOTS - 1 {
             page.update_summary(target_offset / SEGMENT_SLOTS);
         }

@@ -179,6 +179,7 @@ impl Shard {
         readers_waiting: impl Fn() -> bool,
     ) -> Result<WriteProgress, LaneRetired> {
         self.lane(target.lane, target.generation)?;
+
         let mut parent_slot = parent.and_then(|hash| self.find(target.lane, hash));
         let progress = self.write_batches(
             chain,
@@ -194,6 +195,7 @@ impl Shard {
                 shard.store_batch(target, &mut parent_slot, batch, fingerprints)
             },
         );
+
         self.lanes[target.lane].summaries[target.tier as usize].blocks += progress.entries;
         self.entries += progress.entries;
         if target.tier != Tier::Device {
@@ -218,12 +220,14 @@ impl Shard {
             prefetch_batch(self, batch_at(0)),
             FingerprintBatch::default(),
         ];
+
         for current in (0..2).cycle() {
             let batch = batch_at(progress.blocks);
             fingerprints[1 - current] =
                 prefetch_batch(self, batch_at(progress.blocks + batch.len()));
             progress.entries += write(self, batch, &fingerprints[current][..batch.len()]);
             progress.blocks += batch.len();
+
             if progress.blocks == blocks.len()
                 || progress.blocks >= MAX_BLOCKS_PER_LOCK
                 || readers_waiting()
@@ -232,6 +236,7 @@ impl Shard {
                 break;
             }
         }
+
         progress
     }
 
@@ -244,6 +249,7 @@ impl Shard {
     ) -> usize {
         let mut added = 0;
         let mut offset = 0;
+
         while offset < chain.len() {
             let hash = chain[offset];
             let fingerprint = fingerprints[offset];
@@ -252,6 +258,7 @@ impl Shard {
             added += self.add_owner(target, slot, &[hash], &[fingerprint]);
             *parent_slot = Some(slot);
             offset += 1;
+
             if existing.is_none() {
                 let rest = &chain[offset..];
                 let fingerprints = &fingerprints[offset..];
@@ -261,6 +268,7 @@ impl Shard {
                 offset += run;
             }
         }
+
         added
     }
 
@@ -303,11 +311,13 @@ impl Shard {
         let lane_bit = 1 << lane;
         let Lane { summaries, table } = &mut self.lanes[lane];
         let digests = &mut summaries[tier as usize].digests;
+
         let (page_id, offset) = split_slot(slot);
         let page = self.blocks.pages.get_mut(page_id);
         let Some(page) = page.filter(|_| !hashes.is_empty()) else {
             return 0;
         };
+
         let (newly_owned, added) = if tier == Tier::Device && page.offloaded.is_none() {
             let added = page.add_owner_run(offset, hashes.len(), lane_bit);
             (added, added)
@@ -320,6 +330,7 @@ impl Shard {
             }
             (newly_owned, added)
         };
+
         (offset / SEGMENT_SLOTS..=(offset + hashes.len() - 1) / SEGMENT_SLOTS)
             .for_each(|segment| page.update_summary(segment));
         set_bits(added).for_each(|k| digests.toggle(hashes[k]));
@@ -345,6 +356,7 @@ impl Shard {
         readers_waiting: impl Fn() -> bool,
     ) -> Result<WriteProgress, LaneRetired> {
         self.lane(target.lane, target.generation)?;
+
         let mut last = None;
         let mut pending_free = (0, 0);
         let progress = self.write_batches(
@@ -359,6 +371,7 @@ impl Shard {
                 shard.remove_batch(target, batch, fingerprints, &mut last, &mut pending_free)
             },
         );
+
         self.blocks.free_slots(pending_free.0, pending_free.1);
         self.lanes[target.lane].summaries[target.tier as usize].blocks -= progress.entries;
         self.entries -= progress.entries;
@@ -385,6 +398,7 @@ impl Shard {
         let Self { blocks, lanes, .. } = self;
         let Lane { summaries, table } = &mut lanes[lane];
         let digests = &mut summaries[tier as usize].digests;
+
         let mut removed = 0;
         let mut k = 0;
         while k < hashes.len() {
@@ -396,6 +410,7 @@ impl Shard {
                 k += 1;
                 continue;
             };
+
             let (page_id, offset) = split_slot(slot);
             if last.is_none_or(|last| split_slot(last).0 != page_id) {
                 let page = blocks.pages.get(page_id);
@@ -406,6 +421,7 @@ impl Shard {
                 blocks.free_slots(pending_free.0, pending_free.1);
                 *pending_free = (page_id, 0);
             }
+
             let Some(page) = blocks.pages.get_mut(page_id) else {
                 return removed;
             };
@@ -415,6 +431,7 @@ impl Shard {
                 page.remove_owner_run(tier, offset + 1 - run, run, lane_bit, live_lanes);
             pending_free.1 |= unowned;
             removed += removed_slots.count_ones() as usize;
+
             set_bits(removed_slots)
                 .for_each(|position| digests.toggle(hashes[k + offset - position]));
             for position in set_bits(fully_removed) {
@@ -423,6 +440,7 @@ impl Shard {
             }
             k += run;
         }
+
         removed
     }
 
@@ -467,6 +485,7 @@ mod tests {
     impl Shard {
         pub(crate) fn check_invariants(&self) {
             self.blocks.check_invariants();
+
             let mut entries = [[0; 3]; LANES];
             let mut owned = [0; LANES];
             for page_id in 0..self.blocks.pages.id_limit() {
@@ -489,6 +508,7 @@ mod tests {
                     }
                 }
             }
+
             for lane in set_bits(self.live_lanes()) {
                 assert_eq!(
                     self.lanes[lane].table.len(),
@@ -501,6 +521,7 @@ mod tests {
                     .map(|summary| summary.blocks);
                 assert_eq!(counts, entries[lane], "lane counts must match the pages");
             }
+
             assert_eq!(self.entries, entries.iter().flatten().sum::<usize>());
             assert_eq!(
                 self.offloaded,

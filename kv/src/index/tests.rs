@@ -54,6 +54,7 @@ fn late_events_from_removed_worker_are_rejected() {
     index
         .apply(&worker(0), INCARNATION, &stored(&blocks))
         .expect("worker is registered");
+
     assert!(index.remove_worker(&worker(0)));
     assert!(!index.remove_worker(&worker(0)));
     assert!(index.matches(&blocks, 8).is_empty());
@@ -61,6 +62,7 @@ fn late_events_from_removed_worker_are_rejected() {
         index.apply(&worker(0), INCARNATION, &stored(&blocks)),
         Err(IndexError::UnknownWorker(worker(0)))
     );
+
     let next = Incarnation(4);
     index.add_worker(worker(0), next).expect("worker rejoins");
     let stale = IndexError::StaleIncarnation {
@@ -73,6 +75,7 @@ fn late_events_from_removed_worker_are_rejected() {
         Err(stale.clone())
     );
     assert_eq!(index.add_worker(worker(0), INCARNATION), Err(stale));
+
     assert!(matches!(
         index.reset(&worker(0), Incarnation(5), &[]),
         Err(IndexError::NewIncarnation { .. })
@@ -92,6 +95,7 @@ fn lost_clear_event_causes_digest_mismatch() {
             .apply(&worker(w), INCARNATION, &stored(&blocks))
             .expect("worker is registered");
     }
+
     assert_eq!(
         index
             .apply(&worker(0), INCARNATION, &KvEvent::Cleared)
@@ -100,6 +104,7 @@ fn lost_clear_event_causes_digest_mismatch() {
         3
     );
     assert_eq!(index.depth(&worker(0), &blocks), 0);
+
     // Worker 1 also cleared its cache, but the event was lost. Its heartbeat would report the
     // digest of an empty set, which differs from the index's.
     assert_ne!(index.digest(&worker(1)), SetDigest::default());
@@ -129,9 +134,11 @@ fn gap_triggers_one_resync_and_preserves_sequence_numbers() {
         seq: n as u64,
         events: vec![events[n].clone()],
     };
+
     let index = index_with_workers(1);
     let reference = index_with_workers(1);
     apply(&reference, &events);
+
     let mut cursor = EventCursor::new(INCARNATION);
     let mut resyncs = 0;
     // Event 4 is lost, event 6 is duplicated, and events 7 and 8 are swapped.
@@ -141,6 +148,7 @@ fn gap_triggers_one_resync_and_preserves_sequence_numbers() {
         apply(&index, &output.events);
     }
     assert_eq!((resyncs, cursor.next_seq(), cursor.has_gap()), (1, 4, true));
+
     // The worker's inventory (cache snapshot) reflects events 0 to 7. The cursor still buffers
     // events 8 and 9.
     let snapshot = index_with_workers(1);
@@ -150,6 +158,7 @@ fn gap_triggers_one_resync_and_preserves_sequence_numbers() {
         .into_iter()
         .map(|h| (None, h))
         .collect();
+
     let output = cursor
         .finish_resync(INCARNATION, 8)
         .expect("same incarnation")
@@ -163,6 +172,7 @@ fn gap_triggers_one_resync_and_preserves_sequence_numbers() {
         (10, false, false)
     );
     assert_eq!(index.digest(&worker(0)), reference.digest(&worker(0)));
+
     assert_eq!(
         cursor
             .finish_resync(INCARNATION, 8)
@@ -170,6 +180,7 @@ fn gap_triggers_one_resync_and_preserves_sequence_numbers() {
         None,
         "a stale inventory is ignored"
     );
+
     assert!(
         cursor
             .accept(EventBatch {
@@ -240,6 +251,7 @@ fn full_index_evicts_oldest_unreferenced_blocks() {
     index
         .add_worker(worker(1), INCARNATION)
         .expect("add worker");
+
     let idle_worker_blocks = chain(1, 10);
     index
         .apply(&worker(1), INCARNATION, &stored(&idle_worker_blocks))
@@ -249,6 +261,7 @@ fn full_index_evicts_oldest_unreferenced_blocks() {
         &index,
         &hot.iter().map(|blocks| stored(blocks)).collect::<Vec<_>>(),
     );
+
     for id in 0..40_000 {
         index
             .apply(&worker(0), INCARNATION, &stored(&chain(1_000 + id, 1)))
@@ -260,6 +273,7 @@ fn full_index_evicts_oldest_unreferenced_blocks() {
             "frequently matched chain was evicted at iteration {id}"
         );
     }
+
     assert_eq!(
         index.depth(&worker(0), &chain(1_000, 1)),
         0,
@@ -286,6 +300,7 @@ fn full_index_evicts_oldest_unreferenced_blocks() {
 fn entries_take_under_100_bytes_and_are_reclaimed() {
     let index = index_with_workers(3);
     let mut max_bytes_per_entry = 0;
+
     // Memory per entry peaks with unshared blocks, right after the table doubles.
     for id in 0..60_000u32 {
         index
@@ -303,6 +318,7 @@ fn entries_take_under_100_bytes_and_are_reclaimed() {
         }
     }
     assert!(max_bytes_per_entry < 100, "{max_bytes_per_entry} bytes");
+
     for w in 0..3 {
         index
             .apply(&worker(w), INCARNATION, &KvEvent::Cleared)
@@ -324,6 +340,7 @@ fn hundreds_of_workers_share_a_block() {
             )
             .expect("worker is registered");
     }
+
     let all = index.matches(&blocks, usize::MAX);
     assert_eq!(all.len(), 300);
     assert!(
@@ -338,6 +355,7 @@ fn hundreds_of_workers_share_a_block() {
             .collect::<Vec<_>>(),
         [3, 7]
     );
+
     (0..298).for_each(|w| assert!(index.remove_worker(&worker(w))));
     assert_eq!(
         index
@@ -497,11 +515,13 @@ fn tiers_and_ranks_are_tracked_separately() {
         parent: range.start.checked_sub(1).map(|parent| blocks[parent]),
         blocks: blocks[range].to_vec(),
     };
+
     apply_to_cache(&index, 0, cache(0, Tier::Device), &stored(0..4));
     apply_to_cache(&index, 0, cache(0, Tier::Host), &stored(2..7));
     apply_to_cache(&index, 0, cache(0, Tier::Disk), &stored(7..9));
     apply_to_cache(&index, 0, cache(3, Tier::Device), &stored(0..2));
     apply_to_cache(&index, 1, cache(0, Tier::Host), &stored(0..5));
+
     let summarize = |found: &PrefixMatch| {
         (
             found.worker.index,
@@ -519,11 +539,13 @@ fn tiers_and_ranks_are_tracked_separately() {
             .map(summarize)
             .collect::<Vec<_>>()
     };
+
     assert_eq!(
         all_matches(&index),
         [(0, 0, 4, 9, 3, 2), (0, 3, 2, 2, 0, 0), (1, 0, 0, 5, 5, 0)]
     );
     assert_eq!(index.num_entries(), 4 + 5 + 2 + 2 + 5);
+
     // Blocks evicted from the device still match on the host.
     apply_to_cache(
         &index,
@@ -534,6 +556,7 @@ fn tiers_and_ranks_are_tracked_separately() {
         },
     );
     assert_eq!(all_matches(&index)[0], (0, 0, 2, 9, 5, 2));
+
     apply_to_cache(&index, 0, cache(0, Tier::Host), &KvEvent::Cleared);
     assert_eq!(all_matches(&index)[0], (0, 0, 2, 2, 0, 0));
     assert_eq!(
@@ -541,6 +564,7 @@ fn tiers_and_ranks_are_tracked_separately() {
         blocks[7..9]
     );
     index.check_invariants();
+
     assert!(index.remove_worker(&worker(0)));
     assert_eq!(all_matches(&index), [(1, 0, 0, 5, 5, 0)]);
     index.check_invariants();
@@ -554,6 +578,7 @@ fn repair_resyncs_only_mismatched_buckets() {
     for replica in [&index, &reference] {
         apply_to_cache(replica, 0, CacheId::default(), &stored(&blocks));
     }
+
     // The index missed one removal and one store.
     apply_to_cache(
         &reference,
@@ -564,10 +589,12 @@ fn repair_resyncs_only_mismatched_buckets() {
         },
     );
     apply_to_cache(&reference, 0, CacheId::default(), &stored(&chain(2, 1)));
+
     let actual = index.digests(&worker(0), CacheId::default());
     let expected = reference.digests(&worker(0), CacheId::default());
     let buckets: Vec<usize> = actual.differing_buckets(&expected).collect();
     assert!((1..=2).contains(&buckets.len()), "{buckets:?}");
+
     for bucket in buckets {
         let contents = reference.cached_blocks(&worker(0), CacheId::default(), Some(bucket));
         let changed = index
@@ -583,6 +610,7 @@ fn repair_resyncs_only_mismatched_buckets() {
             .expect("worker is registered");
         assert!(changed.added + changed.removed <= 2);
     }
+
     assert_eq!(index.digests(&worker(0), CacheId::default()), expected);
     assert_eq!(index.depth(&worker(0), &blocks), 17);
     index.check_invariants();
@@ -596,6 +624,7 @@ fn churn_preserves_matches_and_reclaims_memory() {
         max_entries: 1_000_000,
         shards: 2,
     });
+
     let mut naive: Vec<Vec<(u32, usize)>> = vec![Vec::new(); 70];
     let mut random = 7u64;
     let mut next = |bound: u64| {
@@ -604,11 +633,13 @@ fn churn_preserves_matches_and_reclaims_memory() {
             .wrapping_add(1_442_695_040_888_963_407);
         (random >> 33) % bound
     };
+
     (0..70).for_each(|w| {
         index
             .add_worker(worker(w), INCARNATION)
             .expect("add worker")
     });
+
     for round in 0..3_000 {
         let w = next(70) as u16;
         let cached = &mut naive[usize::from(w)];
@@ -630,6 +661,7 @@ fn churn_preserves_matches_and_reclaims_memory() {
                 if round % 2 == 0 {
                     removed.reverse();
                 }
+
                 apply_to_cache(
                     &index,
                     w,
@@ -648,10 +680,12 @@ fn churn_preserves_matches_and_reclaims_memory() {
             }
             _ => {}
         }
+
         if round % 500 == 499 {
             index.check_invariants();
         }
     }
+
     for id in 0..400 {
         let blocks = chain(id, 90);
         let depth = |cached: &Vec<(u32, usize)>| {
@@ -666,6 +700,7 @@ fn churn_preserves_matches_and_reclaims_memory() {
             .map(|(w, cached)| (w as u16, depth(cached)))
             .filter(|(_, depth)| *depth > 0)
             .collect();
+
         let mut actual: Vec<(u16, usize)> = index
             .matches(&blocks, 99)
             .iter()
@@ -675,6 +710,7 @@ fn churn_preserves_matches_and_reclaims_memory() {
         actual.sort_unstable();
         assert_eq!(actual, expected, "chain {id}");
     }
+
     let full = index.memory_bytes();
     (1..70).for_each(|w| assert!(index.remove_worker(&worker(w))));
     for _ in 0..100 {
@@ -693,6 +729,7 @@ fn churn_preserves_matches_and_reclaims_memory() {
 #[test]
 fn concurrent_readers_see_consistent_depths() {
     use std::sync::atomic::{AtomicBool, Ordering};
+
     let index = PrefixIndex::new(IndexLimits {
         max_entries: 1_000_000,
         shards: 2,
@@ -702,9 +739,11 @@ fn concurrent_readers_see_consistent_depths() {
             .add_worker(worker(w), INCARNATION)
             .expect("add worker")
     });
+
     // The index writes 16 blocks without releasing its lock, so these events apply atomically.
     let chains: Vec<Vec<BlockHash>> = (0..40).map(|id| chain(id, 16)).collect();
     let done = AtomicBool::new(false);
+
     std::thread::scope(|scope| {
         let writers: Vec<_> = (0..2u16)
             .map(|half| {
@@ -728,6 +767,7 @@ fn concurrent_readers_see_consistent_depths() {
                 })
             })
             .collect();
+
         let reader = scope.spawn(|| {
             let mut overlaps = Vec::new();
             let mut lookups = 0usize;
@@ -745,12 +785,14 @@ fn concurrent_readers_see_consistent_depths() {
                 }
             }
         });
+
         writers
             .into_iter()
             .for_each(|writer| writer.join().expect("writer thread panicked"));
         done.store(true, Ordering::Relaxed);
         reader.join().expect("reader thread panicked");
     });
+
     index.check_invariants();
 }
 

@@ -72,6 +72,7 @@ impl WorkerRegistry {
             .by_id
             .get(id)
             .ok_or_else(|| IndexError::UnknownWorker(id.clone()))?;
+
         let current = entry.incarnation;
         match received.cmp(&current) {
             std::cmp::Ordering::Equal => Ok(entry.owner(rank)),
@@ -98,12 +99,14 @@ impl WorkerRegistry {
         let Some(entry) = self.by_id.get_mut(id) else {
             return;
         };
+
         if let Some(index) = entry.ranks.iter().position(|(other, _)| *other == rank) {
             let (_, old) = entry.ranks.swap_remove(index);
             self.identities[old.lane as usize] = None;
             self.lanes_in_use[old.lane as usize / LANES] -= 1;
         }
         entry.ranks.push((rank, owner));
+
         let lane = owner.lane as usize;
         if self.identities.len() <= lane {
             self.identities.resize(lane + 1, None);
@@ -111,6 +114,7 @@ impl WorkerRegistry {
         if self.lanes_in_use.len() <= lane / LANES {
             self.lanes_in_use.resize(lane / LANES + 1, 0);
         }
+
         let identity = RankIdentity {
             worker: id.clone(),
             incarnation: entry.incarnation,

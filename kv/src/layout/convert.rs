@@ -132,6 +132,7 @@ mod tests {
                 bytes[(start + d * stride) * 2..][..2].copy_from_slice(&[row as u8, d as u8]);
             }
         }
+
         bytes
     }
 
@@ -144,6 +145,7 @@ mod tests {
             block_size: 3,
             ..layout(ORDERS[0])
         };
+
         // A key is `token * 20 + head * 10 + dim`. Values add 100.
         let mut tokens_first = Vec::new();
         for kv in [0, 100] {
@@ -153,12 +155,14 @@ mod tests {
         }
 
         let as_order = |order| converted(&small, &tokens_first, order);
+
         assert_eq!(as_order(ORDERS[0]), tokens_first);
         let keys_then_values_by_head = [
             0, 1, 20, 21, 40, 41, 10, 11, 30, 31, 50, 51, 100, 101, 120, 121, 140, 141, 110, 111,
             130, 131, 150, 151,
         ];
         assert_eq!(as_order(ORDERS[1]), keys_then_values_by_head);
+
         let heads_with_keys_transposed = [
             0, 20, 40, 1, 21, 41, 100, 101, 120, 121, 140, 141, 10, 30, 50, 11, 31, 51, 110, 111,
             130, 131, 150, 151,

@@ -159,9 +159,11 @@ impl FetchCostModel {
                 deadline: query.now + MAX_FETCH_TIMEOUT,
             });
         }
+
         let compute = self.compute.ms * query.block_size as f64;
         let latency =
             self.disk_wait_ms(query.block_bytes, query.queued_reads, query.oldest_read_age);
+
         let mut cost = 0.0;
         let mut saved = 0.0;
         let mut best_gain = 0.0;
@@ -179,6 +181,7 @@ impl FetchCostModel {
                 blocks = index + 1;
             }
         }
+
         // The disk is measured only when it is read, so a too-slow estimate would never be
         // corrected. Occasionally fetch every block regardless of cost.
         if blocks < query.chain.len()
@@ -188,9 +191,11 @@ impl FetchCostModel {
             self.last_disk_probe = query.now;
             blocks = query.chain.len();
         }
+
         if blocks == 0 {
             return None;
         }
+
         let timeout = Duration::try_from_secs_f64(compute * blocks as f64 / 1e3)
             .unwrap_or(MAX_FETCH_TIMEOUT)
             .clamp(MIN_FETCH_TIMEOUT, MAX_FETCH_TIMEOUT);

@@ -120,14 +120,17 @@ impl DiskTier {
                 slot_bytes: slot_size,
             });
         }
+
         create_private_dir(dir).map_err(io_error(dir))?;
         let lock = lock_dir(dir)?;
+
         let path = dir.join("index");
         let recovered = recover_index(&path, spec, num_slots).map_err(io_error(&path))?;
         let blocks = match file {
             Some(file) => Arc::clone(file),
             None => open_blocks(&dir.join("blocks"), u64::from(num_slots) * slot_size as u64)?,
         };
+
         let mut index = IndexLog {
             dir: dir.to_owned(),
             file: None,
@@ -136,6 +139,7 @@ impl DiskTier {
         index
             .rewrite(spec, &recovered.entries)
             .map_err(io_error(&path))?;
+
         tracing::info!(
             dir = %dir.display(),
             slots = num_slots,
@@ -143,6 +147,7 @@ impl DiskTier {
             corrupt_records = recovered.corrupt_records,
             "disk tier opened"
         );
+
         let tier = Self {
             blocks,
             slot_bytes: slot_size as u64,

@@ -57,6 +57,7 @@ pub(super) fn encode_block(
     if !fits || out.len() < slot_bytes(spec) {
         return None;
     }
+
     write_bytes(out, 8, &BLOCK_MAGIC);
     write_bytes(out, 12, &u32::from(block.parent.is_some()).to_le_bytes());
     write_bytes(out, 16, &block.hash.0.to_le_bytes());
@@ -64,11 +65,13 @@ pub(super) fn encode_block(
     write_bytes(out, 48, &(block.tokens.len() as u32).to_le_bytes());
     write_bytes(out, 52, &(block.bytes.len() as u32).to_le_bytes());
     write_bytes(out, 56, &spec.layout_digest.to_le_bytes());
+
     for (index, token) in block.tokens.iter().enumerate() {
         write_bytes(out, BLOCK_HEADER_BYTES + 4 * index, &token.to_le_bytes());
     }
     let offset = BLOCK_HEADER_BYTES + 4 * block.tokens.len();
     write_bytes(out, offset, &block.bytes);
+
     let end = offset + block.bytes.len();
     out[end..].fill(0);
     Some(write_checksum(&mut out[..end]))
@@ -84,6 +87,7 @@ pub(super) fn decode_block(
     let tokens_end = BLOCK_HEADER_BYTES + 4 * spec.block_size;
     let end = tokens_end + spec.block_bytes;
     let bytes = buffer.get(..end)?;
+
     let is_valid = u64::from_le_bytes(read_array(bytes, 0)) == checksum
         && XxHash3_64::oneshot(&bytes[8..]) == checksum
         && read_array(bytes, 8) == BLOCK_MAGIC
@@ -94,12 +98,14 @@ pub(super) fn decode_block(
     if !is_valid {
         return None;
     }
+
     let parent = (read_array(bytes, 12) == 1u32.to_le_bytes())
         .then(|| BlockHash(u128::from_le_bytes(read_array(bytes, 32))));
     let tokens = bytes[BLOCK_HEADER_BYTES..tokens_end]
         .chunks_exact(4)
         .map(|token| TokenId::from_le_bytes(read_array(token, 0)))
         .collect();
+
     buffer.narrow(tokens_end, end);
     Some(OffloadedBlock {
         hash,
@@ -200,6 +206,7 @@ pub(super) fn parse_index(bytes: &[u8], spec: &OffloadBlockSpec) -> Option<Parse
 pub(super) fn replay_records(records: &[IndexRecord]) -> Vec<(BlockHash, SlotEntry)> {
     let mut live: HashMap<BlockHash, (usize, SlotEntry), BuildFoldHasher> = HashMap::default();
     let mut owners: HashMap<SlotId, BlockHash> = HashMap::new();
+
     for (seq, record) in records.iter().enumerate() {
         match record {
             IndexRecord::Put(hash, stored) => {
@@ -222,6 +229,7 @@ pub(super) fn replay_records(records: &[IndexRecord]) -> Vec<(BlockHash, SlotEnt
             }
         }
     }
+
     let mut live: Vec<_> = live.into_iter().collect();
     live.sort_unstable_by_key(|(_, (seq, _))| *seq);
     live.into_iter()
@@ -334,6 +342,7 @@ mod tests {
                 .map(|(hash, stored)| (hash.0, stored.slot))
                 .collect()
         };
+
         assert_eq!(
             replayed(&[put(1, 2), put(2, 0), put(3, 2), put(2, 1)]),
             [(3, 2), (2, 1)]

@@ -173,6 +173,7 @@ impl OffloadManager {
         chain: &[BlockHash],
     ) -> Vec<FetchResult> {
         let mut ready = Vec::new();
+
         for (index, hash) in (first..).zip(chain.iter().copied()) {
             let pending_write = || self.pending_writes.get(&hash).cloned();
             let block = self.host_block(hash).or_else(pending_write);
@@ -191,6 +192,7 @@ impl OffloadManager {
             } else {
                 Tier::Disk
             };
+
             ready.push(FetchResult {
                 fetch_id,
                 index,
@@ -198,6 +200,7 @@ impl OffloadManager {
                 block,
             });
         }
+
         ready
     }
 
@@ -243,6 +246,7 @@ impl OffloadManager {
         self.cost_model
             .record_read(Tier::Disk, self.spec.block_bytes, elapsed, now);
         self.disk.unpin(job.entry.slot);
+
         let mut record = None;
         if let Err(error) = read {
             match error {
@@ -257,6 +261,7 @@ impl OffloadManager {
                 record = Some(IndexRecord::Remove(job.hash));
             }
         }
+
         let result = FetchResult {
             fetch_id: job.fetch_id,
             index: job.index,
@@ -314,9 +319,11 @@ impl OffloadManager {
                 return self.enqueue_write(block, now);
             }
         };
+
         if self.host_blocks.len() <= slot as usize {
             self.host_blocks.resize(slot as usize + 1, None);
         }
+
         let parent = block.parent;
         self.host_blocks[slot as usize] = Some(block);
         self.host.commit_write(slot, parent, 0);
@@ -364,6 +371,7 @@ impl OffloadManager {
             let Some(block) = self.pending_writes.get(&hash).cloned() else {
                 continue;
             };
+
             let (slot, evicted) = match self.disk.allocate(hash) {
                 SlotAllocation::Free(slot) => (slot, None),
                 SlotAllocation::Replaced(slot, evicted) => {
@@ -377,6 +385,7 @@ impl OffloadManager {
                     continue;
                 }
             };
+
             return Some(WriteJob {
                 block,
                 slot,
@@ -397,6 +406,7 @@ impl OffloadManager {
         let hash = job.block.hash;
         let parent = job.block.parent;
         self.pending_writes.remove(&hash);
+
         let mut records: Vec<IndexRecord> =
             job.evicted.map(IndexRecord::Remove).into_iter().collect();
         match written {
@@ -417,6 +427,7 @@ impl OffloadManager {
                 self.record_write_error();
             }
         }
+
         records
     }
 

@@ -78,10 +78,12 @@ impl OffloadStore {
         if options.is_disabled() {
             return Ok(None);
         }
+
         let (disk, disk_slots) = match &options.disk {
             Some(disk) => DiskTier::open(disk, &spec).map(|(disk, slots)| (Some(disk), slots))?,
             None => (None, TierSlots::new(0)),
         };
+
         let state = StoreState {
             manager: OffloadManager::new(spec, options.host_bytes, disk_slots),
             is_stopping: false,
@@ -99,12 +101,14 @@ impl OffloadStore {
             progress: Condvar::new(),
             disk,
         });
+
         let (result_tx, results) = channel();
         let store = Self {
             shared,
             results,
             result_tx,
         };
+
         if store.shared.disk.is_some() {
             store.start_threads();
         }
@@ -391,6 +395,7 @@ impl SharedStore {
 
 fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
     let Some(disk) = &shared.disk else { return };
+
     loop {
         let mut state = shared.lock();
         let job = loop {
@@ -406,6 +411,7 @@ fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
                 .unwrap_or_else(PoisonError::into_inner);
         };
         drop(state);
+
         let read = match disk.read(job.entry.slot) {
             Ok(buffer) => decode_block(buffer, &shared.spec, job.hash, job.entry.checksum)
                 .ok_or(ReadError::Corrupt),
@@ -414,11 +420,13 @@ fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
                 Err(ReadError::Unreadable)
             }
         };
+
         let mut state = shared.lock();
         let (result, record) = state.manager.complete_read(&job, shared.now(), read);
         let stream = (result.fetch_id.0 & STREAM_ID_BIT != 0)
             .then(|| state.streams.get(&result.fetch_id).cloned());
         drop(state);
+
         match stream {
             None => results.send(result).ok(),
             Some(stream) => stream.and_then(|stream| stream.send(result).ok()),
@@ -430,6 +438,7 @@ fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
 fn write_loop(shared: &SharedStore) {
     let Some(disk) = &shared.disk else { return };
     let mut buffer = AlignedBuffer::new(disk.slot_bytes());
+
     loop {
         let mut state = shared.lock();
         let job = loop {
@@ -448,7 +457,9 @@ fn write_loop(shared: &SharedStore) {
                 .unwrap_or_else(PoisonError::into_inner);
         };
         drop(state);
+
         let written = execute_write(shared, disk, &job, &mut buffer);
+
         let mut state = shared.lock();
         let records = state.manager.complete_write(&job, shared.now(), written);
         drop(state);

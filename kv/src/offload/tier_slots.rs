@@ -108,12 +108,14 @@ impl TierSlots {
             .max()
             .unwrap_or(0);
         slots.metadata = vec![SlotMeta::new(SlotState::Free, BlockHash(0)); num_slots as usize];
+
         for (hash, entry) in valid_entries() {
             slots.tick += 1;
             let meta = &mut slots.metadata[entry.slot as usize];
             if meta.state == SlotState::Stored || slots.by_hash.contains_key(hash) {
                 continue;
             }
+
             *meta = SlotMeta {
                 parent: entry.parent,
                 checksum: entry.checksum,
@@ -123,6 +125,7 @@ impl TierSlots {
             slots.by_hash.insert(*hash, entry.slot);
             slots.lru.insert((slots.tick, entry.slot));
         }
+
         let free = |slot: &SlotId| slots.metadata[*slot as usize].state == SlotState::Free;
         slots.free = (0..num_slots).rev().filter(free).collect();
         slots
@@ -373,6 +376,7 @@ mod tests {
         assert_eq!(slots.get(block(4)), None, "block 4 duplicates a slot");
         assert_eq!(slots.get(block(2)), Some(entry(1, 4)));
         assert_eq!(slots.len(), 2);
+
         put(&mut slots, 5);
         put(&mut slots, 6);
         assert!(

@@ -109,6 +109,7 @@ impl BlockPool {
             last_used: 0,
             hits: 0,
         };
+
         Self {
             block_size,
             blocks: vec![empty; blocks as usize],

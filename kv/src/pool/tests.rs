@@ -59,6 +59,7 @@ fn chain_emits_one_event_and_is_evicted_tail_first() {
     let mut pool = BlockPool::new(3, BLOCK_SIZE);
     let tokens: Vec<TokenId> = (0..12).collect();
     let hashes = block_hashes(HashSeed(1), &tokens, BLOCK_SIZE);
+
     let (_, block_ids) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
     pool.release_all(&block_ids);
     assert_eq!(
@@ -68,6 +69,7 @@ fn chain_emits_one_event_and_is_evicted_tail_first() {
             blocks: hashes.clone()
         }]
     );
+
     let block_id = pool.allocate().expect("allocation evicts a cached block");
     assert_eq!(block_id, block_ids[2]);
     assert_eq!(
@@ -77,7 +79,9 @@ fn chain_emits_one_event_and_is_evicted_tail_first() {
         }]
     );
     pool.release(block_id);
+
     assert_eq!(pool.match_prefix(&hashes, &tokens).len(), 2);
+
     pool.clear();
     assert_eq!(pool.take_events(), [KvEvent::Cleared]);
     assert_eq!(pool.counts().free, 3);
@@ -88,9 +92,11 @@ fn evictions_are_recorded_only_when_tracked() {
     let tokens: Vec<TokenId> = (0..8).collect();
     let hashes = block_hashes(HashSeed(1), &tokens, BLOCK_SIZE);
     let mut pool = BlockPool::new(2, BLOCK_SIZE);
+
     for tracking in [false, true] {
         let (_, block_ids) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
         pool.release_all(&block_ids);
+
         let block_id = pool.allocate().expect("allocation evicts a cached block");
         let expected = EvictedBlock {
             block_id,
@@ -103,6 +109,7 @@ fn evictions_are_recorded_only_when_tracked() {
             if tracking { vec![expected] } else { vec![] }
         );
         pool.release(block_id);
+
         // Cleared and discarded blocks are not recorded for offloading.
         pool.clear();
         let (_, block_ids) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
@@ -149,6 +156,7 @@ fn cache_hits_delay_eviction_by_up_to_three_turnovers() {
 fn hash_collision_is_a_miss() {
     let mut pool = BlockPool::new(4, BLOCK_SIZE);
     let hash = BlockHash(7);
+
     let block_id = pool.allocate().expect("pool has a free block");
     assert_eq!(
         pool.commit(
@@ -161,6 +169,7 @@ fn hash_collision_is_a_miss() {
         ),
         CommitOutcome::Stored
     );
+
     assert_eq!(
         pool.find(BlockKey {
             hash,
@@ -177,6 +186,7 @@ fn hash_collision_is_a_miss() {
         }),
         None
     );
+
     let other = pool.allocate().expect("pool has a free block");
     assert_eq!(
         pool.commit(
@@ -190,6 +200,7 @@ fn hash_collision_is_a_miss() {
         CommitOutcome::Private
     );
     assert_eq!(pool.state(other), BlockState::Filling);
+
     pool.release(other);
     pool.release(block_id);
     pool.check_invariants();

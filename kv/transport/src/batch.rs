@@ -177,10 +177,12 @@ pub(crate) fn segments(
 ) -> impl Iterator<Item = Segment> {
     let mut index = 0;
     let mut page_offset = 0_u32;
+
     std::iter::from_fn(move || {
         if index >= num_pages {
             return None;
         }
+
         let remaining = page_len(index) - page_offset;
         if page_offset > 0 || remaining > MAX_SEGMENT_BYTES {
             let bytes = remaining.min(MAX_SEGMENT_BYTES);
@@ -197,6 +199,7 @@ pub(crate) fn segments(
             }
             return Some(segment);
         }
+
         let first = index;
         let mut bytes = remaining;
         index += 1;
@@ -207,6 +210,7 @@ pub(crate) fn segments(
             bytes += page_len(index);
             index += 1;
         }
+
         Some(Segment {
             pages: first..index,
             page_offset: 0,

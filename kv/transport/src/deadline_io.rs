@@ -93,6 +93,7 @@ pub(crate) fn wait_any(
     let wake_event = wait.wake_event();
     loop {
         wait.check_active()?;
+
         let mut poll_fds: Vec<PollFd<'_>> = fds
             .iter()
             .map(|fd| PollFd::from_borrowed_fd(*fd, interest))
@@ -102,6 +103,7 @@ pub(crate) fn wait_any(
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
+
         let has_events = |poll_fd: &PollFd<'_>| !poll_fd.revents().is_empty();
         if poll_fds[..fds.len()].iter().any(has_events) {
             return Ok(());

@@ -94,6 +94,7 @@ impl Fabric {
         if is_enabled(TransportKind::Mem) {
             transports.push(Box::new(InProcessTransport));
         }
+
         let mut unix_listener = None;
         if is_enabled(TransportKind::Shm) {
             unix_listener = Some(sockets::listen_unix(&sockets::unix_socket_name(host.id))?);
@@ -217,11 +218,13 @@ impl Fabric {
             .host
             .region(region)
             .ok_or(PeerRejection::UnknownRegion)?;
+
         let offers = self.transports.iter().filter_map(|transport| {
             let kind = transport.kind();
             let address = transport.address(region, &memory)?;
             Some(TransportOffer { kind, address })
         });
+
         Ok(RegionDescriptor {
             version: PROTOCOL_VERSION,
             host: self.host.id,

@@ -62,16 +62,19 @@ pub(crate) fn send_segment(
         // Locked for one non-blocking call at a time: a peer that stops reading must not block the
         // reuse of these pages.
         let guard = region.lock_while(ranges.clone(), Vec::new(), || wait.check_active())?;
+
         let mut slices = Vec::with_capacity(ranges.len() + 1);
         slices.push(IoSlice::new(header));
         for range in &ranges {
             let bytes = page_bytes(&guard, segment.pages.start, range)?;
             slices.push(IoSlice::new(bytes));
         }
+
         let mut unsent = &mut slices[..];
         IoSlice::advance_slices(&mut unsent, sent);
         Ok(stream.try_write(unsent))
     })?;
+
     wait.check_active()
 }
 

@@ -100,6 +100,7 @@ impl Request {
             out.extend_from_slice(&len.to_le_bytes());
         }
         out.extend_from_slice(address);
+
         out
     }
 }
@@ -142,6 +143,7 @@ impl Header {
             Ok((u64::from_le_bytes(*offset), u32_at(entry, 8)?))
         };
         let pages = pages.chunks_exact(PAGE_ENTRY_BYTES).map(page);
+
         Ok(Request {
             pages: pages.collect::<Result<_, PeerRejection>>()?,
             worker_address: (!address.is_empty()).then(|| address.to_vec()),

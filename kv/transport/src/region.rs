@@ -235,6 +235,7 @@ impl Region {
         } else {
             vec![whole]
         };
+
         let claim = Arc::new(Claim {
             reads: RangeSet::union(reads),
             writes,

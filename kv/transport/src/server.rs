@@ -79,6 +79,7 @@ fn accept_loop(
         .map(|tcp| tcp.listener.as_fd())
         .chain(unix_listener.iter().map(AsFd::as_fd))
         .collect();
+
     let serve = |fd: OwnedFd, tcp: Option<&TcpEndpoint>| {
         let connection = Connection {
             host: Arc::clone(host),
@@ -90,6 +91,7 @@ fn accept_loop(
         };
         spawn_connection(connection, &num_connections);
     };
+
     while wait_any(&listeners, PollFlags::IN, &host.shutdown.wait_context(None)).is_ok() {
         if let Some(tcp) = tcp
             && let Ok((socket, _)) = tcp.listener.accept()
@@ -97,6 +99,7 @@ fn accept_loop(
         {
             serve(socket.into(), Some(tcp));
         }
+
         if let Some(listener) = unix_listener
             && let Ok((socket, _)) = listener.accept()
             && sockets::is_same_user_or_root(socket.as_fd())
@@ -158,6 +161,7 @@ impl Connection {
 
         let mut timeout = Some(FIRST_REQUEST_TIMEOUT);
         let mut state = ConnectionState::default();
+
         loop {
             if let Some(worker) = &state.worker
                 && !self.stream.has_buffered_input()
@@ -262,6 +266,7 @@ impl Connection {
     ) -> Result<(), TransferError> {
         let worker = worker_slot.as_deref().ok_or(PeerRejection::Malformed)?;
         let (region, grant) = self.authorize(request)?;
+
         let check_lease = || Ok(grant.check_valid(Instant::now())?);
         let transfer = MessageTransfer {
             region: &region,

@@ -110,6 +110,7 @@ impl Host {
     pub(crate) fn start(id: HostId, connect_token: GrantToken) -> Result<Arc<Self>, TransferError> {
         let probe = Region::shared("starling-kv-probe", PROBE_BYTES)?;
         probe.populate()?;
+
         let grants = Arc::new(GrantTable::default());
         let century = Duration::from_secs(100 * 365 * 86_400);
         grants.issue(Grant {
@@ -118,6 +119,7 @@ impl Host {
             ranges: std::iter::once(0..PROBE_BYTES as u64).collect(),
             expires: Instant::now() + century,
         })?;
+
         let shutdown = ShutdownSignal {
             wake_event: WakeEvent::new()?,
             triggered: AtomicBool::new(false),
@@ -131,6 +133,7 @@ impl Host {
             next_region: AtomicU32::new(0),
             probe,
         });
+
         let mut hosts = HOSTS.lock();
         hosts.retain(|_, host| host.strong_count() > 0);
         hosts.insert(id.0, Arc::downgrade(&host));

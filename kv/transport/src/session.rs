@@ -152,6 +152,7 @@ fn run_session(
 ) {
     // Batches often arrive back to back, so spin before blocking.
     let next = || spin_until(|| queue.try_recv().ok()).or_else(|| queue.recv().ok());
+
     while let Some((batch, progress)) = next() {
         *shared.current.lock() = Some(Arc::clone(&progress));
         // Checked after setting `current`, so that either this check or `Session::drop` cancels the

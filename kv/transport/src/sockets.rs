@@ -128,6 +128,7 @@ pub(crate) fn receive_with_fd(
 ) -> Result<([u8; RESPONSE_BYTES], Option<OwnedFd>), TransferError> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut bytes = [0; RESPONSE_BYTES];
+
     loop {
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let mut data = [IoSliceMut::new(&mut bytes)];
@@ -140,10 +141,12 @@ pub(crate) fn receive_with_fd(
             Err(Errno::INTR) => continue,
             Err(error) => return Err(error.into()),
         };
+
         let passed_fd = control.drain().find_map(|message| match message {
             net::RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
             _ => None,
         });
+
         // A response is sent in one call, and Unix sockets do not split a message this small.
         if received < RESPONSE_BYTES {
             return Err(TransferError::PeerDisconnected);

@@ -188,6 +188,7 @@ impl MaybeTlsStream {
             if sent > 0 {
                 wait.check_active()?;
             }
+
             let mut failure = None;
             let written = retry_io(self.as_fd(), PollFlags::OUT, wait, || {
                 write(sent).unwrap_or_else(|error| {
@@ -197,6 +198,7 @@ impl MaybeTlsStream {
             });
             sent += failure.map_or(written, Err)?;
         }
+
         match &self.tls {
             Some(session) => self.flush(&mut session.borrow_mut(), wait),
             None => Ok(()),

@@ -61,11 +61,13 @@ impl Context {
     /// thread support.
     pub fn open(library: &Arc<Library>, options: &[(&str, &str)]) -> Result<Arc<Self>, UcxError> {
         let config = read_config(library, options)?;
+
         // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_params_t = unsafe { zeroed() };
         params.field_mask = UCP_PARAM_FIELD_FEATURES | UCP_PARAM_FIELD_MT_WORKERS_SHARED;
         params.features = UCP_FEATURE_RMA | UCP_FEATURE_AM | UCP_FEATURE_WAKEUP;
         params.mt_workers_shared = 1;
+
         let version = library.version();
         let mut raw = ptr::null_mut();
         // Pass the library's own version to avoid a mismatch warning.
@@ -80,11 +82,13 @@ impl Context {
             )
         };
         library.check("ucp_init", status)?;
+
         let context = Self {
             library: Arc::clone(library),
             raw,
             _exit_guard: ExitGuard::new(),
         };
+
         // SAFETY: all-zero is a valid value for this C struct.
         let mut attr: ucp_context_attr_t = unsafe { zeroed() };
         attr.field_mask = UCP_ATTR_FIELD_THREAD_MODE;
@@ -94,6 +98,7 @@ impl Context {
         if attr.thread_mode != UCS_THREAD_MODE_MULTI {
             return Err(library.status_error("ucp_init with threads", UCS_ERR_INVALID_PARAM));
         }
+
         Ok(Arc::new(context))
     }
 

@@ -51,6 +51,7 @@ impl Endpoint {
     /// As for [`crate::Worker::connect`].
     pub(crate) unsafe fn new(worker: &Rc<Worker>, address: &[u8]) -> Result<Self, UcxError> {
         let error_status = Box::new(Cell::new(UCS_OK));
+
         // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_ep_params_t = unsafe { zeroed() };
         params.field_mask = UCP_EP_PARAM_FIELD_REMOTE_ADDRESS
@@ -62,12 +63,14 @@ impl Endpoint {
             cb: Some(on_failure),
             arg: (&raw const *error_status).cast_mut().cast(),
         };
+
         let mut raw = ptr::null_mut();
         // SAFETY: the worker is used on its own thread, and all pointers are valid.
         let status = unsafe {
             (worker.library().api.ucp_ep_create)(worker.raw, &raw const params, &raw mut raw)
         };
         worker.library().check("ucp_ep_create", status)?;
+
         Ok(Self {
             inner: Rc::new(Inner {
                 worker: Rc::clone(worker),
@@ -123,6 +126,7 @@ impl Endpoint {
         // Force an eager send. With the rendezvous protocol the peer fetches the payload later, and
         // the request hangs if the peer dies first.
         params.flags = UCP_AM_SEND_FLAG_EAGER;
+
         let api = &self.inner.worker.library().api;
         // SAFETY: the endpoint and parameters are valid, the header is static, and the caller
         // guarantees the buffer.

@@ -181,16 +181,19 @@ fn open(path: Option<&Path>, quiet: bool) -> Result<Library, LoadError> {
             dlopen(path, RTLD_NOW | RTLD_GLOBAL)?
         }
     };
+
     let library = libloading::Library::from(library);
     let version = query_version(&library)?;
     if version.major != MIN_VERSION.major || version < MIN_VERSION {
         std::mem::forget(library);
         return Err(LoadError::Version(version));
     }
+
     undo_global_hooks(&library, quiet);
     // SAFETY: the version check guarantees matching signatures, and the library is never unloaded.
     let api = unsafe { Api::find(&library) };
     std::mem::forget(library);
+
     Ok(Library {
         api: api.map_err(not_found)?,
         version,

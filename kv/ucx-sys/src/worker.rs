@@ -40,17 +40,20 @@ unsafe extern "C" fn on_message(
 ) -> ucs_status_t {
     // SAFETY: UCX passes a valid `param`.
     let is_rendezvous = unsafe { (*param).recv_attr } & UCP_AM_RECV_ATTR_FLAG_RNDV != 0;
+
     let bytes = |start: *const c_void, len: usize| match len {
         0 => [].as_slice(),
         // SAFETY: UCX provides `len` bytes that are valid during this callback.
         _ => unsafe { slice::from_raw_parts(start.cast::<u8>(), len) },
     };
+
     // For rendezvous messages, `data` is not the payload. This crate sends only eager messages.
     let data = if is_rendezvous {
         [].as_slice()
     } else {
         bytes(data, length)
     };
+
     // SAFETY: the argument points to the worker's handler, which is immutable and outlives the
     // worker.
     let MessageHandler(callback) = unsafe { &*handler.cast::<MessageHandler>() };
@@ -97,16 +100,19 @@ impl Worker {
     /// Creates a worker for the current thread.
     pub fn new(context: &Arc<Context>) -> Result<Self, UcxError> {
         let library = &context.library;
+
         // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_worker_params_t = unsafe { zeroed() };
         params.field_mask = UCP_WORKER_PARAM_FIELD_THREAD_MODE;
         params.thread_mode = UCS_THREAD_MODE_SINGLE;
+
         let mut raw = ptr::null_mut();
         // SAFETY: the context, parameters and out-pointer are valid.
         let status = unsafe {
             (library.api.ucp_worker_create)(context.raw, &raw const params, &raw mut raw)
         };
         library.check("ucp_worker_create", status)?;
+
         let mut inner = Inner {
             context: Arc::clone(context),
             raw,
@@ -116,6 +122,7 @@ impl Worker {
         // SAFETY: the worker and out-pointer are valid.
         let status = unsafe { (library.api.ucp_worker_get_efd)(raw, &raw mut inner.event_fd) };
         library.check("ucp_worker_get_efd", status)?;
+
         Ok(Self {
             inner: Rc::new(inner),
         })

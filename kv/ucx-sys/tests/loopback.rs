@@ -39,6 +39,7 @@ fn serve(
     let base = bytes.as_mut_ptr();
     // SAFETY: `bytes` outlives the memory and the worker.
     let memory = unsafe { context.register(base, BYTES) }.expect("register memory");
+
     let worker = Worker::new(&context).expect("create UCX worker");
     let sent = ready_tx.send((
         worker.address().expect("get worker address"),
@@ -46,11 +47,13 @@ fn serve(
         base as u64,
     ));
     sent.expect("send peer address");
+
     while !stop.load(Ordering::Acquire) {
         if !worker.progress() {
             thread::yield_now();
         }
     }
+
     drop(worker);
     drop(memory);
     bytes
@@ -110,6 +113,7 @@ fn registered_buffer(context: &Arc<Context>) -> (Vec<u8>, MemoryRegistration) {
 fn get_reads_remote_memory() {
     let library = library();
     assert!(library.version() >= MIN_VERSION);
+
     let peer = Peer::start(&library);
     let context = Context::open(&library, OPTIONS).expect("create UCX context");
     let (mut bytes, memory) = registered_buffer(&context);
@@ -117,6 +121,7 @@ fn get_reads_remote_memory() {
     let endpoint = connect(&worker, &peer);
     // SAFETY: the key comes from `MemoryRegistration::pack_rkey`.
     let key = unsafe { endpoint.unpack_rkey(&peer.key) }.expect("valid remote key");
+
     // SAFETY: `bytes` outlives the worker.
     let get = unsafe { key.get(bytes.as_mut_ptr(), 5_000, peer.base + 3, Some(&memory)) }
         .expect("start get");
@@ -140,11 +145,13 @@ fn idle_worker_arms_and_endpoint_closes_with_inflight_requests() {
     let peer = Peer::start(&library);
     let context = Context::open(&library, OPTIONS).expect("create UCX context");
     let (mut bytes, memory) = registered_buffer(&context);
+
     for _ in 0..3 {
         let worker = Worker::new(&context).expect("create UCX worker");
         while !worker.arm().expect("arm worker") {
             let _progressed = worker.progress();
         }
+
         let endpoint = connect(&worker, &peer);
         // SAFETY: the key comes from `MemoryRegistration::pack_rkey`.
         let key = unsafe { endpoint.unpack_rkey(&peer.key) }.expect("valid remote key");
@@ -157,6 +164,7 @@ fn idle_worker_arms_and_endpoint_closes_with_inflight_requests() {
             .collect();
         drop((requests, key, endpoint));
     }
+
     drop(memory);
     assert_eq!(peer.shutdown().len(), BYTES);
 }

@@ -22,6 +22,7 @@ OPTIONS = json.loads(sys.argv[2]) if len(sys.argv) > 2 else {}
 
 async def run(request: Any) -> AsyncIterator[Any]:
     command = request.prompt if isinstance(request, starling.GenerateRequest) else request
+
     try:
         match command:
             case "hold":

@@ -128,6 +128,7 @@ impl ClusterTraffic {
         let newest = now.saturating_sub(SAMPLING_DELAY).as_secs();
         let mut totals = BTreeMap::<u64, Sample>::new();
         let mut workers = BTreeMap::new();
+
         for (node, traffic) in nodes {
             for (index, values) in traffic.workers {
                 workers.insert(format!("{node}/{index}"), values);
@@ -141,6 +142,7 @@ impl ClusterTraffic {
                 }
             }
         }
+
         let samples = totals.into_values();
         Self {
             samples: samples.filter(|sample| sample.time <= newest).collect(),

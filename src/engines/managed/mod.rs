@@ -74,6 +74,7 @@ impl EngineLaunch {
             let path = format!("{}/{API_KEY_FILE}", runtime_dir.path);
             std::fs::write(&path, key).map_err(|error| LaunchError::ApiKeyFile(path, error))?;
         }
+
         Ok(Self {
             plan,
             secrets: command.secrets(),
@@ -115,6 +116,7 @@ impl EngineLaunch {
     /// Starts the engine without waiting for it to become ready.
     pub(crate) async fn start(self) -> Result<ManagedEngine, LaunchError> {
         self.check_address()?;
+
         let plan = self.plan;
         for warning in plan.warnings {
             tracing::warn!("{warning}");
@@ -143,6 +145,7 @@ impl EngineLaunch {
         if let Err(error) = supervisor.add(spec).await {
             return Err(startup_failure.try_recv().unwrap_or(error.into()));
         }
+
         Ok(ManagedEngine {
             supervisor,
             startup_failure,

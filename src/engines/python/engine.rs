@@ -75,6 +75,7 @@ impl EngineContext {
         if prompt >= context {
             return Err(SubmitError::TooLong { prompt, context });
         }
+
         let unsupported = [
             ("logprobs", request.logprobs.is_some()),
             (
@@ -265,17 +266,20 @@ impl Engine for PythonEngine {
         self.waker.woken.store(false, Ordering::SeqCst);
         let waker = self.waker.clone().into();
         let mut cx = task::Context::from_waker(&waker);
+
         let mut output = StepOutput {
             idle: true,
             measurements: Some(Vec::new()),
             ..StepOutput::default()
         };
+
         let num_running = self.load().running as usize;
         for (&id, sequence) in self.sequences.iter_mut().take(num_running) {
             let Poll::Ready(item) = sequence.responses.poll_next_unpin(&mut cx) else {
                 continue;
             };
             output.idle = false;
+
             let mut tokens = Vec::new();
             let advanced = sequence.advance(item, &self.context, &mut tokens);
             let finish = advanced.unwrap_or_else(|error| {
@@ -283,6 +287,7 @@ impl Engine for PythonEngine {
                 Some(FinishReason::Error)
             });
             self.tokens_generated += tokens.len() as u64;
+
             if !tokens.is_empty() || finish.is_some() {
                 output.deltas.push(SequenceDelta {
                     id,
@@ -292,6 +297,7 @@ impl Engine for PythonEngine {
                 });
             }
         }
+
         for delta in output.deltas.iter().filter(|delta| delta.finish.is_some()) {
             self.sequences.remove(&delta.id);
         }

@@ -41,6 +41,7 @@ pub(crate) async fn start(
         }
         Err(error) => return Err(io::Error::other(format!("{}: {error}", path.display()))),
     };
+
     let supervisor = mesh
         .supervisor()
         .child_supervisor("python", RestartPolicy::without_escalation())
@@ -53,6 +54,7 @@ pub(crate) async fn start(
         workers: workers.clone(),
         supervisor: supervisor.clone(),
     });
+
     let factory = move || (PythonListener(socket.clone()), context.clone());
     let handle = Handle::new();
     let spec = child(

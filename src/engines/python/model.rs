@@ -42,6 +42,7 @@ impl PythonModel {
             Some(source) => Some(fetch_tokenizer(source, config).await?),
             None => None,
         };
+
         let max_waiting = config.max_num_waiting_seqs;
         let load = move || {
             let metadata = load_metadata(path, spec.context_length)?;
@@ -52,6 +53,7 @@ impl PythonModel {
                 Some(_) if codec.supports_chunked_encoding() => TextEncoding::Tokenizer,
                 Some(_) => TextEncoding::Unsupported,
             };
+
             let context = EngineContext {
                 capabilities: build_capabilities(&spec, &metadata, max_waiting)?,
                 codec,
@@ -64,6 +66,7 @@ impl PythonModel {
                 bundle: metadata.bundle,
             })
         };
+
         let loaded = tokio::task::spawn_blocking(load).await;
         loaded.map_err(tokenizer_error)?
     }
@@ -134,10 +137,12 @@ fn build_capabilities(
         bundle_digest: &bundle_digest,
         revision: spec.revision.as_deref(),
     };
+
     let context_length = spec.context_length.unwrap_or(metadata.context_length);
     let max_num_seqs = u32::from(spec.max_concurrency);
     // Every sequence fits at full length, so only `max_concurrency` makes routers queue.
     let kv_blocks = max_num_seqs.saturating_mul(context_length.div_ceil(BLOCK_SIZE));
+
     Ok(Capabilities {
         card: ModelCard {
             hash_seed: identity.hash_seed(),

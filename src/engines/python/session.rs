@@ -131,11 +131,13 @@ impl SessionContext {
         drain: impl Future<Output = ()>,
     ) {
         tracing::info!(name, "Python handler registered");
+
         let (mut reader, mut writer) = socket.split();
         let forward = async {
             Frame::End.write(&mut writer).await?;
             calls.forward(writer.as_ref()).await
         };
+
         let monitor = async {
             self.read_heartbeats(&mut reader).await?;
             tokio::select! {
@@ -143,6 +145,7 @@ impl SessionContext {
                 result = self.read_heartbeats(&mut reader) => result,
             }
         };
+
         let result = tokio::select! {
             result = forward => result,
             result = monitor => result,

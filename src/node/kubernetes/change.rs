@@ -168,6 +168,7 @@ mod tests {
             prefilled: 0,
             generated: 0,
         };
+
         let remove: Vec<_> = remove.iter().copied().map(worker_id).collect();
         ScaleRequest {
             model: ModelId::new("m").unwrap(),

@@ -114,9 +114,11 @@ impl KubernetesScaler {
     ) -> Result<(), ScaleError> {
         let state = self.read_state(name).await?;
         let change = DeploymentChange::new(&state, request, added);
+
         for pod in &change.delete {
             self.delete_pod(pod).await?;
         }
+
         if change.replicas != state.replicas {
             let patch = Patch::Merge(json!({"spec": {"replicas": change.replicas}}));
             let params = PatchParams::default();
@@ -130,6 +132,7 @@ impl KubernetesScaler {
         } else if !change.delete.is_empty() {
             return Err(ScaleError::NotLowered);
         }
+
         // A pod whose labels changed after the drain is not a replica any more, but still runs.
         for worker in &request.remove {
             let pod = worker.node.as_str();
@@ -137,6 +140,7 @@ impl KubernetesScaler {
                 return Err(ScaleError::PodNotFound(worker.node.clone()));
             }
         }
+
         Ok(())
     }
 }

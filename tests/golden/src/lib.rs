@@ -39,6 +39,7 @@ impl Fixtures {
         let current_dir = Path::new(RELEASES).join(env!("CARGO_PKG_VERSION"));
         let current_file = current_dir.join(&file_name);
         let is_updating = std::env::var_os("UPDATE_GOLDEN").is_some();
+
         let releases = fs::read_dir(RELEASES)
             .expect("failed to list the releases")
             .map(|dir| dir.expect("failed to list the releases").path())
@@ -46,18 +47,21 @@ impl Fixtures {
             .filter(|file| file.exists() && !(is_updating && *file == current_file))
             .map(|file| (file.clone(), read_samples(&file)))
             .collect();
+
         let mut fixtures = Self {
             releases,
             current: Samples::new(),
             is_updating,
         };
         list_samples(&mut fixtures);
+
         for (file, samples) in &fixtures.releases {
             for name in samples.keys() {
                 let is_listed = fixtures.current.contains_key(name);
                 assert!(is_listed, "{name} of {} was removed", file.display());
             }
         }
+
         if is_updating {
             fs::create_dir_all(current_dir).expect("failed to create the release directory");
             let line = |(name, bytes): (&String, _)| format!("{name} {}\n", hex::encode(bytes));
@@ -110,6 +114,7 @@ impl Fixtures {
             .unwrap_or_else(|error| panic!("{name}: {error}; new fields need #[serde(default)]"));
         let bytes = encode(&value).expect("failed to encode the sample");
         let current = parse(&bytes);
+
         for (file, released) in self.record(name, &bytes) {
             let decoded = starling_codec::decode(&released).unwrap_or_else(|error| {
                 panic!("cannot read {name} of {file}: {error}; new fields need #[serde(default)]")
@@ -119,12 +124,14 @@ impl Fixtures {
                 reencoded == current,
                 "{name} of {file} is misread:\n expected {current}\n      got {reencoded}"
             );
+
             let released = parse(&released);
             assert!(
                 only_adds_fields(&released, &current),
                 "the release of {file} would misread {name}:\n expects {released}\n    gets {current}"
             );
         }
+
         value
     }
 

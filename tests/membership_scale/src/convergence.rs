@@ -135,11 +135,13 @@ impl ViewTracker {
         if before == incarnation {
             return;
         }
+
         self.known_by[name] = 0;
         self.dropped_by[name] = 0;
         self.num_live_names =
             self.num_live_names + usize::from(incarnation != 0) - usize::from(before != 0);
         self.truth[name] = incarnation;
+
         for slot in 0..self.views.len() {
             let view = &mut self.views[slot];
             if let Some(entry) = view.entries.get(name) {
@@ -154,6 +156,7 @@ impl ViewTracker {
                 self.known_by[name] += usize::from(new_status == EntryStatus::Correct);
                 self.dropped_by[name] += usize::from(new_status == EntryStatus::Dropped);
             }
+
             self.update_convergence(slot, now);
         }
     }
@@ -171,10 +174,12 @@ impl ViewTracker {
             view.entries
                 .resize((name + 1).max(self.truth.len()), Entry::default());
         }
+
         let before = view.entries[name];
         if before.listed == incarnation {
             return ViewChange::Normal;
         }
+
         let after = Entry {
             listed: incarnation,
             max_listed: before.max_listed.max(incarnation),
@@ -182,6 +187,7 @@ impl ViewTracker {
         view.entries[name] = after;
         view.num_listed =
             view.num_listed + usize::from(incarnation != 0) - usize::from(before.listed != 0);
+
         let truth = self.truth[name];
         let old_status = before.status(truth);
         let new_status = after.status(truth);
@@ -189,9 +195,11 @@ impl ViewTracker {
             - usize::from(old_status == EntryStatus::Correct);
         view.num_incorrect = view.num_incorrect + usize::from(new_status == EntryStatus::Incorrect)
             - usize::from(old_status == EntryStatus::Incorrect);
+
         self.adjust_counts(name, before, -1);
         self.adjust_counts(name, after, 1);
         self.update_convergence(slot, now);
+
         match (
             incarnation != 0 && incarnation < before.max_listed,
             new_status,

@@ -25,6 +25,7 @@ pub fn fuzz(seed: u64, mut log: impl FnMut(String)) -> ScenarioOutcome {
             min: MS,
         }
     };
+
     let mut world = World::new(WorldConfig {
         seed,
         loss,
@@ -35,10 +36,12 @@ pub fn fuzz(seed: u64, mut log: impl FnMut(String)) -> ScenarioOutcome {
         "{nodes} nodes, loss {loss}, host failures: {}",
         world.config.host_failures
     ));
+
     world.start_all(nodes, rng.random_range(0..10) * SECOND / 2);
     if rng.random() {
         world.run_until(CONVERGENCE_TIMEOUT, |world| world.views.is_converged());
     }
+
     for _ in 0..rng.random_range(3..=25) {
         let action = apply_random_action(&mut world, nodes, &mut rng);
         log(format!("{:.3} s: {action}", super::seconds(world.now())));
@@ -49,11 +52,13 @@ pub fn fuzz(seed: u64, mut log: impl FnMut(String)) -> ScenarioOutcome {
         };
         world.run(pause);
     }
+
     clear_faults(&mut world, nodes);
     log(format!(
         "{:.3} s: all faults cleared",
         super::seconds(world.now())
     ));
+
     if world
         .run_until(CONVERGENCE_TIMEOUT, |world| world.views.is_converged())
         .is_none()
@@ -62,6 +67,7 @@ pub fn fuzz(seed: u64, mut log: impl FnMut(String)) -> ScenarioOutcome {
             "not converged 60 s after all faults were cleared".to_owned()
         });
     }
+
     if loss == 0.0 {
         world.run(15 * SECOND);
         if !world.views.is_converged() {
@@ -70,12 +76,14 @@ pub fn fuzz(seed: u64, mut log: impl FnMut(String)) -> ScenarioOutcome {
                 .record_violation(world.now(), || "views diverged after converging".to_owned());
         }
     }
+
     ScenarioOutcome::from_world(&mut world, Vec::new())
 }
 
 /// Applies a random action and returns its description.
 fn apply_random_action(world: &mut World, nodes: usize, rng: &mut StdRng) -> String {
     let slot = rng.random_range(0..nodes);
+
     match rng.random_range(0..14) {
         // Node 0 stays up so that starting nodes always have a seed.
         0 | 1 if slot > 0 && world.is_live(slot) => {

@@ -34,6 +34,7 @@ Runs are deterministic per seed. Exits with 1 on a missed target or an invariant
 fn main() -> Result<ExitCode, Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let has_flag = |flag: &str| arguments.iter().any(|argument| argument == flag);
+
     let ok = if has_flag("--list") {
         for scenario in SCENARIOS {
             println!(
@@ -60,6 +61,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
         print!("{HELP}");
         has_flag("--help")
     };
+
     Ok(if ok {
         ExitCode::SUCCESS
     } else {
@@ -90,6 +92,7 @@ fn run_scenario(arguments: &[String]) -> Result<bool, Box<dyn Error>> {
 fn run_targets(long: bool, only: &str) -> bool {
     let mut ok = true;
     print!("{TABLE_HEADER}");
+
     for row in TARGETS
         .iter()
         .filter(|row| (long || !row.long) && (only.is_empty() || row.scenario == only))
@@ -97,6 +100,7 @@ fn run_targets(long: bool, only: &str) -> bool {
         let Some(scenario) = Scenario::by_name(row.scenario) else {
             continue;
         };
+
         let &TargetCase {
             nodes,
             loss,
@@ -110,10 +114,12 @@ fn run_targets(long: bool, only: &str) -> bool {
             progress: row.long,
             ..ScenarioOptions::default()
         };
+
         let summaries = run_seeds(scenario, options, 1..row.seeds + 1);
         print!("{}", format_table(&summaries));
         ok &= summaries.iter().all(|summary| summary.ok);
     }
+
     ok
 }
 
@@ -135,6 +141,7 @@ fn run_seeds(
         host_failures,
         ..
     } = options;
+
     for seed in seeds {
         let started_at = Instant::now();
         let outcome = (scenario.run)(&ScenarioOptions { seed, ..options });
@@ -147,6 +154,7 @@ fn run_seeds(
             outcome.events,
             if outcome.ok() { "" } else { ": NOT OK" }
         );
+
         for measurement in outcome
             .measurements
             .iter()
@@ -166,8 +174,10 @@ fn run_seeds(
         for violation in &outcome.violations {
             eprintln!("    {violation}");
         }
+
         outcomes.push(outcome);
     }
+
     let loss_label = if loss > 0.0 {
         format!(", {:.0}% loss", loss * 100.0)
     } else {

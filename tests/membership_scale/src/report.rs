@@ -108,6 +108,7 @@ mod tests {
             time: 0,
             events: 0,
         };
+
         let good = Summary::from_outcomes(
             "kill, 10",
             &[outcome(3.0, &[]), outcome(1.5, &[]), outcome(2.0, &[])],
@@ -118,6 +119,7 @@ mod tests {
             "{}",
             format_table(&good)
         );
+
         assert!(!Summary::from_outcomes("kill", &[outcome(f64::INFINITY, &[])])[0].ok);
         let failed = Summary::from_outcomes("kill", &[outcome(1.0, &["a node lists itself"])]);
         assert!(format_table(&failed).contains("**no**"));

@@ -126,6 +126,7 @@ impl FakeEngine {
             .enable_all()
             .build()
             .unwrap();
+
         let shared = Arc::new(FakeEngineState {
             fault: Mutex::new(InjectedFault::None),
             calls: Mutex::default(),
@@ -141,6 +142,7 @@ impl FakeEngine {
             publisher: broadcast::channel(1_024).0,
             cumulative_output: AtomicUsize::new(1),
         });
+
         let runtime_guard = runtime.enter();
         // Convert std listeners instead of binding with `block_on`, which panics if the caller is
         // inside a runtime.
@@ -149,17 +151,20 @@ impl FakeEngine {
             TcpListener::from_std(listener).unwrap()
         });
         let addresses = [&http, &events, &replay].map(|listener| listener.local_addr().unwrap());
+
         let app = router().with_state(shared.clone());
         let state = shared.clone();
         let http = http.tap_io(move |stream| {
             stream.set_nodelay(true).ok();
             state.connections.fetch_add(1, Ordering::SeqCst);
         });
+
         // Detach the tasks. They stop when the runtime shuts down.
         drop(runtime.spawn(async move { axum::serve(http, app).await }));
         drop(runtime.spawn(accept(events, shared.clone(), serve_subscriber)));
         drop(runtime.spawn(accept(replay, shared.clone(), serve_replay)));
         drop(runtime_guard);
+
         let [http, events, replay] = addresses;
         Self {
             shared,
@@ -367,11 +372,13 @@ async fn handle_generate(
         lock(&shared.trace_parents).push(value.to_str().unwrap().to_owned());
     }
     lock(&shared.calls).push((path.to_owned(), body.clone()));
+
     let fault = lock(&shared.fault).clone();
     if let InjectedFault::Status(status) = fault {
         let error = json!({"error": {"message": "as you wished", "type": "test", "code": status}});
         return (StatusCode::from_u16(status).unwrap(), Json(error)).into_response();
     }
+
     let (prompt, max_tokens, protocol) = match path {
         "/generate" => (
             &body["input_ids"],
@@ -386,6 +393,7 @@ async fn handle_generate(
         .as_array()
         .map(|ids| ids.iter().filter_map(Value::as_u64).collect())
         .unwrap_or_default();
+
     let mut tokens = expected_tokens(&prompt, max_tokens.as_u64().unwrap_or(16) as usize);
     let mut stopped = false;
     match fault {
@@ -397,6 +405,7 @@ async fn handle_generate(
         }
         _ => {}
     }
+
     let cached_tokens = shared.cache_prompt(&prompt);
     shared.active_requests.fetch_add(1, Ordering::SeqCst);
     let logprobs = body["logprobs"].is_u64();
@@ -413,6 +422,7 @@ async fn handle_generate(
         trailers: Vec::new(),
     };
     generation.trailers = generation.trailing_events();
+
     let body = Body::from_stream(stream::unfold(generation, next_chunk));
     ([("content-type", "text/event-stream")], body).into_response()
 }
@@ -452,6 +462,7 @@ impl Generation {
         } else {
             format!(" {token}")
         };
+
         match self.protocol {
             Protocol::Vllm => {
                 let logprobs = self.logprobs.then(|| {
@@ -496,6 +507,7 @@ async fn next_chunk(mut generation: Generation) -> Option<(Result<Bytes, io::Err
     let token_delay = *lock(&generation.shared.token_delay);
     let sent_tokens = generation.sent_tokens;
     let disconnect = |generation| Some((Err(io::Error::other("cut")), generation));
+
     match fault {
         InjectedFault::Disconnect(after) if sent_tokens >= after => return disconnect(generation),
         InjectedFault::Hang(after) if sent_tokens >= after => std::future::pending::<()>().await,
@@ -508,10 +520,12 @@ async fn next_chunk(mut generation: Generation) -> Option<(Result<Bytes, io::Err
         }
         _ => {}
     }
+
     if sent_tokens >= generation.tokens.len() {
         let text = generation.trailers.pop()?;
         return Some((Ok(text.into()), generation));
     }
+
     tokio::time::sleep(token_delay).await;
     let text = format!("data: {}\n\n", generation.event(sent_tokens));
     generation.sent_tokens += 1;
@@ -586,11 +600,13 @@ async fn serve_subscriber(mut stream: TcpStream, shared: Arc<FakeEngineState>) -
 
 async fn serve_replay(mut stream: TcpStream, shared: Arc<FakeEngineState>) -> io::Result<()> {
     handshake(&mut stream, b"ROUTER").await?;
+
     loop {
         let (flags, empty) = read_frame(&mut stream).await?;
         assert_eq!((flags, empty.len()), (1, 0), "a delimiter comes first");
         let (_, from) = read_frame(&mut stream).await?;
         let from = u64::from_be_bytes(from[..].try_into().expect("a number"));
+
         let replay_log = lock(&shared.replay_log).clone();
         for (sequence, payload) in replay_log
             .iter()
@@ -605,6 +621,7 @@ async fn serve_replay(mut stream: TcpStream, shared: Arc<FakeEngineState>) -> io
                 ]))
                 .await?;
         }
+
         stream
             .write_all(&encode_message(&[b"", &u64::MAX.to_be_bytes(), b""]))
             .await?;

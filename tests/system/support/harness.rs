@@ -171,6 +171,7 @@ impl Cluster {
     ) -> StartingNode {
         let dir = self.data_dir(name);
         let key = self.key_path();
+
         let mut full_args: Vec<&str> = subcommand.to_vec();
         full_args.extend(["--data-dir", dir.to_str().unwrap()]);
         if !args.contains(&"--name") {
@@ -179,10 +180,12 @@ impl Cluster {
         if !args.contains(&"--key-file") {
             full_args.extend(["--key-file", key.to_str().unwrap()]);
         }
+
         let selects_engine = |arg: &&str| matches!(*arg, "--" | "--engine" | "--engine-url");
         if !args.iter().any(selects_engine) {
             full_args.extend(["--engine", "simulated"]);
         }
+
         let level = std::env::var_os("STARLING_TEST_LOG_LEVEL").unwrap_or_else(|| "info".into());
         let level = level
             .to_str()
@@ -192,6 +195,7 @@ impl Cluster {
             full_args.extend(["--log-level", &level]);
         }
         full_args.extend(args);
+
         let log = self.path().join(format!("{name}.log"));
         let stderr = std::fs::File::options()
             .create(true)
@@ -205,6 +209,7 @@ impl Cluster {
             .stderr(stderr)
             .spawn()
             .expect("failed to spawn starling");
+
         let stdout = BufReader::new(child.stdout.take().unwrap());
         StartingNode { child, stdout, log }
     }
@@ -391,6 +396,7 @@ impl Node {
             )
         });
         assert!(is_known, "unknown metric {name}");
+
         let text = client()
             .get(self.url("/metrics"))
             .send()
@@ -399,6 +405,7 @@ impl Node {
             .text()
             .await
             .unwrap();
+
         let series = text
             .lines()
             .filter(|line| line.starts_with(name) && line.contains(filter));

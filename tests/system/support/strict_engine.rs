@@ -66,6 +66,7 @@ impl StrictEngine {
             held: held.clone(),
             state: Mutex::default(),
         });
+
         let owner = engine.replace("trtllm", "tensorrt_llm");
         let app = Router::new()
             .route("/health", get(StatusCode::OK))
@@ -77,10 +78,12 @@ impl StrictEngine {
             .route("/generate", post(generate_sglang))
             .route("/kv_cache_events", post(take_events))
             .with_state(server.clone());
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let mut task = JoinSet::new();
         task.spawn(axum::serve(listener, app).into_future());
+
         Self {
             url,
             server,
@@ -164,6 +167,7 @@ async fn complete(
     Json(body): Json<Value>,
 ) -> Result<Response, StatusCode> {
     server.admit(&body)?;
+
     let nixl = &body["kv_transfer_params"];
     let trtllm = &body["disaggregated_params"];
     let lease = match trtllm["request_type"].as_str() {
@@ -178,6 +182,7 @@ async fn complete(
     if lease.is_some() && server.state.lock().read_late {
         return std::future::pending().await;
     }
+
     if body["stream"] == false
         && (nixl["do_remote_decode"] == true || trtllm["request_type"] == "context_only")
     {
@@ -193,6 +198,7 @@ async fn complete(
         server.hold(lease, kv);
         return Ok(Json(response).into_response());
     }
+
     let tokens = expected_tokens(&kv, body["max_tokens"].as_u64().unwrap() as usize);
     Ok(stream(
         &json!({"choices": [{"token_ids": tokens, "finish_reason": "length"}]}),
@@ -208,6 +214,7 @@ async fn generate_sglang(
     let room = body["bootstrap_room"]
         .as_i64()
         .ok_or(StatusCode::BAD_REQUEST)? as u64;
+
     let mut held = server.held.subscribe();
     let tokens = if server.role == "prefill" {
         server.hold(room, server.load(&Value::Null, &body["input_ids"], None));
@@ -222,6 +229,7 @@ async fn generate_sglang(
         let count = body["sampling_params"]["max_new_tokens"].as_u64().unwrap();
         expected_tokens(&server.read(room), count as usize)
     };
+
     let meta = json!({"completion_tokens": tokens.len(), "finish_reason": {"type": "length"}});
     Ok(stream(&json!({"output_ids": tokens, "meta_info": meta})))
 }

@@ -127,12 +127,14 @@ impl CpuBackend {
                 item.start
             )));
         }
+
         let vocab_size = self.model.config.vocab_size;
         if let Some(token) = item.tokens.iter().find(|id| **id as usize >= vocab_size) {
             return Err(step_error(format!(
                 "token {token} is not in the vocabulary"
             )));
         }
+
         let capacity = self.cache.num_blocks();
         if let Some(BlockId(block_id)) = item
             .blocks
@@ -143,6 +145,7 @@ impl CpuBackend {
                 "block {block_id} is out of range for a cache of {capacity} blocks"
             )));
         }
+
         Ok(())
     }
 }
@@ -164,6 +167,7 @@ impl Backend for CpuBackend {
                     }),
             );
         }
+
         let model = &*self.model;
         let hidden = model.config.hidden_size;
         let vocab = model.config.vocab_size;
@@ -179,6 +183,7 @@ impl Backend for CpuBackend {
             thread_scratch: &self.thread_scratch,
             matmul_scratch: &self.matmul_scratch,
         };
+
         self.final_hidden_states.clear();
         for chunk in columns.chunks(CHUNK_TOKENS) {
             // SAFETY: `_blocks` locks the blocks of this batch.
@@ -190,6 +195,7 @@ impl Backend for CpuBackend {
                 }
             }
         }
+
         let num_logit_rows = self.final_hidden_states.len() / hidden;
         self.logits.resize(num_logit_rows * vocab, 0.0);
         if num_logit_rows > 0 {
@@ -197,6 +203,7 @@ impl Backend for CpuBackend {
             pass.norm_and_quantize(&self.final_hidden_states, &model.weights.output_norm, input)?;
             pass.matmul_into(model.weights.output(), input, &mut self.logits)?;
         }
+
         let rows = self.logits.chunks_exact(vocab).map(LogitsRow::Dense);
         Ok(ForwardOutput {
             rows: rows.collect(),

@@ -96,6 +96,7 @@ impl<'a> ForwardPass<'a> {
         buffers.hidden_states.resize(count * hidden, 0.0);
         buffers.qkv.resize(count * config.qkv_size(), 0.0);
         buffers.attention_output.resize(count * q_size, 0.0);
+
         buffers.angles.clear();
         for column in chunk {
             for angle in &config.rope_inv_freq {
@@ -103,24 +104,29 @@ impl<'a> ForwardPass<'a> {
                 buffers.angles.extend([cosine as f32, sine as f32]);
             }
         }
+
         let tile_tokens = (ATTENTION_TILE_ROWS / config.num_queries_per_kv()).max(1);
         split_into_tiles(chunk, tile_tokens, &mut buffers.tiles);
         self.embed(chunk, &mut buffers.hidden_states)?;
         let needs_logits = chunk.iter().any(|column| column.needs_logits);
+
         for (index, layer) in self.model.weights.layers.iter().enumerate() {
             self.project_qkv(index, layer, chunk, buffers, cache)?;
             if index + 1 == config.num_layers && !needs_logits {
                 // The last layer's output is needed only for logits.
                 return Ok(());
             }
+
             self.attention(index, buffers, cache)?;
             let input = &mut buffers.hidden_input;
             self.quantize_rows(&buffers.attention_output, q_size, input)?;
             self.matmul_add(&layer.attention_out, input, &mut buffers.hidden_states)?;
+
             self.norm_and_quantize(&buffers.hidden_states, &layer.ffn_norm, input)?;
             self.swiglu(layer, input, &mut buffers.ffn_input)?;
             self.matmul_add(&layer.down, &buffers.ffn_input, &mut buffers.hidden_states)?;
         }
+
         Ok(())
     }
 
@@ -165,11 +171,13 @@ impl<'a> ForwardPass<'a> {
         let hidden = self.model.config.hidden_size;
         out.resize(x.len() / hidden, hidden / QUANT_BLOCK);
         let columns = ActivationWriter::new(out);
+
         // The RMSNorm factor depends on the whole row. It is then applied in pieces that fit a
         // stack buffer.
         for_each_column(&mut self.pool, out.num_columns, &|column| {
             let row = &x[column * hidden..][..hidden];
             let scale = kernels.norm_scale(row, self.model.config.rms_norm_eps);
+
             let pieces = row
                 .chunks(NORM_CHUNK_SIZE)
                 .zip(weight.chunks(NORM_CHUNK_SIZE));
@@ -197,11 +205,13 @@ impl<'a> ForwardPass<'a> {
         let config = &self.model.config;
         let input = &mut buffers.hidden_input;
         self.norm_and_quantize(&buffers.hidden_states, &layer.attention_norm, input)?;
+
         let q = config.q_size();
         let kv = config.kv_size();
         let dim = config.head_dim;
         let width = config.qkv_size();
         self.matmul_into(&layer.qkv, input, &mut buffers.qkv)?;
+
         let rows = RowWriter::new(&mut buffers.qkv, width);
         let writer = cache.writer();
         for_each_column(&mut self.pool, chunk.len(), &|column| {
@@ -212,6 +222,7 @@ impl<'a> ForwardPass<'a> {
             self.model
                 .kernels
                 .apply_rope(rotated, &buffers.angles[column * dim..][..dim], dim);
+
             let block_id =
                 self.batch.items[token.item_index].blocks[token.position / KV_BLOCK_SIZE];
             let offset = token.position % KV_BLOCK_SIZE;
@@ -233,9 +244,11 @@ impl<'a> ForwardPass<'a> {
         let dim = config.head_dim;
         let stride = config.qkv_size();
         let width = group_size * dim;
+
         let rows = RowWriter::new(&mut buffers.attention_output, config.q_size());
         let qkv = &buffers.qkv;
         let tiles = &buffers.tiles;
+
         let task = |worker: usize, task: usize| {
             // Later tiles attend to more keys and take longer, so start them first to balance the
             // threads.
@@ -245,9 +258,11 @@ impl<'a> ForwardPass<'a> {
             // SAFETY: the caller of `run_chunk` has locked the batch's blocks, and this phase
             // writes none.
             let block = |i: usize| unsafe { cache.head(blocks[i], layer_index, head) };
+
             let mut scratch = self.thread_scratch[worker].lock();
             let ThreadScratch { attention, out } = &mut *scratch;
             out.resize(tile.num_tokens * width, 0.0);
+
             let queries = &qkv[tile.first_column * stride + head * width..];
             let input = AttentionTask {
                 queries,
@@ -259,12 +274,14 @@ impl<'a> ForwardPass<'a> {
                 block: &block,
             };
             self.model.kernels.attention(&input, attention, out);
+
             for (token, out) in out.chunks_exact(width).enumerate() {
                 // SAFETY: each (tile, head) pair is written by one task.
                 unsafe { rows.slice_mut(tile.first_column + token, head * width, width) }
                     .copy_from_slice(out);
             }
         };
+
         self.pool
             .run(tiles.len() * kv_heads, &task)
             .map_err(step_error)
@@ -314,6 +331,7 @@ impl<'a> ForwardPass<'a> {
         let blocks = self.model.config.intermediate_size / QUANT_BLOCK;
         out.resize(columns.num_columns, blocks);
         let outputs = ActivationWriter::new(out);
+
         self.matmul(&layer.gate_up, columns).run(
             &mut self.pool,
             GATE_UP_PANELS,
@@ -327,6 +345,7 @@ impl<'a> ForwardPass<'a> {
                         gate[i * PANEL_ROWS..][..PANEL_ROWS].copy_from_slice(part(i));
                         up[i * PANEL_ROWS..][..PANEL_ROWS].copy_from_slice(part(2 + i));
                     }
+
                     kernels.silu_mul(&mut gate, &up);
                     let block = panel / GATE_UP_PANELS;
                     // SAFETY: a panel group produces one block, and each (group, column tile) pair

@@ -190,6 +190,7 @@ impl KvWriter {
         let dim = self.shape.dim;
         let head_elements = self.shape.head_elements();
         let width = self.shape.heads * dim;
+
         assert!(
             (block_id.0 as usize) < self.num_blocks
                 && layer < self.shape.layers
@@ -200,6 +201,7 @@ impl KvWriter {
             key_row.len() == width && value_row.len() == width,
             "key or value row has the wrong length"
         );
+
         for head in 0..self.shape.heads {
             let start = self.shape.head_offset(block_id, layer, head);
             for d in 0..dim {

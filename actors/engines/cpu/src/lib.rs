@@ -68,6 +68,7 @@ impl EmbeddedModel {
     ) -> Result<Self, LoadError> {
         let missing = || LoadError::Options("the embedded engine needs a model file".to_owned());
         let path = options.path.clone().ok_or_else(missing)?;
+
         let mut report = |stage, fraction| progress(ProgressUpdate { stage, fraction });
         report("reading", 0.0);
         let files = Checkpoint::list(&path)?;
@@ -87,6 +88,7 @@ impl EmbeddedModel {
         )
         .map_err(|reason| LoadError::malformed(&path, reason))?;
         files.ensure_unchanged()?;
+
         let id = options
             .served_name
             .clone()
@@ -100,6 +102,7 @@ impl EmbeddedModel {
             bundle_digest: &bundle_digest,
             revision: options.identity.revision.as_deref(),
         };
+
         let to_u32 = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
         let card = ModelCard {
             hash_seed: identity.hash_seed(),
@@ -113,6 +116,7 @@ impl EmbeddedModel {
             processing: Default::default(),
             eos_ids: parsed.metadata.eos_ids,
         };
+
         tracing::info!(model = %card.id, kernels = kernels.name, threads = pool.num_threads(), "model loaded");
         let pool = ReplaceablePool::new(pool);
         let model = Arc::new(Model {
@@ -122,6 +126,7 @@ impl EmbeddedModel {
             pool,
             activations: cpu.activations,
         });
+
         report("checking", 1.0);
         let grammar_cache = Arc::new(GrammarCache::new(&parsed.metadata.bundle, &card));
         Ok(Self {

@@ -80,6 +80,7 @@ impl LlamaConfig {
         if !self.num_heads.is_multiple_of(self.num_kv_heads) {
             return Err(ModelError::HeadGroups(self.num_heads, self.num_kv_heads));
         }
+
         if self.rope_inv_freq.len() != self.head_dim / 2
             || !self.rope_inv_freq.iter().all(|freq| freq.is_finite())
         {
@@ -87,9 +88,11 @@ impl LlamaConfig {
                 "RoPE frequencies must be finite and match the head size",
             ));
         }
+
         if !(self.rms_norm_eps.is_finite() && self.rms_norm_eps > 0.0) {
             return Err(ModelError::Epsilon(self.rms_norm_eps));
         }
+
         Ok(())
     }
 }
@@ -162,6 +165,7 @@ mod tests {
     #[test]
     fn unsupported_shapes_are_rejected() {
         config().validate().unwrap();
+
         assert!(
             LlamaConfig {
                 hidden_size: 60,
@@ -172,6 +176,7 @@ mod tests {
             .to_string()
             .contains("hidden size")
         );
+
         assert!(
             LlamaConfig {
                 num_kv_heads: 3,
@@ -182,6 +187,7 @@ mod tests {
             .to_string()
             .contains("share")
         );
+
         assert!(
             LlamaConfig {
                 num_kv_heads: 0,
@@ -190,6 +196,7 @@ mod tests {
             .validate()
             .is_err()
         );
+
         assert!(
             LlamaConfig {
                 rms_norm_eps: f32::NAN,

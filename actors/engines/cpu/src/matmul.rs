@@ -99,6 +99,7 @@ impl Matmul<'_> {
         let count = self.columns.num_columns;
         let tiles = count.div_ceil(TILE_COLUMNS);
         let num_groups = panels.len() / group_size;
+
         let tasks_per_tile = (pool.num_threads() * MIN_TASKS_PER_THREAD).div_ceil(tiles.max(1));
         let group_bytes = panels
             .first()
@@ -106,12 +107,14 @@ impl Matmul<'_> {
             * group_size;
         let max_groups = MAX_TASK_BYTES / (group_bytes * TILE_COLUMNS.min(count)).max(1);
         let groups_per_task = num_groups.div_ceil(tasks_per_tile).min(max_groups).max(1);
+
         let task = |worker: usize, task: usize| {
             let first = task % tiles * TILE_COLUMNS;
             let columns = TILE_COLUMNS.min(count - first);
             let mut sums = self.scratch.0[worker].lock();
             let sums = &mut sums[..group_size * columns * PANEL_ROWS];
             let start = task / tiles * groups_per_task;
+
             for index in start..(start + groups_per_task).min(num_groups) {
                 let group_panels = &panels[index * group_size..(index + 1) * group_size];
                 let panel_sums = sums.chunks_exact_mut(columns * PANEL_ROWS);
@@ -122,6 +125,7 @@ impl Matmul<'_> {
                 sink(index * group_size, first, sums);
             }
         };
+
         pool.run(num_groups.div_ceil(groups_per_task) * tiles, &task)
             .map_err(|error| EngineError::Step(error.to_string()))
     }

@@ -87,6 +87,7 @@ pub(crate) fn to_q4_block(dtype: TensorType, row: &[u8], index: usize) -> Q4Bloc
         _ => {
             let raw = &row[index * 18..][..18];
             let scale = read_f16(raw, 0);
+
             // Q4_0 encodes `scale * (quant - 8)`, so the offset is `-8 * scale`. That is exact in
             // f16 unless it overflows, which real weights never cause.
             let offset = f16::from_f32(scale.to_f32() * -8.0);
@@ -165,6 +166,7 @@ pub(crate) fn dequantize_block(dtype: TensorType, row: &[u8], index: usize) -> [
             let offset = read_f16(raw, 2).to_f32();
             let high = read_u32(raw, 4);
             let low = unpack_nibbles(&raw[8..]);
+
             std::array::from_fn(|i| {
                 scale * f32::from(low[i] | (((high >> i) & 1) as u8) << 4) + offset
             })
@@ -177,6 +179,7 @@ pub(crate) fn dequantize_block(dtype: TensorType, row: &[u8], index: usize) -> [
             let offset = read_f16(raw, 2).to_f32() * offset;
             let high = &raw[16..48];
             let low = k_nibbles(&raw[48..], sub);
+
             std::array::from_fn(|i| {
                 scale * f32::from(low[i] | ((high[i] >> sub) & 1) << 4) - offset
             })

@@ -232,6 +232,7 @@ impl<'a> WeightPacker<'a> {
         if let Err(error) = map.advise(memmap2::Advice::HugePage) {
             tracing::debug!(%error, "huge pages are unavailable for weights; decoding will be slightly slower");
         }
+
         // Split the arena into disjoint slices for the tasks.
         let mut rest: &mut [u8] = &mut map;
         let mut pos = 0;
@@ -243,6 +244,7 @@ impl<'a> WeightPacker<'a> {
             rest = tail;
             pos = panel.offset + panel.len;
         }
+
         const PROGRESS_STEPS: usize = 16;
         let panels_per_round = slices.len().div_ceil(PROGRESS_STEPS).max(1);
         let rounds = slices.len().div_ceil(panels_per_round);
@@ -255,6 +257,7 @@ impl<'a> WeightPacker<'a> {
             })?;
             progress((done + 1) as f32 / rounds as f32);
         }
+
         drop(slices);
         Ok(WeightArena(map))
     }

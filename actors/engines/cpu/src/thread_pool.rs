@@ -162,6 +162,7 @@ impl PoolGuard<'_> {
         let shared = &*self.pool.shared;
         shared.jobs_started.fetch_add(1, Ordering::Relaxed);
         report_progress();
+
         if tasks <= 1 || self.pool.threads.is_empty() {
             let run_inline = || (0..tasks).for_each(|task| job(0, task));
             return catch_unwind(AssertUnwindSafe(run_inline)).map_err(|_| TaskPanicked);
@@ -170,12 +171,14 @@ impl PoolGuard<'_> {
             tasks < u32::MAX as usize / 2,
             "a job's task count must fit in 31 bits"
         );
+
         shared.finished.store(0, Ordering::Relaxed);
         shared.panicked.store(false, Ordering::Relaxed);
         let job_ptr: *const &Job<'_> = &job;
         shared
             .job
             .store(job_ptr.cast_mut().cast(), Ordering::Relaxed);
+
         shared.state.store((tasks as u64) << 32, Ordering::Release);
         fence(Ordering::SeqCst);
         if shared.parked.load(Ordering::SeqCst) > 0 {
@@ -183,6 +186,7 @@ impl PoolGuard<'_> {
                 handle.thread().unpark();
             }
         }
+
         shared.run_tasks(0);
         let mut spins = 0u32;
         while shared.finished.load(Ordering::Acquire) < tasks {
@@ -193,6 +197,7 @@ impl PoolGuard<'_> {
                 std::hint::spin_loop()
             }
         }
+
         if shared.panicked.load(Ordering::Relaxed) {
             Err(TaskPanicked)
         } else {

@@ -75,10 +75,12 @@ impl<'a> TensorLoader<'a> {
         let Some(source) = self.tensors.find(id)? else {
             return Ok(None);
         };
+
         let name = self.tensors.name(id);
         if source.rows > 1 && !source.cols.is_multiple_of(QUANT_BLOCK) {
             return Err(ModelError::Columns(name, source.cols));
         }
+
         if (source.rows, source.cols) != (rows, cols) {
             return Err(ModelError::Shape(
                 name,
@@ -88,6 +90,7 @@ impl<'a> TensorLoader<'a> {
                 cols,
             ));
         }
+
         let needed = source
             .dtype
             .row_bytes(cols)
@@ -95,6 +98,7 @@ impl<'a> TensorLoader<'a> {
         if needed != Some(source.data.len()) {
             return Err(ModelError::Length(name, source.data.len(), needed));
         }
+
         Ok(Some(source))
     }
 
@@ -123,6 +127,7 @@ impl<'a> TensorLoader<'a> {
         let ffn = config.intermediate_size;
         let q = config.q_size();
         let kv = config.kv_size();
+
         let qkv = [
             self.matrix(TensorId::Query(index), q, hidden)?,
             self.matrix(TensorId::Key(index), kv, hidden)?,
@@ -130,6 +135,7 @@ impl<'a> TensorLoader<'a> {
         ];
         let gate = self.matrix(TensorId::Gate(index), ffn, hidden)?;
         let up = self.matrix(TensorId::Up(index), ffn, hidden)?;
+
         Ok(LayerWeights {
             attention_norm: self.vector(TensorId::AttentionNorm(index), hidden)?,
             qkv: packer.stack(&qkv),
@@ -156,10 +162,12 @@ pub(crate) fn load(
         config.hidden_size.is_multiple_of(PANEL_ROWS),
         "hidden size must be a multiple of the panel height"
     );
+
     let loader = TensorLoader { tensors };
     let mut packer = WeightPacker::default();
     let vocab = config.vocab_size;
     let hidden = config.hidden_size;
+
     let layers = (0..config.num_layers)
         .map(|index| loader.layer(&mut packer, config, index))
         .collect::<Result<_, _>>()?;
@@ -168,6 +176,7 @@ pub(crate) fn load(
         .optional(TensorId::Output, vocab, hidden)?
         .map(|source| packer.stack(&[source]));
     let output_norm = loader.vector(TensorId::OutputNorm, hidden)?;
+
     let arena = packer.pack(pool, progress)?;
     Ok(Weights {
         arena,

@@ -213,6 +213,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<HubModel>(), Err(HubModelError), "{text:?}");
         }
+
         assert!(format!("a/{}", "b".repeat(97)).parse::<HubModel>().is_err());
     }
 
@@ -222,11 +223,13 @@ mod tests {
         let model: HubModel = "org/name".parse().unwrap();
         let repo_cache = RepoCache::new(cache.path(), &model);
         assert_eq!(repo_cache.path(), cache.path().join("models--org--name"));
+
         let commit = "0123456789abcdef0123456789abcdef01234567";
         assert_eq!(
             (repo_cache.commit("main"), repo_cache.commit(commit)),
             (None, Some(commit.to_owned()))
         );
+
         for (path, text) in [
             (repo_cache.ref_path("main"), commit),
             (repo_cache.snapshot(commit).join("config.json"), "{}"),
@@ -242,6 +245,7 @@ mod tests {
             statuses,
             [FileStatus::Cached, FileStatus::Absent, FileStatus::Unknown]
         );
+
         let snapshot = repo_cache.cached_snapshot("main").unwrap();
         assert_eq!(snapshot, repo_cache.path().join("snapshots").join(commit));
         assert_eq!(repo_cache.cached_snapshot("v2"), None);

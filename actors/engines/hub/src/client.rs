@@ -79,6 +79,7 @@ impl<'a> HubClient<'a> {
         if response.status() == StatusCode::NOT_FOUND {
             return Ok(None);
         }
+
         let headers = response.headers();
         let header_or =
             |name, fallback: &str| header(headers, name).or_else(|| header(headers, fallback));
@@ -88,11 +89,13 @@ impl<'a> HubClient<'a> {
         let digest = digest.filter(|digest| {
             !digest.is_empty() && digest.bytes().all(|b| b.is_ascii_alphanumeric())
         });
+
         let size =
             header_or("x-linked-size", CONTENT_LENGTH.as_str()).and_then(|size| size.parse().ok());
         let (Some(digest), Some(size)) = (digest, size) else {
             return Err(self.unexpected_response(&format!("missing digest or size for {file}")));
         };
+
         Ok(Some(RemoteFile { digest, size }))
     }
 
@@ -124,6 +127,7 @@ impl<'a> HubClient<'a> {
         } else {
             self.options.metadata_timeout
         };
+
         let hub = &self.options.endpoint;
         let repo = self.model.repo();
         let revision = revision.replace('/', "%2F");
@@ -131,6 +135,7 @@ impl<'a> HubClient<'a> {
         let initial_url =
             initial_url.map_err(|error| self.unreachable_error(NetworkError::Url(error.into())))?;
         let mut url = initial_url.clone();
+
         for _ in 0..MAX_REDIRECTS {
             let mut request = self.http.request(method.clone(), url.clone());
             if let Some(token) = &self.token
@@ -141,10 +146,12 @@ impl<'a> HubClient<'a> {
             if offset > 0 {
                 request = request.header(RANGE, format!("bytes={}-", offset));
             }
+
             let result = tokio::time::timeout(timeout, request.send()).await;
             let result =
                 result.map_err(|_| self.unreachable_error(NetworkError::NoResponse(timeout)))?;
             let response = result.map_err(|error| self.unreachable_error(error.into()))?;
+
             let next = response
                 .headers()
                 .get(LOCATION)
@@ -157,6 +164,7 @@ impl<'a> HubClient<'a> {
                 _ => return self.check_status(response),
             }
         }
+
         Err(self.unexpected_response("too many redirects"))
     }
 

@@ -44,6 +44,7 @@ pub(super) async fn download_file(
     let blob = fetch.repo_cache.blob_path(&remote.digest);
     let partial = blob.with_extension("incomplete");
     let _lock = lock_blob(fetch, remote, &partial).await?;
+
     if !blob.exists() {
         let dir = blob.parent().unwrap_or(&blob);
         fs::create_dir_all(dir).map_err(io_error(dir))?;
@@ -58,6 +59,7 @@ pub(super) async fn download_file(
         }
         fs::rename(&partial, &blob).map_err(io_error(&blob))?;
     }
+
     let link = fetch.snapshot().join(file);
     fs::create_dir_all(link.with_file_name("")).map_err(io_error(&link))?;
     let to_snapshot = "../".repeat(file.matches('/').count());
@@ -82,6 +84,7 @@ async fn lock_blob(
         .append(true)
         .open(&path)
         .map_err(io_error(&path))?;
+
     let size = || fs::metadata(partial).map_or(0, |partial| partial.len());
     let mut last_size = size();
     let mut last_progress = Instant::now();
@@ -91,6 +94,7 @@ async fn lock_blob(
             Err(TryLockError::Error(error)) => return Err(io_error(&path)(error)),
             Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
         }
+
         if size() != last_size {
             last_size = size();
             last_progress = Instant::now();
@@ -137,6 +141,7 @@ impl PartialFile {
             bytes: 0,
             hasher: new_hasher(remote),
         };
+
         let mut buffer = vec![0; 1 << 20];
         loop {
             let read = partial.file.read(&mut buffer).map_err(io_error(path))?;
@@ -145,6 +150,7 @@ impl PartialFile {
             if read == 0 {
                 return Ok(partial);
             }
+
             // Hashing a large file takes a while, so yield to let a shutdown cancel this task.
             tokio::task::yield_now().await;
         }
@@ -179,6 +185,7 @@ async fn download_and_verify(
         partial.restart(remote)?;
     }
     check_disk_space(fetch, file, remote.size - partial.bytes)?;
+
     let mut failed_attempts = 0;
     while partial.bytes < remote.size {
         let before = partial.bytes;
@@ -186,6 +193,7 @@ async fn download_and_verify(
         else {
             continue;
         };
+
         failed_attempts = if partial.bytes > before {
             1
         } else {
@@ -194,10 +202,12 @@ async fn download_and_verify(
         if !matches!(error, HubError::Unreachable { .. }) || failed_attempts >= MAX_ATTEMPTS {
             return Err(error);
         }
+
         tracing::warn!(file, %error, "download interrupted; resuming");
         tokio::time::sleep(fetch.client.options.initial_backoff * (1 << (failed_attempts - 1)))
             .await;
     }
+
     let actual_digest = hex::encode(partial.hasher.finish());
     // Mirrors may use opaque ETags, in which case only the size is verified.
     let verifiable = matches!(remote.digest.len(), 40 | 64)
@@ -206,6 +216,7 @@ async fn download_and_verify(
         partial.file.sync_all().map_err(io_error(path))?;
         return Ok(true);
     }
+
     fs::remove_file(path).map_err(io_error(path))?;
     Ok(false)
 }
@@ -220,6 +231,7 @@ async fn download_attempt(
 ) -> Result<(), HubError> {
     let client = &fetch.client;
     let mut response = client.read(&fetch.commit, file, partial.bytes).await?;
+
     let resumes_at_offset = |range: &str| range.starts_with(&format!("bytes {}-", partial.bytes));
     let range = response
         .headers()
@@ -232,12 +244,14 @@ async fn download_attempt(
             return Err(client.unreachable_error(NetworkError::FileStatus(status, file.into())));
         }
     }
+
     while partial.bytes < remote.size {
         let timeout = client.options.read_timeout;
         let chunk = tokio::time::timeout(timeout, response.chunk()).await;
         let chunk = chunk.map_err(|_| client.unreachable_error(NetworkError::Stalled(timeout)))?;
         let chunk = chunk.map_err(|error| client.unreachable_error(error.into()))?;
         let chunk = chunk.ok_or_else(|| client.unreachable_error(NetworkError::Truncated))?;
+
         partial.push(&chunk).map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 disk_full(fetch, file, remote.size - partial.bytes)
@@ -246,6 +260,7 @@ async fn download_attempt(
         })?;
         on_progress(partial.bytes);
     }
+
     Ok(())
 }
 

@@ -229,6 +229,7 @@ impl Hub {
                 SnapshotStatus::Incomplete => {}
             }
         }
+
         let fetch = self.fetch(model, &repo_cache, commit, scope, on_progress);
         match (fetch.await, fallback) {
             (Err(HubError::Unreachable { reason, .. }), Some(snapshot)) => {
@@ -252,16 +253,19 @@ impl Hub {
             Some(commit) => commit,
             None => client.resolve_commit().await?,
         };
+
         let fetch = SnapshotDownload {
             client,
             repo_cache,
             commit,
         };
         download::write_atomic(&repo_cache.ref_path(model.revision()), &fetch.commit)?;
+
         fetch.download_files(&COMPANION_FILES, &mut |_| {}).await?;
         for group in METADATA_FILES {
             fetch.download_first(group).await?;
         }
+
         // A tokenizer repository has no configuration, and a model's tokenizer may be elsewhere.
         if scope == DownloadScope::Full || !has_any(repo_cache, &fetch.commit, TOKENIZER_FILES) {
             fetch.require_file(
@@ -269,6 +273,7 @@ impl Hub {
                 "the model must be in Hugging Face transformers format",
             )?;
         }
+
         if scope == DownloadScope::Full {
             fetch.download_files(&[INDEX_FILE], &mut |_| {}).await?;
             let files = weight_files(&fetch.snapshot())?;
@@ -284,6 +289,7 @@ impl Hub {
                 fetch.require_file(file, hint)?;
             }
         }
+
         Ok(fetch.snapshot())
     }
 }
@@ -377,18 +383,21 @@ fn snapshot_status(repo_cache: &RepoCache, commit: &str, scope: DownloadScope) -
             .iter()
             .all(|file| has_status(file, FileStatus::Cached))
     };
+
     let has_config = has_status("config.json", FileStatus::Cached);
     let has_tokenizer = has_any(repo_cache, commit, TOKENIZER_FILES);
     let has_required_files = match scope {
         DownloadScope::Metadata => has_config || has_tokenizer,
         DownloadScope::Full => has_config && has_weights(),
     };
+
     let is_resolved = |group: &[&str]| {
         let preferred = group
             .iter()
             .find(|file| !has_status(file, FileStatus::Absent));
         preferred.is_none_or(|file| has_status(file, FileStatus::Cached))
     };
+
     if has_required_files && METADATA_FILES.into_iter().all(is_resolved) {
         SnapshotStatus::Complete
     } else if has_required_files && has_tokenizer && has_any(repo_cache, commit, CONFIG_FILES) {
@@ -410,6 +419,7 @@ fn weight_files(snapshot: &Path) -> Result<Vec<String>, HubError> {
     if !path.exists() {
         return Ok(vec![WEIGHTS_FILE.to_owned()]);
     }
+
     let text = std::fs::read_to_string(&path).map_err(io_error(&path))?;
     let index: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
     let listed = index["weight_map"]
@@ -419,6 +429,7 @@ fn weight_files(snapshot: &Path) -> Result<Vec<String>, HubError> {
     let files: BTreeSet<String> = listed
         .filter_map(|file| file.as_str().map(str::to_owned))
         .collect();
+
     // Prevents path traversal.
     let is_safe_name = |file: &String| {
         file.ends_with(".safetensors") && !file.contains('/') && !file.starts_with('.')
@@ -430,5 +441,6 @@ fn weight_files(snapshot: &Path) -> Result<Vec<String>, HubError> {
         );
         return Err(io_error(&path)(error));
     }
+
     Ok(files.into_iter().collect())
 }

@@ -75,10 +75,12 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
         .lock()
         .unwrap()
         .push(format!("{} {file}", request.method()));
+
     assert_eq!(request.headers()[header::AUTHORIZATION], "Bearer hf_secret");
     if let Some((status, code)) = repo.error_response {
         return (status, [("x-error-code", code)]).into_response();
     }
+
     // Like the real Hub, small files redirect within the same origin.
     if let Some(rest) = path.strip_prefix("/cached/") {
         let content = repo.files[rest].clone();
@@ -90,6 +92,7 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
         .as_ref());
         let tag = format!("W/\"{digest}\"");
         let size = content.len().to_string();
+
         let headers = [
             ("etag", tag.as_str()),
             ("x-repo-commit", COMMIT),
@@ -97,6 +100,7 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
         ];
         return (headers, content).into_response();
     }
+
     let revision = path
         .strip_prefix("/org/tiny/resolve/")
         .and_then(|rest| rest.split('/').next());
@@ -104,6 +108,7 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
         matches!(revision, Some("main" | COMMIT | "refs%2Fpr%2F1")),
         "{path}"
     );
+
     let Some(content) = repo.files.get(file) else {
         return (
             StatusCode::NOT_FOUND,
@@ -111,6 +116,7 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
         )
             .into_response();
     };
+
     if !file.ends_with(".safetensors") {
         return (
             StatusCode::TEMPORARY_REDIRECT,
@@ -118,6 +124,7 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
         )
             .into_response();
     }
+
     let digest = hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, content).as_ref());
     let size = repo
         .advertised_size
@@ -143,6 +150,7 @@ async fn store(
         (Method::GET, None),
         "the token must not reach the storage server"
     );
+
     let file = request.uri().path().trim_start_matches('/');
     let range = headers
         .get(header::RANGE)
@@ -152,6 +160,7 @@ async fn store(
         .lock()
         .unwrap()
         .push(format!("{file} {range}"));
+
     let from = range
         .strip_prefix("bytes=")
         .and_then(|range| range.strip_suffix('-')?.parse().ok());
@@ -160,6 +169,7 @@ async fn store(
     if repo.corrupt {
         rest[0] ^= 1;
     }
+
     let size = rest.len();
     let end = repo.disconnect_after.lock().unwrap().pop();
     let sent = stream::iter([Ok(Bytes::from(rest[..end.unwrap_or(size)].to_vec()))]);
@@ -168,6 +178,7 @@ async fn store(
         tokio::task::yield_now().await;
         Err(io::Error::other("injected disconnect"))
     });
+
     let status = if from > 0 {
         StatusCode::PARTIAL_CONTENT
     } else {
@@ -244,6 +255,7 @@ async fn downloads_once_into_standard_cache_layout() {
         )
         .await
         .unwrap();
+
     let model = server.cache.path().join("models--org--tiny");
     assert_eq!(snapshot, model.join("snapshots").join(COMMIT));
     assert_eq!(fs::read(snapshot.join(WEIGHTS_FILE)).unwrap(), weights());
@@ -265,6 +277,7 @@ async fn downloads_once_into_standard_cache_layout() {
         progress.is_sorted() && progress.last() == Some(&1.0),
         "{progress:?}"
     );
+
     server.take_requests();
     server.get(DownloadScope::Full).await.unwrap();
     assert_eq!(
@@ -285,6 +298,7 @@ async fn metadata_scope_skips_weights_and_records_revision() {
             .iter()
             .all(|request| !request.contains("safetensors"))
     );
+
     let hub = Hub::new(server.options());
     let again = hub
         .snapshot_download(
@@ -294,6 +308,7 @@ async fn metadata_scope_skips_weights_and_records_revision() {
         )
         .await
         .unwrap();
+
     assert_eq!(again, snapshot, "both revisions resolve to the same commit");
     assert!(
         server
@@ -427,6 +442,7 @@ async fn downloads_the_preferred_tokenizer_and_its_companions() {
         ..MockRepo::default()
     })
     .await;
+
     let snapshot = server.get(DownloadScope::Metadata).await.unwrap();
     for file in [
         "tekken.json",
@@ -436,6 +452,7 @@ async fn downloads_the_preferred_tokenizer_and_its_companions() {
         assert!(snapshot.join(file).exists(), "{file}");
     }
     assert!(!snapshot.join("tokenizer.model").exists());
+
     server.take_requests();
     server.get(DownloadScope::Metadata).await.unwrap();
     assert_eq!(server.take_requests(), [""; 0]);
@@ -482,6 +499,7 @@ async fn http_errors_have_actionable_messages() {
             ..mock_repo()
         })
         .await;
+
         let error = server
             .get(DownloadScope::Full)
             .await
@@ -542,6 +560,7 @@ async fn unreachable_hub_falls_back_to_cache() {
         })
     };
     let model: HubModel = NAME.parse().unwrap();
+
     for offline in [false, true] {
         let error = unreachable_hub(offline)
             .snapshot_download(&model, DownloadScope::Full, &mut |_| {})
@@ -553,6 +572,7 @@ async fn unreachable_hub_falls_back_to_cache() {
             "{error}"
         );
     }
+
     // Simulates a cache written by a tool that never looked up the optional files.
     let snapshot = server.get(DownloadScope::Full).await.unwrap();
     fs::remove_dir_all(server.cache.path().join("models--org--tiny/.no_exist")).unwrap();

@@ -65,6 +65,7 @@ impl AdapterTracker {
         let previous_paths = self.paths.unwrap_or_default();
         let mut adapters = self.adapters;
         adapters.retain(|name, _| paths.get(name) == previous_paths.get(name));
+
         let label_bytes = |name: &String| name.len() + LABEL_OVERHEAD_BYTES;
         let mut total_bytes: usize = adapters.keys().map(label_bytes).sum();
         for (name, path) in &paths {
@@ -75,6 +76,7 @@ impl AdapterTracker {
                 tracing::warn!(%error, "ignoring a LoRA adapter with an invalid name");
                 continue;
             }
+
             total_bytes += label_bytes(name);
             if total_bytes > max_bytes {
                 tracing::warn!(
@@ -86,6 +88,7 @@ impl AdapterTracker {
             }
             adapters.insert(name.clone(), digest_adapter(path));
         }
+
         Self {
             paths: Some(paths),
             adapters,

@@ -60,10 +60,12 @@ impl CheckpointSource {
             let weights = identify_weights(Path::new(path), &self.options);
             return Ok(weights.unwrap_or_else(|| path.to_owned()));
         }
+
         if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded_id {
             let reason = "the model files changed; restart both the engine and this worker";
             return Err(LoadError::malformed(&self.path, reason));
         }
+
         // An engine that was given a repository name resolves `main` again when it restarts.
         if self.was_main
             && engine_path == repo_from_snapshot(&self.path).as_deref()
@@ -72,6 +74,7 @@ impl CheckpointSource {
             let reason = "the model's main branch moved; restart both the engine and this worker";
             return Err(LoadError::malformed(&self.path, reason));
         }
+
         let distinct_engine_path = engine_path
             .filter(|path| !self.is_same_model(path))
             .map(Path::new);
@@ -83,6 +86,7 @@ impl CheckpointSource {
                 "cannot read the engine's weights, so changes to them go undetected; set --label revision=NAME"
             );
         }
+
         let engine_checkpoint = match distinct_engine_path {
             Some(path) if is_identifiable => commit_or_digest(path, &self.options, &mut |_| {})?,
             Some(path) => path.display().to_string(),

@@ -38,6 +38,7 @@ pub(crate) async fn run(
     if let Some(rank) = context.options.rank {
         pin_rank(context.protocol, &mut request.http_request, rank.index);
     }
+
     let attempt = if let Some(sequence) = request.constrained.take()
         && let Some(StructuredOutput::Tag(tag)) = sequence.structured_output.clone()
     {
@@ -56,6 +57,7 @@ pub(crate) async fn run(
         Ok(attempt) => (attempt.final_chunk, attempt.response),
         Err(error) => (ResponseChunk::error(error), None),
     };
+
     let outcome = match &final_chunk.end {
         Some(StreamEnd::Error(SequenceError::Unavailable(_))) => "gone",
         Some(StreamEnd::Error(SequenceError::Busy(_))) => "busy",
@@ -64,6 +66,7 @@ pub(crate) async fn run(
     };
     metrics::counter!(Metric::EngineRequests.name(), "engine" => context.protocol.label(), "outcome" => outcome)
         .increment(1);
+
     let has_failed = matches!(final_chunk.end, Some(StreamEnd::Error(_)));
     sender.send(IoEvent::Chunk(id, final_chunk)).await;
     response.filter(|_| !has_failed)
@@ -118,6 +121,7 @@ async fn stream_response(
         let reason = "the server has unloaded the LoRA adapter".to_owned();
         return Ok(ResponseChunk::error(SequenceError::Busy(reason)));
     }
+
     if let Some(pass_through) = &request.pass_through {
         let status = response.status().as_u16();
         if status != 200 {
@@ -129,14 +133,17 @@ async fn stream_response(
             return document::relay(response, request.id, sender).await;
         }
     }
+
     if response.status() != 200 {
         return Ok(ResponseChunk::error(parse_error_response(response).await));
     }
+
     let logprob_bytes = request.parser.num_prompt_logprobs() * LOGPROB_JSON_BYTES;
     let mut decoder = SseDecoder::with_extra_bytes(logprob_bytes);
     let mut events = Vec::new();
     // Batching starts after the first token, so that it does not add to TTFT.
     let mut is_decoding = false;
+
     'stream: while let Some(bytes) = response.chunk().await? {
         decoder
             .push(&bytes, &mut events)
@@ -152,9 +159,11 @@ async fn stream_response(
                     .unwrap_or_else(unavailable),
                 Err(_) => unavailable("the server sent an event that is not JSON"),
             };
+
             if chunk.end.is_some() {
                 return Ok(chunk);
             }
+
             *has_output |= !chunk.tokens.is_empty();
             if is_decoding {
                 sender.send_batched(IoEvent::Chunk(request.id, chunk)).await;
@@ -164,10 +173,12 @@ async fn stream_response(
             }
         }
     }
+
     let chunk = request.parser.finish();
     if chunk.end.is_some() {
         return Ok(chunk);
     }
+
     sender.send(IoEvent::Chunk(request.id, chunk)).await;
     Ok(unavailable(
         "the server closed the stream before the response was complete",

@@ -36,6 +36,7 @@ pub(crate) fn split_by_rank(
             return Err(OptionsError::PortCollision(events.clone(), ranks.len()));
         }
     }
+
     Ok(workers)
 }
 

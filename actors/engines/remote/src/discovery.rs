@@ -104,6 +104,7 @@ impl ServerMetadata {
                 "/v1/models lists no model; --engine-url must be the base URL, without /v1";
             return Err(DiscoveryError::NotReady(reason.to_owned()));
         };
+
         let text = |value: &Value| value.as_str().map(str::to_owned);
         let positive = |value: &Value| parse_count(value).filter(|count| *count > 0);
         let mut metadata = Self {
@@ -116,6 +117,7 @@ impl ServerMetadata {
             is_pooling: false,
             is_prefix_cache_disabled: false,
         };
+
         match metadata.protocol {
             EngineProtocol::Vllm => {
                 let metrics = get_metrics(client).await?;
@@ -148,11 +150,13 @@ impl ServerMetadata {
             }
             EngineProtocol::OpenAi => {}
         }
+
         if metadata.ranks.len() > MAX_RANKS as usize {
             return Err(DiscoveryError::Misconfigured(format!(
                 "the server has more than {MAX_RANKS} data-parallel ranks; split them among several servers"
             )));
         }
+
         Ok(metadata)
     }
 

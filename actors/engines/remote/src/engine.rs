@@ -111,6 +111,7 @@ impl RemoteEngine {
             health_check_trigger: Notify::new(),
             defers_grammar: None.into(),
         };
+
         Self {
             protocol: options.protocol,
             codec: model.codec.clone(),
@@ -166,6 +167,7 @@ impl RemoteEngine {
                 if load.progress != self.server_load.progress {
                     self.watchdog.record_activity();
                 }
+
                 self.server_load = load;
                 if let Some(blocks) = self.server_kv_blocks() {
                     self.capabilities.limits.kv_blocks = blocks;
@@ -176,6 +178,7 @@ impl RemoteEngine {
                 let reported = server_info.context_length.unwrap_or(card.context_length);
                 card.context_length = reported.min(self.max_model_len);
                 card.checkpoint.clone_from(&server_info.checkpoint);
+
                 self.server_info = server_info;
                 self.unavailable_reason = None;
                 if self.watchdog.stall_reason().is_some() {
@@ -236,6 +239,7 @@ impl RemoteEngine {
     /// watchdog retries a probe that fails or is not sent.
     fn send_probe(&mut self) {
         self.update_up_gauge();
+
         let mut request = SequenceRequest {
             id: PROBE_ID,
             prompt: self.codec.encode("1, 2, 3,").unwrap_or_default().into(),
@@ -255,6 +259,7 @@ impl RemoteEngine {
             pass_through: None,
             trace_parent: None,
         };
+
         let mode = self.capabilities.card.processing;
         let payloads = if mode.has_tokenizer() {
             vec![None]
@@ -352,6 +357,7 @@ impl RemoteEngine {
             tracing::info!(engine = %self.protocol, "probe request completed; the server has recovered");
             self.update_up_gauge();
         }
+
         // The request may have been canceled.
         let Some(inflight) = self.running.get_mut(&id) else {
             return;
@@ -364,6 +370,7 @@ impl RemoteEngine {
                 return self.fail(id, error, output);
             }
         };
+
         let num_tokens = match &delta.pass_through {
             Some(output) => usize::try_from(output.new_tokens).unwrap_or(0),
             None => delta.tokens.len(),
@@ -373,6 +380,7 @@ impl RemoteEngine {
             let step = self.estimate_step_time(id, num_tokens, now);
             output.measurements.get_or_insert_default().extend(step);
         }
+
         if delta.finish.is_some() {
             self.remove_sequence(id);
         }
@@ -394,9 +402,11 @@ impl RemoteEngine {
         if previous_token_at.is_some() && self.running.keys().next() != Some(&id) {
             return None;
         }
+
         let is_decoding = |inflight: &&InflightRequest| inflight.sequence.last_token_at.is_some();
         let num_decoding = self.running.values().filter(is_decoding).count();
         let sequence = &self.running.get(&id)?.sequence;
+
         match previous_token_at {
             Some(last) => {
                 let elapsed = now.saturating_duration_since(last)
@@ -414,6 +424,7 @@ impl RemoteEngine {
                 let prefill_start = previous_end
                     .unwrap_or(sequence.sent_at)
                     .max(sequence.sent_at);
+
                 let is_cache_hit_known = sequence.cached_reported
                     || (self.inventory.len() > 0 && sequence.request.pass_through.is_none());
                 // Otherwise the time is mostly that of loading KV blocks.
@@ -451,6 +462,7 @@ impl RemoteEngine {
             let Some((queue_key, mut request)) = self.waiting.pop_first() else {
                 return;
             };
+
             let remaining_context = self.max_context().saturating_sub(request.prompt.len());
             let remaining_context = u32::try_from(remaining_context).unwrap_or(u32::MAX);
             request.stop.max_tokens = request.stop.max_tokens.min(remaining_context).max(1);
@@ -517,6 +529,7 @@ impl Engine for RemoteEngine {
 
     fn submit(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
         protocol::strip_model_defaults(self.protocol, &mut request, self.codec.sampling_defaults);
+
         let prompt = request.prompt.len();
         let context = self.max_context();
         let vocab = self.codec.vocab_size;
@@ -537,6 +550,7 @@ impl Engine for RemoteEngine {
                 engine: self.protocol.label(),
             });
         }
+
         if let Some(structured_output) = &request.structured_output {
             structured_output.validate()?;
             protocol::structured_output::request_field(self.protocol, structured_output)?;
@@ -621,6 +635,7 @@ impl Engine for RemoteEngine {
         let queued = u64::from(self.server_load.waiting.unwrap_or(0));
         // The server may have other clients, so its request count can exceed `num_inflight`.
         let server_requests = u64::from(self.server_load.running.unwrap_or(0)) + queued;
+
         let blocks_total = self
             .server_kv_blocks()
             .unwrap_or(self.capabilities.limits.kv_blocks);
@@ -629,6 +644,7 @@ impl Engine for RemoteEngine {
             .kv_usage
             .zip(self.server_kv_blocks())
             .map(|(usage, total)| (usage * f64::from(total)) as u32);
+
         let running = || self.running.values().map(|inflight| &inflight.sequence);
         let num_blocks =
             |sequence: &RemoteSequence| sequence.num_blocks(self.capabilities.card.block_size);
@@ -640,6 +656,7 @@ impl Engine for RemoteEngine {
             .values()
             .map(|request| request.num_prompt_tokens() as u64)
             .sum();
+
         EngineLoad {
             running: to_u32(num_inflight.max(server_requests).saturating_sub(queued)),
             waiting: to_u32(self.waiting.len() as u64 + queued),

@@ -62,6 +62,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
     let mut checks_while_down = 0u32;
     let mut last_reason = String::new();
     let mut adapters = AdapterTracker::default();
+
     loop {
         let result = match check_health(&context, is_up).await {
             Ok(()) if !is_up => fetch_server_info(&context)
@@ -71,11 +72,13 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
             Ok(()) => Ok(None),
             Err(error) => Err(error),
         };
+
         let gauge = metrics::gauge!(Metric::EngineUp.name(), "engine" => context.protocol.label());
         match result {
             Ok(server_info) => {
                 failures = 0;
                 checks_while_down = 0;
+
                 // Send the load first, so that the KV capacity is known when the engine becomes
                 // available.
                 if let Some(load) = fetch_load(&context).await {
@@ -84,6 +87,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                 if let Some(adapters) = adapters.poll(&context).await {
                     sender.send(IoEvent::Adapters(adapters)).await;
                 }
+
                 if let Some(server_info) = server_info {
                     tracing::info!(engine = %context.protocol, url = %context.options.url, model = ?server_info.model, "remote engine is available");
                     is_up = true;
@@ -103,15 +107,18 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                     tracing::warn!(engine = %context.protocol, url = %context.options.url, reason, "remote engine is unavailable");
                 }
                 gauge.set(0.0);
+
                 // A restarted server reads its adapters again, and may have other flags.
                 adapters = AdapterTracker::default();
                 *context.defers_grammar.lock() = None;
                 failures = 0;
                 checks_while_down = checks_while_down.wrapping_add(1);
+
                 let reason = context.describe_error(reason);
                 sender.send(IoEvent::Unavailable(reason)).await;
             }
         }
+
         let interval = if is_up {
             CHECK_INTERVAL
         } else {

@@ -230,9 +230,11 @@ impl HttpClient {
             json.extend_from_slice(members);
         }
         let json = Bytes::from(json);
+
         let url = format!("{}{path}", self.base_url);
         // A malformed value from an SDK caller must not count as a failure of the server.
         let trace_parent = trace_parent.and_then(|text| HeaderValue::from_str(text).ok());
+
         let build = |client: &Client| {
             let mut request = client
                 .post(&url)
@@ -246,6 +248,7 @@ impl HttpClient {
                 None => request,
             }
         };
+
         if is_single_use(body) {
             return Ok(build(&self.unpooled).send().await?);
         }
@@ -394,8 +397,10 @@ mod tests {
             .with_no_client_auth()
             .with_single_cert(vec![identity.cert.der().clone()], key);
         let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}/prefix", listener.local_addr().unwrap());
+
         let get_trusting = async |root: &rcgen::Certificate| {
             let roots = vec![Certificate::from_der(root.der()).unwrap()];
             let key = HeaderValue::from_static("Bearer key");
@@ -406,6 +411,7 @@ mod tests {
             };
             tokio::join!(client.get("/path", TIMEOUT), serve).0
         };
+
         assert_eq!(get_trusting(&identity.cert).await, Ok((200, Vec::new())));
         let error = get_trusting(&generate().cert).await.unwrap_err();
         assert!(error.to_string().contains("--engine-ca-file"), "{error}");

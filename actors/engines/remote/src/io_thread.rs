@@ -43,6 +43,7 @@ impl IoThread {
         if context.protocol != EngineProtocol::LlamaCpp {
             context.client = Arc::new(context.client.with_pool().map_err(std::io::Error::other)?);
         }
+
         let (requests, request_rx) = mpsc::channel(MAX_PENDING_REQUESTS);
         let (sender, events) = mpsc::channel(MAX_PENDING_EVENTS);
         let notifier = Arc::<EngineNotifier>::default();
@@ -50,6 +51,7 @@ impl IoThread {
             events: sender,
             notifier: notifier.clone(),
         };
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -61,6 +63,7 @@ impl IoThread {
         let thread = std::thread::Builder::new()
             .name("remote-io".to_owned())
             .spawn(work)?;
+
         Ok(Self {
             requests: Some(requests),
             events,
@@ -130,6 +133,7 @@ async fn serve(
     if context.protocol == EngineProtocol::Trtllm {
         tasks.spawn(trtllm::poll(context.clone(), event_sender.clone()));
     }
+
     loop {
         let received = tokio::select! {
             received = requests.recv() => received,
@@ -147,12 +151,14 @@ async fn serve(
         else {
             return;
         };
+
         let context = context.clone();
         let event_sender = event_sender.clone();
         if let Some(call) = native {
             tasks.spawn(async move { call.run(&context, request, &event_sender, canceled).await });
             continue;
         }
+
         // Cancellation drops the request future, which closes its connection.
         tasks.spawn(async move {
             tokio::select! {

@@ -114,6 +114,7 @@ impl RemoteModel {
         let id = served_name(options, reported)?;
         let ranks = connect_ranks(server, &reported.ranks).map_err(LoadError::options)?;
         let bundle_digest = metadata.bundle.digest();
+
         let mut on_hashed = |fraction| {
             progress(ProgressUpdate {
                 stage: "hashing",
@@ -125,6 +126,7 @@ impl RemoteModel {
             None => CheckpointSource::without_files(&options.identity),
         };
         let checkpoint = source.identify(reported.model_path.as_deref())?;
+
         let identity = KvIdentity {
             model: &id,
             checkpoint: &checkpoint,
@@ -132,15 +134,18 @@ impl RemoteModel {
             bundle_digest: &bundle_digest,
             revision: options.identity.revision.as_deref(),
         };
+
         let mut expected = reported.clone();
         if options.served_name.is_some() {
             expected.served_name = None;
         }
+
         let context_length = metadata.context_length;
         // Until the server reports its capacity, assume that every sequence fits at full length.
         let blocks = context_length
             .div_ceil(reported.block_size)
             .saturating_mul(options.max_num_seqs);
+
         Ok(Self {
             card: ModelCard {
                 hash_seed: identity.hash_seed(),

@@ -78,6 +78,7 @@ impl RemoteSequence {
         if self.request.pass_through.is_some() {
             return self.apply_pass_through(chunk);
         }
+
         let mut tokens = chunk.tokens;
         let vocab = codec.vocab_size;
         if let Some(invalid) = tokens.iter().find(|token| token.id >= vocab) {
@@ -87,10 +88,12 @@ impl RemoteSequence {
             );
             return Err(SequenceError::Unavailable(reason));
         }
+
         // vLLM also lists the sampled token if it is not among the most likely ones.
         if !self.request.sampling.extra.contains(LOGPROB_TOKEN_IDS) {
             truncate_top(&mut tokens, self.request.logprobs.unwrap_or(0));
         }
+
         let mut prompt_logprobs = chunk.prompt_logprobs;
         if let Some(count) = self.request.sampling.prompt_logprobs
             && self.num_output_tokens == 0
@@ -100,6 +103,7 @@ impl RemoteSequence {
             truncate_top(&mut prompt_logprobs, count);
             self.pending_cached_tokens = Some(0);
         }
+
         let finish = match self.truncate_at_stop(&mut tokens) {
             Some(finish) => Some(finish),
             None => match chunk.end {
@@ -116,6 +120,7 @@ impl RemoteSequence {
                 Some(StreamEnd::Error(error)) => return Err(error),
             },
         };
+
         self.num_output_tokens = self
             .num_output_tokens
             .saturating_add(u32::try_from(tokens.len()).unwrap_or(u32::MAX));
@@ -125,6 +130,7 @@ impl RemoteSequence {
             self.cached_reported = true;
             self.pending_cached_tokens = Some(cached);
         }
+
         if tokens.is_empty() && finish.is_none() {
             return Ok(None);
         }
@@ -159,6 +165,7 @@ impl RemoteSequence {
         let Some(output) = chunk.pass_through else {
             return Ok(None);
         };
+
         self.num_prompt_tokens = output
             .prompt_tokens
             .map_or(self.num_prompt_tokens, u64::from);
@@ -170,6 +177,7 @@ impl RemoteSequence {
             // The prefill is complete, although no token will arrive.
             self.last_token_at = Some(self.sent_at);
         }
+
         Ok(Some(SequenceDelta {
             id: self.request.id,
             cached_tokens: chunk.cached_tokens,

@@ -38,6 +38,7 @@ pub(crate) fn parse(text: &str, rank: Option<u32>) -> ServerLoad {
     if let Some(rank) = rank {
         samples.retain(|sample| sample.rank().is_none_or(|label| label == rank));
     }
+
     let values = |names: &[&str]| -> Vec<f64> {
         samples
             .iter()
@@ -51,6 +52,7 @@ pub(crate) fn parse(text: &str, rank: Option<u32>) -> ServerLoad {
         // The integer casts below saturate.
         (!values.is_empty()).then(|| values.iter().sum::<f64>())
     };
+
     let usages = values(&[
         "vllm:kv_cache_usage_perc",
         "vllm:gpu_cache_usage_perc",
@@ -61,6 +63,7 @@ pub(crate) fn parse(text: &str, rank: Option<u32>) -> ServerLoad {
         .iter()
         .filter_map(|sample| sample.vllm_kv_capacity(num_ranks))
         .sum();
+
     ServerLoad {
         running: sum(&[
             "vllm:num_requests_running",

@@ -135,13 +135,16 @@ impl Fixture {
             replay: replay.then(|| endpoint(server.replay)),
             ..server_options(protocol, &server.url())
         };
+
         let options = options(Some(folder.path().to_owned()));
         let model = RemoteModel::load(&options, &server, &discover(&server), &mut |_| {})
             .expect("model should load");
+
         let mut engine = model.create_engine();
         let (wake_tx, wake_rx) = sync_channel(1);
         // A full channel means that a wakeup is already pending.
         engine.set_waker(Arc::new(move || wake_tx.try_send(()).unwrap_or_default()));
+
         let seed = model.card().hash_seed;
         let deltas = Vec::new();
         let events = Vec::new();
@@ -260,6 +263,7 @@ fn token_protocols_relay_server_output() {
         let server = FakeEngine::start();
         let mut fixture = Fixture::connect(protocol, &server);
         let prompt = prompt(40);
+
         for id in 1..=2 {
             assert_eq!(
                 fixture.run_request(request(id, &prompt)),
@@ -277,6 +281,7 @@ fn token_protocols_relay_server_output() {
             (Some(0), Some(32)),
             "{protocol}"
         );
+
         server.set_fault(InjectedFault::Stop(3, 257));
         assert_eq!(
             fixture.run_request(request(3, &prompt)),
@@ -288,6 +293,7 @@ fn token_protocols_relay_server_output() {
             (4, 257),
             "{protocol}"
         );
+
         let load = fixture.engine.load();
         assert_eq!(
             (load.running, load.waiting, load.prefill_tokens),
@@ -299,6 +305,7 @@ fn token_protocols_relay_server_output() {
             (20, 64),
             "{protocol}"
         );
+
         fixture.step_until("all responses are closed", |_| {
             server.active_requests() == 0
         });
@@ -435,6 +442,7 @@ fn server_failures_map_to_typed_errors() {
         (InjectedFault::Malformed(2), "not JSON", 2),
         (InjectedFault::Token(900), "--model", 2),
     ];
+
     for (id, (fault_mode, text, kind)) in cases.into_iter().enumerate() {
         server.set_fault(fault_mode.clone());
         assert_eq!(
@@ -442,6 +450,7 @@ fn server_failures_map_to_typed_errors() {
             FinishReason::Error,
             "{fault_mode:?}"
         );
+
         let error = &fixture.errors[&SequenceId(id as u64)];
         let found = match error {
             SequenceError::Rejected(_) => 0,
@@ -453,12 +462,15 @@ fn server_failures_map_to_typed_errors() {
             error.to_string().contains(text) && found == kind,
             "{fault_mode:?}: {error:?}"
         );
+
         fixture.step_until("engine is available", |fixture| {
             fixture.engine.check_available().is_ok()
         });
     }
+
     // Tokens received before the disconnect are still delivered.
     assert!((1..=3).contains(&fixture.tokens(5).len()));
+
     server.set_fault(InjectedFault::None);
     assert_eq!(
         fixture.run_request(request(99, &prompt(20))),
@@ -540,6 +552,7 @@ fn excess_requests_queue_locally_by_priority() {
     let server = FakeEngine::start();
     server.set_fault(InjectedFault::Hang(0));
     let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+
     for id in 0..12 {
         let priority = if id == 11 { -1 } else { 0 };
         fixture.submit(SequenceRequest {
@@ -548,6 +561,7 @@ fn excess_requests_queue_locally_by_priority() {
         });
         fixture.step();
     }
+
     let rejected = fixture.engine.submit(SequenceRequest {
         hash_seed: fixture.seed,
         ..request(50, &prompt(3))
@@ -559,11 +573,13 @@ fn excess_requests_queue_locally_by_priority() {
             limit: 8
         })
     );
+
     let load = fixture.engine.load();
     assert_eq!(
         (load.running, load.waiting, load.prefill_tokens),
         (4, 8, 78)
     );
+
     fixture.step_until("four requests are sent", |_| server.calls().len() == 4);
     assert!(fixture.engine.cancel(SequenceId(0)) && fixture.engine.cancel(SequenceId(9)));
     fixture.step_until("highest-priority request is sent", |_| {
@@ -579,6 +595,7 @@ fn excess_requests_queue_locally_by_priority() {
 fn llama_cpp_prompt_cache_is_disabled_once_it_holds_a_salted_prompt() {
     let server = FakeEngine::start();
     let mut fixture = Fixture::connect(EngineProtocol::LlamaCpp, &server);
+
     for (id, hash_seed) in [(1, fixture.seed), (2, HashSeed(6)), (3, fixture.seed)] {
         fixture
             .engine
@@ -594,6 +611,7 @@ fn llama_cpp_prompt_cache_is_disabled_once_it_holds_a_salted_prompt() {
                 .any(|delta| delta.id == SequenceId(id) && delta.finish.is_some())
         });
     }
+
     let flags: Vec<bool> = server
         .calls()
         .iter()
@@ -611,6 +629,7 @@ fn invalid_requests_are_rejected() {
         hash_seed: seed,
         ..request
     };
+
     assert_eq!(
         fixture.engine.submit(with_seed(request(1, &[]))),
         Err(SubmitError::EmptyPrompt)
@@ -622,6 +641,7 @@ fn invalid_requests_are_rejected() {
             vocab: 258
         })
     );
+
     let long = fixture.engine.submit(with_seed(request(1, &prompt(8_192))));
     assert_eq!(
         long,
@@ -630,6 +650,7 @@ fn invalid_requests_are_rejected() {
             context: 8_192
         })
     );
+
     let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
     let long = fixture.engine.submit(SequenceRequest {
         hash_seed: fixture.seed,
@@ -643,6 +664,7 @@ fn invalid_requests_are_rejected() {
         }),
         "the server's shorter context length applies"
     );
+
     fixture.step_until("KV capacity is reported", |fixture| {
         fixture.engine.load().blocks_total == 512
     });
@@ -662,6 +684,7 @@ fn outage_fails_requests_and_engine_recovers() {
     let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
     fixture.submit(request(1, &prompt(20)));
     fixture.step_until("two tokens arrive", |fixture| fixture.tokens(1).len() == 2);
+
     let ports = server.ports();
     drop(server);
     fixture.step_until("request fails", |fixture| {
@@ -671,6 +694,7 @@ fn outage_fails_requests_and_engine_recovers() {
         fixture.errors[&SequenceId(1)],
         SequenceError::Unavailable(_)
     ));
+
     fixture.step_until("engine is unavailable", |fixture| {
         fixture.engine.check_available().is_err()
     });
@@ -682,6 +706,7 @@ fn outage_fails_requests_and_engine_recovers() {
         matches!(result, Err(SubmitError::Unavailable(_))),
         "{result:?}"
     );
+
     let server = FakeEngine::start_on_ports(ports);
     fixture.step_until("engine recovers", |fixture| {
         fixture.engine.check_available().is_ok()
@@ -690,6 +715,7 @@ fn outage_fails_requests_and_engine_recovers() {
         fixture.run_request(request(3, &prompt(20))),
         FinishReason::Length
     );
+
     server.set_fault(InjectedFault::Unhealthy);
     fixture.step_until(
         "failed health checks mark the engine unavailable",
@@ -723,11 +749,13 @@ fn kv_events_update_inventory() {
     fixture.step_until("engine is available", |fixture| {
         fixture.engine.check_available().is_ok()
     });
+
     // The subscriber may not be connected yet, in which case replay delivers these events.
     fixture.run_request(request(1, &first));
     fixture.step_until("first prompt is cached", |fixture| {
         is_cached(fixture, &first)
     });
+
     server.shared.messages_to_drop.store(2, Ordering::SeqCst);
     fixture.step_until("subscriber is connected", |_| {
         server.subscriber_count() == 1
@@ -742,6 +770,7 @@ fn kv_events_update_inventory() {
         fixture.engine.inventory().offloaded,
         Vec::<TierInventory>::new()
     );
+
     server.clear_cache();
     fixture.step_until("inventory is cleared", |fixture| {
         fixture.engine.inventory().device.is_empty()
@@ -793,6 +822,7 @@ fn recorded_vllm_events_map_to_router_hashes() {
     fixture.step_until("subscriber is connected", |fixture| {
         server.subscriber_count() == 1 && fixture.engine.check_available().is_ok()
     });
+
     let mut translator = EventTranslator::new(fixture.seed, 16, 1_000);
     let mut events = Vec::new();
     for payload in recorded_payloads() {
@@ -803,6 +833,7 @@ fn recorded_vllm_events_map_to_router_hashes() {
         }
         server.shared.publish_bytes(payload);
     }
+
     let expected: BTreeSet<_> = translator.blocks(Tier::Device).collect();
     assert!(expected.len() >= 20);
     fixture.step_until("inventory matches the recording", |fixture| {

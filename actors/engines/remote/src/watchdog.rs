@@ -99,11 +99,13 @@ impl ServerWatchdog {
         }
         self.last_check = Some(now);
         self.residual_allowance = self.residual_allowance.saturating_sub(CHECK_INTERVAL);
+
         let sequences: Vec<_> = sequences.collect();
         if sequences.is_empty() && !self.stalled {
             self.timer.reset();
             return None;
         }
+
         let pending = sequences
             .iter()
             .filter(|sequence| sequence.last_token_at.is_none())
@@ -117,6 +119,7 @@ impl ServerWatchdog {
             .residual_allowance
             .max(self.config.prefill_allowance(tokens_until_progress));
         self.timer.tick(self.residual_allowance);
+
         let timeout = if self.stalled {
             self.probe_timeout
         } else {
@@ -129,10 +132,12 @@ impl ServerWatchdog {
                 self.probe_timeout = (2 * timeout).min(FIRST_TOKEN_TIMEOUT).max(timeout);
                 return Some(WatchdogAction::Probe);
             }
+
             self.stalled = true;
             self.probe_timeout = timeout;
             return Some(WatchdogAction::FailAll);
         }
+
         let mut expired = Vec::new();
         for sequence in sequences {
             // A server's tool parser may send nothing until a call is complete.
@@ -142,12 +147,14 @@ impl ServerWatchdog {
             } else {
                 NEXT_TOKEN_TIMEOUT
             };
+
             let timer = &mut sequence.stall_timer;
             timer.tick(self.config.prefill_allowance(backlog));
             if timer.exceeds(timeout.max(self.config.timeout)) {
                 expired.push(sequence.request.id);
             }
         }
+
         (!expired.is_empty()).then_some(WatchdogAction::Fail(expired))
     }
 }

@@ -29,12 +29,14 @@ pub(super) fn check(text: &str, is_lark: bool) -> Result<(), StructuredOutputErr
         }
         Ok(())
     };
+
     check_count(&["("], MAX_GROUPS, "groups")?;
     check_count(
         &[r"\p", r"\P", r"\w", r"\W"],
         MAX_UNICODE_CLASSES,
         "Unicode classes",
     )?;
+
     if has_ignore_case_flag(text, "(?") || (is_lark && has_ignore_case_flag(text, "/")) {
         check_count(
             &[r"\p", r"\P", "["],
@@ -42,6 +44,7 @@ pub(super) fn check(text: &str, is_lark: bool) -> Result<(), StructuredOutputErr
             "case-insensitive character classes",
         )?;
     }
+
     Ok(())
 }
 
@@ -80,6 +83,7 @@ mod tests {
                     .contains("exceed the limit")
             );
         }
+
         assert_eq!(
             StructuredOutput::Regex(r"(?i)[a-z]+@\w+".to_owned()).validate(),
             Ok(())

@@ -213,6 +213,7 @@ pub fn reduce(
             _ => json!({}),
         });
     }
+
     let mut reducer = Reducer {
         root,
         enforcement,
@@ -221,6 +222,7 @@ pub fn reduce(
         bytes: 0,
     };
     let mut reduced = reducer.reduce_schema(schema)?;
+
     let mut definitions = Map::new();
     while let Some(target) = reducer.targets.get(definitions.len()).copied() {
         definitions.insert(
@@ -231,6 +233,7 @@ pub fn reduce(
     if !definitions.is_empty() {
         reduced["$defs"] = definitions.into();
     }
+
     Ok(reduced)
 }
 
@@ -292,6 +295,7 @@ impl<'a> Reducer<'a> {
                 | "oneOf"
                 | "$ref"
         );
+
         if self.enforcement == Enforcement::Shape && !is_shape {
             return Ok(None);
         }
@@ -300,6 +304,7 @@ impl<'a> Reducer<'a> {
             Some(false) => return self.enforcement.allow_unenforced(keyword).map(|()| None),
             None => return Ok(None),
         }
+
         Ok(Some(match (keyword, value) {
             ("$ref", Value::String(reference)) => {
                 self.charge(reference.len() / 4)?;
@@ -334,6 +339,7 @@ impl<'a> Reducer<'a> {
 fn is_enforceable(root: &Value, keyword: &str, value: &Value) -> Option<bool> {
     let is_type = |value: &Value| TYPES.iter().any(|name| value == name);
     let items = value.as_array().filter(|items| !items.is_empty());
+
     Some(match keyword {
         "const" => true,
         _ if value.is_null() => return None,

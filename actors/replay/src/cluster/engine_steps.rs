@@ -141,6 +141,7 @@ impl ReplayCluster<'_> {
         if !state.dependents.is_empty() {
             state.output.push(token.id);
         }
+
         let is_first = !state.has_first_token;
         if is_first {
             state.has_first_token = true;
@@ -149,6 +150,7 @@ impl ReplayCluster<'_> {
                 .set_cached_tokens(token.update.cached_tokens.unwrap_or(0));
             state.stats.ttft = arrived - state.stats.arrived_at;
         }
+
         let is_finished = token.update.finish.is_some();
         if is_finished {
             state.done = true;
@@ -156,6 +158,7 @@ impl ReplayCluster<'_> {
             let gaps = state.stats.output_tokens.saturating_sub(1).max(1);
             state.stats.itl_mean = state.stats.e2e.saturating_sub(state.stats.ttft) / gaps;
         }
+
         let delay = arrived + self.config.network_latency - self.now;
         if is_first {
             self.schedule(delay, Event::Prefilled(request));

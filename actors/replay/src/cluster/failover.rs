@@ -99,6 +99,7 @@ impl ReplayCluster<'_> {
             self.index
                 .reset_cache(&id, WORKER_INCARNATION, cache, blocks)?;
         }
+
         let previous =
             std::mem::replace(&mut self.subscriptions[worker], SubscriptionState::Synced);
         if let SubscriptionState::Syncing(events) = previous {
@@ -106,6 +107,7 @@ impl ReplayCluster<'_> {
                 self.index.apply(&id, WORKER_INCARNATION, event)?;
             }
         }
+
         // The router that takes over starts routing once all snapshots have arrived.
         let is_synced = |state: &SubscriptionState| matches!(state, SubscriptionState::Synced);
         let is_rebuilding = |state: &RouterState| *state == RouterState::Rebuilding;
@@ -114,6 +116,7 @@ impl ReplayCluster<'_> {
         {
             self.routers[router] = RouterState::Active(self.start_shard()?);
         }
+
         Ok(())
     }
 }

@@ -236,6 +236,7 @@ impl<'a> ReplayCluster<'a> {
     /// Fails if the policy, model options or configuration are invalid.
     pub fn new(config: &'a ReplayConfig, trace: &'a [TraceRequest]) -> Result<Self, ReplayError> {
         validate(config, trace)?;
+
         let context_length = trace
             .iter()
             .map(|request| request.prompt_tokens + request.output_tokens + 1)
@@ -247,12 +248,14 @@ impl<'a> ReplayCluster<'a> {
             layout_digest: model.layout().digest(),
             limits: engine_limits(config),
         };
+
         let mut workers = Vec::with_capacity(config.workers);
         for number in 0..config.workers {
             let node = NodeId::new(&format!("w{number}"))?;
             let id = WorkerId { node, index: 0 };
             workers.push(ReplayWorker::new(id, &capabilities, config));
         }
+
         let nodes: Vec<NodeId> = (0..config.gateways)
             .map(|index| NodeId::new(&format!("g{index}")))
             .collect::<Result<_, _>>()?;
@@ -260,6 +263,7 @@ impl<'a> ReplayCluster<'a> {
             routers: nodes.clone(),
             inflight: vec![0; config.workers],
         };
+
         let mut cluster = Self {
             config,
             trace,
@@ -286,6 +290,7 @@ impl<'a> ReplayCluster<'a> {
             frozen: None,
             is_queue_timer_armed: false,
         };
+
         cluster.init_routing()?;
         if config.kv.network_bandwidth.is_some() {
             // Routers learn from load reports that a worker can transfer blocks.
@@ -334,6 +339,7 @@ impl<'a> ReplayCluster<'a> {
         for _ in 0..self.config.concurrency.unwrap_or(1) {
             self.schedule_next_arrival();
         }
+
         let mut first_arrival = None;
         while let Some(((at, _), event)) = self.queue.pop_first() {
             self.now = at;
@@ -346,6 +352,7 @@ impl<'a> ReplayCluster<'a> {
                 progress(self.result.completion_times.len(), self.now);
             }
         }
+
         let mut result = self.result;
         let last = result.completion_times.last().copied().unwrap_or_default();
         result.duration = last.saturating_sub(first_arrival.unwrap_or_default());
@@ -427,6 +434,7 @@ impl<'a> ReplayCluster<'a> {
             Event::SnapshotRequested { worker } => self.send_snapshot(worker),
             Event::SnapshotReceived { worker, tiers } => self.apply_snapshot(worker, &tiers)?,
         }
+
         Ok(())
     }
 }
@@ -446,6 +454,7 @@ fn build_catalog(config: &ReplayConfig, card: &ModelCard, workers: &[ReplayWorke
         count if index < count => WorkerRole::Prefill,
         _ => WorkerRole::Decode,
     };
+
     let workers = workers
         .iter()
         .enumerate()
@@ -457,6 +466,7 @@ fn build_catalog(config: &ReplayConfig, card: &ModelCard, workers: &[ReplayWorke
             suspect: false,
             labels: Arc::default(),
         });
+
     let model = CatalogModel {
         card: card.clone(),
         bundle: None,
@@ -512,5 +522,6 @@ fn validate(config: &ReplayConfig, trace: &[TraceRequest]) -> Result<(), ReplayE
             blocks,
         });
     }
+
     Ok(())
 }

@@ -75,6 +75,7 @@ impl ReplayCluster<'_> {
         let Some(core) = &mut self.shards[shard] else {
             return;
         };
+
         let state = &mut self.requests[request];
         state.shard = Some(shard);
         let input = RouteInput {
@@ -100,11 +101,13 @@ impl ReplayCluster<'_> {
             deadline: self.now + REQUEST_TIMEOUT,
             origin: None,
         };
+
         let started = Instant::now();
         let caches = IndexLookup(&self.index);
         let overlaps = caches.overlaps(&state.hashes);
         core.route(RouteId(request as u64), input, &overlaps, &caches, self.now);
         self.result.routing_time += started.elapsed();
+
         self.apply_effects(shard);
     }
 
@@ -164,6 +167,7 @@ impl ReplayCluster<'_> {
                 _ => {}
             }
         }
+
         if !self.is_queue_timer_armed
             && let Some(core) = &self.shards[shard]
             && core.num_queued() > 0

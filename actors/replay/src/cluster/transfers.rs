@@ -111,12 +111,14 @@ impl ReplayCluster<'_> {
         let prompt = self.take_prompt(request);
         let hashes = self.requests[request].hashes.clone();
         let producer = self.worker_index(&source.worker);
+
         let worker = &mut self.workers[consumer];
         let prefix = &hashes[..hashes.len().min(source.blocks as usize)];
         let cached = worker.scheduler.pin_prefix(prefix, &prompt);
         // A remote prefill also transfers the partial last block.
         let missing = prefix.len() - cached.len() + usize::from(source.compute);
         let reserved = worker.reserve(missing, self.now).unwrap_or_default();
+
         let deadline = if source.compute {
             Some(Duration::MAX)
         } else {
@@ -125,6 +127,7 @@ impl ReplayCluster<'_> {
             timeout.map(|timeout| self.now + timeout)
         };
         let is_viable = deadline.is_some() && !reserved.is_empty();
+
         let transfer = Transfer {
             producer,
             consumer,
@@ -139,6 +142,7 @@ impl ReplayCluster<'_> {
             prefill: PrefillState::None,
         };
         self.transfers.active.insert(request, transfer);
+
         if !is_viable {
             return self.import_blocks(request);
         }
@@ -211,10 +215,12 @@ impl ReplayCluster<'_> {
         let requests: Vec<usize> = active
             .filter_map(|(request, transfer)| is_running(transfer).then_some(*request))
             .collect();
+
         for request in requests {
             let Some(transfer) = self.transfers.active.get_mut(&request) else {
                 continue;
             };
+
             let scheduler = &mut self.workers[producer].scheduler;
             let id = SequenceId(request as u64);
             let from = transfer.next_block();
@@ -229,6 +235,7 @@ impl ReplayCluster<'_> {
                 transfer.prefill = PrefillState::Finished;
                 Vec::new()
             };
+
             let ready = repeat_n(self.now, blocks.len());
             transfer.pinned.extend(blocks);
             self.transfers.send_blocks(request, ready, self.now);
@@ -256,9 +263,11 @@ impl ReplayCluster<'_> {
         let Some(mut transfer) = self.transfers.active.remove(&request) else {
             return;
         };
+
         let consumer = transfer.consumer;
         let scheduler = &mut self.workers[consumer].scheduler;
         scheduler.release_blocks(&transfer.reserved.split_off(transfer.received));
+
         // The router is not told of these admissions. A rejected request never completes and counts
         // as failed.
         if let PrefillState::Migrated(migrated) = transfer.prefill {
@@ -270,6 +279,7 @@ impl ReplayCluster<'_> {
                 received: transfer.reserved,
                 num_computed_tokens: migrated.num_computed_tokens,
             };
+
             let worker = &mut self.workers[consumer];
             worker
                 .migrate_in(&sequence, &transfer.hashes, incoming)
@@ -277,6 +287,7 @@ impl ReplayCluster<'_> {
             self.result.remote_prefills += 1;
             return;
         }
+
         let first = transfer.cached.len();
         scheduler.commit_blocks(self.seed, &transfer.prompt, first, &transfer.reserved);
         scheduler.release_blocks(&transfer.cached);

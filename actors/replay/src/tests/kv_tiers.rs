@@ -182,6 +182,7 @@ fn router_failover_loses_no_request_or_block() {
             },
             ..overload_config()
         };
+
         let requests = run_to_completion(&config, &trace);
         assert!(requests.iter().all(|request| request.output_tokens == 40));
         assert!(requests.iter().any(|request| request.cached_tokens > 0));

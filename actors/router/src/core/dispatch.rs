@@ -171,6 +171,7 @@ pub fn dispatch_queued<T: Schedulable>(
         if std::mem::take(&mut needs_rescore) {
             rescore_queue(queue, router, caches, now);
         }
+
         let Some(entry_id) = queue.peek(now) else {
             break;
         };
@@ -180,6 +181,7 @@ pub fn dispatch_queued<T: Schedulable>(
         let Some(entry) = queue.get(entry_id) else {
             break;
         };
+
         let request = SchedulingRequest {
             exclusions_recorded: true,
             ..entry.payload.scheduling_request()
@@ -194,6 +196,7 @@ pub fn dispatch_queued<T: Schedulable>(
             queue.park(entry_id);
             continue;
         };
+
         let Some(entry) = queue.dequeue_with_cost(entry_id, decision.prefill_tokens, now) else {
             break;
         };
@@ -201,6 +204,7 @@ pub fn dispatch_queued<T: Schedulable>(
         dispatched.push((entry, decision));
         needs_rescore = true;
     }
+
     queue.unpark_all();
     dispatched
 }
@@ -218,6 +222,7 @@ fn skip_if_blocked<T: Schedulable>(
         return false;
     };
     let tenant = entry.attrs.tenant.clone();
+
     // The queue can still return a suspended tenant's request, if it is in another priority class
     // or has been promoted for waiting too long.
     if skips.tenant_counts(&tenant).requests >= MAX_SKIPS_PER_TENANT {
@@ -225,6 +230,7 @@ fn skip_if_blocked<T: Schedulable>(
         queue.park(entry_id);
         return true;
     }
+
     let request = SchedulingRequest {
         exclusions_recorded: true,
         overdue: true,
@@ -236,6 +242,7 @@ fn skip_if_blocked<T: Schedulable>(
     {
         return false;
     }
+
     // Capacity only shrinks during a pass, so a blocked group stays blocked.
     let is_blocked_group = skips
         .groups
@@ -250,6 +257,7 @@ fn skip_if_blocked<T: Schedulable>(
     } else if !is_blocked_group {
         queue.suspend_tenant(entry_id);
     }
+
     queue.park(entry_id);
     true
 }
@@ -272,10 +280,12 @@ fn rescore_queue<T: Schedulable>(
     now: Duration,
 ) {
     let Some(head) = queue.peek(now) else { return };
+
     let num_slots = router.workers().num_slots().max(1);
     let max_entries = (RESCORE_HEAD + RESCORE_WINDOW) * MAX_WORKERS_FOR_FULL_RESCORE
         / num_slots.max(MAX_WORKERS_FOR_FULL_RESCORE);
     let max_groups = (RESCORE_HEAD * MAX_WORKERS_FOR_FULL_RESCORE / num_slots).max(1);
+
     // Capacity is computed once per constraint group; usually there is only one.
     let mut groups: Vec<(EntryId, bool, AvailableBlocks)> = Vec::new();
     for entry_id in queue.rescore_candidates(head, max_entries) {
@@ -286,6 +296,7 @@ fn rescore_queue<T: Schedulable>(
             overdue: now.saturating_sub(entry.enqueued_at) >= KV_WAIT_TIMEOUT,
             ..entry.payload.scheduling_request()
         };
+
         let in_group = |(member, overdue, _): &(EntryId, bool, AvailableBlocks)| {
             *overdue == request.overdue
                 && queue.get(*member).is_some_and(|member| {
@@ -301,6 +312,7 @@ fn rescore_queue<T: Schedulable>(
                 groups.len() - 1
             }
         };
+
         let (_, _, available) = &groups[group_index];
         let needs_lookup =
             num_slots < MIN_WORKERS_FOR_HIT_CACHE || queue.cached_hits(entry_id, now).is_none();
@@ -311,6 +323,7 @@ fn rescore_queue<T: Schedulable>(
         let current_hits = hits.as_ref().or_else(|| queue.cached_hits(entry_id, now));
         let prefill =
             current_hits.and_then(|hits| router.min_prefill_time(available, &request, hits));
+
         if let Some(hits) = hits {
             queue.cache_hits(entry_id, hits, now);
         }

@@ -144,6 +144,7 @@ impl RouterCore {
                 .routes
                 .reject(id, RouteRejection::ModelNotServed(model));
         };
+
         let route = PendingRoute {
             id,
             input,
@@ -151,6 +152,7 @@ impl RouterCore {
         };
         let request = &route.input.request;
         let scheduling_request = route.scheduling_request();
+
         let scaler = self.partitions.entry(model.name.clone()).or_default();
         scaler.record_request();
         let traffic = self.traffic.entry(model.name.clone()).or_default();
@@ -159,6 +161,7 @@ impl RouterCore {
         if is_new && !request.best_effort {
             traffic.record_arrival(request.prompt_tokens);
         }
+
         let bypasses_queue = is_retry || self.queues.get(&model).is_none_or(FairQueue::is_empty);
         if bypasses_queue
             && (!request.best_effort || router.has_spare_capacity(&scheduling_request, now))
@@ -177,9 +180,11 @@ impl RouterCore {
             traffic.record_dispatch(request.hashes.len(), decision.hit_blocks);
             return self.routes.assign(route, router, decision, None);
         }
+
         if request.best_effort {
             return self.routes.reject(id, RouteRejection::NoSpareCapacity);
         }
+
         let has_candidate = router.has_eligible_worker(&scheduling_request);
         if has_candidate && request.allow_queueing {
             let reason = if bypasses_queue {
@@ -189,6 +194,7 @@ impl RouterCore {
             };
             return self.enqueue(route, reason, overlaps, caches, now);
         }
+
         let is_unsatisfiable = !has_candidate && request.failed.is_empty();
         let rejection = match request.constraints.describe() {
             Some(constraints) if is_unsatisfiable => RouteRejection::UnsatisfiedConstraints {
@@ -216,6 +222,7 @@ impl RouterCore {
                 .routes
                 .reject(id, RouteRejection::ModelNotServed(model));
         };
+
         // Keep excluding only the workers that failed. Those that rejected the request because they
         // were full may have capacity by the time it is dispatched.
         request.exclude.clone_from(&request.failed);
@@ -224,6 +231,7 @@ impl RouterCore {
         let mut attrs = estimate_attributes(router, caches, &scheduling_request, overlaps, base);
         attrs.has_capacity =
             router.has_capacity(now) && router.has_capacity_for(&scheduling_request, now);
+
         let queue = self
             .queues
             .entry(model.clone())
@@ -232,11 +240,13 @@ impl RouterCore {
             Ok(admitted) => admitted,
             Err((rejection, _)) => return self.routes.reject(id, RouteRejection::Queue(rejection)),
         };
+
         if let Some(displaced) = displaced {
             let rejection = queue.rejection(ShedReason::Displaced, &displaced.attrs);
             self.routes
                 .reject(displaced.payload.id, RouteRejection::Queue(rejection));
         }
+
         self.routes
             .states
             .insert(id, RouteState::Queued(model.clone(), entry_id));
@@ -256,6 +266,7 @@ impl RouterCore {
             let traffic = self.traffic.entry(model.name.clone()).or_default();
             traffic.record_completion(outcome);
         }
+
         let Some(router) = self.models.router_mut(model) else {
             return;
         };
@@ -304,6 +315,7 @@ impl RouterCore {
                 self.routes
                     .reject(entry.payload.id, RouteRejection::Queue(rejection));
             }
+
             let is_known = self.models.router_mut(model).is_some();
             // If this model version has lost all its workers to another version, reject its queued
             // requests so that the gateway can retry them there.
@@ -313,11 +325,13 @@ impl RouterCore {
                     self.routes.reject(entry.payload.id, rejection);
                 }
             }
+
             if !queue.is_empty() {
                 backlogged.push(model.clone());
             }
             is_known || !queue.is_empty()
         });
+
         for model in backlogged {
             self.dispatch_queued(&model, caches, now);
         }

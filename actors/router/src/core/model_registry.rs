@@ -62,6 +62,7 @@ impl ModelRegistry {
             .map(|(_, worker)| worker.id.clone())
             .collect();
         self.remove_departed(catalog);
+
         for (model, catalog_model) in &catalog.models {
             let router = match self.routers.get_mut(model) {
                 Some(router) => router,
@@ -77,6 +78,7 @@ impl ModelRegistry {
                     self.routers.entry(model.clone()).or_insert(router)
                 }
             };
+
             for worker in &catalog_model.workers {
                 let table = router.workers();
                 let current_health = table.slot(&worker.id).map(|slot| table.health[slot]);

@@ -56,17 +56,20 @@ pub fn plan_kv_source(
     if ctx.workers.has_dedicated_roles() && native::group(ctx.workers, selected).is_some() {
         return (selected, native::plan_prefill(ctx, selected));
     }
+
     // Multi-choice requests never use a KV source, and a migrating request gets its blocks from the
     // worker it is leaving.
     if ctx.request.num_choices > 1 || ctx.request.migration_source.is_some() {
         return (selected, None);
     }
+
     // Workers that do both prefill and decode never prefill for each other.
     if ctx.workers.has_dedicated_roles()
         && let Some((decode, source)) = plan_remote_prefill(ctx, eligible, selected)
     {
         return (decode, Some(source));
     }
+
     // Common case: no peer caches enough of the prompt.
     let Some(peers) = PeerCandidates::find(ctx) else {
         return (selected, None);
@@ -86,10 +89,12 @@ fn plan_remote_prefill(
     if !has_long_prefill(ctx, selected) {
         return None;
     }
+
     let mut scorer = LatencyScorer::default();
     scorer.prepare(ctx);
     let prefill_cost_ms = |slot: WorkerSlot| scorer.cost_terms(ctx, slot).prefill_cost_ms();
     let can_prefill = |slot: &WorkerSlot| can_transfer(ctx, *slot) && role(*slot).can_prefill();
+
     // Sort by cost; dedicated prefill workers win ties.
     let mut prefill_workers: Vec<(f64, WorkerSlot)> = (0..workers.num_slots())
         .filter(can_prefill)
@@ -99,6 +104,7 @@ fn plan_remote_prefill(
     prefill_workers
         .sort_by(|(a_ms, a), (b_ms, b)| a_ms.total_cmp(b_ms).then(rank(a).cmp(&rank(b))));
     prefill_workers.truncate(MAX_PREFILL_CANDIDATES);
+
     let decode_cost_ms = |slot: WorkerSlot| {
         let terms = scorer.cost_terms(ctx, slot);
         let missing_blocks = blocks.saturating_sub(ctx.hits[slot]);
@@ -111,6 +117,7 @@ fn plan_remote_prefill(
         .iter()
         .copied()
         .filter(|slot| role(*slot).can_decode() && has_long_prefill(ctx, *slot));
+
     let mut best: Option<(f64, WorkerSlot, WorkerSlot)> = None;
     for decode in decode_workers {
         let Some(decode_ms) = decode_cost_ms(decode) else {
@@ -125,6 +132,7 @@ fn plan_remote_prefill(
         let Some((prefill_ms, prefill)) = partner else {
             continue;
         };
+
         let total = prefill_ms + decode_ms;
         // The policy's selection wins ties, because the policy balances load.
         let better = best.is_none_or(|(best_ms, _, best_decode)| {
@@ -135,6 +143,7 @@ fn plan_remote_prefill(
             best = Some((total, decode, *prefill));
         }
     }
+
     let (cost_ms, decode, slot) = best?;
     let is_worthwhile = cost_ms <= prefill_cost_ms(selected) * DISAGG_COST_TOLERANCE + OVERHEAD_MS;
     let plan = KvSourcePlan {

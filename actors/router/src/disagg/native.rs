@@ -41,6 +41,7 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
     if !is_required && !is_useful {
         return None;
     }
+
     let has_adapter = |slot: WorkerSlot| {
         let constraints = ctx.request.constraints.zip(workers.labels(slot));
         constraints.is_none_or(|(constraints, labels)| constraints.matches_adapter(labels))
@@ -59,6 +60,7 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
             && tolerates_taints(ctx, slot)
             && has_adapter(slot)
     };
+
     let mut scorer = LatencyScorer::default();
     scorer.prepare(ctx);
     let prefill_cost_ms = |slot| scorer.cost_terms(ctx, slot).prefill_cost_ms();
@@ -70,6 +72,7 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
                 .cmp(&has_failed(b.1))
                 .then(a.0.total_cmp(&b.0))
         })?;
+
     let plan = KvSourcePlan {
         slot,
         remote_prefill: true,

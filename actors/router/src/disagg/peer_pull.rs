@@ -151,6 +151,7 @@ fn pull_options<'a>(
     let local_blocks = ctx.hits[consumer];
     // The last token is always computed.
     let max_blocks = ctx.request.prompt_tokens.saturating_sub(1) / ctx.request.block_size.max(1);
+
     peers.sources_for(consumer).flat_map(move |producer| {
         let offloaded = exportable_hits(ctx, producer);
         let tiers = workers.reports[producer].tiers.unwrap_or_default();
@@ -163,11 +164,13 @@ fn pull_options<'a>(
             {
                 return None;
             }
+
             let reads = offloaded.plan_reads(tiers, local_blocks, blocks);
             let transfer_ms = workers.reports[consumer]
                 .transfer_rate
                 .transfer_ms(extra_blocks)?;
             let cost_ms = transfer_ms.max(reads.duration_ms) + reads.wait_ms + OVERHEAD_MS;
+
             // Skip options with non-finite rates.
             let is_finite = (reads.duration_ms + cost_ms).is_finite();
             is_finite.then_some(KvSourcePlan {

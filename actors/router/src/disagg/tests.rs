@@ -181,6 +181,7 @@ fn idle_worker_pulls_prefix_from_backlogged_worker() {
     // Worker 0's queue costs less than recomputing 1,500 tokens, but more than pulling them.
     report_load(&mut router, 0, 1_000);
     let hits = [(0, 93)];
+
     let without_pull = router
         .select_worker(
             &SchedulingRequest {
@@ -197,6 +198,7 @@ fn idle_worker_pulls_prefix_from_backlogged_worker() {
         "multi-choice requests do not pull"
     );
     router.release(without_pull.reservation);
+
     let decision = router
         .select_worker(&request(1_500), &hits, Duration::ZERO)
         .expect("a worker is available");
@@ -207,6 +209,7 @@ fn idle_worker_pulls_prefix_from_backlogged_worker() {
         (worker(0), false, 93)
     );
     router.release(decision.reservation);
+
     // A worker that failed the request is neither selected nor used as a source.
     for failed in [[worker(0)], [worker(1)]] {
         let decision = router.select_worker(
@@ -259,6 +262,7 @@ fn non_latency_policy_keeps_its_selection() {
         session: Some("a"),
         ..request(1_500)
     };
+
     let first = router
         .select_worker(&session, &[], Duration::ZERO)
         .expect("a worker is available");
@@ -267,6 +271,7 @@ fn non_latency_policy_keeps_its_selection() {
     } else {
         (1, 0)
     };
+
     // The request stays on its session's worker, which pulls the prefix from the other worker.
     let second = router
         .select_worker(&session, &[(other, 93)], Duration::ZERO)
@@ -335,6 +340,7 @@ fn rebalance_selects_each_request_once_and_records_it() {
             .select_worker(&request(100), &[], Duration::ZERO)
             .expect("a worker is available")
     };
+
     let decisions = [
         select(&mut router),
         select(&mut router),
@@ -346,10 +352,12 @@ fn rebalance_selects_each_request_once_and_records_it() {
             .all(|decision| decision.worker == worker(0)),
         "the prefill worker does not decode"
     );
+
     // The last request has no first token, so it cannot migrate.
     for decision in &decisions[..2] {
         router.record_first_token(decision.reservation);
     }
+
     let limits = WorkerLimits {
         max_num_seqs: 16,
         max_waiting: 64,
@@ -373,6 +381,7 @@ fn rebalance_selects_each_request_once_and_records_it() {
             },
         );
     }
+
     let mut migrations = Vec::new();
     for tick in 0..100u64 {
         migrations.extend(
@@ -381,6 +390,7 @@ fn rebalance_selects_each_request_once_and_records_it() {
                 .map(|(reservation, plan)| (tick, reservation, plan)),
         );
     }
+
     let reservations: Vec<_> = migrations
         .iter()
         .map(|(_, reservation, _)| *reservation)
@@ -391,6 +401,7 @@ fn rebalance_selects_each_request_once_and_records_it() {
         "newest first, once each"
     );
     assert!(migrations[0].0 >= 30, "{migrations:?}");
+
     let migration = router
         .decision_record(decisions[0].reservation)
         .and_then(|record| record.migration)

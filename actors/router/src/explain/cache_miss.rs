@@ -120,11 +120,13 @@ impl CacheState<'_> {
         if start >= total {
             return misses;
         }
+
         let (holder, cached) = self.longest_prefix();
         let new_tokens = match start.max(cached).max(self.seen_blocks) {
             0 => CacheMissReason::FirstSeen,
             _ => CacheMissReason::Diverged,
         };
+
         let mut add_range = |end: u32, reason, worker| {
             let end = end.min(total);
             if end > start {
@@ -137,6 +139,7 @@ impl CacheState<'_> {
                 start = end;
             }
         };
+
         if cached > reused {
             let reason = if holder == self.selected {
                 CacheMissReason::Offloaded
@@ -147,6 +150,7 @@ impl CacheState<'_> {
             };
             add_range(cached, reason, self.workers.worker_id(holder).cloned());
         }
+
         add_range(self.seen_blocks, CacheMissReason::Evicted, None);
         add_range(total, new_tokens, None);
         misses

@@ -153,6 +153,7 @@ impl DecisionLog {
         rows.clear();
         terms.clear();
         open_breakers.clear();
+
         self.ring.push_back(LogEntry {
             reservation,
             header,
@@ -161,6 +162,7 @@ impl DecisionLog {
             open_breakers,
             annotations: Annotations::default(),
         });
+
         let last = self.ring.len() - 1;
         &mut self.ring[last]
     }

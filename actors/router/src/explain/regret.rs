@@ -88,6 +88,7 @@ impl RegretEstimator {
             buffer = oldest.alternatives;
             buffer.clear();
         }
+
         buffer.extend(alternatives.map(|(slot, work)| Alternative {
             slot,
             work,
@@ -99,6 +100,7 @@ impl RegretEstimator {
             }
             self.pending_reports[alternative.slot] += 1;
         }
+
         self.tracked.push_back(TrackedDecision {
             reservation,
             decided_at,
@@ -153,6 +155,7 @@ impl RegretEstimator {
             .position(|decision| decision.reservation == reservation)?;
         let decision = self.tracked.remove(index)?;
         self.cancel_pending(&decision.alternatives);
+
         let error = ttft_ms - decision.predicted_ms;
         let stats = &mut self.stats;
         // Use the arithmetic mean for the first samples to avoid a bias toward zero.
@@ -160,6 +163,7 @@ impl RegretEstimator {
         let alpha = EWMA_ALPHA.max(1.0 / stats.decisions as f64);
         stats.bias_ms += (error - stats.bias_ms) * alpha;
         stats.error_ms += (error.abs() - stats.error_ms) * alpha;
+
         let best = decision
             .alternatives
             .iter()
@@ -247,10 +251,12 @@ mod tests {
                 "only the first report after the decision counts"
             );
         }
+
         assert!(
             (estimator.stats().bias_ms - 5.0).abs() < 1e-6
                 && (estimator.stats().error_ms - 5.0).abs() < 1e-6
         );
+
         let reservation = ReservationId(300);
         estimator.track(
             reservation,
@@ -265,6 +271,7 @@ mod tests {
         );
         estimator.on_load_report(1, ms(5_001), f64::from);
         estimator.on_load_report(2, ms(5_001), |_| 15.0);
+
         let regret = estimator
             .record_outcome(reservation, 25.0)
             .expect("two alternatives reported");
@@ -283,6 +290,7 @@ mod tests {
                 (0..4).map(|slot| (slot, prefill_work(1))),
             );
         }
+
         assert_eq!(
             (
                 estimator.tracked.len(),
@@ -295,6 +303,7 @@ mod tests {
             None,
             "evicted"
         );
+
         estimator.remove_worker(3);
         for index in 0..1_000 {
             assert_eq!(

@@ -127,12 +127,14 @@ impl ComponentConfig {
                 return Err(PolicyError::new(path, reason));
             }
         };
+
         let invalid = |key: &str, reason: &str| PolicyError::new(format!("{path}.{key}"), reason);
         let name = match settings.remove("name") {
             Some(Value::String(name)) => name,
             Some(_) => return Err(invalid("name", "must be a string")),
             None => return Err(invalid("name", "is missing")),
         };
+
         let weight = match settings.remove("weight").filter(|_| has_weight) {
             None => 1.0,
             Some(Value::Float(weight)) => weight,
@@ -142,6 +144,7 @@ impl ComponentConfig {
         if !weight.is_finite() || weight == 0.0 {
             return Err(invalid("weight", "must be a finite number that is not 0"));
         }
+
         Ok(Self {
             name,
             weight,
@@ -198,6 +201,7 @@ impl TryFrom<Table> for PolicyConfig {
             Some(name) => name.parse()?,
             None => PolicyName::default(),
         };
+
         let parse_list = |params: &mut Params, key: &'static str, has_weight: bool| {
             let numbered = take_list(params, key)?.into_iter().enumerate();
             numbered
@@ -206,12 +210,14 @@ impl TryFrom<Table> for PolicyConfig {
                 })
                 .collect::<Result<Vec<_>, _>>()
         };
+
         let filters: Vec<ComponentConfig> = parse_list(&mut params, "filters", false)?;
         let scorers: Vec<ComponentConfig> = parse_list(&mut params, "scorers", true)?;
         let picker = params
             .take("picker")
             .map(|value| ComponentConfig::parse("policy.picker", value, false))
             .transpose()?;
+
         params.finish()?;
         Ok(Self {
             name,
@@ -364,6 +370,7 @@ impl PolicyConfig {
             let path = format!("policy.filters[{index}]");
             filters.push(component.build(&path, "filter", FILTERS, &self.custom.filters)?);
         }
+
         let preset = scorer
             .filter(|_| self.scorers.is_empty())
             .map(ComponentConfig::named);
@@ -373,12 +380,14 @@ impl PolicyConfig {
             let instance = component.build(&path, "scorer", SCORERS, &self.custom.scorers)?;
             scorers.push((component.weight, instance));
         }
+
         // The `balanced` picker's tolerance is in milliseconds, so it is the default only with the
         // `latency` scorer.
         let uses_latency_cost =
             self.scorers.is_empty() || self.scorers.iter().any(|scorer| scorer.name == "latency");
         let picker = ComponentConfig::named(if uses_latency_cost { picker } else { "lowest" });
         let picker = self.picker.as_ref().unwrap_or(&picker);
+
         Ok(Policy {
             name: self.label(),
             filters,

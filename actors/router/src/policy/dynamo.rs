@@ -146,12 +146,14 @@ impl Scorer for DynamoScorer {
         let block_size = f64::from(request.block_size.max(1));
         let load = self.loads.get(slot).copied().unwrap_or_default();
         let request_blocks = f64::from(request.prompt_tokens) / block_size;
+
         let excess_backlog_blocks =
             load.prefill_tokens.saturating_sub(self.min_prefill_tokens) as f64 / block_size;
         let decay = 1.0
             / (1.0
                 + self.weights.overlap_decay * excess_backlog_blocks
                     / request_blocks.ceil().max(1.0));
+
         let offloaded = ctx.offloaded.get(slot).copied().unwrap_or_default();
         let credit = self.weights.overlap * decay * f64::from(ctx.hits[slot])
             + self.weights.host * f64::from(offloaded.host)
@@ -159,12 +161,14 @@ impl Scorer for DynamoScorer {
         let pending_blocks =
             (load.prefill_tokens as f64 + f64::from(request.prompt_tokens)) / block_size;
         let prefill = self.weights.prefill * (pending_blocks - credit).max(0.0);
+
         let full_blocks = request.hashes.len();
         let new_blocks = full_blocks.saturating_sub(load.shared_blocks as usize);
         // A trailing partial block is never shared.
         let partial =
             usize::from(request.prompt_tokens as usize > full_blocks * request.block_size as usize);
         let decode = (load.blocks as usize + load.requests as usize + new_blocks + partial) as f64;
+
         prefill + decode + self.weights.request * f64::from(load.requests)
     }
 

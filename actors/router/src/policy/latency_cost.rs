@@ -121,6 +121,7 @@ pub(crate) fn ttft_from_report(
 ) -> f64 {
     let report = &workers.reports[slot];
     let in_flight = report.running + report.waiting;
+
     let mut columns = CostColumns::default();
     columns.push_slot();
     columns.refresh(
@@ -131,6 +132,7 @@ pub(crate) fn ttft_from_report(
         report.prefill_tokens,
         u64::from(report.blocks_pinned),
     );
+
     let factors = RequestFactors {
         output_tokens: output_tokens.max(1.0),
         interference_weight: 0.0,

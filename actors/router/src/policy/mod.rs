@@ -279,6 +279,7 @@ impl Policy {
             slots,
             candidate_costs,
         } = scratch;
+
         slots.clear();
         slots.extend_from_slice(allowed);
         for filter in self.filters.iter_mut().filter(|filter| filter.is_soft()) {
@@ -289,12 +290,14 @@ impl Policy {
         if slots.is_empty() {
             return None;
         }
+
         costs.clear();
         costs.resize(ctx.workers.num_slots(), 0.0);
         for (weight, scorer) in &mut self.scorers {
             scorer.prepare(ctx);
             scorer.add_costs(ctx, *weight, costs);
         }
+
         // Vectorized scoring ignores peer pulls, so rescore the few workers that have one.
         for pull in ctx.request.peer_pulls {
             let scorers = self.scorers.iter();
@@ -302,6 +305,7 @@ impl Policy {
                 .map(|(weight, scorer)| weight * scorer.cost(ctx, pull.consumer))
                 .sum();
         }
+
         candidate_costs.clear();
         let indexed = slots.iter().enumerate();
         let out_of_order = indexed.filter(|(index, slot)| index != *slot);
@@ -311,6 +315,7 @@ impl Policy {
         } else {
             candidate_costs.extend(slots.iter().map(|slot| costs[*slot]));
         }
+
         let (slot, num_ties) = self.picker.pick(ctx, slots, candidate_costs);
         Some(Selection {
             slot,

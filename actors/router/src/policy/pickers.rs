@@ -127,6 +127,7 @@ pub(super) fn pick_within_limit<R: Ord>(
         if costs.iter().filter(|cost| **cost <= limit).count() == 0 {
             continue;
         }
+
         for (slot, _) in slots.iter().zip(costs).filter(|(_, cost)| **cost <= limit) {
             let candidate = (rank(*slot), *slot);
             count += 1;
@@ -135,6 +136,7 @@ pub(super) fn pick_within_limit<R: Ord>(
             }
         }
     }
+
     best.map_or_else(
         || (slots.first().copied().unwrap_or_default(), slots.len()),
         |(_, slot)| (slot, count),
@@ -170,6 +172,7 @@ impl Picker for Softmin {
         if scale.is_nan() || scale <= 0.0 {
             return LowestCostPicker.pick(ctx, slots, costs);
         }
+
         let weight = |cost: &f64| ((low - cost) / scale).exp();
         let total: f64 = costs.iter().map(weight).sum();
         let mut remaining = (mix(ctx.seed, 3) >> 11) as f64 / (1u64 << 53) as f64 * total;
@@ -177,6 +180,7 @@ impl Picker for Softmin {
             remaining -= weight(cost);
             remaining < 0.0
         });
+
         // Fall back to the last slot if rounding leaves a remainder.
         let slot = sampled
             .or(slots.len().checked_sub(1))

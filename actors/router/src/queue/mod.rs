@@ -162,6 +162,7 @@ impl<T> FairQueue<T> {
                 return Err((rejection, payload));
             }
         }
+
         let victim = match self.select_victim(&attrs) {
             Ok(victim) => victim,
             Err(reason) => return Err((self.rejection(reason, &attrs), payload)),
@@ -335,12 +336,14 @@ impl<T> FairQueue<T> {
         self.next_id += 1;
         let sort_key = self.config.sort_key(&attrs, now);
         self.drain_rate.start(now);
+
         let class = self.classes.entry(effective_priority(&attrs)).or_default();
         class.insert(&attrs, sort_key, entry_id);
         self.by_arrival.insert((now, entry_id));
         self.deadlines
             .insert((self.config.expires_at(&attrs, now), entry_id));
         self.update_usage(&attrs, true);
+
         let entry = QueueEntry {
             attrs,
             enqueued_at: now,

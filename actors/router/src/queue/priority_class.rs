@@ -56,10 +56,12 @@ impl TenantQueue {
         let Some((first_key, _)) = entries.first().filter(|(_, id)| *id == head) else {
             return Vec::new();
         };
+
         let mut candidates: Vec<_> = entries.iter().take(head_len).map(|(_, id)| *id).collect();
         let Some(last) = entries.iter().nth(head_len - 1).copied() else {
             return candidates;
         };
+
         // Resume at the cursor. Rescoring changes a key by at most `key_span`, so entries further
         // back cannot become first.
         let from = self.rescore_cursor.map_or(last, |cursor| last.max(cursor));
@@ -68,6 +70,7 @@ impl TenantQueue {
             .range((Excluded(from), Unbounded))
             .take_while(|(key, _)| *key <= max_key);
         let window: Vec<(u64, EntryId)> = rest.take(window_len).copied().collect();
+
         // Wrap around after a partial window.
         let is_full = window.len() == window_len;
         self.rescore_cursor = window.last().copied().filter(|_| is_full);
@@ -161,6 +164,7 @@ impl PriorityClass {
         let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else {
             return;
         };
+
         // Advance the class to the lowest virtual time among ready tenants. That may not be this
         // tenant's, if its request was promoted for waiting too long.
         let min_time = self
@@ -168,6 +172,7 @@ impl PriorityClass {
             .first()
             .map_or(tenant.virtual_time, |(virtual_time, _)| *virtual_time);
         self.virtual_time = self.virtual_time.max(min_time);
+
         let was_ready = self
             .ready
             .remove(&(tenant.virtual_time, attrs.tenant.clone()));
@@ -177,6 +182,7 @@ impl PriorityClass {
             self.ready
                 .insert((tenant.virtual_time, attrs.tenant.clone()));
         }
+
         while let Some((idle_time, _)) = self.idle.first()
             && (*idle_time <= self.virtual_time || self.idle.len() > MAX_IDLE_TENANTS)
             && let Some((_, name)) = self.idle.pop_first()
@@ -195,6 +201,7 @@ impl PriorityClass {
         let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else {
             return;
         };
+
         if parked {
             tenant.num_parked -= 1;
         } else {
@@ -203,6 +210,7 @@ impl PriorityClass {
         tenant.tokens -= attrs.cost_tokens;
         self.tokens -= attrs.cost_tokens;
         self.num_queued -= 1;
+
         let tenant_key = (tenant.virtual_time, attrs.tenant.clone());
         if tenant.entries.is_empty() {
             self.ready.remove(&tenant_key);

@@ -34,11 +34,13 @@ impl<T> FairQueue<T> {
         if attrs.is_failover {
             return Ok(None);
         }
+
         let usage = self.tenants.get(&attrs.tenant);
         let tenant_queued = usage.map_or(0, |usage| usage.num_queued);
         if !attrs.tenant.is_empty() && tenant_queued >= self.config.tenant_capacity {
             return Err(ShedReason::TenantShare);
         }
+
         if self.entries.len() < self.config.capacity {
             return Ok(None);
         }
@@ -47,6 +49,7 @@ impl<T> FairQueue<T> {
         {
             return class.last().map(Some).ok_or(ShedReason::Full);
         }
+
         let Some((weighted_usage, largest)) = self.tenants_by_usage.last() else {
             return Err(ShedReason::Full);
         };
@@ -55,6 +58,7 @@ impl<T> FairQueue<T> {
             let victim = self.tenant_victim(largest, attrs.priority);
             return victim.map(Some).ok_or(ShedReason::Full);
         }
+
         Err(if self.tenants.len() > 1 && *largest == attrs.tenant {
             ShedReason::TenantShare
         } else {
@@ -78,9 +82,11 @@ impl<T> FairQueue<T> {
         if attrs.is_failover {
             return;
         }
+
         let usage = self.tenants.entry(attrs.tenant.clone()).or_default();
         self.tenants_by_usage
             .remove(&(usage.weighted_usage(), attrs.tenant.clone()));
+
         usage.weight = attrs.weight;
         let class_count = usage.classes.entry(attrs.priority).or_default();
         if is_insert {
@@ -93,6 +99,7 @@ impl<T> FairQueue<T> {
         if *class_count == 0 {
             usage.classes.remove(&attrs.priority);
         }
+
         if usage.num_queued == 0 {
             self.tenants.remove(&attrs.tenant);
         } else {

@@ -62,9 +62,11 @@ impl PartitionScaler {
         if elapsed < WINDOW {
             return self.desired.unwrap_or(1);
         }
+
         let rate = self.num_requests as f64 / elapsed.as_secs_f64();
         self.window_start = Some(now);
         self.num_requests = 0;
+
         let partitions = partitions.max(1);
         let previous = self.desired.unwrap_or(1);
         let busy = rate * 4.0 >= config.max_rate;
@@ -83,6 +85,7 @@ impl PartitionScaler {
             // after that shard lowers it.
             previous.min(partitions)
         };
+
         if busy {
             self.low_rate_since = None;
         }

@@ -136,6 +136,7 @@ mod tests {
         let mut breaker = open_breaker();
         assert_eq!(breaker.state(ms(999)), BreakerState::Open);
         assert!(!breaker.allows(ms(999)) && breaker.allows(ms(1_000)));
+
         assert!(
             breaker.record_dispatch(ms(1_000)),
             "the first request is the probe"
@@ -144,6 +145,7 @@ mod tests {
             !breaker.allows(ms(1_001)) && !breaker.record_dispatch(ms(1_001)),
             "only one probe is allowed at a time"
         );
+
         assert!(
             breaker.record_failure(ms(1_100)),
             "a failed probe should reopen the breaker"
@@ -152,6 +154,7 @@ mod tests {
             !breaker.allows(ms(3_099)) && breaker.allows(ms(3_100)),
             "the backoff should double"
         );
+
         assert!(breaker.record_dispatch(ms(3_100)));
         breaker.cancel_probe();
         assert!(breaker.allows(ms(3_101)) && breaker.record_dispatch(ms(3_101)));

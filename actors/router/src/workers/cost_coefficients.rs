@@ -161,6 +161,7 @@ impl CostColumns {
         let batch_decode_ms = &self.batch_decode_ms[..num_slots];
         let free_blocks = &self.free_blocks[..num_slots];
         let block_wait_ms = &self.block_wait_ms[..num_slots];
+
         for index in 0..num_slots {
             let worker = WorkerCosts {
                 queue_ms: queue_ms[index],
@@ -195,11 +196,13 @@ impl CostColumns {
                 f64::INFINITY
             }
         };
+
         let rates = &self.prefill_ms_per_token;
         let num_slots = available_blocks.len().min(hits.len()).min(rates.len());
         let (blocks, blocks_rest) = available_blocks[..num_slots].as_chunks::<8>();
         let (hits, hits_rest) = hits[..num_slots].as_chunks::<8>();
         let (rates, rates_rest) = rates[..num_slots].as_chunks::<8>();
+
         // Eight independent minima let the CPU overlap comparisons instead of waiting for the
         // previous result.
         let mut minima = [f64::INFINITY; 8];
@@ -209,6 +212,7 @@ impl CostColumns {
                 minima[index] = fast_min(cost, minima[index]);
             }
         }
+
         let rest = blocks_rest.iter().zip(hits_rest).zip(rates_rest);
         rest.map(|((blocks, hits), rate)| cost_fn(*blocks, *hits, *rate))
             .chain(minima)
@@ -277,6 +281,7 @@ impl CostColumns {
         self.in_flight_total =
             self.in_flight_total - u64::from(self.in_flight[slot]) + u64::from(in_flight);
         self.in_flight[slot] = in_flight;
+
         let max_in_flight = limits.max_num_seqs.saturating_add(limits.max_waiting);
         let is_unlimited = limits.max_num_seqs == 0 || in_flight == 0;
         self.free_seqs[slot] = if is_unlimited {
@@ -284,6 +289,7 @@ impl CostColumns {
         } else {
             max_in_flight.saturating_sub(in_flight)
         };
+
         // Counts stay far below 2^52, where these conversions would start to round.
         let in_flight = f64::from(in_flight);
         let queued_tokens = queued_tokens as f64;
@@ -295,6 +301,7 @@ impl CostColumns {
         let excess_seqs = in_flight + 1.0 - max_num_seqs;
         let total_blocks = f64::from(limits.kv_blocks);
         let has_kv_usage = total_blocks > 0.0 && used_blocks > 0.0;
+
         self.queue_ms[slot] = queued_tokens * rates.prefill_ms_per_token
             + (queued_tokens / step_tokens).ceil() * step_ms;
         self.prefill_ms_per_token[slot] = rates.prefill_ms_per_token;

@@ -59,11 +59,13 @@ impl Eligibility {
         if request.exclusions_recorded {
             return;
         }
+
         for worker in request.failed {
             if let Some(slot) = workers.slot(worker) {
                 workers.start_cooldown(slot, now + FAILURE_COOLDOWN);
             }
         }
+
         let has_rejected = |worker: &&WorkerId| {
             !request.failed.contains(worker) && request.migration_source != Some(*worker)
         };
@@ -89,11 +91,13 @@ impl Eligibility {
         eligible: &mut Vec<WorkerSlot>,
     ) {
         eligible.clear();
+
         // Fast path: all workers are healthy.
         if !last_resort && self.tripped.is_empty() && workers.all_healthy(now) {
             eligible.extend(0..workers.num_slots());
             return;
         }
+
         let is_blocked =
             |slot: WorkerSlot| !self.tripped.is_empty() && !self.breakers[slot].allows(now);
         let is_healthy = |slot: WorkerSlot| {
@@ -131,6 +135,7 @@ impl Eligibility {
         if !self.any_has_capacity(workers, eligible, now) {
             return eligible.clear();
         }
+
         let sequences = request.num_choices.max(1);
         let tokens = f64::from(request.prompt_tokens);
         let block_size = f64::from(request.block_size.max(1));
@@ -139,9 +144,11 @@ impl Eligibility {
         if !any_backoff && columns.all_fit(sequences, tokens.max(1.0), block_size) {
             return;
         }
+
         eligible.retain(|&slot| {
             columns.free_seqs[slot] >= sequences && !(any_backoff && self.is_backing_off(slot, now))
         });
+
         let hit_blocks = |slot: WorkerSlot| hits.get(slot).copied().unwrap_or(0);
         let fits = |slot: WorkerSlot| {
             // The last token is always computed to produce logits.
@@ -151,6 +158,7 @@ impl Eligibility {
             uncached <= columns.available_blocks[slot] * block_size
                 || request.overdue && columns.has_capacity[slot]
         };
+
         let fitting = eligible.iter().copied().filter(|slot| fits(*slot));
         let Some(max_fitting_hit) = fitting.map(hit_blocks).max() else {
             return eligible.clear();
@@ -174,6 +182,7 @@ impl Eligibility {
         if !is_unlimited && !self.any_has_capacity(workers, eligible, now) {
             return available_blocks;
         }
+
         let columns = &workers.columns;
         let sequences = request.num_choices.max(1);
         for &slot in eligible {
@@ -187,6 +196,7 @@ impl Eligibility {
                 };
             }
         }
+
         available_blocks
     }
 

@@ -163,6 +163,7 @@ mod tests {
             block_bytes: 1_000,
             bytes_per_ms: 1e6,
         };
+
         for index in 0..2 {
             let limits = WorkerLimits {
                 max_num_seqs: 16,
@@ -186,6 +187,7 @@ mod tests {
                 },
             );
         }
+
         router
     }
 
@@ -205,9 +207,11 @@ mod tests {
             hashes: &chain,
             ..SchedulingRequest::default()
         };
+
         let first = router
             .select_worker(&request, &[], Duration::ZERO)
             .expect("a worker is available");
+
         let other = [worker(1 - first.worker.index)];
         let second = router
             .select_worker(
@@ -220,6 +224,7 @@ mod tests {
             )
             .expect("a worker is available");
         assert_eq!((&second.worker, second.hit_blocks), (&first.worker, 199));
+
         // Another worker cannot fetch these blocks, because no KV event has confirmed them yet.
         let excluded = [first.worker.clone()];
         let elsewhere = router
@@ -233,6 +238,7 @@ mod tests {
             )
             .expect("a worker is available");
         assert_eq!((elsewhere.hit_blocks, elsewhere.source), (0, None));
+
         for reservation in [first.reservation, second.reservation, elsewhere.reservation] {
             assert!(router.release(reservation));
         }
@@ -240,6 +246,7 @@ mod tests {
             .select_worker(&request, &[], Duration::ZERO)
             .expect("a worker is available");
         assert_eq!(later.hit_blocks, 0, "released prompts are not tracked");
+
         // Removing a worker drops its in-flight prompts.
         router.remove_worker(&later.worker);
         let last = router

@@ -129,6 +129,7 @@ mod tests {
             host: 10,
             disk: 20,
         };
+
         assert_eq!(
             hits.plan_onboard(RATES, 2.0, 99),
             KvLoadPlan {
@@ -145,6 +146,7 @@ mod tests {
             "reading takes 25 ms but recomputing 22 ms"
         );
         assert_eq!(hits.plan_onboard(RATES, 0.05, 99), KvLoadPlan::default());
+
         assert_eq!(
             hits.plan_onboard(
                 TierRates {
@@ -170,6 +172,7 @@ mod tests {
             .blocks,
             20
         );
+
         assert_eq!(
             hits.plan_onboard(RATES, 2.0, 12),
             KvLoadPlan {
@@ -187,6 +190,7 @@ mod tests {
             host: 10,
             disk: 20,
         };
+
         assert_eq!(hits.depths(), [4, 14, 34]);
         assert_eq!(hits.plan_reads(RATES, 0, 4), TierReads::default());
         assert_eq!(
@@ -226,6 +230,7 @@ mod tests {
             host: 10,
             disk: 20,
         };
+
         assert_eq!(hits.with_device_hits(3), hits);
         assert_eq!(
             hits.with_device_hits(9),
@@ -247,6 +252,7 @@ mod tests {
             !hits.with_device_hits(34).has_blocks()
                 && !hits.with_device_hits(u32::MAX).has_blocks()
         );
+
         assert_eq!(
             hits.longer(OffloadedHits {
                 device: 33,

@@ -95,6 +95,7 @@ mod tests {
             Some(MIN_TIMEOUT),
             "110 ms to compute"
         );
+
         assert_eq!(
             cost_model(1_000.0, 1.0).pull_timeout(64),
             Some(Duration::from_millis(2_064))

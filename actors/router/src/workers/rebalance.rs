@@ -63,6 +63,7 @@ impl Rebalancer {
     pub fn evaluate(&mut self, estimates: &[StepEstimate], now: Duration) -> Option<RebalancePlan> {
         let num_slots = estimates.iter().map(|estimate| estimate.slot + 1).max();
         self.overloaded_since.resize(num_slots.unwrap_or(0), None);
+
         let mut worst: Option<RebalancePlan> = None;
         for estimate in estimates {
             let plan =
@@ -72,6 +73,7 @@ impl Rebalancer {
                 *overloaded_since = None;
                 continue;
             };
+
             let is_sustained =
                 now.saturating_sub(*overloaded_since.get_or_insert(now)) >= STABILIZATION_WINDOW;
             if is_sustained && worst.is_none_or(|worst| plan.source_step_ms > worst.source_step_ms)
@@ -79,10 +81,12 @@ impl Rebalancer {
                 worst = Some(plan);
             }
         }
+
         let elapsed = self.last_migration.map(|last| now.saturating_sub(last));
         if worst.is_none() || elapsed.is_some_and(|elapsed| elapsed < MIGRATION_INTERVAL) {
             return None;
         }
+
         self.last_migration = Some(now);
         worst
     }
@@ -197,6 +201,7 @@ mod tests {
             step_ms_with_extra_seq: 64.0,
             ..estimate(1, 4)
         };
+
         let plans: Vec<_> = (0..40u64)
             .filter_map(|tick| rebalancer.evaluate(&[backlogged, slow], millis(tick * 100)))
             .collect();
@@ -204,6 +209,7 @@ mod tests {
             !plans.is_empty(),
             "a backlog should trigger migration even to a slow target"
         );
+
         let mut rebalancer = Rebalancer::default();
         let full = estimate(1, 16);
         assert!((0..40u64).all(|tick| {

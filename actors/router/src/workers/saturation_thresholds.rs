@@ -90,11 +90,13 @@ impl AdmissionThresholds {
         if limits.max_num_seqs == 0 {
             return None;
         }
+
         let lookahead = (limits.max_num_seqs.saturating_mul(self.lookahead_percent) / 100)
             .max(1)
             .min(limits.max_waiting);
         let max_queued_tokens =
             u64::from(self.prefill_steps) * u64::from(limits.max_num_batched_tokens);
+
         if workers.in_flight(slot) >= limits.max_num_seqs.saturating_add(lookahead) {
             Some(QueueReason::BatchFull)
         } else if max_queued_tokens > 0 && workers.queued_tokens(slot) >= max_queued_tokens {

@@ -353,6 +353,7 @@ impl WorkerTable {
             .slot(worker)
             .or_else(|| self.vacant.pop())
             .unwrap_or_else(|| self.push_slot());
+
         let is_registered = self.identities[slot]
             .as_ref()
             .is_some_and(|(id, current)| id == worker && *current == incarnation);
@@ -363,6 +364,7 @@ impl WorkerTable {
             self.identities[slot] = Some((worker.clone(), incarnation));
             self.slots.insert(worker.clone(), slot);
         }
+
         self.num_dedicated += usize::from(limits.role != WorkerRole::Both);
         self.num_dedicated -= usize::from(self.limits[slot].role != WorkerRole::Both);
         self.limits[slot] = limits;

@@ -102,6 +102,7 @@ fn model_is_listed_only_with_a_routable_worker() {
             "announced but not routable"
         );
     }
+
     let unreachable = node(
         "a",
         NodeState::Unreachable,
@@ -112,6 +113,7 @@ fn model_is_listed_only_with_a_routable_worker() {
             .models
             .is_empty()
     );
+
     let serving = node(
         "a",
         NodeState::Alive,
@@ -191,6 +193,7 @@ fn suspect_workers_are_flagged_and_suspect_routers_listed_separately() {
         ),
         node("c", NodeState::Unreachable, vec![router()]),
     ];
+
     let catalog = catalog_with_cards(nodes, &[&caps]);
     let names = |nodes: &[NodeId]| {
         nodes
@@ -200,6 +203,7 @@ fn suspect_workers_are_flagged_and_suspect_routers_listed_separately() {
     };
     assert_eq!(names(&catalog.routers), ["b"]);
     assert_eq!(names(&catalog.suspect_routers), ["a"]);
+
     let suspects: Vec<_> = catalog.models[&VersionedModel::from_card(&caps.card)]
         .workers
         .iter()
@@ -227,12 +231,14 @@ fn worker_with_unfetched_card_is_pending() {
             vec![worker(0, Lifecycle::Serving, &caps)],
         )
     };
+
     let catalog = catalog_with_cards(vec![serving()], &[]);
     assert!(catalog.models.is_empty() && catalog.rejected.is_empty());
     assert_eq!(
         catalog.missing_cards.into_iter().collect::<Vec<_>>(),
         [digest(&caps).0]
     );
+
     let mut partial = NodeRecord::clone(&serving().record);
     partial.partial = true;
     partial.instances[0].card = None;

@@ -93,12 +93,14 @@ fn late_events_from_removed_worker_are_ignored() {
         .apply_snapshot(&worker(), token, part(0, &[1, 2]))
         .expect("current token");
     assert_eq!(hits(&writer, &[1, 2, 3]), Some(2));
+
     writer.remove_worker(&worker());
     assert_eq!(
         writer.apply_events(&worker(), token, stored(0, &[1])),
         Err(ApplyError::StaleSubscription)
     );
     assert_eq!(writer.handle.num_entries(), 0);
+
     let second = writer
         .add_worker(&worker(), INCARNATION, false)
         .expect("index has capacity");
@@ -141,6 +143,7 @@ fn gaps_are_detected_and_duplicates_ignored() {
     writer
         .apply_events(&worker(), token, removed(6, 2))
         .expect("in order");
+
     writer
         .apply_events(&worker(), token, stored(5, &[2]))
         .expect("duplicate");
@@ -149,6 +152,7 @@ fn gaps_are_detected_and_duplicates_ignored() {
         Some(1),
         "the duplicate must not restore block 2"
     );
+
     assert_eq!(
         writer.apply_events(&worker(), token, stored(8, &[3])),
         Err(ApplyError::Gap {
@@ -206,12 +210,15 @@ fn disconnected_draining_or_stalled_worker_is_unhealthy() {
         is_healthy(&writer),
         "a new worker is healthy before its first event"
     );
+
     writer
         .apply_snapshot(&worker(), token, part(0, &[]))
         .expect("current token");
     assert!(is_healthy(&writer));
+
     let token = writer.disconnect(&worker(), token).expect("current token");
     assert!(!is_healthy(&writer));
+
     writer
         .mark_connected(&worker(), token)
         .expect("current token");
@@ -230,6 +237,7 @@ fn disconnected_draining_or_stalled_worker_is_unhealthy() {
         .apply_load_report(&worker(), token, report.clone())
         .expect("current token");
     assert!(!is_healthy(&writer), "draining");
+
     writer
         .apply_load_report(
             &worker(),
@@ -272,6 +280,7 @@ fn offload_tiers_are_indexed_from_snapshots_and_events() {
     writer
         .mark_connected(&worker(), token)
         .expect("current token");
+
     let offloaded = SnapshotPart {
         tier: Tier::Disk,
         ..part(3, &[3, 4])
@@ -287,6 +296,7 @@ fn offload_tiers_are_indexed_from_snapshots_and_events() {
         )
         .expect("current token");
     assert_eq!(writer.handle.num_entries(), 0, "the snapshot is incomplete");
+
     writer
         .apply_snapshot(&worker(), token, offloaded)
         .expect("current token");
@@ -303,6 +313,7 @@ fn offload_tiers_are_indexed_from_snapshots_and_events() {
             .len(),
         2
     );
+
     let events = vec![
         KvEvent::OffloadRemoved {
             tier: Tier::Disk,
@@ -326,6 +337,7 @@ fn offload_tiers_are_indexed_from_snapshots_and_events() {
         [BlockHash(4)]
     );
     assert_eq!(writer.handle.num_entries(), 4);
+
     // A snapshot without offloaded blocks clears those tiers.
     writer
         .apply_snapshot(&worker(), token, part(9, &[1]))
@@ -357,6 +369,7 @@ fn buckets(seq: u64, cached: &HashSet<BlockHash>, request: ResyncRequest) -> Vec
         let mut parts: Vec<Vec<BlockHash>> = in_bucket.map(|hash| vec![hash]).collect();
         parts.push(Vec::new());
         let last = parts.len() - 1;
+
         let part = move |(index, blocks)| {
             let tier = request.tier;
             let has_more = index < last;
@@ -372,6 +385,7 @@ fn buckets(seq: u64, cached: &HashSet<BlockHash>, request: ResyncRequest) -> Vec
         };
         parts.into_iter().enumerate().map(part)
     });
+
     parts.collect()
 }
 
@@ -409,6 +423,7 @@ fn digest_mismatch_resyncs_only_the_affected_bucket() {
         Ok(None),
         "nothing differs"
     );
+
     // The worker evicts one block and stores another without publishing events.
     cached.remove(&BlockHash(2));
     cached.insert(BlockHash(3));
@@ -423,6 +438,7 @@ fn digest_mismatch_resyncs_only_the_affected_bucket() {
             buckets: 1
         }
     );
+
     for part in buckets(0, &cached, request) {
         writer
             .apply_bucket(&worker(), token, part)
@@ -441,6 +457,7 @@ fn digest_mismatch_resyncs_only_the_affected_bucket() {
         writer.compare_digests(&worker(), token, &digests(0, &cached)),
         Ok(None)
     );
+
     // A resync response older than the latest event is ignored.
     let late = buckets(0, &HashSet::new(), request);
     writer
@@ -614,12 +631,14 @@ fn reconnect_replays_missing_events() {
         None,
         "a snapshot is required first"
     );
+
     writer
         .apply_snapshot(&worker(), token, part(5, &[1]))
         .expect("current token");
     writer
         .apply_events(&worker(), token, stored(5, &[1, 2]))
         .expect("in order");
+
     let token = writer.disconnect(&worker(), token).expect("current token");
     assert_eq!(
         writer.resume_position(&worker(), token),
@@ -629,6 +648,7 @@ fn reconnect_replays_missing_events() {
     writer
         .mark_connected(&worker(), token)
         .expect("current token");
+
     // The worker replays from the last batch without sending a snapshot.
     writer
         .apply_events(&worker(), token, stored(5, &[1, 2]))
@@ -637,6 +657,7 @@ fn reconnect_replays_missing_events() {
         .apply_events(&worker(), token, removed(6, 2))
         .expect("in order");
     assert_eq!(hits(&writer, &[1, 2]), Some(1));
+
     // Events after a gap are buffered until the replay fills it.
     assert_eq!(
         writer.apply_events(&worker(), token, stored(8, &[1, 3])),
@@ -654,6 +675,7 @@ fn reconnect_replays_missing_events() {
         None,
         "a replay is requested only once"
     );
+
     writer
         .apply_events(&worker(), token, stored(7, &[1, 4]))
         .expect("replayed");
@@ -665,6 +687,7 @@ fn reconnect_replays_missing_events() {
         writer.resume_position(&worker(), token),
         Some(EventPosition { epoch: 1, seq: 9 })
     );
+
     let unknown_token = SubscriptionToken(token.0 + 1);
     assert_eq!(writer.resume_position(&worker(), unknown_token), None);
 }
@@ -681,24 +704,28 @@ fn approximate_index_tracks_routed_prompts() {
     writer
         .apply_snapshot(&worker(), token, part(0, &[]))
         .expect("current token");
+
     let chain = |from: u128, len: u128| (from..from + len).map(BlockHash).collect::<Vec<_>>();
     writer.record_routed_prompt(&worker(), INCARNATION, chain(1, 4), 6);
     assert_eq!(
         (hits(&writer, &[1, 2, 3, 4]), hits(&writer, &[1, 9])),
         (Some(4), Some(1))
     );
+
     // The pool holds six blocks, so the first prompt's suffix is evicted.
     writer.record_routed_prompt(&worker(), INCARNATION, chain(20, 4), 6);
     assert_eq!(
         (hits(&writer, &[1, 2, 3, 4]), writer.handle.num_entries()),
         (Some(2), 6)
     );
+
     writer.record_routed_prompt(&worker(), Incarnation(2), chain(40, 4), 6);
     assert_eq!(
         writer.handle.num_entries(),
         6,
         "other incarnations are ignored"
     );
+
     writer
         .apply_snapshot(&worker(), token, part(0, &[]))
         .expect("current token");
@@ -734,6 +761,7 @@ fn messages_queued_by_a_replaced_subscription_are_ignored() {
             },
         )
         .unwrap();
+
     let new = writer.disconnect(&worker(), old).unwrap();
     assert_eq!(
         writer.apply_snapshot(&worker(), old, part(0, &[2])),
@@ -747,6 +775,7 @@ fn messages_queued_by_a_replaced_subscription_are_ignored() {
         writer.disconnect(&worker(), old),
         Err(ApplyError::StaleSubscription)
     );
+
     writer
         .apply_snapshot(&worker(), new, part(0, &[3]))
         .unwrap();

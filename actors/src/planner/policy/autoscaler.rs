@@ -120,11 +120,13 @@ impl Autoscaler {
         let replicas = ReplicaCounts::from_healthy(&observation.workers);
         self.observe_replicas(replicas, observation, now);
         self.observe_activity(observation, now);
+
         let has_metrics = observation.missing.is_empty();
         if has_metrics {
             self.predictor.observe(request_rate(observation));
             self.profile.update(observation);
         }
+
         let forecast = self.predictor.predict().max(request_rate(observation));
         let sustained_violation = self.violation_streak >= SUSTAINED_VIOLATION_INTERVALS;
         let estimate = replica_estimate::estimate_replicas(
@@ -135,6 +137,7 @@ impl Autoscaler {
             &self.config,
             sustained_violation,
         );
+
         if has_metrics {
             self.violation_streak = if estimate.ttft_missed || estimate.itl_missed {
                 self.violation_streak.saturating_add(1)
@@ -144,6 +147,7 @@ impl Autoscaler {
             if sustained_violation && self.violation_streak > 0 {
                 self.underprovisioned_at = Some((replicas.total(), forecast));
             }
+
             self.history.push_back(DemandSample {
                 demand: estimate.demand,
                 steady_demand: estimate.steady_demand,
@@ -154,6 +158,7 @@ impl Autoscaler {
                 self.history.pop_front();
             }
         }
+
         let decision = self.decide(observation, replicas, &estimate, now);
         self.begin_action(&decision.action, now);
         Evaluation {
@@ -240,11 +245,13 @@ impl Autoscaler {
         if observation.draining_in(DrainState::Complete).count() == 0 {
             self.next_removal_at = Duration::ZERO;
         }
+
         let before = self.last_replicas.replace(replicas);
         if before.is_some_and(|before| before != replicas) {
             self.cooldown_until = self.cooldown_until.max(now + self.config.cooldown());
             self.violation_streak = 0;
         }
+
         let Some(pending) = &self.pending else { return };
         let converged = match &pending.action {
             ScalingAction::Hold => true,
@@ -311,6 +318,7 @@ impl Autoscaler {
             let secs = now.saturating_sub(pending.started_at).as_secs();
             return ScalingDecision::hold(format!("{} in progress for {secs} s", pending.action));
         }
+
         if let Some(removal) = self.remove_drained(observation, now) {
             return removal;
         }
@@ -319,6 +327,7 @@ impl Autoscaler {
         {
             return self.scale_from_zero(observation, now);
         }
+
         if let Some(missing) = observation.missing.first() {
             return ScalingDecision::hold(missing.clone());
         }
@@ -329,6 +338,7 @@ impl Autoscaler {
             let secs = (self.cooldown_until - now).as_secs_f64().ceil();
             return ScalingDecision::hold(format!("cooldown active: {secs} s remaining"));
         }
+
         if self.history.len() < self.config.scale_up_intervals {
             return ScalingDecision::hold(
                 "waiting for metrics to fill the scale-up stabilization window",
@@ -338,10 +348,12 @@ impl Autoscaler {
             let reason = "the model has no replicas".to_owned();
             return ScalingDecision::scale_to(self.config.initial_replicas, reason);
         }
+
         let idle_time = now.saturating_sub(self.idle_since);
         if self.config.min_replicas == 0 && idle_time >= self.config.idle_timeout {
             return self.scale_to_zero(observation, idle_time);
         }
+
         let missing_role = self.role_under_minimum(replicas);
         let min_demand = self.stabilized_demand(
             self.config.scale_up_intervals,
@@ -442,6 +454,7 @@ impl Autoscaler {
         let missing_role = self.role_under_minimum(replicas);
         let explain =
             || scale_up_reason(replicas, min_demand, estimate, missing_role, &self.config);
+
         let switch = self.best_role_switch(observation, now, replicas);
         let current = ReplicaCounts::from_workers(&observation.workers);
         let headroom = self.config.max_replicas.saturating_sub(current.total());
@@ -451,6 +464,7 @@ impl Autoscaler {
         };
         let can_grow =
             headroom > 0 && (self.config.can_scale || self.config.mode == PlannerMode::Advise);
+
         match switch {
             Some((after, action)) if is_sufficient(after) || !can_grow => {
                 let reason = format!("{}; switching the least-loaded worker", explain());
@@ -487,6 +501,7 @@ impl Autoscaler {
         if let Some(role) = missing_role {
             return replicas.with_added(role);
         }
+
         for _ in 0..step {
             if replicas.load_ratio(min_demand) <= 1.0 {
                 break;
@@ -503,6 +518,7 @@ impl Autoscaler {
             };
             replicas = replicas.with_added(role);
         }
+
         replicas
     }
 
@@ -519,10 +535,12 @@ impl Autoscaler {
         if !replicas.is_disaggregated() || observation.workers.iter().any(prevents_switch) {
             return None;
         }
+
         let window = self.config.scale_up_intervals;
         let steady = |sample: &DemandSample| sample.steady_demand;
         let min_demand = self.stabilized_demand(window, steady, PhaseReplicas::min);
         let max_demand = self.stabilized_demand(window, steady, PhaseReplicas::max);
+
         let reverses_last_switch = |from: WorkerRole, to: WorkerRole| {
             let last = self
                 .last_switch
@@ -531,6 +549,7 @@ impl Autoscaler {
                 now.saturating_sub(switched_at) < self.config.cooldown() * SWITCH_REVERSAL_COOLDOWNS
             })
         };
+
         let try_switch = |from: WorkerRole, to: WorkerRole| {
             let after = replicas.with_removed(from)?.with_added(to);
             // Keep workers for each phase: the load ratio does not model the cost of losing
@@ -543,6 +562,7 @@ impl Autoscaler {
                 && !reverses_last_switch(from, to);
             is_eligible.then_some((after, from, to))
         };
+
         let to_dedicated = [
             (WorkerRole::Decode, WorkerRole::Prefill),
             (WorkerRole::Prefill, WorkerRole::Decode),
@@ -562,6 +582,7 @@ impl Autoscaler {
                     .total_cmp(&b.0.load_ratio(min_demand))
             })
         };
+
         let (after, from, to) = best(to_dedicated).or_else(|| best(to_aggregated))?;
         let worker = least_loaded_worker(&observation.workers, from)?.id.clone();
         Some((after, ScalingAction::Switch { worker, from, to }))
@@ -574,6 +595,7 @@ impl Autoscaler {
             |sample| sample.demand,
             PhaseReplicas::max,
         );
+
         let min = self.config.min_replicas.max(1);
         let try_remove = |role: WorkerRole| {
             let after = replicas.with_removed(role)?;
@@ -582,6 +604,7 @@ impl Autoscaler {
                 && after.load_ratio(max_demand) <= SCALE_DOWN_THRESHOLD;
             is_sufficient.then_some((after, role))
         };
+
         let best = ROLES.into_iter().filter_map(try_remove).min_by(|a, b| {
             a.0.load_ratio(max_demand)
                 .total_cmp(&b.0.load_ratio(max_demand))
@@ -589,6 +612,7 @@ impl Autoscaler {
         let Some((after, role)) = best else {
             return ScalingDecision::hold("current replicas match desired replicas");
         };
+
         if let Some((count, rate)) = self.underprovisioned_at
             && after.total() <= count
             && self.predictor.predict() > rate * UNDERPROVISIONED_RATE_FACTOR
@@ -597,6 +621,7 @@ impl Autoscaler {
                 "scale-down blocked: {count} replicas missed a latency target at {rate:.1} requests/s"
             ));
         }
+
         if self.history.len() < self.config.scale_down_intervals {
             return ScalingDecision::hold(format!(
                 "scale-down to {after} pending: stabilization window {} s of {} s",
@@ -604,6 +629,7 @@ impl Autoscaler {
                 self.config.interval.as_secs() * self.config.scale_down_intervals as u64,
             ));
         }
+
         let explanation = format!(
             "load below target for {} intervals: peak demand {:.1} prefill and {:.1} decode replicas (current: {replicas})",
             self.history.len(),
@@ -630,9 +656,11 @@ impl Autoscaler {
                 "scale-down blocked: drained worker {worker} is still running"
             ));
         }
+
         if !(self.config.mode == PlannerMode::Act && self.config.can_scale) {
             return ScalingDecision::scale_to(after, explanation);
         }
+
         let candidates = observation
             .workers
             .iter()
@@ -685,12 +713,14 @@ fn scale_up_reason(
             config.min_replicas.max(1)
         );
     }
+
     let violation = match (estimate.ttft_missed, estimate.itl_missed) {
         (true, true) => "TTFT and ITL above target: ",
         (true, false) => "TTFT above target: ",
         (false, true) => "ITL above target: ",
         (false, false) => "",
     };
+
     let prefill = min_demand.prefill;
     let decode = min_demand.decode;
     if replicas.is_disaggregated() {

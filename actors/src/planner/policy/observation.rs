@@ -157,6 +157,7 @@ impl DeltaTracker {
                 (Some(counters), Some(previous)) => traffic.merge(&counters.since(previous)),
             }
         }
+
         // Drop the baselines of unresponsive routers, whose next delta would span several
         // intervals.
         self.routers = snapshot
@@ -164,11 +165,13 @@ impl DeltaTracker {
             .into_iter()
             .filter_map(|(router, counters)| Some((router, counters?)))
             .collect();
+
         for worker in &mut snapshot.workers {
             self.convert_to_deltas(worker);
         }
         self.workers
             .retain(|id, _| snapshot.workers.iter().any(|worker| worker.id == *id));
+
         let window = previous
             .and_then(|previous| now.checked_sub(previous))
             .filter(|window| !window.is_zero())?;

@@ -112,15 +112,18 @@ pub fn estimate_replicas(
     let rates = mean_rates(&healthy);
     let drain_secs = config.interval.as_secs_f64() * BACKLOG_DRAIN_INTERVALS;
     let backlog_rate = f64::from(observation.traffic.queue_depth) / drain_secs;
+
     let token_ms = prompt_token_ms(&healthy, rates);
     let prefill_model = PrefillModel::new(profile, token_ms, rates.step_ms, config);
     let decode_model = DecodeModel::new(observation, &healthy, profile, rates, config);
     let queued: u64 = healthy.iter().map(|worker| worker.queued_tokens).sum();
     let queued = queued as f64 * token_ms / 1e3 / drain_secs;
+
     let mut steady_demand = PhaseReplicas {
         prefill: prefill_model.replicas_for_rate(rate, 0.0),
         decode: decode_model.replicas_for_rate(rate, profile),
     };
+
     let prefilled: u64 = healthy.iter().map(|worker| worker.prefilled).sum();
     // Closed-loop clients send nothing while their requests are queued, so arrivals alone can make
     // saturated workers appear idle. With a backlog, demand is at least the measured throughput.
@@ -136,6 +139,7 @@ pub fn estimate_replicas(
                 / decode_model.target_utilization,
         });
     }
+
     let prefill_demand = prefill_model.replicas_for_rate(rate + backlog_rate, queued);
     let decode_demand = decode_model
         .replicas_for_rate(rate + backlog_rate, profile)
@@ -144,6 +148,7 @@ pub fn estimate_replicas(
         prefill: cap_backlog_demand(prefill_demand, steady_demand.prefill),
         decode: cap_backlog_demand(decode_demand, steady_demand.decode),
     };
+
     let allocation = replicas.allocate(demand);
     let ratio = |work: f64, available: f64| {
         if available > 0.0 {
@@ -163,6 +168,7 @@ pub fn estimate_replicas(
         kv_utilization: decode_model.kv_utilization,
         ..ReplicaEstimate::default()
     };
+
     estimate.detect_slo_violations(observation, prefill_model.unloaded_ttft_ms, config);
     if sustained_violation {
         estimate.boost_for_violations(replicas);
@@ -281,9 +287,11 @@ impl DecodeModel {
                 .map(|worker| f64::from(field(worker)))
                 .sum::<f64>()
         };
+
         let blocks = sum(|worker| worker.blocks);
         let pinned = sum(|worker| worker.blocks_pinned);
         let divisor = num_workers.max(1.0);
+
         let context = profile.prompt_tokens.mean + profile.output_tokens.mean / 2.0;
         let tokens = blocks / divisor * f64::from(observation.block_size);
         let kv_limit = if context > 0.0 && tokens > 0.0 {
@@ -297,6 +305,7 @@ impl DecodeModel {
             .min(sum(|worker| worker.max_num_seqs) / divisor)
             .max(1.0);
         let step_ms = (rates.step_ms + batch_size * rates.decode_ms_per_sequence).max(1e-6);
+
         Self {
             batch_size,
             tokens_per_second: batch_size / step_ms * 1e3,

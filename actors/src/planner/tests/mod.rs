@@ -35,6 +35,7 @@ fn options(workers: u16, router: bool) -> NodeOptions {
         count: workers,
         role: WorkerRole::Both,
     };
+
     // Generous latency targets make decisions independent of machine speed.
     let ttft_ms = 60_000.0;
     let itl_ms = 60_000.0;
@@ -48,6 +49,7 @@ fn options(workers: u16, router: bool) -> NodeOptions {
         config,
         ..PlannerOptions::default()
     };
+
     NodeOptions {
         worker: (workers > 0).then_some(worker_config),
         router,
@@ -76,6 +78,7 @@ async fn wait_for_status(
 async fn advise_mode_observes_traffic_without_scaling() {
     let fixture = TestNode::with_options("plan-alone", options(2, true), Vec::new()).await;
     with_timeout("ready", fixture.node.ready()).await;
+
     let has_two_workers = |status: &ModelScalingStatus| {
         status
             .evaluation
@@ -83,6 +86,7 @@ async fn advise_mode_observes_traffic_without_scaling() {
             .is_some_and(|evaluation| evaluation.current.both == 2)
     };
     wait_for_status("first evaluation", &fixture, has_two_workers).await;
+
     for seed in 0..4 {
         fixture
             .complete(spec(prompt(seed, 64), 20))
@@ -104,6 +108,7 @@ async fn advise_mode_observes_traffic_without_scaling() {
         (metrics.output_tokens - 20.0).abs() < 1e-9 && (metrics.prompt_tokens - 64.0).abs() < 1e-9,
         "{metrics:?}"
     );
+
     // Once idle, a scale-down is recommended but not applied.
     let advises_scale_down = |status: &ModelScalingStatus| {
         status
@@ -119,10 +124,12 @@ async fn advise_mode_observes_traffic_without_scaling() {
             .all(|event| event.outcome == "advised"),
         "{advised:?}"
     );
+
     eventually("both workers report load", || {
         fixture.node.num_synced_workers() == 2
     })
     .await;
+
     fixture.shutdown().await;
 }
 
@@ -133,6 +140,7 @@ async fn leadership_fails_over_to_next_router() {
     let second = TestNode::with_options("plan-b", options(0, true), seeds.clone()).await;
     let workers = TestNode::with_options("plan-w", options(1, false), seeds).await;
     with_timeout("ready", workers.node.ready()).await;
+
     let node_id = first.mesh.node().clone();
     let other = second.mesh.node().clone();
     let model = ModelId::new("test").expect("name");
@@ -147,6 +155,7 @@ async fn leadership_fails_over_to_next_router() {
     } else {
         (second, first)
     };
+
     let has_evaluated = |status: &ModelScalingStatus| {
         status
             .evaluation
@@ -160,9 +169,11 @@ async fn leadership_fails_over_to_next_router() {
         }
     })
     .await;
+
     leader.shutdown().await;
     let status = wait_for_status("standby router becomes leader", &next, has_evaluated).await;
     assert_eq!(status.leader, next.mesh.node().to_string());
+
     next.shutdown().await;
     workers.shutdown().await;
 }

@@ -58,6 +58,7 @@ fn scale_request() -> ScaleRequest {
         prefill: 1,
         decode: 1,
     };
+
     ScaleRequest {
         model: starling_ids::ModelId::new("m").expect("name"),
         leader: starling_ids::NodeId::new("host-a").expect("name"),
@@ -103,6 +104,7 @@ async fn hook_errors_report_exit_status_and_last_stderr_line() {
         Ok(()),
         "a hook may ignore stdin"
     );
+
     let error = run("echo first >&2; echo no capacity >&2; exit 3", time_limit)
         .await
         .expect_err("nonzero exit");
@@ -110,14 +112,17 @@ async fn hook_errors_report_exit_status_and_last_stderr_line() {
         error.contains("exited with code 3") && error.ends_with("no capacity"),
         "{error}"
     );
+
     let error = run("kill -9 $$", time_limit)
         .await
         .expect_err("hook is killed");
     assert!(error.contains("signal"), "{error}");
+
     let error = run("exec sleep 1000", Duration::from_millis(300))
         .await
         .expect_err("hook times out");
     assert!(error.contains("timed out"), "{error}");
+
     let missing = ScalingHook {
         path: "/nowhere/hook".into(),
         time_limit,

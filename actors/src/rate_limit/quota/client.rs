@@ -203,6 +203,7 @@ impl QuotaClient {
             });
             local_balance + server_balance
         });
+
         let denied =
             account.is_some_and(|account| account.balance <= 0 && now < account.denied_until);
         let remaining = if denied {
@@ -210,6 +211,7 @@ impl QuotaClient {
         } else {
             available.clamp(0.0, capacity)
         };
+
         let reset_secs = (capacity - available).max(0.0) * 60.0 / rate.max(1.0);
         RateLimitStatus {
             limit: per_minute,

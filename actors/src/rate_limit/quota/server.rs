@@ -27,6 +27,7 @@ impl QuotaServer {
             .buckets
             .entry(request.tenant.clone())
             .or_insert_with(|| TokenBucket::new(per_minute, now));
+
         // The debt (tokens spent beyond earlier leases) is reported only now. Refill that the full
         // bucket discarded in the meantime would have covered it, so count that as repayment.
         // Otherwise an idle tenant would stay in debt.
@@ -35,10 +36,12 @@ impl QuotaServer {
             .min(request.debt_age.as_secs_f64() * per_minute / 60.0);
         let repaid = request.debt.min(overflow as u64);
         let requested = request.requested.saturating_sub(repaid);
+
         let available = bucket.level.floor().max(0.0) as u64;
         let taken = requested.min(available.div_ceil(2));
         bucket.try_take(taken);
         let tokens = repaid + taken;
+
         // Admission needs a positive balance, hence one token more than the debt.
         let shortfall = request.debt.saturating_add(1).saturating_sub(tokens);
         let wait_s = shortfall as f64 * 60.0 / per_minute.max(1.0);

@@ -132,6 +132,7 @@ impl Simulation<'_> {
             .into_iter()
             .partition(|message| message.due_ms <= now);
         self.messages = rest;
+
         for mut message in due {
             let (quota, renewing) = &mut self.clients[message.client];
             match message.lease {
@@ -166,6 +167,7 @@ impl Simulation<'_> {
                     if lease.tokens > 0 {
                         self.history.grants[*epoch].push(now);
                     }
+
                     message.lease = Some(lease);
                     message.due_ms = now + 1 + self.sample(self.scenario.delay_ms);
                     self.messages.push(message);
@@ -223,6 +225,7 @@ impl Simulation<'_> {
                 .min(tokens);
             tokens = tokens.max(expected);
         }
+
         match self.clients[client].0.try_charge("t", tokens, clock) {
             ChargeOutcome::Charged => {
                 self.history.charges.push((now, tokens));
@@ -256,6 +259,7 @@ fn run(scenario: &Scenario) -> History {
         .map(|_| (QuotaClient::default(), false))
         .collect();
     let servers = [(QuotaServer::default(), 0), (QuotaServer::default(), 1)];
+
     let mut run = Simulation {
         scenario,
         clients,
@@ -266,6 +270,7 @@ fn run(scenario: &Scenario) -> History {
         history,
         rng_counter: 0,
     };
+
     for now in (0..scenario.seconds * 1_000).step_by(TICK_MS as usize) {
         run.inject_restarts(now);
         run.deliver(now);
@@ -274,6 +279,7 @@ fn run(scenario: &Scenario) -> History {
             run.request(client, now);
         }
     }
+
     run.history
 }
 
@@ -284,17 +290,20 @@ fn check_bound(scenario: &Scenario, history: &History) -> Result<f64, TestCaseEr
     let mut sum = 0u64;
     let mut worst = 0.0f64;
     let mut next = 0;
+
     for (from, tokens) in &history.charges {
         while end < history.charges.len() && history.charges[end].0 < from + WINDOW_MS {
             sum += history.charges[end].1;
             end += 1;
         }
         sum -= tokens;
+
         // Check one window per 200 ms.
         if *from < next {
             continue;
         }
         next = from + 200;
+
         let earliest = from.saturating_sub(LEASE_TTL.as_millis() as u64);
         let in_window = |times: &Vec<u64>| {
             times
@@ -306,6 +315,7 @@ fn check_bound(scenario: &Scenario, history: &History) -> Result<f64, TestCaseEr
             .iter()
             .filter(|times| in_window(times))
             .count() as f64;
+
         let burst = rate * BURST_SECS + 1.0;
         let seconds = WINDOW_MS as f64 / 1e3
             + LEASE_TTL.as_secs_f64() * (1.0 + scenario.drift_per_mille as f64 / 500.0);
@@ -317,6 +327,7 @@ fn check_bound(scenario: &Scenario, history: &History) -> Result<f64, TestCaseEr
             bursts += history.client_instances as f64 / scenario.clients as f64 * rate * BURST_SECS
                 + history.client_instances as f64;
         }
+
         let drift_factor = 1.0 + scenario.drift_per_mille as f64 / 1e3;
         let refunds = history
             .refunds
@@ -327,6 +338,7 @@ fn check_bound(scenario: &Scenario, history: &History) -> Result<f64, TestCaseEr
         let bound = granted
             + refunded as f64
             + history.client_instances as f64 * (scenario.max_request_tokens + 1) as f64;
+
         let sum = sum + tokens;
         prop_assert!(
             sum as f64 <= bound,
@@ -334,6 +346,7 @@ fn check_bound(scenario: &Scenario, history: &History) -> Result<f64, TestCaseEr
         );
         worst = worst.max(sum as f64 / bound);
     }
+
     Ok(worst)
 }
 
@@ -444,6 +457,7 @@ fn debt_is_repaid_before_admission() {
         );
         quota.apply_lease("t", lease, now);
     };
+
     assert_eq!(
         quota.try_charge("t", 100, ms(0)),
         ChargeOutcome::NeedsLease {
@@ -453,6 +467,7 @@ fn debt_is_repaid_before_admission() {
     );
     lease(&mut quota, 0, 100, ms(0));
     assert_eq!(quota.try_charge("t", 100, ms(0)), ChargeOutcome::Charged);
+
     // The output exceeds its reservation by 2,000 tokens.
     quota.settle("t", 50, 2_050, ms(10));
     // The last lease was exhausted quickly, so the client requests twice its size plus the debt.
@@ -465,6 +480,7 @@ fn debt_is_repaid_before_admission() {
     };
     assert_eq!(requested, 2_200);
     lease(&mut quota, 2_000, requested, ms(20));
+
     // The server grants half of its 1,400 tokens. A positive balance needs about 1,300 more, which
     // take 13 s at 100 tokens/s.
     let ChargeOutcome::Denied(wait) = quota.try_charge("t", 100, ms(20)) else {
@@ -534,6 +550,7 @@ fn status_reports_remaining_tokens_and_reset_time() {
         let status = quota.status("t", 600, ms(at));
         (status.remaining, status.reset.as_secs())
     };
+
     // The burst is 15 s at 10 tokens/s.
     assert_eq!(status(&quota, 0), (150, 0));
     assert_eq!(
@@ -543,6 +560,7 @@ fn status_reports_remaining_tokens_and_reset_time() {
             requested: 40
         }
     );
+
     let lease = server.grant(
         &LeaseRequest {
             requested: 40,
@@ -557,9 +575,11 @@ fn status_reports_remaining_tokens_and_reset_time() {
         (150, 0),
         "unspent leased tokens count as remaining"
     );
+
     assert_eq!(quota.try_charge("t", 60, ms(0)), ChargeOutcome::Charged);
     assert_eq!(status(&quota, 0), (90, 6));
     assert_eq!(status(&quota, 2_000), (110, 4));
+
     // With the server's bucket empty, only the debt remains.
     quota.apply_lease(
         "t",
@@ -644,6 +664,7 @@ fn requests_without_max_tokens_run_in_parallel_even_after_long_responses() {
         },
         ms(0),
     );
+
     let reserved = quota.reservation(
         "t",
         6_000,
@@ -653,6 +674,7 @@ fn requests_without_max_tokens_run_in_parallel_even_after_long_responses() {
         },
         ms(0),
     );
+
     for _ in 0..8 {
         assert_eq!(
             quota.try_charge("t", reserved, ms(0)),

@@ -60,6 +60,7 @@ fn inject_failures(
 async fn breaker_opens_on_failures_and_closes_after_recovery() {
     let harness = TestNode::start_ready("breaker", TestModel::new(), 2).await;
     let (switch, num_failures) = inject_failures(&harness, RpcErrorKind::Internal);
+
     for seed in 0..60 {
         let stream = harness
             .generate(spec(prompt(seed * 9, 40), 2))
@@ -68,6 +69,7 @@ async fn breaker_opens_on_failures_and_closes_after_recovery() {
         assert_eq!(stream.worker.index, 1, "the failing worker must not serve");
         collect_frames(stream).await.expect("completed");
     }
+
     // The router avoids a worker for 500 ms after each failure, and for longer after three, so the
     // number of requests that reach it depends on machine speed.
     assert!(
@@ -75,6 +77,7 @@ async fn breaker_opens_on_failures_and_closes_after_recovery() {
         "{} of 60 requests reached the failing worker",
         *num_failures.borrow()
     );
+
     // Three consecutive failures, each after the previous cooldown, open the breaker.
     wait_for_open_breakers(&harness, 1).await;
     let record = route_once(&harness).await;
@@ -85,6 +88,7 @@ async fn breaker_opens_on_failures_and_closes_after_recovery() {
             .any(|(worker, _)| worker.index == 0),
         "{record:?}"
     );
+
     switch.send(false).expect("the handler is alive");
     wait_for_open_breakers(&harness, 0).await;
     let mut used_workers = std::collections::BTreeSet::new();
@@ -97,6 +101,7 @@ async fn breaker_opens_on_failures_and_closes_after_recovery() {
         collect_frames(stream).await.expect("completed");
     }
     assert_eq!(used_workers.len(), 2, "both workers serve again");
+
     harness.shutdown().await;
 }
 

@@ -43,6 +43,7 @@ async fn policy_sees_earlier_reservations() {
                 .await
                 .expect("accepted"),
         );
+
         let record = trace
             .records()
             .pop()
@@ -60,6 +61,7 @@ async fn policy_sees_earlier_reservations() {
         );
         assert_eq!(harness.node.num_reservations(), running.len());
     }
+
     drop(running);
     harness.shutdown().await;
 }
@@ -68,6 +70,7 @@ async fn policy_sees_earlier_reservations() {
 async fn shared_system_prompt_does_not_starve_workers() {
     let harness = TestNode::start_ready("even-system", TestModel::slow(1), 5).await;
     let chat_prompt = |seed: u32| [prompt(0, 16), prompt(100 + seed * 3, 48)].concat();
+
     // Index the system prompt first, so that one worker has a cache advantage.
     harness
         .complete(spec(chat_prompt(0), 1))
@@ -77,6 +80,7 @@ async fn shared_system_prompt_does_not_starve_workers() {
         harness.node.indexed_blocks() > 0
     })
     .await;
+
     let requests = (0..500).map(async |seed| {
         let stream = harness
             .generate(spec(chat_prompt(seed), 2))
@@ -86,12 +90,14 @@ async fn shared_system_prompt_does_not_starve_workers() {
         collect_frames(stream).await.expect("completed");
         worker
     });
+
     let mut counts = [0u32; 5];
     with_timeout("all are served", join_all(requests))
         .await
         .into_iter()
         .for_each(|worker| counts[worker] += 1);
     assert!(counts.iter().all(|count| *count >= 50), "{counts:?}");
+
     harness.shutdown().await;
 }
 
@@ -199,6 +205,7 @@ async fn run_transient_worker(number: u32, seeds: Vec<String>) {
 async fn requests_end_by_their_deadline_under_worker_churn() {
     let harness = TestNode::start_ready("even-churn", TestModel::slow(1), 1).await;
     let seeds = vec![harness.mesh.address().to_string()];
+
     let (round, rounds) = watch::channel(0);
     let mut churn = JoinSet::new();
     churn.spawn(async move {
@@ -207,6 +214,7 @@ async fn requests_end_by_their_deadline_under_worker_churn() {
             round.send_modify(|round| *round += 1);
         }
     });
+
     let limit = Duration::from_secs(10);
     let send_request = async |seed: u32| {
         let call = harness.call(spec(prompt(seed % 500 * 7, 60), 20), limit);
@@ -229,6 +237,7 @@ async fn requests_end_by_their_deadline_under_worker_churn() {
             }
         }
     };
+
     let mut sent = 0;
     let mut served = 0;
     while sent < 500 || *rounds.borrow() < CHURN_ROUNDS {
@@ -243,9 +252,11 @@ async fn requests_end_by_their_deadline_under_worker_churn() {
         served += responses.into_iter().filter(|served| *served).count();
         sent += 25;
     }
+
     while let Some(result) = with_timeout("the churn", churn.join_next()).await {
         result.expect("no panic");
     }
+
     assert!(served * 10 >= sent as usize * 9, "{served} of {sent}");
     harness.shutdown().await;
 }

@@ -24,6 +24,7 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
         ..TestModel::slow(1)
     };
     let harness = TestNode::start_ready("shard-prefix", model, 2).await;
+
     let mut prefix_owners = HashMap::new();
     for seed in 0..6 {
         let stream = harness
@@ -37,6 +38,7 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
         harness.node.indexed_blocks() == 6 * 20
     })
     .await;
+
     for round in 0..3 {
         for seed in 0..6 {
             let stream = harness
@@ -49,6 +51,7 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
             assert!(frames[0].cached_tokens.expect("reported") >= 304);
         }
     }
+
     assert_eq!(
         prefix_owners
             .values()
@@ -57,6 +60,7 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
             .len(),
         2
     );
+
     harness.shutdown().await;
 }
 
@@ -114,6 +118,7 @@ async fn shard_or_indexer_panic_fails_no_request() {
             .await
             .expect("accepted");
         assert!(harness.mesh.actor_registry().inject_panic(path).await);
+
         for seed in 0..10 {
             assert_eq!(
                 harness
@@ -130,6 +135,7 @@ async fn shard_or_indexer_panic_fails_no_request() {
         );
         eventually("restarted", || harness.restarts(path) == 1).await;
     }
+
     eventually("both workers resynced", || {
         harness.node.num_synced_workers() == 2
     })
@@ -138,6 +144,7 @@ async fn shard_or_indexer_panic_fails_no_request() {
         harness.node.indexed_blocks() > 0
     })
     .await;
+
     harness.shutdown().await;
 }
 
@@ -193,6 +200,7 @@ async fn rejected_requests_release_their_reservations() {
         },
     )
     .await;
+
     // Each worker accepts at least one request. Excess requests are rejected as overloaded.
     let calls = (0..8).map(|seed| harness.generate(spec(prompt(seed, 40), 30)));
     let (accepted, rejected): (Vec<_>, Vec<_>) =
@@ -204,6 +212,7 @@ async fn rejected_requests_release_their_reservations() {
             "{error:?}"
         );
     }
+
     // No stream has been read yet, so accepted requests still hold their reservations.
     eventually("only accepted requests hold reservations", || {
         harness.node.num_reservations() == accepted.len()
@@ -218,6 +227,7 @@ async fn rejected_requests_release_their_reservations() {
             30
         );
     }
+
     harness.shutdown().await;
 }
 
@@ -265,18 +275,21 @@ async fn every_decision_can_be_explained() {
         constraints: Default::default(),
         trace: Some(trace.clone()),
     };
+
     let stream = harness
         .node
         .client()
         .generate(call)
         .await
         .expect("accepted");
+
     let records = harness.node.explain(request).await;
     assert_eq!(records.len(), 1);
     assert_eq!(
         records[0].candidates[records[0].chosen].worker,
         stream.worker
     );
+
     collect_frames(stream).await.expect("completed");
     harness.wait_until_idle().await;
     let record = harness.node.explain(request).await.remove(0);
@@ -294,6 +307,7 @@ async fn every_decision_can_be_explained() {
         (0, 1, 0)
     );
     assert!(outcome.ttft_ms > 0.0 && outcome.ttft_ms <= outcome.total_ms);
+
     // The client's trace matches the shard's record.
     assert_eq!(trace.records(), [record]);
     harness.shutdown().await;

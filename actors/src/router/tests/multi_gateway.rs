@@ -52,6 +52,7 @@ async fn shutdown(backend: TestNode, gateways: Vec<TestNode>) {
 async fn simultaneous_gateways_do_not_herd() {
     // No step ends during the burst, so only reservations tell the router about the load.
     let (backend, gateways) = start_cluster("herd", TestModel::slow(5_000), 4).await;
+
     let barrier = Arc::new(Barrier::new(64));
     let mut requests = JoinSet::new();
     for index in 0..64u32 {
@@ -64,6 +65,7 @@ async fn simultaneous_gateways_do_not_herd() {
             client.generate(call).await.expect("accepted")
         });
     }
+
     let mut counts = [0u32; 4];
     let mut streams = Vec::new();
     while let Some(stream) = with_timeout("all are accepted", requests.join_next()).await {
@@ -71,9 +73,11 @@ async fn simultaneous_gateways_do_not_herd() {
         counts[usize::from(stream.worker.index)] += 1;
         streams.push(stream);
     }
+
     let max = counts.iter().max().expect("counts is not empty");
     let min = counts.iter().min().expect("counts is not empty");
     assert!(max - min <= 2, "{counts:?}");
+
     drop(streams);
     shutdown(backend, gateways).await;
 }
@@ -87,6 +91,7 @@ async fn flood_from_many_gateways_never_overcommits_a_worker() {
     };
     let peak = model.peak_sequences.clone();
     let (backend, gateways) = start_cluster("flood", model, 2).await;
+
     let mut requests = JoinSet::new();
     for index in 0..160u32 {
         let gateway = &gateways[index as usize % GATEWAYS];
@@ -94,6 +99,7 @@ async fn flood_from_many_gateways_never_overcommits_a_worker() {
         let call = gateway.call(spec(prompt(index * 40, 20), 5), Duration::from_secs(60));
         requests.spawn(async move { collect_frames(client.generate(call).await?).await });
     }
+
     let mut rejected = Vec::new();
     while let Some(response) = with_timeout("all are served", requests.join_next()).await {
         match response.expect("no panic") {
@@ -107,11 +113,13 @@ async fn flood_from_many_gateways_never_overcommits_a_worker() {
         rejected.len(),
         rejected[0]
     );
+
     let peak = peak.load(Ordering::Relaxed);
     assert!(
         (4..=6).contains(&peak),
         "a worker had {peak} sequences; the limit is 4 running and 2 waiting"
     );
+
     shutdown(backend, gateways).await;
 }
 

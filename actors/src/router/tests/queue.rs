@@ -107,6 +107,7 @@ async fn queue_time_counts_toward_the_deadline_on_the_worker() {
 async fn queue_orders_by_priority_then_tenant_fair_share() {
     let harness = TestNode::start_ready("queue-turns", single_sequence_model(2), 1).await;
     let mut running = saturate(&harness).await;
+
     let mut tasks = JoinSet::new();
     let mut requests = Vec::new();
     let cases = [
@@ -126,10 +127,12 @@ async fn queue_orders_by_priority_then_tenant_fair_share() {
         })
         .await;
     }
+
     running.clear();
     while let Some(result) = with_timeout("all requests complete", tasks.join_next()).await {
         result.expect("no panic");
     }
+
     // Use the shard's timestamps, since reply order is unreliable under load. Decisions in one
     // batch share a timestamp.
     let mut routed_at = HashMap::new();
@@ -145,6 +148,7 @@ async fn queue_orders_by_priority_then_tenant_fair_share() {
                 .at,
         );
     }
+
     assert!(
         routed_at
             .values()
@@ -153,6 +157,7 @@ async fn queue_orders_by_priority_then_tenant_fair_share() {
     );
     // Tenant b must not wait behind all of tenant a's requests.
     assert!(routed_at["b1"] <= routed_at["a3"], "{routed_at:?}");
+
     harness.shutdown().await;
 }
 
@@ -190,6 +195,7 @@ async fn pinned_requests_cause_no_head_of_line_blocking() {
         constraints: pin_to(0),
         ..harness.call(spec(prompt(1, 40), tokens), Duration::from_secs(20))
     };
+
     let running = join_all((0..2).map(|_| harness.node.client().generate(pinned(4_000)))).await;
     assert!(running.iter().all(Result::is_ok));
     let mut tasks = JoinSet::new();
@@ -200,6 +206,7 @@ async fn pinned_requests_cause_no_head_of_line_blocking() {
         })
         .await;
     }
+
     let response = with_timeout(
         "the other worker is free",
         harness.complete(spec(prompt(7, 40), 3)),
@@ -209,10 +216,12 @@ async fn pinned_requests_cause_no_head_of_line_blocking() {
         (response.expect("served").len(), harness.node.num_queued()),
         (3, 12)
     );
+
     drop(running);
     while let Some(result) = with_timeout("all requests complete", tasks.join_next()).await {
         result.expect("no panic");
     }
+
     let unroutable = harness
         .node
         .client()
@@ -226,6 +235,7 @@ async fn pinned_requests_cause_no_head_of_line_blocking() {
         matches!(&unroutable, Err(GenerateError::Unavailable(reason)) if reason.contains("/9 is available")),
         "{unroutable:?}"
     );
+
     harness.shutdown().await;
 }
 
@@ -233,19 +243,23 @@ async fn pinned_requests_cause_no_head_of_line_blocking() {
 async fn queued_request_fails_on_deadline_or_queue_timeout() {
     let harness = TestNode::start_ready("queue-deadline", single_sequence_model(5), 1).await;
     let running = saturate(&harness).await;
+
     let expired = harness
         .generate_with_timeout(spec(prompt(3, 40), 3), Duration::from_millis(300))
         .await;
     assert_eq!(expired.map(drop), Err(GenerateError::Deadline));
     eventually("the queue is empty", || harness.node.num_queued() == 0).await;
+
     drop(running);
     harness.shutdown().await;
+
     let short = QueueConfig {
         max_wait_ms: 200,
         ..QueueConfig::default()
     };
     let harness = TestNode::with_queue("queue-timeout", single_sequence_model(5), 1, short).await;
     let running = saturate(&harness).await;
+
     let rejected = harness.generate(spec(prompt(3, 40), 3)).await.map(drop);
     assert!(
         matches!(
@@ -256,6 +270,7 @@ async fn queued_request_fails_on_deadline_or_queue_timeout() {
         ),
         "{rejected:?}"
     );
+
     drop(running);
     harness.shutdown().await;
 }
@@ -270,6 +285,7 @@ async fn full_queue_enforces_tenant_limit_and_evicts_lower_priority() {
     let harness =
         Arc::new(TestNode::with_queue("queue-full", single_sequence_model(5), 1, small).await);
     let running = saturate(&harness).await;
+
     let mut tasks = JoinSet::new();
     for (tenant, priority, waiting) in [("greedy", 0, 1), ("greedy", 5, 2), ("modest", 5, 3)] {
         let call = call(&harness, tenant, priority);
@@ -281,6 +297,7 @@ async fn full_queue_enforces_tenant_limit_and_evicts_lower_priority() {
         })
         .await;
     }
+
     let over_limit = harness
         .node
         .client()
@@ -297,6 +314,7 @@ async fn full_queue_enforces_tenant_limit_and_evicts_lower_priority() {
         ),
         "{over_limit:?}"
     );
+
     // This tenant already has its fair share, so it cannot evict the greedy tenant's requests.
     let full = harness
         .node
@@ -308,6 +326,7 @@ async fn full_queue_enforces_tenant_limit_and_evicts_lower_priority() {
         matches!(full, Err(GenerateError::Overloaded { .. })),
         "{full:?}"
     );
+
     let high = (harness.node.client().clone(), call(&harness, "third", 0));
     tasks.spawn(async move { ("third", 0, high.0.generate(high.1).await.map(drop)) });
     let (tenant, priority, displaced) = with_timeout("a request is evicted", tasks.join_next())
@@ -319,6 +338,7 @@ async fn full_queue_enforces_tenant_limit_and_evicts_lower_priority() {
         matches!(displaced, Err(GenerateError::Overloaded { .. })),
         "{displaced:?}"
     );
+
     drop(running);
     while let Some(result) = with_timeout("the others are served", tasks.join_next()).await {
         let (tenant, _, outcome) = result.expect("no panic");
@@ -334,11 +354,13 @@ async fn full_queue_enforces_tenant_limit_and_evicts_lower_priority() {
 async fn queued_requests_survive_shard_restart() {
     let harness = TestNode::start_ready("queue-panic", single_sequence_model(5), 1).await;
     let running = saturate(&harness).await;
+
     let mut tasks = JoinSet::new();
     for _ in 0..4 {
         spawn_request(&mut tasks, &harness, call(&harness, "", 0));
     }
     eventually("all requests are queued", || harness.node.num_queued() == 4).await;
+
     assert!(
         harness
             .mesh
@@ -351,6 +373,7 @@ async fn queued_requests_survive_shard_restart() {
         harness.node.num_queued() == 4
     })
     .await;
+
     drop(running);
     while let Some(result) = with_timeout("all are served", tasks.join_next()).await {
         result.expect("no panic");
@@ -367,6 +390,7 @@ async fn cancellation_at_any_await_point_leaks_no_reservation_or_queue_entry() {
         } else {
             Vec::new()
         };
+
         for num_yields in 0..16 {
             let mut request = Box::pin(harness.generate(spec(prompt(3, 40), 3)));
             for _ in 0..num_yields {
@@ -378,9 +402,11 @@ async fn cancellation_at_any_await_point_leaks_no_reservation_or_queue_entry() {
             // Also covers a request that is dropped before the shard has seen it.
             futures::FutureExt::now_or_never(harness.generate(spec(prompt(4, 40), 3)));
         }
+
         let is_released =
             || harness.node.num_queued() == 0 && harness.node.num_reservations() == running.len();
         eventually("cancelled requests are released", is_released).await;
     }
+
     harness.shutdown().await;
 }

@@ -78,6 +78,7 @@ async fn cache_hits_continue_while_a_shard_joins_and_drains() {
         ..TestModel::slow(1)
     };
     let harness = TestNode::start_ready("shards-first", model, 3).await;
+
     for seed in 0..NUM_PROMPTS {
         send_prompt(&harness, seed).await;
     }
@@ -85,6 +86,7 @@ async fn cache_hits_continue_while_a_shard_joins_and_drains() {
         harness.node.indexed_blocks() >= NUM_PROMPTS as usize * 10
     })
     .await;
+
     let name = top_ranked_name(&["shards-first"], "shards-next");
     let second = TestNode::join(&name, None, true, vec![harness.mesh.address().to_string()]).await;
     let mut seed = 0;
@@ -101,6 +103,7 @@ async fn cache_hits_continue_while_a_shard_joins_and_drains() {
             && second.node.indexed_blocks() >= NUM_PROMPTS as usize * 10,
         "the shard must sync before serving"
     );
+
     let mut routed_by_second = 0;
     while routed_by_second < 20 {
         let (cached, request) = send_prompt(&harness, seed).await;
@@ -109,6 +112,7 @@ async fn cache_hits_continue_while_a_shard_joins_and_drains() {
         seed += 1;
         assert!(seed < 5_000, "the second shard receives no requests");
     }
+
     // A request routed by the second shard keeps running while that shard drains.
     let running = harness
         .generate(spec(prompt(9, 40), 100))
@@ -122,12 +126,14 @@ async fn cache_hits_continue_while_a_shard_joins_and_drains() {
         );
         seed += 1;
     }
+
     let (cached, request) = send_prompt(&harness, seed).await;
     assert!(
         cached >= 160 && !harness.node.explain(request).await.is_empty(),
         "the first shard routes again"
     );
     assert_eq!(collect_frames(running).await.expect("completed").len(), 100);
+
     second.shutdown().await;
     assert!(send_prompt(&harness, seed + 1).await.0 >= 160);
     harness.shutdown().await;
@@ -153,11 +159,13 @@ async fn hot_model_is_partitioned_until_traffic_drops() {
     };
     let harness = TestNode::with_options("hot-first", options, Vec::new()).await;
     with_timeout("ready", harness.node.ready()).await;
+
     let options = NodeOptions {
         router: true,
         partitioning,
         ..NodeOptions::default()
     };
+
     // Find a node name for which the model's two traffic partitions hash to different shards.
     let model = ModelId::new("test").expect("name");
     let has_distinct_owners = |name: &String| {
@@ -173,12 +181,14 @@ async fn hot_model_is_partitioned_until_traffic_drops() {
         .map(|index| format!("hot-next{index}"))
         .find(has_distinct_owners)
         .expect("a matching name exists");
+
     let second =
         TestNode::with_options(&name, options, vec![harness.mesh.address().to_string()]).await;
     eventually("both are listed", || {
         num_routers(&harness) == 2 && num_routers(&second) == 2
     })
     .await;
+
     let mut index = 0u32;
     let both_shards_route = async {
         loop {
@@ -197,6 +207,7 @@ async fn hot_model_is_partitioned_until_traffic_drops() {
             });
             join_all(responses).await;
             index = (index + 20) % 1_000;
+
             let mut on_first = 0;
             let mut on_second = 0;
             for request in request_ids {
@@ -208,10 +219,12 @@ async fn hot_model_is_partitioned_until_traffic_drops() {
             }
         }
     };
+
     with_timeout("both shards route requests", both_shards_route).await;
     let partitions = || [&harness, &second].map(|harness| harness.node.num_partitions(&model));
     assert!(partitions().contains(&2), "{:?}", partitions());
     eventually("the partitions merge", || partitions() == [1, 1]).await;
+
     second.shutdown().await;
     harness.shutdown().await;
 }
@@ -234,12 +247,14 @@ async fn approximate_index_gives_cache_hits_without_kv_events() {
         engine,
         ..NodeOptions::default()
     };
+
     let harness = TestNode::with_options("silent-workers", options, Vec::new()).await;
     with_timeout("ready", harness.node.ready()).await;
     eventually("workers are synced and the router is listed", || {
         harness.node.num_synced_workers() == 3 && num_routers(&harness) == 1
     })
     .await;
+
     for seed in 0..NUM_PROMPTS {
         assert_eq!(send_prompt(&harness, seed).await.0, 0);
     }
@@ -247,6 +262,7 @@ async fn approximate_index_gives_cache_hits_without_kv_events() {
         harness.node.indexed_blocks() == NUM_PROMPTS as usize * 10
     })
     .await;
+
     for seed in 0..NUM_PROMPTS {
         assert!(send_prompt(&harness, seed).await.0 >= 160);
     }
@@ -256,6 +272,7 @@ async fn approximate_index_gives_cache_hits_without_kv_events() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lora_requests_route_by_adapter_and_use_separate_blocks() {
     let harness = TestNode::start_ready("adapters-none", TestModel::slow(1), 2).await;
+
     let worker_config = WorkerConfig {
         model: Arc::new(TestModel::slow(1)),
         engine: "test".to_owned(),
@@ -282,6 +299,7 @@ async fn lora_requests_route_by_adapter_and_use_separate_blocks() {
         harness.node.num_synced_workers() == 3
     })
     .await;
+
     let with_adapter = |adapter: &str, seed| GenerateSpec {
         adapter: Some(adapter.to_owned()),
         ..spec(prompt(seed, 161), 2)
@@ -294,6 +312,7 @@ async fn lora_requests_route_by_adapter_and_use_separate_blocks() {
         assert_eq!(stream.worker.node.as_str(), "adapters-law");
         collect_frames(stream).await.expect("completed");
     }
+
     // The same prompt misses the cache without the adapter and hits fully with it.
     eventually("indexed", || harness.node.indexed_blocks() == 60).await;
     let cached = async |spec| {
@@ -305,6 +324,7 @@ async fn lora_requests_route_by_adapter_and_use_separate_blocks() {
     };
     assert_eq!(cached(spec(prompt(0, 161), 2)).await, 0);
     assert_eq!(cached(with_adapter("law", 0)).await, 160);
+
     let error = harness
         .generate(with_adapter("poems", 0))
         .await
@@ -314,6 +334,7 @@ async fn lora_requests_route_by_adapter_and_use_separate_blocks() {
         error.to_string(),
         "the model `test` has no adapter `poems`; available adapters: law"
     );
+
     adapter_node.shutdown().await;
     eventually("the adapter's worker is removed", || {
         harness.node.client().catalog().adapter_parents.is_empty()
@@ -328,5 +349,6 @@ async fn lora_requests_route_by_adapter_and_use_separate_blocks() {
         error.to_string().ends_with("no adapters are available"),
         "{error}"
     );
+
     harness.shutdown().await;
 }

@@ -54,6 +54,7 @@ impl TestCluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn remote_workers_serve_requests_and_tokenizers() {
     let cluster = TestCluster::start("tree-remote", TestModel::new()).await;
+
     let mut used_workers = HashSet::new();
     let mut seed = 0;
     // The failure detector may briefly suspect a node, and the router then skips its worker. Loop
@@ -74,10 +75,12 @@ async fn remote_workers_serve_requests_and_tokenizers() {
         seed += 1;
         assert!(seed < 40, "one worker received no requests");
     }
+
     eventually("all blocks indexed", || {
         cluster.frontend.node.indexed_blocks() == 20 * seed as usize
     })
     .await;
+
     // Retry, because the router skips the worker that caches the prefix if its node is briefly
     // suspected to have failed.
     let mut max_cached = 0;
@@ -90,6 +93,7 @@ async fn remote_workers_serve_requests_and_tokenizers() {
         max_cached = frames[0].cached_tokens.expect("reported").max(max_cached);
     }
     assert!(max_cached >= 304);
+
     let card = cluster.frontend.node.client().models()[0].card.clone();
     let bundle = cluster
         .frontend
@@ -99,6 +103,7 @@ async fn remote_workers_serve_requests_and_tokenizers() {
         .await
         .expect("fetched over a link");
     assert_eq!(bundle.digest(), card.bundle_digest);
+
     cluster.shutdown().await;
 }
 
@@ -134,6 +139,7 @@ async fn mid_stream_failover_loses_no_tokens() {
         .into_iter()
         .map(|stream| stream.expect("accepted"))
         .collect();
+
     let departing = cluster.workers.pop().expect("a worker node");
     let name = departing.mesh.node().clone();
     departing.mesh.leave().await;
@@ -145,6 +151,7 @@ async fn mid_stream_failover_loses_no_tokens() {
             .expect("the remaining worker serves");
         assert_eq!(frames.len(), 2);
     }
+
     assert!(
         streams.iter().any(|stream| stream.worker.node == name),
         "the departed node must have had a request"
@@ -173,6 +180,7 @@ async fn mid_stream_failover_loses_no_tokens() {
                 .eq(1..=200)
         );
     }
+
     let frontend = &cluster.frontend;
     eventually("the worker is removed from the catalog", || {
         frontend
@@ -183,6 +191,7 @@ async fn mid_stream_failover_loses_no_tokens() {
             .all(|model| model.workers == 1)
     })
     .await;
+
     cluster.shutdown().await;
 }
 
@@ -195,6 +204,7 @@ async fn next_ranked_router_replaces_departed_router() {
         second.node.num_synced_workers() == 2
     })
     .await;
+
     with_timeout("requests complete with two routers", async {
         for seed in 0..5 {
             assert_eq!(
@@ -208,6 +218,7 @@ async fn next_ranked_router_replaces_departed_router() {
         }
     })
     .await;
+
     cluster.frontend.mesh.leave().await;
     let call = second.generate_with_timeout(spec(prompt(50, 40), 2), Duration::from_secs(10));
     assert_eq!(
@@ -217,6 +228,7 @@ async fn next_ranked_router_replaces_departed_router() {
             .len(),
         2
     );
+
     for harness in cluster.workers {
         harness.shutdown().await;
     }
@@ -254,12 +266,14 @@ async fn production_scheduler_reuses_prefixes_and_releases_requests() {
         );
     }
     harness.wait_until_idle().await;
+
     let first = harness
         .generate(portable_spec(900, 2_000, 4))
         .await
         .expect("accepted");
     let prefix_owner = first.worker.clone();
     collect_frames(first).await.expect("completed");
+
     let card = || harness.node.client().models()[0].card.clone();
     let chain = block_hashes(
         card().hash_seed,
@@ -270,6 +284,7 @@ async fn production_scheduler_reuses_prefixes_and_releases_requests() {
         harness.node.hit_blocks(&prefix_owner, &chain) >= 124
     })
     .await;
+
     for _ in 0..3 {
         let stream = harness
             .generate(portable_spec(900, 2_000, 4))
@@ -283,6 +298,7 @@ async fn production_scheduler_reuses_prefixes_and_releases_requests() {
                 >= 1_900
         );
     }
+
     let canceled =
         join_all((0..12).map(|seed| harness.generate(portable_spec(seed + 50, 300, 4_000)))).await;
     drop(canceled);

@@ -77,6 +77,7 @@ async fn scorer_panic_restarts_the_shard_and_queued_requests_complete() {
         ..TestModel::slow(5)
     };
     let harness = start("scorer-once", model, with_panicking_scorer(panics.clone())).await;
+
     let running =
         join_all((0..2).map(|seed| harness.generate(spec(prompt(seed, 40), 4_000)))).await;
     let queued = join_all((2..6).map(|seed| harness.complete(spec(prompt(seed, 40), 3))));
@@ -88,6 +89,7 @@ async fn scorer_panic_restarts_the_shard_and_queued_requests_complete() {
         panics.store(1, Ordering::SeqCst);
         drop(running);
     };
+
     let (responses, ()) = tokio::join!(queued, trigger);
     for response in responses {
         assert_eq!(response.unwrap().len(), 3);
@@ -96,6 +98,7 @@ async fn scorer_panic_restarts_the_shard_and_queued_requests_complete() {
         harness.restarts("router/shard") == 1
     })
     .await;
+
     harness.shutdown().await;
 }
 
@@ -108,6 +111,7 @@ async fn repeated_scorer_panics_fail_no_request_and_restart_only_the_shard() {
         with_panicking_scorer(panics),
     )
     .await;
+
     with_timeout("the shard exceeds the default restart limit", async {
         while harness.restarts("router/shard") < 6 {
             assert_eq!(
@@ -121,9 +125,11 @@ async fn repeated_scorer_panics_fail_no_request_and_restart_only_the_shard() {
         }
     })
     .await;
+
     for row in harness.mesh.actor_registry().snapshot() {
         assert!(row.restarts == 0 || row.path == "router/shard", "{row:?}");
     }
+
     harness.shutdown().await;
 }
 
@@ -135,6 +141,7 @@ async fn subscription_task_panic_restarts_the_indexer_and_rebuilds_the_index() {
         harness.node.indexed_blocks() == 4
     })
     .await;
+
     harness
         .node
         .shard
@@ -146,11 +153,13 @@ async fn subscription_task_panic_restarts_the_indexer_and_rebuilds_the_index() {
         harness.restarts("router/indexer") == 1
     })
     .await;
+
     harness.complete(spec(prompt(2, 64), 1)).await.unwrap();
     eventually("both prompts are indexed", || {
         harness.node.indexed_blocks() == 8
     })
     .await;
+
     harness.shutdown().await;
 }
 
@@ -177,10 +186,12 @@ async fn step_longer_than_the_stall_timeout_is_not_a_hang_and_admission_continue
     let mut options = NodeOptions::default();
     options.engine.stall.timeout = Duration::from_secs(3);
     let harness = start("long-step", model, options).await;
+
     let long = harness
         .generate(spec(vec![LONG_STEP_TOKEN], 2))
         .await
         .unwrap();
+
     // The engine is mid-step, so the worker accepts these requests only when its wait for the
     // engine times out. By then the step has outlasted the stall timeout.
     let (valid, empty) = tokio::join!(
@@ -188,6 +199,7 @@ async fn step_longer_than_the_stall_timeout_is_not_a_hang_and_admission_continue
         harness.generate(spec(Vec::new(), 2))
     );
     long_step.store(false, Ordering::SeqCst);
+
     assert_eq!(collect_frames(long).await.unwrap().len(), 2);
     assert_eq!(collect_frames(valid.unwrap()).await.unwrap().len(), 2);
     let rejected = async { collect_frames(empty?).await }.await;
@@ -196,5 +208,6 @@ async fn step_longer_than_the_stall_timeout_is_not_a_hang_and_admission_continue
         "{rejected:?}"
     );
     assert_eq!(harness.restarts("workers/0"), 0);
+
     harness.shutdown().await;
 }

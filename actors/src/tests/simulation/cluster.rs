@@ -53,6 +53,7 @@ async fn run_scenario() {
         NodeId::new(&format!("{}-{index}", role.name())).expect("a valid name")
     };
     let names: Vec<_> = scenario.nodes.iter().enumerate().map(name).collect();
+
     let network = Network::new(names.clone());
     let shared = Rc::new(Shared {
         network: network.clone(),
@@ -63,6 +64,7 @@ async fn run_scenario() {
         .map(|(index, (name, role))| Node::new(index, name, role, &shared))
         .collect();
     nodes.iter().for_each(|node| node.start());
+
     let mut membership = Membership::new(&nodes, &network, scenario.down_after);
     membership.gossip(100);
     let cluster = Rc::new(Cluster {
@@ -70,6 +72,7 @@ async fn run_scenario() {
         network,
         membership: RefCell::new(membership),
     });
+
     let gossiping = cluster.clone();
     spawn(&Rc::default(), async move {
         loop {
@@ -77,11 +80,13 @@ async fn run_scenario() {
             gossiping.membership.borrow_mut().gossip(60);
         }
     });
+
     let requests = scenario.requests.into_iter();
     let requests = requests.map(|request| run_task(cluster.clone().submit(request)));
     let faults = scenario.faults.into_iter();
     let faults = faults.map(|fault| run_task(cluster.clone().inject(fault)));
     join(join_all(requests), join_all(faults)).await;
+
     cluster.settle().await;
     cluster.check_service().await;
 }
@@ -136,6 +141,7 @@ impl Cluster {
             format_args!("{:?} of a {}", fault.kind, node.role.name()),
             format_args!("{} for {duration:?}, peer {peer}", node.name),
         );
+
         let end = sleep(duration);
         let mut was_killed = false;
         match fault.kind {
@@ -175,6 +181,7 @@ impl Cluster {
             FaultKind::EngineEventLoss => node.faults.engine_event_loss.extend(duration),
             FaultKind::BlockCorruption => node.faults.block_corruption.extend(duration),
         }
+
         end.await;
         if was_killed {
             record("process restarted", &node.name);

@@ -48,6 +48,7 @@ impl EngineType {
             max_num_batched_tokens: 192,
             identity: Default::default(),
         };
+
         let timing = TimingModel {
             curve: LatencyCurve::Terms(LinearCoefficients {
                 step_ms,
@@ -56,6 +57,7 @@ impl EngineType {
             }),
             speedup: 1.0,
         };
+
         let model = SimulatedModel::with_timing(&options, timing).expect("valid options");
         Self {
             model: model.with_blocks(kv_blocks),
@@ -86,6 +88,7 @@ pub(super) fn expected_output(spec: &GenerateSpec) -> Vec<TokenId> {
         trace_parent: None,
     };
     engine.submit(request).expect("the request is valid");
+
     let mut output = Vec::new();
     loop {
         for delta in engine.step().expect("the step succeeds").deltas {

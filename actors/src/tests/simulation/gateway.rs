@@ -30,6 +30,7 @@ pub(super) async fn run_request(client: &Client, process: &Process, request: &Re
         "request started",
         format_args!("{id}: {prompt} tokens, n={choices}, deadline {deadline:?}"),
     );
+
     let patience = request.cancel_after.unwrap_or(Duration::MAX);
     let outcome = timeout(patience, read_response(client, request)).await;
     // A frozen process notices the deadline only when it resumes.
@@ -37,6 +38,7 @@ pub(super) async fn run_request(client: &Client, process: &Process, request: &Re
         let detail = format!("request {id} ended {:?} late", now() - deadline);
         record_violation(Invariant::RequestsEnd, detail);
     }
+
     match &outcome {
         None => record("request canceled", id),
         Some(Ok(())) => record("request completed", id),
@@ -56,6 +58,7 @@ pub(super) async fn run_request(client: &Client, process: &Process, request: &Re
             record(kind, format_args!("{id}: {error}"));
         }
     }
+
     outcome == Some(Ok(()))
 }
 
@@ -77,6 +80,7 @@ async fn read_response(client: &Client, request: &Request) -> Result<(), Generat
         trace: None,
     };
     let mut stream = generate(client, None, call).await?;
+
     let expected = expected_output(&request.spec);
     let mut outputs: Vec<Vec<TokenId>> = vec![Vec::new(); request.spec.choices as usize];
     let mut num_finished = 0;
@@ -91,6 +95,7 @@ async fn read_response(client: &Client, request: &Request) -> Result<(), Generat
             record_violation(Invariant::TokensMatch, detail);
         }
     }
+
     if num_finished != outputs.len() || outputs.iter().any(|output| *output != expected) {
         let detail = format!("request {id} ended with {outputs:?}; expected {expected:?}");
         record_violation(Invariant::TokensMatch, detail);

@@ -33,12 +33,14 @@ pub(super) async fn run_indexer(
     let mut subscriptions: BTreeMap<(WorkerId, Incarnation), TaskSet> = BTreeMap::new();
     let mut view = mesh.view.clone();
     view.mark_changed();
+
     while view.changed().await.is_ok() {
         let catalog = mesh.catalog();
         let workers = catalog.workers();
         let routable: Vec<_> = workers
             .map(|(_, worker)| (worker.id.clone(), worker.incarnation))
             .collect();
+
         subscriptions.retain(|key, _| {
             let keep = routable.contains(key) || catalog.disconnected.contains(key);
             if !keep {
@@ -46,6 +48,7 @@ pub(super) async fn run_indexer(
             }
             keep
         });
+
         for key in routable {
             let (worker, incarnation) = key.clone();
             subscriptions.entry(key).or_insert_with(|| {
@@ -97,6 +100,7 @@ impl Subscription {
             digests: true,
             resume_from,
         });
+
         let endpoint = endpoints::worker_events(worker.index);
         let context = Context::subscription(RequestId::default());
         let mesh = &self.mesh;
@@ -104,9 +108,11 @@ impl Subscription {
         let opened = timeout(INACTIVITY_TIMEOUT, opening).await;
         let mut stream = opened.ok_or("timed out")??;
         stream.rx.set_inactivity_timeout(Some(INACTIVITY_TIMEOUT));
+
         self.writer
             .borrow_mut()
             .mark_connected(worker, self.token)?;
+
         let mut may_be_replay = resume_from.is_some();
         loop {
             let event: WorkerEvent = decode(&stream.rx.recv().await.ok_or("closed")??);
@@ -115,6 +121,7 @@ impl Subscription {
                 (WorkerEvent::Snapshot(_), true) => record("replay refused", worker),
                 _ => {}
             }
+
             let resync = self.writer.borrow_mut().apply(worker, self.token, event);
             let resync = resync.inspect_err(|error| record("event gap", error))?;
             self.backoff = MIN_BACKOFF;

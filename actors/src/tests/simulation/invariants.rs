@@ -25,6 +25,7 @@ fn ensure(
 pub(super) async fn check_idle(nodes: &[Rc<Node>]) -> Result<(), Violation> {
     let running: Vec<_> = nodes.iter().filter_map(|node| node.running()).collect();
     assert_eq!(running.len(), nodes.len());
+
     for (node, process) in nodes.iter().zip(&running) {
         let name = &node.name;
         if let Some(shard) = &*process.shard.borrow() {
@@ -38,6 +39,7 @@ pub(super) async fn check_idle(nodes: &[Rc<Node>]) -> Result<(), Violation> {
                 format!("{name} has {held:?} queued routes, running routes and reservations")
             })?;
         }
+
         if let Some(client) = &process.client {
             for (peer, peer_process) in nodes.iter().zip(&running) {
                 let in_flight: u32 = (1..=peer_process.incarnation.0)
@@ -53,6 +55,7 @@ pub(super) async fn check_idle(nodes: &[Rc<Node>]) -> Result<(), Violation> {
             }
         }
     }
+
     let mut caches = Vec::new();
     for (node, process) in nodes.iter().zip(&running) {
         let name = &node.name;
@@ -63,6 +66,7 @@ pub(super) async fn check_idle(nodes: &[Rc<Node>]) -> Result<(), Violation> {
         ensure(num_leases == 0, Invariant::LeasesEnd, || {
             format!("{name} has {num_leases} leases")
         })?;
+
         let state = timeout(Duration::from_millis(1), worker.inspect()).await;
         let mut state = state.flatten().ok_or_else(|| Violation {
             invariant: Invariant::BlocksReturn,
@@ -73,9 +77,11 @@ pub(super) async fn check_idle(nodes: &[Rc<Node>]) -> Result<(), Violation> {
         ensure(held == [0; 3], Invariant::BlocksReturn, || {
             format!("{name} has {held:?} running sequences, waiting sequences and pinned blocks")
         })?;
+
         state.cached.sort_unstable();
         caches.push((node.worker_id(), state.cached));
     }
+
     for (node, process) in nodes.iter().zip(&running) {
         let name = &node.name;
         let Some(handle) = &process.index else {
@@ -90,6 +96,7 @@ pub(super) async fn check_idle(nodes: &[Rc<Node>]) -> Result<(), Violation> {
                 format!("{name} lacks {missing} blocks of {worker} and lists {stale} evicted ones")
             })?;
         }
+
         let num_cached: usize = caches.iter().map(|(_, cached)| cached.len()).sum();
         let expected = (caches.len(), num_cached);
         let actual = (handle.num_synced_workers(), handle.num_entries());
@@ -97,5 +104,6 @@ pub(super) async fn check_idle(nodes: &[Rc<Node>]) -> Result<(), Violation> {
             format!("{name} has {actual:?} healthy workers and entries; expected {expected:?}")
         })?;
     }
+
     Ok(())
 }

@@ -90,11 +90,13 @@ impl Membership {
             })
         });
         let responsive: Vec<_> = responsive.collect();
+
         let mut is_converged = true;
         for (observer, node) in running.iter().enumerate() {
             let Some(node) = node.as_ref().filter(|node| !node.is_frozen()) else {
                 continue;
             };
+
             let mut has_changed = self.observers[observer] != Some(node.incarnation);
             if has_changed {
                 self.observers[observer] = Some(node.incarnation);
@@ -102,6 +104,7 @@ impl Membership {
                     observation.member = None;
                 }
             }
+
             for (subject, observation) in self.observations[observer].iter_mut().enumerate() {
                 let is_partitioned = now < observation.partitioned_until;
                 let mut member = responsive[subject];
@@ -118,6 +121,7 @@ impl Membership {
                         }
                     }
                 }
+
                 if member == observation.member {
                     continue;
                 }
@@ -133,10 +137,12 @@ impl Membership {
                     has_changed = true;
                 }
             }
+
             if has_changed {
                 node.view.send_replace(self.build_view(observer));
             }
         }
+
         is_converged
     }
 
@@ -145,6 +151,7 @@ impl Membership {
         let mut view = View::default();
         let mut catalog = Catalog::default();
         let mut workers = Vec::new();
+
         for (node, observation) in self.nodes.iter().zip(&self.observations[observer]) {
             let Some(member) = observation.member else {
                 continue;
@@ -174,6 +181,7 @@ impl Membership {
                 _ => {}
             }
         }
+
         if !workers.is_empty() {
             let model = CatalogModel {
                 card: card.clone(),
@@ -184,6 +192,7 @@ impl Membership {
                 .models
                 .insert(VersionedModel::from_card(card), model);
         }
+
         view.catalog = Arc::new(catalog);
         view
     }

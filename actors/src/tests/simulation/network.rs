@@ -178,12 +178,14 @@ impl Receiver {
         if self.is_finished {
             return Poll::Ready(None);
         }
+
         let mut pipe = self.pipe.lock();
         let task = current_task();
         if pipe.reader.replace(task) != Some(task) {
             pipe.items.iter().for_each(|(at, _)| wake_at(*at, task));
             self.timer = Duration::ZERO;
         }
+
         let now = now();
         if pipe.items.front().is_some_and(|(at, _)| *at <= now) {
             let item = pipe.items.pop_front().and_then(|(_, item)| item);
@@ -191,6 +193,7 @@ impl Receiver {
             self.is_finished = !matches!(item, Some(Ok(_)));
             return Poll::Ready(item);
         }
+
         let since = *self.waiting_since.get_or_insert(now);
         let inactive_at = self.inactivity_timeout.map(|timeout| since + timeout);
         let expiry = inactive_at.unwrap_or(Duration::MAX);
@@ -204,6 +207,7 @@ impl Receiver {
                 StreamError::Inactive((now - since).as_millis() as u64)
             })));
         }
+
         if expiry != Duration::MAX && (self.timer <= now || expiry < self.timer) {
             self.timer = expiry;
             wake_at(expiry, task);
@@ -317,6 +321,7 @@ impl Network {
                 rx.deadline = Some(now() + request.context.time_left);
             }
         }
+
         let incoming = Incoming {
             request,
             tx: server_tx,
@@ -324,6 +329,7 @@ impl Network {
         };
         let arrival = self.link(from, to).next_arrival();
         spawn(&Rc::default(), self.clone().deliver(arrival, to, incoming));
+
         match rx.recv().await {
             Some(Ok(reply)) => Ok((reply, tx, rx)),
             Some(Err(StreamError::Failed(error))) => Err(StreamError::Rejected(error)),
@@ -338,6 +344,7 @@ impl Network {
             // The connection was reset in the meantime.
             return;
         }
+
         let node = self.names[to].clone();
         let requested = incoming.request.incarnation;
         let listener = self.listeners.lock()[to].clone();

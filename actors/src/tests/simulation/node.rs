@@ -89,6 +89,7 @@ impl Node {
             network: self.shared.network.clone(),
             view: view_rx,
         };
+
         let running = Rc::new(RunningNode {
             incarnation,
             tasks: TaskSet::new(&process),
@@ -101,6 +102,7 @@ impl Node {
             indexer: TaskSet::new(&process),
             worker_epoch: Cell::new(0),
         });
+
         let listener = self.shared.network.listen(self.index, incarnation);
         running.tasks.spawn(running.clone().accept(listener));
         running.start_indexer();

@@ -63,6 +63,7 @@ impl Shard {
         } = incoming;
         let id = RouteId(self.next_id.replace(self.next_id.get() + 1));
         self.streams.borrow_mut().insert(id, tx);
+
         let route_request: RouteRequest = decode(&request.body);
         let overlaps = self.index.overlaps(&route_request.hashes);
         let input = RouteInput {
@@ -72,8 +73,10 @@ impl Shard {
             deadline: self.index.now() + request.context.time_left,
             origin: None,
         };
+
         self.refresh_workers();
         self.update(|core, now| core.route(id, input, &overlaps, &*self.index, now));
+
         while let Some(frame) = rx.recv().await {
             match frame {
                 Ok(frame) => self.update(|core, now| core.record_progress(id, decode(&frame), now)),
@@ -84,6 +87,7 @@ impl Shard {
                 Err(_) => {}
             }
         }
+
         if let Some(tx) = self.streams.borrow_mut().remove(&id) {
             tx.end();
         }
@@ -124,6 +128,7 @@ impl Shard {
     fn update(self: &Rc<Self>, input: impl FnOnce(&mut RouterCore, Duration)) {
         let mut core = self.core.borrow_mut();
         input(&mut core, self.index.now());
+
         while let Some(effect) = core.poll_effect() {
             match effect {
                 Effect::Routed(id, assignment) => {

@@ -113,6 +113,7 @@ impl Scenario {
             },
             engine_type: random_index(ENGINE_TYPES.len()),
         }));
+
         let mut router = RouterConfig {
             policy: PolicyConfig::default(),
             queue: QueueConfig::default(),
@@ -124,10 +125,12 @@ impl Scenario {
         if chance(30) {
             router.queue.capacity = 1;
         }
+
         let requests = generate_requests(num_gateways);
         let faults = (0..random(0..11))
             .map(|_| generate_fault(&nodes, &requests))
             .collect();
+
         Self {
             nodes,
             router,
@@ -190,10 +193,12 @@ fn generate_fault(nodes: &[Role], requests: &[Request]) -> Fault {
         FaultKind::ActorRestart => nodes[*node] != Role::Gateway,
         _ => true,
     };
+
     let num_nodes = nodes.len();
     let candidates: Vec<_> = (0..num_nodes).filter(applies_to).collect();
     let node = candidates[random_index(candidates.len())];
     let request_start = requests[random_index(requests.len())].at;
+
     Fault {
         kind,
         node,

@@ -123,11 +123,13 @@ fn invariants_hold_under_every_fault_and_recovery_path() {
         assert_eq!(history.violation, None);
         return;
     }
+
     let num_seeds = env_u64("STARLING_SIMULATION_SEEDS").unwrap_or(DEFAULT_SEEDS);
     let summary = simulate_in_parallel(num_seeds);
     for (kind, count) in &summary.counts {
         println!("{count:>9}  {kind}");
     }
+
     if let Some((seed, history)) = summary.failures.first_key_value() {
         panic!(
             "{} of {num_seeds} seeds failed, first with {:?}\nreproduce it with `make simulate SEED={seed}`",
@@ -135,10 +137,12 @@ fn invariants_hold_under_every_fault_and_recovery_path() {
             history.violation,
         );
     }
+
     if num_seeds >= DEFAULT_SEEDS {
         let required = REQUIRED_EVENTS.iter();
         let missing: Vec<_> = required.filter(|kind| summary.count(kind) == 0).collect();
         assert!(missing.is_empty(), "no seed reached {missing:?}");
+
         // An error also ends a request, so the invariants alone would accept failing them all.
         let failed = summary.count("request failed");
         let started = summary.count("request started");

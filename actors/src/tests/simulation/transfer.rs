@@ -136,6 +136,7 @@ impl TransferAgent {
             tx,
             mut rx,
         } = incoming;
+
         let request: KvTransferRequest = decode(&open.body);
         let lease_request = request.lease_request.clone();
         let opened = self.producer.borrow_mut().open(now(), lease_request);
@@ -143,11 +144,13 @@ impl TransferAgent {
             Ok(opened) => opened,
             Err(rejection) => return tx.fail(RpcError::unavailable(rejection.to_string())),
         };
+
         self.update_producer(|_| effects);
         let _guard = ProducerGuard(&self, lease_id);
         let (running, mut ended) = oneshot::channel();
         self.producer_tasks.borrow_mut().insert(lease_id, running);
         tx.send(encode(&lease_id));
+
         let supply = async {
             match request.run_prefill {
                 true => self.prefill(&request, &open.context, lease_id, &tx).await?,
@@ -156,6 +159,7 @@ impl TransferAgent {
             std::future::pending::<Option<Infallible>>().await
         };
         let mut supply = Box::pin(supply);
+
         let mut heartbeat = Interval::new(LeaseLimits::default().ttl / 4);
         let mut sweep = Interval::new(SWEEP_INTERVAL);
         loop {
@@ -187,6 +191,7 @@ impl TransferAgent {
         let seed = request.spec.hash_seed(card.hash_seed);
         let mut hashes = block_hashes(seed, &tokens, card.block_size as usize);
         hashes.truncate(request.max_blocks as usize);
+
         let (reply, pins) = oneshot::channel();
         let pin = PinRequest {
             hashes,
@@ -197,6 +202,7 @@ impl TransferAgent {
         commands
             .try_send(EngineCommand::PinPrefix(Box::new(pin)))
             .ok()?;
+
         self.grant(lease_id, 0, pins.await.ok()?, tx);
         tx.send(encode(&ProducerMsg::EndOfBlocks));
         Some(())
@@ -218,12 +224,14 @@ impl TransferAgent {
             key,
             finished: false,
         };
+
         let spec = request.spec.clone();
         let seed = spec.hash_seed(model_card().hash_seed);
         let (sender, mut outbox) = mpsc::channel(4);
         let (mut prefill, admission) =
             EngineRequest::new(key, seed, choice_inputs(&spec), spec, context, sender);
         prefill.phases.push(starling_engine::DisaggPhase::Prefill);
+
         let mut next_block = request.first_block as usize;
         let max_blocks = request.max_blocks as usize;
         let (sender, mut updates) = mpsc::channel(max_blocks - next_block + 2);
@@ -236,6 +244,7 @@ impl TransferAgent {
             updates: sender,
             started: false,
         };
+
         for command in [
             EngineCommand::Submit(Box::new(prefill)),
             EngineCommand::MigrateOut(Box::new(migration)),
@@ -243,6 +252,7 @@ impl TransferAgent {
             engine.commands.try_send(command).ok()?;
         }
         admission.await.ok()?.ok()?;
+
         loop {
             let update = tokio::select! {
                 biased;
@@ -256,6 +266,7 @@ impl TransferAgent {
                 }
                 update = updates.recv() => update,
             };
+
             let last_message = match update {
                 Some(MigrationUpdate::FullBlocks { pins, .. }) => {
                     next_block += self.grant(lease_id, next_block, pins, tx);
@@ -277,6 +288,7 @@ impl TransferAgent {
                 }
                 Some(MigrationUpdate::Finished) | None => ProducerMsg::EndOfBlocks,
             };
+
             tx.send(encode(&last_message));
             return Some(());
         }
@@ -340,6 +352,7 @@ impl TransferAgent {
         };
         let lease_id = self.consumer.borrow_mut().open(now(), spec);
         let _guard = ConsumerGuard(self, lease_id);
+
         let (events, event_rx) = mpsc::unbounded_channel();
         let (settled, settled_rx) = oneshot::channel();
         let entry = ConsumerEntry {
@@ -348,6 +361,7 @@ impl TransferAgent {
             settled,
         };
         self.consumer_entries.borrow_mut().insert(lease_id, entry);
+
         let transfer = KvTransferRequest {
             lease_request: LeaseRequest {
                 consumer: self.args.id.clone(),
@@ -368,11 +382,13 @@ impl TransferAgent {
             migrating_attempt: None,
             first_block: plan.blocks.start as u32,
         };
+
         let receive = self.receive_blocks(request, &transfer, event_rx, pulled);
         let outcome = match timeout(plan.timeout.unwrap_or(Duration::MAX), receive).await {
             Some(result) => result.err().unwrap_or(LeaseOutcome::Complete),
             None => LeaseOutcome::TimedOut,
         };
+
         self.update_consumer(|core| core.close(lease_id, outcome));
         let (received, outcome) = settled_rx.await.expect("every lease settles");
         pulled.received = Some(received);
@@ -388,6 +404,7 @@ impl TransferAgent {
     ) -> Result<(), LeaseOutcome> {
         let lease_id = transfer.lease_request.lease_id;
         let producer = &transfer.lease_request.producer;
+
         let opening = async {
             let node = &producer.worker.node;
             let endpoint = endpoints::worker_kv(producer.worker.index);
@@ -405,11 +422,13 @@ impl TransferAgent {
         let opened = timeout(OPEN_TIMEOUT, opening).await;
         let opened = opened.ok_or(LeaseOutcome::PeerLost)?;
         let mut stream = opened.map_err(|_| LeaseOutcome::Aborted)?;
+
         let remote_id = decode(&stream.reply);
         let expired = |_| LeaseOutcome::Expired;
         let core = &self.consumer;
         let accepted = core.borrow_mut().on_accepted(now(), lease_id, remote_id);
         accepted.map_err(expired)?;
+
         let send = |op| {
             stream.tx.send(encode(&ConsumerMsg {
                 lease_id: remote_id,
@@ -417,6 +436,7 @@ impl TransferAgent {
                 op,
             }));
         };
+
         let wanted = transfer.first_block..transfer.max_blocks;
         let mut sweep = Interval::new(SWEEP_INTERVAL);
         let mut num_granted = 0;
@@ -426,6 +446,7 @@ impl TransferAgent {
                 .progress(lease_id)
                 .map_or(0, |(count, _)| count)
         };
+
         while !is_all_granted || num_verified() < num_granted {
             let message = tokio::select! {
                 biased;
@@ -443,6 +464,7 @@ impl TransferAgent {
                     continue;
                 }
             };
+
             match decode(&message.ok_or(LeaseOutcome::PeerLost)?) {
                 ProducerMsg::Blocks(grant, blocks) => {
                     let indices = blocks.iter().map(|block| block.index);
@@ -473,6 +495,7 @@ impl TransferAgent {
                 ProducerMsg::EndOfBlocks | ProducerMsg::Finished => is_all_granted = true,
             }
         }
+
         send(LeaseOp::Complete);
         Ok(())
     }
@@ -502,8 +525,10 @@ impl TransferAgent {
         let arrival = sleep_until(mesh.network.link(from, mesh.node).next_arrival());
         let arrived = timeout(COPY_TIMEOUT, arrival).await;
         arrived.ok_or(LeaseOutcome::Failed)?;
+
         let bytes = copies.len() as u64 * BLOCK_BYTES;
         sleep(Duration::from_millis(bytes / BYTES_PER_MS)).await;
+
         let source = self.pool(producer).region;
         let destination = self.pool(&self.args.id.worker).region;
         let mut block = [0; BLOCK_BYTES as usize];
@@ -513,12 +538,14 @@ impl TransferAgent {
             if self.args.corruption.is_active() && chance(50) {
                 block[random_index(BLOCK_BYTES as usize)] ^= 0xff;
             }
+
             let offset = u64::from(copy.destination.0) * BLOCK_BYTES;
             destination.write(offset, &block).expect("in bounds");
             if page_checksum(&block) != copy.granted.checksum {
                 return Err(LeaseOutcome::Corrupt);
             }
         }
+
         Ok(())
     }
 
@@ -540,6 +567,7 @@ impl TransferAgent {
                         format_args!("consumer lease {outcome:?}"),
                         &self.args.id.worker,
                     );
+
                     let entry = self.consumer_entries.borrow_mut().remove(&lease_id);
                     let mut entry = entry.expect("a lease settles once");
                     let received = entry.reserved.split_front(received.len());

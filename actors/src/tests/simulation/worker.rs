@@ -86,6 +86,7 @@ impl Worker {
             engine_type: args.engine_type,
             event_loss: args.faults.engine_event_loss.clone(),
         });
+
         let (commands, inbox) = sync_channel(MAX_QUEUED_COMMANDS);
         let (load_sender, load) = watch::channel(LoadReport {
             worker: args.id.worker.clone(),
@@ -99,6 +100,7 @@ impl Worker {
             tiers: None,
         });
         let (tier_stats_tx, tier_stats) = watch::channel(None);
+
         let engine = Arc::new(EngineHandle {
             release_queue: BlockReleaser::new(commands.clone()),
             commands,
@@ -113,6 +115,7 @@ impl Worker {
             next_request_id: Default::default(),
             active_requests: Arc::default(),
         });
+
         let engine_args = EngineArgs {
             worker: args.id.worker.clone(),
             incarnation: args.id.incarnation,
@@ -131,6 +134,7 @@ impl Worker {
             pending_migrations: engine.pending_migrations.clone(),
             notify: Box::new(|_| {}),
         };
+
         let tasks = Rc::new(TaskSet::new(process));
         let (inspections, inspection_rx) = mpsc::unbounded_channel();
         let transfers = TransferAgent::new(AgentArgs {
@@ -149,6 +153,7 @@ impl Worker {
             engine,
             inspections,
         });
+
         let run = worker.clone().run_engine(engine_args, inspection_rx);
         worker.tasks.spawn(run);
         worker
@@ -175,6 +180,7 @@ impl Worker {
             .expect("a KV pool");
         assert_eq!(memory.block_bytes, BLOCK_BYTES);
         self.args.pools.borrow_mut().insert(id.clone(), memory);
+
         let stop = AtomicBool::new(false);
         while engine_loop.drain_commands(&stop) {
             let step_start = instant();
@@ -185,12 +191,14 @@ impl Worker {
                     return record_violation(Invariant::NoPanic, format!("{id}: {error}"));
                 }
             };
+
             let is_idle = output.idle;
             sleep(output.simulated_time).await;
             engine_loop.finish_step(output, step_start);
             if !is_idle {
                 continue;
             }
+
             let mut timer = sleep(engine_loop.idle_timeout(instant()).unwrap_or(Duration::MAX));
             loop {
                 tokio::select! {
@@ -213,12 +221,14 @@ impl Worker {
         let context = &incoming.request.context;
         let tx = incoming.tx;
         let mut expiry = sleep(context.time_left);
+
         let mut request: WorkerRequest = decode(&incoming.request.body);
         if let Some(output) = request.spec.partial_outputs.first_mut()
             && is_injected(InjectedBug::RepeatToken)
         {
             output.tokens.pop();
         }
+
         let (sender, mut outbox) = mpsc::channel(outbox_capacity(&request.spec));
         let mut cancel = CancelGuard {
             engine: self.engine.clone(),
@@ -237,6 +247,7 @@ impl Worker {
             incarnation: self.args.id.incarnation,
             admission,
         }));
+
         let mut keep_alive = Interval::new(KEEP_ALIVE_INTERVAL);
         let failure = loop {
             let output = tokio::select! {
@@ -258,6 +269,7 @@ impl Worker {
                 None => break Some(restarting()),
             }
         };
+
         match failure {
             Some(error) => tx.fail(error),
             None => tx.end(),
@@ -276,6 +288,7 @@ impl Worker {
         if self.engine.load.borrow().load.waiting >= limits.max_waiting {
             return Err(overloaded("the queue is full"));
         }
+
         let id = context.request.0;
         let worker = &self.args.id.worker;
         let outputs = &spec.partial_outputs;
@@ -284,6 +297,7 @@ impl Worker {
             false => "worker received a request",
         };
         record(kind, format_args!("{id} on {worker}, {:?}", request.source));
+
         if let Some(source) = request.source
             && is_eligible(&*self.model, &spec, limits.kv_blocks)
         {
@@ -292,6 +306,7 @@ impl Worker {
             self.tasks.spawn(pull);
             return Ok(Admission::Pending);
         }
+
         let seed = spec.hash_seed(model_card().hash_seed);
         let (request, admission) =
             EngineRequest::new(key, seed, choice_inputs(&spec), spec, context, outbox);
@@ -319,6 +334,7 @@ impl Worker {
             key,
             outbox: &outbox,
         };
+
         let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
         let pull = async {
             let (mut pulled, plan) = prepare_pull(&request, &source, &prompt, TRANSFER_RATE).await;
@@ -331,6 +347,7 @@ impl Worker {
             }
             pulled
         };
+
         let pulled = tokio::select! {
             biased;
             () = outbox.closed() => return,
@@ -347,12 +364,14 @@ impl Worker {
             tx,
             mut rx,
         } = incoming;
+
         let (reply, subscribed) = oneshot::channel();
         self.send(EngineCommand::Subscribe(decode(&request.body), reply));
         let Ok(Some((subscriber, mut queue))) = subscribed.await else {
             return tx.fail(restarting());
         };
         tx.send(Bytes::new());
+
         let mut load = self.engine.load.clone();
         load.mark_changed();
         let mut heartbeat = sleep(LOAD_REPORT_INTERVAL);
@@ -374,6 +393,7 @@ impl Worker {
                 Ok(()) = load.changed() => {}
                 () = &mut heartbeat => {}
             }
+
             let report = load.borrow_and_update().clone();
             heartbeat = sleep(match report.load.running + report.load.waiting {
                 0 => IDLE_LOAD_REPORT_INTERVAL,

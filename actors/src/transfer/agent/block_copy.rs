@@ -105,6 +105,7 @@ async fn copy_blocks(
     for batch in build_batches(inflight, source) {
         let bytes = batch.bytes();
         let transfer = source.route.session.submit(batch);
+
         let mut cancel = source.cancel.subscribe();
         let outcome = tokio::select! {
             biased;
@@ -112,6 +113,7 @@ async fn copy_blocks(
             outcome = transfer => outcome,
         };
         let completion = outcome?;
+
         metrics::counter!(Metric::TransferBytes.name(), "transport" => transport).increment(bytes);
         metrics::histogram!(Metric::TransferDurationSeconds.name(), "transport" => transport)
             .record(completion.elapsed.as_secs_f64());
@@ -121,6 +123,7 @@ async fn copy_blocks(
             inflight.kv.agent.record_bandwidth(rate);
         }
     }
+
     Ok(())
 }
 

@@ -66,6 +66,7 @@ impl ConsumerLeases {
         let (progress_tx, progress) = watch::channel(0);
         let producer = spec.producer.clone();
         let lease_id = self.leases.open(now, spec);
+
         let entry = Entry {
             producer,
             reserved: Arc::new(reserved),
@@ -75,6 +76,7 @@ impl ConsumerLeases {
         };
         self.entries.insert(lease_id, entry);
         metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "consumer").increment(1.0);
+
         ConsumerLease {
             lease_id,
             events,
@@ -90,6 +92,7 @@ impl ConsumerLeases {
             return;
         };
         let producer = entry.producer.clone();
+
         match op {
             ConsumerOp::Accepted {
                 remote,
@@ -136,6 +139,7 @@ impl ConsumerLeases {
                 self.apply(effects);
             }
         }
+
         self.start_transfers(&producer);
     }
 
@@ -190,12 +194,14 @@ impl ConsumerLeases {
                     let Some(entry) = self.entries.remove(&lease_id) else {
                         continue;
                     };
+
                     record_outcome(outcome);
                     // This is the last reference: each transfer drops its clone before reporting
                     // its result, and a lease settles only after all have reported.
                     let Some(mut reserved) = Arc::into_inner(entry.reserved) else {
                         continue;
                     };
+
                     let received = reserved.split_front(received.len());
                     debug_assert_eq!(reserved.block_ids(), unused);
                     drop(reserved);

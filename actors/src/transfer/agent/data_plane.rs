@@ -72,6 +72,7 @@ impl DataPlane {
             .deferred
             .iter()
             .any(|other| Arc::ptr_eq(&other.kv, &kv));
+
         let fabric = self.fabric.clone();
         let register = async move {
             let pool = kv.pool.memory.region.clone();
@@ -169,6 +170,7 @@ fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric,
         ucx: preference.ucx.clone(),
         ..FabricConfig::new(HostId(rand::random()), GrantToken(rand::random()))
     };
+
     let start_on = |ip| {
         Fabric::start(FabricConfig {
             listen: Some(SocketAddr::new(ip, preference.port)),

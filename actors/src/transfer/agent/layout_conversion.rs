@@ -70,6 +70,7 @@ mod tests {
             order: KvOrder::LayerHeadKeysTransposed,
             ..from
         };
+
         let bytes = from.block_bytes();
         let memory = KvMemory {
             region: Region::private(3 * bytes).expect("memory"),
@@ -79,6 +80,7 @@ mod tests {
             .map(|offset| (offset * 7 % 251) as u8)
             .collect();
         memory.region.write(0, &before).expect("in bounds");
+
         let mut after = vec![0; 3 * bytes];
         let conversion =
             |from, to| LayoutConversion::new(from, to, bytes as u64).expect("convertible");

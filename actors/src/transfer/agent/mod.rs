@@ -143,6 +143,7 @@ impl Actor for TransferAgent {
         state: &mut AgentState,
     ) -> Result<(), ActorProcessingErr> {
         let now = state.started.elapsed();
+
         // Failed replies leak nothing: a reply that opens a lease holds a guard, which closes the
         // lease when dropped.
         match message {
@@ -207,6 +208,7 @@ impl Actor for TransferAgent {
                 reply.send((producers, consumers)).ok();
             }
         }
+
         Ok(())
     }
 }

@@ -68,6 +68,7 @@ impl ProducerLeases {
         permit: OwnedSemaphorePermit,
     ) -> Result<ProducerLease, RpcError> {
         let (lease_id, effects) = self.leases.open(now, request).map_err(rejection_to_error)?;
+
         let (sender, outcome) = watch::channel(None);
         let entry = Entry {
             region: memory.region,
@@ -77,6 +78,7 @@ impl ProducerLeases {
         self.entries.insert(lease_id, entry);
         metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "producer").increment(1.0);
         self.apply(effects);
+
         Ok(ProducerLease {
             lease_id,
             memory,
@@ -164,9 +166,11 @@ impl ProducerLeases {
                     let Some(entry) = self.entries.remove(&lease_id) else {
                         continue;
                     };
+
                     metrics::gauge!(Metric::TransferLeasesOpen.name(), "side" => "producer")
                         .decrement(1.0);
                     metrics::counter!(Metric::TransferLeasesClosed.name(), "side" => "producer", "outcome" => outcome.label()).increment(1);
+
                     in_use = entry.tokens;
                     in_use.retain(|token| self.grants.revoke(*token) > 0);
                     entry.outcome.send_replace(Some(outcome));

@@ -198,6 +198,7 @@ impl ConsumerCore {
                 peer.queue.push(lease_id, copy, lease.spec.block_bytes);
             }
         }
+
         Ok(())
     }
 
@@ -236,16 +237,19 @@ impl ConsumerCore {
         let Some(lease) = self.leases.get_mut(&lease_id) else {
             return Vec::new();
         };
+
         lease.inflight = lease.inflight.saturating_sub(1);
         if let Some(peer) = self.peers.get_mut(&lease.spec.producer) {
             peer.inflight = peer.inflight.saturating_sub(1);
         }
+
         let in_time = lease.outcome.is_none() && lease.expires_at > now;
         if result.is_ok() && in_time {
             lease.set_block_states(copies, BlockState::Verified);
         } else {
             lease.set_block_states(copies, BlockState::Empty);
         }
+
         match (lease.outcome, result) {
             (Some(_), _) => self.settle(lease_id).into_iter().collect(),
             (None, Err(outcome)) => self.close(lease_id, outcome),

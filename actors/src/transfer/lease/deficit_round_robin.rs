@@ -49,6 +49,7 @@ impl<K: Copy + Eq + Hash, T> DeficitRoundRobin<K, T> {
             let Some(queue) = self.queues.get_mut(&key) else {
                 continue;
             };
+
             queue.deficit = queue.deficit.saturating_add(self.quantum);
             let mut batch = Vec::new();
             while let Some((_, bytes)) = queue.items.front() {
@@ -58,11 +59,13 @@ impl<K: Copy + Eq + Hash, T> DeficitRoundRobin<K, T> {
                 queue.deficit -= bytes;
                 batch.extend(queue.items.pop_front().map(|(item, _)| item));
             }
+
             if queue.items.is_empty() {
                 self.queues.remove(&key);
             } else {
                 self.active.push_back(key);
             }
+
             // An item larger than the deficit waits for a later round while other queues proceed.
             if !batch.is_empty() {
                 return Some((key, batch));

@@ -201,6 +201,7 @@ impl ProducerCore {
         let existing = peer_leases.clone().find(|(_, lease)| {
             lease.request.request == request.request && lease.request.choice == request.choice
         });
+
         let effects = if let Some((&id, lease)) = existing {
             let newest = lease.request.attempt;
             if newest >= request.attempt {

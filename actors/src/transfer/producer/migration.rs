@@ -41,6 +41,7 @@ pub(super) async fn serve(
             .ok_or(LeaseOutcome::Aborted)?,
         None => prefill.insert(PrefillRequest::submit(task)?).cancel.key,
     };
+
     let mut next_block = task.request.first_block as usize;
     let max_blocks = task.request.max_blocks as usize;
     let (sender, mut updates) = mpsc::channel(max_blocks.saturating_sub(next_block) + 2);
@@ -55,6 +56,7 @@ pub(super) async fn serve(
         started: false,
     };
     task.send_to_engine(EngineCommand::MigrateOut(Box::new(migration)))?;
+
     let mut heartbeat = heartbeat_interval();
     let mut done = false;
     let mut cutover_at = None;
@@ -103,6 +105,7 @@ fn split_update(
     cutover_at: Option<Instant>,
 ) -> Option<(BlockGuard, Option<ProducerMsg>)> {
     let no_blocks = || BlockGuard::new(Vec::new(), &task.kv.engine.release_queue);
+
     match update {
         Some(MigrationUpdate::FullBlocks { pins, initial }) => Some((
             pins,

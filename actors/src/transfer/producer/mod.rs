@@ -67,6 +67,7 @@ impl ProducerTask {
             kv_layout: kv.pool.kv_layout,
         })
         .map_err(|error| RpcError::internal(format!("failed to encode reply: {error}")))?;
+
         let task = Self {
             kv,
             tokens: request.spec.prompt.as_slice().into(),
@@ -116,6 +117,7 @@ impl PrefillRequest {
         let key = task.kv.engine.allocate_request_id();
         let (sender, outbox) = mpsc::channel(4);
         let (admission, admission_rx) = oneshot::channel();
+
         let mut trace_parent = task.trace_parent.clone();
         let span = request_span!(
             trace_parent.as_deref(),
@@ -124,6 +126,7 @@ impl PrefillRequest {
             starling.worker = %task.kv.peer_id.worker,
         );
         starling_telemetry::inject_trace_parent(&span, &mut trace_parent);
+
         let engine_request = EngineRequest {
             key,
             adapter: spec.adapter.clone(),
@@ -146,6 +149,7 @@ impl PrefillRequest {
         };
         let cancel = CancelGuard::new(&task.kv.engine, key);
         task.send_to_engine(EngineCommand::Submit(Box::new(engine_request)))?;
+
         Ok(Self {
             outbox,
             admission: Some(admission_rx),
@@ -167,6 +171,7 @@ impl PrefillRequest {
                     return Err(LeaseOutcome::Failed);
                 }
             }
+
             match running.outbox.recv().await {
                 Some(RequestOutput::Frame(frame)) => {
                     running.span = Span::none();
@@ -199,12 +204,14 @@ pub(crate) async fn serve_lease(
             prefix::serve(&task, &tx, &mut rx).await
         }
     };
+
     let outcome = tokio::select! {
         biased;
         outcome = task.lease.ended() => outcome,
         Err(outcome) = serve => outcome,
         () = tokio::time::sleep(context.time_left) => LeaseOutcome::Aborted,
     };
+
     task.lease.close(outcome);
     match outcome {
         LeaseOutcome::Complete => tx.end(),

@@ -90,9 +90,11 @@ impl OnboardJob {
         if !matches || bytes.len() as u64 != self.memory.block_bytes {
             return None;
         }
+
         self.memory
             .region
             .write(u64::from(block_id.0) * self.memory.block_bytes, bytes)?;
+
         Some(GrantedBlock {
             index: u32::try_from(index).ok()?,
             block_id,
@@ -146,6 +148,7 @@ fn copy_to_device(
     let total = reader.num_blocks().min(reserved.block_ids().len());
     let mut copied = 0;
     let mut batch = Vec::with_capacity(MAX_BATCH_BLOCKS);
+
     while copied < total {
         let block_id = reserved.block_ids()[batch.len()];
         let next = reader.next_block().and_then(|(tier, block)| {
@@ -153,10 +156,12 @@ fn copy_to_device(
             Some((tier, granted))
         });
         let Some((tier, granted)) = next else { break };
+
         metrics::counter!(Metric::TransferOnboardedBlocks.name(), "outcome" => tier_label(tier))
             .increment(1);
         batch.push(granted);
         copied += 1;
+
         if batch.len() == MAX_BATCH_BLOCKS || copied == total || !reader.is_next_ready() {
             let granted = std::mem::take(&mut batch);
             let pins = reserved.split_front(granted.len());
@@ -167,6 +172,7 @@ fn copy_to_device(
             }
         }
     }
+
     if copied < total {
         metrics::counter!(Metric::TransferOnboardedBlocks.name(), "outcome" => "lost")
             .increment((total - copied) as u64);

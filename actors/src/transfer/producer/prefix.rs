@@ -57,6 +57,7 @@ impl BlockSource {
                     .len()
                     .max(task.request.first_block as usize);
                 let mut messages = checksum_and_grant(task, 0, pins).await?;
+
                 if task.kv.pool.tier_reader.is_some() && next < hashes.len() {
                     *self = Self::Offload(start_onboarding(task, hashes, next));
                 } else {
@@ -84,6 +85,7 @@ pub(super) async fn serve(
 ) -> Result<Infallible, LeaseOutcome> {
     let mut hashes = block_hashes(task.seed, &task.tokens, task.block_size);
     hashes.truncate(task.request.max_blocks as usize);
+
     let (reply, pinned_rx) = oneshot::channel();
     let request = PinRequest {
         hashes: hashes.clone(),
@@ -91,6 +93,7 @@ pub(super) async fn serve(
         reply,
     };
     task.send_to_engine(EngineCommand::PinPrefix(Box::new(request)))?;
+
     let mut source = BlockSource::Device(pinned_rx);
     let mut heartbeat = heartbeat_interval();
     loop {

@@ -16,6 +16,7 @@ fn lease_messages() {
         "layout_digest": 6, "block_bytes": 7, "choice": 8, "kv_layout": layout,
         "numerics_digest": 9,
     });
+
     let sampling = json!({
         "temperature": 0.5, "top_p": 1.0, "top_k": 0, "min_p": 0.0, "seed": 1,
         "repetition_penalty": 1.0, "presence_penalty": 0.0, "frequency_penalty": 0.0,
@@ -25,16 +26,19 @@ fn lease_messages() {
         "model": "m", "prompt": [1], "choices": 1, "sampling": sampling, "partial_outputs": [],
         "stop": {"max_tokens": 1, "min_tokens": 0, "token_ids": [], "ignore_eos": false},
     });
+
     let request = json!({
         "lease_request": lease_request, "spec": spec, "run_prefill": true, "max_blocks": 1,
         "priority": -2, "migrating_attempt": 3, "first_block": 4,
     });
+
     let token = [7; 16];
     let memory = json!({
         "version": 1, "host": 2, "epoch": 3, "boot_id": "boot", "region": 4, "len": 5,
         "layout_digest": 6, "connect_token": token,
         "offers": (["mem", "shm", "ucx", "tcp"].map(|kind| json!({"kind": kind, "address": "a"}))),
     });
+
     let producer_messages = json!([
         {"Blocks": [token, [{"index": 1, "block_id": 2, "checksum": 3}]]},
         {"Frame": {"choice": 1, "tokens": [], "prompt_logprobs": []}},
@@ -45,6 +49,7 @@ fn lease_messages() {
     ]);
     let consumer_messages = ["Renew", "Complete", "Abort", "Cutover"]
         .map(|op| json!({"lease_id": 1, "attempt": 2, "op": op}));
+
     Fixtures::check("transfer", |fixtures| {
         fixtures.positional::<KvTransferRequest>("request", request);
         let accepted = json!({"lease_id": 1, "memory": memory, "kv_layout": layout});

@@ -286,6 +286,7 @@ async fn assert_disaggregates_both_ways(
                 .0,
         );
     }
+
     for (round, worker_roles) in [
         [WorkerRole::Prefill, WorkerRole::Decode],
         [WorkerRole::Decode, WorkerRole::Prefill],
@@ -301,6 +302,7 @@ async fn assert_disaggregates_both_ways(
         } else {
             (second, first)
         };
+
         let mut disaggregated = 0;
         // Requests stay aggregated until the router sees the role change.
         for index in 0..100 {
@@ -314,6 +316,7 @@ async fn assert_disaggregates_both_ways(
                 tokens, expected[variant as usize],
                 "prompt {variant}, round {round}"
             );
+
             let Some((_, source)) = record.source.filter(|(decode, _)| *decode == worker) else {
                 continue;
             };
@@ -327,10 +330,12 @@ async fn assert_disaggregates_both_ways(
                 );
                 disaggregated += 1;
             }
+
             if disaggregated == 4 {
                 break;
             }
         }
+
         assert_eq!(disaggregated, 4, "round {round}");
     }
 }
@@ -355,6 +360,7 @@ async fn requests_migrate_across_dimension_orders() {
         spec.stop.max_tokens = 250;
         spec
     };
+
     let expected = async |variant| {
         output_tokens(
             &first
@@ -364,6 +370,7 @@ async fn requests_migrate_across_dimension_orders() {
         )
     };
     let expected = futures::future::join_all((0..6).map(expected)).await;
+
     let streams =
         futures::future::join_all((0..6).map(|variant| first.generate(spec(variant, "moved"))))
             .await;
@@ -376,6 +383,7 @@ async fn requests_migrate_across_dimension_orders() {
         .filter(|stream| &stream.worker.node == second.mesh.node())
         .count();
     assert!(num_migrating > 0, "at least one request must migrate");
+
     second.node.workers()[0].set_role(WorkerRole::Prefill);
     let outputs = futures::future::join_all(streams.into_iter().map(collect_frames)).await;
     for (variant, frames) in outputs.into_iter().enumerate() {
@@ -385,6 +393,7 @@ async fn requests_migrate_across_dimension_orders() {
             "request {variant}"
         );
     }
+
     let recomputed: u64 = [&first, &second]
         .iter()
         .flat_map(|harness| {
@@ -397,6 +406,7 @@ async fn requests_migrate_across_dimension_orders() {
         .map(|engine| engine.load.borrow().load.tokens_recomputed)
         .sum();
     assert_eq!(recomputed, 0, "KV blocks migrated with the requests");
+
     wait_until_released(&first).await;
     with_timeout("node shutdown", second.shutdown()).await;
     first.shutdown().await;
@@ -417,6 +427,7 @@ async fn layout_conversion_preserves_real_model_output() {
         .or_else(fetched)
         .filter(|path| path.exists())
         .expect("test model not found; run `make model`");
+
     let options = ModelOptions {
         path: Some(path),
         overrides: Default::default(),
@@ -433,6 +444,7 @@ async fn layout_conversion_preserves_real_model_output() {
     };
     let model: Arc<dyn LoadedModel> =
         Arc::new(EmbeddedModel::load(&options, cpu, &mut |_| {}).expect("loads"));
+
     let (first, second) = start_pair("reordered-real", &model, KvOrder::LayerKvTokenHeadDim).await;
     let spec = |salt: &str| {
         let mut spec = request(&model, 3, 300, salt);
@@ -443,6 +455,7 @@ async fn layout_conversion_preserves_real_model_output() {
         tokio::time::timeout(Duration::from_secs(120), first.complete(spec("whole"))).await;
     let expected = output_tokens(&expected.expect("in time").expect("request succeeds"));
     assert_eq!(expected.len(), 12);
+
     first.node.workers()[0].set_role(WorkerRole::Prefill);
     second.node.workers()[0].set_role(WorkerRole::Decode);
     let mut disaggregated = 0;
@@ -463,7 +476,9 @@ async fn layout_conversion_preserves_real_model_output() {
             break;
         }
     }
+
     assert_eq!(disaggregated, 2);
+
     wait_until_released(&first).await;
     with_timeout("node shutdown", second.shutdown()).await;
     first.shutdown().await;

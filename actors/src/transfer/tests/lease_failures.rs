@@ -91,6 +91,7 @@ impl<'a> TestConsumer<'a> {
             first_block: 0,
         };
         let body = rmp_serde::to_vec(&request).expect("encoded");
+
         let node = self.harness.mesh.node();
         let endpoint = endpoints::worker_kv(0);
         let context = Context::new(self.request, Duration::from_secs(20));
@@ -101,6 +102,7 @@ impl<'a> TestConsumer<'a> {
             context,
             body.into(),
         );
+
         let opened = with_timeout("a response", opening)
             .await
             .map_err(|error| match error {
@@ -227,6 +229,7 @@ fn start_fabric() -> Fabric {
 async fn consumer_disconnects_and_producer_crashes_leak_no_blocks() {
     let harness = TestNode::with_model("failure-leave", simulated_model(), 2).await;
     assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
+
     let mut started: TokenId = 0;
     for round in 0..10_u64 {
         let mut streams = Vec::new();
@@ -251,6 +254,7 @@ async fn consumer_disconnects_and_producer_crashes_leak_no_blocks() {
             (0..round).for_each(|_| std::thread::yield_now());
             tokio::task::yield_now().await;
         }
+
         drop(streams);
         if matches!(round, 3 | 7) {
             let restarts = 1 + u64::from(round == 7);
@@ -260,6 +264,7 @@ async fn consumer_disconnects_and_producer_crashes_leak_no_blocks() {
             .await;
         }
     }
+
     eventually("both workers are serving", || {
         harness
             .node
@@ -270,6 +275,7 @@ async fn consumer_disconnects_and_producer_crashes_leak_no_blocks() {
     })
     .await;
     wait_until_released(&harness).await;
+
     let expected = generate_with_record(&harness, long_spec(1, 800, "rows-after"))
         .await
         .0;
@@ -280,6 +286,7 @@ async fn consumer_disconnects_and_producer_crashes_leak_no_blocks() {
             .0,
         expected
     );
+
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }
@@ -289,6 +296,7 @@ async fn layout_mismatch_is_rejected_and_worker_keeps_serving() {
     let harness = TestNode::with_model("failure-layout", simulated_model(), 1).await;
     let consumer = TestConsumer::new(&harness, "layout").await;
     let valid = consumer.lease_request(1);
+
     for (layout_digest, block_bytes) in [
         (valid.layout_digest ^ 1, valid.block_bytes),
         (valid.layout_digest, valid.block_bytes * 2),
@@ -313,6 +321,7 @@ async fn layout_mismatch_is_rejected_and_worker_keeps_serving() {
         );
         assert_eq!(lease_counts(&harness), (0, 0));
     }
+
     // A request for zero blocks finishes immediately.
     let (opened, mut stream) = consumer
         .open_lease(valid.clone(), 0)
@@ -324,6 +333,7 @@ async fn layout_mismatch_is_rejected_and_worker_keeps_serving() {
     );
     send_op(&stream, opened.lease_id, 1, LeaseOp::Complete);
     assert_eq!(recv_message(&mut stream).await, None);
+
     let (opened, mut stream) = consumer
         .open_lease(
             LeaseRequest {
@@ -337,6 +347,7 @@ async fn layout_mismatch_is_rejected_and_worker_keeps_serving() {
     assert_eq!(recv_grant(&mut stream).await.1.len(), 8);
     send_op(&stream, opened.lease_id, 2, LeaseOp::Abort);
     while recv_message(&mut stream).await.is_some() {}
+
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }

@@ -96,6 +96,7 @@ async fn drain_migrates_requests_without_recomputation() {
         router.node.num_synced_workers() == 2
     })
     .await;
+
     let expected = baseline_outputs(&router, 8).await;
     let target = &router.node.workers()[0];
     let source = &other.node.workers()[0];
@@ -103,6 +104,7 @@ async fn drain_migrates_requests_without_recomputation() {
     wait_until_released(&router).await;
     wait_until_released(&other).await;
     let before = (load(target).tokens_generated, load(source).tokens_generated);
+
     let streams = start_requests(&router, 8, "moved", 10).await;
     let on_source = streams
         .iter()
@@ -112,12 +114,14 @@ async fn drain_migrates_requests_without_recomputation() {
         (1..8).contains(&on_source),
         "both workers must have requests; the source has {on_source}"
     );
+
     let (drained, outputs) = futures::join!(
         other.node.drain(Duration::from_secs(20)),
         finish_requests(streams)
     );
     assert!(drained, "drain finished in time");
     assert_eq!(outputs, expected);
+
     wait_until_released(&router).await;
     wait_until_released(&other).await;
     let target_load = load(target);
@@ -126,6 +130,7 @@ async fn drain_migrates_requests_without_recomputation() {
         (target_load.tokens_recomputed, source_load.tokens_recomputed),
         (0, 0)
     );
+
     let generated = (
         target_load.tokens_generated - before.0,
         source_load.tokens_generated - before.1,
@@ -141,6 +146,7 @@ async fn drain_migrates_requests_without_recomputation() {
         "source generated {} of {unmigrated_total} tokens; requests must migrate before finishing",
         generated.1
     );
+
     with_timeout("node shutdown", other.shutdown()).await;
     router.shutdown().await;
 }
@@ -153,6 +159,7 @@ async fn role_change_migrates_requests_unless_no_target_exists() {
     })
     .await;
     let expected = baseline_outputs(&harness, 6).await;
+
     let streams = start_requests(&harness, 6, "moved", 4).await;
     let first = streams[0].0.worker.clone();
     let (sources, targets): (Vec<_>, Vec<_>) = harness
@@ -160,15 +167,18 @@ async fn role_change_migrates_requests_unless_no_target_exists() {
         .workers()
         .iter()
         .partition(|worker| *worker.id() == first);
+
     sources[0].set_role(WorkerRole::Prefill);
     let outputs = finish_requests(streams).await;
     assert_eq!(outputs, expected);
     wait_until_released(&harness).await;
     assert_eq!(load(targets[0]).tokens_recomputed, 0);
+
     // The last decode worker finishes its requests despite the role change.
     let streams = start_requests(&harness, 4, "alone", 4).await;
     targets[0].set_role(WorkerRole::Prefill);
     assert_eq!(finish_requests(streams).await, expected[..4]);
+
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }
@@ -192,6 +202,7 @@ async fn all_choices_of_a_request_migrate() {
         harness.node.num_synced_workers() == 2
     })
     .await;
+
     let make_spec = |variant, salt: &str| {
         let mut spec = request(variant, salt);
         spec.choices = 3;
@@ -206,6 +217,7 @@ async fn all_choices_of_a_request_migrate() {
             .expect("request succeeds")
     }))
     .await;
+
     let start = async |variant| {
         let mut stream = harness
             .generate(make_spec(variant, "moved"))
@@ -223,6 +235,7 @@ async fn all_choices_of_a_request_migrate() {
         (stream, frames)
     };
     let streams = join_all((0..2).map(start)).await;
+
     let first = streams[0].0.worker.clone();
     let (sources, targets): (Vec<_>, Vec<_>) = harness
         .node
@@ -230,6 +243,7 @@ async fn all_choices_of_a_request_migrate() {
         .iter()
         .partition(|worker| *worker.id() == first);
     let before = load(targets[0]).tokens_generated;
+
     sources[0].set_role(WorkerRole::Prefill);
     for ((stream, mut frames), expected) in streams.into_iter().zip(&expected) {
         frames.extend(collect_frames(stream).await.expect("request succeeds"));
@@ -244,6 +258,7 @@ async fn all_choices_of_a_request_migrate() {
         load(targets[0]).tokens_generated > before,
         "the request resumed on the target"
     );
+
     wait_until_released(&harness).await;
     assert_eq!(load(targets[0]).tokens_recomputed, 0);
     harness.shutdown().await;
@@ -257,6 +272,7 @@ async fn target_crash_during_migration_loses_no_tokens() {
     })
     .await;
     let expected = baseline_outputs(&harness, 6).await;
+
     for round in 0..3 {
         let streams = start_requests(&harness, 6, &format!("moved-{round}"), 3 + round).await;
         let first = streams[0].0.worker.clone();
@@ -266,6 +282,7 @@ async fn target_crash_during_migration_loses_no_tokens() {
             .iter()
             .partition(|worker| *worker.id() == first);
         let path = format!("workers/{}", targets[0].id().index);
+
         sources[0].set_role(WorkerRole::Prefill);
         let crash = async {
             // Crash at a different stage of the migration in each round.
@@ -277,6 +294,7 @@ async fn target_crash_during_migration_loses_no_tokens() {
         let (outputs, panicked) = futures::join!(finish_requests(streams), crash);
         assert!(panicked);
         assert_eq!(outputs, expected, "round {round}");
+
         sources[0].set_role(WorkerRole::Both);
         eventually("both workers are serving", || {
             harness
@@ -289,6 +307,7 @@ async fn target_crash_during_migration_loses_no_tokens() {
         .await;
         wait_until_released(&harness).await;
     }
+
     harness.shutdown().await;
 }
 
@@ -299,6 +318,7 @@ async fn client_disconnect_during_migration_leaks_nothing() {
         harness.node.num_synced_workers() == 2
     })
     .await;
+
     let mut streams = start_requests(&harness, 8, "left", 2).await;
     let first = streams[0].0.worker.clone();
     let source = harness
@@ -307,6 +327,7 @@ async fn client_disconnect_during_migration_leaks_nothing() {
         .iter()
         .find(|worker| *worker.id() == first)
         .expect("source worker");
+
     source.set_role(WorkerRole::Prefill);
     while let Some((mut stream, _)) = streams.pop() {
         // Disconnect after a varying number of frames.
@@ -318,6 +339,7 @@ async fn client_disconnect_during_migration_leaks_nothing() {
         }
         drop(stream);
     }
+
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }
@@ -329,6 +351,7 @@ async fn router_shard_can_trigger_migration() {
         harness.node.num_synced_workers() == 2
     })
     .await;
+
     let expected = baseline_outputs(&harness, 4).await;
     let streams = start_requests(&harness, 4, "migrated", 4).await;
     let workers: Vec<_> = harness.node.workers().iter().collect();
@@ -341,10 +364,12 @@ async fn router_shard_can_trigger_migration() {
             .sum::<u64>()
     };
     eventually("load reports include all requests", || admitted() >= 8).await;
+
     let before = admitted();
     assert_eq!(harness.node.migrate_all(), 4);
     assert_eq!(finish_requests(streams).await, expected);
     wait_until_released(&harness).await;
+
     // Requests may migrate in both directions and leave per-worker token counts unchanged. Count
     // admissions instead: each migration adds one.
     assert!(admitted() > before, "no request migrated");
@@ -353,6 +378,7 @@ async fn router_shard_can_trigger_migration() {
             .iter()
             .all(|worker| load(worker).tokens_recomputed == 0)
     );
+
     harness.shutdown().await;
 }
 
@@ -374,6 +400,7 @@ async fn queued_migration_never_targets_its_source() {
         harness.node.num_synced_workers() == 2
     })
     .await;
+
     // Half of the requests finish early, which frees capacity for the migrations.
     let request = |variant: TokenId, salt: &str| {
         let mut spec = request(variant, salt);
@@ -389,6 +416,7 @@ async fn queued_migration_never_targets_its_source() {
         )
     };
     let expected = join_all((0..16).map(expected)).await;
+
     let start = async |variant: TokenId| {
         let call = harness.call(request(variant, "waits"), Duration::from_secs(20));
         let id = call.request;
@@ -405,9 +433,11 @@ async fn queued_migration_never_targets_its_source() {
         (id, stream, vec![first])
     };
     let running = join_all((0..16).map(start)).await;
+
     // These requests queue on the workers and saturate them.
     let queued =
         join_all((16..20).map(|variant| harness.generate(request(variant, "ahead")))).await;
+
     assert_eq!(harness.node.migrate_all(), 20);
     let (ids, streams): (Vec<_>, Vec<_>) = running
         .into_iter()
@@ -423,6 +453,7 @@ async fn queued_migration_never_targets_its_source() {
             request(variant, "").stop.max_tokens
         );
     }
+
     let mut reroutes = 0;
     for (variant, id) in ids.into_iter().enumerate() {
         let workers = selected_workers(&harness, id).await;
@@ -436,8 +467,10 @@ async fn queued_migration_never_targets_its_source() {
         );
         reroutes += workers.len() - 1;
     }
+
     assert_eq!(outputs, expected);
     assert!(reroutes > 0, "at least one migration found a target");
+
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }

@@ -143,6 +143,7 @@ async fn wait_until_released(harness: &TestNode) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disaggregated_output_matches_aggregated() {
     let harness = TestNode::with_model("disagg-equal", simulated_model(), 2).await;
+
     let mut expected = Vec::new();
     for variant in 0..6 {
         expected.push(
@@ -151,6 +152,7 @@ async fn disaggregated_output_matches_aggregated() {
                 .0,
         );
     }
+
     assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
     for (variant, expected) in (0..6).zip(&expected) {
         let (disaggregated, worker, record) =
@@ -164,6 +166,7 @@ async fn disaggregated_output_matches_aggregated() {
             (1, Some(0))
         );
     }
+
     let decode = harness.node.workers()[1]
         .engine_handle
         .get()
@@ -175,6 +178,7 @@ async fn disaggregated_output_matches_aggregated() {
         after.tokens_cached > after.tokens_prefilled,
         "{prefilled:?}: most prompt tokens should be transferred"
     );
+
     harness.shutdown().await;
 }
 
@@ -186,6 +190,7 @@ async fn concurrent_disaggregated_requests_survive_client_disconnects() {
         (0..12).map(|variant| generate_with_record(&harness, long_spec(variant, 600, "many"))),
     )
     .await;
+
     let mut abandoned = Vec::new();
     for variant in 20..32 {
         abandoned.push(
@@ -201,6 +206,7 @@ async fn concurrent_disaggregated_requests_survive_client_disconnects() {
     }
     drop(abandoned);
     wait_until_released(&harness).await;
+
     for (variant, (tokens, _, _)) in (0..12).zip(expected) {
         assert_eq!(
             generate_with_record(&harness, long_spec(variant, 600, "again"))
@@ -209,6 +215,7 @@ async fn concurrent_disaggregated_requests_survive_client_disconnects() {
             tokens
         );
     }
+
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }
@@ -220,6 +227,7 @@ async fn transfers_recover_after_worker_and_agent_restarts() {
         .await
         .0;
     assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
+
     for path in ["workers/0", "workers/1", "workers/transfer"] {
         let salt = path.replace('/', "-");
         // A request that overlaps the crash must complete on either worker.
@@ -229,6 +237,7 @@ async fn transfers_recover_after_worker_and_agent_restarts() {
         );
         assert!(panicked);
         assert_eq!(during.0, expected, "while {path} dies");
+
         eventually("the actor restarts", || harness.restarts(path) == 1).await;
         eventually("both workers are serving", || {
             harness
@@ -243,6 +252,7 @@ async fn transfers_recover_after_worker_and_agent_restarts() {
             generate_with_record(&harness, long_spec(1, 800, &format!("{salt}-after"))).await;
         assert_eq!(after, expected, "after {path} died");
     }
+
     assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
     wait_until_released(&harness).await;
     harness.shutdown().await;
@@ -257,9 +267,11 @@ async fn blocks_transfer_between_nodes() {
         router.node.num_synced_workers() == 2
     })
     .await;
+
     let expected = generate_with_record(&router, long_spec(5, 900, "whole"))
         .await
         .0;
+
     assign_roles(
         &router,
         &[&other],
@@ -274,6 +286,7 @@ async fn blocks_transfer_between_nodes() {
         record.source.map(|(_, source)| source.worker.node),
         Some(router.mesh.node().clone())
     );
+
     wait_until_released(&router).await;
     wait_until_released(&other).await;
     with_timeout("node shutdown", other.shutdown()).await;
@@ -289,10 +302,12 @@ async fn pulled_prefix_produces_same_output() {
         router.node.num_synced_workers() == 2
     })
     .await;
+
     let expected = generate_with_record(&router, long_spec(7, 900, "whole"))
         .await
         .0;
     let (first, producer, _) = generate_with_record(&router, long_spec(7, 900, "pull")).await;
+
     let card = simulated_model().card().clone();
     let prompt = long_spec(7, 900, "pull").prompt;
     let hashes = block_hashes(
@@ -304,12 +319,14 @@ async fn pulled_prefix_produces_same_output() {
         router.node.hit_blocks(&producer, &hashes) == hashes.len()
     })
     .await;
+
     // Overload the worker that caches the prefix, so that some requests go to the other worker,
     // which pulls it.
     let all = futures::future::join_all(
         (0..24).map(|_| generate_with_record(&router, long_spec(7, 900, "pull"))),
     )
     .await;
+
     let mut pulled = 0;
     for (tokens, worker, record) in all {
         assert_eq!((&tokens, &tokens), (&first, &expected));
@@ -322,6 +339,7 @@ async fn pulled_prefix_produces_same_output() {
         }
     }
     assert!(pulled > 0, "the other worker pulled the prefix");
+
     let prefilled = |harness: &TestNode| {
         let engines = harness
             .node
@@ -344,6 +362,7 @@ async fn pulled_prefix_produces_same_output() {
         computed <= 900 + 24 * (900 % u64::from(card.block_size)),
         "{computed} tokens prefilled; pulled blocks must not be recomputed"
     );
+
     wait_until_released(&router).await;
     wait_until_released(&other).await;
     with_timeout("node shutdown", other.shutdown()).await;

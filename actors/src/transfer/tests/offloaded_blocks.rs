@@ -98,6 +98,7 @@ impl NodePair {
         let spec = long_spec(variant, TOKENS, salt);
         let (expected, computed) = generate_on_worker(&self.producer, &spec, None).await;
         assert_eq!(computed, u64::from(TOKENS), "the prompt was not cached");
+
         let card = small_model().card().clone();
         let hashes = block_hashes(
             card.hash_seed.scoped(None, Some(salt)),
@@ -109,6 +110,7 @@ impl NodePair {
             self.consumer.node.hit_blocks(&producer, &hashes) == hashes.len()
         })
         .await;
+
         // Two more prompts evict the first from the device.
         for other in [1, 2] {
             generate_on_worker(
@@ -127,6 +129,7 @@ impl NodePair {
             stats.pending_writes == 0 && stats.host.blocks + stats.disk.blocks >= u64::from(BLOCKS)
         })
         .await;
+
         (spec, expected)
     }
 
@@ -173,6 +176,7 @@ async fn generate_on_worker(
         supports_migration: false,
     };
     let body = rmp_serde::to_vec(&request).expect("encodes");
+
     let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
     let before = NodePair::load(harness).tokens_prefilled;
     let endpoint = endpoints::worker_generate(0);
@@ -184,10 +188,12 @@ async fn generate_on_worker(
         body.into(),
     );
     let mut opened = with_timeout("accepted", opening).await.expect("accepted");
+
     let mut frames: Vec<GenerateFrame> = Vec::new();
     while let Some(bytes) = with_timeout("a frame", opened.rx.recv()).await {
         frames.push(starling_codec::decode(&bytes.expect("no error")).expect("a frame"));
     }
+
     eventually("the request finishes", || {
         NodePair::load(harness).running == 0
     })
@@ -310,6 +316,7 @@ async fn recomputes_from_first_unreadable_or_corrupt_block() {
     )
     .await;
     let (spec, expected) = nodes.offload_prompt(50, "unreadable").await;
+
     file.reads_left.store(20, Ordering::Relaxed);
     let (tokens, computed) = nodes.pull(&spec).await;
     assert_eq!(tokens, expected);
@@ -322,6 +329,7 @@ async fn recomputes_from_first_unreadable_or_corrupt_block() {
         nodes.stats().disk.read_errors > 0
     })
     .await;
+
     // Corrupt the stored blocks.
     file.reads_left.store(i64::MAX, Ordering::Relaxed);
     let (spec, expected) = nodes.offload_prompt(60, "changed").await;
@@ -332,6 +340,7 @@ async fn recomputes_from_first_unreadable_or_corrupt_block() {
         .for_each(|byte| *byte ^= 1);
     assert_eq!(nodes.pull(&spec).await, (expected, u64::from(TOKENS)));
     eventually("tier statistics update", || nodes.stats().disk.corrupt > 0).await;
+
     nodes.shutdown().await;
 }
 
@@ -373,6 +382,7 @@ async fn consumer_disconnect_during_onboarding_leaks_no_blocks() {
         disk: BLOCKS,
         read_ms: 0,
     };
+
     for _ in 0..12 {
         let request = generate_on_worker(&nodes.consumer, &spec, Some(source.clone()));
         // Disconnect at a random point.
@@ -382,11 +392,13 @@ async fn consumer_disconnect_during_onboarding_leaks_no_blocks() {
             _ = request => {}
         }
     }
+
     eventually("all leases close", || {
         (lease_counts(&nodes.consumer), lease_counts(&nodes.producer)) == ((0, 0), (0, 0))
     })
     .await;
     wait_until_released(&nodes.producer).await;
     assert_eq!(nodes.pull(&spec).await.0, expected);
+
     nodes.shutdown().await;
 }

@@ -46,6 +46,7 @@ async fn count_prefilled(
         disk: 0,
         read_ms: 0,
     };
+
     let worker = workers[usize::from(index)].id.clone();
     let request = WorkerRequest {
         spec,
@@ -57,12 +58,14 @@ async fn count_prefilled(
     };
     let body = rmp_serde::to_vec(&request).expect("encodes");
     let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
+
     let engine = workers[usize::from(index)]
         .engine_handle
         .get()
         .expect("engine is running");
     let prefilled = || engine.load.borrow().load.tokens_prefilled;
     let before = prefilled();
+
     let endpoint = endpoints::worker_generate(index);
     let opening = harness.mesh.open(
         harness.mesh.node(),
@@ -76,6 +79,7 @@ async fn count_prefilled(
         .await
         .is_some_and(|frame| frame.is_ok())
     {}
+
     eventually("the request finishes", || {
         engine.load.borrow().load.running == 0
     })
@@ -103,6 +107,7 @@ async fn calibrate(harness: &TestNode) {
 async fn pulls_only_when_faster_than_recomputing() {
     let harness = TestNode::with_model("policy-link", simulated_model(), 2).await;
     calibrate(&harness).await;
+
     let cache_on_peer = async |salt: &str| {
         count_prefilled(&harness, 0, long_spec(5, 700, salt), false).await;
         long_spec(5, 700, salt)
@@ -112,6 +117,7 @@ async fn pulls_only_when_faster_than_recomputing() {
         prefilled <= 700 - u64::from(BLOCKS) * 16 + 16,
         "{prefilled} tokens prefilled; the blocks should be pulled"
     );
+
     // The request names a worker to pull from, but at a measured 1 byte/s worker 1 decides to
     // recompute.
     let kv = harness.node.workers()[1].kv_pool.get().expect("KV pool");
@@ -123,6 +129,7 @@ async fn pulls_only_when_faster_than_recomputing() {
         "recomputing is faster"
     );
     assert_eq!(lease_counts(&harness), (0, 0));
+
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }
@@ -175,6 +182,7 @@ impl StreamHandler for StubProducer {
 async fn pull_deadline_covers_connection_setup() {
     let harness = TestNode::with_model("policy-way", simulated_model(), 1).await;
     let kv = harness.node.workers()[0].kv_pool.get().expect("KV pool");
+
     // The kernel accepts the connection, but the listener never responds.
     let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
@@ -196,10 +204,12 @@ async fn pull_deadline_covers_connection_setup() {
             .describe(region, kv.pool.layout_digest)
             .expect("described")
     };
+
     harness
         .mesh
         .endpoints()
         .serve(endpoints::worker_kv(7), Arc::new(StubProducer(memory)));
+
     let worker = WorkerId {
         node: harness.mesh.node().clone(),
         index: 7,
@@ -229,12 +239,14 @@ async fn pull_deadline_covers_connection_setup() {
         deadline: Some(Instant::now() + Duration::from_millis(250)),
     };
     let reserved = BlockGuard::new(Vec::new(), &kv.engine.release_queue);
+
     let (_, outcome) = with_timeout("the pull ends", pull_blocks(&job, reserved, |_| ())).await;
     assert_eq!(
         (outcome, lease_counts(&harness)),
         (LeaseOutcome::TimedOut, (0, 0)),
         "the pull times out before the transport fails"
     );
+
     harness.mesh.endpoints().remove(&endpoints::worker_kv(7));
     wait_until_released(&harness).await;
     harness.shutdown().await;

@@ -68,6 +68,7 @@ async fn invalid_schema_is_a_client_error() {
             "{message}"
         );
     }
+
     // Counting these as worker failures would have opened the circuit breaker.
     let frames = harness
         .complete(request(0, "right", SCHEMA))
@@ -80,6 +81,7 @@ async fn invalid_schema_is_a_client_error() {
             .count(),
         2
     );
+
     harness.shutdown().await;
 }
 
@@ -92,6 +94,7 @@ async fn structured_output_survives_failover_and_migration() {
         router.node.num_synced_workers() == 4
     })
     .await;
+
     let mut expected = Vec::new();
     for variant in 0..8 {
         expected.push(tokens_by_choice(
@@ -108,6 +111,7 @@ async fn structured_output_survives_failover_and_migration() {
             .all(|output| (100..400).contains(&output.len())),
         "{expected:?}"
     );
+
     let mut streams = Vec::new();
     for variant in 0..8 {
         let mut stream = router
@@ -124,6 +128,7 @@ async fn structured_output_survives_failover_and_migration() {
             .any(|(stream, _)| stream.worker.node == lost_node),
         "at least one request must fail over"
     );
+
     // Some requests fail over and others migrate.
     other.mesh.leave().await;
     router.node.workers()[0].set_role(WorkerRole::Prefill);
@@ -131,5 +136,6 @@ async fn structured_output_survives_failover_and_migration() {
         frames.extend(collect_frames(stream).await.expect("request succeeds"));
         assert_eq!(tokens_by_choice(&frames), expected);
     }
+
     router.shutdown().await;
 }

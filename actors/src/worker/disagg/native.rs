@@ -81,16 +81,20 @@ impl NativeDecode {
                 "no response within --native-lease-secs",
             ))
         });
+
         let outcome = if result.is_ok() { "complete" } else { "failed" };
         metrics::counter!(Metric::WorkerRemoteKvRequests.name(), "kind" => "native_prefill", "outcome" => outcome)
             .increment(1);
+
         let mut streams = Vec::new();
         match result {
             Ok(prefills) => (request.phases, streams) = prefills.into_iter().unzip(),
             Err(error) => self.handle_failure(error)?,
         }
+
         send_command(&self.engine, EngineCommand::Submit(Box::new(request)))?;
         wait_for_admission(admission).await?;
+
         // SGLang issues the ticket before it prefills, so the streams must stay open.
         let prefills = streams.iter_mut().map(wait_for_end);
         match try_join_all(prefills).await {
@@ -116,6 +120,7 @@ impl NativeDecode {
             incarnation,
             ..
         } = &self.source;
+
         let request = PrefillRequest {
             request: WorkerRequest {
                 spec: self.spec.clone(),
@@ -130,6 +135,7 @@ impl NativeDecode {
         };
         let body =
             rmp_serde::to_vec(&request).map_err(|error| RpcError::internal(error.to_string()))?;
+
         let endpoint = endpoints::worker_native_prefill(worker.index);
         let context = self.context.clone();
         let opening =
@@ -137,6 +143,7 @@ impl NativeDecode {
                 .mesh
                 .open(&worker.node, *incarnation, &endpoint, context, body.into());
         let mut stream = opening.await.map_err(to_rpc_error)?;
+
         // The lease bounds the wait for the ticket, and the request's lifetime bounds the rest.
         stream.rx.set_inactivity_timeout(None);
         let frame = stream.rx.recv().await;
@@ -144,6 +151,7 @@ impl NativeDecode {
         let frame = frame.map_err(to_rpc_error)?;
         let frame: TicketFrame = starling_codec::decode(&frame)
             .map_err(|error| RpcError::internal(error.to_string()))?;
+
         let expires_at = requested_at + frame.lease.min(self.support.lease);
         let ticket = PrefillTicket::new(frame.params, expires_at);
         Ok((DisaggPhase::Native(NativePhase::Decode(ticket)), stream))

@@ -151,6 +151,7 @@ pub(crate) async fn prepare_pull(
     if !source.compute {
         hashes.truncate(source.blocks as usize);
     }
+
     // A remote prefill also transfers the partial last block.
     let extra = usize::from(source.compute);
     let max_blocks = hashes.len() + extra;
@@ -160,11 +161,13 @@ pub(crate) async fn prepare_pull(
         record_outcome(source, "no_capacity");
         return (PulledPrefix::default(), None);
     };
+
     let pulled = PulledPrefix {
         first_block: cached.block_ids().len(),
         cached: Some(cached),
         ..PulledPrefix::default()
     };
+
     let mut timeout = None;
     if !source.compute {
         if reserved.block_ids().is_empty() {
@@ -186,6 +189,7 @@ pub(crate) async fn prepare_pull(
             return (pulled, None);
         }
     }
+
     let plan = PullPlan {
         blocks: pulled.first_block..max_blocks,
         reserved,
@@ -209,6 +213,7 @@ fn forward_first_token(
         request.outbox.try_send(RequestOutput::Frame(frame)).ok();
         return None;
     }
+
     let token = frame.tokens.first()?.id;
     let card = model.card();
     let at_length_limit = request.spec.stop.max_tokens <= 1
@@ -218,6 +223,7 @@ fn forward_first_token(
     if frame.finish == Some(FinishReason::Length) && !at_length_limit {
         frame.finish = None;
     }
+
     let finished = frame.finish.is_some();
     request.outbox.try_send(RequestOutput::Frame(frame)).ok();
     Some((token, finished))
@@ -235,11 +241,13 @@ pub(crate) async fn submit_to_engine(
         Some((token, _)) => prompt.iter().copied().chain([token]).collect(),
         None => prompt.clone(),
     };
+
     let samples_locally = !request.model.transfer_support(request.spec).first_token;
     let cutover = pulled.cutover.filter(|(migrated, _)| match first_token {
         Some(_) => !finished && **migrated == *tokens,
         None => samples_locally && migrated.starts_with(&tokens),
     });
+
     let choice = ChoiceInput {
         choice: 0,
         tokens,
@@ -253,6 +261,7 @@ pub(crate) async fn submit_to_engine(
         request.context,
         request.outbox.clone(),
     );
+
     let command = match (cutover, pulled.cached) {
         // Resume after the last token that the source computed.
         (Some((_, num_computed_tokens)), Some(cached)) => {
@@ -277,6 +286,7 @@ pub(crate) async fn submit_to_engine(
         })),
     };
     send_command(request.engine, command)?;
+
     if finished {
         request.outbox.try_send(RequestOutput::End).ok();
         return Ok(());

@@ -40,6 +40,7 @@ impl LoadMetrics {
         if *stats == self.tiers {
             return;
         }
+
         let previous = std::mem::replace(&mut self.tiers, *stats);
         let delta = |field: fn(&OffloadStats) -> u64| field(stats).saturating_sub(field(&previous));
         for (reason, skipped) in [
@@ -51,10 +52,12 @@ impl LoadMetrics {
                 metrics::counter!(Metric::KvTierSkippedBlocks.name(), "worker" => worker, "reason" => reason).increment(skipped);
             }
         }
+
         self.gauges
             .increment(Metric::KvTierLookupBlocks, delta(|stats| stats.lookups));
         self.gauges
             .increment(Metric::KvTierTimeouts, delta(|stats| stats.timeouts));
+
         for (tier, current, previous) in [
             ("host", &stats.host, &previous.host),
             ("disk", &stats.disk, &previous.disk),
@@ -64,6 +67,7 @@ impl LoadMetrics {
                 metrics::gauge!(Metric::KvTierBlocks.name(), "worker" => worker(), "tier" => tier);
             // The count is below 2^53, so the cast is exact.
             blocks.set(current.blocks as f64);
+
             let increment = |metric: Metric, field: fn(&TierUsage) -> u64| {
                 let delta = field(current).saturating_sub(field(previous));
                 if delta > 0 {
@@ -112,6 +116,7 @@ impl LoadMetrics {
         let prefill_tokens = delta(|load| load.tokens_prefilled);
         let cached = delta(|load| load.tokens_cached);
         let recomputed = delta(|load| load.tokens_recomputed);
+
         if let Some(elapsed) = elapsed {
             self.rates.observe(StepSample {
                 duration: elapsed,
@@ -121,6 +126,7 @@ impl LoadMetrics {
             let step = metrics::histogram!(Metric::WorkerStepSeconds.name(), "worker" => self.gauges.worker.clone());
             step.record(elapsed.as_secs_f64());
         }
+
         self.gauges
             .increment(Metric::WorkerTokensRecomputed, recomputed);
         self.gauges
@@ -128,10 +134,12 @@ impl LoadMetrics {
         self.gauges
             .increment(Metric::WorkerTokensPrefilled, prefill_tokens);
         self.gauges.increment(Metric::WorkerTokensCached, cached);
+
         if load != self.last {
             self.gauges.set(&load);
         }
         self.last = load;
+
         report.send_if_modified(|published| {
             let current = LoadReport {
                 load,
@@ -141,6 +149,7 @@ impl LoadMetrics {
                 tiers: tier_rates(&self.tiers, self.serves_offloaded),
                 ..published.clone()
             };
+
             let significant = current.differs_significantly(published);
             // Small changes do not notify subscribers, but are stored for the next periodic load
             // report.

@@ -262,6 +262,7 @@ impl<'a> EngineLoop<'a> {
         } else {
             output.simulated_time
         };
+
         let timed_locally = output.measurements.is_none() && !output.idle;
         for step in output.measurements.iter().flatten() {
             self.load_metrics.observe_remote_step(step);
@@ -277,6 +278,7 @@ impl<'a> EngineLoop<'a> {
             self.admitted,
             timed_locally.then_some(elapsed),
         );
+
         if output.idle { Duration::ZERO } else { elapsed }
     }
 
@@ -517,6 +519,7 @@ impl<'a> EngineLoop<'a> {
                     self.load_metrics
                         .observe_migration_pause(step_start.saturating_duration_since(paused_at));
                 }
+
                 let try_send = |outbox: &mpsc::Sender<RequestOutput>| {
                     outbox.try_send(RequestOutput::Frame(frame)).is_ok()
                 };
@@ -576,9 +579,11 @@ fn build_sequence_request(
         // The client received the prompt logprobs with the first token.
         sampling.prompt_logprobs = None;
     }
+
     let mut stop = engine_request.stop.clone();
     let remaining = stop.max_tokens.saturating_sub(input.num_output_tokens);
     stop.max_tokens = remaining.max(1);
+
     SequenceRequest {
         id,
         prompt: input.tokens.clone(),

@@ -66,10 +66,12 @@ async fn serve(worker: Arc<WorkerContext>, incoming: IncomingStream) {
             return incoming.acceptor.reject(error);
         }
     };
+
     // If the client has disconnected, dropping the guards cancels the request.
     let Some((tx, rx)) = incoming.acceptor.accept(admitted.reply) else {
         return;
     };
+
     let cancel = admitted.cancel;
     let engine = cancel.engine.clone();
     let migration = admitted.allow_migration.then(|| {
@@ -77,6 +79,7 @@ async fn serve(worker: Arc<WorkerContext>, incoming: IncomingStream) {
         let registration = active_requests.register(context.request, context.attempt, cancel.key);
         (MigrationTrigger::new(&worker), registration)
     });
+
     let stream = forward_outputs(RequestStream {
         outbox: admitted.outbox,
         tx: StreamTxGuard::new(tx),
@@ -87,6 +90,7 @@ async fn serve(worker: Arc<WorkerContext>, incoming: IncomingStream) {
         migration,
         spans,
     });
+
     // If the worker has stopped, the dropped guards cancel the request and fail the stream.
     engine.response_streams.push(stream.boxed());
 }
@@ -171,8 +175,10 @@ async fn admit(
     let key = engine.allocate_request_id();
     let (sender, outbox) = mpsc::channel(outbox_capacity(&request.spec));
     let cancel = CancelGuard::new(&engine, key);
+
     let spec = request.spec;
     let seed = spec.hash_seed(worker.model.card().hash_seed);
+
     let remote = |kv, spec| RemoteKvRequest {
         worker: worker.clone(),
         kv,
@@ -347,11 +353,13 @@ pub(super) fn validate_request(
         let message = format!("worker {id} does not serve the requested version of `{model}`");
         return Err(RpcError::not_found(message));
     }
+
     let choices = spec.choices;
     if !(1..=MAX_CHOICES).contains(&choices) {
         let message = format!("n is {choices}, but must be between 1 and {MAX_CHOICES}");
         return Err(invalid(message, "n"));
     }
+
     let num_partial = spec.partial_outputs.len();
     let has_unfinished = spec.unfinished_choices().next().is_some();
     if num_partial > 0 && (num_partial != choices as usize || !has_unfinished) {

@@ -83,6 +83,7 @@ async fn forward_events(
     load.mark_changed();
     let mut heartbeat = interval_at(Instant::now() + LOAD_REPORT_INTERVAL, LOAD_REPORT_INTERVAL);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let failure = loop {
         let frame = tokio::select! {
             biased;
@@ -113,6 +114,7 @@ async fn forward_events(
             break None;
         }
     };
+
     match failure {
         Some(error) => tx.fail(error),
         None => tx.end(),

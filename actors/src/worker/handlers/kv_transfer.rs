@@ -55,6 +55,7 @@ async fn admit(
     let kv = worker
         .kv_pool_of(&engine)
         .ok_or_else(|| RpcError::unavailable("KV transfer is unavailable on this worker"))?;
+
     let is_resumed =
         request.migrating_attempt.is_none() && !request.spec.partial_outputs.is_empty();
     // Only remote prefill is limited to one choice.
@@ -66,6 +67,7 @@ async fn admit(
             "KV transfer requires a matching model, a new or migrating request, and n=1 for prefill",
         ));
     }
+
     // Count prefills and migrations as in flight, so that a drain waits until the consumer has
     // their blocks.
     let in_flight = (request.run_prefill || request.migrating_attempt.is_some())

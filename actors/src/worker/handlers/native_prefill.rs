@@ -83,9 +83,11 @@ async fn prefill(
     let support = support.ok_or_else(|| {
         RpcError::unavailable("the workers' --native-disaggregation groups differ")
     })?;
+
     // Counted before validation, so that a concurrent drain either waits or rejects the request.
     let _in_flight = InFlightGuard::new(worker);
     let engine = validate_request(worker, &request)?;
+
     let spec = request.spec;
     let mut choices = choice_inputs(&spec);
     choices.retain(|input| input.choice == choice);
@@ -94,6 +96,7 @@ async fn prefill(
             "the request has no unfinished choice {choice}"
         )));
     }
+
     let key = engine.allocate_request_id();
     let seed = spec.hash_seed(worker.model.card().hash_seed);
     let (sender, mut outbox) = mpsc::channel(outbox_capacity(&spec));
@@ -101,9 +104,11 @@ async fn prefill(
     let (ticket_tx, ticket_rx) = oneshot::channel();
     let on_ticket = Box::new(move |params| drop(ticket_tx.send(params)));
     request.phases = vec![DisaggPhase::Native(NativePhase::Prefill(on_ticket))];
+
     send_command(&engine, EngineCommand::Submit(Box::new(request)))?;
     let _cancel = CancelGuard::new(&engine, key);
     wait_for_admission(admission).await?;
+
     if let Ok(params) = ticket_rx.await {
         let frame = rmp_serde::to_vec(&TicketFrame {
             params,
@@ -113,6 +118,7 @@ async fn prefill(
         let sent = tx.send(frame.into()).await;
         sent.map_err(|error| RpcError::unavailable(error.to_string()))?;
     }
+
     loop {
         match outbox.recv().await.ok_or_else(restarting)? {
             RequestOutput::End => return Ok(()),

@@ -116,10 +116,12 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
     } = stream;
     let (mut trigger, registration) = migration.unzip();
     let Some(sender) = tx.0.as_ref() else { return };
+
     let expiry = sleep_until(deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE));
     tokio::pin!(expiry);
     let mut keep_alive = interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let failure = loop {
         tokio::select! {
             biased;
@@ -166,11 +168,13 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
             }
         }
     };
+
     if let Some(error) = &failure {
         spans.record_error(error);
     }
     drop(spans);
     drop(registration);
+
     // Cancel the sequences and decrement the in-flight count before the client sees the stream end.
     drop(cancel);
     drop(in_flight);

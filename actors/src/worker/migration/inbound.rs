@@ -85,6 +85,7 @@ async fn pull_shared_prefix(request: &RemoteKvRequest, migration: &MigrationSour
         partial_outputs: Vec::new(),
         ..request.spec.clone()
     };
+
     let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
     let hashes = request.block_hashes(&prompt);
     let max_blocks = hashes.len();
@@ -93,6 +94,7 @@ async fn pull_shared_prefix(request: &RemoteKvRequest, migration: &MigrationSour
     if reserved.block_ids().is_empty() {
         return None;
     }
+
     let source = kv_source(migration, max_blocks);
     let first_block = cached.block_ids().len();
     let pull = PullRequest {
@@ -103,6 +105,7 @@ async fn pull_shared_prefix(request: &RemoteKvRequest, migration: &MigrationSour
         ..request.pull_from(&source, first_block..max_blocks)
     };
     let (received, _) = pull_blocks(&pull, reserved, |_| {}).await;
+
     let import = BlockImport {
         cached: Some(cached),
         first_block,
@@ -142,12 +145,14 @@ async fn pull_sequence(
         reserve_with_retry(engine, hashes, &known_tokens, EXTRA_BLOCKS)
             .await
             .ok_or_else(|| RpcError::unavailable("not enough free KV blocks for migration"))?;
+
     let source = kv_source(migration, max_blocks);
     let pull = PullRequest {
         migrating_attempt: Some(migration.attempt),
         choice,
         ..request.pull_from(&source, cached.block_ids().len()..max_blocks)
     };
+
     let mut cutover = None;
     let mut pending = None::<PendingMigrationGuard>;
     let mut finished = false;
@@ -162,6 +167,7 @@ async fn pull_sequence(
         PullEvent::Frame(_) => {}
     })
     .await;
+
     if finished {
         return Ok(None);
     }
@@ -177,6 +183,7 @@ async fn pull_sequence(
             "migrated tokens do not match the request",
         ));
     }
+
     tracing::debug!(request = %context.request, paused = ?paused_at.elapsed(), "received final blocks of migrating sequence");
     Ok(Some(MigratedSequence {
         choice,
@@ -222,6 +229,7 @@ async fn resume(
     let mut choices = Vec::new();
     let mut migrated_blocks = Vec::new();
     let mut pending = Vec::new();
+
     for sequence in sequences {
         let num_output_tokens = sequence.tokens.len().saturating_sub(prompt_len);
         choices.push(ChoiceInput {
@@ -232,10 +240,12 @@ async fn resume(
         migrated_blocks.push(sequence.migrated_blocks);
         pending.extend(sequence.pending);
     }
+
     let output_lengths = choices.iter().map(|choice| choice.num_output_tokens);
     let resumed = RequestOutput::MigratedIn(output_lengths.fold(0, u32::saturating_add));
     // The output channel is sized to include this message, so it cannot be full.
     request.outbox.try_send(resumed).ok();
+
     let (engine_request, admission) = EngineRequest::new(
         request.key,
         request.seed,

@@ -113,6 +113,7 @@ impl OutboundMigrations {
             if migration.updates.is_closed() {
                 return false;
             }
+
             let key = migration.key;
             let Some(id) = requests.sequence(key, migration.choice) else {
                 if requests.outbox(key).is_some() {
@@ -142,6 +143,7 @@ impl OutboundMigrations {
                 if let Some(outbox) = requests.remove_sequence(key, id) {
                     outbox.try_send(RequestOutput::MigratedOut).ok();
                 }
+
                 let update = MigrationUpdate::Cutover {
                     pins: BlockGuard::new(exported.block_ids, release_queue),
                     tokens: exported.tokens,
@@ -162,6 +164,7 @@ impl OutboundMigrations {
             if block_ids.is_empty() && !initial {
                 return true;
             }
+
             let pins = BlockGuard::new(block_ids, release_queue);
             let update = MigrationUpdate::FullBlocks { pins, initial };
             migration.updates.try_send(update).is_ok()

@@ -113,6 +113,7 @@ fn hash_rate() -> String {
     use starling_kv::hash::{BlockHasher, HashSeed, block_hashes};
     let tokens: Vec<u32> = (0..1 << 16).collect();
     let mut lines = Vec::new();
+
     for block_size in [16usize, 32, 64] {
         let timed = |mut hash_once: Box<dyn FnMut() -> usize + '_>| {
             let start = cpu::process_time();
@@ -121,6 +122,7 @@ fn hash_rate() -> String {
             let bytes = blocks as f64 * block_size as f64 * 4.0;
             bytes / (cpu::process_time() - start).as_secs_f64() / 1e9
         };
+
         let one_shot = timed(Box::new(|| {
             block_hashes(HashSeed(7), &tokens, block_size).len()
         }));
@@ -131,7 +133,9 @@ fn hash_rate() -> String {
                 .for_each(|end| hasher.extend(&tokens[..end]));
             hasher.hashes().len()
         }));
+
         lines.push(format!("{{\"block\":{block_size},\"whole_gb_s\":{one_shot:.2},\"grown_gb_s\":{incremental:.2}}}"));
     }
+
     lines.join("\n")
 }

@@ -23,6 +23,7 @@ pub(crate) async fn measure_handshakes(
     let server = tls("server")?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
+
     let server_task = tokio::spawn(async move {
         loop {
             let (stream, _) = listener.accept().await?;
@@ -35,14 +36,17 @@ pub(crate) async fn measure_handshakes(
         #[allow(unreachable_code, reason = "fixes the error type of the async block")]
         Ok::<(), BoxError>(())
     });
+
     let mut fresh_clients = Vec::new();
     for _ in 0..samples {
         fresh_clients.push(tls("client")?);
     }
     let resuming_client = tls("client")?;
     connect_once(&resuming_client, address).await?;
+
     let full = median_timing(fresh_clients.iter(), address).await?;
     let resumed = median_timing((0..samples).map(|_| &resuming_client), address).await?;
+
     server_task.abort();
     Ok((full, resumed))
 }

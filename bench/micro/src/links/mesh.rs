@@ -132,12 +132,14 @@ impl MeshClient {
             "source node is discovered",
         )
         .await?;
+
         let incarnation = mesh
             .snapshot()
             .node(&source)
             .ok_or("source node disappeared")?
             .record
             .incarnation;
+
         let tokens = EndpointName::new(TOKENS_ENDPOINT)?;
         let echo = EndpointName::new(ECHO_ENDPOINT)?;
         Ok(Self {

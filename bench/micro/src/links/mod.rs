@@ -76,6 +76,7 @@ async fn source(transport: String) -> Result<(), BoxError> {
         _ => {
             let listener = TcpListener::bind("127.0.0.1:0").await?;
             print_address(listener.local_addr()?);
+
             loop {
                 let (stream, _) = listener.accept().await?;
                 let transport = transport.clone();
@@ -124,6 +125,7 @@ async fn sink(args: ChildArgs) -> Result<Report, BoxError> {
                 streams: args.config.streams,
                 interval_us: 0,
             };
+
             let baseline_rss = combined_rss(args.pid);
             let consumer_task = tokio::spawn(raw_tcp::consume_all_streams(
                 reader,
@@ -131,6 +133,7 @@ async fn sink(args: ChildArgs) -> Result<Report, BoxError> {
                 spec,
                 Arc::clone(&stats),
             ));
+
             let report = measure(&stats, args.config, args.pid, baseline_rss).await;
             consumer_task.abort();
             report

@@ -136,6 +136,7 @@ impl Actor for Source {
             RawMessage::Call(body, reply) => reply.send(body)?,
             RawMessage::Register(..) => {}
         }
+
         Ok(())
     }
 }
@@ -205,6 +206,7 @@ impl Actor for Collector {
                 if let Some(queue) = state.streams.get(&u32::from_be_bytes(*stream)) {
                     queue.send(Bytes::copy_from_slice(payload))?;
                 }
+
                 state.unacknowledged += 1;
                 if state.unacknowledged == ACK_INTERVAL {
                     state.unacknowledged = 0;
@@ -215,6 +217,7 @@ impl Actor for Collector {
             }
             RawMessage::Call(..) => {}
         }
+
         Ok(())
     }
 }

@@ -48,6 +48,7 @@ async fn write_loop(
 ) -> std::io::Result<()> {
     let mut pending = Vec::with_capacity(1024);
     let mut out = BytesMut::with_capacity(2 * WRITE_BATCH_BYTES);
+
     while queue.recv_many(&mut pending, 1024).await > 0 {
         for OutgoingFrame {
             stream,
@@ -61,6 +62,7 @@ async fn write_loop(
                 out.clear();
             }
         }
+
         writer.write_all(&out).await?;
         writer.flush().await?;
         out.clear();
@@ -112,6 +114,7 @@ pub(crate) async fn serve(
     // Start the writer lazily, because `LOOP` mode writes to the socket directly.
     let mut idle_writer = Some((writer, pending));
     let mut frames = FrameReader::new(reader);
+
     while let Some((stream, kind, payload)) = frames.next().await? {
         let queue = queue.clone();
         let spec = decode_spec(&payload);
@@ -124,6 +127,7 @@ pub(crate) async fn serve(
                     .spawn(async move { write_loop(writer, pending).await.unwrap_or_default() }),
             };
         }
+
         match (kind, spec) {
             (OPEN, Some(spec)) => {
                 tasks.spawn(produce(Sender { stream, queue }, spec));
@@ -141,6 +145,7 @@ pub(crate) async fn serve(
             }
             _ => {}
         }
+
         while tasks.try_join_next().is_some() {}
     }
     Ok(())
@@ -252,6 +257,7 @@ async fn dispatch(
             }
             continue;
         }
+
         if !streams.contains_key(&stream) {
             let table = table.lock().unwrap_or_else(PoisonError::into_inner);
             streams.extend(
@@ -261,6 +267,7 @@ async fn dispatch(
                     .map(|queue| (stream, queue.clone())),
             );
         }
+
         streams
             .get(&stream)
             .ok_or("frame for unknown stream")?

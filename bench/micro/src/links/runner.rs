@@ -78,12 +78,14 @@ pub fn run(arguments: &[String]) -> Result<(), BoxError> {
     let only: String = parse_flag(arguments, "--only", String::new())?;
     let selected: String = parse_flag(arguments, "--carriers", String::new())?;
     let rounds: usize = parse_flag(arguments, "--rounds", 0)?;
+
     let metadata = RunMetadata::capture(SEED, 2, "none");
     println!(
         "{}, load {}, commit {}, seed {SEED}",
         metadata.machine, metadata.load, metadata.commit
     );
     println!("source on core 0, sink on core 1; transports interleaved; medians");
+
     let mut rows = Vec::new();
     for scenario in SCENARIOS
         .iter()
@@ -97,6 +99,7 @@ pub fn run(arguments: &[String]) -> Result<(), BoxError> {
                 *transport != "velo" || executable_for("velo").is_ok_and(|path| path.exists())
             })
             .collect();
+
         let reports = run_rounds(
             scenario,
             &transports,
@@ -105,6 +108,7 @@ pub fn run(arguments: &[String]) -> Result<(), BoxError> {
         print_scenario(scenario, &transports, &reports);
         rows.extend(check_targets(scenario.name, &reports));
     }
+
     if only.is_empty() || only == "handshake" {
         let (full, resumed) = runtime()?.block_on(measure_handshakes(50))?;
         println!(
@@ -119,6 +123,7 @@ pub fn run(arguments: &[String]) -> Result<(), BoxError> {
             resumed.wall_ms, resumed.cpu_ms
         );
     }
+
     println!(
         "\n{:<58} {:>12} {:>12} {:>8} {:>8}  ok",
         "metric", "mesh", "bare", "ratio", "target"
@@ -252,6 +257,7 @@ fn print_scenario(scenario: &Scenario, transports: &[&str], reports: &ReportsByT
         "retained",
         "gap ms"
     );
+
     for transport in transports {
         let median_of = |metric: fn(&Report) -> f64| median_metric(reports, transport, metric);
         println!(
@@ -312,6 +318,7 @@ fn check_targets(scenario: &str, reports: &ReportsByTransport) -> Vec<TargetResu
                     && max.is_none_or(|max| measured_ratio <= max),
             }
         };
+
     let absolute_target = |label: &str, value: f64, target: &str, ok: bool| TargetResult {
         label: label.to_owned(),
         mesh: format!("{value:.2}"),
@@ -320,6 +327,7 @@ fn check_targets(scenario: &str, reports: &ReportsByTransport) -> Vec<TargetResu
         target: target.to_owned(),
         ok,
     };
+
     match scenario {
         "unpaced" => vec![
             relative_target(
@@ -366,6 +374,7 @@ fn check_targets(scenario: &str, reports: &ReportsByTransport) -> Vec<TargetResu
             let rss_mb = median_of(|report| report.rss_bytes) / 1e6;
             let retained = median_of(|report| report.retained_throughput);
             let gap = median_of(|report| report.longest_gap_ms);
+
             vec![
                 absolute_target(
                     "10,000 streams open, combined RSS in MB",

@@ -321,6 +321,7 @@ pub async fn measure_streams(
     let paced = config.interval_us > 0;
     let stats = SinkStats::new(config.streams, paced);
     let baseline_rss = combined_rss(source_pid);
+
     let mut readers = tokio::task::JoinSet::new();
     for stream in 0..config.streams {
         let spec = StreamSpec {
@@ -337,6 +338,7 @@ pub async fn measure_streams(
             .await?;
         }
     }
+
     wait_for(
         || stats.opened.load(Relaxed) + stats.failed.load(Relaxed) == config.streams as usize,
         "streams open",
@@ -421,6 +423,7 @@ pub async fn measure_calls(
     for _ in 0..calls / 10 {
         client.call(body.clone()).await?;
     }
+
     let mut times = Vec::new();
     for _ in 0..calls {
         let start = Instant::now();
@@ -430,6 +433,7 @@ pub async fn measure_calls(
             return Err("echo response does not match the request".into());
         }
     }
+
     times.sort_by(f64::total_cmp);
     let percentile = |percent: usize| {
         times
@@ -437,6 +441,7 @@ pub async fn measure_calls(
             .copied()
             .unwrap_or(0.0)
     };
+
     let start = Instant::now();
     let cpu = cpu_ns(source_pid) + cpu_ns(std::process::id());
     let mut callers = tokio::task::JoinSet::new();
@@ -453,6 +458,7 @@ pub async fn measure_calls(
     while let Some(result) = callers.join_next().await {
         result??;
     }
+
     let done = f64::from(calls / 16 * 64);
     #[allow(clippy::cast_precision_loss)]
     let cpu = (cpu_ns(source_pid) + cpu_ns(std::process::id()) - cpu) as f64;

@@ -32,6 +32,7 @@ impl ReplayCommand {
                     .to_owned(),
             );
         };
+
         let option = |name: &str, default: f64| match options.iter().position(|arg| arg == name) {
             None => Ok(default),
             Some(position) => options
@@ -39,11 +40,13 @@ impl ReplayCommand {
                 .and_then(|arg| arg.parse().ok())
                 .ok_or(format!("{name} must be a number")),
         };
+
         let threads = option("--threads", 1.0)? as usize;
         let rate = option("--rate", 1e7)?;
         let file = File::open(path).map_err(|error| format!("{path}: {error}"))?;
         let log = OperationLog::read(&mut BufReader::new(file))
             .map_err(|error| format!("{path}: {error}"))?;
+
         Ok(Self {
             mode: mode.clone(),
             log,
@@ -67,6 +70,7 @@ impl ReplayCommand {
                 quantile_us(0.999)
             )
         };
+
         Ok(match self.mode.as_str() {
             mode @ ("closed" | "apply") => {
                 let result = replay::run_closed_loop(&mut make_index(), log, mode == "closed");
@@ -76,6 +80,7 @@ impl ReplayCommand {
                 let blocks = result.blocks;
                 let cpu = result.cpu.as_secs_f64();
                 let cpu_ns_per_block = cpu * 1e9 / blocks.max(1) as f64;
+
                 format!(
                     "{{\"block_ops\":{blocks},\"seconds\":{elapsed:.4},\"enqueue_seconds\":{enqueue_seconds:.4},\"rate\":{rate:.0},\
                      \"cpu_ns_per_block\":{cpu_ns_per_block:.2}}}"

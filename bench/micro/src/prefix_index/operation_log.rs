@@ -97,6 +97,7 @@ impl OperationLog {
         ] {
             write_u64(value)?;
         }
+
         for op in &self.ops {
             let (kind, worker, parent, range) = match op {
                 Op::Find { chain } => (0, 0, None, chain),
@@ -107,12 +108,14 @@ impl OperationLog {
                 } => (1, *worker, *parent, chain),
                 Op::Remove { worker, blocks } => (2, *worker, None, blocks),
             };
+
             write_u64(kind)?;
             write_u64(u64::from(worker))?;
             write_u64(parent.map_or(u64::MAX, u64::from))?;
             write_u64(range.start as u64)?;
             write_u64(range.end as u64)?;
         }
+
         self.blocks
             .iter()
             .try_for_each(|block| writer.write_all(&block.to_le_bytes()))
@@ -131,9 +134,11 @@ impl OperationLog {
                 .map(|()| u64::from_le_bytes(bytes))
         };
         let to_u32 = |value: u64| u32::try_from(value).map_err(|_| invalid());
+
         if read_u64()? != MAGIC {
             return Err(invalid());
         }
+
         let workers = to_u32(read_u64()?)?;
         let ops = read_u64()? as usize;
         let blocks = read_u64()? as usize;
@@ -142,6 +147,7 @@ impl OperationLog {
             ops: Vec::with_capacity(ops),
             blocks: Vec::with_capacity(blocks),
         };
+
         for _ in 0..ops {
             let kind = read_u64()?;
             let worker = to_u32(read_u64()?)?;
@@ -161,6 +167,7 @@ impl OperationLog {
                 _ => return Err(invalid()),
             });
         }
+
         let mut bytes = vec![0; blocks * 4];
         reader.read_exact(&mut bytes)?;
         log.blocks.extend(

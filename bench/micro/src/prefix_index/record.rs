@@ -44,24 +44,29 @@ pub fn record(trace: impl BufRead, config: RecordConfig) -> Result<OperationLog,
     } else {
         config.cache_blocks
     };
+
     for (line_index, line) in trace.lines().enumerate() {
         let line_error =
             |error: &dyn std::fmt::Display| format!("line {}: {error}", line_index + 1);
         let line = line.map_err(|error| line_error(&error))?;
         let request: TraceRequest =
             serde_json::from_str(&line).map_err(|error| line_error(&error))?;
+
         let parts = TRACE_BLOCK_SIZE / config.block_size;
         let chain: Vec<u32> = request
             .hash_ids
             .iter()
             .flat_map(|id| (0..parts).map(move |part| id * parts + part))
             .collect();
+
         let range = log.push_blocks(chain.iter().copied());
         log.ops.push(Op::Find { chain: range });
+
         let worker = select_worker(&workers, &chain);
         let chain = &chain[..chain.len().min(capacity)];
         let (cached, removed) = workers[worker].serve(chain, capacity);
         let worker = worker as u32;
+
         if !removed.is_empty() {
             let blocks = log.push_blocks(removed);
             log.ops.push(Op::Remove { worker, blocks });
@@ -76,6 +81,7 @@ pub fn record(trace: impl BufRead, config: RecordConfig) -> Result<OperationLog,
             });
         }
     }
+
     Ok(log)
 }
 
@@ -158,12 +164,14 @@ mod tests {
             block_size: 16,
         };
         let log = record(trace.as_bytes(), config).expect("a trace");
+
         let mut bytes = Vec::new();
         log.write(&mut bytes).expect("written");
         assert_eq!(
             OperationLog::read(&mut bytes.as_slice()).expect("read"),
             log
         );
+
         let mut oracle = crate::prefix_index::oracle::Oracle::new(2);
         for op in &log.ops {
             oracle.apply(&log, op);

@@ -69,6 +69,7 @@ pub fn run_closed_loop<S: IndexUnderTest>(
 ) -> ClosedLoopResult {
     let operations = prepare_ops(index, log);
     let mut blocks = 0;
+
     let cpu = cpu::process_time();
     let start = Instant::now();
     for operation in operations {
@@ -84,9 +85,11 @@ pub fn run_closed_loop<S: IndexUnderTest>(
             }
         }
     }
+
     let enqueue_time = start.elapsed();
     index.drain();
     let elapsed = start.elapsed();
+
     ClosedLoopResult {
         blocks,
         elapsed,
@@ -112,6 +115,7 @@ pub fn run_paced<S: IndexUnderTest>(index: &mut S, log: &OperationLog, rate: f64
     let mut lookups = Vec::with_capacity(operations.len());
     let mut done = 0usize;
     let mut lag = Duration::ZERO;
+
     let start = Instant::now();
     for operation in operations {
         let due = Duration::from_secs_f64(done as f64 / rate);
@@ -121,6 +125,7 @@ pub fn run_paced<S: IndexUnderTest>(index: &mut S, log: &OperationLog, rate: f64
             now = start.elapsed();
         }
         lag = now - due;
+
         match operation {
             PreparedOp::Lookup(query, len) => {
                 done += len;
@@ -134,6 +139,7 @@ pub fn run_paced<S: IndexUnderTest>(index: &mut S, log: &OperationLog, rate: f64
             }
         }
     }
+
     let drain_start = Instant::now();
     index.drain();
     lookups.sort_unstable();
@@ -219,6 +225,7 @@ pub fn measure_memory<S: IndexUnderTest>(
         .for_each(|op| oracle.apply(log, op));
     let pairs_after = oracle.memberships();
     drop(oracle);
+
     let base = live_bytes();
     let mut index = make_index();
     let mut bytes_before = 0;
@@ -235,11 +242,13 @@ pub fn measure_memory<S: IndexUnderTest>(
             }
         }
     }
+
     index.drain();
     let bytes_after = live_bytes() - base;
     if first_removal == log.ops.len() {
         bytes_before = bytes_after;
     }
+
     let per_pair = |bytes: isize, pairs: usize| (bytes as f64 / pairs.max(1) as f64, pairs);
     MemoryUsage {
         before: per_pair(bytes_before, pairs_before),
@@ -261,6 +270,7 @@ pub fn check<S: IndexUnderTest>(
         .filter(|op| matches!(op, Op::Find { .. }))
         .count();
     let stride = (total_lookups / samples.max(1)).max(1);
+
     let mut lookups = 0;
     let mut checked = 0;
     let mut mismatches = 0;
@@ -276,10 +286,12 @@ pub fn check<S: IndexUnderTest>(
             }
             continue;
         }
+
         oracle.apply(log, op);
         let event = index.event(log, op);
         index.enqueue(event);
     }
+
     (checked, mismatches)
 }
 

@@ -45,6 +45,7 @@ impl StarlingIndex {
             shards: threads,
         };
         let index = Arc::new(PrefixIndex::new(limits));
+
         let node = NodeId::new("mock").expect("valid node name");
         let worker_ids: Vec<WorkerId> = (0..workers)
             .map(|index| WorkerId {
@@ -58,6 +59,7 @@ impl StarlingIndex {
                 .expect("worker count within the index limit");
         }
         let worker_ids = Arc::new(worker_ids);
+
         let mut writers = Vec::new();
         let mut handles = Vec::new();
         for _ in 0..threads {
@@ -69,6 +71,7 @@ impl StarlingIndex {
                 run_writer(&index, &worker_ids, &receiver)
             }));
         }
+
         Self {
             index,
             writers,
@@ -111,6 +114,7 @@ impl IndexUnderTest for StarlingIndex {
                 .map(|block| hash(*block))
                 .collect()
         };
+
         match op {
             Op::Find { .. } => (0, KvEvent::Removed { blocks: Vec::new() }),
             Op::Store {

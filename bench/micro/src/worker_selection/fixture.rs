@@ -55,11 +55,13 @@ impl RouterFixture {
     ) -> Result<(Self, PrefixIndex), String> {
         let fixture = Self::new(policy, workers, 10_000)?;
         let index = PrefixIndex::new(IndexLimits::default());
+
         for number in 0..workers {
             let id = worker_id(number)?;
             index
                 .add_worker(id.clone(), INCARNATION)
                 .map_err(|error| error.to_string())?;
+
             let unique: Vec<u32> = (0..64 * BLOCK_SIZE)
                 .map(|offset| offset + 1_000_000 + number as u32 * 7)
                 .collect();
@@ -72,6 +74,7 @@ impl RouterFixture {
                 CacheDistribution::AllWorkers => 1 + number % 32 * 4,
             };
             let cached = fixture.hashes[..cached.min(fixture.hashes.len())].to_vec();
+
             for blocks in [unique, cached]
                 .into_iter()
                 .filter(|blocks| !blocks.is_empty())
@@ -85,6 +88,7 @@ impl RouterFixture {
                     .map_err(|error| error.to_string())?;
             }
         }
+
         Ok((fixture, index))
     }
 
@@ -116,6 +120,7 @@ impl RouterFixture {
             .map_err(|error| error.to_string())?;
         let mut router =
             ModelRouter::new(policy, 7).with_thresholds(AdmissionThresholds::default());
+
         let limits = WorkerLimits {
             max_num_seqs: 64,
             max_waiting: 256,
@@ -130,6 +135,7 @@ impl RouterFixture {
             router.set_labels(&id, &labels);
             router.update_load(&id, INCARNATION, reported_load(number));
         }
+
         let prompt: Vec<u32> = (0..tokens).collect();
         let hashes = block_hashes(HashSeed(1), &prompt, BLOCK_SIZE as usize);
         Ok(Self {

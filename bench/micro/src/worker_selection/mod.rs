@@ -51,6 +51,7 @@ pub fn measure(
         row("choose", measure_policy(policy, workers, samples)?),
         row("decide", measure_decision(policy, workers, samples)?),
     ];
+
     let cases = [
         ("lookup-few", "e2e-few", CacheDistribution::EightWorkers),
         ("lookup-all", "e2e-all", CacheDistribution::AllWorkers),
@@ -59,6 +60,7 @@ pub fn measure(
         let (lookup, total) = measure_end_to_end(policy, workers, distribution, samples)?;
         rows.extend([row(lookup_name, lookup), row(total_name, total)]);
     }
+
     rows.push(row(
         "grant",
         queue_dispatch::measure_dispatch(policy, workers, samples)?,
@@ -98,6 +100,7 @@ fn measure_policy(policy: PolicyName, workers: usize, samples: usize) -> Result<
     let hits = fixture.hits_by_slot();
     let eligible: Vec<usize> = (0..workers).collect();
     let request = fixture.request(0);
+
     // With few workers, a single call is too short to time, so time batches.
     let batch_size = (2_000 / workers).clamp(1, 64) as u64;
     let mut times = Vec::with_capacity(samples);
@@ -115,6 +118,7 @@ fn measure_policy(policy: PolicyName, workers: usize, samples: usize) -> Result<
         }
         times.push(elapsed_ns(start) / batch_size);
     }
+
     Ok(times)
 }
 

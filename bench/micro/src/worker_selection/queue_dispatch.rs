@@ -70,12 +70,14 @@ pub(super) fn measure_dispatch(
                 .map_err(|error| error.to_string())?;
         }
     }
+
     let lookup = IndexLookup(index);
     let mut queue: FairQueue<BenchRequest> = FairQueue::new(QueueConfig::default());
     let mut now = Duration::from_secs(2);
     for (number, hashes) in prompts.into_iter().enumerate() {
         enqueue(&mut queue, BenchRequest { number, hashes }, now)?;
     }
+
     let mut times = Vec::with_capacity(samples);
     while times.len() < samples {
         now += DISPATCH_INTERVAL;
@@ -87,6 +89,7 @@ pub(super) fn measure_dispatch(
             return Err("no request was dispatched".to_owned());
         }
         times.push(elapsed / count);
+
         for (entry, decision) in dispatched {
             fixture.router.release(decision.reservation);
             let BenchRequest { number, hashes } = entry.payload;
@@ -100,6 +103,7 @@ pub(super) fn measure_dispatch(
             )?;
         }
     }
+
     Ok(times)
 }
 

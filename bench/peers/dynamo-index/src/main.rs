@@ -79,6 +79,7 @@ impl IndexUnderTest for DynamoIndex {
                 )
             }
         };
+
         RouterEvent::new(
             u64::from(worker),
             KvCacheEvent {

@@ -78,6 +78,7 @@ impl Tx for Sender {
 async fn source() -> Result<(), BoxError> {
     let velo = velo().await?;
     velo.register_handler(Handler::unary_handler("echo", |call| Ok(Some(call.payload))).build())?;
+
     let weak = velo.downgrade();
     let open = Handler::unary_handler_async("open", move |call| {
         let weak = weak.clone();
@@ -95,6 +96,7 @@ async fn source() -> Result<(), BoxError> {
         }
     });
     velo.register_handler(open.build())?;
+
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("{}", listener.local_addr()?);
     let (stream, _) = listener.accept().await?;

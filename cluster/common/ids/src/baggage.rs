@@ -64,18 +64,21 @@ impl Baggage {
     ) -> Result<(), BaggageError> {
         let key = key.into();
         let value = value.into();
+
         if key.is_empty() || !key.bytes().all(is_token_char) {
             return Err(BaggageError::InvalidKey(key.chars().take(80).collect()));
         }
         if value.chars().any(char::is_control) {
             return Err(BaggageError::InvalidValue(key));
         }
+
         let index = self.0.iter().position(|(existing, _)| *existing == key);
         let replaced_bytes = index.map_or(0, |index| key.len() + self.0[index].1.len());
         let bytes = self.bytes() - replaced_bytes + key.len() + value.len();
         if bytes > Self::MAX_BYTES {
             return Err(BaggageError::TooLarge { bytes });
         }
+
         match index {
             Some(index) => self.0[index].1 = value,
             None if self.0.len() >= Self::MAX_PAIRS => return Err(BaggageError::TooManyPairs),
@@ -197,6 +200,7 @@ mod tests {
             baggage.set(format!("k{n}"), "v").unwrap();
         }
         let full = baggage.clone();
+
         assert_eq!(
             baggage.set("more", "v").unwrap_err().to_string(),
             "baggage: at most 32 pairs are allowed"
@@ -208,6 +212,7 @@ mod tests {
             error.to_string().ends_with("at most 4096 are allowed"),
             "{error}"
         );
+
         assert!(matches!(
             baggage.set("a b", "v"),
             Err(BaggageError::InvalidKey(_))
@@ -221,6 +226,7 @@ mod tests {
             Err(BaggageError::InvalidValue(_))
         ));
         assert_eq!(baggage, full);
+
         baggage.set("k0", "other").unwrap();
         assert_eq!((baggage.get("k0"), baggage.len()), (Some("other"), 32));
         assert_eq!(baggage.remove("k0").as_deref(), Some("other"));

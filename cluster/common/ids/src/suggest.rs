@@ -61,6 +61,7 @@ mod tests {
             "shop/till/pay",
         ];
         let hint = |input| hint(input, names.into_iter(), "; there is none");
+
         assert_eq!(
             hint("shop/front/gret"),
             "; did you mean \"shop/front/greet\"?"
@@ -69,6 +70,7 @@ mod tests {
             hint("shop/stock/cuont"),
             "; did you mean \"shop/stock/count\"?"
         );
+
         let listed = "; available: \"shop/front/count\", \"shop/front/greet\", \"shop/stock/count\" and 1 more";
         assert_eq!(hint("bank/vault/open"), listed);
         assert_eq!(

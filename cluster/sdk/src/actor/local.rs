@@ -155,14 +155,17 @@ impl<A: Actor> ractor::Actor for ActorHost<A> {
             call,
             _permit,
         } = message;
+
         if reply.as_ref().is_some_and(oneshot::Sender::is_closed) {
             return Ok(());
         }
+
         let handler = with_actor_identity(state.identity.clone(), state.actor.handle(request));
         let result = match call {
             Some(call) => call.scope(handler).await,
             None => handler.await,
         };
+
         match (reply, result) {
             (Some(reply), result) => {
                 if reply.send(result).is_err() {

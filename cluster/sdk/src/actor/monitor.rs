@@ -181,6 +181,7 @@ impl MonitorState {
         let Ok(body) = encode_reply(&self.name) else {
             return self.done = true;
         };
+
         let context = Context::subscription(RequestId(rand::random()));
         match self
             .mesh
@@ -266,6 +267,7 @@ async fn stream_status(incoming: IncomingStream, mut status: watch::Receiver<Act
     let Some((tx, _rx)) = incoming.acceptor.accept(first) else {
         return;
     };
+
     while !current.terminated {
         tokio::select! {
             _reason = tx.cancelled() => return,
@@ -283,6 +285,7 @@ async fn stream_status(incoming: IncomingStream, mut status: watch::Receiver<Act
             return;
         }
     }
+
     tx.end();
 }
 
@@ -298,6 +301,7 @@ mod tests {
             terminated,
             ..ActorStatus::default()
         };
+
         assert_eq!(
             transition_events(None, status(1, true, false)),
             [ActorEvent::Started]
@@ -319,6 +323,7 @@ mod tests {
             transition_events(Some(status(1, true, false)), status(3, true, false)),
             [ActorEvent::Restarted { restarts: 2 }]
         );
+
         let stopped = ActorStatus {
             stop_reason: Some(StopReason::Requested),
             ..status(3, false, true)

@@ -121,6 +121,7 @@ impl Outbox {
         let frame = encode_message(message).map_err(SendError::Message)?;
         mesh.check_alive(&self.destination.node, self.destination.incarnation)
             .map_err(|error| self.to_send_error(&error))?;
+
         {
             let mut state = self.state.lock();
             match &state.rejection {
@@ -132,17 +133,20 @@ impl Outbox {
             {
                 return Err(SendError::Full);
             }
+
             state.bytes += frame.len();
             state.queue.push_back(frame);
             if std::mem::replace(&mut state.flushing, true) {
                 return Ok(());
             }
         }
+
         // Acquire the permit before spawning, so that a concurrent drain waits for the task.
         let Ok(permit) = DrainState::from_mesh(mesh).outgoing.try_acquire() else {
             self.discard_all(None, "closed");
             return Err(SendError::Closed);
         };
+
         let task = FlushTask {
             outbox: self.clone(),
             mesh: mesh.clone(),
@@ -278,6 +282,7 @@ impl FlushTask {
                 return Err(error);
             }
         };
+
         let mut next = Some(first);
         while let Some(frame) = next {
             if let Err(error) = tx.send(frame.clone()).await {
@@ -287,6 +292,7 @@ impl FlushTask {
             }
             next = self.outbox.pop();
         }
+
         tx.end();
         match rx.recv().await {
             Some(Err(error)) => Err(error),
@@ -324,6 +330,7 @@ pub(crate) fn receive_handler<A: Actor>(
             let Some((tx, mut rx)) = request.acceptor.accept(Bytes::new()) else {
                 return;
             };
+
             let peer = request.peer;
             while let Some(frame) = rx.recv().await {
                 let Ok(frame) = frame else { return };

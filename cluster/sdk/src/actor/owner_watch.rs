@@ -48,6 +48,7 @@ async fn reconcile_watches(mesh: WeakMesh, signal: FailureSignal) {
             return;
         };
         let owners = SdkRegistry::from_mesh(&live_mesh).owners();
+
         watches.retain(|owner, task| {
             let has_children = owners.contains(owner);
             if !has_children {
@@ -55,12 +56,14 @@ async fn reconcile_watches(mesh: WeakMesh, signal: FailureSignal) {
             }
             has_children && !task.is_finished()
         });
+
         for owner in owners {
             let spawn_watch = |owner: &Owner| {
                 tasks.spawn(signal.monitor(stop_children_on_exit(live_mesh.clone(), owner.clone())))
             };
             watches.entry(owner).or_insert_with_key(spawn_watch);
         }
+
         let owners_changed = SdkRegistry::from_mesh(&live_mesh).owners_changed.clone();
         drop(live_mesh);
         tokio::select! {

@@ -114,11 +114,13 @@ impl SdkRegistry {
         if let Some(status) = &status {
             status.send_modify(|status| status.stop_reason = status.stop_reason.or(Some(reason)));
         }
+
         match supervisor.remove(name).await {
             Ok(()) => {}
             Err(SupervisorError::Unknown(_)) => return Ok(false),
             Err(error) => return Err(SpawnError::from(error).into()),
         }
+
         if let Some(status) = status {
             // The actor's name is freed when the supervisor drops the child spec, just after it
             // replies. Wait for that, so that the caller can reuse the name.

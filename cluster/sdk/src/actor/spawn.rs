@@ -57,6 +57,7 @@ pub(crate) async fn spawn_named<A: Actor>(
     let drain = DrainState::from_mesh(mesh);
     drain.ensure_not_draining()?;
     let supervisor = registry.supervisor(mesh).await?;
+
     let SpawnParams { restart, id, owner } = params;
     let linked = owner.is_some();
     let status = Arc::new(watch::Sender::new(ActorStatus::default()));
@@ -64,6 +65,7 @@ pub(crate) async fn spawn_named<A: Actor>(
     if let Some(owner) = &owner {
         mailbox.handle.stats().set_owner(&owner.to_string());
     }
+
     let entry = ActorEntry {
         spawn_id: id,
         status: status.clone(),
@@ -71,9 +73,11 @@ pub(crate) async fn spawn_named<A: Actor>(
     };
     register_actor(&registry, name, entry)?;
     let registration = registry.registration_guard(mesh, name, &endpoint, status.clone());
+
     let limiter = ConcurrencyLimiter::new(MAX_REQUESTS_PER_ACTOR);
     let handler = drain.endpoint_handler(mesh, limiter, actor_handler(&mailbox, &status));
     mesh.endpoints().serve(endpoint, Arc::new(handler));
+
     // The supervisor reports start failures as text, so keep the typed error for the caller.
     let constructor_error = Arc::new(Mutex::new(None::<RpcError>));
     let error_slot = constructor_error.clone();
@@ -82,6 +86,7 @@ pub(crate) async fn spawn_named<A: Actor>(
     });
     let node: NodeId = mesh.node().clone();
     let actor_name: Arc<str> = name.into();
+
     // Publish the start only once the mailbox is open, so that the actor can be called as soon as a
     // monitor reports `Started`.
     let status_tx = status.clone();
@@ -92,6 +97,7 @@ pub(crate) async fn spawn_named<A: Actor>(
             status.running = status.last_exited_epoch < status.epoch;
         });
     };
+
     let make_host = move || {
         let _owned_by_child_spec = &registration;
         let args = HostArgs {
@@ -102,6 +108,7 @@ pub(crate) async fn spawn_named<A: Actor>(
         };
         (ActorHost::<A>(PhantomData), args)
     };
+
     let spec = child(name, "sdk-actor", restart, &mailbox.handle, make_host).on_started(on_ready);
     if let Err(error) = supervisor.add(spec).await {
         let constructor_error = constructor_error.lock().take();
@@ -110,6 +117,7 @@ pub(crate) async fn spawn_named<A: Actor>(
     if linked {
         watch_owners(mesh).await?;
     }
+
     Ok(ActorHandle {
         mesh: mesh.clone(),
         name: name.to_owned(),

@@ -91,6 +91,7 @@ impl LoadBalancer {
         if instances.is_empty() {
             return Err(unknown_endpoint_error(snapshot, endpoint));
         }
+
         let untried = instances.iter().filter(|view| !tried.contains(&view.id));
         let candidate = |instance: Arc<InstanceView>| Candidate {
             in_flight: self.counts.get(&instance.id) as usize,
@@ -98,6 +99,7 @@ impl LoadBalancer {
         };
         let callable = filter_callable(untried.cloned());
         let candidates: Vec<Candidate> = callable.into_iter().map(candidate).collect();
+
         // Retries do not advance the counter, or a failing instance could get every first attempt.
         let counter = self
             .counter

@@ -271,6 +271,7 @@ where
         let deadline = Instant::now().checked_add(context.time_left);
         let mut tried = Vec::new();
         let mut last_error = None;
+
         for attempt in 0..self.max_attempts {
             let instance = match self.select_instance(&tried) {
                 Ok(instance) => instance,
@@ -282,6 +283,7 @@ where
                 }
                 metrics::counter!(Metric::SdkRetries.name()).increment(1);
             }
+
             let time_left = deadline.map_or(context.time_left, |deadline| {
                 deadline.saturating_duration_since(Instant::now())
             });
@@ -291,6 +293,7 @@ where
                 ..context.clone()
             };
             let in_flight = self.balancer.track_request(&instance);
+
             // `open` applies the timeout to connecting and to the request separately; bound their
             // sum.
             let open = instance.open(&self.mesh, context, body.clone());
@@ -299,6 +302,7 @@ where
                 Ok(Err(error)) => Err(error.into()),
                 Err(_) => Err(RequestError::Deadline.into()),
             };
+
             match outcome {
                 Ok(response) => {
                     self.balancer.record_success();
@@ -309,6 +313,7 @@ where
             }
             tried.push(instance);
         }
+
         Err(last_error.unwrap_or(RequestError::Cancelled.into()))
     }
 
@@ -338,6 +343,7 @@ where
                     .ok_or_else(|| DirectoryError::Down(node.clone()))?,
             },
         };
+
         if tried.is_empty() {
             return Ok(pinned_instance);
         }

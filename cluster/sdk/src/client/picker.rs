@@ -113,16 +113,19 @@ mod tests {
                 .map(|counter| picker.pick(&three, counter, 0).unwrap())
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(picks(&Picker::RoundRobin), [0, 1, 2, 0, 1, 2]);
         assert_eq!(picks(&Picker::LeastInFlight), [1, 1, 2, 1, 1, 2]);
         assert_eq!(
             Picker::Random.pick(&three, 0, u64::MAX),
             Some((u64::MAX % 3) as usize)
         );
+
         let last = Picker::Custom(Arc::new(|candidates| candidates.len().checked_sub(1)));
         assert_eq!(last.pick(&three, 0, 0), Some(2));
         let out_of_range = Picker::Custom(Arc::new(|_| Some(99)));
         assert_eq!(out_of_range.pick(&three, 0, 0), None);
+
         for picker in [
             Picker::RoundRobin,
             Picker::Random,

@@ -70,6 +70,7 @@ impl DrainState {
     /// in-flight work.
     async fn drain(&self, mesh: &Mesh, timeout: Duration) {
         self.limiter.close();
+
         let is_serving = |instance: &Instance| {
             instance.kind == InstanceKind::Service && instance.lifecycle == Lifecycle::Serving
         };
@@ -84,6 +85,7 @@ impl DrainState {
                 tracing::debug!(%error, "failed to publish draining state; new requests are still rejected");
             }
         }
+
         let idle = async {
             self.limiter.wait_idle().await;
             self.outgoing.wait_idle().await;

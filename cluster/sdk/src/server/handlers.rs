@@ -139,6 +139,7 @@ async fn respond_unary(
             let Some((tx, _rx)) = acceptor.accept(Bytes::new()) else {
                 return;
             };
+
             let outcome = tokio::select! {
                 outcome = with_deadline(deadline, future) => outcome,
                 _reason = tx.cancelled() => return,
@@ -227,6 +228,7 @@ async fn forward_responses(
             Ok(frame) => frame,
             Err(error) => return tx.fail(error),
         };
+
         if let Err(error) = tx.send(frame).await {
             // Report only oversized responses: the caller detects cancellations and timeouts
             // itself.

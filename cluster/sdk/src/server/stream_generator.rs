@@ -57,6 +57,7 @@ where
         queue,
         error: None,
     };
+
     futures::stream::unfold(state, |mut state| async move {
         while let Some(generator) = state.generator.as_mut() {
             tokio::select! {
@@ -68,6 +69,7 @@ where
                 }
             }
         }
+
         if let Ok(value) = state.queue.try_recv() {
             return Some((Ok(value), state));
         }

@@ -19,6 +19,7 @@ async fn monitor_reports_start_restart_and_stop() {
         .spawn("counter", Restart::Permanent, constructor)
         .await
         .unwrap();
+
     let mut monitor = counter.monitor();
     assert_eq!(
         with_timeout("started", monitor.next()).await,
@@ -26,17 +27,20 @@ async fn monitor_reports_start_restart_and_stop() {
     );
     assert_eq!(counter.call(5).await.unwrap(), 5);
     assert_eq!(counter.call(5).await.unwrap(), 10);
+
     let duplicate = cluster
         .a()
         .spawn("counter", Restart::Permanent, || Counter { sum: 0 })
         .await
         .unwrap_err();
     assert_eq!(RpcError::from(duplicate).kind, RpcErrorKind::Invalid);
+
     let remote = cluster
         .b()
         .actor_on::<Counter>(cluster.a().node(), "counter")
         .unwrap();
     assert_eq!(remote.call(&1).await.unwrap(), 11);
+
     assert_eq!(
         counter.call(-1).await.unwrap_err().kind,
         RpcErrorKind::Internal
@@ -59,6 +63,7 @@ async fn monitor_reports_start_restart_and_stop() {
             .iter()
             .any(|row| row.path == "sdk/counter" && row.restarts == 1)
     );
+
     assert_eq!(remote.stop().await, Ok(true));
     assert_eq!(
         with_timeout("stopped", monitor.next()).await,
@@ -70,6 +75,7 @@ async fn monitor_reports_start_restart_and_stop() {
         remote.call(&1).await.unwrap_err().rpc_error().unwrap().kind,
         RpcErrorKind::NotFound
     );
+
     // The name is free again.
     let respawned = cluster
         .a()
@@ -77,6 +83,7 @@ async fn monitor_reports_start_restart_and_stop() {
         .await
         .unwrap();
     assert_eq!(respawned.call(1).await.unwrap(), 101);
+
     cluster.leave().await;
 }
 
@@ -93,6 +100,7 @@ async fn remote_lookup_works_until_the_node_dies() {
         .actor_on::<Counter>(cluster.a().node(), "counter")
         .unwrap();
     assert_eq!(remote.call(&3).await.unwrap(), 3);
+
     let mut local_monitor = counter.monitor();
     let mut remote_monitor = remote.monitor();
     for monitor in [&mut local_monitor, &mut remote_monitor] {
@@ -101,6 +109,7 @@ async fn remote_lookup_works_until_the_node_dies() {
             Some(ActorEvent::Started)
         );
     }
+
     kill(cluster.a()).await;
     // `kill` stops the supervision tree gracefully, so `Stopped` may arrive first.
     let last = with_timeout("local monitor ends", local_monitor.next()).await;
@@ -114,6 +123,7 @@ async fn remote_lookup_works_until_the_node_dies() {
         "{last:?}"
     );
     assert_eq!(remote_monitor.next().await, None);
+
     with_timeout("node is removed", async {
         let is_down = |mesh: &Mesh| mesh.snapshot().node(remote.node()).is_none();
         wait_until("a is down", || is_down(cluster.b())).await;
@@ -124,6 +134,7 @@ async fn remote_lookup_works_until_the_node_dies() {
         matches!(error, CallError::Directory(DirectoryError::Down(_))),
         "{error}"
     );
+
     assert!(
         cluster
             .b()
@@ -134,6 +145,7 @@ async fn remote_lookup_works_until_the_node_dies() {
         with_timeout("new monitor reports node down", remote.monitor().next()).await,
         Some(ActorEvent::NodeDown)
     );
+
     cluster.leave().await;
 }
 
@@ -154,6 +166,7 @@ async fn monitor_reports_stop_reason() {
             with_timeout("started", monitor.next()).await,
             Some(ActorEvent::Started)
         );
+
         counter.call(-1).await.unwrap_err();
         let event = with_timeout("event after panic", monitor.next()).await;
         match restart {
@@ -172,12 +185,14 @@ async fn monitor_reports_stop_reason() {
             }
         }
     }
+
     let error = cluster
         .a()
         .spawn("late", Restart::Permanent, || Counter { sum: 0 })
         .await
         .unwrap_err();
     assert_eq!(RpcError::from(error).kind, RpcErrorKind::Draining);
+
     cluster.leave().await;
 }
 

@@ -78,6 +78,7 @@ async fn unary_call_works_locally_and_remotely() {
 async fn streaming_call_works_locally_and_remotely() {
     let cluster = TestCluster::new(2).await;
     let _count = serve_count(cluster.b());
+
     for mesh in &cluster.nodes {
         let client = endpoint::<u32, u32>(mesh, "count").client();
         wait_for_instances(&client, 1).await;
@@ -89,16 +90,19 @@ async fn streaming_call_works_locally_and_remotely() {
             .await
             .unwrap();
         assert_eq!(responses, (0..500).collect::<Vec<_>>());
+
         assert!(matches!(
             client.stream(&2_000).await.unwrap_err(),
             CallError::Request(RequestError::Rejected(error)) if error.kind == RpcErrorKind::Invalid
         ));
+
         let items: Vec<_> = client.stream(&13).await.unwrap().collect::<Vec<_>>().await;
         assert_eq!(items.len(), 14);
         assert!(matches!(
             items.last(),
             Some(Err(CallError::Request(RequestError::Failed(_))))
         ));
+
         assert!(
             client
                 .unary(&5)
@@ -109,6 +113,7 @@ async fn streaming_call_works_locally_and_remotely() {
         );
         assert_eq!(client.unary(&1).await.unwrap(), 0);
     }
+
     cluster.leave().await;
 }
 
@@ -160,6 +165,7 @@ fn serve_restricted(mesh: &Mesh, kind: RpcErrorKind) -> ServedEndpoint {
 async fn duplex_call_can_be_rejected_before_accept() {
     let cluster = TestCluster::new(2).await;
     let _served = serve_restricted(cluster.b(), RpcErrorKind::Invalid);
+
     for mesh in &cluster.nodes {
         let client = endpoint::<String, String>(mesh, "restricted").client();
         wait_for_instances(&client, 1).await;
@@ -172,6 +178,7 @@ async fn duplex_call_can_be_rejected_before_accept() {
             (error.message.as_str(), error.retry_after_ms),
             ("b: unknown tenant", Some(7))
         );
+
         let mut call = client
             .context(|context| context.tenant = "friend".into())
             .duplex()
@@ -184,6 +191,7 @@ async fn duplex_call_can_be_rejected_before_accept() {
             Vec::<String>::new()
         );
     }
+
     cluster.leave().await;
 }
 
@@ -200,8 +208,10 @@ async fn rejected_duplex_call_is_retried_on_another_instance() {
     let _available = endpoint::<String, String>(cluster.a(), "restricted")
         .serve_incoming(handler)
         .unwrap();
+
     let client = endpoint::<String, String>(cluster.a(), "restricted").client();
     wait_for_instances(&client, 2).await;
+
     let mut responses = Vec::new();
     for _ in 0..4 {
         responses.extend(
@@ -215,6 +225,7 @@ async fn rejected_duplex_call_is_retried_on_another_instance() {
                 .unwrap(),
         );
     }
+
     responses.sort();
     assert_eq!(
         responses,
@@ -225,6 +236,7 @@ async fn rejected_duplex_call_is_retried_on_another_instance() {
             "a, attempt 1"
         ]
     );
+
     cluster.leave().await;
 }
 
@@ -243,6 +255,7 @@ async fn handlers_are_dropped_at_the_deadline() {
             }
         },
     );
+
     let handler_drop_tracker = drop_tracker.clone();
     let undecided = endpoint::<u32, u32>(cluster.b(), "undecided").serve_stream(move |_: u32| {
         let drop_tracker = handler_drop_tracker.clone();
@@ -253,6 +266,7 @@ async fn handlers_are_dropped_at_the_deadline() {
         }
     });
     let _undecided = undecided.unwrap();
+
     let timeout = Duration::from_secs(2);
     let client = endpoint::<u32, u32>(cluster.a(), "never")
         .client()
@@ -263,6 +277,7 @@ async fn handlers_are_dropped_at_the_deadline() {
         call.next().await,
         Some(Err(CallError::Request(RequestError::Deadline)))
     );
+
     let client = endpoint::<u32, u32>(cluster.a(), "undecided")
         .client()
         .deadline(timeout);
@@ -271,10 +286,12 @@ async fn handlers_are_dropped_at_the_deadline() {
         client.stream(&1).await.unwrap_err(),
         CallError::Request(RequestError::Deadline)
     );
+
     wait_until("both handlers are dropped", || {
         Arc::strong_count(&drop_tracker) == 3
     })
     .await;
+
     cluster.leave().await;
 }
 
@@ -294,11 +311,13 @@ async fn slow_unary_handler_runs_until_the_deadline() {
             }
         })
         .unwrap();
+
     let client = endpoint::<u64, u64>(cluster.a(), "slow").client();
     wait_for_instances(&client, 1).await;
     // The handler takes longer than `INLINE_RESPONSE_TIMEOUT`, so the response arrives in a data
     // frame.
     assert_eq!(client.unary(&1_300).await.unwrap(), 1_300);
+
     let error = client
         .clone()
         .deadline(Duration::from_millis(1_500))
@@ -310,6 +329,7 @@ async fn slow_unary_handler_runs_until_the_deadline() {
         Arc::strong_count(&drop_tracker) == 2
     })
     .await;
+
     cluster.leave().await;
 }
 
@@ -322,6 +342,7 @@ async fn unknown_name_errors_suggest_alternatives() {
         let client = endpoint::<String, String>(cluster.a(), name).client();
         async move { client.unary(&"x".to_owned()).await.unwrap_err() }
     };
+
     let typo_error = call_error("ecko").await;
     assert_eq!(
         typo_error.to_string(),
@@ -337,6 +358,7 @@ async fn unknown_name_errors_suggest_alternatives() {
             .to_string()
             .ends_with("; available: \"test/t/echo\"")
     );
+
     let id = InstanceId {
         endpoint: endpoint::<(), ()>(cluster.a(), "ecko").name().clone(),
         node: cluster.b().node().clone(),
@@ -350,6 +372,7 @@ async fn unknown_name_errors_suggest_alternatives() {
         .unwrap_err();
     let expected = "no endpoint test/t/ecko on this node; did you mean \"test/t/echo\"?";
     assert_eq!(direct_error.rpc_error().unwrap().message, expected);
+
     let factory_error = cluster
         .a()
         .spawn_on::<Counter>(cluster.b().node(), "countr", &())
@@ -361,6 +384,7 @@ async fn unknown_name_errors_suggest_alternatives() {
             .contains("no factories are registered"),
         "{factory_error}"
     );
+
     cluster
         .b()
         .register_factory("counter", |sum: i64| Ok(Counter { sum }));
@@ -375,6 +399,7 @@ async fn unknown_name_errors_suggest_alternatives() {
             .ends_with("on this node; did you mean \"counter\"?"),
         "{factory_error}"
     );
+
     let name_error = cluster
         .a()
         .spawn("Bad name", Restart::Permanent, || Counter { sum: 0 })
@@ -386,6 +411,7 @@ async fn unknown_name_errors_suggest_alternatives() {
             .starts_with("actor name: \"Bad name\" is invalid: must be 1 to 48 characters from"),
         "{name_error}"
     );
+
     cluster.leave().await;
 }
 
@@ -447,6 +473,7 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
             ))
             .await
             .unwrap();
+
         let double = endpoint::<u32, u32>(mesh, "double").serve_actor(
             &handle,
             TEST_TIMEOUT,
@@ -456,6 +483,7 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
         starts.push(started);
         handles.push(handle);
     }
+
     let double = endpoint::<u32, u32>(cluster.a(), "double").client();
     wait_for_instances(&double, 2).await;
     assert_eq!(double.unary(&21).await.unwrap(), 42);
@@ -469,6 +497,7 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
             .kind,
         RpcErrorKind::Invalid
     );
+
     let error = double.unary(&13).await.unwrap_err();
     assert!(error.may_have_executed(), "{error}");
     let total_starts = || {
@@ -481,6 +510,7 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
         total_starts() == 3 && handles.iter().all(Handle::is_running)
     })
     .await;
+
     // An idempotent request is retried and crashes both actors.
     double
         .clone()
@@ -490,6 +520,7 @@ async fn request_that_crashes_an_actor_is_retried_only_if_idempotent() {
         .await
         .unwrap_err();
     wait_until("both actors restart", || total_starts() == 5).await;
+
     cluster.leave().await;
 }
 

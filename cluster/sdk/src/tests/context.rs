@@ -34,6 +34,7 @@ fn customize_context(context: &mut Context) {
 async fn context_and_deadline_propagate_across_three_hops() {
     let cluster = TestCluster::new(3).await;
     let calls = CallLog::default();
+
     // The last hop is an actor, called from a spawned task.
     cluster.c().register_factory("last", {
         let calls = calls.clone();
@@ -44,6 +45,7 @@ async fn context_and_deadline_propagate_across_three_hops() {
         .spawn_on::<LastHop>(cluster.c().node(), "last", &())
         .await
         .unwrap();
+
     let handler_calls = calls.clone();
     let middle = endpoint::<(), u32>(cluster.b(), "middle").serve_stream(move |()| {
         let last = last.clone();
@@ -61,6 +63,7 @@ async fn context_and_deadline_propagate_across_three_hops() {
     let _middle = middle.unwrap();
     let client = endpoint::<(), u32>(cluster.a(), "middle").client();
     wait_for_instances(&client, 1).await;
+
     let handler_calls = calls.clone();
     let first = endpoint::<(), u32>(cluster.a(), "first").serve(move |()| {
         let client = client.clone();
@@ -71,12 +74,14 @@ async fn context_and_deadline_propagate_across_three_hops() {
         }
     });
     let _first = first.unwrap();
+
     let outer = endpoint::<(), u32>(cluster.c(), "first")
         .client()
         .deadline(Duration::from_secs(20))
         .context(customize_context);
     wait_for_instances(&outer, 1).await;
     assert_eq!(outer.unary(&()).await.unwrap(), 42);
+
     let calls = calls.lock().unwrap().clone();
     assert_eq!(
         calls
@@ -85,6 +90,7 @@ async fn context_and_deadline_propagate_across_three_hops() {
             .collect::<Vec<_>>(),
         ["c", "a", "b"]
     );
+
     let mut previous_time_left = Duration::from_secs(20);
     for (peer, context, remaining) in &calls {
         assert_eq!(
@@ -102,6 +108,7 @@ async fn context_and_deadline_propagate_across_three_hops() {
         previous_time_left = context.time_left;
     }
     assert!(current_call().is_none());
+
     cluster.leave().await;
 }
 

@@ -15,6 +15,7 @@ async fn drain_is_visible_to_watchers_and_waits_for_requests() {
     let handler_release = release.clone();
     let mut watch = endpoint::<(), u32>(cluster.a(), "hold").watch();
     assert_eq!(watch.next().await, Some(InstanceEvent::Resync(Vec::new())));
+
     let handler = move |()| {
         let wait = handler_release.clone();
         async move {
@@ -31,11 +32,13 @@ async fn drain_is_visible_to_watchers_and_waits_for_requests() {
     assert!(
         matches!(added, Some(InstanceEvent::Added(view)) if view.id == id && view.kind == InstanceKind::Service)
     );
+
     let client = endpoint::<(), u32>(cluster.a(), "hold").client();
     wait_for_instances(&client, 1).await;
     let mut responses = client.stream(&()).await.unwrap();
     assert_eq!(responses.next().await.unwrap().unwrap(), 1);
     assert_eq!(served.in_flight(), 1);
+
     let mut drain = Box::pin(served.drain());
     assert!(futures::poll!(&mut drain).is_pending());
     let changed = with_timeout("changed", watch.next()).await;
@@ -45,6 +48,7 @@ async fn drain_is_visible_to_watchers_and_waits_for_requests() {
     let rejection = client.clone().direct(&id).stream(&()).await.unwrap_err();
     assert_eq!(rejection.rpc_error().unwrap().kind, RpcErrorKind::Draining);
     assert!(futures::poll!(&mut drain).is_pending());
+
     release.notify_one();
     assert_eq!(responses.collect_all().await.unwrap(), [2]);
     with_timeout("drained", drain).await;
@@ -52,6 +56,7 @@ async fn drain_is_visible_to_watchers_and_waits_for_requests() {
         with_timeout("removed", watch.next()).await,
         Some(InstanceEvent::Removed(id))
     );
+
     cluster.leave().await;
 }
 
@@ -75,6 +80,7 @@ async fn lagging_watcher_gets_a_resync() {
     let mut watch = cluster.a().watch_instances();
     let mut instances = BTreeMap::new();
     apply(&mut instances, watch.next().await.unwrap());
+
     let serve = |n: usize| {
         endpoint::<u32, u32>(cluster.b(), &format!("e{n}"))
             .serve(|x| async move { Ok(x) })
@@ -93,6 +99,7 @@ async fn lagging_watcher_gets_a_resync() {
         component().list_instances().len() == 300
     })
     .await;
+
     // The 300 additions collapse into one resync.
     let burst = with_timeout("a resync", watch.next()).await.unwrap();
     assert!(
@@ -100,6 +107,7 @@ async fn lagging_watcher_gets_a_resync() {
         "{burst:?}"
     );
     apply(&mut instances, burst);
+
     // A small diff arrives as individual, coalesced events.
     for _ in 0..3 {
         served[7].set_lifecycle(Lifecycle::Warming).unwrap();
@@ -111,6 +119,7 @@ async fn lagging_watcher_gets_a_resync() {
         component().list_instances().len() == 290
     })
     .await;
+
     let mut events = 0;
     while instances.len() > 290 || instances.values().all(|view| view.labels.is_empty()) {
         apply(
@@ -124,6 +133,7 @@ async fn lagging_watcher_gets_a_resync() {
         instances.into_values().collect::<Vec<_>>(),
         cluster.a().list_instances()
     );
+
     kill(cluster.a()).await;
     let exhausted = async { while watch.next().await.is_some() {} };
     with_timeout("the watch ends with its node", exhausted).await;

@@ -19,10 +19,12 @@ fn actor_messages() {
         "failed": true, "stop_reason": "Requested",
     });
     let context = json!({"request": 1, "time_left": {"secs": 2, "nanos": 3}});
+
     Fixtures::check("sdk", |fixtures| {
         let requests = json!(["Permanent", "Transient", "Temporary"].map(spawn));
         fixtures.named::<Vec<SpawnRequest>>("spawn_requests", requests);
         fixtures.named::<ActorStatus>("actor_status", status);
+
         let reasons = json!([
             "OwnerExited",
             "NodeLeaving",

@@ -31,6 +31,7 @@ async fn broadcast_reaches_all_current_members() {
     let (_b, member_b) = serve_member(cluster.b());
     let group = cluster.a().group::<String, String>("echoes").unwrap();
     wait_for_group_size(&group, 2).await;
+
     let replies: Vec<_> = group
         .broadcast(&"hi".to_owned())
         .await
@@ -38,6 +39,7 @@ async fn broadcast_reaches_all_current_members() {
         .map(|(_, reply)| reply.unwrap())
         .collect();
     assert_eq!(replies, ["a received hi", "b received hi"]);
+
     drop(member_b);
     wait_for_group_size(&group, 1).await;
     assert_eq!(group.broadcast(&"hi".to_owned()).await.len(), 1);
@@ -48,6 +50,7 @@ async fn broadcast_reaches_all_current_members() {
         2,
         "the endpoint is still served"
     );
+
     cluster.leave().await;
 }
 
@@ -63,6 +66,7 @@ async fn node_failure_removes_only_its_members() {
     for group in &groups {
         wait_for_group_size(group, 3).await;
     }
+
     kill(cluster.c()).await;
     // Until the failure is detected, the dead member yields an error and the others respond.
     let responses = with_timeout("a broadcast", groups[0].broadcast(&"hi".to_owned())).await;
@@ -76,6 +80,7 @@ async fn node_failure_removes_only_its_members() {
             ),
         }
     }
+
     for group in &groups[..2] {
         wait_for_group_size(group, 2).await;
         let names: Vec<_> = group
@@ -85,6 +90,7 @@ async fn node_failure_removes_only_its_members() {
             .collect();
         assert_eq!(names, ["a", "b"], "nodes agree on membership");
     }
+
     let restarted = cluster.join("c").await;
     let _member = serve_member(&restarted);
     wait_for_group_size(&groups[0], 3).await;
@@ -99,6 +105,7 @@ async fn node_failure_removes_only_its_members() {
         {}
     })
     .await;
+
     restarted.leave().await;
     cluster.leave().await;
 }
@@ -119,6 +126,7 @@ impl Actor for EchoActor {
 async fn actor_membership_survives_restarts() {
     let cluster = TestCluster::new(2).await;
     let group = cluster.a().group::<String, String>("echoes").unwrap();
+
     let mut guards = Vec::new();
     let mut actors = Vec::new();
     for (mesh, name) in [
@@ -134,6 +142,7 @@ async fn actor_membership_survives_restarts() {
         actors.push(actor);
     }
     wait_for_group_size(&group, 3).await;
+
     let broadcast = |message: &'static str| {
         let group = group.clone();
         async move {
@@ -145,17 +154,21 @@ async fn actor_membership_survives_restarts() {
                 .collect::<Vec<_>>()
         }
     };
+
     assert_eq!(
         broadcast("hi").await,
         ["one received hi", "three received hi", "two received hi"]
     );
+
     assert!(broadcast("die").await.is_empty());
     with_timeout("all actors restart", async {
         while broadcast("hi").await.len() < 3 {}
     })
     .await;
+
     assert_eq!(actors[1].stop().await, Ok(true));
     wait_for_group_size(&group, 2).await;
+
     drop(guards.pop());
     wait_for_group_size(&group, 1).await;
     assert_eq!(broadcast("hi").await, ["one received hi"]);
@@ -164,6 +177,7 @@ async fn actor_membership_survives_restarts() {
         "three received hi",
         "the actor outlives its membership"
     );
+
     drop((guards, actors));
     wait_for_group_size(&group, 0).await;
     cluster.leave().await;

@@ -155,8 +155,10 @@ async fn owner_node_failure_stops_linked_but_not_detached_actors() {
             options,
         )
     };
+
     let linked = spawn("linked", Lifetime::Linked).await.unwrap();
     spawn("detached", Lifetime::Detached).await.unwrap();
+
     // The restart policy applies while the owner is alive.
     linked.call(&-1).await.unwrap_err();
     let linked_from_a = cluster
@@ -172,6 +174,7 @@ async fn owner_node_failure_stops_linked_but_not_detached_actors() {
         while linked_from_a.call(&1).await.is_err() {}
     })
     .await;
+
     kill(cluster.c()).await;
     loop {
         match with_timeout("linked actor stops", monitor.next()).await {
@@ -180,6 +183,7 @@ async fn owner_node_failure_stops_linked_but_not_detached_actors() {
         }
     }
     assert_eq!(sdk_actor_paths(cluster.b()), ["sdk/detached"]);
+
     // A restarted node does not own the actors that it spawned before the restart.
     let restarted = cluster.join("c").await;
     let joined = restarted
@@ -190,6 +194,7 @@ async fn owner_node_failure_stops_linked_but_not_detached_actors() {
         .actor_on::<Counter>(cluster.b().node(), "detached")
         .unwrap();
     assert_eq!(detached.call(&5).await.unwrap(), 5);
+
     restarted.leave().await;
     assert_eq!(
         detached
@@ -201,6 +206,7 @@ async fn owner_node_failure_stops_linked_but_not_detached_actors() {
         "the caller's node has left"
     );
     assert_eq!(sdk_actor_paths(cluster.b()), ["sdk/detached"]);
+
     cluster.leave().await;
 }
 
@@ -238,6 +244,7 @@ async fn linked_actor_stops_when_its_owner_exits() {
     let b = cluster.b();
     register(b);
     register(a);
+
     let mesh = a.clone();
     let parent = a
         .spawn("parent", Restart::Permanent, move || Parent {
@@ -249,6 +256,7 @@ async fn linked_actor_stops_when_its_owner_exits() {
         .spawn_on::<Counter>(b.node(), "counter", &CounterArgs { start: 0 })
         .await
         .unwrap();
+
     let mut children = Vec::new();
     for node in [a, b] {
         let name = parent
@@ -257,12 +265,14 @@ async fn linked_actor_stops_when_its_owner_exits() {
             .unwrap();
         let child = a.actor_on::<Counter>(node.node(), &name).unwrap();
         assert_eq!(child.call(&1).await.unwrap(), 1);
+
         let rows = node.actor_registry().snapshot();
         let owner = rows
             .iter()
             .find(|row| row.path == format!("sdk/{name}"))
             .and_then(|row| row.owner.clone());
         assert_eq!(owner.as_deref(), Some("a sdk/parent"));
+
         let mut monitor = child.monitor();
         assert_eq!(
             with_timeout("started", monitor.next()).await,
@@ -270,6 +280,7 @@ async fn linked_actor_stops_when_its_owner_exits() {
         );
         children.push((child, monitor));
     }
+
     parent.call(ParentCommand::Panic).await.unwrap_err();
     for (child, monitor) in &mut children {
         let event = with_timeout("child stops", monitor.next()).await;
@@ -279,6 +290,7 @@ async fn linked_actor_stops_when_its_owner_exits() {
             "{child:?}"
         );
     }
+
     // Children of the restarted parent stop when the parent is stopped.
     let spawned = async {
         loop {
@@ -294,6 +306,7 @@ async fn linked_actor_stops_when_its_owner_exits() {
         with_timeout("started", monitor.next()).await,
         Some(ActorEvent::Started)
     );
+
     assert!(
         b.actor_registry().inject_panic("owner-watch").await,
         "the owner watcher should exist"
@@ -305,6 +318,7 @@ async fn linked_actor_stops_when_its_owner_exits() {
         })
     })
     .await;
+
     assert_eq!(parent.stop().await, Ok(true));
     assert_eq!(
         with_timeout("child stops", monitor.next()).await,
@@ -315,6 +329,7 @@ async fn linked_actor_stops_when_its_owner_exits() {
         1,
         "the node-owned actor keeps running"
     );
+
     cluster.leave().await;
 }
 
@@ -322,6 +337,7 @@ async fn linked_actor_stops_when_its_owner_exits() {
 async fn rejects_forged_stale_and_unknown_owners() {
     let cluster = TestCluster::new(2).await;
     register(cluster.b());
+
     let owner = crate::actor::link_owners::Owner {
         node: cluster.b().node().clone(),
         incarnation: cluster.b().incarnation(),
@@ -329,6 +345,7 @@ async fn rejects_forged_stale_and_unknown_owners() {
     };
     let error = owner.validate(cluster.b(), cluster.a().node()).unwrap_err();
     assert_eq!(error.kind, RpcErrorKind::Invalid);
+
     let stale = crate::actor::link_owners::Owner {
         incarnation: starling_ids::Incarnation(0),
         ..owner.clone()
@@ -340,6 +357,7 @@ async fn rejects_forged_stale_and_unknown_owners() {
             .kind,
         RpcErrorKind::StaleIncarnation
     );
+
     let unknown = crate::actor::link_owners::Owner {
         node: starling_ids::NodeId::new("z").unwrap(),
         ..owner
@@ -351,5 +369,6 @@ async fn rejects_forged_stale_and_unknown_owners() {
             .kind,
         RpcErrorKind::Unavailable
     );
+
     cluster.leave().await;
 }

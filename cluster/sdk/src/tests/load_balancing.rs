@@ -33,12 +33,14 @@ async fn pickers_select_expected_instances() {
     let node_name = endpoint::<(), String>(cluster.a(), "who");
     let client = node_name.client();
     wait_for_instances(&client, 2).await;
+
     let order: Vec<_> = client
         .instances()
         .iter()
         .map(|view| view.id.node.to_string())
         .collect();
     assert_eq!(order, ["a", "b"]);
+
     // Clients of one endpoint share the round-robin counter.
     let mut picks = Vec::new();
     for _ in 0..4 {
@@ -48,6 +50,7 @@ async fn pickers_select_expected_instances() {
         picks == ["a", "b", "a", "b"] || picks == ["b", "a", "b", "a"],
         "{picks:?}"
     );
+
     for _ in 0..3 {
         assert_eq!(
             client.clone().direct(&b.id()).unary(&()).await.unwrap(),
@@ -72,6 +75,7 @@ async fn pickers_select_expected_instances() {
             .await
             .unwrap();
     }
+
     let error = client
         .clone()
         .pick_with(|_| None)
@@ -82,6 +86,7 @@ async fn pickers_select_expected_instances() {
         error,
         CallError::Directory(DirectoryError::NoneServing { listed: 2, .. })
     ));
+
     cluster.leave().await;
 }
 
@@ -92,6 +97,7 @@ async fn only_retryable_errors_fail_over() {
     let (b, injected) = serve_node_name(cluster.b(), "south");
     let client = endpoint::<(), String>(cluster.a(), "who").client();
     wait_for_instances(&client, 2).await;
+
     for kind in [
         RpcErrorKind::Overloaded,
         RpcErrorKind::Draining,
@@ -106,6 +112,7 @@ async fn only_retryable_errors_fail_over() {
             );
         }
     }
+
     for kind in [
         RpcErrorKind::Invalid,
         RpcErrorKind::NotFound,
@@ -122,6 +129,7 @@ async fn only_retryable_errors_fail_over() {
             "{kind:?} should not be retried"
         );
     }
+
     *injected.lock().unwrap() = Some(RpcErrorKind::Internal);
     for _ in 0..2 {
         assert_eq!(
@@ -130,12 +138,14 @@ async fn only_retryable_errors_fail_over() {
             "idempotent calls are retried"
         );
     }
+
     *injected.lock().unwrap() = Some(RpcErrorKind::Draining);
     let direct_error = client.clone().direct(&b.id()).unary(&()).await.unwrap_err();
     assert_eq!(
         direct_error.rpc_error().unwrap().kind,
         RpcErrorKind::Draining
     );
+
     cluster.leave().await;
 }
 
@@ -145,6 +155,7 @@ async fn stale_or_unknown_node_fails_before_sending() {
     let (b, _) = serve_node_name(cluster.b(), "south");
     let client = endpoint::<(), String>(cluster.a(), "who").client();
     wait_for_instances(&client, 1).await;
+
     let stale = InstanceId {
         incarnation: starling_ids::Incarnation(0),
         ..b.id()
@@ -155,6 +166,7 @@ async fn stale_or_unknown_node_fails_before_sending() {
         CallError::Directory(DirectoryError::Stale { .. })
     ));
     assert_eq!(error.retry_advice(), RetryAdvice::RetrySame);
+
     let absent = InstanceId {
         node: NodeId::new("z").unwrap(),
         ..b.id()
@@ -165,6 +177,7 @@ async fn stale_or_unknown_node_fails_before_sending() {
         CallError::Directory(DirectoryError::Down(absent.node))
     );
     assert!(!error.may_have_executed());
+
     cluster.leave().await;
 }
 
@@ -175,6 +188,7 @@ async fn retries_stop_when_budget_is_exhausted() {
     let (_b, injected_b) = serve_node_name(cluster.b(), "south");
     let node_name = endpoint::<(), String>(cluster.a(), "who");
     wait_for_instances(&node_name.client(), 2).await;
+
     for error_slot in [&injected_a, &injected_b] {
         *error_slot.lock().unwrap() = Some(RpcErrorKind::Overloaded);
     }
@@ -185,6 +199,7 @@ async fn retries_stop_when_budget_is_exhausted() {
         }
     };
     with_timeout("40 rejected calls", calls).await;
+
     *injected_a.lock().unwrap() = None;
     let mut responses = [
         node_name.client().unary(&()).await,
@@ -197,5 +212,6 @@ async fn retries_stop_when_budget_is_exhausted() {
         RpcErrorKind::Overloaded,
         "retry budget is exhausted"
     );
+
     cluster.leave().await;
 }

@@ -139,6 +139,7 @@ async fn assert_pipeline_behavior(
         collect_responses(service, "oh no oh").await.unwrap(),
         numbered(&["oh", "(not that)"])
     );
+
     let rejection = service.call(String::new()).await.unwrap_err();
     assert!(
         matches!(&rejection, CallError::Request(RequestError::Rejected(_))),
@@ -158,11 +159,13 @@ async fn pipeline_behaves_the_same_locally_and_remotely() {
     });
     let client = endpoint::<String, String>(cluster.a(), "words").client();
     wait_for_instances(&client, 1).await;
+
     assert_pipeline_behavior(
         &Enumerate.layer(RecoverInvalid.layer(PingResponder.layer(service_fn(split_words)))),
     )
     .await;
     assert_eq!(calls.load(Ordering::SeqCst), 0);
+
     let remote = Enumerate.layer(RecoverInvalid.layer(PingResponder.layer(client.clone())));
     assert_pipeline_behavior(&remote).await;
     assert_eq!(
@@ -170,6 +173,7 @@ async fn pipeline_behaves_the_same_locally_and_remotely() {
         3,
         "short-circuited requests do not reach the server"
     );
+
     // Two operators run in the server on node `a`, and one in the client on node `b`.
     let server_side = endpoint::<String, String>(cluster.a(), "behind")
         .serve_service(RecoverInvalid.layer(PingResponder.layer(client)));
@@ -177,6 +181,7 @@ async fn pipeline_behaves_the_same_locally_and_remotely() {
     let server_side = endpoint::<String, String>(cluster.b(), "behind").client();
     wait_for_instances(&server_side, 1).await;
     assert_pipeline_behavior(&Enumerate.layer(server_side)).await;
+
     // All operators run in the server.
     let _remote = endpoint::<String, (usize, String)>(cluster.a(), "far")
         .serve_service(remote)
@@ -184,6 +189,7 @@ async fn pipeline_behaves_the_same_locally_and_remotely() {
     let remote = endpoint::<String, (usize, String)>(cluster.b(), "far").client();
     wait_for_instances(&remote, 1).await;
     assert_pipeline_behavior(&remote).await;
+
     cluster.leave().await;
 }
 
@@ -217,6 +223,7 @@ async fn operator_can_retry_and_preserves_backpressure() {
     let produced = Arc::new(AtomicUsize::new(0));
     let attempt_counter = attempts.clone();
     let total_produced = produced.clone();
+
     let endless = service_fn(move |from: u32| {
         let overloaded = attempt_counter.fetch_add(1, Ordering::SeqCst) < 3;
         let produced = produced.clone();
@@ -233,6 +240,7 @@ async fn operator_can_retry_and_preserves_backpressure() {
     let _endless = endpoint::<u32, u32>(cluster.a(), "endless")
         .serve_service(RetryForever.layer(endless))
         .unwrap();
+
     let mut responses = endpoint::<u32, u32>(cluster.a(), "endless")
         .client()
         .stream(&7)
@@ -242,6 +250,7 @@ async fn operator_can_retry_and_preserves_backpressure() {
         assert_eq!(responses.next().await, Some(Ok(n)));
     }
     assert_eq!(attempts.load(Ordering::SeqCst), 4);
+
     drop(responses);
     wait_until("no request is in flight", || {
         crate::server::drain::DrainState::from_mesh(cluster.a()).in_flight() == 0
@@ -251,5 +260,6 @@ async fn operator_can_retry_and_preserves_backpressure() {
         total_produced.load(Ordering::SeqCst)
             <= 17 + starling_cluster::transport::stream::STREAM_WINDOW_FRAMES + 2
     );
+
     cluster.leave().await;
 }

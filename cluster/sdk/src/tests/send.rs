@@ -54,6 +54,7 @@ async fn spawn(
 async fn messages_arrive_in_order_and_outbox_is_bounded() {
     let cluster = TestCluster::new(2).await;
     let (slow, received, permits) = spawn(&cluster, 0).await;
+
     // Send until every buffer is full: the actor's mailbox, the stream's flow-control window and
     // the sender's outbox.
     let mut sent = 0;
@@ -76,12 +77,14 @@ async fn messages_arrive_in_order_and_outbox_is_bounded() {
     };
     with_timeout("the outbox is full", fill).await;
     assert!(sent <= 2_200, "{sent} messages queued");
+
     permits.add_permits(10_000);
     wait_until("all messages arrive", || {
         received.lock().unwrap().len() == sent as usize
     })
     .await;
     assert_eq!(*received.lock().unwrap(), (0..sent).collect::<Vec<_>>());
+
     cluster.leave().await;
 }
 
@@ -90,6 +93,7 @@ async fn messages_reach_a_restarted_actor() {
     let cluster = TestCluster::new(2).await;
     let (slow, received, _permits) = spawn(&cluster, 1_000).await;
     slow.call(&u32::MAX).await.unwrap_err();
+
     // Messages sent during the crash may be lost, so wait for the restart.
     let row = || {
         cluster
@@ -104,6 +108,7 @@ async fn messages_reach_a_restarted_actor() {
         row().restarts == 1 && row().state.label() == "running"
     })
     .await;
+
     for number in 0..10 {
         slow.send(&number).unwrap();
     }
@@ -111,6 +116,7 @@ async fn messages_reach_a_restarted_actor() {
         received.lock().unwrap().len() == 10
     })
     .await;
+
     cluster.leave().await;
 }
 
@@ -118,6 +124,7 @@ async fn messages_reach_a_restarted_actor() {
 async fn send_fails_for_missing_actor_or_dead_node() {
     let cluster = TestCluster::new(2).await;
     let (slow, _received, _permits) = spawn(&cluster, 1_000).await;
+
     let missing = cluster
         .a()
         .actor_on::<SlowActor>(cluster.b().node(), "missing")
@@ -137,6 +144,7 @@ async fn send_fails_for_missing_actor_or_dead_node() {
         rejection.to_string(),
         "actor \"missing\" not found on node b"
     );
+
     let node = cluster.b().node().clone();
     kill(cluster.b()).await;
     wait_until("b is down", || cluster.a().snapshot().node(&node).is_none()).await;
@@ -146,6 +154,7 @@ async fn send_fails_for_missing_actor_or_dead_node() {
         SendError::Directory(DirectoryError::Down(node))
     );
     assert_eq!(node_down_error.retry_advice(), RetryAdvice::RetryElsewhere);
+
     with_timeout(
         "outboxes are empty",
         crate::server::drain::DrainState::from_mesh(cluster.a())
@@ -183,10 +192,12 @@ async fn messages_carry_the_call_context() {
         .spawn("listener", Restart::Permanent, constructor)
         .await
         .unwrap();
+
     let listener = cluster
         .a()
         .actor_on::<Listener>(cluster.b().node(), "listener")
         .unwrap();
+
     let served = endpoint::<(), ()>(cluster.a(), "relay").serve(move |()| {
         let sent = listener
             .send(&())
@@ -194,6 +205,7 @@ async fn messages_carry_the_call_context() {
         async move { sent }
     });
     let _served = served.unwrap();
+
     let relay = endpoint::<(), ()>(cluster.a(), "relay").client();
     let relay = relay.context(|context| context.baggage.set("user", "Ada").unwrap());
     relay.unary(&()).await.unwrap();
@@ -202,6 +214,7 @@ async fn messages_carry_the_call_context() {
     })
     .await;
     assert_eq!(*observed_user.lock().unwrap(), Some(Some("Ada".to_owned())));
+
     cluster.leave().await;
 }
 

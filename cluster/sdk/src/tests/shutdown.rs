@@ -13,6 +13,7 @@ async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
     let release = Arc::new(Notify::new());
     let entered = Arc::new(Notify::new());
     let mut served = Vec::new();
+
     for mesh in &cluster.nodes[..2] {
         let release = release.clone();
         let entered = entered.clone();
@@ -22,6 +23,7 @@ async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
         let inner = endpoint::<(), String>(mesh, "inner")
             .serve(move |()| std::future::ready(Ok(inner.clone())));
         served.push(inner.unwrap());
+
         let hold = endpoint::<bool, String>(mesh, "hold").serve(move |hold: bool| {
             let release = release.clone();
             let entered = entered.clone();
@@ -44,11 +46,13 @@ async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
         });
         served.push(hold.unwrap());
     }
+
     let client = endpoint::<bool, String>(cluster.c(), "hold").client();
     wait_for_instances(&client, 2).await;
     let b = cluster.b().clone();
     let id = served_id(cluster.b(), "hold");
     let direct_client = client.clone().direct(&id);
+
     let results = tokio::join!(direct_client.unary(&true), async {
         with_timeout("a request runs", entered.notified()).await;
         let mut leaving = Box::pin(b.leave());
@@ -78,6 +82,7 @@ async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
         with_timeout("node leaves", leaving).await;
     });
     assert_eq!(results.0.unwrap(), "b", "the in-flight request completed");
+
     wait_until("b has left", || {
         cluster.c().snapshot().node(b.node()).is_none()
     })
@@ -104,10 +109,12 @@ async fn leave_aborts_stuck_handlers_after_timeout() {
         }))
     });
     let _stuck = stuck.unwrap();
+
     let client = endpoint::<(), ()>(cluster.a(), "stuck").client();
     wait_for_instances(&client, 1).await;
     let mut responses = client.stream(&()).await.unwrap();
     assert_eq!(responses.next().await, Some(Ok(())));
+
     with_timeout(
         "node leaves",
         cluster.b().leave_with_timeout(Duration::from_millis(200)),
@@ -122,5 +129,6 @@ async fn leave_aborts_stuck_handlers_after_timeout() {
         "{error}"
     );
     assert!(error.may_have_executed());
+
     cluster.leave().await;
 }

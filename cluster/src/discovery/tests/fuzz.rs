@@ -32,9 +32,11 @@ fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
         };
         (0..40).for_each(|request_id| machine.on_response(request_id, Some(response.clone()), now));
     }
+
     if let Ok(response) = starling_codec::decode::<DirectoryResponse>(bytes) {
         (0..40).for_each(|request_id| machine.on_response(request_id, Some(response.clone()), now));
     }
+
     if let Ok(request) = starling_codec::decode::<DirectoryRequest>(bytes)
         && request.is_within_limits()
     {
@@ -46,13 +48,16 @@ fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
             "{length} bytes"
         );
     }
+
     if let Ok(broadcast) = starling_codec::decode::<RecordBroadcast>(bytes) {
         machine.on_broadcast(&broadcast, now);
     }
+
     if let Ok(record) = starling_codec::decode::<NodeRecord>(bytes) {
         let patch = RecordPatch::full(&record, record.version / 2);
         let _result = patch.apply(&record);
     }
+
     let num_requests = machine
         .take_effects()
         .iter()
@@ -62,11 +67,13 @@ fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
         num_requests < 200,
         "one message triggered {num_requests} requests"
     );
+
     let store = machine.store();
     assert!(
         store.num_peers() <= 8 && store.digest().len() <= 9,
         "discovery messages must not add members"
     );
+
     for view in store.snapshot().nodes {
         let ordered = view
             .record
@@ -82,6 +89,7 @@ fn feed(machine: &mut DirectoryStateMachine, bytes: &[u8], now: Duration) {
 fn corpus() -> Vec<Vec<u8>> {
     let full = record(name(3), 1, 9, 4);
     let newer = record(name(3), 1, 12, 2);
+
     let incarnation = Incarnation(1);
     let address_hash = address_hash(full.address);
     let entry = |index, version| DigestEntry {
@@ -93,11 +101,13 @@ fn corpus() -> Vec<Vec<u8>> {
             is_full: true,
         },
     };
+
     let query = RecordQuery {
         node: NodeId::new("me").expect("name"),
         incarnation: Incarnation(1),
         base_version: 0,
     };
+
     let changes = vec![InstanceChange::Lifecycle(
         endpoint_hash(&endpoint(1)),
         Lifecycle::Draining,
@@ -113,6 +123,7 @@ fn corpus() -> Vec<Vec<u8>> {
         }),
         sender: None,
     };
+
     let bytes = |value: Result<Vec<u8>, rmp_serde::encode::Error>| value.expect("encodes");
     vec![
         bytes(rmp_serde::to_vec(&RecordPatch::full(&full, 0))),
@@ -153,6 +164,7 @@ fn fuzz_discovery_messages() {
     let end = Instant::now() + Duration::from_secs(seconds.unwrap_or(1));
     let seed = crate::transport::wire::fuzz_seeds::initial_seed();
     let mut rng = StdRng::seed_from_u64(seed);
+
     let corpus = corpus();
     let mut rounds = 0_u64;
     let mut machine = new_machine();
@@ -161,6 +173,7 @@ fn fuzz_discovery_messages() {
         if rounds.is_multiple_of(500) {
             machine = self::new_machine();
         }
+
         let mut bytes = corpus[rng.random_range(0..corpus.len())].clone();
         for _ in 0..rng.random_range(0..6) {
             let index = rng.random_range(0..bytes.len().max(1));
@@ -181,10 +194,12 @@ fn fuzz_discovery_messages() {
                 }
             }
         }
+
         let now = Duration::from_millis(rounds);
         machine.tick(now);
         feed(&mut machine, &bytes, now);
     }
+
     println!("{rounds} messages");
 }
 
@@ -210,6 +225,7 @@ fn oversized_and_malformed_messages_are_rejected() {
         .is_within_limits()
     );
     assert!(!DirectoryRequest::ListVersions(vec![0; NUM_BUCKETS + 1], None).is_within_limits());
+
     let stamp = VersionStamp {
         incarnation: Incarnation(1),
         address_hash: 0,
@@ -227,7 +243,9 @@ fn oversized_and_malformed_messages_are_rejected() {
         !DirectoryRequest::Hint(entries.clone()).is_within_limits()
             && !DirectoryResponse::Entries(entries, false).is_within_limits()
     );
+
     assert!(!DirectoryResponse::BucketSums(vec![0; 3]).is_within_limits());
+
     // A duplicate endpoint makes the instance count inconsistent.
     let mut duplicated = record(name(1), 1, 3, 1);
     duplicated.instances = vec![

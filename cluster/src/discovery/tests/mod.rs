@@ -79,6 +79,7 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
     } else {
         bound
     };
+
     let sources = Seeds::new(&config.seeds).unwrap();
     let seeds = sources.resolve().await;
     let keys = config.keys();
@@ -92,6 +93,7 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
         data_dir: &config.data_dir,
     })
     .await?;
+
     let ops = OpRegistry::default();
     let registry = ActorRegistry::default();
     let membership = MembershipHandle::default();
@@ -99,12 +101,14 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
     let root = SupervisorHandle::root(registry.clone(), RestartPolicy::default())
         .await
         .unwrap();
+
     let directory = DirectoryHandle::new(initial_record(&node, incarnation, address));
     let sessions = SessionsHandle::new(node.clone(), incarnation, ops.clone(), directory.watch());
     root.add(sessions_child(&sessions, "cookie".to_owned(), dial()))
         .await
         .unwrap();
     root.add(control_child(&sessions)).await.unwrap();
+
     let caller = sessions.caller();
     let directory_membership = membership.clone();
     let args = DirectoryArgs {
@@ -114,6 +118,7 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
         ops: ops.clone(),
     };
     root.add(directory_child(&directory, args)).await.unwrap();
+
     let args = MembershipArgs {
         node: node.clone(),
         incarnation,
@@ -129,11 +134,13 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
         ops,
     };
     root.add(membership_child(&membership, args)).await.unwrap();
+
     accept(
         TcpListener::from_std(listener)?,
         sessions,
         &mut accept_tasks,
     );
+
     Ok(TestNode {
         node,
         incarnation,
@@ -263,6 +270,7 @@ async fn published_instance_reaches_all_nodes() {
     let c = start(config("dc", &[&a], &dir)).await.unwrap();
     let members = [&a, &b, &c];
     wait_for_convergence(&members).await;
+
     let mut slowest = Duration::ZERO;
     for round in 0..3 {
         let endpoint = format!("test/worker/{round}").parse().unwrap();
@@ -270,6 +278,7 @@ async fn published_instance_reaches_all_nodes() {
         c.directory
             .publish(|record| record.instances.push(instance))
             .unwrap();
+
         for member in &members {
             let is_visible = |snapshot: &Arc<Snapshot>| {
                 snapshot.instances(InstanceKind::Worker).count() == round + 1
@@ -278,6 +287,7 @@ async fn published_instance_reaches_all_nodes() {
         }
     }
     println!("an instance is seen by all within {slowest:?}");
+
     c.membership.leave().await.unwrap();
     for member in &members[..2] {
         let latency = wait_for(member, "graceful leave", |snapshot| {
@@ -299,12 +309,14 @@ async fn lifecycle_transitions_reach_five_nodes() {
         members.push(member);
     }
     wait_for_convergence(&members.iter().collect::<Vec<_>>()).await;
+
     let endpoint: starling_ids::EndpointName = "test/worker/run".parse().unwrap();
     let instance = Instance::new(endpoint.clone(), InstanceKind::Worker, Lifecycle::Joining);
     members[4]
         .directory
         .publish(|record| record.instances.push(instance))
         .unwrap();
+
     let mut slowest = Duration::ZERO;
     for lifecycle in [
         Lifecycle::Warming,
@@ -318,6 +330,7 @@ async fn lifecycle_transitions_reach_five_nodes() {
             .directory
             .publish(|record| record.instances[0].lifecycle = lifecycle)
             .unwrap();
+
         for member in &members {
             let is_visible = |snapshot: &Arc<Snapshot>| {
                 let mut instances = snapshot.instances(InstanceKind::Worker);
@@ -330,6 +343,7 @@ async fn lifecycle_transitions_reach_five_nodes() {
         slowest = slowest.max(published.elapsed());
     }
     println!("lifecycle transition reached five nodes within {slowest:?}");
+
     let rejected = members[4]
         .directory
         .publish(|record| record.instances[0].lifecycle = Lifecycle::Serving);
@@ -347,10 +361,12 @@ async fn dead_node_record_is_removed_permanently() {
     let dead = start(config("vc", &[&a], &dir)).await.unwrap();
     wait_for_convergence(&[&a, &b, &dead]).await;
     assert_eq!(a.directory.down_for(&dead.node), None);
+
     dead.root.stop_all().await.unwrap();
     let node = dead.node.clone();
     let incarnation = dead.incarnation;
     drop(dead);
+
     // A node that joins after the failure must not list the dead node either.
     let late = start(config("vd", &[&b], &dir)).await.unwrap();
     let all = [&a, &b, &late];
@@ -364,6 +380,7 @@ async fn dead_node_record_is_removed_permanently() {
         a.directory.down_for(&node).is_some(),
         "dead node should have a tombstone"
     );
+
     // Two rounds of updates from every node must not resurrect the record.
     for round in 0..2 {
         for member in all {
@@ -372,6 +389,7 @@ async fn dead_node_record_is_removed_permanently() {
                 .publish(|record| record.software = format!("round {round}"))
                 .unwrap();
         }
+
         for member in all {
             let is_updated = |snapshot: &Arc<Snapshot>| {
                 has_exact_members(snapshot, &all)
@@ -383,6 +401,7 @@ async fn dead_node_record_is_removed_permanently() {
             wait_for(member, "record updates from all nodes", is_updated).await;
         }
     }
+
     assert!(
         all.iter()
             .all(|member| member.directory.snapshot().node(&node).is_none()),
@@ -446,6 +465,7 @@ async fn membership_and_directory_actors_recover_from_panic() {
     let a = start(config("pa", &[], &dir)).await.unwrap();
     let b = start(config("pb", &[&a], &dir)).await.unwrap();
     wait_for_convergence(&[&a, &b]).await;
+
     for path in ["membership", "directory"] {
         assert!(b.registry.inject_panic(path).await);
         let restarted = || {
@@ -462,6 +482,7 @@ async fn membership_and_directory_actors_recover_from_panic() {
         tokio::time::timeout(TIMEOUT, waiting)
             .await
             .expect("restarted");
+
         b.directory
             .publish(|record| record.software = path.into())
             .unwrap();
@@ -474,6 +495,7 @@ async fn membership_and_directory_actors_recover_from_panic() {
         println!("{path}: update after a panic propagated in {latency:?}");
         wait_for_convergence(&[&a, &b]).await;
     }
+
     assert_eq!(
         a.directory
             .snapshot()

@@ -24,6 +24,7 @@ fn summary_and_delta_sizes_are_bounded() {
     let summary_bytes = rmp_serde::to_vec(&RecordPatch::summary(&local.get()))
         .expect("encodes")
         .len();
+
     let before = local.get();
     local
         .update(|record| record.instances[3].lifecycle = Lifecycle::Draining)
@@ -32,6 +33,7 @@ fn summary_and_delta_sizes_are_bounded() {
     let diff_bytes = rmp_serde::to_vec(&RecordPatch::full(&updated, before.version))
         .expect("encodes")
         .len();
+
     let node = name(499);
     let incarnation = Incarnation(u64::MAX);
     let version = updated.version;
@@ -44,6 +46,7 @@ fn summary_and_delta_sizes_are_bounded() {
         sender: None,
     };
     let broadcast = rmp_serde::to_vec(&broadcast).expect("encodes").len();
+
     println!(
         "20 instances: full {full_bytes} B, summary {summary_bytes} B, one-instance diff {diff_bytes} B, broadcast {broadcast} B"
     );
@@ -78,9 +81,11 @@ fn measure_join(workers: usize, instances: usize) {
             net.seed_record(index, other);
         }
     }
+
     net.messages = 0;
     net.bytes = 0;
     net.max_message_bytes = 0;
+
     net.join(workers);
     let summary_latency = net.run_until(Duration::from_secs(60), "summaries", |net| {
         let store = net.machines[workers].store();
@@ -91,6 +96,7 @@ fn measure_join(workers: usize, instances: usize) {
     println!(
         "{workers} x {instances}: summaries after {summary_latency:?}: {messages} messages, {bytes} B"
     );
+
     let details_latency = net.run_until(
         Duration::from_secs(60),
         "full records",
@@ -106,6 +112,7 @@ fn measure_join(workers: usize, instances: usize) {
         "{workers} x {instances}: full records {details_latency:?} later: {} messages, {} B, largest {} B, busiest node sent {busiest} B",
         net.messages, net.bytes, net.max_message_bytes
     );
+
     assert!(
         summary_latency + details_latency < Duration::from_secs(10),
         "ready within ten seconds"
@@ -127,6 +134,7 @@ fn update_cost_at_10_000_nodes() {
     let start = Instant::now();
     machine.set_members(&all, Duration::ZERO);
     println!("10,000 members at once: {:?}", start.elapsed());
+
     let mut store = RecordStore::new(Arc::new(record(name(nodes), 1, 1, 0)));
     store.set_members(&all);
     let start = Instant::now();
@@ -139,6 +147,7 @@ fn update_cost_at_10_000_nodes() {
         "applied 10,000 records of 20 instances: {:?}",
         start.elapsed()
     );
+
     let start = Instant::now();
     for _ in 0..100 {
         store.set_members(&all);
@@ -147,6 +156,7 @@ fn update_cost_at_10_000_nodes() {
         "a member list without a change: {:?}",
         start.elapsed() / 100
     );
+
     let start = Instant::now();
     let snapshots: Vec<Snapshot> = (0..100).map(|_| store.snapshot()).collect();
     println!(
@@ -154,6 +164,7 @@ fn update_cost_at_10_000_nodes() {
         start.elapsed() / 100
     );
     drop(snapshots);
+
     let changes = vec![InstanceChange::Lifecycle(
         endpoint_hash(&super::state_machine::endpoint(3)),
         Lifecycle::Draining,
@@ -181,6 +192,7 @@ fn update_cost_at_10_000_nodes() {
         "applied one lifecycle change: {:?}",
         start.elapsed() / 1_000
     );
+
     let root_bytes = rmp_serde::to_vec(&DirectoryRequest::CompareRoot(store.digest().root()))
         .expect("encodes")
         .len();

@@ -113,6 +113,7 @@ fn members_are_sorted_and_outdated_until_pulled() {
     let mut store = new_store(&[(9, 1), (1, 1)]);
     assert_eq!(names(&store.snapshot()), ["me", "n0001", "n0009"]);
     assert_eq!(store.outdated().len(), 2);
+
     assert_eq!(
         store.apply_patch(RecordPatch::full(&record(name(9), 1, 4, 2), 0)),
         Ok(true)
@@ -128,11 +129,13 @@ fn members_are_sorted_and_outdated_until_pulled() {
             .map(|view| view.record.version),
         Some(4)
     );
+
     assert_eq!(
         store.on_broadcast(&broadcast(name(9), 1, 5, None)),
         BroadcastOutcome::NeedsPull
     );
     assert!(store.outdated().contains(&name(9)));
+
     assert_eq!(
         store.apply_patch(RecordPatch::full(&record(name(9), 1, 5, 2), 0)),
         Ok(true)
@@ -150,12 +153,14 @@ fn name_conflict_replaces_record_of_losing_process() {
         address: other_address,
         ..record(name(3), 1, 4, 1)
     };
+
     assert_eq!(store.apply_patch(RecordPatch::full(&loser, 0)), Ok(true));
     assert_eq!(
         store.apply_patch(RecordPatch::full(&winner, 0)),
         Err(PatchRejectReason::Stale),
         "gossip still lists the loser"
     );
+
     let before = store.digest().root();
     let moved = MemberView {
         address: other_address,
@@ -172,6 +177,7 @@ fn name_conflict_replaces_record_of_losing_process() {
         "snapshot uses the winner's address"
     );
     assert!(store.record(&name(3)).is_none() && store.outdated().contains(&name(3)));
+
     assert_eq!(
         store.on_broadcast(&broadcast(name(3), 1, 10, None)),
         BroadcastOutcome::Ignored,
@@ -181,6 +187,7 @@ fn name_conflict_replaces_record_of_losing_process() {
         store.apply_patch(RecordPatch::full(&loser, 0)),
         Err(PatchRejectReason::Stale)
     );
+
     let update = RecordBroadcast {
         addr_hash: address_hash(other_address),
         ..broadcast(name(3), 1, 4, None)
@@ -193,6 +200,7 @@ fn name_conflict_replaces_record_of_losing_process() {
     );
     assert!(store.outdated().is_empty());
     assert_ne!(store.digest().root(), before);
+
     let same = NodeRecord {
         address: loser.address,
         ..winner.clone()
@@ -203,6 +211,7 @@ fn name_conflict_replaces_record_of_losing_process() {
         store.digest().root(),
         "digest must depend on the address"
     );
+
     other.set_members(
         &[(
             name(3),
@@ -231,6 +240,7 @@ fn record_of_dead_incarnation_is_not_resurrected() {
     let full_patch =
         |incarnation, version| RecordPatch::full(&record(name(3), incarnation, version, 1), 0);
     assert_eq!(store.apply_patch(full_patch(1, 9)), Ok(true));
+
     let diff = store.set_members(&members([]));
     assert_eq!(diff.removed, [(name(3), Incarnation(1))]);
     assert_eq!(names(&store.snapshot()), ["me"]);
@@ -243,6 +253,7 @@ fn record_of_dead_incarnation_is_not_resurrected() {
         store.apply_patch(full_patch(1, 10)),
         Err(PatchRejectReason::NotMember)
     );
+
     store.set_members(&members([(name(3), 2)]));
     assert_eq!(
         store.apply_patch(full_patch(1, 11)),
@@ -257,6 +268,7 @@ fn record_of_dead_incarnation_is_not_resurrected() {
         store.on_broadcast(&broadcast(name(3), 1, 99, None)),
         BroadcastOutcome::Ignored
     );
+
     assert_eq!(store.apply_patch(full_patch(2, 1)), Ok(true));
     assert!(
         store.outdated().is_empty(),
@@ -271,6 +283,7 @@ fn summary_stays_outdated_until_full_record_arrives() {
     assert_eq!(store.apply_patch(RecordPatch::summary(&full)), Ok(true));
     let stored = store.record(&name(3)).expect("record exists").clone();
     assert!(stored.partial && store.outdated().contains(&name(3)));
+
     let summaries: Vec<_> = stored
         .instances
         .iter()
@@ -288,11 +301,13 @@ fn summary_stays_outdated_until_full_record_arrives() {
             .iter()
             .all(|instance| instance.card.is_none() && instance.labels.is_empty())
     );
+
     assert_eq!(
         store.apply_patch(RecordPatch::full(&stored, 0)),
         Ok(false),
         "a partial replica yields only a summary"
     );
+
     assert_eq!(store.apply_patch(RecordPatch::full(&full, 0)), Ok(true));
     assert_eq!(
         (
@@ -301,6 +316,7 @@ fn summary_stays_outdated_until_full_record_arrives() {
         ),
         (Some(full.clone()), 0)
     );
+
     assert_eq!(
         store.apply_patch(RecordPatch::summary(&NodeRecord { version: 5, ..full })),
         Ok(false),
@@ -335,10 +351,12 @@ fn stale_oversized_and_local_patches_are_rejected() {
 fn gossip_and_links_must_agree_on_incarnation() {
     let mut store = new_store(&[(3, 1)]);
     let state = |store: &RecordStore| store.snapshot().node(&name(3)).map(|view| view.state);
+
     assert!(store.set_reachable(&name(3), Incarnation(1), false));
     assert_eq!(state(&store), Some(NodeState::Unreachable));
     assert!(store.set_reachable(&name(3), Incarnation(1), true));
     assert_eq!(state(&store), Some(NodeState::Alive));
+
     // A direct connection reveals that the node restarted before gossip does.
     store.set_reachable(&name(3), Incarnation(2), true);
     assert_eq!(state(&store), Some(NodeState::Unreachable));
@@ -346,12 +364,15 @@ fn gossip_and_links_must_agree_on_incarnation() {
         !store.set_reachable(&name(3), Incarnation(0), true),
         "older incarnations are ignored"
     );
+
     store.set_members(&members([(name(3), 2)]));
     assert_eq!(state(&store), Some(NodeState::Alive), "both agree again");
+
     let mut suspected = members([(name(3), 2)]);
     suspected.get_mut(&name(3)).expect("member").suspect = true;
     store.set_members(&suspected);
     assert_eq!(state(&store), Some(NodeState::Suspect));
+
     store.set_members(&members([(name(3), 3)]));
     assert_eq!(
         state(&store),
@@ -459,6 +480,7 @@ fn update_increments_version_unless_rejected() {
         ];
     });
     let changed = changed.expect("record should be within the size limit");
+
     assert_eq!((changed.version, changed.incarnation), (2, Incarnation(3)));
     assert_eq!(changed.roles, ["gateway", "worker"]);
     assert_eq!(
@@ -469,6 +491,7 @@ fn update_increments_version_unless_rejected() {
             .collect::<Vec<_>>(),
         [Lifecycle::Serving, Lifecycle::Warming]
     );
+
     let rejected = [
         local.update(|record| record.software = "x".repeat(MAX_RECORD_BYTES)),
         local.update(|record| {
@@ -514,6 +537,7 @@ fn apply_mutation(local: &LocalRecord, mutation: &Mutation) {
             .iter()
             .position(|instance| instance.endpoint == endpoint(index))
     };
+
     let outcome = local.update(|record| match mutation {
         Mutation::Add(id) if find(record, *id).is_none() => {
             record.instances.push(worker(*id, Lifecycle::Joining))
@@ -537,6 +561,7 @@ fn apply_mutation(local: &LocalRecord, mutation: &Mutation) {
         }
         Mutation::NodeLabel(value) => drop(record.labels.insert("n".into(), value.to_string())),
     });
+
     assert!(
         matches!(outcome, Ok(_) | Err(PublishError::InvalidTransition { .. })),
         "{outcome:?}"
@@ -657,6 +682,7 @@ impl SimNetwork {
         if self.machines[index].store().record(&name(other)).is_some() {
             return;
         }
+
         // A hint triggers a pull, which is served synchronously.
         self.machines[index].handle_request(
             &name(other),
@@ -672,12 +698,14 @@ impl SimNetwork {
             else {
                 continue;
             };
+
             let to_patch = |query: &RecordQuery| {
                 RecordPatch::full(&self.local_records[Self::node_index(&query.node)].get(), 0)
             };
             let patches: Vec<RecordPatch> = queries.iter().map(to_patch).collect();
             let num_processed =
                 u32::try_from(patches.len()).expect("patch count should fit in u32");
+
             self.machines[index].on_response(
                 request_id,
                 Some(DirectoryResponse::Patches {
@@ -687,6 +715,7 @@ impl SimNetwork {
                 now,
             );
         }
+
         self.ticks[index] = self.machines[index].next_tick();
     }
 
@@ -761,6 +790,7 @@ impl SimNetwork {
                 | DirectoryEffect::Down(..) => {}
             }
         }
+
         self.ticks[index] = self.machines[index].next_tick();
     }
 
@@ -852,6 +882,7 @@ fn converges_despite_loss_and_reordering() {
         let mut net = SimNetwork::new(30, 3, seed, loss);
         net.connect_all();
         net.run_until(120 * SECOND, "first records", SimNetwork::is_converged);
+
         for round in 0..20 {
             let index = net.rng.random_range(0..30);
             let local = net.local_records[index].clone();
@@ -866,6 +897,7 @@ fn converges_despite_loss_and_reordering() {
             net.machines[index].set_local_record(record, delta, now);
             net.apply_effects(index);
         }
+
         let elapsed = net.run_until(240 * SECOND, "changes", |net| {
             net.is_converged()
                 && net.local_records.iter().enumerate().all(|(index, local)| {
@@ -874,6 +906,7 @@ fn converges_despite_loss_and_reordering() {
                 })
         });
         println!("seed {seed}, loss {loss}: converged in {elapsed:?}");
+
         for (index, local) in net.local_records.iter().enumerate() {
             for machine in &net.machines {
                 let stored = machine.store().record(&name(index)).expect("record exists");
@@ -893,6 +926,7 @@ fn anti_entropy_converges_without_broadcasts() {
     net.gossip_enabled = false;
     net.connect_all();
     net.run_until(120 * SECOND, "first records", SimNetwork::is_converged);
+
     for index in [3, 11] {
         let local = net.local_records[index].clone();
         apply_mutation(&local, &Mutation::Add(9));
@@ -900,6 +934,7 @@ fn anti_entropy_converges_without_broadcasts() {
         net.machines[index].set_local_record(local.get(), None, now);
         net.apply_effects(index);
     }
+
     let has_updates = |net: &SimNetwork| {
         net.machines.iter().all(|machine| {
             [3, 11].iter().all(|index| {
@@ -922,6 +957,7 @@ fn pull_load_is_spread_across_relays() {
     net.connect_all();
     net.run_until(120 * SECOND, "first records", SimNetwork::is_converged);
     net.response_bytes.clear();
+
     let local = net.local_records[0].clone();
     apply_mutation(&local, &Mutation::Add(9));
     let now = net.now;
@@ -929,6 +965,7 @@ fn pull_load_is_spread_across_relays() {
     net.gossip_enabled = false;
     net.machines[0].set_local_record(record.clone(), None, now);
     net.apply_effects(0);
+
     // Model gossip as a broadcast tree with a fan-out of 3.
     for to in 1..100_usize {
         let sender = Some(name((to - 1) / 3));
@@ -941,6 +978,7 @@ fn pull_load_is_spread_across_relays() {
             SimMessage::Broadcast(to, update),
         );
     }
+
     net.run_until(60 * SECOND, "one change", SimNetwork::is_converged);
     let sources: BTreeSet<usize> = net.response_bytes.keys().copied().collect();
     println!(

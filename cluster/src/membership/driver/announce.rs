@@ -62,6 +62,7 @@ impl Announcer {
             JOINED_INTERVAL
         };
         let mut targets = Vec::new();
+
         if now >= self.next_seeds {
             self.next_seeds = now + period;
             let mut seeds: BTreeSet<SocketAddr> = self.seeds.iter().copied().collect();
@@ -72,6 +73,7 @@ impl Announcer {
             }
             targets.extend(seeds.into_iter().map(Identity::wildcard));
         }
+
         if now >= self.next_down {
             self.next_down = now + period;
             let mut down: Vec<_> = members()
@@ -83,6 +85,7 @@ impl Announcer {
             }
             targets.extend(down.into_iter().cloned());
         }
+
         targets
     }
 }

@@ -212,6 +212,7 @@ impl SwimDriver {
         if self.detector.checks.contains_key(&key) || self.detector.checks.len() >= MAX_CHECKS {
             return;
         }
+
         let suspicion_timeout = self
             .local_health
             .scale_timeout(tuning::settings(self.size_class).suspicion_timeout);
@@ -219,6 +220,7 @@ impl SwimDriver {
             self.effects
                 .extend(to_peer(&id).map(|peer| SwimEffect::TcpProbe(peer, TcpProbeKind::Connect)));
         }
+
         let check = LivenessCheck {
             swim_incarnation: entry.swim_incarnation,
             started_at,
@@ -264,6 +266,7 @@ impl SwimDriver {
         let Some(check) = self.detector.checks.get_mut(&key) else {
             return;
         };
+
         if check.tcp_result == Some(TcpProbeResult::Refused)
             && now >= check.started_at + PROBE_TIMEOUT
         {
@@ -272,6 +275,7 @@ impl SwimDriver {
             // case a firewall caused the refusal.
             return self.declare_down(key, Rebroadcast::Yes);
         }
+
         if now >= check.deadline {
             if check.packet_received && !check.deadline_extended {
                 check.deadline_extended = true;
@@ -284,6 +288,7 @@ impl SwimDriver {
                 check.deadline = now + RECHECK_INTERVAL;
             }
         }
+
         if now >= check.tcp_ping_deadline && !check.tcp_ping_sent && !lagging {
             check.tcp_ping_sent = true;
             check.tcp_ping_deadline = now + TCP_PROBE_TIMEOUT;
@@ -291,6 +296,7 @@ impl SwimDriver {
                 to_peer(&check.id).map(|peer| SwimEffect::TcpProbe(peer, TcpProbeKind::Ping)),
             );
         }
+
         let tcp_failed = check.tcp_result == Some(TcpProbeResult::NoResponse)
             || (check.tcp_ping_sent && now >= check.tcp_ping_deadline);
         let may_suspect = healthy_for
@@ -299,6 +305,7 @@ impl SwimDriver {
         if may_suspect && (tcp_failed || now >= check.started_at + SUSPECT_DELAY) {
             self.broadcast_suspicion(key);
         }
+
         if let Some(check) = self.detector.checks.get_mut(&key)
             && check.next_ping <= now
         {
@@ -369,9 +376,11 @@ impl SwimDriver {
                 self.detector.sweep_probes.push(probe);
             }
         }
+
         if self.now < self.detector.next_sweep || !self.should_sweep() {
             return;
         }
+
         self.detector.next_sweep = self.now + SWEEP_INTERVAL;
         for id in self.sample_members(SWEEP_FANOUT) {
             let probes = &self.detector.sweep_probes;

@@ -34,22 +34,27 @@ impl SwimDriver {
         if key != 0 && key != self.foca.identity().key() {
             return;
         }
+
         let src = &header.src;
         self.local_health.record_packet(src.key(), self.now);
         self.detector.on_packet(src.key());
         self.down_reports.remove(src.key());
         self.revert_local_down(src);
+
         let sender = Member::new(src.clone(), header.src_incarnation, State::Alive);
         self.apply_updates(vec![sender], Rebroadcast::Yes);
+
         // Updates from a down member may be stale. foca notifies the sender that it is down.
         if !self.index.is_active(src) {
             return;
         }
+
         if self.local_health.is_connected(self.now) {
             self.reconcile_local_down(&updates);
         }
         let updates = self.defer_down_reports(src.key(), updates);
         self.apply_updates(updates, Rebroadcast::Yes);
+
         match &header.message {
             Message::Ack(_) => self.on_ack(src),
             Message::ForwardedAck { origin, .. } => {
@@ -84,6 +89,7 @@ impl SwimDriver {
                 self.apply_self_update(update);
                 continue;
             }
+
             let is_new = match self.index.classify(&update) {
                 UpdateStatus::New => true,
                 UpdateStatus::Stale => false,
@@ -96,10 +102,12 @@ impl SwimDriver {
                 accepted.push(update);
             }
         }
+
         let count = accepted.len();
         if count == 0 {
             return 0;
         }
+
         let settings = tuning::settings(self.size_class);
         if rebroadcast == Rebroadcast::Yes
             || (rebroadcast == Rebroadcast::IfFew && count <= MAX_REBROADCAST_BATCH)
@@ -114,6 +122,7 @@ impl SwimDriver {
                 self.outbox.broadcasts.add(update, limit);
             }
         }
+
         let result = self
             .foca
             .apply_many(accepted.into_iter(), false, &mut self.outbox);

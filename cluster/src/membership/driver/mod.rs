@@ -104,6 +104,7 @@ impl SwimDriver {
         let mut rng = StdRng::seed_from_u64(seed);
         let foca_rng = StdRng::seed_from_u64(rng.random());
         let size_class = tuning::size_class(1, 0);
+
         Self {
             foca: Foca::with_custom_broadcast(
                 identity,
@@ -242,6 +243,7 @@ impl SwimDriver {
                 }
             }
         }
+
         self.flush_outbox();
         Ok(())
     }
@@ -253,6 +255,7 @@ impl SwimDriver {
         let Some(node) = local.node.clone() else {
             return;
         };
+
         let broadcast = RecordBroadcast {
             node,
             incarnation: local.incarnation,
@@ -268,8 +271,10 @@ impl SwimDriver {
             ),
             Err(error) => tracing::error!(%error, "failed to encode record broadcast"),
         }
+
         // foca also delivers the broadcast to this node's own handler. Discard that copy.
         while self.record_broadcasts.try_recv().is_ok() {}
+
         // Send to the first three peers without waiting for the next gossip round.
         let result = self.foca.broadcast(&mut self.outbox);
         Self::log_foca_error("record broadcast", result);
@@ -322,18 +327,21 @@ impl SwimDriver {
         let gap = now.saturating_sub(self.now);
         self.now = self.now.max(now);
         self.outbox.now = self.now;
+
         if gap >= MAX_TICK_INTERVAL + LAG_THRESHOLD {
             self.lagging_until = self.now + LAG_COOLDOWN;
         }
         if gap < STALL_THRESHOLD {
             return;
         }
+
         self.down_reports.postpone(gap);
         if gap < PAUSE_THRESHOLD {
             self.local_health.record_stall();
             self.detector.postpone(gap);
             return;
         }
+
         tracing::warn!(
             paused_ms = gap.as_millis(),
             "gossip thread was paused; postponing timers"
@@ -343,6 +351,7 @@ impl SwimDriver {
         self.restart_checks();
         self.announcer.schedule_seeds(self.now);
         self.announcer.schedule_down_members(self.now);
+
         let result = self.foca.gossip(&mut self.outbox);
         Self::log_foca_error("gossip after a pause", result);
     }

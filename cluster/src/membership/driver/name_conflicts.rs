@@ -71,13 +71,16 @@ impl SwimDriver {
                 return false;
             }
         }
+
         if src.same_process(&local) {
             return false;
         }
+
         // Fast path: a known sender needs no linear search.
         if self.index.get_exact(src).is_some() {
             return true;
         }
+
         let owner = src.node.as_ref().and_then(|node| self.name_owner(node));
         match owner {
             Some((owner, down)) if !owner.same_process(src) && owner.supersedes(src) => {
@@ -125,6 +128,7 @@ impl SwimDriver {
         {
             return;
         }
+
         if !down && owner.address() != local.address() {
             match message::encode_control(&ControlMessage::DuplicateName(local.clone())) {
                 Ok(payload) => {
@@ -138,6 +142,7 @@ impl SwimDriver {
                 Err(error) => tracing::error!(%error, "failed to encode gossip control message"),
             }
         }
+
         self.stop_on_conflict(NameConflict {
             owner: Some(owner.clone()),
             down,

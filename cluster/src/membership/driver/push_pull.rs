@@ -118,11 +118,13 @@ impl SwimDriver {
     ) -> Result<Vec<u8>, DropReason> {
         self.advance_clock(now);
         let request = PushPullRequest::decode(request).ok_or(DropReason::Malformed)?;
+
         let sender = request.from.id().key();
         self.apply_updates(vec![request.from], Rebroadcast::Yes);
         self.reconcile_local_down(&request.pushed);
         let pushed = self.defer_down_reports(sender, request.pushed);
         self.apply_updates(pushed, Rebroadcast::IfFew);
+
         let local = self.local_member();
         let mut included = Vec::new();
         let mut deferred = Vec::new();
@@ -139,6 +141,7 @@ impl SwimDriver {
                 deferred.push(index)
             }
         }
+
         let members = self.members_in_buckets(&included);
         self.flush_outbox();
         Ok(PushPullResponse {
@@ -163,11 +166,13 @@ impl SwimDriver {
             deferred,
             members,
         } = PushPullResponse::decode(response).ok_or(DropReason::Malformed)?;
+
         let remote_members: HashMap<u64, Member<Identity>> =
             members.iter().map(|m| (m.id().key(), m.clone())).collect();
         self.local_health.record_ack(from.id().key(), self.now);
         let from_key = from.id().key();
         self.apply_updates(vec![from], Rebroadcast::IfFew);
+
         // A node that has just joined is only catching up with what the cluster already knows, so
         // it does not rebroadcast these updates.
         let joining =
@@ -177,16 +182,19 @@ impl SwimDriver {
         } else {
             Rebroadcast::IfFew
         };
+
         self.reconcile_local_down(&members);
         let members = self.defer_down_reports(from_key, members);
         let num_applied = self.apply_updates(members, rebroadcast);
         self.resync_if_behind(num_applied);
+
         let mut pushed = self.members_in_buckets(&included);
         pushed.retain(|local| match remote_members.get(&local.id().key()) {
             _ if local.id().key() == from_key => false,
             Some(remote) => local != remote,
             None => is_active(local.state()),
         });
+
         self.flush_outbox();
         let more = !pushed.is_empty() || !deferred.is_empty();
         Ok(more.then(|| self.encode_push_pull_request(&deferred, pushed)))

@@ -99,10 +99,12 @@ impl KeyRing {
         if Self::read(path).is_ok_and(|stored| !self.supersedes(&stored)) {
             return Ok(());
         }
+
         // Resolve symbolic links on every write, because Kubernetes retargets them when it updates
         // a Secret.
         let target = fs::canonicalize(path);
         let path = target.as_deref().unwrap_or(path);
+
         let temp = temp_path(path);
         let written = write_private(&temp, &self.to_secret_text());
         if let Err(error) = &written
@@ -112,6 +114,7 @@ impl KeyRing {
                 path: path.to_path_buf(),
             });
         }
+
         let replaced = written.and_then(|()| fs::rename(&temp, path));
         if replaced.is_err()
             && let Err(error) = fs::remove_file(&temp)

@@ -140,6 +140,7 @@ mod tests {
         let keys = LiveKeyRing::from(KeyRing::load_or_create(&path).unwrap());
         let first = keys.ring();
         let old = keys.ring().primary().id();
+
         let new = ClusterKey::generate();
         let changed = keys.update(|ring| ring.add(new.clone())).unwrap();
         assert!(
@@ -148,7 +149,9 @@ mod tests {
                 && changed.after.version() == 1
         );
         assert_eq!(KeyRing::load(&path).unwrap().version(), 1);
+
         assert!(!keys.adopt(KeyRing::clone(&first)).unwrap());
+
         let last = changed
             .after
             .promote(new.id())
@@ -158,6 +161,7 @@ mod tests {
         assert!(keys.adopt(last).unwrap());
         removed.await;
         assert_eq!(KeyRing::load(&path).unwrap().ids(), [new.id()]);
+
         assert!(keys.update(|ring| ring.remove(new.id())).is_err());
     }
 

@@ -286,6 +286,7 @@ mod tests {
             ring.remove(old.id()).unwrap_err(),
             KeyRingError::CannotRemovePrimary(old.id())
         );
+
         let added = ring.add(new.clone()).unwrap();
         assert_eq!(
             (added.version(), added.ids()),
@@ -296,12 +297,15 @@ mod tests {
             KeyRingError::Duplicate(new.id())
         );
         assert!(added.contains(old.id()) && added.supersedes(&ring) && !ring.supersedes(&added));
+
         let promoted = added.promote(new.id()).unwrap();
         assert_eq!(promoted.ids(), [new.id(), old.id()]);
         assert_eq!(promoted.primary().id(), new.id());
+
         let removed = promoted.remove(old.id()).unwrap();
         assert_eq!((removed.version(), removed.ids()), (3, vec![new.id()]));
         assert!(!removed.contains(old.id()));
+
         assert_eq!(
             format!("{promoted}"),
             format!("v2 {}* {}", new.id(), old.id())
@@ -338,6 +342,7 @@ mod tests {
             single.to_secret_text().as_str(),
             format!("{HEADER_KEY}\n{}\n", "ab".repeat(32))
         );
+
         let ring = single.add(key(2)).unwrap().promote(key(2).id()).unwrap();
         assert!(
             ring.to_secret_text()
@@ -350,6 +355,7 @@ mod tests {
             (ring.version(), ring.ids())
         );
         assert!(!format!("{ring:?}").contains("abab") && !format!("{ring:?}").contains("0202"));
+
         // A rotated ring with one key keeps the ring format to preserve its version.
         let one = ring.remove(key(0xab).id()).unwrap();
         assert_eq!(
@@ -364,6 +370,7 @@ mod tests {
     fn malformed_text_is_rejected() {
         let a = "ab".repeat(32);
         let b = "cd".repeat(32);
+
         for bad in [
             String::new(),
             a.clone(),

@@ -67,11 +67,13 @@ impl CertificateAuthority {
             .push(DnType::CommonName, format!("starling {id}"));
         authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         authority.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+
         let seed = key.derive("tls-authority-ed25519");
         let authority_key = KeyPair::try_from(pkcs8(&seed)).map_err(TlsError::setup)?;
         let certificate = authority
             .self_signed(&authority_key)
             .map_err(TlsError::setup)?;
+
         let mut roots = RootCertStore::empty();
         roots
             .add(certificate.der().clone())
@@ -80,6 +82,7 @@ impl CertificateAuthority {
             .subjects()
             .pop()
             .ok_or_else(|| TlsError::setup("CA certificate has no subject"))?;
+
         Ok(Self {
             id,
             roots,
@@ -111,10 +114,12 @@ impl CertificateAuthority {
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         leaf.use_authority_key_identifier_extension = true;
+
         let leaf_key = KeyPair::generate_for(&rcgen::PKCS_ED25519).map_err(TlsError::setup)?;
         let leaf = leaf
             .signed_by(&leaf_key, &self.issuer)
             .map_err(TlsError::setup)?;
+
         let chain: Vec<CertificateDer<'static>> = vec![leaf.der().clone()];
         let key: PrivateKeyDer<'static> = PrivatePkcs8KeyDer::from(leaf_key.serialize_der()).into();
         CertifiedKey::from_der(chain, key, provider).map_err(TlsError::setup)
@@ -143,6 +148,7 @@ mod tests {
             .unwrap()
             .issue_leaf(&node, &provider)
             .unwrap();
+
         let bytes = leaf.cert[0].as_ref();
         let contains = |needle: &[u8]| bytes.windows(needle.len()).any(|window| window == needle);
         assert!(contains(b"starling node") && contains(ANY_NODE.as_bytes()));
@@ -151,6 +157,7 @@ mod tests {
             !contains(local_name(&node).split('.').next().unwrap().as_bytes()),
             "unkeyed name hash leaked"
         );
+
         let hashed_name = |key: &ClusterKey| {
             CertificateAuthority::from_key(key)
                 .unwrap()

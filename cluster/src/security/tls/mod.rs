@@ -205,19 +205,23 @@ impl ClusterTls {
             Err(_) => return Err(TlsError::Timeout("TCP connection", connect_timeout)),
         };
         configure_socket(&stream).map_err(|error| TlsError::Connect(address, error))?;
+
         let name = node.map_or_else(|| ANY_NODE.to_owned(), local_name);
         let name = ServerName::try_from(name).map_err(TlsError::setup)?;
         let configs = self.configs()?;
         let connector = TlsConnector::from(configs.clients[alpn as usize].clone());
+
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let handshake = Box::pin(connector.connect(name, stream));
         let stream = with_handshake_timeout(handshake)
             .await
             .map_err(|error| configs.classify_error(error))?;
+
         // The handshake can succeed without a negotiated protocol.
         if stream.get_ref().1.alpn_protocol() != Some(alpn.name()) {
             return Err(TlsError::Protocol);
         }
+
         Ok(stream.into())
     }
 
@@ -248,14 +252,17 @@ impl TlsConfigs {
             .map(CertificateAuthority::from_key)
             .collect::<Result<Vec<_>, _>>()?;
         let verifier = Arc::new(RingVerifier::new(&authorities, &provider)?);
+
         let mut leaves = Vec::new();
         for authority in &authorities {
             let leaf = authority.issue_leaf(node, &provider)?;
             leaves.push((authority.subject.clone(), Arc::new(leaf)));
         }
         let resolver = Arc::new(CertResolver(leaves));
+
         let client = |alpn| client_config(&provider, &verifier, &resolver, alpn).map(Arc::new);
         let clients = [client(Alpn::Link)?, client(Alpn::Session)?];
+
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .map_err(TlsError::setup)?
@@ -264,6 +271,7 @@ impl TlsConfigs {
         server.alpn_protocols = Alpn::ALL.map(|alpn| alpn.name().to_vec()).to_vec();
         server.send_tls13_tickets = 2;
         server.session_storage = ServerSessionMemoryCache::new(SESSION_CACHE_SIZE);
+
         Ok(Self {
             ring,
             verifier,

@@ -119,11 +119,13 @@ mod tests {
                 Duration::from_millis(idle_interval),
                 max_checks,
             );
+
             let mut bytes = [0; 6];
             for _ in 0..50 {
                 writer.write_all(b"before").await.unwrap();
                 reader.read_exact(&mut bytes).await.unwrap();
             }
+
             revoke.send(()).unwrap();
             let write = async {
                 while keep_writing && writer.write_all(b"x").await.is_ok() {
@@ -138,6 +140,7 @@ mod tests {
                     () = read => {}
                 }
             };
+
             assert!(
                 tokio::time::timeout(Duration::from_secs(20), ended)
                     .await

@@ -21,6 +21,7 @@ async fn handshake(
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let accept = async { server.accept(listener.accept().await.unwrap().0).await };
+
     let connect = async {
         let mut connection = client
             .connect(address, expected, Alpn::Session, Duration::from_secs(5))
@@ -33,6 +34,7 @@ async fn handshake(
         connection.read_u8().await.map_err(TlsError::Handshake)?;
         Ok(connection)
     };
+
     let accept = async {
         let mut accepted = accept.await?;
         accepted.0.read_u8().await.map_err(TlsError::Handshake)?;
@@ -43,6 +45,7 @@ async fn handshake(
             .map_err(TlsError::Handshake)?;
         Ok(accepted)
     };
+
     tokio::join!(accept, connect)
 }
 
@@ -86,6 +89,7 @@ async fn handshake_requires_overlapping_rings() {
     let only_new = promoted.remove(old.id()).unwrap();
     let a = name("a");
     let b = name("b");
+
     for (one, other, expected_keys) in [
         (&only_old, &added, [&old, &old]),
         (&only_old, &promoted, [&old, &old]),
@@ -99,6 +103,7 @@ async fn handshake_requires_overlapping_rings() {
         ] {
             let server = ClusterTls::new(server, &a).unwrap();
             let client = ClusterTls::new(client, &b).unwrap();
+
             let (accepted, connected) = handshake(&server, &client, Some(&a)).await;
             let accepted = accepted.unwrap().0;
             let connected = connected.unwrap();
@@ -115,6 +120,7 @@ async fn handshake_requires_overlapping_rings() {
             assert!(server.is_node(&accepted, &b) && client.is_node(&connected, &a));
         }
     }
+
     for (server, client) in [
         (&only_new, &only_old),
         (&only_old, &only_new),
@@ -139,10 +145,12 @@ async fn promotion_affects_new_handshakes_and_removal_signals_revocation() {
     let b = name("b");
     let server = ClusterTls::new(&server_keys, &a).unwrap();
     let client = ClusterTls::new(&client_keys, &b).unwrap();
+
     let (accepted, connected) = handshake(&server, &client, None).await;
     let mut early_accepted = accepted.unwrap().0;
     let mut early_connected = connected.unwrap();
     let mut removed = Box::pin(server.wait_for_revocation(&early_accepted));
+
     for keys in [&server_keys, &client_keys] {
         keys.update(|ring| ring.add(new.clone())).unwrap();
         keys.update(|ring| ring.promote(new.id())).unwrap();
@@ -152,13 +160,16 @@ async fn promotion_affects_new_handshakes_and_removal_signals_revocation() {
     assert_eq!(client.peer_key_id(&connected.unwrap()), Some(new.id()));
     assert_eq!(server.peer_key_id(&early_accepted), Some(old.id()));
     assert!(futures::poll!(&mut removed).is_pending());
+
     server_keys.update(|ring| ring.remove(old.id())).unwrap();
     removed.await;
     server.wait_for_revocation(&early_accepted).await;
     assert_eq!(server.peer_key_id(&early_accepted), None);
+
     // Revoking the key does not itself close the connection.
     early_accepted.write_all(b"z").await.unwrap();
     assert_eq!(early_connected.read_u8().await.unwrap(), b'z');
+
     let (accepted, connected) = handshake(&server, &client, Some(&a)).await;
     assert!(accepted.is_ok() && connected.is_ok());
 }
@@ -170,6 +181,7 @@ async fn client_hello_does_not_leak_node_names() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let target = name("the-dialled");
+
     let dial = client.connect(address, Some(&target), Alpn::Link, Duration::from_secs(5));
     let read = async {
         let (mut stream, _) = listener.accept().await.unwrap();
@@ -178,8 +190,10 @@ async fn client_hello_does_not_leak_node_names() {
         hello.truncate(length);
         hello
     };
+
     let (outcome, hello) = tokio::join!(dial, read);
     assert!(outcome.is_err());
+
     let contains = |needle: &str| {
         hello
             .windows(needle.len())
@@ -189,6 +203,7 @@ async fn client_hello_does_not_leak_node_names() {
         contains("starling-link/1") && contains(&key.id().to_string()),
         "ALPN and key ID are sent in plaintext"
     );
+
     let hashed = local_name(&target);
     for name in [
         "dialer",
@@ -211,6 +226,7 @@ async fn resumed_session_preserves_peer_identities() {
     let b = name("b");
     let server = ClusterTls::new(&key, &a).unwrap();
     let client = ClusterTls::new(&key, &b).unwrap();
+
     for round in 0..4 {
         let (accepted, connected) = handshake(&server, &client, Some(&a)).await;
         let accepted = accepted.unwrap().0;
@@ -223,6 +239,7 @@ async fn resumed_session_preserves_peer_identities() {
         assert!(server.is_node(&accepted, &b) && !server.is_node(&accepted, &a));
         assert!(client.is_node(&connected, &a) && !client.is_node(&connected, &b));
     }
+
     // A session cannot be resumed under a different node name.
     assert!(
         handshake(&server, &client, Some(&name("c")))
@@ -230,6 +247,7 @@ async fn resumed_session_preserves_peer_identities() {
             .1
             .is_err()
     );
+
     // A restarted client has no session to resume.
     let other = ClusterTls::new(&key, &b).unwrap();
     let (accepted, _) = handshake(&server, &other, Some(&a)).await;

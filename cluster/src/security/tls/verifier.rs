@@ -64,6 +64,7 @@ impl RingVerifier {
                 client_verifier: client_verifier.map_err(TlsError::setup)?,
             })
         };
+
         Ok(Self {
             keys: authorities
                 .iter()
@@ -135,6 +136,7 @@ impl ServerCertVerifier for RingVerifier {
                 Err(error) => last_error = error,
             }
         }
+
         Err(last_error)
     }
 

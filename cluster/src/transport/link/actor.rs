@@ -88,6 +88,7 @@ impl Actor for Link {
     ) -> Result<State, ActorProcessingErr> {
         let args = args.ok_or("link actor cannot be restarted")?;
         let mux = args.mux;
+
         let open_gauge = metrics::gauge!(Metric::LinksOpen.name());
         open_gauge.increment(1.0);
         let guard = LinkGuard {
@@ -96,6 +97,7 @@ impl Actor for Link {
             exit: None,
             open_gauge,
         };
+
         let signal = FailureSignal::new(&myself);
         let mut tasks = JoinSet::new();
         let io_loops = io::loops(&mux, args.connection, args.decoder, args.timeouts);
@@ -110,6 +112,7 @@ impl Actor for Link {
                 myself.send_message(LinkMsg::TaskExited(exit)).ok();
             }));
         }
+
         Ok(State { guard, tasks })
     }
 

@@ -78,11 +78,13 @@ impl ControlClient {
         let connection = tls
             .connect(address, None, Alpn::Link, limits::DIAL_TIMEOUT)
             .await?;
+
         let software = concat!("starling ", env!("CARGO_PKG_VERSION")).to_owned();
         let hello = Hello::new(PeerKind::Client, name, Incarnation(0), software);
         let link = client_handshake(connection, &hello)
             .await
             .map_err(ClientError::from_handshake)?;
+
         let handlers = TaskSpawner::closed(0);
         let mux = Mux::new(&link.peer, link.is_dialer, Endpoints::default(), handlers);
         // Disable the idle timeout: the link stays open until the client is dropped.
@@ -90,11 +92,13 @@ impl ControlClient {
             idle_timeout: Duration::from_secs(u64::from(u32::MAX)),
             ..LinkTimeouts::default()
         };
+
         let mut tasks = JoinSet::new();
         for task in io::loops(&mux, link.connection, link.decoder, timeouts) {
             let mux = mux.clone();
             tasks.spawn(async move { mux.terminate(&task.await) });
         }
+
         Ok(Self {
             mux,
             control: EndpointName::new(CONTROL_ENDPOINT)?,

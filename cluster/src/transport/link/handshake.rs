@@ -90,9 +90,11 @@ pub(crate) async fn server_handshake(
             connection.shutdown().await?;
             return Err(HandshakeError::Rejected(reason));
         }
+
         write_frame(&mut connection, &Frame::Hello(Box::new(local.clone()))).await?;
         Ok::<_, HandshakeError>((decoder, peer))
     };
+
     let (decoder, peer) = timeout(limits::HANDSHAKE_TIMEOUT, exchange)
         .await
         .map_err(|_| HandshakeError::Timeout)??;

@@ -82,6 +82,7 @@ fn io_error_exit(operation: &str, error: &std::io::Error) -> LinkExit {
 async fn write_loop(mux: Arc<Mux>, mut writer: WriteHalf<Connection>) -> LinkExit {
     let mut batch = WriteBatch::default();
     let mut batcher = WriteBatcher::new(std::time::Instant::now());
+
     loop {
         let mut waited = false;
         poll_fn(|cx| {
@@ -90,15 +91,18 @@ async fn write_loop(mux: Arc<Mux>, mut writer: WriteHalf<Connection>) -> LinkExi
             ready
         })
         .await;
+
         let batch_size = batcher.batch_size(std::time::Instant::now());
         if waited && batch_size > 1 {
             wait_for_batch(&mux, batch_size).await;
         }
+
         mux.write_queue.fill_batch(&mut batch);
         let written = write_batch(&mut writer, &batch).await;
         if let Err(error) = written {
             return io_error_exit("write", &error);
         }
+
         mux.on_written(&mut batch);
         batcher.record_write(std::time::Instant::now(), batch.frames);
         if batch.is_final {
@@ -150,9 +154,11 @@ async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
         timeouts.idle_timeout.saturating_mul(2)
     };
     let keepalive_timeout = timeouts.keepalive_timeout;
+
     let period = timeouts.ping_interval.min(timeouts.idle_timeout);
     let mut ticks = interval(period.max(Duration::from_millis(1)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let mut first_ping_at: Option<Instant> = None;
     let mut closing_since: Option<Instant> = None;
     for sequence in 0.. {
@@ -160,6 +166,7 @@ async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
         if mux.is_poisoned() {
             return LinkExit::error("a panic poisoned the link state");
         }
+
         if mux.exit_status().is_some() {
             // The writer exits after sending `Goodbye`, but a frozen peer can block that write.
             let since = closing_since.get_or_insert_with(Instant::now).elapsed();
@@ -169,6 +176,7 @@ async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
             }
             continue;
         }
+
         let (streams, idle_for) = mux.activity();
         if streams == 0 && idle_for >= idle_timeout {
             mux.close(CloseReason::Idle);
@@ -177,6 +185,7 @@ async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
             first_ping_at = None;
             continue;
         }
+
         mux.write_queue.push_control(&Frame::Ping(sequence));
         let since = *first_ping_at.get_or_insert_with(Instant::now);
         // The link was already quiet for one interval before the first ping.
@@ -184,5 +193,6 @@ async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
             return LinkExit::error(format!("keepalive timed out after {keepalive_timeout:?}"));
         }
     }
+
     LinkExit::error("keepalive loop exited")
 }

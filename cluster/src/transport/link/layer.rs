@@ -129,6 +129,7 @@ impl LinkLayer {
         if let Some(mux) = self.registry.get(node, incarnation) {
             return Ok(mux);
         }
+
         let (waiter, dial_result) = oneshot::channel();
         let unavailable = |reason: String| StreamError::Connect {
             node: node.clone(),
@@ -137,6 +138,7 @@ impl LinkLayer {
         self.pool
             .cast(LinkPoolMsg::Acquire(node.clone(), incarnation, waiter))
             .map_err(|error| unavailable(error.to_string()))?;
+
         match tokio::time::timeout(timeout, dial_result).await {
             Ok(Ok(Ok(mux))) if mux.incarnation != incarnation => Err(StreamError::Stale {
                 node: mux.peer.clone(),

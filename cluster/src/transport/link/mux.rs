@@ -155,6 +155,7 @@ impl Mux {
             Ok(permit) => permit.forget(),
             Err(_) => return Err(self.closed_error()),
         }
+
         let (sender, receiver) = oneshot::channel();
         let pending = PendingOpen {
             response_tx: sender,
@@ -169,6 +170,7 @@ impl Mux {
                 return Err(error);
             }
         };
+
         // Cancels the open if this future is dropped or times out.
         let _cancel_guard = CancelOpenGuard(self, stream);
         let frame = Frame::Open {
@@ -186,6 +188,7 @@ impl Mux {
             let error = RpcError::overloaded("link write queue is full");
             return Err(OpenError::Stream(StreamError::Rejected(error)));
         }
+
         receiver.await.unwrap_or_else(|_| Err(self.closed_error()))
     }
 
@@ -268,8 +271,10 @@ impl Mux {
             table.exit.get_or_insert_with(|| exit.clone());
             table.streams.drain().collect::<Vec<_>>()
         };
+
         self.write_capacity.close();
         self.write_queue.close();
+
         let broken = || StreamError::Broken(exit.reason.to_string());
         for (_, entry) in streams {
             if let StreamState::PendingOutbound(pending) = entry.state {
@@ -280,6 +285,7 @@ impl Mux {
                 };
                 pending.response_tx.send(Err(error)).ok();
             }
+
             entry.credits.inspect(|credits| credits.stop(broken()));
             // The receiver sees buffered data before the error.
             entry
@@ -456,6 +462,7 @@ impl Mux {
             Frame::Pong(_) => {}
             Frame::Goodbye(reason) => return Ok(Some(reason)),
         }
+
         Ok(None)
     }
 
@@ -475,6 +482,7 @@ impl Mux {
         if table.exit.is_some() {
             return Ok(());
         }
+
         if table.streams.len() >= limits::MAX_STREAMS_PER_LINK {
             drop(table);
             // The stream was never inserted, so `reject` would send nothing.
@@ -483,9 +491,11 @@ impl Mux {
                 .push_control(&Frame::Reject { stream, error });
             return Ok(());
         }
+
         let entry = StreamEntry::new(StreamState::PendingInbound);
         table.streams.insert(stream, entry);
         drop(table);
+
         if self.handlers.is_full() {
             let error = RpcError::overloaded("too many streams on this node");
             self.reject(stream, error);
@@ -495,6 +505,7 @@ impl Mux {
             self.reject(stream, self.endpoints.not_found(&header.endpoint));
             return Ok(());
         };
+
         let mux = self.clone();
         let context = header.context.clone();
         let deadline = header.context.deadline();
@@ -506,6 +517,7 @@ impl Mux {
             body,
             acceptor,
         };
+
         // If the spawn fails, dropping the acceptor rejects the stream.
         let _started = self
             .handlers
@@ -532,6 +544,7 @@ impl Mux {
                 return None;
             }
         };
+
         let (tx, rx, open_entry) = stream_adapter::create_stream(self, stream, context, deadline);
         let mut queue_full = false;
         if let Some(entry) = self.table().streams.get_mut(&stream)
@@ -545,6 +558,7 @@ impl Mux {
             }
             queue_full = true;
         }
+
         // Dropping the stream halves queues closing frames. The peer ignores them, because the open
         // was canceled or is about to be rejected.
         drop((tx, rx));
@@ -574,6 +588,7 @@ impl Mux {
         let Some(entry) = table.streams.get_mut(&stream) else {
             return Ok(());
         };
+
         if !matches!(entry.state, StreamState::PendingOutbound(_)) {
             return Err(ProtocolViolation("accept without a pending open"));
         }
@@ -582,10 +597,12 @@ impl Mux {
         else {
             return Ok(());
         };
+
         let (tx, rx, open_entry) =
             stream_adapter::create_stream(self, stream, &pending.context, pending.deadline);
         *entry = open_entry;
         drop(table);
+
         let rx = rx.with_default_inactivity_timeout(&pending.context);
         let opened = OpenedStream { reply, tx, rx };
         // If the caller is gone, the failed send drops `tx` and `rx`, which cancels the stream.

@@ -126,6 +126,7 @@ impl Actor for LinkPool {
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         while state.tasks.try_join_next().is_some() {}
+
         match message {
             LinkPoolMsg::Acquire(node, incarnation, waiter) => {
                 state.acquire(&myself, node, incarnation, waiter)
@@ -176,6 +177,7 @@ impl State {
             self.notify_waiters(&node, &Err(StreamError::UnknownNode(node.clone())));
             return;
         };
+
         let hello = Hello {
             target: Some((node.clone(), incarnation)),
             ..self.layer.args.hello.clone()
@@ -189,6 +191,7 @@ impl State {
                 let connection = tls.connect(address, Some(&node), Alpn::Link, dial_timeout).await?;
                 client_handshake(connection, &hello).await
             };
+
             let is_target = |view: &NodeView| view.record.incarnation == incarnation && view.record.address == address;
             // Abort the dial if the node is declared down, restarts or changes address.
             let result = tokio::select! {
@@ -197,6 +200,7 @@ impl State {
                     Err(HandshakeError::TargetChanged)
                 }
             };
+
             let result = Box::new(result);
             myself.send_message(LinkPoolMsg::Dialed(node, incarnation, result)).ok();
         }));
@@ -236,6 +240,7 @@ impl State {
             self.notify_waiters(&node, &Err(error));
             return;
         }
+
         let failures = self.unreachable.entry(node.clone()).or_insert(0);
         *failures = failures.saturating_add(1);
         // Retrying does not fix a rejection such as a protocol mismatch, so warn once per outage.
@@ -244,18 +249,21 @@ impl State {
         {
             tracing::warn!(%node, %reason, "peer rejected the link");
         }
+
         let delay = INITIAL_BACKOFF
             .saturating_mul(1 << failures.saturating_sub(1).min(16))
             .min(MAX_BACKOFF);
         // Jitter avoids a thundering herd when the node recovers.
         let delay = delay.mul_f64(rand::random_range(0.5..1.0));
         tracing::debug!(%node, %error, retry_ms = delay.as_millis() as u64, "dial failed");
+
         (self.layer.args.on_reachability)(&node, incarnation, false);
         let error = StreamError::Connect {
             node: node.clone(),
             reason: error.to_string(),
         };
         self.notify_waiters(&node, &Err(error));
+
         let myself = myself.clone();
         self.tasks
             .spawn(FailureSignal::new(&myself).monitor(async move {
@@ -287,6 +295,7 @@ impl State {
         let handlers = self.layer.args.handlers.clone();
         let mux = Mux::new(&peer, established.is_dialer, endpoints, handlers);
         let is_node = peer.party == PeerKind::Node;
+
         let key_removed = Box::pin(self.layer.args.tls.wait_for_revocation(&connection));
         let mut args = Some(LinkArgs {
             mux: mux.clone(),
@@ -296,6 +305,7 @@ impl State {
             key_removed,
             pool: self.layer.pool.clone(),
         });
+
         let others = if is_node {
             self.layer.registry.all(&peer.node)
         } else {
@@ -306,15 +316,18 @@ impl State {
             (true, false) => format!("{}~{}", peer.node, mux.id),
             (false, _) => format!("client~{}", mux.id),
         };
+
         if is_node {
             self.layer.registry.insert(mux.clone());
         }
+
         let factory = move || (Link, args.take());
         let spec = child(name, "link", Restart::Temporary, &Handle::new(), factory);
         if let Err(error) = self.layer.supervisor.add(spec).await {
             self.layer.registry.remove(&mux);
             return Err(error);
         }
+
         if is_node {
             self.unreachable.remove(&peer.node);
             (self.layer.args.on_reachability)(&peer.node, peer.incarnation, true);
@@ -322,6 +335,7 @@ impl State {
                 .iter()
                 .for_each(|other| self.deduplicate(other, &mux));
         }
+
         Ok(mux)
     }
 
@@ -335,6 +349,7 @@ impl State {
             };
             metrics::counter!(Metric::StaleIncarnationRejected.name(), "kind" => "link")
                 .increment(1);
+
             // Queue `Goodbye` first, because a terminated link sends nothing. The peer's old
             // process may be frozen rather than dead, and would otherwise keep waiting for
             // flow-control credits when it resumes.
@@ -343,6 +358,7 @@ impl State {
             stale.terminate(&LinkExit::error(reason));
             return;
         }
+
         // If both nodes dialed at once, keep the link dialed by the node whose name sorts first.
         // Otherwise keep the new link: a node redials only if it considers the old one dead.
         let simultaneous = old.is_dialer != new.is_dialer && old.age() < limits::HANDSHAKE_TIMEOUT;

@@ -372,6 +372,7 @@ mod tests {
             && !batch.is_final
         {
             queue.fill_batch(&mut batch);
+
             let mut decoder = Decoder::default();
             let mut offset = 0;
             while offset < batch.len() {
@@ -382,6 +383,7 @@ mod tests {
                     offset += slice.len();
                 }
             }
+
             let mut frames = Vec::new();
             while let Some(frame) = decoder.decode().unwrap() {
                 frames.push(frame);
@@ -389,6 +391,7 @@ mod tests {
             written.push(frames);
             queue.on_written(&mut batch);
         }
+
         written
     }
 
@@ -424,6 +427,7 @@ mod tests {
             push(&queue, frame);
         }
         queue.push_after_data(&Frame::End { stream: 2 });
+
         let written = drain_batches(&queue);
         assert_eq!(
             written[0],
@@ -434,6 +438,7 @@ mod tests {
                 large
             ]
         );
+
         let rest: Vec<Frame> = written[1..].concat();
         assert_eq!(
             rest,

@@ -97,6 +97,7 @@ pub(crate) async fn open(
     let Some(handler) = endpoints.get(endpoint) else {
         return Err(StreamError::Rejected(endpoints.not_found(endpoint)));
     };
+
     let (sender, receiver) = oneshot::channel();
     let stream_context = context.clone();
     let deadline = context.deadline();
@@ -113,6 +114,7 @@ pub(crate) async fn open(
             None
         }
     });
+
     let timeout = context.open_timeout();
     let incoming = IncomingStream {
         peer: node.clone(),
@@ -126,6 +128,7 @@ pub(crate) async fn open(
             "too many streams are being handled",
         )));
     }
+
     match tokio::time::timeout(timeout, receiver).await {
         Ok(Ok(result)) => result,
         Ok(Err(_)) => Err(StreamError::Broken(

@@ -141,6 +141,7 @@ impl ReceiveQueue {
             if state.frames.is_empty() && state.frames.capacity() > MAX_IDLE_CAPACITY {
                 state.frames = VecDeque::new();
             }
+
             // Free the window before notifying the sender, so that its next frames fit.
             let mut credit = 0;
             if state.pending_credit + state.stagger >= FlowWindow::LOCAL.update_threshold() {
@@ -150,9 +151,11 @@ impl ReceiveQueue {
             state.window_used -= credit;
             return Poll::Ready(QueueItem::Frame(frame, credit));
         }
+
         if let Some(end) = state.end.take() {
             return Poll::Ready(QueueItem::End(end));
         }
+
         match &mut state.waker {
             Some(waker) => waker.clone_from(cx.waker()),
             none => *none = Some(cx.waker().clone()),
@@ -202,6 +205,7 @@ mod tests {
         }
         assert_eq!(queue.deliver(Bytes::new()), DeliveryResult::WindowExceeded);
         assert_eq!(queue.unread_bytes(), 64);
+
         for n in 1..=16 {
             let Poll::Ready(QueueItem::Frame(_, credit)) = next(&queue) else {
                 panic!("expected a data frame")
@@ -216,6 +220,7 @@ mod tests {
                 "{n}"
             );
         }
+
         for _ in 0..16 {
             assert_eq!(queue.deliver(Bytes::new()), DeliveryResult::Queued);
         }

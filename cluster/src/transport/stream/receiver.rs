@@ -96,6 +96,7 @@ impl StreamRx {
         if self.finished {
             return None;
         }
+
         match poll_fn(|cx| self.poll(cx)).await {
             Ok(QueueItem::Frame(frame, credit)) => {
                 if credit > 0 {
@@ -160,6 +161,7 @@ impl StreamRx {
             sleep: Box::pin(sleep_until(expires_at)),
             waker: None,
         });
+
         let same_waker = timer
             .waker
             .as_ref()
@@ -173,12 +175,14 @@ impl StreamRx {
             // The timer will already wake this task in time.
             return Poll::Pending;
         }
+
         if fired || armed_for > expires_at {
             timer.sleep.as_mut().reset(expires_at);
         }
         if !same_waker {
             timer.waker = Some(cx.waker().clone());
         }
+
         while timer.sleep.as_mut().poll(cx).is_ready() {
             if timer.sleep.deadline() >= expires_at {
                 return Poll::Ready(());

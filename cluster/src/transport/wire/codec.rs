@@ -74,6 +74,7 @@ pub fn encode_header(frame: &Frame, out: &mut BytesMut) -> Option<Bytes> {
         out.put_u32(stream);
     };
     let mut payload = None;
+
     match frame {
         Frame::Hello(hello) => {
             put(kind::HELLO, 0);
@@ -129,6 +130,7 @@ pub fn encode_header(frame: &Frame, out: &mut BytesMut) -> Option<Bytes> {
             put_header(reason, out);
         }
     }
+
     let payload_len = payload.as_ref().map_or(0, Bytes::len);
     let length = out.len() - offset - 4 + payload_len;
     out[offset..offset + 4]
@@ -253,6 +255,7 @@ fn parse(kind: u8, stream: StreamId, mut rest: BytesMut) -> Result<Frame, WireEr
         kind::GOODBYE => Frame::Goodbye(parse_header(kind, &rest)?),
         unknown => return Err(WireError::UnknownKind(unknown)),
     };
+
     Ok(frame)
 }
 

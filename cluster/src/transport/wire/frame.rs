@@ -262,6 +262,7 @@ mod tests {
             mismatch.contains("1 to 2") && mismatch.contains("3 to 4"),
             "{mismatch}"
         );
+
         assert!(
             negotiate_version(
                 &hello((1, 1)),

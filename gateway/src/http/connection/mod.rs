@@ -82,6 +82,7 @@ impl Connections {
         let mut builder = Builder::new(StreamExecutor {
             write_timeout: limits.write_timeout,
         });
+
         // `Connection::idle_for` enforces the header timeout for both protocols. With `writev`,
         // hyper holds response chunks until they are written instead of copying them, which the
         // write timeout relies on.
@@ -97,6 +98,7 @@ impl Connections {
             .max_concurrent_streams(limits.max_http2_streams)
             .max_header_list_size(limits.max_header_size as u32)
             .max_send_buf_size(HTTP2_SEND_BUFFER);
+
         Self {
             server: Arc::new(Server {
                 router,
@@ -213,6 +215,7 @@ impl Server {
         let service = service_fn(|request| self.clone().respond(connection.clone(), request));
         let mut http = pin!(self.builder.serve_connection(TokioIo::new(stream), service));
         let mut closing = self.closing.subscribe();
+
         tokio::select! {
             biased;
             result = http.as_mut() => {
@@ -224,6 +227,7 @@ impl Server {
             () = connection.idle_for(self.limits.header_timeout, self.limits.connection_idle_timeout) => {}
             _ = closing.wait_for(|closing| *closing) => {}
         }
+
         http.as_mut().graceful_shutdown();
         // A request that raced with the shutdown is served to its end.
         let grace = async {
@@ -243,17 +247,20 @@ impl Server {
         request: Request<Incoming>,
     ) -> io::Result<Response<MonitoredBody>> {
         let open_request = connection.open_request();
+
         let (mut head, body) = request.into_parts();
         let version = head.version;
         let body = RequestBody::new(body, &head.headers);
         head.extensions.insert(open_request.clone());
         let request = Request::from_parts(head, Body::new(body.clone()));
+
         let Ok(mut response) = self.router.clone().oneshot(request).await;
         if version == Version::HTTP_2 && !open_request.reserve_stream() {
             return Err(io::Error::other(
                 "too many pending responses to requests without a permit",
             ));
         }
+
         let body_fully_read = response.status() != StatusCode::REQUEST_TIMEOUT
             && body.discard_rest(&self.limits).await;
         if !body_fully_read && version != Version::HTTP_2 {
@@ -261,6 +268,7 @@ impl Server {
                 .headers_mut()
                 .insert(CONNECTION, HeaderValue::from_static("close"));
         }
+
         Ok(response.map(|body| MonitoredBody::new(body, open_request, version)))
     }
 }

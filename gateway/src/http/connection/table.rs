@@ -317,10 +317,12 @@ mod tests {
                 .unwrap();
             request
         };
+
         let _busy = admit(0, "noisy");
         admit(1, "quiet");
         admit(2, "noisy");
         admit(3, "noisy");
+
         let mut victims = Vec::new();
         while table.evict() {
             victims.extend(

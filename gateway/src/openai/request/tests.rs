@@ -33,6 +33,7 @@ fn parses_every_supported_field() {
         "response_format": {"type": "text"}, "modalities": ["text"], "cache_salt": "s", "skip_special_tokens": false,
     }))
     .expect("all supported");
+
     let expected = CommonParams {
         model: "m".into(),
         max_tokens: Some(TokenLimit {
@@ -66,6 +67,7 @@ fn parses_every_supported_field() {
         structured_output: None,
         ..chat(json!({})).expect("valid").params
     };
+
     assert_eq!(request.params, expected);
     assert_eq!(request.template_kwargs, json!({"enable_thinking": false}));
 }
@@ -84,6 +86,7 @@ fn token_limit_is_positive_and_max_completion_tokens_takes_precedence() {
             let error = chat(json!({ field: bad })).expect_err("rejected");
             assert_eq!(error.param(), Some(field), "{error}");
         }
+
         assert_eq!(
             chat(json!({ field: null }))
                 .expect("null should select the default")
@@ -92,6 +95,7 @@ fn token_limit_is_positive_and_max_completion_tokens_takes_precedence() {
             None
         );
     }
+
     let both = chat(json!({"max_tokens": 5, "max_completion_tokens": 9})).expect("both");
     assert_eq!(
         both.params.max_tokens,
@@ -120,6 +124,7 @@ fn stop_strings_are_bounded() {
             .len(),
         0
     );
+
     let bad = [
         json!(vec!["x"; MAX_STOP_STRINGS + 1]),
         json!(""),
@@ -139,6 +144,7 @@ fn accepts_all_four_prompt_forms_and_rejects_suffix() {
     use PromptInput::{Text, Tokens};
     let prompts =
         |value: Value| completion(json!({ "prompt": value })).map(|request| request.prompts);
+
     assert_eq!(prompts(json!("a")), Ok(vec![Text("a".into())]));
     assert_eq!(
         prompts(json!(["a", "b"])),
@@ -149,6 +155,7 @@ fn accepts_all_four_prompt_forms_and_rejects_suffix() {
         prompts(json!([[1], [2]])),
         Ok(vec![Tokens(vec![1]), Tokens(vec![2])])
     );
+
     for bad in [json!([]), json!(5), json!({}), json!([1, "a"])] {
         assert_eq!(prompts(bad).expect_err("rejected").param(), Some("prompt"));
     }
@@ -156,10 +163,12 @@ fn accepts_all_four_prompt_forms_and_rejects_suffix() {
         prompts(json!([[]])).expect_err("rejected").param(),
         Some("prompt[0]")
     );
+
     assert!(
         completion(json!({"echo": true, "best_of": 1}))
             .is_ok_and(|request| request.params.output.echo)
     );
+
     for (field, value) in [
         ("suffix", json!("x")),
         ("best_of", json!(2)),
@@ -196,6 +205,7 @@ fn unsupported_fields_are_rejected_by_name() {
             "null is absent: {field}"
         );
     }
+
     assert_eq!(
         chat(json!({"stream_options": {"include_usage": true}}))
             .expect_err("stream_options should require stream")

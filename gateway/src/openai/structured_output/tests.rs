@@ -20,10 +20,12 @@ fn every_option_yields_its_constraint_and_field_path() {
         schema.to_string().find("\"b\"") < schema.to_string().find("\"a\""),
         "properties keep their order"
     );
+
     let json_schema =
         json!({"name": "a_b-1", "description": "d", "strict": true, "schema": schema});
     let choice = StructuredOutput::Choice(vec!["a".to_owned(), "b".to_owned()]);
     let grammar = StructuredOutput::Grammar("start: \"a\"".to_owned());
+
     for (body, constraint, field) in [
         (
             json!({"response_format": {"type": "json_schema", "json_schema": json_schema}}),
@@ -91,6 +93,7 @@ fn every_option_yields_its_constraint_and_field_path() {
             "{body}"
         );
     }
+
     for body in [
         json!({}),
         json!({"response_format": {"type": "text"}}),
@@ -103,6 +106,7 @@ fn every_option_yields_its_constraint_and_field_path() {
 #[test]
 fn errors_name_the_field_path() {
     let format = |json_schema: Value| json!({"response_format": {"type": "json_schema", "json_schema": json_schema}});
+
     for (body, param) in [
         (json!({"response_format": "json"}), "response_format"),
         (json!({"response_format": {}}), "response_format.type"),
@@ -175,6 +179,7 @@ fn worker_errors_name_the_client_field() {
         message,
         param: Some("guided_json".to_owned()),
     };
+
     assert_eq!(
         with_client_field_name(rejection(Some("structured_output")), Some("guided_json")),
         error
@@ -183,6 +188,7 @@ fn worker_errors_name_the_client_field() {
         with_client_field_name(rejection(None), Some("guided_json")),
         error
     );
+
     assert_eq!(
         with_client_field_name(rejection(Some("prompt")), Some("guided_json")),
         rejection(Some("prompt"))

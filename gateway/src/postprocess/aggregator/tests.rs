@@ -123,6 +123,7 @@ fn interleaved_choices_decode_independently() {
                 .remove(0)
         })
         .collect();
+
     let mut frames = Vec::new();
     for index in 0..texts[0].len().max(texts[1].len()) {
         for (choice, text) in texts.iter().enumerate() {
@@ -132,6 +133,7 @@ fn interleaved_choices_decode_independently() {
         }
     }
     frames.extend((0..2).map(|choice| frame(choice, &[], Some(FinishReason::Length))));
+
     assert_eq!(aggregate(&config(&["END"]), 2, &frames).0.outputs, separate);
 }
 
@@ -150,6 +152,7 @@ fn logprobs_stay_ordered_while_text_is_buffered() {
     let ids: Vec<_> = text.bytes().map(byte_token).collect();
     let mut frames: Vec<_> = ids.iter().map(|id| frame(0, &[*id], None)).collect();
     frames.push(frame(0, &[], Some(FinishReason::Length)));
+
     let (aggregated, _) = aggregate(&config(&["END"]), 1, &frames);
     let output = &aggregated.outputs[0];
     assert_eq!(output.text, text);
@@ -169,6 +172,7 @@ fn logprobs_stay_ordered_while_text_is_buffered() {
             .collect::<Vec<_>>(),
         [0, 1, 2, 2, 2]
     );
+
     // Tokens of the stop string have no logprobs.
     let stopped = [frame(
         0,
@@ -306,6 +310,7 @@ fn choices_parse_reasoning_and_tool_calls_independently() {
         parser_config,
         ..plain_config(&[])
     });
+
     let texts = [
         "a</think>b<tool_call>{\"name\": \"f\"}</tool_call>",
         "much longer reasoning</think>and no call",
@@ -322,6 +327,7 @@ fn choices_parse_reasoning_and_tool_calls_independently() {
     }
     frames
         .extend((0..2).map(|choice| frame(choice, &[fixtures::IM_END], Some(FinishReason::Stop))));
+
     let outputs = aggregate(&config, 2, &frames).0.outputs;
     let call = ToolCall {
         id: None,

@@ -127,6 +127,7 @@ impl ChannelParser {
             // Muse repeats the name in the body.
             Some(_) => ParserState::ToolCall,
         };
+
         let has_previous_message = match self.state {
             ParserState::Reasoning => std::mem::replace(&mut self.has_reasoning, true),
             ParserState::Content => std::mem::replace(&mut self.has_content, true),

@@ -179,6 +179,7 @@ mod tests {
             ),
             (Harmony, "Yes<|end|><|start|>assis", ""),
         ];
+
         for (format, text, expected) in cases {
             let (reasoning, content, _) = parse(format, "", text);
             assert_eq!((&*reasoning, &*content), (expected, "Yes"), "{text}");
@@ -205,6 +206,7 @@ mod tests {
             (DeepseekR1, "", tagged, ("hm <b>", "Yes. </think>", 23)),
             (Mistral, "", "[THINK]hm[/THINK]Yes", ("hm", "Yes", 17)),
         ];
+
         for (format, prompt, text, (reasoning, content, tokens)) in cases {
             assert_eq!(
                 parse(format, prompt, text),

@@ -66,6 +66,7 @@ impl ToolParser for DeepSeekParser {
             | ParserState::Name
             | ParserState::Fence => self.pending.push(c),
         }
+
         if let Some(next) = self.next_state(c, out) {
             self.state = next;
             self.pending.clear();
@@ -97,6 +98,7 @@ impl DeepSeekParser {
                 if name == "function" {
                     return Some(ParserState::Name);
                 }
+
                 out.begin_call(name);
                 Some(ParserState::Fence)
             }

@@ -83,6 +83,7 @@ impl ToolParser for DynamoParser {
     fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) {
         let mut text = String::new();
         let found = self.scanner.push(c, &mut text);
+
         if self.parser.is_none() {
             out.push_text(&std::mem::take(&mut text));
             if found.is_none() {
@@ -94,6 +95,7 @@ impl ToolParser for DynamoParser {
         } else if self.call_index.is_none() {
             self.unparsed.push(c);
         }
+
         text.extend(found.map(|index| self.family.crate_tags[index]));
         if !self.nesting.push(c) {
             out.calls.failed = true;

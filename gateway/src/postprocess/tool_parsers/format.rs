@@ -121,6 +121,7 @@ impl ToolFormat {
     pub(super) fn new_parser(self, tools: Arc<[Tool]>) -> Box<dyn ToolParser> {
         let dynamo = |family| Box::new(dynamo::DynamoParser::new(family, Arc::default()));
         let xml = |tags, arguments| Box::new(xml::XmlParser::new(tags, arguments));
+
         match self {
             Self::Hermes => Box::new(hermes::HermesParser::default()),
             Self::Llama3Json => Box::new(llama::LlamaParser::new(tools)),

@@ -34,6 +34,7 @@ impl ToolParser for GemmaParser {
         let mut text = String::new();
         let tag = self.scanner.push_for_tag(c, &mut text);
         let mut json = String::new();
+
         match (self.state, tag) {
             (ParserState::Text, Some(OPEN)) => self.transition(ParserState::Name),
             (ParserState::Text, _) => out.push_text(&text),
@@ -53,6 +54,7 @@ impl ToolParser for GemmaParser {
                 self.transition(ParserState::Arguments);
             }
         }
+
         out.push_arguments(&json);
         if self.state == ParserState::Text {
             out.end_call();

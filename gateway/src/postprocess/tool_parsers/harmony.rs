@@ -41,6 +41,7 @@ impl ToolParser for HarmonyParser {
         let mut text = String::new();
         let tag = self.scanner.push_for_tag(c, &mut text);
         self.on_text(&text, out);
+
         match tag {
             None => {}
             Some(AFTER_CHANNEL | AFTER_ROLE) => {

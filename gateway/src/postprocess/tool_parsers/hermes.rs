@@ -74,10 +74,12 @@ impl ToolCallBlock {
             }
             return false;
         }
+
         if c == '{' {
             self.object = Some(JsonCallParser::new(None));
             return false;
         }
+
         self.raw.push(c);
         let closed = self.raw.ends_with(CLOSE);
         if closed && !self.has_call {

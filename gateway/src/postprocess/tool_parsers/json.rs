@@ -47,6 +47,7 @@ impl JsonValueScanner {
                 ValuePosition::Last
             };
         }
+
         match c {
             '"' => self.in_string = true,
             '{' | '[' => self.depth += 1,
@@ -57,6 +58,7 @@ impl JsonValueScanner {
             }
             _ => {}
         }
+
         ValuePosition::Inside
     }
 }
@@ -111,6 +113,7 @@ impl JsonStringDecoder {
                 }
             }
         }
+
         false
     }
 
@@ -251,6 +254,7 @@ impl JsonCallParser {
         if !self.started {
             self.raw.push(c);
         }
+
         match &mut self.state {
             ParserState::Key => return self.between_members(c, out),
             ParserState::InKey(text) => {
@@ -278,6 +282,7 @@ impl JsonCallParser {
                 return self.after_value_char(position, c, out);
             }
         }
+
         ParseStatus::Incomplete
     }
 

@@ -45,6 +45,7 @@ impl ToolParser for JsonListParser {
             }
             return out.push_text(&text);
         };
+
         if let Some(object) = &mut self.object {
             match object.push(c, out) {
                 ParseStatus::Incomplete if object.is_started() => pending.clear(),
@@ -54,6 +55,7 @@ impl ToolParser for JsonListParser {
             }
             return;
         }
+
         match c {
             '{' => self.object = Some(JsonCallParser::new(None)),
             ']' if out.calls.count > 0 => self.pending = None,

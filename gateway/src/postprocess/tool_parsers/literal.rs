@@ -24,9 +24,11 @@ pub(super) fn value_to_json(text: &str, types: JsonTypes) -> String {
         other if other.starts_with('"') => (other, JsonTypes::UNKNOWN),
         other => (other, JsonTypes::NUMBER),
     };
+
     if (types.contains(literal_type) || !types.contains(JsonTypes::STRING)) && is_json(literal) {
         return literal.to_owned();
     }
+
     if types.excludes_strings() && literal.starts_with(['[', '{']) {
         let mut transcoder = LiteralTranscoder::default();
         let mut json = String::new();
@@ -36,6 +38,7 @@ pub(super) fn value_to_json(text: &str, types: JsonTypes) -> String {
             return json;
         }
     }
+
     quoted(text)
 }
 
@@ -87,6 +90,7 @@ impl LiteralTranscoder {
             self.string = None;
             self.end_string(out);
         }
+
         match c {
             '"' | '\'' if matches!(self.word.as_str(), "" | "r") => {
                 self.string = Some(PythonStringDecoder::new(c, self.word == "r"));
@@ -116,6 +120,7 @@ impl LiteralTranscoder {
             c if c.is_whitespace() && self.word.is_empty() => {}
             c => self.word.push(c),
         }
+
         false
     }
 

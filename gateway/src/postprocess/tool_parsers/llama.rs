@@ -48,10 +48,12 @@ impl ToolParser for LlamaParser {
             }
             return;
         }
+
         if self.after_call && (matches!(c, ';' | ',') || c.is_whitespace()) {
             return;
         }
         self.after_call = false;
+
         let mut text = String::new();
         self.tag.push(c, &mut text);
         if c == '{' {

@@ -47,6 +47,7 @@ impl ToolParser for MistralParser {
                 if self.open_tag.push(c, &mut text).is_some() {
                     self.state = ParserState::Header(String::new());
                 }
+
                 out.push_text(&text);
             }
             ParserState::Header(header) => {

@@ -35,9 +35,11 @@ impl PythonStringDecoder {
             Some(len) if self.quotes == len => return false,
             Some(_) => {}
         }
+
         if self.escape.len() > 1 && !c.is_ascii_hexdigit() {
             out.push_str(&std::mem::take(&mut self.escape));
         }
+
         if !self.escape.is_empty() {
             self.push_escape(c, out);
         } else if c == self.quote {
@@ -53,6 +55,7 @@ impl PythonStringDecoder {
                 out.push(c)
             }
         }
+
         true
     }
 

@@ -70,6 +70,7 @@ impl PythonicParser {
         if continues && self.header.len() < MAX_HEADER_BYTES {
             return self.header.push(c);
         }
+
         let header = std::mem::take(&mut self.header);
         let in_list = std::mem::take(&mut self.in_list);
         let call = header.trim().trim_start_matches(['[', ',']).trim();

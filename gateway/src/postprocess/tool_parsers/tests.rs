@@ -103,6 +103,7 @@ fn hermes_calls() {
         ),
         ("a < b <tool", ("a < b <tool", vec![])),
     ];
+
     for (text, (expected_text, expected_calls)) in cases {
         assert_eq!(
             parse(ToolFormat::Hermes, text),
@@ -136,6 +137,7 @@ fn untagged_llama_calls_require_a_known_tool_name() {
             ("Here: {\"city\": \"Rome\"} and {", vec![]),
         ),
     ];
+
     for (text, (expected_text, expected_calls)) in cases {
         assert_eq!(
             parse(ToolFormat::Llama3Json, text),
@@ -165,6 +167,7 @@ fn mistral_calls_old_and_new() {
         ),
         ("[TOOL_CALLS]nothing", ("[TOOL_CALLS]nothing", vec![])),
     ];
+
     for (text, (expected_text, expected_calls)) in cases {
         assert_eq!(
             parse(ToolFormat::Mistral, text),
@@ -331,6 +334,7 @@ fn arguments_keep_their_bytes_and_schema_types() {
         json!({"city": "null", "unit": null, "note": null, "limit": null}),
         json!({"limit": -1.5, "list": [1, "a", {"b": [true]}], "cycle": "x"}),
     ];
+
     for format in all_formats() {
         for arguments in strings.iter().chain(&others) {
             let call = render_tool_call(format, "f", arguments);
@@ -420,6 +424,7 @@ fn python_literals_become_json() {
             json!({"days": 2, "list": ["x"]}),
         ),
     ];
+
     for (arguments, expected) in cases {
         let output = format!("<|python_start|>[f({arguments}), g()]<|python_end|>");
         let (text, calls) = parse(ToolFormat::Pythonic, &output);

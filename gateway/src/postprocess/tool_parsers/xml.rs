@@ -165,6 +165,7 @@ impl XmlParser {
                 ParserState::Value
             }
         };
+
         self.transition(next);
         if matches!(next, ParserState::BlockStart | ParserState::AfterValue) {
             self.pending.push_str(tag);

@@ -19,6 +19,7 @@ pub(super) fn environment() -> Result<Environment<'static>, Error> {
     let mut environment = Environment::new();
     // Debug mode copies the conversation into every error.
     environment.set_debug(false);
+
     let syntax = SyntaxConfig::builder()
         .trim_blocks(true)
         .lstrip_blocks(true)
@@ -26,8 +27,10 @@ pub(super) fn environment() -> Result<Environment<'static>, Error> {
     environment.set_syntax(syntax);
     environment.set_unknown_method_callback(python_methods::call);
     environment.set_formatter(|out, _state, value| Ok(out.write_str(&to_str(value))?));
+
     environment.add_test("iterable", is_collection);
     environment.add_test("sequence", is_collection);
+
     environment.add_filter("d", default);
     environment.add_filter("default", default);
     environment.add_filter("e", escape);
@@ -40,9 +43,11 @@ pub(super) fn environment() -> Result<Environment<'static>, Error> {
     environment.add_filter("tojson", tojson);
     environment.add_filter("trim", trim);
     environment.add_filter("wordcount", wordcount);
+
     environment.add_function("joiner", minijinja_contrib::globals::joiner);
     environment.add_function("raise_exception", raise_exception);
     environment.add_function("strftime_now", strftime_now);
+
     Ok(environment)
 }
 

@@ -35,11 +35,13 @@ impl MessageFormat {
             });
             render(format, messages.collect()).is_some_and(|prompt| prompt.contains(PROBE_TEXT))
         };
+
         let mut format = Self {
             has_developer_role: has_literal(source, "developer"),
             reasoning_alias: reasoning_alias(source),
             ..Self::default()
         };
+
         let probes: [(&[&'static str], usize); 3] = [
             (&["user"], 0),
             (&["system", "user"], 0),
@@ -56,6 +58,7 @@ impl MessageFormat {
         if format.parts_only_roles.contains(&"user") {
             format.parts_only_roles.extend(["tool", "developer"]);
         }
+
         // A template may name the role without rendering it, as DeepSeek V3.2's does.
         format.has_developer_role &= shows(&format, &["developer", "user"], 0);
         let role = if format.has_developer_role {
@@ -66,10 +69,12 @@ impl MessageFormat {
         format.merges_instructions = !shows(&format, &["system", role, "user"], 0)
             || !shows(&format, &["system", role, "user"], 1)
             || !shows(&format, &["user", "assistant", role, "user"], 2);
+
         if let Some(alias) = format.reasoning_alias {
             let accepts = |content| render(&format, tool_call_probe(alias, content)).is_some();
             format.content_excludes_reasoning = accepts("") && !accepts("text");
         }
+
         format
     }
 

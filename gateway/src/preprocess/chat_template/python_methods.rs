@@ -15,6 +15,7 @@ pub(super) fn call(
     if let Some(result) = value.as_str().and_then(|text| call_str(text, method, args)) {
         return Ok(result);
     }
+
     match (value.kind(), method, args) {
         (ValueKind::String, "index" | "rindex", _) => {
             let position = call(state, value, &method.replace("index", "find"), args)?;
@@ -59,6 +60,7 @@ pub(super) fn strip_set(chars: Option<&str>) -> impl Fn(char) -> bool {
 fn call_str(text: &str, method: &str, args: &[Value]) -> Option<Value> {
     let first = args.first().and_then(Value::as_str);
     let tuple = |parts: [&str; 3]| Value::from(Tuple::from(parts.map(Value::from)));
+
     Some(match method {
         "strip" => text.trim_matches(strip_set(first)).into(),
         "lstrip" => text.trim_start_matches(strip_set(first)).into(),

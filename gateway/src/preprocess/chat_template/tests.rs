@@ -29,6 +29,7 @@ fn supports_hugging_face_extensions() {
         ),
         Ok("b".into())
     );
+
     assert_eq!(
         render("{{ strftime_now('%d %b %Y') }}", &messages),
         Ok("29 Feb 2024".into())
@@ -40,6 +41,7 @@ fn supports_hugging_face_extensions() {
         ),
         Ok("<s>n".into())
     );
+
     assert_eq!(
         render("{{ messages | tojson }}", &messages),
         Ok(r#"[{"role": "user", "content": " a,b "}]"#.into())
@@ -48,6 +50,7 @@ fn supports_hugging_face_extensions() {
         render("{{ none }} {{ true }} {{ ['a'] }}", &messages),
         Ok("None True ['a']".into())
     );
+
     assert_eq!(
         render(
             "a\n  {%- generation -%} b {% endgeneration %}\nc",
@@ -92,6 +95,7 @@ fn golden_renderings_equal_the_reference() {
         .iter()
         .map(|case| list(&case["messages"]))
         .collect();
+
     let template = |source: &str| {
         ChatTemplate::new(
             source,
@@ -101,6 +105,7 @@ fn golden_renderings_equal_the_reference() {
         )
         .expect("compiles")
     };
+
     let compiled = template(smollm);
     for (case, messages) in list(&golden["cases"]).iter().zip(&conversations) {
         assert_eq!(
@@ -108,6 +113,7 @@ fn golden_renderings_equal_the_reference() {
             Ok(case["rendered"].as_str().expect("text"))
         );
     }
+
     for other in list(&golden["templates"]) {
         let source = other["template"].as_str().expect("text");
         let compiled = template(source);

@@ -72,6 +72,7 @@ impl MergeTable {
         if !(1..=MAX_WORD_BYTES).contains(&len) {
             return false;
         }
+
         let mut tokens = [0; MAX_WORD_BYTES];
         for (token, byte) in tokens.iter_mut().zip(word.bytes()) {
             let Some(id) = self.byte_tokens[usize::from(byte)] else {
@@ -79,11 +80,13 @@ impl MergeTable {
             };
             *token = id;
         }
+
         // `merges[i]` joins `tokens[i]` and `tokens[i + 1]`.
         let mut merges = [NO_MERGE; MAX_WORD_BYTES];
         for (merge, pair) in merges.iter_mut().zip(tokens[..len].windows(2)) {
             *merge = self.find_merge(pair[0], pair[1]);
         }
+
         while let Some(index) = (0..len - 1).min_by_key(|index| merges[*index].rank)
             && merges[index].rank != NO_MERGE.rank
         {
@@ -95,6 +98,7 @@ impl MergeTable {
                 merges[left] = self.find_merge(tokens[left], tokens[left + 1]);
             }
         }
+
         ids.extend_from_slice(&tokens[..len]);
         true
     }

@@ -99,6 +99,7 @@ impl CachedBpeEncoder {
         if bpe.dropout.is_some() {
             return None;
         }
+
         let ascii_only = match tokenizer.get_normalizer() {
             None => false,
             Some(normalizer) if serde_json::to_value(normalizer).ok()?["type"] == "NFC" => true,
@@ -106,6 +107,7 @@ impl CachedBpeEncoder {
         };
         let splitters =
             parse_splitters(&serde_json::to_value(tokenizer.get_pre_tokenizer()?).ok()?)?;
+
         let encoder = Self {
             splitters,
             ascii_only,
@@ -114,6 +116,7 @@ impl CachedBpeEncoder {
             ignore_merges: bpe.ignore_merges,
             caches: Mutex::default(),
         };
+
         let ascii_text = SELF_TEST_TEXT.replace(|c: char| !c.is_ascii(), "");
         let passes_self_test = [SELF_TEST_TEXT, &ascii_text].into_iter().all(|text| {
             let encoding = tokenizer.encode_fast(text, false).ok();
@@ -152,6 +155,7 @@ impl CachedBpeEncoder {
         let Some((first, rest)) = splitters.split_first() else {
             return on_word(text);
         };
+
         let mut cursor = 0;
         let mut emit_match = |start: usize, end: usize| {
             if cursor < start {
@@ -160,6 +164,7 @@ impl CachedBpeEncoder {
             cursor = end;
             self.split(rest, &text[start..end], on_word)
         };
+
         match first {
             Splitter::Digits => {
                 let mut offset = 0;
@@ -206,6 +211,7 @@ impl CachedBpeEncoder {
                 }
             }
         }
+
         if cursor < text.len() {
             self.split(rest, &text[cursor..], on_word)?;
         }
@@ -287,6 +293,7 @@ fn parse_splitters(pre_tokenizer: &Json) -> Option<Vec<Splitter>> {
         None => std::slice::from_ref(pre_tokenizer),
     };
     let (last, preceding) = steps.split_last()?;
+
     let pattern = |text: &str| {
         let regex = Box::new(Regex::new(text).ok()?);
         Some(match PatternFamily::from_regex(text) {
@@ -294,6 +301,7 @@ fn parse_splitters(pre_tokenizer: &Json) -> Option<Vec<Splitter>> {
             None => Splitter::Pattern(regex),
         })
     };
+
     let mut splitters = Vec::new();
     for step in preceding {
         splitters.push(match step["type"].as_str()? {
@@ -305,12 +313,14 @@ fn parse_splitters(pre_tokenizer: &Json) -> Option<Vec<Splitter>> {
             _ => return None,
         });
     }
+
     if last["type"] != "ByteLevel" || last["add_prefix_space"] != false {
         return None;
     }
     if last["use_regex"] == true {
         splitters.push(pattern(BYTE_LEVEL)?);
     }
+
     Some(splitters)
 }
 
@@ -328,6 +338,7 @@ mod tests {
         for byte in 0..=255u8 {
             vocab.insert(byte_to_char(byte).to_string(), u32::from(byte).into());
         }
+
         let merges = [
             "t h",
             "th e",
@@ -348,6 +359,7 @@ mod tests {
             let next = vocab.len();
             vocab.insert(merge.replace(' ', ""), next.into());
         }
+
         json!({
             "version": "1.0", "truncation": null, "padding": null, "added_tokens": [], "normalizer": normalizer,
             "pre_tokenizer": {"type": "Sequence", "pretokenizers": steps}, "post_processor": null, "decoder": null,

@@ -90,6 +90,7 @@ impl PatternFamily {
         let start = offset + usize::from(has_prefix);
         let class = class(start)
             .filter(|class| !matches!(class, ByteClass::Whitespace | ByteClass::NonAscii))?;
+
         let max_len = match self {
             Self::Llama3 { .. } if class == ByteClass::Digit && has_prefix => return None,
             Self::Llama3 { max_digits } if class == ByteClass::Digit => max_digits,
@@ -104,6 +105,7 @@ impl PatternFamily {
         if text.get(end).is_some_and(|byte| !byte.is_ascii()) {
             return None;
         }
+
         if class != ByteClass::Symbol || self == Self::Gpt2 {
             return Some(end);
         }

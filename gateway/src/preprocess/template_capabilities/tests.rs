@@ -57,6 +57,7 @@ fn probing_detects_capabilities() {
             format: Some(ToolFormat::Hermes)
         }
     );
+
     let call_style = Some(ToolCallStyle {
         string_arguments: true,
         requires_content: true,
@@ -70,7 +71,9 @@ fn probing_detects_capabilities() {
             format: Some(ToolFormat::Mistral)
         }
     );
+
     assert_eq!(capabilities(CUSTOM_FORMAT).format, None);
+
     let call_style = Some(ToolCallStyle {
         string_arguments: false,
         requires_content: true,

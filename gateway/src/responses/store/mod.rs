@@ -116,6 +116,7 @@ impl ResponseStore {
     ) -> bool {
         let size = response.size();
         let mut tenants = self.tenants.lock();
+
         // Eviction stops once a tenant holds at most `size` bytes. Check that the response can fit
         // before evicting anything.
         let others = tenants.iter().filter(|(name, _)| *name != tenant);
@@ -123,6 +124,7 @@ impl ResponseStore {
         if protected + size > self.capacity {
             return false;
         }
+
         let mut used: usize = tenants.values().map(|held| held.bytes).sum();
         while used + size > self.capacity
             && let Some((_, largest)) = tenants
@@ -134,6 +136,7 @@ impl ResponseStore {
             used -= evicted.size();
             metrics::counter!(Metric::GatewayResponseStoreEvictions.name()).increment(1);
         }
+
         let held = tenants.entry(tenant.to_owned()).or_default();
         held.bytes += size;
         held.expiries.insert(id, now + self.ttl);

@@ -31,6 +31,7 @@ fn with_driver(name: &str, body: impl FnOnce()) {
     if env::var_os(SYSTEM_CUDA_ENV).is_some() {
         return body();
     }
+
     let dir = tempfile::tempdir().unwrap();
     let library = dir.path().join("libcuda.so.1");
     let compiled = Command::new("cc")
@@ -39,6 +40,7 @@ fn with_driver(name: &str, body: impl FnOnce()) {
         .status();
     assert!(compiled.unwrap().success());
     std::os::unix::fs::symlink(&library, dir.path().join("libcuda.so")).unwrap();
+
     let inherited = env::var_os("LD_LIBRARY_PATH").unwrap_or_default();
     let search_path = std::iter::once(dir.path().to_owned()).chain(env::split_paths(&inherited));
     let output = Command::new(env::current_exe().unwrap())
@@ -48,6 +50,7 @@ fn with_driver(name: &str, body: impl FnOnce()) {
         .stderr(Stdio::inherit())
         .output()
         .unwrap();
+
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(
         output.status.success() && stdout.contains("1 passed"),
@@ -143,6 +146,7 @@ fn pull_over_ucx(source: &Region, destination: &Region) {
     producer
         .ucx_version()
         .expect("this test needs UCX; see docs/testing.md");
+
     let region = producer.register(source).unwrap();
     let token = GrantToken([1; 16]);
     let timeout = Duration::from_secs(60);
@@ -153,6 +157,7 @@ fn pull_over_ucx(source: &Region, destination: &Region) {
         expires: Instant::now() + timeout,
     };
     producer.grants().issue(grant).unwrap();
+
     let descriptor = producer.describe(region, 0).unwrap();
     let session = consumer.connect(&descriptor, TransportKind::Ucx).unwrap();
     let checksum = source.checksum(0, SIZE as u64).unwrap();
@@ -160,6 +165,7 @@ fn pull_over_ucx(source: &Region, destination: &Region) {
     let batch = Batch::new(destination, region, pages, token)
         .with_checksums(vec![checksum])
         .with_timeout(timeout);
+
     session.submit(batch).wait().unwrap();
 }
 

@@ -140,16 +140,19 @@ fn host_spills_to_disk_and_both_serve_fetches() {
     let store = open(&options(dir.path(), 2, 8));
     offload_chain(&store, 0, 6);
     wait_idle(&store);
+
     let stats = store.stats();
     assert_eq!(
         (stats.host.blocks, stats.disk.blocks, stats.host.evicted),
         (2, 4, 4)
     );
+
     let hashes = chain(0, 6);
     assert_eq!(store.plan_fetch(&hashes).map(|plan| plan.blocks), Some(6));
     assert_intact(&fetch(&store, 1, &hashes), 0);
     wait_idle(&store);
     assert!(store.stats().disk.bytes_per_second > 0.0);
+
     let mut published: HashMap<Tier, Vec<BlockHash>> = HashMap::new();
     for event in store.take_events() {
         match event {
@@ -165,6 +168,7 @@ fn host_spills_to_disk_and_both_serve_fetches() {
             other => panic!("{other:?}"),
         }
     }
+
     for (tier, stored) in store.inventory() {
         let mut stored: Vec<BlockHash> = stored.into_iter().map(|(_, hash)| hash).collect();
         let published = published.get_mut(&tier).expect("tier has events");
@@ -180,6 +184,7 @@ fn disk_tier_persists_and_respects_capacity() {
     let store = open(&options(dir.path(), 3, 8));
     offload_chain(&store, 0, 6);
     store.close(TIMEOUT);
+
     let store = open(&options(dir.path(), 0, 8));
     let stored: usize = store
         .inventory()
@@ -188,6 +193,7 @@ fn disk_tier_persists_and_respects_capacity() {
         .sum();
     assert_eq!(stored, 6, "close flushes host blocks to disk");
     assert_intact(&fetch(&store, 1, &chain(0, 6)), 0);
+
     offload_chain(&store, 100, 6);
     wait_idle(&store);
     assert_eq!(
@@ -202,6 +208,7 @@ fn disk_tier_persists_and_respects_capacity() {
     );
     assert_intact(&fetch(&store, 2, &chain(100, 6)), 100);
     drop(store);
+
     let store = open(&options(dir.path(), 0, 2));
     assert_eq!(
         store.stats().disk.blocks,
@@ -223,11 +230,13 @@ fn open_checks_lock_capacity_and_spec() {
     let store = open(&settings);
     offload_chain(&store, 0, 2);
     wait_idle(&store);
+
     assert!(matches!(
         OffloadStore::open(&settings, SPEC),
         Err(DiskError::InUse(_))
     ));
     drop(store);
+
     let small = options(dir.path(), 0, 0);
     let small = OffloadOptions {
         disk: Some(DiskOptions {
@@ -244,6 +253,7 @@ fn open_checks_lock_capacity_and_spec() {
             ..
         })
     ));
+
     let other = OffloadBlockSpec {
         layout_digest: 8,
         ..SPEC
@@ -256,6 +266,7 @@ fn open_checks_lock_capacity_and_spec() {
         0,
         "blocks of another layout are discarded"
     );
+
     assert!(
         OffloadStore::open(&OffloadOptions::default(), SPEC)
             .expect("open with offloading disabled")
@@ -282,15 +293,18 @@ fn torn_index_and_corrupt_blocks_are_misses() {
     let store = open(&settings);
     offload_chain(&store, 0, 4);
     store.close(TIMEOUT);
+
     let index = dir.path().join("index");
     let blocks = dir.path().join("blocks");
     // Tear the last index record, which belongs to block 0.
     let bytes = fs::read(&index).expect("index file exists");
     fs::write(&index, &bytes[..bytes.len() - 10]).expect("write truncated index");
+
     // Flip a bit in the second slot, which stores block 2.
     let mut content = fs::read(&blocks).expect("read block file");
     content[SLOT_BYTES as usize + 300] ^= 1;
     fs::write(&blocks, &content).expect("write corrupted block file");
+
     let store = open(&settings);
     assert_eq!(store.stats().disk.blocks, 3);
     let found = fetch(&store, 1, &chain(0, 4));
@@ -302,6 +316,7 @@ fn torn_index_and_corrupt_blocks_are_misses() {
     );
     assert_eq!(store.stats().disk.blocks, 2, "the corrupt block is removed");
     drop(store);
+
     // Truncate the block file in the middle of a slot.
     fs::write(&blocks, &content[..SLOT_BYTES as usize / 2]).expect("write truncated block file");
     let store = open(&settings);
@@ -310,6 +325,7 @@ fn torn_index_and_corrupt_blocks_are_misses() {
         (store.stats().disk.read_errors, store.stats().disk.blocks),
         (2, 0)
     );
+
     offload_chain(&store, 0, 4);
     wait_idle(&store);
     assert_intact(&fetch(&store, 2, &chain(0, 4)), 0);
@@ -450,6 +466,7 @@ fn hung_disk_does_not_block_callers() {
     offload_chain(&store, 0, 8);
     wait_idle(&store);
     let hashes = chain(0, 8);
+
     file.set(FaultMode::Hangs);
     assert!(store.plan_fetch(&hashes).is_some());
     store.fetch(FetchId(1), &hashes);
@@ -457,9 +474,11 @@ fn hung_disk_does_not_block_callers() {
     // Queued reads also count as pending. The wait estimate grows only once a read is in flight.
     wait_until("a read is in flight", || store.stats().disk_wait_ms > 100.0);
     assert!(store.poll_results(Duration::from_millis(1)).is_empty());
+
     // A timeout cancels the queued reads. Only those in flight remain.
     store.finish_fetch(FetchId(1), true, &[]);
     wait_until("the queue is empty", || store.stats().pending_reads <= 4);
+
     // Writes beyond the queue limit are dropped.
     for from in 0..10_000 {
         offload_chain(&store, 1_000 + from, 1);
@@ -469,6 +488,7 @@ fn hung_disk_does_not_block_callers() {
     }
     assert!(store.stats().disk.dropped > 0);
     assert!(store.stats().pending_writes as usize <= MAX_WRITE_QUEUE_BYTES / BLOCK_BYTES + 1);
+
     // The cost model stops choosing a stalled disk.
     wait_until("fetches are no longer planned", || {
         store.plan_fetch(&hashes).is_none()
@@ -480,15 +500,18 @@ fn hung_disk_does_not_block_callers() {
         store.stats().disk_wait_ms > 1_000.0,
         "the stall is reported to routers"
     );
+
     file.set(FaultMode::Healthy);
     wait_until("reads resume", || store.stats().pending_reads == 0);
     assert_eq!(store.stats().timeouts, 1);
     wait_idle(&store);
+
     // The queued writes have evicted the first chain.
     offload_chain(&store, 500, 1);
     wait_idle(&store);
     assert_intact(&fetch(&store, 2, &chain(500, 1)), 500);
     store.check_invariants();
+
     file.set(FaultMode::Hangs);
     store.fetch(FetchId(3), &chain(500, 1));
     wait_until("readers hang", || store.stats().pending_reads > 0);

@@ -20,17 +20,20 @@ fn stream_reads_both_tiers_concurrently_with_engine_fetch() {
     let store = open(&options(dir.path(), 4, 60));
     offload_chain(&store, 0, 40);
     wait_idle(&store);
+
     let reader = store.reader();
     assert!(
         reader.read(&chain(500, 3), READ_TIMEOUT).is_none(),
         "the chain is not offloaded"
     );
+
     let mut hashes = chain(0, 40);
     hashes.extend(chain(700, 2));
     let mut stream = reader
         .read(&hashes, READ_TIMEOUT)
         .expect("chain is offloaded");
     assert_eq!(stream.num_blocks(), 40);
+
     // This engine fetch and the stream are both numbered 1, but must not receive each other's
     // results.
     let reader_thread = std::thread::spawn(move || (read_to_end(&mut stream, 0), stream));
@@ -45,6 +48,7 @@ fn stream_reads_both_tiers_concurrently_with_engine_fetch() {
         (1..=4).contains(&host),
         "the latest blocks should be on the host: {source_tiers:?}"
     );
+
     let before = store.stats();
     drop(stream);
     let stats = store.stats();
@@ -55,6 +59,7 @@ fn stream_reads_both_tiers_concurrently_with_engine_fetch() {
         ),
         (40, host as u64)
     );
+
     // Dropping a stream early must not leak pins.
     let mut partial = reader
         .read(&hashes, READ_TIMEOUT)
@@ -62,6 +67,7 @@ fn stream_reads_both_tiers_concurrently_with_engine_fetch() {
     assert!(partial.next_block().is_some());
     drop(partial);
     wait_idle(&store);
+
     drop(store);
     assert!(
         reader.read(&hashes, READ_TIMEOUT).is_none(),
@@ -75,12 +81,14 @@ fn stream_ends_at_unreadable_or_corrupt_block() {
     let (store, file) = open_faulty(dir.path());
     offload_chain(&store, 0, 12);
     wait_idle(&store);
+
     let mut stream = store
         .reader()
         .read(&chain(0, 12), READ_TIMEOUT)
         .expect("chain is offloaded");
     assert!(stream.next_block().is_some());
     wait_until("read-ahead completes", || store.stats().pending_reads == 0);
+
     file.set(FaultMode::Unreadable);
     let received = 1 + read_from(&mut stream, 1);
     assert!(
@@ -90,6 +98,7 @@ fn stream_ends_at_unreadable_or_corrupt_block() {
     drop(stream);
     wait_idle(&store);
     assert!(store.stats().disk.read_errors > 0);
+
     // Corrupt the remaining blocks.
     file.set(FaultMode::Healthy);
     let remaining = store
@@ -98,6 +107,7 @@ fn stream_ends_at_unreadable_or_corrupt_block() {
         .expect("prefix is still offloaded")
         .num_blocks();
     assert_eq!(remaining as u32, received, "unreadable blocks are removed");
+
     file.pages
         .lock()
         .expect("lock")
@@ -130,6 +140,7 @@ fn stream_times_out_on_hung_disk() {
     let (store, file) = open_faulty(dir.path());
     offload_chain(&store, 0, 8);
     wait_idle(&store);
+
     file.set(FaultMode::Hangs);
     let mut stream = store
         .reader()
@@ -137,11 +148,13 @@ fn stream_times_out_on_hung_disk() {
         .expect("stall is not yet detected");
     assert!(!stream.is_next_ready() && stream.next_block().is_none());
     drop(stream);
+
     wait_until("the queue is empty", || store.stats().pending_reads <= 4);
     wait_until("new streams are rejected", || {
         store.reader().read(&chain(0, 8), READ_TIMEOUT).is_none()
     });
     assert!(store.stats().skipped_stalled >= 8);
+
     file.set(FaultMode::Healthy);
     wait_until("reads resume", || store.stats().pending_reads == 0);
     assert_eq!(

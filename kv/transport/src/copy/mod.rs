@@ -42,6 +42,7 @@ pub(crate) unsafe fn copy_page(from: *const u8, to: *mut u8, len: usize, checksu
             }
         };
     }
+
     if disjoint {
         // SAFETY: the caller guarantees valid ranges, and they do not overlap.
         unsafe { ptr::copy_nonoverlapping(from, to, len) };
@@ -49,6 +50,7 @@ pub(crate) unsafe fn copy_page(from: *const u8, to: *mut u8, len: usize, checksu
         // SAFETY: the caller guarantees valid ranges.
         unsafe { ptr::copy(from, to, len) };
     }
+
     if checksum {
         // SAFETY: the caller has exclusive access to `to`.
         page_checksum(unsafe { std::slice::from_raw_parts(to, len) })

@@ -12,6 +12,7 @@ fn assert_matches_reference(len: usize, from: usize, to: usize) {
     let align_offset = bytes.as_ptr().align_offset(32);
     let mut expected = bytes.clone();
     expected.copy_within(from..from + len, to + align_offset);
+
     for checksum in [false, true] {
         let mut copied = bytes.clone();
         let expected_checksum = page_checksum(&bytes[from..from + len]);
@@ -20,6 +21,7 @@ fn assert_matches_reference(len: usize, from: usize, to: usize) {
         } else {
             bytes.as_ptr().wrapping_add(from)
         };
+
         // SAFETY: both ranges lie in their vectors.
         let actual = unsafe {
             copy_page(
@@ -30,6 +32,7 @@ fn assert_matches_reference(len: usize, from: usize, to: usize) {
             )
         };
         fence();
+
         assert_eq!(
             actual,
             if checksum { expected_checksum } else { 0 },
@@ -37,6 +40,7 @@ fn assert_matches_reference(len: usize, from: usize, to: usize) {
         );
         assert!(copied == expected, "{len} bytes from {from} to {to}");
     }
+
     // Within one buffer, where the ranges may overlap.
     // SAFETY: both ranges lie in the vector.
     unsafe {

@@ -156,6 +156,7 @@ unsafe fn copy_stripes<const CHECKSUM: bool>(
 #[target_feature(enable = "avx2")]
 pub(super) unsafe fn copy<const CHECKSUM: bool>(from: *const u8, to: *mut u8, len: usize) -> u64 {
     let mut lanes = init_accumulators();
+
     // XXH3 handles the final stripe separately, even if the input ends on a block boundary.
     let blocks = (len - 1) / BLOCK;
     for block in 0..blocks {
@@ -166,6 +167,7 @@ pub(super) unsafe fn copy<const CHECKSUM: bool>(from: *const u8, to: *mut u8, le
             lanes = scramble(lanes);
         }
     }
+
     let offset = blocks * BLOCK;
     let rest = (len - 1 - offset) / STRIPE;
     // SAFETY: `offset + rest * STRIPE < len` and `rest < 16`. The tail ends at `len`, and
@@ -181,6 +183,7 @@ pub(super) unsafe fn copy<const CHECKSUM: bool>(from: *const u8, to: *mut u8, le
             to.add(tail),
             len - tail,
         );
+
         if !CHECKSUM {
             return 0;
         }

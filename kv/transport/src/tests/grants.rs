@@ -60,28 +60,33 @@ fn grant_expires_renews_and_is_removed_after_last_use() {
         ranges,
         expires: expiry,
     };
+
     assert_eq!(grants.issue(grant.clone()), Ok(()));
     assert_eq!(
         grants.issue(grant),
         Err(PeerRejection::Busy),
         "duplicate token"
     );
+
     let guard = grants
         .authorize(token(1), RegionId(0), [(0, 100)], now)
         .expect("access is authorized");
     assert_eq!(guard.check_valid(now), Ok(()));
     assert_eq!(guard.check_valid(expiry), Err(PeerRejection::Expired));
+
     assert!(grants.renew(token(1), expiry + Duration::from_millis(10), now));
     assert_eq!(guard.check_valid(expiry), Ok(()));
     assert!(
         !grants.renew(token(1), expiry, expiry + Duration::from_secs(1)),
         "an expired lease cannot be renewed"
     );
+
     assert_eq!(
         grants.remove_expired(expiry + Duration::from_secs(1)),
         vec![],
         "an expired grant is kept while in use"
     );
+
     assert_eq!(grants.revoke(token(1)), 1);
     assert_eq!(guard.check_valid(now), Err(PeerRejection::UnknownGrant));
     assert!(
@@ -90,6 +95,7 @@ fn grant_expires_renews_and_is_removed_after_last_use() {
             .is_err()
     );
     assert_eq!((grants.in_flight(token(1)), grants.len()), (1, 1));
+
     drop(guard);
     assert_eq!((grants.in_flight(token(1)), grants.len()), (0, 0));
 }

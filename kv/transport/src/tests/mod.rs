@@ -53,6 +53,7 @@ fn long_batch(local: &Region, descriptor: &RegionDescriptor, grant: GrantToken) 
         remote: 0,
         len,
     };
+
     Batch::new(
         local,
         descriptor.region,
@@ -183,6 +184,7 @@ fn check_rejections(case: TransportCase) {
         .peer
         .grant(3, PAGE_BYTES..4 * PAGE_BYTES, LONG_LEASE_MS);
     fixture.peer.grant(4, 0..REGION_BYTES, 0);
+
     let page = |remote: u64, len: u32| Page {
         local: 0,
         remote,
@@ -224,6 +226,7 @@ fn check_rejections(case: TransportCase) {
         assert_eq!(outcome, Err(TransferError::Rejected(reason)), "{reason}");
         fixture.assert_pull_succeeds();
     }
+
     let outside = vec![
         page(0, 1),
         Page {
@@ -234,6 +237,7 @@ fn check_rejections(case: TransportCase) {
     ];
     let outcome = fixture.session.submit(fixture.batch(outside, 1)).wait();
     assert_eq!(outcome, Err(TransferError::OutOfBounds { page: 1 }));
+
     fixture.peer.wait_until_released(&[3]);
     assert_eq!(fixture.peer.call("revoke 3"), "0");
     let outcome = fixture
@@ -281,14 +285,17 @@ fn wait_until_started(transfer: &Transfer) {
 fn check_peer_crash(case: TransportCase) {
     let mut fixture = Fixture::new(case);
     fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
+
     let transfer = fixture.session.submit(long_batch(
         &fixture.local,
         &fixture.peer.descriptor,
         token(1),
     ));
     wait_until_started(&transfer);
+
     fixture.peer.signal(Signal::KILL);
     assert_eq!(transfer.wait(), Err(TransferError::PeerDisconnected));
+
     let next_result = fixture
         .session
         .submit(fixture.batch(scattered_pages(1), 1))
@@ -300,6 +307,7 @@ fn check_peer_crash(case: TransportCase) {
         ),
         "{next_result:?}"
     );
+
     // A restarted peer has a new host ID, region and grants.
     fixture.peer = Peer::start(fixture.case);
     fixture.session = fixture
@@ -354,11 +362,13 @@ fn check_cancellation(case: TransportCase) {
 
     // Dropping a transfer cancels it and releases its guard.
     struct DropCounter(Arc<AtomicUsize>);
+
     impl Drop for DropCounter {
         fn drop(&mut self) {
             self.0.fetch_add(1, Ordering::SeqCst);
         }
     }
+
     let drops = Arc::new(AtomicUsize::new(0));
     let batch = long_batch(&fixture.local, &fixture.peer.descriptor, token(1));
     drop(
@@ -375,6 +385,7 @@ fn check_lease_expiry(case: TransportCase) {
     let mut fixture = Fixture::new(case);
     fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
     fixture.peer.grant(5, 0..SPARSE_BYTES, 150);
+
     // The batch writes 4 GB of untouched memory, which takes much longer than the 150 ms lease.
     let transfer = fixture.session.submit(long_batch(
         &fixture.local,
@@ -385,12 +396,14 @@ fn check_lease_expiry(case: TransportCase) {
         transfer.wait(),
         Err(TransferError::Rejected(PeerRejection::Expired))
     );
+
     fixture.assert_pull_succeeds();
 }
 
 fn check_overlapping_pages(case: TransportCase) {
     let mut fixture = Fixture::new(case);
     fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
+
     let pages = vec![
         Page {
             local: 99,
@@ -503,13 +516,16 @@ fn ucx_over_tcp_survives_repeated_connection_resets() {
         one_sided: true,
     });
     fixture.peer.grant(1, 0..REGION_BYTES, LONG_LEASE_MS);
+
     for _ in 0..50 {
         let mut batch = long_batch(&fixture.local, &fixture.peer.descriptor, token(1));
         batch.pages.truncate(64);
+
         // The first page fails verification, so the client closes its socket with data unread.
         let transfer = fixture.session.submit(batch.with_checksums(vec![0; 64]));
         assert_eq!(transfer.wait(), Err(TransferError::Checksum { page: 0 }));
     }
+
     fixture.assert_pull_succeeds();
     fixture.peer.wait_until_released(&[1]);
 }
@@ -539,11 +555,13 @@ fn ucx_and_shm_release_deregistered_regions() {
 fn in_process_pair() -> (Fabric, Fabric, Region, RegionDescriptor) {
     let client = fabric(31);
     let server = fabric(32);
+
     let remote = Region::private(REGION_BYTES).expect("allocate region");
     remote
         .write(0, &pattern(7, REGION_BYTES))
         .expect("in bounds");
     let id = server.register(&remote).expect("register memory");
+
     let expires = Instant::now() + Duration::from_millis(LONG_LEASE_MS);
     let grant = Grant {
         token: token(1),
@@ -552,6 +570,7 @@ fn in_process_pair() -> (Fabric, Fabric, Region, RegionDescriptor) {
         expires,
     };
     server.grants().issue(grant).expect("issue grant");
+
     let descriptor = server.describe(id, 9).expect("build region descriptor");
     (client, server, remote, descriptor)
 }
@@ -563,6 +582,7 @@ fn mem_pulls_and_detects_peer_shutdown() {
         .connect_fastest(&descriptor)
         .expect("connect to peer");
     assert_eq!(session.kind(), TransportKind::Mem);
+
     let local = Region::shared("local", SPARSE_BYTES).expect("allocate region");
     let pages = scattered_pages(NUM_PAGES);
     let expected = page_checksums(&pages);
@@ -575,6 +595,7 @@ fn mem_pulls_and_detects_peer_shutdown() {
     );
     let checksum = |page: &Page| local.checksum(page.local, page.len.into()).unwrap();
     assert_eq!(pages.iter().map(checksum).collect::<Vec<_>>(), expected);
+
     let rejected = session
         .submit(Batch::new(
             &local,
@@ -589,6 +610,7 @@ fn mem_pulls_and_detects_peer_shutdown() {
     wait_until_started(&transfer);
     drop(server);
     assert_eq!(transfer.wait(), Err(TransferError::PeerDisconnected));
+
     let next_result = session
         .submit(Batch::new(&local, descriptor.region, pages, token(1)))
         .wait();
@@ -599,11 +621,13 @@ fn mem_pulls_and_detects_peer_shutdown() {
 fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
     let (_client, server, remote, descriptor) = in_process_pair();
     let batch = long_batch(&remote, &descriptor, token(1));
+
     let host = crate::server_state::Host::find(descriptor.host).unwrap();
     let wait = host.shutdown.wait_context(Some(batch.timeout));
     let address = descriptor.socket_addr(TransportKind::Tcp).unwrap();
     let tls = descriptor.tls_config().unwrap();
     let stream = crate::stream::MaybeTlsStream::connect(address, Some(&tls), &wait).unwrap();
+
     let request = crate::protocol::Request {
         op: crate::protocol::Op::Pull,
         region: batch.remote,
@@ -614,6 +638,7 @@ fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
     };
     stream.send(&request.encode(), &wait).unwrap();
     stream.receive(&mut [0; 1024], &wait).unwrap();
+
     for _ in 0..1_000 {
         remote
             .write(0, &[1; PAGE_BYTES])
@@ -650,6 +675,7 @@ fn selects_shm_locally_and_tcp_across_machines() {
         ucx_transports: None,
         one_sided: false,
     });
+
     let local_session = fabric
         .connect_fastest(&peer.descriptor)
         .expect("connect to peer");
@@ -703,6 +729,7 @@ fn selects_shm_locally_and_tcp_across_machines() {
             .kind(),
         TransportKind::Tcp
     );
+
     let other = RegionDescriptor {
         version: PROTOCOL_VERSION + 1,
         ..peer.descriptor.clone()
@@ -734,6 +761,7 @@ fn reports_partial_progress_and_rejects_when_queue_is_full() {
         session.submit(small_batch()).wait(),
         Err(TransferError::Rejected(PeerRejection::Busy))
     );
+
     drop(session);
     assert_eq!(transfer.wait(), Err(TransferError::Cancelled));
     for queued in waiting {

@@ -119,11 +119,13 @@ fn peer_process() {
         .write(0, &pattern(7, REGION_BYTES))
         .expect("in bounds");
     let id = fabric.register(&region).expect("register memory");
+
     let descriptor = fabric.describe(id, 0).expect("build region descriptor");
     println!(
         "\nPEER {}",
         serde_json::to_string(&descriptor).expect("json")
     );
+
     for line in std::io::stdin().lines().map_while(Result::ok) {
         let args: Vec<&str> = line.split(' ').collect();
         let number = |index: usize| {
@@ -131,6 +133,7 @@ fn peer_process() {
                 .parse::<u64>()
                 .expect("numeric command argument")
         };
+
         match args[0] {
             "grant" => {
                 let expires = Instant::now() + Duration::from_millis(number(4));
@@ -185,6 +188,7 @@ pub(super) fn kill_consumer_mid_transfer(case: TransportCase, producer: &RegionD
         offers,
         ..producer.clone()
     };
+
     let mut command = child_command("consumer_process", case);
     command
         .env(
@@ -193,12 +197,14 @@ pub(super) fn kill_consumer_mid_transfer(case: TransportCase, producer: &RegionD
         )
         .stdin(Stdio::null());
     let mut child = command.spawn().expect("spawn consumer");
+
     let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
     assert_eq!(
         read_response(&mut stdout),
         "true",
         "the transfer must still be running"
     );
+
     child.kill().expect("kill consumer");
     child.wait().expect("wait for consumer");
 }

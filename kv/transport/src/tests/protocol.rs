@@ -61,6 +61,7 @@ fn every_status_round_trips() {
         PeerRejection::Malformed,
         PeerRejection::NotOffered,
     ];
+
     for reason in reasons {
         assert_eq!(decode_response(&encode_response(Err(reason))), Err(reason));
     }

@@ -78,11 +78,13 @@ impl Fixture {
             expires: Instant::now() + TIMEOUT,
         };
         host.grants.issue(grant).unwrap();
+
         let (sender, in_flight_at_drop) = mpsc::channel();
         let backend = Arc::new(FailingWorker {
             grants: host.grants.clone(),
             in_flight_at_drop: sender,
         });
+
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (credentials, tls) = TlsCredentials::generate().unwrap();
@@ -92,9 +94,11 @@ impl Fixture {
             allow_plaintext: false,
         };
         server::start(&host, Some(tcp), None, Some(backend)).unwrap();
+
         let tls = credentials.client_config().unwrap();
         let wait = host.shutdown.wait_context(Some(TIMEOUT));
         let stream = MaybeTlsStream::connect(address, Some(&tls), &wait).unwrap();
+
         Self {
             host,
             region,

@@ -92,6 +92,7 @@ pub(super) fn send_pages(
 ) -> Result<(), TransferError> {
     let mut fragmenter = Fragmenter::default();
     let mut inflight: VecDeque<Request> = VecDeque::with_capacity(MAX_INFLIGHT_OPS);
+
     loop {
         while inflight.len() < MAX_INFLIGHT_OPS
             && let Some(fragment) = fragmenter.next_fragment(pages)
@@ -106,6 +107,7 @@ pub(super) fn send_pages(
             }
             wait(false)?;
         }
+
         let Some(request) = inflight.front() else {
             return Ok(());
         };
@@ -190,6 +192,7 @@ impl ReceiveState {
         if verify && !is_whole_page {
             self.hasher.get_or_insert_with(XxHash3_64::new).write(bytes);
         }
+
         // SAFETY: `to` is in bounds and part of a page that `guard` has write-locked; `bytes` is
         // UCX's buffer.
         let checksum =

@@ -76,6 +76,7 @@ impl UcxClientConfig {
     fn connect(&self, progress: &TransferProgress) -> Result<UcxConnection, TransferError> {
         let socket = MaybeTlsStream::connect(self.control, Some(&self.tls), progress)?;
         let worker = Worker::new(&self.backend.context)?;
+
         let receiver = Rc::<MessageReceiver>::default();
         let (local_address, windows) = if self.use_messages {
             let handler = Rc::clone(&receiver);
@@ -125,6 +126,7 @@ impl UcxClientConfig {
         if !(1..=MAX_ADDRESS_BYTES).contains(&len) {
             return Err(PeerRejection::Malformed.into());
         }
+
         let mut address = vec![0; len];
         socket.receive(&mut address, progress)?;
         Ok(address)
@@ -153,6 +155,7 @@ impl TransportClient for UcxClient {
             .iter()
             .find(|(id, ..)| *id == batch.remote)
             .ok_or(PeerRejection::UnknownRegion)?;
+
         // Declared before `connection`, so that after an error pending operations end before their
         // pages are unlocked or deregistered.
         let mut guard;
@@ -199,6 +202,7 @@ impl TransportClient for UcxClient {
             registration: registration.as_deref(),
         };
         transfer.run(control, &mut guard)?;
+
         progress.advance(batch.pages.len());
         self.connection = Some(connection);
         Ok(())
@@ -269,6 +273,7 @@ impl RmaTransfer<'_> {
             .pages
             .get(index)
             .ok_or(TransferError::OutOfBounds { page: index })?;
+
         let page_offset = u64::from(segment.page_offset);
         let bytes = u64::from(segment.bytes);
         let remote = page

@@ -163,6 +163,7 @@ impl UcxTransport {
         boot_id: Option<String>,
     ) -> Result<Self, TransferError> {
         let context = config.open_context()?;
+
         let ucx = Self {
             backend: Arc::new(UcxBackend {
                 regions: Mutex::default(),

@@ -56,6 +56,7 @@ impl WorkerPoller {
             self.last_active = Instant::now();
             return Ok(PollOutcome::Progressed);
         }
+
         if self.last_active.elapsed() < SPIN_DURATION {
             // The peer may share this core.
             thread::yield_now();
@@ -64,6 +65,7 @@ impl WorkerPoller {
         if !worker.arm()? {
             return Ok(PollOutcome::Idle);
         }
+
         let fds: Vec<BorrowedFd<'_>> = std::iter::once(worker.event_fd())
             .chain(extra_fds.iter().copied())
             .collect();

@@ -66,6 +66,7 @@ impl TwoSidedTransfer<'_> {
         loop {
             let (verified, complete) = self.connection.receiver.status()?;
             self.progress.advance(verified);
+
             if complete {
                 // The final response confirms that this client's access permission did not expire
                 // while the server read the pages.

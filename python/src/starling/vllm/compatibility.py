@@ -31,6 +31,7 @@ def check_version(version: str) -> None:
 def check_config(config: VllmConfig, cache: KVCacheConfig) -> None:
     transfer = config.kv_transfer_config
     parallel = config.parallel_config
+
     if transfer.kv_role != "kv_both" or transfer.kv_load_failure_policy != "recompute":
         raise UnsupportedEngineError(
             'set "kv_role":"kv_both" and "kv_load_failure_policy":"recompute" '
@@ -40,6 +41,7 @@ def check_config(config: VllmConfig, cache: KVCacheConfig) -> None:
         raise UnsupportedEngineError("context parallelism is not supported")
     if config.weight_transfer_config is not None:
         raise UnsupportedEngineError("--weight-transfer-config changes the weights at run time")
+
     specs = [group.kv_cache_spec for group in cache.kv_cache_groups]
     layers = [
         layer for spec in specs for layer in getattr(spec, "kv_cache_specs", {"": spec}).values()
@@ -48,6 +50,7 @@ def check_config(config: VllmConfig, cache: KVCacheConfig) -> None:
         raise UnsupportedEngineError(
             "the model's attention is not causal, so prefixes cannot be reused"
         )
+
     kinds = {type(layer).__name__ for layer in layers}
     if len(specs) != 1 or not kinds <= SUPPORTED_CACHE_SPECS:
         raise UnsupportedEngineError(

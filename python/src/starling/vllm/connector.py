@@ -60,6 +60,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         self, vllm_config: VllmConfig, role: base.KVConnectorRole, kv_cache_config: KVCacheConfig
     ) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
+
         options = vllm_config.kv_transfer_config.kv_connector_extra_config
         self._socket = options.get("socket")
         if not isinstance(self._socket, str):
@@ -67,16 +68,20 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
                 'set "kv_connector_extra_config":{"socket":"PATH"} in --kv-transfer-config, '
                 "where PATH is the Starling node's --kv-connector-socket"
             )
+
         self._timeout_seconds = options.get("timeout_seconds", DEFAULT_TIMEOUT_SECONDS)
         if not isinstance(self._timeout_seconds, int | float) or self._timeout_seconds <= 0:
             raise ValueError("timeout_seconds in --kv-transfer-config must be a positive number")
+
         if rank := getattr(vllm_config.parallel_config, "data_parallel_index", 0):
             self._socket = f"{self._socket}.{rank}"
+
         self._client: NodeClient | None = None
         self._scheduler: ConnectorScheduler | None = None
         self._export: RankExport | None = None
         self._loads: LoadResults | None = None
         self._is_disabled = False
+
         try:
             compatibility.check_version(vllm.__version__)
             compatibility.check_config(vllm_config, kv_cache_config)
@@ -215,6 +220,7 @@ def _export_cache(
     pages = compatibility.describe_pages(layout, cache)
     if len({layer.untyped_storage().data_ptr() for layer in layers.values()}) != 1:
         raise UnsupportedEngineError("the layers of the KV cache are not in one allocation")
+
     storage = next(iter(layers.values())).untyped_storage()
     export = RankExport(boot_id=_boot_id())
     memory: object
@@ -229,6 +235,7 @@ def _export_cache(
         device = ["cuda", *torch.cuda.get_device_capability(storage.device)]
     else:
         raise UnsupportedEngineError("the KV cache must be on a CPU or an NVIDIA GPU")
+
     backends = connector_utils.get_current_attn_backends(config)
     page_format = {
         "device": device,
@@ -236,6 +243,7 @@ def _export_cache(
         "backends": sorted(backend.get_name() for backend in backends),
         "layers": [[name, str(layer.dtype), *layer.shape[1:]] for name, layer in layers.items()],
     }
+
     export.description = {"memory": memory, "pages": pages, "page_format": page_format}
     return export
 

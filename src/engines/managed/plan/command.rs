@@ -43,6 +43,7 @@ impl EngineCommand {
         let (entry_point, detected) = (0..argv.len())
             .find_map(|index| Some((index, detect_engine(&argv[index..])?)))
             .unzip();
+
         match leading_words(&argv) {
             ("docker" | "podman", _) => return Err(LaunchError::Container),
             ("sh" | "bash", "-c" | "-lc") if detected.is_none() => {

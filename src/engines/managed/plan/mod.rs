@@ -101,6 +101,7 @@ impl LaunchPlan {
             self.add_flag("--host", "127.0.0.1");
             "127.0.0.1"
         });
+
         let port = match flags.value(&["port"]).map(str::parse::<u16>) {
             Some(Ok(port @ 1..)) => port,
             Some(_) => return Err(LaunchError::InvalidPort),
@@ -235,6 +236,7 @@ impl LaunchPlan {
             (true, false) => self.subscribe_to_user_publisher(command),
             (true, true) => {}
         }
+
         Ok(())
     }
 
@@ -260,6 +262,7 @@ impl LaunchPlan {
             }
             _ => config["publisher"] == "zmq",
         };
+
         let events = config["endpoint"].as_str().unwrap_or("tcp://*:5557");
         // The engines bind these endpoints, and connect to any other.
         let is_bound = ["*", "::", "ipc://"]

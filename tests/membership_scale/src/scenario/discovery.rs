@@ -19,12 +19,14 @@ pub(super) fn directory(options: &ScenarioOptions) -> ScenarioOutcome {
             record.instances = (0..MODELS_PER_NODE).filter_map(instance).collect()
         });
     }
+
     let start = world.traffic_snapshot();
     let sync_time = wait_until(&mut world, |world| world.records_converged());
     let sync_rates = world.rates_since(&start);
     options.log_progress(&world, "all records replicated");
     let sync_bytes = sync_rates.tcp * sync_time;
     world.run(20 * SECOND);
+
     let mut label_latency = 0.0_f64;
     let mut instance_latency = 0.0_f64;
     for round in 0..5 {
@@ -40,10 +42,12 @@ pub(super) fn directory(options: &ScenarioOptions) -> ScenarioOutcome {
             }));
     }
     options.log_progress(&world, "all changes propagated");
+
     let snapshot = world.traffic_snapshot();
     world.run(60 * SECOND);
     let idle_rates = world.rates_since(&snapshot);
     options.converge(&mut world, "the end");
+
     let measurements = vec![
         Measurement::at_most("initial replication of all records", sync_time, "s", 10.0),
         Measurement::informational(

@@ -24,6 +24,7 @@ pub(super) fn isolate(options: &ScenarioOptions) -> ScenarioOutcome {
 /// Partitions `nodes` from the rest for a minute, then heals the network.
 fn partition_and_heal(options: &ScenarioOptions, nodes: &[usize]) -> ScenarioOutcome {
     let mut world = options.converged_world();
+
     (0..options.nodes).for_each(|node| world.mark_faulty(node));
     nodes.iter().for_each(|node| world.set_group(*node, 1));
     world.network.partition(0, 1);
@@ -31,11 +32,13 @@ fn partition_and_heal(options: &ScenarioOptions, nodes: &[usize]) -> ScenarioOut
     let unaware = (0..options.nodes)
         .filter(|node| world.views.num_listed(*node) == options.nodes - 1)
         .count();
+
     world.network.heal();
     let elapsed = options.converge(&mut world, "the heal");
     (0..options.nodes).for_each(|node| world.mark_healthy(node));
     world.run(20 * SECOND);
     options.converge(&mut world, "the idle period");
+
     let measurements = vec![
         Measurement::at_most("convergence after healing", elapsed, "s", 15.0),
         Measurement::at_most(
@@ -53,6 +56,7 @@ pub(super) fn asymmetric_partition(options: &ScenarioOptions) -> ScenarioOutcome
     let mut world = options.converged_world();
     let victim = options.nodes - 1;
     world.set_group(victim, 1);
+
     let mut elapsed = 0.0_f64;
     let mut phase_counts = [0.0; 2];
     for (phase, (from, to)) in [(1, 0), (0, 1)].into_iter().enumerate() {
@@ -61,12 +65,14 @@ pub(super) fn asymmetric_partition(options: &ScenarioOptions) -> ScenarioOutcome
         world.network.block(from, to);
         world.run(300 * SECOND);
         phase_counts[phase] = (world.invariants.false_positives() - before) as f64;
+
         world.network.heal();
         elapsed = elapsed.max(options.converge(&mut world, "the partition"));
         world.run(10 * SECOND);
         options.converge(&mut world, "the idle period");
         world.mark_healthy(victim);
     }
+
     let measurements = vec![
         Measurement::at_most(
             "false positives among peers, outbound blocked",
@@ -116,12 +122,14 @@ pub(super) fn freeze(options: &ScenarioOptions) -> ScenarioOutcome {
 
 pub(super) fn name_conflict(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
+
     let name = options.nodes;
     let one = options.nodes;
     let two = options.nodes + 1;
     world.start_as(one, name, one, 1);
     world.run(100 * MS);
     world.start_as(two, name, two, 1);
+
     let elapsed = world.run_until(CONVERGENCE_TIMEOUT, |world| {
         world.name_conflict(one).is_some() != world.name_conflict(two).is_some()
             && world.views.is_converged()
@@ -132,6 +140,7 @@ pub(super) fn name_conflict(options: &ScenarioOptions) -> ScenarioOutcome {
         .iter()
         .filter(|slot| world.name_conflict(**slot).is_some())
         .count() as f64;
+
     let measurements = vec![
         Measurement::at_most(
             "name conflict resolution",

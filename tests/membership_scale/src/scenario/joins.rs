@@ -27,6 +27,7 @@ pub(super) fn start(options: &ScenarioOptions) -> ScenarioOutcome {
 
 pub(super) fn join(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
+
     let mut propagation_time = 0.0_f64;
     let mut sync_time = 0.0_f64;
     for joiner in options.nodes..options.nodes + 5 {
@@ -36,10 +37,12 @@ pub(super) fn join(options: &ScenarioOptions) -> ScenarioOutcome {
             world.views.known_by(joiner) == num_peers
         });
         propagation_time = propagation_time.max(elapsed.map_or(f64::INFINITY, seconds));
+
         let extra_time = options.converge(&mut world, "a join");
         sync_time = sync_time.max(elapsed.map_or(f64::INFINITY, seconds) + extra_time);
         world.run(5 * SECOND);
     }
+
     let target = if options.nodes <= 10 { 1.0 } else { 3.0 };
     let measurements = vec![
         Measurement::at_most(
@@ -68,6 +71,7 @@ pub(super) fn growth(options: &ScenarioOptions) -> ScenarioOutcome {
             log_growth(options, &world, node + 1, started_at);
         }
     }
+
     let last = options.nodes - 1;
     let sync_time = world
         .run_until(CONVERGENCE_TIMEOUT, |world| world.views.is_correct(last))
@@ -75,11 +79,13 @@ pub(super) fn growth(options: &ScenarioOptions) -> ScenarioOutcome {
     options.log_progress(&world, "last node has the full member list");
     let propagation_time = sync_time + options.converge(&mut world, "the last join");
     options.log_progress(&world, "converged");
+
     world.run(20 * SECOND);
     let snapshot = world.traffic_snapshot();
     world.run(20 * SECOND);
     let rates = world.rates_since(&snapshot);
     options.log_progress(&world, "traffic was measured");
+
     let victim = options.nodes / 2;
     world.kill(victim);
     let detection_time = world
@@ -88,6 +94,7 @@ pub(super) fn growth(options: &ScenarioOptions) -> ScenarioOutcome {
         })
         .map_or(f64::INFINITY, seconds);
     options.converge(&mut world, "the kill");
+
     let measurements = vec![
         Measurement::at_most(
             "time until the last node has the full member list",

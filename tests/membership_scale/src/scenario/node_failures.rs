@@ -5,6 +5,7 @@ use crate::{MS, SECOND, seconds};
 
 pub(super) fn kill(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
+
     let mut detection_time = 0.0_f64;
     let mut rejoin_time = 0.0_f64;
     for round in 0..5 {
@@ -16,10 +17,12 @@ pub(super) fn kill(options: &ScenarioOptions) -> ScenarioOutcome {
         detection_time = detection_time.max(elapsed.map_or(f64::INFINITY, seconds));
         options.converge(&mut world, "a kill");
         world.run(2 * SECOND);
+
         world.start(victim);
         rejoin_time = rejoin_time.max(options.converge(&mut world, "a restart"));
         world.run(3 * SECOND);
     }
+
     let measurements = vec![
         Measurement::at_most(
             "cluster-wide failure detection, worst of 5",

@@ -8,6 +8,7 @@ const NODE_HOURS_PER_FALSE_POSITIVE: f64 = 1_000.0;
 
 pub(super) fn steady(options: &ScenarioOptions) -> ScenarioOutcome {
     let mut world = options.converged_world();
+
     let snapshot = world.traffic_snapshot();
     let before = world.invariants.false_positives();
     for minute in 0..options.minutes {
@@ -22,10 +23,12 @@ pub(super) fn steady(options: &ScenarioOptions) -> ScenarioOutcome {
             );
         }
     }
+
     let rates = world.rates_since(&snapshot);
     let false_positives = (world.invariants.false_positives() - before) as f64;
     let node_hours = options.nodes as f64 * options.minutes as f64 / 60.0;
     options.converge(&mut world, "the end");
+
     // Always allow one false positive, since a single event in a short run is not significant.
     let target = (node_hours / NODE_HOURS_PER_FALSE_POSITIVE).max(1.0);
     let measurements = vec![

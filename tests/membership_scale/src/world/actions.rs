@@ -47,6 +47,7 @@ impl World {
     pub fn start_as(&mut self, slot: usize, name: usize, addr: usize, incarnation: SimIncarnation) {
         self.ensure_capacity(slot, name, addr);
         self.kill(slot);
+
         let mut node = Node::new(name, incarnation, addr);
         node.group = self.nodes[slot].group;
         let identity = Identity::new(
@@ -62,6 +63,7 @@ impl World {
                 .collect(),
         );
         node.driver = Some(driver);
+
         self.nodes[slot] = node;
         self.latest_incarnations[name] = self.latest_incarnations[name].max(incarnation);
         self.listeners[addr] = Some(slot);

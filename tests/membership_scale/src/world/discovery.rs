@@ -36,10 +36,12 @@ impl World {
         let Some(node) = identity.node.clone() else {
             return;
         };
+
         let mut record = NodeRecord::new(node, identity.incarnation, identity.address());
         record.version = 1;
         init(&mut record);
         let local_record = LocalRecord::new(record);
+
         let seed = self.random_index(usize::MAX) as u64;
         let machine = DirectoryStateMachine::new(
             local_record.get(),
@@ -52,6 +54,7 @@ impl World {
             tick_at: None,
             snapshots_published: 0,
         }));
+
         self.sync_directory_members(slot);
     }
 
@@ -167,8 +170,10 @@ impl World {
             node.directory = Some(directory);
             return;
         }
+
         action(&mut directory.machine, node.local_time(self.now));
         let effects = directory.machine.take_effects();
+
         let at = node
             .wake_time(directory.machine.next_tick(), self.now)
             .max(self.now + 1);
@@ -176,11 +181,13 @@ impl World {
             directory.tick_at = Some(at);
             self.queue.push(at, Event::DirectoryTick(slot));
         }
+
         directory.snapshots_published += effects
             .iter()
             .filter(|effect| matches!(effect, DirectoryEffect::Publish(_)))
             .count() as u64;
         self.nodes[slot].directory = Some(directory);
+
         for effect in effects {
             self.apply_directory_effect(slot, effect);
         }

@@ -63,6 +63,7 @@ impl World {
                 .record_violation(self.now, || format!("node {slot} lists itself"));
             return;
         }
+
         let incarnation = incarnation.map_or(0, |incarnation| {
             SimIncarnation::try_from(incarnation.0).unwrap_or(SimIncarnation::MAX)
         });
@@ -71,6 +72,7 @@ impl World {
                 format!("node {slot} lists nonexistent incarnation {incarnation} of {node}")
             });
         }
+
         match self.views.set_listed(slot, name, incarnation, self.now) {
             ViewChange::Normal => self.resolve_false_positive(name),
             ViewChange::Stale => {

@@ -255,6 +255,7 @@ impl World {
                         let version = self.nodes[slot].record_versions.entry(name).or_default();
                         *version = broadcast.version.max(*version);
                     }
+
                     self.on_record_broadcast(slot, &broadcast);
                 }
                 SwimEffect::NameConflict(conflict) => {
@@ -273,12 +274,14 @@ impl World {
                 format!("node {slot} sent an oversized datagram of {bytes} bytes")
             });
         }
+
         let node = &mut self.nodes[slot];
         if !node.traffic.record_send(bytes, self.now) {
             self.invariants.record_violation(self.now, || {
                 format!("node {slot} sends many more packets than it receives")
             });
         }
+
         let from = node.address;
         let from_group = node.group;
         let Some(to) = address_index(to) else { return };

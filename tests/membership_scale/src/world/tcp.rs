@@ -166,6 +166,7 @@ impl World {
             }
             return;
         };
+
         let node = &mut self.nodes[slot];
         let at = node.next_run_time(self.now);
         if node.frozen {
@@ -219,6 +220,7 @@ impl World {
                     });
                     return;
                 };
+
                 self.record_tcp_bytes(slot, reply.len());
                 TcpResponse::PushPull(reply)
             }
@@ -229,6 +231,7 @@ impl World {
                 TcpResponse::Directory(request_id, reply)
             }
         };
+
         match self.one_way_latency(&connection, false, self.now) {
             Some(latency) => self.schedule_response(self.now + latency, connection, response),
             None => {
@@ -246,6 +249,7 @@ impl World {
                 self.with_driver(slot, |driver, now| {
                     next = driver.on_push_pull_response(&reply, now)
                 });
+
                 match next {
                     Ok(None) => {}
                     Ok(Some(body)) => match self.one_way_latency(&connection, true, self.now) {

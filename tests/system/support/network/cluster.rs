@@ -56,6 +56,7 @@ impl NetworkCluster {
         if !rustix::process::geteuid().is_root() {
             return Err("network namespaces need root".to_owned());
         }
+
         namespace::delete_stale();
 
         // A reserved port number is unique among concurrent test processes, and so is this subnet.
@@ -150,6 +151,7 @@ impl NetworkCluster {
         let host = &self.hosts[host_index];
         let mesh_address = host.mesh_address();
         let http = format!("{}:{HTTP_PORT}", host.ip);
+
         let mut subcommand = if seeds.is_empty() {
             vec!["up"]
         } else {
@@ -162,6 +164,7 @@ impl NetworkCluster {
         if !args.contains(&"--http") {
             subcommand.extend(["--http", &http]);
         }
+
         self.cluster
             .launch_in(Some(host.namespace.name()), name, &subcommand, args)
     }

@@ -60,6 +60,7 @@ impl FabricState {
     /// Returns the packet's destination and delay, or `None` to drop it.
     fn route(&mut self, source: Ipv4Addr, packet: &mut [u8]) -> Option<(Ipv4Addr, Duration)> {
         let header = parse_header(packet)?;
+
         let nats = std::mem::take(&mut self.nats);
         for nat in &nats {
             nat.translate_outbound(packet);
@@ -72,22 +73,26 @@ impl FabricState {
         }
         self.nats = nats;
         let destination = parse_header(packet)?.destination;
+
         self.stats.max_datagram_size = self
             .stats
             .max_datagram_size
             .max(header.udp_payload_len.unwrap_or(0));
         self.stats.fragments += u64::from(header.is_fragment);
+
         let is_harness_traffic =
             Some(source) == self.harness_ip || Some(destination) == self.harness_ip;
         if self.capture && !is_harness_traffic && self.stats.captured.len() < MAX_CAPTURE_BYTES {
             self.stats.captured.extend_from_slice(packet);
         }
+
         let lost = !is_harness_traffic
             && (bypasses_nat
                 || self.blocked_pairs.contains(&(source, destination))
                 || self.is_lost(header.flow(packet)));
         self.stats.dropped += u64::from(lost);
         self.stats.delivered += u64::from(!lost);
+
         let delay = if is_harness_traffic {
             Duration::ZERO
         } else {
@@ -139,6 +144,7 @@ impl Fabric {
             rng_state: seed,
             ..FabricState::default()
         }));
+
         let (device_tx, device_rx) = mpsc::unbounded_channel();
         let shared = state.clone();
         let thread = std::thread::spawn(move || {
@@ -147,12 +153,14 @@ impl Fabric {
             if let Err(error) = rustix::process::setpriority_process(None, -20) {
                 eprintln!("failed to raise the fabric's priority: {error}");
             }
+
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .expect("failed to build the runtime");
             runtime.block_on(run(&shared, device_rx));
         });
+
         Self {
             state,
             device_tx: Some(device_tx),
@@ -202,6 +210,7 @@ async fn run(
 ) {
     let devices = std::rc::Rc::new(DeviceMap::default());
     let local_set = tokio::task::LocalSet::new();
+
     local_set
         .run_until(async {
             let mut tasks = JoinSet::new();
@@ -240,6 +249,7 @@ async fn forward_packets(
             .await;
         let Ok(length) = read else { return };
         let packet = &mut buffer[..length];
+
         let route = state
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -250,6 +260,7 @@ async fn forward_packets(
         let Some(target) = devices.borrow().get(&destination).cloned() else {
             continue;
         };
+
         if delay.is_zero() {
             deliver(&target, packet);
         } else {

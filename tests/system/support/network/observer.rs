@@ -67,6 +67,7 @@ impl ClusterObserver {
             };
             link.call(op, Bytes::new(), QUERY_TIMEOUT).await.ok()
         };
+
         let response = tokio::time::timeout(QUERY_TIMEOUT, request)
             .await
             .ok()
@@ -88,6 +89,7 @@ impl ClusterObserver {
     ) -> Result<(), String> {
         let mut names = names.to_vec();
         names.sort_unstable();
+
         for node in nodes {
             let Some(rows) = self.nodes(node).await else {
                 return Err(format!("{} does not respond", node.name));
@@ -105,6 +107,7 @@ impl ClusterObserver {
                 return Err(format!("{} sees {members:?}, not {names:?}", node.name));
             }
         }
+
         Ok(())
     }
 
@@ -118,12 +121,14 @@ impl ClusterObserver {
             let Some(rows) = self.instances(node).await else {
                 return Err(format!("{} does not respond", node.name));
             };
+
             let mut instances: Vec<(&str, &str)> = rows
                 .iter()
                 .map(|row| (row.endpoint.as_str(), row.node.as_str()))
                 .collect();
             let listed = instances.len();
             instances.dedup();
+
             let all_serving = rows
                 .iter()
                 .all(|row| row.node_state == "alive" && row.lifecycle == "serving");
@@ -134,6 +139,7 @@ impl ClusterObserver {
                 ));
             }
         }
+
         Ok(())
     }
 
@@ -143,6 +149,7 @@ impl ClusterObserver {
         let poll_counts: Arc<Mutex<BTreeMap<String, u64>>> = Arc::default();
         let mut tasks = JoinSet::new();
         let started = Instant::now();
+
         for observer in observers {
             let client = self.clone();
             let target = link_key(observer);
@@ -153,6 +160,7 @@ impl ClusterObserver {
                 .collect();
             let observations = observations.clone();
             let poll_counts = poll_counts.clone();
+
             tasks.spawn(async move {
                 loop {
                     if let Some(rows) = client.query::<Vec<NodeRow>>(target, op::NODES).await {
@@ -161,6 +169,7 @@ impl ClusterObserver {
                             .unwrap_or_else(PoisonError::into_inner)
                             .entry(name.clone())
                             .or_default() += 1;
+
                         for subject in &subjects {
                             let row = rows.iter().find(|row| row.name == *subject);
                             let state = row.map_or("down", |row| row.state.as_str());
@@ -176,10 +185,12 @@ impl ClusterObserver {
                             }
                         }
                     }
+
                     tokio::time::sleep(POLL_INTERVAL * 4).await;
                 }
             });
         }
+
         MembershipWatch {
             observations,
             poll_counts,
@@ -255,6 +266,7 @@ pub(crate) async fn wait_until_stable<F: Future<Output = Result<(), String>>>(
 ) -> Duration {
     let started = Instant::now();
     let mut ok_since: Option<Duration> = None;
+
     loop {
         match check().await {
             Ok(()) => {
@@ -276,6 +288,7 @@ pub(crate) async fn wait_until_stable<F: Future<Output = Result<(), String>>>(
                 );
             }
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

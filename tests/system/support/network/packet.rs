@@ -44,6 +44,7 @@ pub(crate) fn parse_header(packet: &[u8]) -> Option<Ipv4Header> {
     if first >> 4 != 4 || header_len < 20 || packet.len() < header_len {
         return None;
     }
+
     let address = |offset: usize| {
         Ipv4Addr::new(
             packet[offset],
@@ -56,6 +57,7 @@ pub(crate) fn parse_header(packet: &[u8]) -> Option<Ipv4Header> {
     let protocol = packet[9];
     let udp_payload_len =
         (protocol == UDP && !is_fragment).then(|| packet.len().saturating_sub(header_len + 8));
+
     Some(Ipv4Header {
         source: address(12),
         destination: address(16),
@@ -100,6 +102,7 @@ fn rewrite(
     if packet[address_offset..address_offset + 4] != from.ip().octets() || header.is_fragment {
         return false;
     }
+
     let checksum_offset = match header.protocol {
         TCP => header.header_len + 16,
         UDP => header.header_len + 6,
@@ -108,6 +111,7 @@ fn rewrite(
     if packet.len() < checksum_offset + 2 {
         return false;
     }
+
     let port_offset = header.header_len + port_offset;
     let mut changes = [
         (address_offset, 0),
@@ -120,6 +124,7 @@ fn rewrite(
     if changes[2].1 == from.port() {
         changes[2].1 = to.port();
     }
+
     for (field_offset, new) in changes {
         let old = read_u16(packet, field_offset);
         // A zero UDP checksum means that checksumming is disabled.
@@ -135,6 +140,7 @@ fn rewrite(
         }
         write_u16(packet, field_offset, new);
     }
+
     true
 }
 

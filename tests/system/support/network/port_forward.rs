@@ -27,6 +27,7 @@ impl PortForwarder {
         let socket = UdpSocket::bind(address).await.unwrap();
         let counters: Arc<(AtomicU64, AtomicU64)> = Arc::default();
         let mut tasks = JoinSet::new();
+
         let task_counters = counters.clone();
         tasks.spawn(async move {
             let mut buffer = [0; 2048];
@@ -37,6 +38,7 @@ impl PortForwarder {
                 }
             }
         });
+
         let task_counters = counters.clone();
         tasks.spawn(async move {
             let mut connections = JoinSet::new();
@@ -54,6 +56,7 @@ impl PortForwarder {
                 });
             }
         });
+
         Self {
             address,
             counters,

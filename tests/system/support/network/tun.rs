@@ -29,6 +29,7 @@ pub(crate) fn open(name: &str) -> io::Result<File> {
         .write(true)
         .custom_flags(NON_BLOCKING)
         .open("/dev/net/tun")?;
+
     let mut request = InterfaceRequest {
         name: [0; 16],
         flags: FLAGS,
@@ -41,6 +42,7 @@ pub(crate) fn open(name: &str) -> io::Result<File> {
         ));
     };
     name_buffer.copy_from_slice(name.as_bytes());
+
     // SAFETY: TUNSETIFF reads a `struct ifreq` (40 bytes), and `InterfaceRequest` has its size and
     // layout; it changes nothing but the state behind this file descriptor.
     unsafe {

@@ -79,6 +79,7 @@ unsafe fn unpack_q4<const N: usize>(block: &[u8]) -> UnpackedBlock<N> {
             steps[2 * pair + 1] = _mm512_and_si512(_mm512_srli_epi16::<4>(packed), low);
         }
     }
+
     // SAFETY: scales and offsets follow the quants, 32 bytes each.
     unsafe {
         UnpackedBlock {
@@ -161,6 +162,7 @@ unsafe fn accumulate_tile<const C: usize, const N: usize, const IS_Q4: bool>(
             };
         }
     }
+
     for (column, dot) in dots.iter().enumerate() {
         // SAFETY: the caller guarantees the bounds of `acc` and `x`.
         unsafe {
@@ -172,6 +174,7 @@ unsafe fn accumulate_tile<const C: usize, const N: usize, const IS_Q4: bool>(
                 let bias = _mm512_set1_epi32(*x.quant_sums.get_unchecked(pos + column) * 128);
                 _mm512_sub_epi32(*dot, bias)
             };
+
             let scaled = _mm512_mul_ps(_mm512_cvtepi32_ps(dot), x_scale);
             let mut sum = _mm512_fmadd_ps(scaled, w.scale, _mm512_loadu_ps(acc));
             if IS_Q4 {

@@ -75,6 +75,7 @@ fn attention_speedup(
     const BLOCKS: usize = 32;
     let group_size = 3;
     let num_tokens = 16;
+
     let mut rng = Lcg(7);
     let kv_cache: Vec<u16> = (0..BLOCKS * 2 * 16 * DIM)
         .map(|_| f16::from_f32(rng.float(1.0)).to_bits())
@@ -91,6 +92,7 @@ fn attention_speedup(
         dim: DIM,
         block: &block,
     };
+
     let work = |kernels: &Kernels| {
         let kernels = *kernels;
         let task = &task;
@@ -101,6 +103,7 @@ fn attention_speedup(
             black_box(&out);
         }
     };
+
     measure_speedup(time, work(candidate), work(baseline))
 }
 
@@ -114,9 +117,11 @@ fn matmul_speedup(
     const BLOCKS: usize = 18;
     const NUM_COLUMNS: usize = 16;
     const ITERATIONS: usize = 8;
+
     let mut rng = Lcg(9);
     let panel = rng.panel(format, BLOCKS);
     let x = rng.floats(NUM_COLUMNS * BLOCKS * QUANT_BLOCK, 3.0);
+
     let work = |kernels: &Kernels| {
         let kernels = *kernels;
         let bytes = panel.as_slice();
@@ -130,5 +135,6 @@ fn matmul_speedup(
             black_box(&sums);
         }
     };
+
     measure_speedup(time, work(candidate), work(baseline))
 }

@@ -12,6 +12,7 @@ pub(crate) fn select(choice: KernelChoice) -> Result<Kernels, KernelError> {
         if !is_allowed(kind) {
             continue;
         }
+
         match self_check::first_difference(&kernels, &scalar::kernels()) {
             None => return Ok(kernels),
             Some(operation) if choice == KernelChoice::Auto => {

@@ -317,24 +317,28 @@ fn online_softmax_step(
 ) -> f32 {
     let padded = valid.next_multiple_of(LANES);
     scores[valid..padded].fill(f32::NEG_INFINITY);
+
     let mut lane_max = [f32::NEG_INFINITY; LANES];
     for chunk in scores[..padded].chunks_exact(LANES) {
         for i in 0..LANES {
             lane_max[i] = fast_max(lane_max[i], chunk[i]);
         }
     }
+
     let new_max = lane_max.iter().fold(*running_max, |a, b| fast_max(a, *b));
     let rescale = exp(*running_max - new_max);
     *running_max = new_max;
     for sum in sums.iter_mut() {
         *sum *= rescale;
     }
+
     for chunk in scores[..padded].chunks_exact_mut(LANES) {
         for i in 0..LANES {
             chunk[i] = exp(chunk[i] - new_max);
             sums[i] += chunk[i];
         }
     }
+
     rescale
 }
 
@@ -356,12 +360,14 @@ pub(super) unsafe fn attention<S: Simd>(
         dim.is_multiple_of(LANES) && out.len() == rows * dim,
         "attention output shape must match the queries"
     );
+
     let scale = 1.0 / (dim as f32).sqrt();
     scratch.queries.clear();
     for token in 0..task.num_tokens {
         let queries = &task.queries[token * task.stride..][..width];
         scratch.queries.extend(queries.iter().map(|q| q * scale));
     }
+
     scratch.block.resize(KEYS_PER_BLOCK * dim, 0.0);
     scratch.scores.resize(rows * SOFTMAX_CHUNK, 0.0);
     scratch.running_max.clear();
@@ -369,12 +375,14 @@ pub(super) unsafe fn attention<S: Simd>(
     scratch.sums.clear();
     scratch.sums.resize(rows, [0.0; LANES]);
     out.fill(0.0);
+
     let end = task.start_position + task.num_tokens;
     for base in (0..end).step_by(SOFTMAX_CHUNK) {
         // The causal mask hides this chunk from tokens before `first_token`.
         let first_token = base
             .saturating_sub(task.start_position)
             .min(task.num_tokens);
+
         for first in (base..end.min(base + SOFTMAX_CHUNK)).step_by(KEYS_PER_BLOCK) {
             let (keys, _) = (task.block)(first / KEYS_PER_BLOCK);
             // SAFETY: the caller guarantees the CPU features, and a block has 16 keys.
@@ -389,6 +397,7 @@ pub(super) unsafe fn attention<S: Simd>(
                 }
             }
         }
+
         for row in first_token * group_size..rows {
             let valid = (task.start_position + row / group_size + 1 - base).min(SOFTMAX_CHUNK);
             let scores = &mut scratch.scores[row * SOFTMAX_CHUNK..][..SOFTMAX_CHUNK];
@@ -398,6 +407,7 @@ pub(super) unsafe fn attention<S: Simd>(
                 *value *= rescale;
             }
         }
+
         for first in (base..end.min(base + SOFTMAX_CHUNK)).step_by(KEYS_PER_BLOCK) {
             let (_, values) = (task.block)(first / KEYS_PER_BLOCK);
             // SAFETY: the caller guarantees the CPU features, and a block has 16 values.
@@ -415,6 +425,7 @@ pub(super) unsafe fn attention<S: Simd>(
             }
         }
     }
+
     for (row, out) in out.chunks_exact_mut(dim).enumerate() {
         let inverse = 1.0 / horizontal_sum(scratch.sums[row]);
         for value in out {

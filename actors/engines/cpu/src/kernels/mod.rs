@@ -218,6 +218,7 @@ impl Kernels {
         let Panel { format, bytes } = panel;
         let blocks = bytes.len() / format.block_bytes();
         let num_columns = acc.len() / PANEL_ROWS;
+
         assert!(
             first + num_columns <= columns.num_columns && acc.len().is_multiple_of(PANEL_ROWS),
             "columns out of bounds"
@@ -230,12 +231,14 @@ impl Kernels {
             blocks * format.block_bytes() == bytes.len(),
             "panel size must be a multiple of the block size"
         );
+
         let kernel = match (format, columns.precision) {
             (QuantFormat::Q4, ActivationPrecision::Int8) => self.q4x8,
             (QuantFormat::Q8, ActivationPrecision::Int8) => self.q8x8,
             (QuantFormat::Q4, ActivationPrecision::Int16) => self.q4x16,
             (QuantFormat::Q8, ActivationPrecision::Int16) => self.q8x16,
         };
+
         // SAFETY: `dispatch::available` verified the CPU features, and the assertions check the
         // bounds.
         unsafe { kernel(bytes, columns, first, acc) }

@@ -49,6 +49,7 @@ fn matmul<const IS_Q4: bool>(
     } else {
         QuantFormat::Q8
     };
+
     acc.fill(0.0);
     for (index, block) in format.blocks(panel).enumerate() {
         for (column, acc) in acc.chunks_exact_mut(PANEL_ROWS).enumerate() {

@@ -99,12 +99,14 @@ fn matmul_difference(
     {
         return Some("quantized activations");
     }
+
     for format in [QuantFormat::Q4, QuantFormat::Q8] {
         let bytes = &rng.panel(format, BLOCKS);
         let mut sums = [vec![1.0; count * PANEL_ROWS], vec![2.0; count * PANEL_ROWS]];
         let panel = Panel { format, bytes };
         a.matmul_panel(panel, &actual, 0, &mut sums[0]);
         b.matmul_panel(panel, &expected, 0, &mut sums[1]);
+
         if bits_differ(&sums[0], &sums[1]) {
             return Some(if format == QuantFormat::Q4 {
                 "q4 matmul"
@@ -113,6 +115,7 @@ fn matmul_difference(
             });
         }
     }
+
     None
 }
 
@@ -142,6 +145,7 @@ fn attention_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'sta
     let kv_cache: Vec<u16> = (0..10 * 2 * 16 * DIM)
         .map(|_| f16::from_f32(rng.float(1.0)).to_bits())
         .collect();
+
     for (group_size, start_position) in [(3, 0), (1, 14), (6, 125)] {
         let num_tokens = 7;
         let queries = rng.floats(num_tokens * group_size * DIM, 4.0);
@@ -155,6 +159,7 @@ fn attention_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'sta
             dim: DIM,
             block: &block,
         };
+
         let mut out = [vec![0.0; queries.len()], vec![1.0; queries.len()]];
         a.attention(&task, &mut AttentionScratch::default(), &mut out[0]);
         b.attention(&task, &mut AttentionScratch::default(), &mut out[1]);
@@ -162,6 +167,7 @@ fn attention_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'sta
             return Some("attention");
         }
     }
+
     None
 }
 
@@ -188,6 +194,7 @@ mod tests {
         let x = rng.floats(BLOCKS * QUANT_BLOCK, 1.0);
         let kernels = scalar::kernels();
         let panel = rng.panel(QuantFormat::Q8, BLOCKS);
+
         let sums = [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| {
             let mut sums = vec![0.0; PANEL_ROWS];
             let columns = quantize_columns(&kernels, &x, 1, precision);
@@ -202,6 +209,7 @@ mod tests {
             );
             sums
         });
+
         for row in 0..PANEL_ROWS {
             let mut expected = 0.0f64;
             for (i, x) in x.iter().enumerate() {
@@ -213,6 +221,7 @@ mod tests {
                 ]);
                 expected += f64::from(*x) * f64::from(quant) * scale.to_f64();
             }
+
             // The quantization step is 1/127 or 1/32767 of the block's maximum magnitude.
             for (sums, tolerance) in sums.iter().zip([2.0, 0.01]) {
                 let sum = sums[row];

@@ -59,10 +59,12 @@ impl GgufModel {
                 .checked_div(num_heads)
                 .ok_or(ModelError::Invalid("llama.attention.head_count is 0"))?,
         };
+
         let rope_dims = self.header.unsigned("llama.rope.dimension_count");
         if rope_dims.is_some_and(|dims| dims != head_dim as u64) {
             return Err(ModelError::RopeDimensions(head_dim));
         }
+
         if self.header.unsigned("llama.expert_count").unwrap_or(0) > 0 {
             return Err(ModelError::Invalid("a mixture of experts is not supported"));
         }
@@ -84,6 +86,7 @@ impl GgufModel {
             ))? as f32,
             rope_inv_freq: self.rope_inv_freq(head_dim)?,
         };
+
         config.validate()?;
         Ok(config)
     }
@@ -92,6 +95,7 @@ impl GgufModel {
         if head_dim > 512 {
             return Err(ModelError::HeadSize(head_dim));
         }
+
         let float_or = |key, default| self.header.float(key).unwrap_or(default);
         let scaling = match self.header.text("llama.rope.scaling.type") {
             None | Some("none") => RopeScaling::None,
@@ -101,6 +105,7 @@ impl GgufModel {
 
         let base = float_or("llama.rope.freq_base", 10_000.0);
         let mut inv_freq = compute_inv_freq(head_dim, base, scaling);
+
         // GGUF stores Llama 3 RoPE scaling as a tensor with one divisor per frequency.
         if let Some(info) = self.header.tensors.get("rope_freqs.weight") {
             if info.kind != TensorType::F32 || (info.rows, info.cols) != (1, inv_freq.len()) {
@@ -108,11 +113,13 @@ impl GgufModel {
                     "tensor \"rope_freqs.weight\" does not match the head size",
                 ));
             }
+
             let factors = dequantize_row(info.kind, &self.map[info.bytes.clone()], info.cols);
             for (freq, factor) in inv_freq.iter_mut().zip(factors) {
                 *freq /= f64::from(factor);
             }
         }
+
         Ok(inv_freq)
     }
 }

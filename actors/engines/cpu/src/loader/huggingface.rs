@@ -93,6 +93,7 @@ fn parse_config(json: &Value) -> Result<LlamaConfig, ModelError> {
             .and_then(|value| usize::try_from(value).ok());
         value.ok_or_else(|| ModelError::NotUnsigned(key.to_owned()))
     };
+
     let hidden_size = read_usize("hidden_size")?;
     let num_heads = read_usize("num_attention_heads")?;
     let head_dim = match json["head_dim"].is_null() {
@@ -121,6 +122,7 @@ fn parse_config(json: &Value) -> Result<LlamaConfig, ModelError> {
         rms_norm_eps: json["rms_norm_eps"].as_f64().unwrap_or(1e-6) as f32,
         rope_inv_freq: rope_inv_freq(json, head_dim)?,
     };
+
     config.validate()?;
     Ok(config)
 }
@@ -144,6 +146,7 @@ fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, ModelError> 
         .as_str()
         .or(scaling["type"].as_str())
         .unwrap_or("default");
+
     let scaling = match kind {
         "default" => RopeScaling::None,
         "linear" => RopeScaling::Linear(number("factor")?),
@@ -155,6 +158,7 @@ fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, ModelError> 
         },
         other => return Err(ModelError::RopeScaling(other.to_owned(), "default")),
     };
+
     Ok(compute_inv_freq(head_dim, base, scaling))
 }
 
@@ -163,6 +167,7 @@ impl HfTensors {
         let file = map_file(path)?;
         let parsed = SafeTensors::deserialize(&file)
             .map_err(|error| LoadError::malformed(path, format!("not safetensors: {error}")))?;
+
         for (name, tensor) in parsed.iter() {
             let kind = match tensor.dtype() {
                 Dtype::F32 => TensorType::F32,
@@ -172,6 +177,7 @@ impl HfTensors {
                 // as missing.
                 _ => continue,
             };
+
             let start = tensor.data().as_ptr() as usize - file.as_ptr() as usize;
             let bytes = start..start + tensor.data().len();
             let entry = TensorEntry {
@@ -182,6 +188,7 @@ impl HfTensors {
             };
             self.tensors.insert(name.to_owned(), entry);
         }
+
         self.files.push(file);
         Ok(())
     }
@@ -214,6 +221,7 @@ impl TensorProvider for HfTensors {
         if id == TensorId::Output && self.tied_embeddings {
             return Ok(None);
         }
+
         let name = self.name(id);
         let Some(entry) = self.tensors.get(&name) else {
             if id == TensorId::Output {
@@ -221,11 +229,13 @@ impl TensorProvider for HfTensors {
             }
             return Ok(None);
         };
+
         let (rows, cols) = match entry.shape[..] {
             [cols] => (1, cols),
             [rows, cols] => (rows, cols),
             _ => return Err(ModelError::Dimensions(name, entry.shape.clone())),
         };
+
         let rope_head_dim =
             matches!(id, TensorId::Query(_) | TensorId::Key(_)).then_some(self.head_dim);
         let data = &self.files[entry.shard_index][entry.bytes.clone()];

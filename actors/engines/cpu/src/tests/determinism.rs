@@ -17,6 +17,7 @@ fn prompt(seed: u32, len: usize) -> Vec<TokenId> {
 fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
     let tiny = TinyModel::new(1);
     let tokens = prompt(5, 530);
+
     let formats = [WeightFormat::Q4_1, WeightFormat::Q8_0].into_iter();
     for (format, precision) in formats.flat_map(|format| {
         [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| (format, precision))
@@ -29,6 +30,7 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
             0,
             512,
         ));
+
         for threads in [1, 2, 3] {
             let model = tiny.load_with(format, threads, KernelChoice::Auto, precision);
             let (mut backend, _) = model.backend().unwrap();
@@ -42,6 +44,7 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
                 );
             }
         }
+
         let model = tiny.load_with(format, 2, KernelChoice::Portable, precision);
         let logits = prefill(
             &mut model.backend().unwrap().0,
@@ -62,6 +65,7 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
 fn batched_logits_match_unbatched() {
     let model = TinyModel::new(2).load(WeightFormat::Q4_1, 2, KernelChoice::Auto);
     let lengths = [1usize, 3, 17, 32, 33, 61, 100, 128];
+
     let mut unbatched = Vec::new();
     for (index, len) in lengths.into_iter().enumerate() {
         let (mut backend, _) = model.backend().unwrap();
@@ -73,6 +77,7 @@ fn batched_logits_match_unbatched() {
             4096,
         )));
     }
+
     let (mut backend, _) = model.backend().unwrap();
     let prompts: Vec<_> = lengths
         .iter()
@@ -82,6 +87,7 @@ fn batched_logits_match_unbatched() {
     let blocks: Vec<_> = (0..lengths.len() as u32)
         .map(|index| block_ids(index * 10, 9))
         .collect();
+
     // Prefill part of each prompt, then finish all of them in one mixed prefill and decode batch.
     for (index, prompt) in prompts.iter().enumerate() {
         let num_prefilled = if index.is_multiple_of(2) {
@@ -99,6 +105,7 @@ fn batched_logits_match_unbatched() {
             );
         }
     }
+
     let items = prompts.iter().enumerate().map(|(index, prompt)| {
         let start = if index.is_multiple_of(2) {
             prompt.len() - 1
@@ -117,6 +124,7 @@ fn batched_logits_match_unbatched() {
             items: items.collect(),
         })
         .unwrap();
+
     assert_eq!(computed.rows.len(), lengths.len());
     for (index, row) in computed.rows.iter().enumerate() {
         assert_eq!(

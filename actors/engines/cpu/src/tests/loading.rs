@@ -25,6 +25,7 @@ fn gguf_and_safetensors_give_identical_logits() {
     tiny.write_hf_dir(folder.path());
     let from_folder = load(folder.path().to_owned(), 2, KernelChoice::Auto).unwrap();
     let from_gguf = tiny.load(WeightFormat::F32, 2, KernelChoice::Auto);
+
     let logits = |model: &super::super::EmbeddedModel| {
         bits(&prefill(
             &mut model.backend().unwrap().0,
@@ -35,6 +36,7 @@ fn gguf_and_safetensors_give_identical_logits() {
         ))
     };
     assert_eq!(logits(&from_folder), logits(&from_gguf));
+
     assert_eq!(from_folder.card().eos_ids, [2]);
     assert_eq!(from_folder.bundle().bos_token.as_deref(), Some("<s>"));
     assert_eq!(
@@ -42,6 +44,7 @@ fn gguf_and_safetensors_give_identical_logits() {
         Some("{{ 1 }}")
     );
     assert_eq!(from_gguf.card().id.as_str(), "tiny");
+
     let tokenizer: tokenizers::Tokenizer = from_gguf.bundle().tokenizer_json.parse().unwrap();
     assert_eq!(tokenizer.encode("the<s>", false).unwrap().get_ids(), [7, 1]);
 }
@@ -110,6 +113,7 @@ impl ReferenceModel<'_> {
     fn logits(&self, tokens: &[u32]) -> Vec<f64> {
         let mut cache = vec![(Vec::new(), Vec::new()); LAYERS];
         let mut x = Vec::new();
+
         for (position, token) in tokens.iter().enumerate() {
             let row = &self.tensor("model.embed_tokens.weight").data[*token as usize * HIDDEN..]
                 [..HIDDEN];
@@ -123,11 +127,13 @@ impl ReferenceModel<'_> {
                 Self::apply_rope(&mut key, position);
                 keys.push(key);
                 values.push(self.matvec(&name("self_attn.v_proj"), &input));
+
                 let attended = self.matvec(
                     &name("self_attn.o_proj"),
                     &Self::attention(&query, keys, values),
                 );
                 x.iter_mut().zip(attended).for_each(|(x, a)| *x += a);
+
                 let input = self.norm(&name("post_attention_layernorm"), &x);
                 let gate = self.matvec(&name("mlp.gate_proj"), &input);
                 let up = self.matvec(&name("mlp.up_proj"), &input);
@@ -142,6 +148,7 @@ impl ReferenceModel<'_> {
                     .for_each(|(x, a)| *x += a);
             }
         }
+
         self.matvec(
             "model.embed_tokens.weight",
             &self.norm("model.norm.weight", &x),
@@ -154,6 +161,7 @@ fn logits_approximate_f64_reference() {
     let tiny = TinyModel::new(11);
     let expected = ReferenceModel(&tiny).logits(&TOKENS);
     let rms = (expected.iter().map(|x| x * x).sum::<f64>() / expected.len() as f64).sqrt();
+
     for (format, tolerance) in [
         (WeightFormat::F32, 0.03),
         (WeightFormat::Q8_0, 0.03),
@@ -167,6 +175,7 @@ fn logits_approximate_f64_reference() {
             0,
             64,
         );
+
         let squares = logits
             .iter()
             .zip(&expected)

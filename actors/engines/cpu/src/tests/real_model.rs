@@ -113,15 +113,18 @@ fn prefix_cache_hit_does_not_change_output() {
         (49_152, 8192)
     );
     assert_eq!(model.card().eos_ids, [2]);
+
     let tokenizer: Tokenizer = model.bundle().tokenizer_json.parse().unwrap();
     let text = "<|im_start|>system\nYou are a helpful AI assistant named SmolLM, trained by Hugging Face<|im_end|>\n\
                 <|im_start|>user\nWhat is 2+2?<|im_end|>\n<|im_start|>assistant\n";
     let prompt = tokenizer.encode(text, false).unwrap().get_ids().to_vec();
+
     let mut engine = model.create_engine();
     for id in 0..2 {
         let request = request(&*engine, id, &prompt, 20, false);
         engine.submit(request).unwrap();
         let (tokens, cached, finish) = run_until_idle(&mut *engine).remove(&id).unwrap();
+
         let ids: Vec<TokenId> = tokens.iter().map(|token| token.id).collect();
         let expected = "2 + 2 is a classic arithmetic operation that can be understood by people with a basic understanding of";
         assert_eq!(tokenizer.decode(&ids, true).unwrap(), expected);
@@ -149,6 +152,7 @@ fn hf_and_gguf_tokenizers_match_llama_cpp() {
         serde_json::from_str(include_str!("../testdata/tokenizer.json")).unwrap();
     let model = model(1);
     let tokenizer: Tokenizer = model.bundle().tokenizer_json.parse().unwrap();
+
     let file = tokenizer_gguf(&serde_json::from_str(&model.bundle().tokenizer_json).unwrap());
     let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
     std::fs::write(&path, file).unwrap();
@@ -159,6 +163,7 @@ fn hf_and_gguf_tokenizers_match_llama_cpp() {
     let from_gguf = read_metadata(&path, &overrides).unwrap();
     assert_eq!(from_gguf.vocab_size, 49_152);
     let from_gguf: Tokenizer = from_gguf.bundle.tokenizer_json.parse().unwrap();
+
     for case in cases {
         assert_eq!(
             tokenizer
@@ -209,6 +214,7 @@ fn first_differences(model: &EmbeddedModel, cases: &[GreedyCase]) -> Vec<Option<
             .max_by(|a, b| logits[*a].total_cmp(&logits[*b]))
             .unwrap() as TokenId
     };
+
     let mut block_tables = Vec::new();
     let mut first = 0;
     let mut differences = Vec::new();
@@ -220,6 +226,7 @@ fn first_differences(model: &EmbeddedModel, cases: &[GreedyCase]) -> Vec<Option<
         block_tables.push(blocks);
         first += count;
     }
+
     for step in 0..cases[0].tokens.len() - 1 {
         let items = cases.iter().zip(&block_tables).map(|(case, blocks)| {
             let tokens = &case.tokens[step..=step];
@@ -236,11 +243,13 @@ fn first_differences(model: &EmbeddedModel, cases: &[GreedyCase]) -> Vec<Option<
                 items: items.collect(),
             })
             .unwrap();
+
         for ((difference, case), row) in differences.iter_mut().zip(cases).zip(&computed.rows) {
             let differs = argmax(&dense_logits(*row)) != case.tokens[step + 1];
             *difference = difference.or_else(|| differs.then_some(step + 1));
         }
     }
+
     differences
 }
 
@@ -251,6 +260,7 @@ fn greedy_output_matches_reference_except_at_near_ties() {
         .map(|line| serde_json::from_str(line).unwrap());
     let cases: Vec<GreedyCase> = cases.collect();
     assert_eq!(cases.len(), 20);
+
     let model = model(0);
     let tokenizer: Tokenizer = model.bundle().tokenizer_json.parse().unwrap();
     for case in &cases {
@@ -265,11 +275,13 @@ fn greedy_output_matches_reference_except_at_near_ties() {
         );
         assert_eq!((case.tokens.len(), case.gaps.len()), (32, 32));
     }
+
     let differences = first_differences(&model, &cases);
     let equal = differences
         .iter()
         .filter(|difference| difference.is_none())
         .count();
+
     for (case, position) in cases
         .iter()
         .zip(&differences)
@@ -286,6 +298,7 @@ fn greedy_output_matches_reference_except_at_near_ties() {
             case.name
         );
     }
+
     println!("{equal} of 20 outputs match");
     assert!(equal >= 11, "only {equal} of 20 outputs match");
 }

@@ -24,6 +24,7 @@ fn generate(
     // Emulate choice 1 of an `n > 1` request, which samples with `seed + 1`.
     sampling.seed = sampling.seed.wrapping_add(1);
     stop.max_tokens -= prior_output.len() as u32;
+
     let request = SequenceRequest {
         id: SequenceId(1 + prior_output.len() as u64),
         prompt: [&PROMPT[..], prior_output].concat().into(),
@@ -39,6 +40,7 @@ fn generate(
         trace_parent: None,
     };
     engine.submit(request).unwrap();
+
     let mut tokens = Vec::new();
     loop {
         for delta in engine.step().unwrap().deltas {
@@ -75,6 +77,7 @@ fn sampling_cases() -> Vec<(SamplingParams, StopParams)> {
         ignore_eos: false,
         ..length_stop.clone()
     };
+
     vec![
         (greedy.clone(), length_stop.clone()),
         (penalized.clone(), length_stop.clone()),
@@ -117,6 +120,7 @@ fn sampling_cases() -> Vec<(SamplingParams, StopParams)> {
 #[test]
 fn resumed_output_matches_uninterrupted_output() {
     let model = TinyModel::new(11).load(WeightFormat::Q8_0, 1, KernelChoice::Auto);
+
     for (case, (sampling, stop)) in sampling_cases().iter().enumerate() {
         let (full_output, finish) = generate(&mut *model.create_engine(), &[], sampling, stop);
         assert!(
@@ -124,6 +128,7 @@ fn resumed_output_matches_uninterrupted_output() {
             "case {case}: {} tokens",
             full_output.len()
         );
+
         // The warm engine reuses cached blocks, while a fresh one recomputes them.
         let mut warm = model.create_engine();
         for split in 1..full_output.len() {

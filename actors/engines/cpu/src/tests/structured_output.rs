@@ -71,6 +71,7 @@ fn assert_matches_schema(text: &str) {
         ["name", "age", "likes", "home"],
         "fields must follow the schema's order"
     );
+
     assert!(
         person["name"]
             .as_str()
@@ -81,6 +82,7 @@ fn assert_matches_schema(text: &str) {
         person["age"].as_u64().is_some_and(|age| age <= 130),
         "{text}"
     );
+
     let likes = person["likes"]
         .as_array()
         .expect("field should be an array");
@@ -91,6 +93,7 @@ fn assert_matches_schema(text: &str) {
                 .all(|like| ["tea", "rain", "trains"].iter().any(|t| like == t)),
         "{text}"
     );
+
     assert!(
         person["home"].is_null() || person["home"].as_str().is_some_and(|home| home.len() <= 80),
         "{text}"
@@ -102,6 +105,7 @@ fn output_matches_schema_for_every_seed() {
     let model = model(0);
     let mut engine = model.create_engine();
     let tokenizer = tokenizer(&model);
+
     for seed in 0..SEEDS {
         engine
             .submit(constrained_request(
@@ -113,6 +117,7 @@ fn output_matches_schema_for_every_seed() {
             ))
             .unwrap();
     }
+
     let outputs = run_until_idle(&mut *engine);
     let mut texts = std::collections::HashSet::new();
     for (tokens, _, finish) in outputs.values() {
@@ -130,6 +135,7 @@ fn output_matches_schema_for_every_seed() {
             |token: &starling_protocol::sampling::SampledToken| token.top[0].id == token.id;
         assert!(tokens.iter().any(|token| !is_top_token(token)) && tokens.iter().any(is_top_token));
     }
+
     assert!(
         texts.len() as u64 > SEEDS / 2,
         "different seeds should give different outputs: {texts:?}"
@@ -151,9 +157,11 @@ fn resumed_structured_output_matches_uninterrupted_output() {
             ))
             .unwrap();
     }
+
     let full_outputs = run_until_idle(&mut *engine);
     let ids =
         |id: u64| -> Vec<TokenId> { full_outputs[&id].0.iter().map(|token| token.id).collect() };
+
     let mut target = model.create_engine();
     let splits = |seed: u64| {
         (1..ids(seed).len())
@@ -161,6 +169,7 @@ fn resumed_structured_output_matches_uninterrupted_output() {
             .map(move |split| (seed, split))
     };
     let splits: Vec<(u64, usize)> = splits(0).chain(splits(1)).collect();
+
     for group in splits.chunks(16) {
         for (index, (seed, split)) in group.iter().enumerate() {
             let original =
@@ -174,6 +183,7 @@ fn resumed_structured_output_matches_uninterrupted_output() {
                 })
                 .unwrap();
         }
+
         let resumed = run_until_idle(&mut *target);
         for (index, (seed, split)) in group.iter().enumerate() {
             let (tokens, _, finish) = &resumed[&(index as u64)];

@@ -76,6 +76,7 @@ impl TinyModel {
             let data = data.collect();
             tensors.insert(name, Tensor { rows, cols, data });
         };
+
         add(
             "model.embed_tokens.weight".to_owned(),
             VOCAB,
@@ -84,6 +85,7 @@ impl TinyModel {
             1.0,
         );
         add("model.norm.weight".to_owned(), 1, HIDDEN, 1.0, 0.3);
+
         for i in 0..LAYERS {
             let name = |part: &str| format!("model.layers.{i}.{part}.weight");
             add(name("input_layernorm"), 1, HIDDEN, 1.0, 0.3);
@@ -108,6 +110,7 @@ impl TinyModel {
             add(name("mlp.up_proj"), FFN, HIDDEN, 0.0, 0.3);
             add(name("mlp.down_proj"), HIDDEN, FFN, 0.0, 0.2);
         }
+
         Self { tensors }
     }
 
@@ -118,6 +121,7 @@ impl TinyModel {
         file.bytes.extend((self.tensors.len() as u64).to_le_bytes());
         let count_offset = file.bytes.len();
         file.bytes.extend(0u64.to_le_bytes());
+
         file.put_string("general.architecture", "llama");
         for (key, value) in [
             ("block_count", LAYERS),
@@ -133,6 +137,7 @@ impl TinyModel {
         }
         file.put_f32("llama.rope.freq_base", ROPE_THETA as f32);
         file.put_f32("llama.attention.layer_norm_rms_epsilon", EPSILON);
+
         file.put_string("tokenizer.ggml.model", "gpt2");
         file.put_string("tokenizer.ggml.pre", "smollm");
         file.put_strings("tokenizer.ggml.tokens", &tokens());
@@ -144,8 +149,10 @@ impl TinyModel {
         file.put_u32s("tokenizer.ggml.token_type", &types);
         file.put_u32("tokenizer.ggml.bos_token_id", 1);
         file.put_u32("tokenizer.ggml.eos_token_id", 2);
+
         let entries = file.entries.to_le_bytes();
         file.bytes[count_offset..count_offset + 8].copy_from_slice(&entries);
+
         file.put_tensors(self, format);
         file.bytes
     }
@@ -159,6 +166,7 @@ impl TinyModel {
             "rope_theta": ROPE_THETA, "tie_word_embeddings": true, "eos_token_id": 2, "hidden_act": "silu"
         });
         fs::write(dir.join("config.json"), config.to_string()).unwrap();
+
         let bytes: Vec<(&String, &Tensor, Vec<u8>)> = self
             .tensors
             .iter()
@@ -186,6 +194,7 @@ impl TinyModel {
             safetensors::serialize(views, None).unwrap(),
         )
         .unwrap();
+
         let tokenizer = json!({"version": "1.0", "post_processor": null, "model": {"type": "BPE"}});
         fs::write(dir.join("tokenizer.json"), tokenizer.to_string()).unwrap();
         let settings = json!({"bos_token": {"content": "<s>"}, "eos_token": "</s>", "chat_template": "{{ 1 }}"});
@@ -284,6 +293,7 @@ pub(super) fn tokenizer_gguf(tokenizer: &Value) -> Vec<u8> {
         .map(|(id, _)| if special.contains(id) { 3 } else { 1 })
         .collect();
     let tokens: Vec<String> = tokens.into_iter().map(|(_, text)| text).collect();
+
     let merge = |merge: &Value| match merge {
         Value::Array(pair) => format!(
             "{} {}",
@@ -298,12 +308,14 @@ pub(super) fn tokenizer_gguf(tokenizer: &Value) -> Vec<u8> {
         .iter()
         .map(merge)
         .collect();
+
     let mut file = GgufWriter::default();
     file.put_string("tokenizer.ggml.model", "gpt2");
     file.put_string("tokenizer.ggml.pre", "smollm");
     file.put_strings("tokenizer.ggml.tokens", &tokens);
     file.put_strings("tokenizer.ggml.merges", &merges);
     file.put_u32s("tokenizer.ggml.token_type", &types);
+
     let header = [
         &b"GGUF\x03\0\0\0"[..],
         &0u64.to_le_bytes(),
@@ -370,6 +382,7 @@ impl GgufWriter {
             } else {
                 format
             };
+
             self.string(&gguf_name(name));
             self.bytes.extend(2u32.to_le_bytes());
             self.bytes.extend((tensor.cols as u64).to_le_bytes());
@@ -381,6 +394,7 @@ impl GgufWriter {
             };
             self.bytes.extend(code.to_le_bytes());
             self.bytes.extend((data.len() as u64).to_le_bytes());
+
             let rotated = name.contains("q_proj") || name.contains("k_proj");
             for row in 0..tensor.rows {
                 let source_row = if rotated {
@@ -396,6 +410,7 @@ impl GgufWriter {
             }
             data.resize(data.len().next_multiple_of(32), 0);
         }
+
         self.bytes.resize(self.bytes.len().next_multiple_of(32), 0);
         self.bytes.extend(data);
     }
@@ -421,8 +436,10 @@ fn encode(format: WeightFormat, row: &[f32], out: &mut Vec<u8>) {
                 let high = block.iter().copied().fold(f32::NEG_INFINITY, f32::max);
                 let scale = f16::from_f32((high - low) / 15.0);
                 let offset = f16::from_f32(low);
+
                 out.extend(scale.to_le_bytes());
                 out.extend(offset.to_le_bytes());
+
                 let quantize = |x: f32| {
                     ((x - offset.to_f32()) / scale.to_f32())
                         .round()

@@ -114,6 +114,7 @@ impl<B: Backend> CoreEngine<B> {
             if needs_logits {
                 row_targets.push((item, prompt_token));
             }
+
             items.push(BatchItem {
                 tokens: &sequence.tokens()[item.start..item.start + item.num_tokens],
                 start: item.start,
@@ -121,6 +122,7 @@ impl<B: Backend> CoreEngine<B> {
                 needs_logits,
             });
         }
+
         let output = self.backend.forward(&Batch { items })?;
         if output.rows.len() != row_targets.len() {
             return Err(EngineError::Step(format!(
@@ -129,6 +131,7 @@ impl<B: Backend> CoreEngine<B> {
                 row_targets.len()
             )));
         }
+
         let mut sampled = Vec::with_capacity(output.rows.len());
         for ((item, prompt_token), row) in row_targets.into_iter().zip(output.rows) {
             let state = self.sampling_states.get_mut(&item.id);
@@ -138,6 +141,7 @@ impl<B: Backend> CoreEngine<B> {
                 }
                 continue;
             }
+
             let position = item.start + item.num_tokens;
             let token = match state {
                 Some(state) => sample_token(&mut self.sampler, state, row, position),
@@ -149,6 +153,7 @@ impl<B: Backend> CoreEngine<B> {
                 None
             }));
         }
+
         Ok((sampled, output.simulated_time))
     }
 
@@ -166,6 +171,7 @@ impl<B: Backend> CoreEngine<B> {
             })
             .collect();
         let updates = self.scheduler.update_from_output(scheduled, &outcomes);
+
         let mut deltas: Vec<(u64, SequenceDelta)> = Vec::with_capacity(updates.len());
         for (update, token) in updates.into_iter().zip(sampled) {
             let state = self.sampling_states.get_mut(&update.id);
@@ -173,6 +179,7 @@ impl<B: Backend> CoreEngine<B> {
             if update.finish.is_some() {
                 self.sampling_states.remove(&update.id);
             }
+
             let delta = SequenceDelta {
                 id: update.id,
                 tokens: token.into_iter().collect(),
@@ -183,6 +190,7 @@ impl<B: Backend> CoreEngine<B> {
             };
             deltas.push((update.arrival, delta));
         }
+
         deltas.sort_unstable_by_key(|(arrival, _)| *arrival);
         deltas.into_iter().map(|(_, delta)| delta).collect()
     }
@@ -212,6 +220,7 @@ fn sample_token(
             SampledToken { id, logprob, top }
         }
     };
+
     state.accept(token.id);
     Ok(Some(token))
 }
@@ -257,6 +266,7 @@ impl<B: Backend> Engine for CoreEngine<B> {
 
         self.discard_stale_evictions();
         self.poll_fetches(Duration::ZERO);
+
         let scheduled = self.scheduler.schedule(&mut self.offloader);
         self.offload_evicted();
         self.offloader.start_fetches(&scheduled.fetches);
@@ -273,6 +283,7 @@ impl<B: Backend> Engine for CoreEngine<B> {
                     "no pending sequence can be scheduled".to_owned(),
                 ));
             }
+
             return Ok(StepOutput {
                 events: self.collect_events(),
                 idle: !is_fetching,
@@ -281,6 +292,7 @@ impl<B: Backend> Engine for CoreEngine<B> {
         }
 
         let mut errors = BTreeMap::new();
+
         let started_at = self.offloader.now();
         let (sampled, simulated_time) = self.execute_model(&scheduled, &mut errors)?;
         self.offloader

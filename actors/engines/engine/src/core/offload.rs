@@ -151,6 +151,7 @@ impl<B: Backend> CoreEngine<B> {
                 (OffloadStore::open(&host, spec).ok().flatten(), Err(error))
             }
         };
+
         if opened.is_some() {
             self.scheduler.pool_mut().track_evictions();
         }
@@ -193,9 +194,11 @@ impl<B: Backend> CoreEngine<B> {
         for fetch_id in self.scheduler.take_canceled_fetches() {
             self.offloader.finish_fetch(fetch_id, false);
         }
+
         let Some(tiers) = &self.offloader.tiers else {
             return;
         };
+
         for fetched in tiers.poll_results(timeout) {
             let fetch_id = fetched.fetch_id;
             let index = fetched.index;
@@ -209,6 +212,7 @@ impl<B: Backend> CoreEngine<B> {
                 self.scheduler.complete_fetch(fetch_id, blocks);
             }
         }
+
         for fetch_id in self.scheduler.expired_fetches(self.offloader.now()) {
             let blocks = self.offloader.finish_fetch(fetch_id, true);
             tracing::debug!(
@@ -257,9 +261,11 @@ impl<B: Backend> CoreEngine<B> {
         let Some(tiers) = self.offloader.tiers.take() else {
             return;
         };
+
         let deadline = tiers.now() + timeout;
         let disk_capacity = tiers.stats().disk.max_blocks as usize;
         let pool = self.scheduler.pool();
+
         for (parent, hash) in pool.inventory().into_iter().take(disk_capacity) {
             let block = || {
                 let block_id = pool.find_by_hash(hash)?;
@@ -276,6 +282,7 @@ impl<B: Backend> CoreEngine<B> {
                 break;
             }
         }
+
         let remaining = deadline.saturating_sub(tiers.now());
         tiers.close(remaining);
     }

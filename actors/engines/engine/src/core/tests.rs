@@ -63,6 +63,7 @@ fn engine(backend: DenseBackend) -> CoreEngine<DenseBackend> {
         max_num_batched_tokens: 16,
         kv_blocks: 64,
     };
+
     CoreEngine::new(
         backend,
         Capabilities {
@@ -147,11 +148,13 @@ fn stop_token_is_included_in_output() {
     past_eos.stop.ignore_eos = true;
     past_eos.stop.token_ids = vec![41];
     engine.submit(past_eos).expect("has capacity");
+
     let deltas = run_until_idle(&mut engine);
     let finish_reasons: Vec<_> = deltas
         .iter()
         .filter_map(|delta| Some((delta.id.0, delta.finish?)))
         .collect();
+
     assert_eq!(
         finish_reasons,
         [
@@ -188,6 +191,7 @@ fn sampling_is_unchanged_by_batching_and_resumption() {
         request.stop.ignore_eos = true;
         request
     };
+
     let mut unbatched = engine(DenseBackend::default());
     unbatched
         .submit(sampled(1, &[5, 6], 20))
@@ -196,10 +200,12 @@ fn sampling_is_unchanged_by_batching_and_resumption() {
     if expected.contains(&POISON) {
         panic!("output contains the NaN token; choose another seed");
     }
+
     let mut batch = engine(DenseBackend::default());
     batch.submit(request(2, &[1; 30], 9)).expect("has capacity");
     batch.submit(sampled(1, &[5, 6], 20)).expect("has capacity");
     assert_eq!(ids(&run_until_idle(&mut batch), 1), expected);
+
     batch
         .submit(sampled(3, &[&[5, 6], &expected[..8]].concat(), 12))
         .expect("has capacity");

@@ -97,6 +97,7 @@ fn every_identity_field_changes_the_hash_seed() {
         bundle_digest: "",
         revision: None,
     };
+
     let identities = [
         base,
         KvIdentity {
@@ -120,6 +121,7 @@ fn every_identity_field_changes_the_hash_seed() {
             ..base
         },
     ];
+
     let seeds: BTreeSet<_> = identities.iter().map(KvIdentity::hash_seed).collect();
     assert_eq!(seeds.len(), identities.len());
 }

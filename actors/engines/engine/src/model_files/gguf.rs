@@ -171,10 +171,12 @@ impl<'a> Cursor<'a> {
             _ => 8,
         };
         let count = self.count(min_item_bytes, key)?;
+
         if kind == 8 {
             let texts: Result<_, _> = (0..count).map(|_| self.text(key)).collect();
             return texts.map(Value::Texts);
         }
+
         let mut numbers = Vec::new();
         for _ in 0..count {
             match self.value(kind, key, depth + 1)? {
@@ -185,6 +187,7 @@ impl<'a> Cursor<'a> {
                 _ => {}
             }
         }
+
         Ok(if numbers.len() == count {
             Value::Numbers(numbers)
         } else {
@@ -235,6 +238,7 @@ impl Gguf {
         if cursor.take(4, "the magic").ok() != Some(MAGIC) {
             return Err(GgufError::Magic);
         }
+
         let version = cursor.u32("the version")?;
         if !(2..=3).contains(&version) {
             return Err(GgufError::Version(version));
@@ -249,6 +253,7 @@ impl Gguf {
             let value = cursor.value(kind, &key, 0)?;
             metadata.insert(key, value);
         }
+
         let mut entries = Vec::new();
         for _ in 0..tensor_count {
             entries.push(cursor.tensor()?);
@@ -262,6 +267,7 @@ impl Gguf {
             }
         };
         let data_start = cursor.position.next_multiple_of(alignment);
+
         let mut tensors = HashMap::new();
         for (name, mut info, offset) in entries {
             let start = usize::try_from(offset)
@@ -276,6 +282,7 @@ impl Gguf {
             info.bytes = start..end;
             tensors.insert(name, info);
         }
+
         Ok(Self { metadata, tensors })
     }
 

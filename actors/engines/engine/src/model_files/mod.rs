@@ -88,6 +88,7 @@ pub fn read_metadata(path: &Path, overrides: &ModelOverrides) -> Result<ModelMet
     } else {
         read_gguf(path, custom)?
     };
+
     let context_length = config
         .context_length
         .or(overrides.max_model_len)
@@ -97,6 +98,7 @@ pub fn read_metadata(path: &Path, overrides: &ModelOverrides) -> Result<ModelMet
                 path.display()
             ))
         })?;
+
     let metadata = ModelMetadata {
         bundle: TokenizerBundle {
             sampling_defaults: config.sampling_defaults,
@@ -140,6 +142,7 @@ fn read_gguf(
         }
         None => tokenizer::gguf::convert(&file).map_err(LoadError::tokenizer(path))?,
     };
+
     let context_length = file.unsigned(&format!("{}.context_length", file.architecture()));
     let config = ModelConfig {
         vocab_size: file
@@ -157,6 +160,7 @@ pub fn default_model_name(path: &Path) -> Result<ModelId, LoadError> {
     if let Some(id) = repo_from_snapshot(path).and_then(|repo| ModelId::new(&repo).ok()) {
         return Ok(id);
     }
+
     // Canonicalize only paths without a file name, such as `.`. Doing so always would follow
     // symlinks, whose targets may be named by a content hash.
     let full = match path.file_name() {
@@ -169,6 +173,7 @@ pub fn default_model_name(path: &Path) -> Result<ModelId, LoadError> {
         full.file_stem()
     };
     let stem = part.unwrap_or(path.as_os_str()).to_string_lossy();
+
     let is_quantization = |suffix: &str| {
         let mut chars = suffix.chars();
         let first = chars.next().map(|c| c.to_ascii_uppercase());
@@ -179,6 +184,7 @@ pub fn default_model_name(path: &Path) -> Result<ModelId, LoadError> {
         Some((name, suffix)) if is_quantization(suffix) && !name.is_empty() => name,
         _ => &stem,
     };
+
     ModelId::new(name)
         .map_err(|error| LoadError::Options(format!("{error}; set a served model name")))
 }

@@ -62,6 +62,7 @@ fn top_token_ids(logits: &[f32], count: usize) -> Vec<TokenId> {
     if count == 0 {
         return Vec::new();
     }
+
     let mut best: Vec<(f32, TokenId)> = Vec::with_capacity(count + 1);
     let insert = |best: &mut Vec<(f32, TokenId)>, id: usize, logit: f32| {
         if best.len() < count || best.last().is_some_and(|(last, _)| logit > *last) {
@@ -71,6 +72,7 @@ fn top_token_ids(logits: &[f32], count: usize) -> Vec<TokenId> {
             best.truncate(count);
         }
     };
+
     let (chunks, rest) = logits.as_chunks::<{ math::BLOCK }>();
     for (chunk_index, chunk) in chunks.iter().enumerate() {
         // Once `best` is full, skip any chunk whose maximum cannot displace its last entry.
@@ -84,5 +86,6 @@ fn top_token_ids(logits: &[f32], count: usize) -> Vec<TokenId> {
     rest.iter()
         .enumerate()
         .for_each(|(lane, logit)| insert(&mut best, chunks.len() * math::BLOCK + lane, *logit));
+
     best.into_iter().map(|(_, id)| id).collect()
 }

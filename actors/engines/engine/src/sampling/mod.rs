@@ -44,6 +44,7 @@ impl Sampler {
         let greedy =
             params.temperature.is_nan() || params.temperature < top_k_top_p::MIN_TEMPERATURE;
         let raw_max = math::finite_max(logits).ok_or(NonFiniteLogits)?;
+
         let id = if state.changes_logits() {
             let processed = self.scratch.copy_logits(logits);
             state.apply(processed);
@@ -58,6 +59,7 @@ impl Sampler {
         } else {
             self.scratch.sample(logits, params, raw_max, position)
         };
+
         Ok(match state.logprobs() {
             Some(count) => logprobs::compute(logits, raw_max, id, count),
             None => SampledToken::without_logprobs(id),

@@ -41,6 +41,7 @@ impl SamplingState {
             &mut stop_token_ids
         };
         eos.extend_from_slice(eos_ids);
+
         let mut state = Self {
             params: request.sampling.clone(),
             logprobs: request.logprobs,
@@ -53,6 +54,7 @@ impl SamplingState {
             token_counts: HashMap::new(),
             matcher: None,
         };
+
         let (prompt, output) = request.split_resumed();
         if state.params.prompt_logprobs.is_some() {
             let first = prompt.first().copied().map(SampledToken::without_logprobs);
@@ -61,6 +63,7 @@ impl SamplingState {
         if state.has_repetition_penalty() {
             state.token_counts = prompt.iter().map(|token| (*token, 0)).collect();
         }
+
         output.iter().for_each(|token| state.accept(*token));
         state
     }
@@ -156,11 +159,13 @@ impl SamplingState {
                 *logit -= params.presence_penalty + params.frequency_penalty * *count as f32;
             }
         }
+
         for (token, bias) in &params.logit_bias {
             if let Some(logit) = logits.get_mut(*token as usize) {
                 *logit += bias;
             }
         }
+
         if let Some(matcher) = &self.matcher {
             matcher.apply(logits);
         } else if self.masks_stop_tokens() {

@@ -117,6 +117,7 @@ fn filters_keep_expected_tokens() {
     // By descending probability: 2, 3 (tied), 6, 1, 5, 0, 4, 7.
     let p = softmax(&LOGITS, 1.0, |_| true);
     assert!(p[2] + p[3] < 0.6 && p[2] + p[3] + p[6] > 0.6);
+
     let cases: [(SamplingParams, &[usize]); 6] = [
         (
             SamplingParams {
@@ -163,6 +164,7 @@ fn filters_keep_expected_tokens() {
             &[2, 3, 6, 1, 5],
         ),
     ];
+
     for (params, kept) in cases {
         let counts = histogram(&LOGITS, &params, 10_000);
         let x = chi_square(&counts, &softmax(&LOGITS, 1.0, |id| kept.contains(&id)));
@@ -178,6 +180,7 @@ fn threshold_filtering_matches_full_sort() {
     let mut order: Vec<usize> = (0..logits.len()).collect();
     order.sort_by(|a, b| logits[*b].total_cmp(&logits[*a]).then(a.cmp(b)));
     let p = softmax(&logits, 1.5, |_| true);
+
     for (top_k, top_p) in [
         (0u32, 0.9f32),
         (0, 0.999),
@@ -190,6 +193,7 @@ fn threshold_filtering_matches_full_sort() {
             top_p,
             ..with_temperature(1.5)
         };
+
         let num_candidates = if top_k == 0 {
             logits.len()
         } else {
@@ -206,6 +210,7 @@ fn threshold_filtering_matches_full_sort() {
             })
             .copied()
             .collect();
+
         let state = state_for(&[1], params, 50_000);
         let mut sampler = Sampler::default();
         for position in 0..300 {
@@ -229,6 +234,7 @@ fn sample_depends_only_on_seed_and_position() {
         ..with_temperature(0.8)
     };
     let state = state_for(&[1], params.clone(), 8);
+
     let run = |range: std::ops::Range<u64>| -> Vec<TokenId> {
         let mut sampler = Sampler::default();
         range
@@ -240,8 +246,10 @@ fn sample_depends_only_on_seed_and_position() {
             })
             .collect()
     };
+
     let uninterrupted = run(5..65);
     assert_eq!(uninterrupted[20..], run(25..65), "resumed sampling matches");
+
     let other = histogram(&LOGITS, &SamplingParams { seed: 43, ..params }, 60);
     assert_ne!(
         other,
@@ -282,8 +290,10 @@ fn penalties_match_hand_computed_logits() {
     for token in [2, 2, 7] {
         state.accept(token);
     }
+
     let mut logits = LOGITS;
     state.apply(&mut logits);
+
     // Token 1: 1 / 2
     // Token 2: 2 / 2 - 0.5 - 2 * 0.25
     // Token 4: -1 * 2 - 100
@@ -323,6 +333,7 @@ fn stop_tokens_are_masked_until_min_tokens() {
     };
     let mut state = SamplingState::new(&sequence, &[3], 8);
     let mut sampler = Sampler::default();
+
     for _ in 0..2 {
         for position in 0..200 {
             let id = sampler
@@ -334,6 +345,7 @@ fn stop_tokens_are_masked_until_min_tokens() {
         assert_eq!(state.nearest_allowed(2), 4);
         state.accept(6);
     }
+
     assert!((0..200).any(|position| {
         sampler
             .sample(&LOGITS, &state, position)
@@ -348,6 +360,7 @@ fn stop_tokens_are_masked_until_min_tokens() {
 fn non_finite_logits_fail_without_corrupting_sampler() {
     let state = state_for(&[1], with_temperature(1.0), 40);
     let mut sampler = Sampler::default();
+
     for (index, bad) in [
         (0, f32::NAN),
         (17, f32::NAN),
@@ -358,10 +371,12 @@ fn non_finite_logits_fail_without_corrupting_sampler() {
         logits[index] = bad;
         assert_eq!(sampler.sample(&logits, &state, 0), Err(NonFiniteLogits));
     }
+
     assert_eq!(
         sampler.sample(&[f32::NEG_INFINITY; 40], &state, 0),
         Err(NonFiniteLogits)
     );
+
     let mut one = vec![f32::NEG_INFINITY; 40];
     one[21] = -7.0;
     assert_eq!(
@@ -384,9 +399,11 @@ fn logprobs_are_log_softmax_of_the_raw_logits() {
     );
     sequence.logprobs = Some(3);
     let state = SamplingState::new(&sequence, &[0], 8);
+
     let token = Sampler::default()
         .sample(&LOGITS, &state, 0)
         .expect("logits are finite");
+
     let expected = softmax(&LOGITS, 1.0, |_| true);
     assert_eq!(token.id, 7);
     assert!(

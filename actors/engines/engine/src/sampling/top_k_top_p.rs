@@ -69,6 +69,7 @@ impl Scratch {
         } else {
             logits.len().min(params.top_k as usize)
         };
+
         let temperature = params.temperature;
         let filter = Filter {
             max,
@@ -77,12 +78,14 @@ impl Scratch {
             top_p: params.top_p,
             min_p: params.min_p,
         };
+
         if top_k == logits.len() && params.top_p >= 1.0 {
             self.weights.clear();
             self.weights
                 .extend(logits.iter().map(|logit| filter.weight(*logit)));
             return sample_unsorted(&self.weights, params.min_p, quantile);
         }
+
         // Top-p is relative to the mass that remains after top-k. Without top-k that is the whole
         // vocabulary's mass. With it, `gather` sums the kept candidates.
         let total_mass =
@@ -111,15 +114,18 @@ impl Scratch {
             let weight = filter.weight(logit);
             self.candidates.push(Candidate { logit, weight, id });
         });
+
         if total_mass.is_none() && self.candidates.len() < filter.top_k && !is_last_pass {
             return false;
         }
+
         if filter.top_k < self.candidates.len() {
             self.candidates
                 .select_nth_unstable_by(filter.top_k - 1, by_descending_logit);
             self.candidates.truncate(filter.top_k);
         }
         self.candidates.sort_unstable_by(by_descending_logit);
+
         let target_mass =
             f64::from(filter.top_p.max(0.0)) * total_mass.unwrap_or_else(|| self.mass());
         let mut mass = 0.0;
@@ -132,6 +138,7 @@ impl Scratch {
             None if !is_last_pass && total_mass.is_some() => return false,
             None => {}
         }
+
         // The top token has weight 1, so min-p compares directly with weights.
         let kept = self
             .candidates

@@ -56,10 +56,12 @@ impl Scheduler {
         let Some(sequence) = self.sequences.get(&key.id) else {
             return Admission::NoCapacity;
         };
+
         let is_inflight = |hash: &_| self.inflight_blocks.contains_key(hash);
         if sequence.blocked_on.as_ref().is_some_and(is_inflight) {
             return Admission::PrefixInFlight;
         }
+
         if !sequence.blocks().is_empty() {
             // Only a sequence migrated from another worker holds blocks while waiting. It needs no
             // prefix cache lookup.
@@ -69,10 +71,12 @@ impl Scheduler {
             self.resume(key);
             return Admission::Admitted;
         }
+
         let matched = self.find_cached_blocks(sequence);
         let next = sequence.reusable_hashes().get(matched.len());
         let inflight_hash = next.copied().filter(is_inflight);
         let fits = self.num_active() == 0 || self.can_allocate(sequence, &matched);
+
         let Some(sequence) = self.sequences.get_mut(&key.id) else {
             return Admission::NoCapacity;
         };
@@ -84,6 +88,7 @@ impl Scheduler {
         if !fits {
             return Admission::NoCapacity;
         }
+
         self.start_running(key, matched);
         if self.try_start_fetch(key, output, offload) {
             Admission::Fetching

@@ -74,14 +74,17 @@ impl Scheduler {
         self.num_transfer_blocks = self
             .num_transfer_blocks
             .saturating_sub(local.len() + received.len());
+
         if let Err(error) = self.validate(request) {
             self.pool.release_all(&received);
             self.pool.release_all(&local);
             return Err(error);
         }
+
         self.cancel(request.id);
         self.arrival_counter += 1;
         let mut sequence = Sequence::new(request, self.arrival_counter, self.pool.block_size());
+
         let num_local = local.len();
         let cached = self.pool.match_prefix(
             sequence.hashes().get(..num_local).unwrap_or_default(),
@@ -96,6 +99,7 @@ impl Scheduler {
             self.pool.release_all(&sequence.reset());
             sequence.cache_hit_blocks = Some(0);
         }
+
         self.run_or_enqueue(sequence);
         Ok(())
     }

@@ -117,27 +117,32 @@ impl Scheduler {
         if prompt == 0 {
             return Err(SubmitError::EmptyPrompt);
         }
+
         let vocab = self.vocab_size;
         let biased_ids = request.sampling.logit_bias.iter().map(|(id, _)| id);
         let mut token_ids = chain!(&*request.prompt, biased_ids, &request.stop.token_ids);
         if let Some(&id) = token_ids.find(|id| **id >= vocab) {
             return Err(SubmitError::UnknownToken { id, vocab });
         }
+
         let context = self.context_length;
         if prompt >= context {
             return Err(SubmitError::TooLong { prompt, context });
         }
+
         let blocks = (prompt + 1).div_ceil(self.pool.block_size());
         let pool = self.limits.kv_blocks as usize;
         if blocks > pool {
             return Err(SubmitError::PoolTooSmall { blocks, pool });
         }
+
         let waiting = self.waiting.len();
         let limit = self.limits.max_waiting as usize;
         // Sequences that the next step can admit do not count against the queue limit.
         if waiting >= limit + self.free_batch_slots() {
             return Err(SubmitError::QueueFull { waiting, limit });
         }
+
         Ok(())
     }
 

@@ -69,6 +69,7 @@ impl Scheduler {
         let Some(sequence) = self.sequences.get_mut(&key.id) else {
             return false;
         };
+
         let first_block = sequence.num_cached_blocks;
         let chain = sequence
             .reusable_hashes()
@@ -77,6 +78,7 @@ impl Scheduler {
         if sequence.skip_caching || sequence.fetch_failed || chain.is_empty() {
             return false;
         }
+
         let Some(fetch_plan) = offload.plan_fetch(chain) else {
             return false;
         };
@@ -87,9 +89,11 @@ impl Scheduler {
         if block_ids.is_empty() {
             return false;
         }
+
         let chain = chain[..block_ids.len()].to_vec();
         sequence.blocks.extend(block_ids);
         sequence.set_expected_cache_hit(first_block + chain.len());
+
         self.last_fetch_id += 1;
         let fetch_id = FetchId(self.last_fetch_id);
         self.running.remove(&key);

@@ -107,10 +107,12 @@ impl Scheduler {
             {
                 sequence.blocks.push(block_id);
             }
+
             let capacity = sequence.spare_capacity().min(num_new_tokens);
             if capacity > 0 {
                 return capacity;
             }
+
             if self.reclaim_waiting_blocks() {
                 continue;
             }

@@ -64,6 +64,7 @@ impl Sequence {
         // Resumed output counts toward the minimum length.
         let mut stop = request.stop.clone();
         stop.min_tokens = stop.min_tokens.saturating_sub(request.resumed_tokens);
+
         Self {
             key: PriorityKey {
                 priority: request.priority,

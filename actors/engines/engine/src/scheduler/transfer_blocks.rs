@@ -56,11 +56,13 @@ impl Scheduler {
         let mut pinned = self
             .pool
             .match_prefix(hashes.get(..first).unwrap_or_default(), tokens);
+
         self.num_transfer_blocks = self.num_transfer_blocks.saturating_sub(block_ids.len());
         if pinned.len() < first || hashes.len() < first + block_ids.len() {
             self.pool.release_all(block_ids);
             return;
         }
+
         pinned.iter().for_each(|block_id| self.pool.pin(*block_id));
         let mut committed = 0;
         for (index, block_id) in (first..).zip(block_ids) {
@@ -76,6 +78,7 @@ impl Scheduler {
             }
             committed += 1;
         }
+
         // A hash collision ends the loop early. Release the remaining blocks, which cannot be
         // cached without their predecessor.
         self.pool.release_all(&block_ids[committed..]);

@@ -61,9 +61,11 @@ impl Scheduler {
         sequence.unscored.start = sequence.unscored.start.max(sequence.num_computed_tokens);
         let prefill_end = sequence.prompt_len().min(sequence.num_computed_tokens);
         self.stats.prefilled += prefill_end.saturating_sub(item.start) as u64;
+
         if outcome != Some(SampleOutcome::Failed) {
             self.cache_full_blocks(&mut sequence);
         }
+
         let finish = match outcome {
             None => {
                 self.sequences.insert(item.id, sequence);
@@ -76,6 +78,7 @@ impl Scheduler {
                 self.check_stop(&sequence, token)
             }
         };
+
         let cached = sequence.cache_hit_blocks.unwrap_or(0) * self.pool.block_size()
             + sequence.partial_block_tokens;
         if sequence.cache_hit_unreported && sequence.resumed_tokens > 0 {
@@ -88,6 +91,7 @@ impl Scheduler {
                 .then_some(cached as u32),
             finish,
         };
+
         match finish {
             None => {
                 self.sequences.insert(item.id, sequence);
@@ -107,6 +111,7 @@ impl Scheduler {
             let Some(hash) = sequence.hashes().get(index).copied() else {
                 break;
             };
+
             let key = BlockKey {
                 hash,
                 parent: sequence.blocks[..index].last().copied(),
@@ -121,6 +126,7 @@ impl Scheduler {
                     break;
                 }
             }
+
             sequence.num_cached_blocks += 1;
             if self.inflight_blocks.get(&hash) == Some(&sequence.id()) {
                 self.inflight_blocks.remove(&hash);

@@ -79,6 +79,7 @@ impl SimBackend {
                     EngineError::Step(format!("position {previous} was never computed"))
                 })?;
         }
+
         // One write per block, because each write takes the region's lock.
         let mut position = item.start;
         let mut remaining = item.tokens;
@@ -90,6 +91,7 @@ impl SimBackend {
                 state = self.generator.advance(state, *token);
                 self.scratch.extend_from_slice(&state.to_bytes());
             }
+
             let index = self.token_index(item, position)?;
             let written = self.memory.as_ref().and_then(|memory| {
                 memory.write((index * GeneratorState::BYTES) as u64, &self.scratch)
@@ -97,9 +99,11 @@ impl SimBackend {
             written.ok_or_else(|| {
                 EngineError::Step(format!("failed to write KV memory at token index {index}"))
             })?;
+
             position += tokens.len();
             remaining = rest;
         }
+
         Ok(state)
     }
 }

@@ -342,6 +342,7 @@ mod tests {
         for fault in all {
             assert_eq!(fault.to_string().parse(), Ok(fault));
         }
+
         for text in [
             "",
             "slow",
@@ -358,6 +359,7 @@ mod tests {
             let error = text.parse::<InjectedFault>().expect_err(text);
             assert!(error.to_string().contains("expected none, hang"), "{error}");
         }
+
         assert_eq!(
             (
                 InjectedFault::Slow(f64::INFINITY).validated(),
@@ -398,6 +400,7 @@ mod tests {
             "say=5".parse::<InjectedFault>().ok(),
             Some(InjectedFault::FixedOutput(vec![5]))
         );
+
         switch.set("output=201, 5,5".parse().expect("valid fault spec"));
         for id in [1, 2] {
             let stop = StopParams {
@@ -412,6 +415,7 @@ mod tests {
                 })
                 .expect("accepted");
         }
+
         let mut emitted = HashMap::<u64, Vec<TokenId>>::new();
         let mut finished = 0;
         loop {
@@ -427,6 +431,7 @@ mod tests {
                 break;
             }
         }
+
         assert_eq!(
             (finished, &emitted[&1], &emitted[&2]),
             (2, &vec![201, 5, 5], &vec![201, 5, 5])
@@ -439,6 +444,7 @@ mod tests {
         let (mut engine, switch, model) = faulty_engine();
         switch.set(InjectedFault::WrongEvents);
         engine.submit(request(&model)).expect("accepted");
+
         let mut events = Vec::new();
         while !engine
             .step()
@@ -448,6 +454,7 @@ mod tests {
             })
             .expect("step should succeed")
         {}
+
         let cached: Vec<BlockHash> = engine
             .inventory()
             .device

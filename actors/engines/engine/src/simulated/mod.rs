@@ -80,6 +80,7 @@ impl SimulatedModel {
     /// encode the generated text.
     pub fn with_timing(options: &ModelOptions, timing: TimingModel) -> Result<Self, LoadError> {
         let timing = timing.validated().map_err(LoadError::options)?;
+
         let overrides = &options.overrides;
         let metadata = match options.path.as_ref().or(overrides.tokenizer.as_ref()) {
             Some(path) => read_metadata(path, overrides)?,
@@ -94,6 +95,7 @@ impl SimulatedModel {
             .served_name
             .clone()
             .map_or_else(|| ModelId::new("simulated").map_err(LoadError::options), Ok)?;
+
         let bundle_digest = metadata.bundle.digest();
         let identity = KvIdentity {
             model: &id,
@@ -102,6 +104,7 @@ impl SimulatedModel {
             bundle_digest: &bundle_digest,
             revision: options.identity.revision.as_deref(),
         };
+
         let blocks =
             (options.kv_bytes / (NOMINAL_BYTES_PER_TOKEN * BLOCK_SIZE as usize)).max(MIN_BLOCKS);
         let card = ModelCard {
@@ -116,6 +119,7 @@ impl SimulatedModel {
             eos_ids: metadata.eos_ids,
             processing: Default::default(),
         };
+
         Ok(Self {
             grammars: Arc::new(GrammarCache::new(&metadata.bundle, &card)),
             card,

@@ -85,6 +85,7 @@ fn run(engine: &mut dyn Engine) -> (HashMap<u64, Completion>, Duration) {
             );
             return (completions, time);
         }
+
         time += output.simulated_time;
         for delta in output.deltas {
             let completion = completions.entry(delta.id.0).or_default();
@@ -94,6 +95,7 @@ fn run(engine: &mut dyn Engine) -> (HashMap<u64, Completion>, Duration) {
                 completion.tokens.is_empty(),
                 "cached tokens are reported on the first delta"
             );
+
             completion.cached += delta.cached_tokens.unwrap_or(0);
             completion
                 .tokens
@@ -101,6 +103,7 @@ fn run(engine: &mut dyn Engine) -> (HashMap<u64, Completion>, Duration) {
             completion.finish = delta.finish;
         }
     }
+
     panic!("engine did not become idle");
 }
 
@@ -116,12 +119,14 @@ fn output_is_text_of_bounded_length() {
     let model = model();
     let tokenizer = Tokenizer::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
     let mut lengths = std::collections::HashSet::new();
+
     for index in 0..40 {
         let prompt = encode(
             &model,
             &format!("<|im_start|>user\nquestion {index}<|im_end|>\n<|im_start|>assistant\n"),
         );
         assert_eq!(prompt[0], tokenizer::START);
+
         let completion = run_single(&model, request(&model, 1, &prompt));
         assert_eq!(
             (completion.finish, completion.tokens.last()),
@@ -133,6 +138,7 @@ fn output_is_text_of_bounded_length() {
             completion.tokens.len()
         );
         lengths.insert(completion.tokens.len());
+
         let text = tokenizer.decode(&completion.tokens, true).expect("decodes");
         assert!(
             text.chars().all(|c| c.is_ascii_alphabetic() || c == ' '),
@@ -143,6 +149,7 @@ fn output_is_text_of_bounded_length() {
             "{text:?}"
         );
     }
+
     assert!(lengths.len() > 20, "lengths vary: {lengths:?}");
 }
 
@@ -175,6 +182,7 @@ fn output_is_unchanged_by_caching_batching_and_resumption() {
         .iter()
         .map(|prompt| run_single(&model, request(&model, 1, prompt)))
         .collect();
+
     let mut engine = model.core_engine();
     for round in 0..2 {
         for (n, prompt) in prompts.iter().enumerate() {
@@ -196,6 +204,7 @@ fn output_is_unchanged_by_caching_batching_and_resumption() {
             );
         }
     }
+
     // Resume on another engine from the prompt and partial output.
     let (generated, rest) = unbatched[3].tokens.split_at(7);
     let resumed = run_single(
@@ -213,6 +222,7 @@ fn preemption_does_not_change_output() {
     })
     .expect("model should load");
     assert_eq!(model.limits.kv_blocks, 64);
+
     let mut engine = model.core_engine();
     let prompts: Vec<Vec<TokenId>> = (0..8)
         .map(|n| encode(&model, &format!("{n} {}", "x".repeat(110))))
@@ -223,11 +233,13 @@ fn preemption_does_not_change_output() {
         request.stop.ignore_eos = true;
         engine.submit(request).expect("has capacity");
     }
+
     let (completions, _) = run(&mut engine);
     assert!(
         engine.scheduler().preemptions() > 0,
         "expected at least one preemption"
     );
+
     for (n, prompt) in prompts.iter().enumerate() {
         let mut request = request(&model, 1, prompt);
         request.stop.max_tokens = 120;
@@ -237,6 +249,7 @@ fn preemption_does_not_change_output() {
             run_single(&model, request).tokens
         );
     }
+
     engine
         .scheduler()
         .check_invariants()
@@ -252,6 +265,7 @@ fn kv_events_match_inventory() {
     .expect("model should load");
     let mut engine = model.core_engine();
     let mut reported = std::collections::HashSet::new();
+
     for n in 0..30 {
         engine
             .submit(request(
@@ -260,6 +274,7 @@ fn kv_events_match_inventory() {
                 &encode(&model, &format!("{} {}", n / 3, "y".repeat(200))),
             ))
             .expect("has capacity");
+
         loop {
             let output = engine.step().expect("step");
             for event in output.events {
@@ -278,6 +293,7 @@ fn kv_events_match_inventory() {
                 break;
             }
         }
+
         let cached: std::collections::HashSet<_> = engine
             .inventory()
             .device
@@ -293,6 +309,7 @@ fn stop_conditions_and_logprobs_work_without_logits() {
     let model = model();
     let prompt = encode(&model, "how long is this");
     let baseline = run_single(&model, request(&model, 1, &prompt));
+
     let mut short = request(&model, 1, &prompt);
     short.stop.max_tokens = 5;
     assert_eq!(
@@ -303,6 +320,7 @@ fn stop_conditions_and_logprobs_work_without_logits() {
             finish: Some(FinishReason::Length)
         }
     );
+
     let mut stopped = request(&model, 1, &prompt);
     stopped.stop.token_ids = vec![baseline.tokens[3]];
     let stop_len = baseline
@@ -315,11 +333,13 @@ fn stop_conditions_and_logprobs_work_without_logits() {
         run_single(&model, stopped).tokens,
         baseline.tokens[..stop_len]
     );
+
     let mut with_min_tokens = request(&model, 1, &prompt);
     with_min_tokens.stop.min_tokens = baseline.tokens.len() as u32 + 20;
     let longer = run_single(&model, with_min_tokens);
     assert!(longer.tokens.len() > baseline.tokens.len() + 20);
     assert!(!longer.tokens[..baseline.tokens.len() + 20].contains(&tokenizer::END));
+
     let mut engine = model.core_engine();
     engine
         .submit(SequenceRequest {
@@ -367,9 +387,11 @@ fn step_time_scales_with_uncached_work() {
             .for_each(|(start, count)| work.add(*start, *count));
         timing.step_time(work).as_secs_f64() * 1e3
     };
+
     assert!((step_ms(&[(0, 2_000)]) - (7.0 + 40.0 + 0.4 * 1.999)).abs() < 1e-6);
     assert!((step_ms(&[(1_000, 1); 64]) - (7.0 + 64.0 * 0.03 + 64_000.0 * 0.000_05)).abs() < 1e-6);
     assert_eq!(step_ms(&[]), 0.0);
+
     let model = SimulatedModel::with_timing(
         &ModelOptions {
             max_num_batched_tokens: 4_096,
@@ -380,6 +402,7 @@ fn step_time_scales_with_uncached_work() {
     .expect("model should load");
     let prompt = encode(&model, &"z".repeat(1_600));
     let mut engine = model.core_engine();
+
     let mut first_token = |id: u64| {
         let mut request = request(&model, id, &prompt);
         request.stop.max_tokens = 1;
@@ -389,6 +412,7 @@ fn step_time_scales_with_uncached_work() {
     let cold = first_token(1);
     let warm = first_token(2);
     assert!(warm < cold / 4, "{cold:?} {warm:?}");
+
     let terms = |terms| TimingModel {
         curve: LatencyCurve::Terms(terms),
         ..timing
@@ -446,6 +470,7 @@ fn structured_output_matches_schema() {
     let schema = r#"{"type": "object", "properties": {"title": {"type": "string"}, "pages": {"type": "integer"},
         "authors": {"type": "array", "items": {"type": "string"}}, "lent": {"type": "boolean"}},
         "required": ["title", "pages", "authors", "lent"], "additionalProperties": false}"#;
+
     for index in 0..20 {
         let prompt = encode(&model, &format!("book {index}"));
         for constraint in [
@@ -459,6 +484,7 @@ fn structured_output_matches_schema() {
                     ..request(&model, 1, &prompt)
                 },
             );
+
             let text = tokenizer.decode(&completion.tokens, true).expect("decodes");
             assert_eq!(completion.finish, Some(FinishReason::Stop), "{text}");
             let value: serde_json::Value =
@@ -471,6 +497,7 @@ fn structured_output_matches_schema() {
             assert!((20..200).contains(&completion.tokens.len()), "{text}");
         }
     }
+
     let invalid = Some(StructuredOutput::Regex("(".to_owned()));
     let rejected = model.core_engine().submit(SequenceRequest {
         structured_output: invalid,

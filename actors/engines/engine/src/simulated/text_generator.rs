@@ -105,6 +105,7 @@ impl TextGenerator {
                 ..GeneratorState::default()
             };
         }
+
         let output_len = state.output_len + 1;
         let next_offset = state.offset as usize + 1;
         let ended = u32::from(
@@ -114,6 +115,7 @@ impl TextGenerator {
             .words
             .get(state.word as usize)
             .is_none_or(|word| next_offset >= word.len());
+
         if word_complete || ended > state.ended {
             let word =
                 WORDS.len() as u64 + mix(state.seed, u64::from(output_len)) % WORDS.len() as u64;
@@ -126,6 +128,7 @@ impl TextGenerator {
                 ..state
             };
         }
+
         GeneratorState {
             digest,
             output_len,

@@ -151,6 +151,7 @@ impl TimingModel {
         };
         let non_negative = |name, value| check(name, value, 0.0..=60_000.0, "0 to 60000");
         let signed = |name, value| check(name, value, -60_000.0..=60_000.0, "-60000 to 60000");
+
         match self.curve {
             LatencyCurve::Terms(terms) => {
                 non_negative("step_ms", terms.step_ms)?;
@@ -169,6 +170,7 @@ impl TimingModel {
                 signed("decode[2]", decode[2])?;
             }
         }
+
         check("speedup", self.speedup, 1e-3..=1e9, "0.001 to 1e9")?;
         Ok(self)
     }

@@ -27,6 +27,7 @@ pub(super) fn byte_level() -> TokenizerBundle {
             "normalized": false, "special": true,
         })
     };
+
     let byte_level = json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true, "use_regex": false});
     let tokenizer = json!({
         "version": "1.0",
@@ -43,6 +44,7 @@ pub(super) fn byte_level() -> TokenizerBundle {
             "vocab": vocabulary(), "merges": [],
         },
     });
+
     TokenizerBundle {
         tokenizer_json: tokenizer.to_string(),
         chat_template: Some(CHAT_TEMPLATE.to_owned()),

@@ -184,9 +184,11 @@ impl GrammarCache {
         };
         let factory = factory.get_or_init(|| self.build_factory(has_markers));
         let factory = factory.as_ref().map_err(Clone::clone)?;
+
         let parser = factory
             .create_parser(grammar::from_constraint(constraint)?)
             .map_err(|error| to_client_error(&error))?;
+
         let pristine = Matcher::new(Ok(parser));
         let mut warmed = pristine.deep_clone();
         warmed
@@ -198,6 +200,7 @@ impl GrammarCache {
                 }
                 _ => to_client_error(&error),
             })?;
+
         Ok(CompiledGrammar {
             pristine: Mutex::new(pristine),
             shared: Mutex::new(warmed),
@@ -211,6 +214,7 @@ impl GrammarCache {
         let build = || {
             let tokenizer = serde_json::from_str(&self.tokenizer_json)?;
             let mut token_bytes = token_bytes_from_tokenizer_json(&tokenizer)?;
+
             // Some models pad the vocabulary beyond the tokenizer's size.
             token_bytes.resize(self.vocab_size, Vec::new());
             for (id, bytes) in (0..).zip(&mut token_bytes) {
@@ -219,6 +223,7 @@ impl GrammarCache {
                     bytes.remove(0);
                 }
             }
+
             let primary_eos = self.eos_ids.first().copied().unwrap_or_default();
             let info = TokRxInfo::new(token_bytes.len() as u32, primary_eos);
             let mut trie = TokTrie::from(&info, &token_bytes);
@@ -226,11 +231,13 @@ impl GrammarCache {
                 trie = trie.with_eos_tokens(&self.eos_ids);
             }
             let environment: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
+
             let mut factory = ParserFactory::new_simple(&environment)?;
             factory.quiet();
             *factory.limits_mut() = parser_limits();
             Ok(factory)
         };
+
         catch_unwind(AssertUnwindSafe(build)).map_err(|error| {
             StructuredOutputError::Invalid(format!(
                 "tokenizer does not support structured output: {}",

@@ -123,6 +123,7 @@ impl GrammarMatcher {
         if self.allows(proposed) && !text(proposed).starts_with(b" ") {
             return proposed;
         }
+
         let keep_open = self.output.len() < SIMULATED_OUTPUT_TOKENS;
         let allowed_proposal = self.allows(proposed).then_some(proposed);
         let allowed_token = |bytes: &[u8]| {
@@ -135,6 +136,7 @@ impl GrammarMatcher {
                 .copied()
                 .find(|token| self.allows(*token))
         };
+
         let preferred = if keep_open {
             allowed_token(b"\"")
                 .or_else(|| allowed_token(b","))
@@ -155,6 +157,7 @@ impl GrammarMatcher {
                 .or_else(closing_token)
                 .or(allowed_proposal)
         };
+
         // Fall back to the next allowed token, preferring non-whitespace.
         let is_blank = |token: TokenId| text(token).iter().all(u8::is_ascii_whitespace);
         let closes_early =

@@ -197,6 +197,7 @@ fn invalid_constraints_are_rejected_with_reason() {
             "{error}"
         );
     }
+
     assert_eq!(num_entries(&grammars), 0, "invalid grammars are not cached");
 }
 
@@ -266,6 +267,7 @@ fn reference_chains() -> [StructuredOutput; 3] {
     let name = |index: usize| {
         format!("{index:x}").replace(|c: char| c.is_ascii_digit(), "g") + &format!("{index}")
     };
+
     let chain = |first: String, link: &dyn Fn(usize) -> String, last: &dyn Fn(usize) -> String| {
         let mut text = first;
         let mut index = 0;
@@ -275,6 +277,7 @@ fn reference_chains() -> [StructuredOutput; 3] {
         }
         text + &last(index)
     };
+
     let rule = |index: usize| format!("r{index}:\"x\"r{}\n", index + 1);
     let term = |index: usize| format!("R{index}:\"x\"R{}\n", index + 1);
     let list = |index: usize| {
@@ -284,6 +287,7 @@ fn reference_chains() -> [StructuredOutput; 3] {
             name(index + 1)
         )
     };
+
     [
         StructuredOutput::Grammar(chain("start:r0\n".to_owned(), &rule, &|index| {
             format!("r{index}:\"x\"\n")
@@ -318,6 +322,7 @@ fn adversarial_grammars_do_not_crash() {
         )),
         StructuredOutput::Grammar("start: start start | \"a\" | start start start".to_owned()),
     ];
+
     for constraint in adversarial.into_iter().chain(reference_chains()) {
         // Each grammar must be rejected or run on a normal-sized stack.
         if let Ok(mut matcher) = grammars.create_matcher(&constraint, &[]) {
@@ -329,6 +334,7 @@ fn adversarial_grammars_do_not_crash() {
             }
         }
     }
+
     let simple = StructuredOutput::Regex("[a-z]+".to_owned());
     assert_eq!(
         allowed(&grammars, &simple, "").len(),
@@ -369,6 +375,7 @@ fn schemas() -> impl Strategy<Value = Value> {
         Just(json!({"type": "integer", "minimum": -3, "maximum": 120})),
         Just(json!({"enum": ["red", "green", 7, null, {"a": [1]}]})),
     ];
+
     leaf.prop_recursive(3, 12, 3, |inner| {
         let fields = prop::collection::vec((inner.clone(), any::<bool>()), 0..4);
         let object = fields.prop_map(|fields| {
@@ -379,6 +386,7 @@ fn schemas() -> impl Strategy<Value = Value> {
                 fields.iter().enumerate().filter(|(_, (_, required))| *required).map(|(index, _)| name(index)).collect();
             json!({"type": "object", "properties": properties, "required": required, "additionalProperties": false})
         });
+
         prop_oneof![
             object,
             inner.clone().prop_map(|items| json!({"type": "array", "items": items, "minItems": 1, "maxItems": 3})),
@@ -395,11 +403,13 @@ fn is_valid(schema: &Value, value: &Value) -> bool {
     if let Some(values) = schema["enum"].as_array() {
         return values.contains(value);
     }
+
     let within = |size: usize, min: &str, max: &str| {
         let min = schema[min].as_u64().unwrap_or(0);
         let max = schema[max].as_u64().unwrap_or(u64::MAX);
         (min..=max).contains(&(size as u64))
     };
+
     match (schema["type"].as_str().expect("schema has a type"), value) {
         ("null", Value::Null) | ("boolean", Value::Bool(_)) => true,
         (kind @ ("integer" | "number"), Value::Number(number)) => {

@@ -19,6 +19,7 @@ pub fn lower(format: &Format) -> Result<Value, StructuredOutputError> {
 fn lower_node(format: &Format) -> Result<Value, StructuredOutputError> {
     let lower_all =
         |formats: &[Format]| formats.iter().map(lower_node).collect::<Result<Value, _>>();
+
     Ok(match format {
         Format::Literal(text) => json!({"type": "const_string", "value": text}),
         Format::Regex(pattern) => json!({"type": "regex", "pattern": pattern}),

@@ -45,6 +45,7 @@ pub(super) async fn run(
         deferred = tag.reasoning.take();
         prepare_request(context, request, sequence, &tag, deferred.as_ref())?;
     }
+
     loop {
         let attempt = send(context, request, sender).await;
         let reason = match &attempt.final_chunk.end {
@@ -53,11 +54,13 @@ pub(super) async fn run(
             }
             _ => return Ok(attempt),
         };
+
         if let Some(block) = deferred.take_if(|_| reason == REASONING_SKIPPED) {
             append_empty_reasoning(context, &mut request.http_request.body, sequence, &block)?;
         } else if !tag.relax() {
             return Err(SequenceError::Rejected(without_grammar(reason, &tag)));
         }
+
         prepare_request(context, request, sequence, &tag, deferred.as_ref())?;
     }
 }
@@ -81,6 +84,7 @@ fn prepare_request(
         &mut request.http_request.body,
     )
     .map_err(SequenceError::rejected)?;
+
     let inner = response_parser(context.protocol, sequence, &context.codec);
     request.parser = match deferred {
         Some(block) if !block.is_open => Box::new(ReasoningGuard {
@@ -91,6 +95,7 @@ fn prepare_request(
         }),
         _ => inner,
     };
+
     Ok(())
 }
 
@@ -104,15 +109,18 @@ async fn defers_grammar(
     if context.protocol != EngineProtocol::Vllm {
         return Ok(false);
     }
+
     if let Some(known) = *context.defers_grammar.lock() {
         return Ok(known);
     }
+
     let probe = json!({
         "prompt": context.codec.encode(&block.begin).map_err(SequenceError::rejected)?,
         "max_tokens": 1,
         "temperature": 0,
         "structured_outputs": {"choice": [PROBE_OUTPUT]},
     });
+
     let unavailable = |error| SequenceError::Unavailable(context.describe_error(error));
     let mut response = context
         .client
@@ -122,10 +130,12 @@ async fn defers_grammar(
     if response.status() != 200 {
         return Err(parse_error_response(&mut response).await);
     }
+
     let body = read_body(response).await.map_err(unavailable)?;
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
     let output = body["choices"][0]["text"].as_str();
     let defers = output.is_some_and(|text| text.trim() != PROBE_OUTPUT);
+
     *context.defers_grammar.lock() = Some(defers);
     Ok(defers)
 }

@@ -164,6 +164,7 @@ impl BlockManager {
         {
             return Err(EngineError::Step("a KV copy thread panicked".to_owned()));
         }
+
         let results = Vec::from_iter(threads.into_iter().flat_map(CopyThread::take_results));
         let has_results = !results.is_empty();
         for (id, result) in results {
@@ -173,6 +174,7 @@ impl BlockManager {
                 self.sequences.insert(id, sequence);
             }
         }
+
         let is_done = |_: &SequenceId, sequence: &mut SequenceBlocks| {
             let has_all_saves = |end| !sequence.expects_saves || now >= end + FINAL_SAVE_TIMEOUT;
             !sequence.is_copying && sequence.ended_at.is_some_and(has_all_saves)
@@ -180,6 +182,7 @@ impl BlockManager {
         for (_, sequence) in self.sequences.extract_if(is_done) {
             self.cache.release(&sequence.table.blocks);
         }
+
         Ok(has_results)
     }
 
@@ -211,10 +214,12 @@ impl BlockManager {
         if first < job.range().start {
             return;
         }
+
         let num_missing = job.range().end - first;
         let block_ids = self.cache.allocate(num_missing);
         sequence.expects_saves &= block_ids.len() == num_missing;
         sequence.is_copying = true;
+
         let blocks = sequence.map_blocks(&job, first, &block_ids);
         self.saves.submit(move || {
             let copied = job.connection.copier.save(&blocks);
@@ -223,6 +228,7 @@ impl BlockManager {
             }
             let is_valid = copied.is_ok() && job.connection.is_open();
             drop(job);
+
             let result = CopyResult::Saved {
                 block_ids,
                 is_valid,
@@ -239,8 +245,10 @@ impl BlockManager {
         else {
             return self.start_load(id, sequence, load);
         };
+
         let block_ids = self.cache.allocate(stream.num_blocks());
         sequence.is_copying = true;
+
         self.disk_reads.submit(move || {
             let host = &load.connection.copier.host;
             let read_block = |block_id: &BlockId| {
@@ -248,6 +256,7 @@ impl BlockManager {
                 host.region.write(host.offset(*block_id), &block.bytes)
             };
             let num_read = block_ids.iter().map_while(read_block).count();
+
             let result = CopyResult::ReadFromDisk {
                 block_ids,
                 num_read,
@@ -285,6 +294,7 @@ impl BlockManager {
 
     fn finish_copy(&mut self, id: SequenceId, sequence: &mut SequenceBlocks, result: CopyResult) {
         sequence.is_copying = false;
+
         match result {
             CopyResult::Saved {
                 block_ids,

@@ -216,6 +216,7 @@ impl ConnectorEngine {
         is_prefill_only: bool,
     ) -> Result<(), SubmitError> {
         self.inner.submit(request.clone())?;
+
         let block_size = self.block_size();
         if let (Some(connection), Some(blocks)) = (&self.connection, &mut self.blocks)
             && Self::can_share_blocks(&self.identity, request.adapter.as_deref())
@@ -229,6 +230,7 @@ impl ConnectorEngine {
                 blocks: num_blocks,
                 prefill_only: is_prefill_only,
             };
+
             let num_tokens = (num_blocks * block_size).min(request.prompt.len() - 1);
             let params = ConnectorParams {
                 kv_transfer_params: json!({"starling": request_params}),
@@ -236,6 +238,7 @@ impl ConnectorEngine {
             };
             self.inner.set_connector_params(request.id, params);
         }
+
         let progress = SequenceProgress {
             tokens: request.prompt.to_vec(),
             has_output: false,

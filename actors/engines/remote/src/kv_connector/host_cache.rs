@@ -107,10 +107,12 @@ impl HostCache {
     ) -> std::io::Result<Self> {
         let max_blocks = memory.region.len() as u64 / memory.block_bytes;
         let pool = BlockPool::new(u32::try_from(max_blocks).unwrap_or(u32::MAX), block_size);
+
         let start_writer = |disk: &OffloadStore| {
             DiskWriter::start(memory.clone(), disk.writer(), max_blocks as usize)
         };
         let disk_writer = disk.as_ref().map(start_writer).transpose()?;
+
         let usage = TierUsage {
             max_blocks,
             bytes_per_second: DEFAULT_BANDWIDTH,

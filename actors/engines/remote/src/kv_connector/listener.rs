@@ -147,6 +147,7 @@ impl ListenerThread {
                     continue;
                 }
             };
+
             match self.serve(&stream) {
                 Ok(()) => {}
                 Err(SessionError::Io(error)) => {
@@ -162,6 +163,7 @@ impl ListenerThread {
                     last_rejection = Some(reason);
                 }
             }
+
             stream.shutdown(Shutdown::Read).ok();
             self.emit(ConnectorEvent::Disconnected);
         }
@@ -172,8 +174,10 @@ impl ListenerThread {
         stream.set_read_timeout(Some(HELLO_TIMEOUT))?;
         let fds = receive_preamble(stream)?;
         stream.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
+
         let mut reader = BufReader::new(&**stream);
         let hello: Hello = self.read_message(&mut reader, Some(Instant::now() + HELLO_TIMEOUT))?;
+
         let registration = match hello.engine {
             EngineStatus::Cache(cache) => self.registrar.register(cache, fds)?,
             EngineStatus::Disabled(reason) => return Err(Rejection::Disabled(reason).into()),
@@ -186,10 +190,12 @@ impl ListenerThread {
             self.emit(ConnectorEvent::LayoutChanged);
             return Ok(());
         };
+
         let connection = Connection::new(hello.session, layout_digest, copier, stream.clone());
         let connection = Arc::new(connection);
         self.emit(ConnectorEvent::Connected(connection.clone()));
         send(stream, &NodeMessage::Registered);
+
         let job = |kind, request| Job::new(kind, request, &connection).map(ConnectorEvent::Job);
         loop {
             self.emit(match self.read_message(&mut reader, None)? {
@@ -245,6 +251,7 @@ fn receive_preamble(stream: &UnixStream) -> Result<Vec<OwnedFd>, SessionError> {
     if received.map_err(io::Error::from)?.bytes == 0 {
         return Err(io::Error::from(ErrorKind::UnexpectedEof).into());
     }
+
     if version != [PROTOCOL_VERSION] {
         return Err(Rejection::Protocol(version[0]).into());
     }

@@ -52,6 +52,7 @@ impl Registrar {
         if cache.block_size != self.block_size {
             return Err(Rejection::BlockSize(cache.block_size, self.block_size));
         }
+
         let layout_digest = self.layout_digest(&cache)?;
         let host = match &self.host {
             Some((host, digest)) if *digest == layout_digest => host.clone(),
@@ -71,6 +72,7 @@ impl Registrar {
             if rank.pages.iter().any(exceeds_memory) {
                 return Err(Rejection::PagesOutOfBounds(index));
             }
+
             let pages = rank.pages;
             ranks.push(RankCache { memory, pages });
         }
@@ -80,6 +82,7 @@ impl Registrar {
             host.region.populate().ok();
             self.host = Some((host.clone(), layout_digest));
         }
+
         let copier = BlockCopier {
             host,
             ranks,
@@ -134,6 +137,7 @@ impl Registrar {
         if num_blocks < MIN_HOST_BLOCKS {
             return Err(Rejection::HostCacheTooSmall(MIN_HOST_BLOCKS * block_bytes));
         }
+
         if num_blocks < cache.num_blocks.into() {
             tracing::warn!(
                 "the host cache is smaller than the engine's KV cache, so transfers fall back to recomputing under load; set --kv-host-size to at least {}MiB",

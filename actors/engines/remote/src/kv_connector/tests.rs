@@ -87,10 +87,12 @@ impl Fixture {
         let Ok(Registration::Accepted { copier, .. }) = registration else {
             panic!("registration failed");
         };
+
         let (node_socket, engine_socket) = UnixStream::pair().unwrap();
         let (wake, wakeups) = channel();
         let waker: Waker = Arc::new(move || wake.send(()).unwrap());
         let cache = HostCache::new(copier.host.clone(), BLOCK_SIZE as usize, None).unwrap();
+
         Self {
             manager: BlockManager::start(cache, &waker).unwrap(),
             connection: Arc::new(Connection::new(

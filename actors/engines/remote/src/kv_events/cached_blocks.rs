@@ -125,6 +125,7 @@ mod tests {
         inventory.apply(&KvEvent::Removed {
             blocks: vec![chain[20]],
         });
+
         let list = inventory.device_blocks();
         assert_eq!((list.len(), inventory.len()), (40, 40));
         let position_of = |target: BlockHash| list.iter().position(|(_, hash)| *hash == target);
@@ -142,6 +143,7 @@ mod tests {
             ),
             (20, 0)
         );
+
         inventory.apply(&KvEvent::Cleared);
         assert!(inventory.device_blocks().is_empty() && inventory.offloaded_blocks().is_empty());
     }

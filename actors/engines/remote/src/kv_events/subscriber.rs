@@ -42,6 +42,7 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
     let Some(endpoint) = &context.options.events else {
         return;
     };
+
     let mut backoff = MIN_RECONNECT_DELAY;
     loop {
         let error = match ZmtpSocket::connect(endpoint, SocketType::Sub).await {
@@ -49,11 +50,13 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
             Ok(socket) => {
                 backoff = MIN_RECONNECT_DELAY;
                 tracing::info!(%endpoint, "subscribed to the engine's KV events");
+
                 // ZeroMQ does not acknowledge subscriptions. Wait for this one to take effect
                 // before requesting the replay, or events published in between would be missed.
                 sleep(SUBSCRIBE_DELAY).await;
                 let mut subscriber = Subscriber::new(&context, &sender);
                 let Err(error) = subscriber.run(socket).await;
+
                 // The server may evict blocks while this subscriber is disconnected, so report its
                 // cache as empty.
                 sender.send(IoEvent::KvEvents(clear_all_events())).await;
@@ -64,6 +67,7 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
                 error
             }
         };
+
         tracing::debug!(%endpoint, %error, "KV event stream unavailable; retrying");
         sleep(backoff).await;
         backoff = (backoff * 2).min(MAX_RECONNECT_DELAY);
@@ -115,8 +119,10 @@ impl ZmtpSocket {
                 }
                 ZmqEndpoint::Ipc(path) => Box::new(UnixStream::connect(path).await?),
             };
+
             stream.write_all(&zmtp::greeting()).await?;
             stream.write_all(&zmtp::ready(socket_type)).await?;
+
             let mut socket = Self {
                 stream,
                 decoder: Decoder::default(),
@@ -128,6 +134,7 @@ impl ZmtpSocket {
             }
             Ok(socket)
         };
+
         timeout(CONNECT_TIMEOUT, open)
             .await
             .map_err(|_| SubscriberError::ConnectTimeout)?
@@ -229,6 +236,7 @@ impl<'a> Subscriber<'a> {
             Some(_) => false,
             None => true,
         };
+
         if is_finished {
             self.replay = None;
             // If the live stream skipped events during this replay, the replay may not have covered
@@ -238,6 +246,7 @@ impl<'a> Subscriber<'a> {
                 self.apply_sequencer_output(output).await;
             }
         }
+
         Ok(())
     }
 
@@ -293,18 +302,21 @@ impl<'a> Subscriber<'a> {
         let Some(from) = self.pending_replay_from.take() else {
             return Ok(());
         };
+
         self.replay_deadline = Instant::now() + REPLAY_TIMEOUT;
         let Some(endpoint) = &self.context.options.replay else {
             let output = self.sequencer.finish_replay()?;
             self.apply_sequencer_output(output).await;
             return Ok(());
         };
+
         let request = async {
             let mut socket = ZmtpSocket::connect(endpoint, SocketType::Dealer).await?;
             let message = zmtp::message(&[b"", &from.to_be_bytes()]);
             socket.stream.write_all(&message).await?;
             Ok::<_, SubscriberError>(socket)
         };
+
         match request.await {
             Ok(socket) => self.replay = Some(socket),
             Err(error) => {
@@ -313,6 +325,7 @@ impl<'a> Subscriber<'a> {
                 self.apply_sequencer_output(output).await;
             }
         }
+
         Ok(())
     }
 }

@@ -34,10 +34,12 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 pub(crate) async fn poll(context: Arc<TaskContext>, sender: EventSender) {
     let mut tracker = CacheTracker::new(context.hash_seed, context.expected.block_size as usize);
     let mut was_failing = false;
+
     loop {
         let result = timeout(POLL_TIMEOUT, fetch_events(&context)).await;
         let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let is_failing = result.is_err();
+
         let mut out = Vec::new();
         match result {
             Ok(events) => events
@@ -50,9 +52,11 @@ pub(crate) async fn poll(context: Arc<TaskContext>, sender: EventSender) {
             }
         }
         was_failing = is_failing;
+
         if !out.is_empty() {
             sender.send(IoEvent::KvEvents(out)).await;
         }
+
         sleep(if is_failing {
             RETRY_INTERVAL
         } else {
@@ -144,6 +148,7 @@ impl CacheTracker {
             self.translator.clear(out);
             self.window_size = None;
         }
+
         if event.window_size < self.window_size {
             return;
         }
@@ -151,6 +156,7 @@ impl CacheTracker {
             self.window_size = event.window_size;
             self.translator.clear(out);
         }
+
         let mut parent = event.data.parent_hash.as_ref().map(engine_hash);
         // A sequence's last block may be partial, so each block is translated separately.
         let blocks = event.data.blocks.into_iter();
@@ -171,10 +177,12 @@ impl CacheTracker {
                     kind: None,
                 })
             });
+
         let removed = EngineEvent::Removed(RemovedBlocks {
             hashes: event.data.block_hashes.iter().map(engine_hash).collect(),
             ..RemovedBlocks::default()
         });
+
         for event in stored.chain([removed]) {
             // Fails only for a partial block, which is not indexed.
             self.translator.apply(&event, out).ok();

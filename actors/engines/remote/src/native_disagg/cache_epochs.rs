@@ -124,6 +124,7 @@ mod tests {
         let now = Instant::now();
         let deadline = now + Duration::from_secs(30);
         let epoch = epochs.partition(&reader, now).begin_request(Some(deadline));
+
         assert!(
             !epochs
                 .partition(&same_prefix, deadline)
@@ -139,6 +140,7 @@ mod tests {
                 .partition(&unrelated, deadline)
                 .confirm_request(epoch, None)
         );
+
         assert_eq!(
             epochs.partition(&reader, deadline).begin_request(None),
             epoch + 1

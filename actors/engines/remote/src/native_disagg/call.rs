@@ -76,6 +76,7 @@ impl NativeCall {
                     .await
             }
         };
+
         if let Err(error) = result {
             sender
                 .send(IoEvent::Chunk(
@@ -116,6 +117,7 @@ impl NativeCall {
                 ));
             }
         };
+
         params::merge(&mut request.http_request.body, params);
         completion_call::run(context, request, sender).await;
         Ok(())
@@ -130,10 +132,12 @@ impl NativeCall {
     ) -> Result<(), SequenceError> {
         params::merge(&mut request.body, params::prefill_params(context.protocol));
         let epoch = self.begin_request(context, &mut request, None);
+
         let transport_error = |error| {
             context.health_check_trigger.notify_one();
             unavailable(context.describe_error(error))
         };
+
         let mut response = context
             .client
             .post(request.path, &request.body)
@@ -142,6 +146,7 @@ impl NativeCall {
         if response.status() != 200 {
             return Err(completion_call::parse_error_response(&mut response).await);
         }
+
         let body = read_body(response).await.map_err(transport_error)?;
         let response: Value = serde_json::from_slice(&body).unwrap_or_default();
         if let Some(params) =
@@ -150,6 +155,7 @@ impl NativeCall {
         {
             on_ticket(params.to_string());
         }
+
         let ids = parse_token_ids(&response["choices"][0]["token_ids"]).unwrap_or_default();
         let chunk = ResponseChunk {
             tokens: without_logprobs(ids),
@@ -180,6 +186,7 @@ impl NativeCall {
                 .take()
                 .and_then(|ticket| self.attach_ticket(ticket, &mut http_request));
             let epoch = self.begin_request(context, &mut http_request, deadline);
+
             let parser = response_parser(context.protocol, &self.sequence, &context.codec);
             let request = IoRequest::new(&self.sequence, http_request, parser);
             let (events, chunks) = mpsc::channel(1);
@@ -191,6 +198,7 @@ impl NativeCall {
                     std::future::pending().await
                 }),
             };
+
             let first = match deadline {
                 // Cancellation waits for the read. Otherwise any client could invalidate cached
                 // blocks by disconnecting.
@@ -207,6 +215,7 @@ impl NativeCall {
             let Some(first) = self.check_first_chunk(first, epoch, deadline) else {
                 continue;
             };
+
             let forward = async {
                 sender.send(IoEvent::Chunk(id, first)).await;
                 while let Some(chunk) = response.next().await {
@@ -220,6 +229,7 @@ impl NativeCall {
             }
             return Ok(());
         }
+
         Err(unavailable(
             "KV leases keep expiring; raise the servers' lease and --native-lease-secs",
         ))

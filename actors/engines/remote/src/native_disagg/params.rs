@@ -53,10 +53,12 @@ pub(super) fn decode_params(
         if choice["finish_reason"] == "stop" {
             return Ok(None);
         }
+
         let mut params = choice["disaggregated_params"].clone();
         if params["ctx_request_id"].is_null() {
             return Err(MissingParams::Trtllm);
         }
+
         params["request_type"] = json!("generation_only");
         return Ok(Some(json!({"disaggregated_params": params})));
     }

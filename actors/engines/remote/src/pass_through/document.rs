@@ -31,10 +31,12 @@ pub(crate) async fn relay(
         }
         body.extend_from_slice(&bytes);
     }
+
     let mut rest = Bytes::from(body);
     let document = rest.clone();
     let parsing = tokio::task::spawn_blocking(move || parse_prompt_tokens(&document));
     let prompt_tokens = parsing.await.ok().flatten();
+
     loop {
         let output = PassThroughOutput {
             document: rest.split_to(rest.len().min(DOCUMENT_CHUNK_BYTES)),
@@ -46,6 +48,7 @@ pub(crate) async fn relay(
             end: rest.is_empty().then_some(StreamEnd::Length),
             ..ResponseChunk::default()
         };
+
         if rest.is_empty() {
             return Ok(chunk);
         }

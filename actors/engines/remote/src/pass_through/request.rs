@@ -24,12 +24,14 @@ pub(crate) fn build_request(
     if let Some(name) = find_unsupported(protocol, request) {
         return Err(RequestError::Unsupported(name.to_owned(), protocol));
     }
+
     let mut body = json!({"model": context.model});
     match &sequence.adapter {
         Some(adapter) if protocol == EngineProtocol::Sglang => body["lora_path"] = json!(adapter),
         Some(adapter) => body["model"] = json!(adapter),
         None => {}
     }
+
     if request.api.is_generation() {
         body["stream"] = json!(true);
         body["stream_options"] = json!({"include_usage": true});
@@ -41,6 +43,7 @@ pub(crate) fn build_request(
             body["seed"] = json!(sequence.sampling.seed & (u64::MAX >> 1));
         }
     }
+
     if protocol == EngineProtocol::LlamaCpp {
         body["cache_prompt"] = json!(!context.has_salted_prompts);
     } else if let Some(salt) = cache_salt(sequence, context.seed) {
@@ -49,6 +52,7 @@ pub(crate) fn build_request(
             body["extra_key"] = json!(salt);
         }
     }
+
     let path = request.api.path();
     Ok(HttpRequest { path, body })
 }
@@ -56,9 +60,11 @@ pub(crate) fn build_request(
 /// Returns the endpoint or the first field that the server does not implement as vLLM does.
 fn find_unsupported(protocol: EngineProtocol, request: &PassThroughRequest) -> Option<&str> {
     use EngineProtocol::{LlamaCpp, Sglang, Trtllm, Vllm};
+
     if request.api.is_tokenization() && !matches!(protocol, Vllm | Sglang) {
         return Some(request.api.path());
     }
+
     let is_supported = |field: &str| match field {
         "no_stop_trim" | "instruct" => protocol == Sglang,
         "repeat_penalty" => protocol == LlamaCpp,
@@ -80,6 +86,7 @@ fn find_unsupported(protocol: EngineProtocol, request: &PassThroughRequest) -> O
         _ if LLAMA_CPP_PARAMS.iter().any(|(name, _)| *name == field) => protocol == LlamaCpp,
         _ => protocol == Vllm,
     };
+
     let mut fields = request.extensions.iter().map(String::as_str);
     fields.find(|field| !is_supported(field))
 }
@@ -123,6 +130,7 @@ pub(crate) fn build_probes(mode: ProcessingMode) -> impl Iterator<Item = Arc<Pas
         (EngineApi::Embeddings, r#"{"input":"a"}"#),
         (EngineApi::Rerank, r#"{"query":"a","documents":["b"]}"#),
     ];
+
     PROBES
         .into_iter()
         .filter(move |(api, _)| mode != ProcessingMode::Pooling || !api.is_generation())

@@ -34,6 +34,7 @@ impl ResponseParser for StreamParser {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
+
         let choice = &data["choices"][0];
         let delta = &choice["delta"];
         let mut output = PassThroughOutput {
@@ -48,6 +49,7 @@ impl ResponseParser for StreamParser {
         for call in array_items(&delta["tool_calls"]) {
             output.tool_calls.extend(self.parse_tool_call(call)?);
         }
+
         let has_output = output != PassThroughOutput::default();
         self.output_tokens = self.output_tokens.saturating_add(has_output.into());
         self.record_usage(&data["usage"]);
@@ -55,14 +57,17 @@ impl ResponseParser for StreamParser {
             self.prompt_token_ids
                 .extend(parse_token_ids(ids).unwrap_or_default());
         }
+
         self.prompt_text = self
             .prompt_text
             .take()
             .or_else(|| first_text([&data["prompt_text"]]));
+
         if let Some(reason) = first_text([&choice["finish_reason"]]) {
             self.end = Some(parse_finish_reason(&reason)?);
             self.stop_string = first_text([&choice["stop_reason"], &choice["matched_stop"]]);
         }
+
         Ok(
             if has_output || self.output_tokens > self.forwarded_tokens {
                 self.build_chunk(output)
@@ -120,6 +125,7 @@ impl StreamParser {
         let name = first_text([&call["function"]["name"]]);
         let id = first_text([&call["id"]]).filter(|_| name.is_some());
         let arguments = first_text([&call["function"]["arguments"]]);
+
         let known = self.tool_calls.iter().rposition(|(index, known_id)| {
             *index == server_index && (id.is_none() || id == *known_id)
         });
@@ -131,6 +137,7 @@ impl StreamParser {
                 arguments,
             }));
         }
+
         match (&name, &arguments) {
             (None, None) => return Ok(None),
             (None, Some(_)) => return Err(ResponseError::Malformed("a tool call without a name")),
@@ -171,6 +178,7 @@ fn parse_logprobs(logprobs: &Value) -> Option<Vec<TextLogprobs>> {
             top: top.collect::<Option<_>>()?,
         })
     });
+
     let text_token = |token: &str, logprob: &Value| TextLogprob {
         token: token.to_owned(),
         logprob: logprob.as_f64().map(|value| value as f32),
@@ -187,5 +195,6 @@ fn parse_logprobs(logprobs: &Value) -> Option<Vec<TextLogprobs>> {
             top: top.map(|(token, value)| text_token(token, value)).collect(),
         })
     });
+
     chat_entries.chain(text_entries).collect()
 }

@@ -43,11 +43,13 @@ pub(super) fn build_request(
         "return_tokens": true,
         "timings_per_token": true,
     });
+
     add_standard_sampling(&mut body, request, "seed");
     if let Some(seed) = body["seed"].as_u64() {
         // Seeds are 32 bits, and `u32::MAX` requests a random seed.
         body["seed"] = json!((seed ^ (seed >> 32)) % u64::from(u32::MAX));
     }
+
     // Extra parameters need the server's full sampler chain.
     if sampling.extra.is_empty() {
         body["samplers"] = json!(["penalties", "top_k", "top_p", "min_p", "temperature"]);
@@ -55,6 +57,7 @@ pub(super) fn build_request(
     if let Some(top) = request.logprobs {
         body["n_probs"] = json!(top.max(1));
     }
+
     HttpRequest {
         path: "/completion",
         body,
@@ -129,9 +132,11 @@ impl ResponseParser for LlamaCppParser {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
+
         let cached_tokens = parse_count(&data["timings"]["cache_n"])
             .filter(|_| !std::mem::replace(&mut self.cached_reported, true));
         let mut tokens: Vec<SampledToken> = self.pending_eos.take().into_iter().collect();
+
         if data["stop"].as_bool() == Some(true) {
             let end = match data["stop_type"].as_str() {
                 Some("eos" | "word") => StreamEnd::Stop {
@@ -147,12 +152,14 @@ impl ResponseParser for LlamaCppParser {
                 ..ResponseChunk::default()
             });
         }
+
         let has_no_text = data["content"].as_str().is_none_or(str::is_empty);
         tokens.extend(self.parse_new_tokens(data)?);
         let is_eos = |token: &SampledToken| self.codec.eos_ids.contains(&token.id);
         if has_no_text || tokens.last().is_some_and(is_eos) {
             self.pending_eos = tokens.pop();
         }
+
         Ok(ResponseChunk {
             tokens,
             cached_tokens,

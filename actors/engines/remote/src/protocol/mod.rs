@@ -62,6 +62,7 @@ pub(crate) fn unsupported_param(
     let sampling = &request.sampling;
     let stop = &request.stop;
     let salted = request.hash_seed != seed;
+
     let params: &[(bool, &'static str)] = match protocol {
         EngineProtocol::Vllm | EngineProtocol::Sglang => &[],
         _ if sampling.prompt_logprobs.is_some() => &[(true, "prompt_logprobs")],
@@ -82,6 +83,7 @@ pub(crate) fn unsupported_param(
             (request.logprobs.is_some(), "logprobs"),
         ],
     };
+
     params
         .iter()
         .find(|(is_set, _)| *is_set)

@@ -51,6 +51,7 @@ impl ResponseParser for OpenAiParser {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
+
         let cached_tokens = parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]);
         // A usage event has no choice, and therefore no text or finish reason.
         let choice = &data["choices"][0];
@@ -60,6 +61,7 @@ impl ResponseParser for OpenAiParser {
         } else {
             without_logprobs(self.codec.encode(text)?)
         };
+
         let end = match choice["finish_reason"].as_str() {
             None | Some("") => None,
             Some("stop") => Some(StreamEnd::Stop {
@@ -68,6 +70,7 @@ impl ResponseParser for OpenAiParser {
             Some("length") => Some(StreamEnd::Length),
             Some(other) => return Err(ResponseError::FinishReason(other.to_owned())),
         };
+
         Ok(ResponseChunk {
             tokens,
             cached_tokens,

@@ -36,6 +36,7 @@ pub(super) fn build_request(
     if request.sampling.top_k == 0 {
         params["top_k"] = json!(-1);
     }
+
     let mut body =
         json!({"input_ids": &*request.prompt, "sampling_params": params, "stream": true});
     if let Some(top) = num_top_logprobs(request) {
@@ -44,6 +45,7 @@ pub(super) fn build_request(
         body["logprob_start_len"] = json!(if scores_prompt { 0 } else { -1 });
         body["top_logprobs_num"] = json!(top);
     }
+
     if let Some(adapter) = &request.adapter {
         // Despite its name, the field takes the adapter's name.
         body["lora_path"] = json!(adapter);
@@ -54,6 +56,7 @@ pub(super) fn build_request(
         body["cache_salt"] = json!(salt);
         body["extra_key"] = json!(salt);
     }
+
     HttpRequest {
         path: "/generate",
         body,
@@ -85,6 +88,7 @@ impl SglangParser {
         total: usize,
     ) -> Result<Vec<SampledToken>, ResponseError> {
         let ids = parse_token_ids(&data["output_ids"]).map_err(|_| ResponseError::OldSglang)?;
+
         let num_new = total
             .checked_sub(self.num_received)
             .filter(|num_new| *num_new <= ids.len());
@@ -102,6 +106,7 @@ impl SglangParser {
         };
         let chosen = tail("output_token_logprobs");
         let top = tail("output_top_logprobs");
+
         let new_ids = ids[ids.len() - num_new..].iter().enumerate();
         new_ids
             .map(|(index, id)| self.parse_sampled_token(*id, chosen.get(index), top.get(index)))
@@ -134,11 +139,13 @@ impl ResponseParser for SglangParser {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
+
         let meta = &data["meta_info"];
         let reason = &meta["finish_reason"];
         if reason["type"] == "abort" {
             return Ok(ResponseChunk::error(parse_abort(reason)));
         }
+
         let total = parse_count(&meta["completion_tokens"])
             .ok_or(ResponseError::Missing("completion_tokens"))?;
         // Later events repeat the prompt's logprobs.
@@ -147,9 +154,11 @@ impl ResponseParser for SglangParser {
         } else {
             Vec::new()
         };
+
         let mut tokens = self.parse_new_tokens(data, total as usize)?;
         let cached_tokens = parse_count(&meta["cached_tokens"])
             .filter(|_| !std::mem::replace(&mut self.cached_reported, true));
+
         let end = match reason["type"].as_str() {
             None => None,
             Some("length") => Some(StreamEnd::Length),
@@ -166,6 +175,7 @@ impl ResponseParser for SglangParser {
             }
             Some(other) => return Err(ResponseError::FinishReason(other.to_owned())),
         };
+
         Ok(ResponseChunk {
             tokens,
             cached_tokens,

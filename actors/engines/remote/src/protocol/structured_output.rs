@@ -39,6 +39,7 @@ pub(crate) fn request_field(
 ) -> Result<Field, SubmitError> {
     use EngineProtocol::{LlamaCpp, Sglang, Trtllm, Vllm};
     use StructuredOutput::{Choice, Grammar, Object, Regex, Schema, Tag};
+
     Ok(match (constraint, protocol) {
         (Schema(text), _) => schema_field(protocol, text)?,
         (Object, Vllm) => ("structured_outputs", json!({"json_object": true})),

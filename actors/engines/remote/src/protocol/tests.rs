@@ -58,6 +58,7 @@ fn full_request() -> SequenceRequest {
         token_ids: vec![11],
         ignore_eos: true,
     };
+
     SequenceRequest {
         sampling,
         stop,
@@ -103,6 +104,7 @@ fn vllm_request_includes_all_params() {
             .as_u64()
             .is_some_and(|seed| i64::try_from(seed).is_ok())
     );
+
     let minimal = self::body(EngineProtocol::Vllm, &request(1, &[3]));
     assert!(
         ["seed", "logprobs", "logit_bias", "cache_salt", "priority"]
@@ -139,6 +141,7 @@ fn sglang_request_includes_all_params() {
         body["cache_salt"], body["extra_key"],
         "KV events carry only cache_salt"
     );
+
     let minimal = self::body(EngineProtocol::Sglang, &request(1, &[3]));
     assert_eq!(minimal["sampling_params"]["top_k"], -1);
     assert!(minimal["extra_key"].is_null() && minimal["return_logprob"].is_null());
@@ -161,6 +164,7 @@ fn llama_cpp_and_openai_accept_only_supported_params() {
             .as_u64()
             .is_some_and(|seed| seed < u64::from(u32::MAX))
     );
+
     assert_eq!(
         unsupported_param(EngineProtocol::Vllm, &full_request, SEED),
         None
@@ -173,6 +177,7 @@ fn llama_cpp_and_openai_accept_only_supported_params() {
         unsupported_param(EngineProtocol::OpenAi, &full_request, SEED),
         Some("cache_salt")
     );
+
     let unsalted = SequenceRequest {
         hash_seed: SEED,
         ..full_request
@@ -181,6 +186,7 @@ fn llama_cpp_and_openai_accept_only_supported_params() {
         unsupported_param(EngineProtocol::LlamaCpp, &unsalted, SEED),
         Some("min_tokens")
     );
+
     let mut text = SequenceRequest {
         hash_seed: SEED,
         logprobs: None,
@@ -192,6 +198,7 @@ fn llama_cpp_and_openai_accept_only_supported_params() {
         unsupported_param(EngineProtocol::OpenAi, &text, SEED),
         Some("stop_token_ids")
     );
+
     let codec = codec();
     let prompt = codec
         .encode("Hello, <|im_start|>é")
@@ -297,6 +304,7 @@ fn vllm_final_chunk_waits_for_usage() {
             "prompt_token_ids": [3],
         }]})
     };
+
     let logprobs = json!({
         "tokens": ["token_id:7", "token_id:8"], "token_logprobs": [-0.5, -1.5],
         "top_logprobs": [{"token_id:7": -0.5}, {"token_id:9": -1.0, "token_id:8": -1.5, "token_id:1": -0.25}],
@@ -315,10 +323,12 @@ fn vllm_final_chunk_waits_for_usage() {
             }
         )
     );
+
     let last = parser
         .parse_event(&event(json!([257]), Value::Null, json!("stop")))
         .expect("event should parse");
     assert_eq!(last, ResponseChunk::default());
+
     let usage = json!({"choices": [], "usage": {"prompt_tokens": 1, "prompt_tokens_details": {"cached_tokens": 48}}});
     assert_eq!(
         parser.parse_event(&usage).unwrap(),
@@ -384,15 +394,18 @@ fn sglang_parses_cumulative_and_incremental_streams() {
             let meta = json!({"finish_reason": reason, "prompt_tokens": 1, "completion_tokens": total, "cached_tokens": 16});
             json!({"text": "", "output_ids": ids, "meta_info": meta})
         };
+
         let first = parser
             .parse_event(&event(&[7], 1, Value::Null))
             .expect("event should parse");
         assert_eq!((ids(&first), first.cached_tokens), (vec![7], Some(16)));
+
         let more: &[u32] = if cumulative { &[7, 8, 9] } else { &[8, 9] };
         let second = parser
             .parse_event(&event(more, 3, Value::Null))
             .expect("event should parse");
         assert_eq!((ids(&second), second.cached_tokens), (vec![8, 9], None));
+
         let stop = json!({"type": "stop", "matched": 257});
         let last: &[u32] = if cumulative { &[7, 8, 9] } else { &[] };
         let end = parser
@@ -408,6 +421,7 @@ fn sglang_parses_cumulative_and_incremental_streams() {
             )
         );
     }
+
     let mut parser = response_parser(EngineProtocol::Sglang, &request(1, &[3]), &codec());
     let abort = json!({"type": "abort", "message": "too long", "status_code": 400});
     let event = json!({"text": "", "output_ids": [], "meta_info": {"finish_reason": abort, "completion_tokens": 0}});
@@ -418,6 +432,7 @@ fn sglang_parses_cumulative_and_incremental_streams() {
             "too long".to_owned()
         )))
     );
+
     let lost = json!({"text": "", "output_ids": [1], "meta_info": {"finish_reason": null, "completion_tokens": 5}});
     assert!(
         parser
@@ -435,14 +450,17 @@ fn llama_cpp_recovers_tokens_of_multi_token_characters() {
     let event = |text: &str, ids: &[u32], total: usize| json!({"content": text, "tokens": ids, "stop": false, "tokens_predicted": total, "timings": {"cache_n": 3}});
     let emoji_tokens = codec.encode("🌟").expect("text should encode");
     assert_eq!(emoji_tokens.len(), 4);
+
     let star = parser
         .parse_event(&event("🌟", &emoji_tokens[3..], 4))
         .expect("event should parse");
     assert_eq!((ids(&star), star.cached_tokens), (emoji_tokens, Some(3)));
+
     let ascii = parser
         .parse_event(&event("x", &[88], 5))
         .expect("event should parse");
     assert_eq!((ids(&ascii), ascii.cached_tokens), (vec![88], None));
+
     // The EOS token is buffered until the stop event.
     assert_eq!(
         ids(&parser
@@ -450,6 +468,7 @@ fn llama_cpp_recovers_tokens_of_multi_token_characters() {
             .expect("event should parse")),
         Vec::<u32>::new()
     );
+
     let last = json!({"content": "", "tokens": [], "stop": true, "stop_type": "eos", "tokens_predicted": 6});
     let end = parser.parse_event(&last).expect("event should parse");
     assert_eq!(
@@ -535,6 +554,7 @@ fn structured_output_maps_to_protocol_fields() {
         structured_output: Some(constraint.clone()),
         ..request(1, &[3])
     };
+
     let choice = StructuredOutput::Choice(vec!["a|b".to_owned(), "say \"c\"\n".to_owned()]);
     let parsed_schema: Value = serde_json::from_str(schema).expect("JSON");
     let any: Value = json!({"type": "object"});
@@ -589,6 +609,7 @@ fn structured_output_maps_to_protocol_fields() {
             ],
         ),
     ];
+
     for (constraint, expected) in &cases {
         let request = request_with(constraint);
         for (protocol, expected) in [
@@ -603,6 +624,7 @@ fn structured_output_maps_to_protocol_fields() {
                 assert!(structured_output::request_field(protocol, constraint).is_err());
                 continue;
             };
+
             let body = body(protocol, &request);
             let params = if protocol == EngineProtocol::Sglang {
                 &body["sampling_params"]
@@ -611,6 +633,7 @@ fn structured_output_maps_to_protocol_fields() {
             };
             assert_eq!(params[*field], *value, "{protocol}: {constraint:?}");
         }
+
         assert!(structured_output::request_field(EngineProtocol::OpenAi, constraint).is_err());
     }
 }

@@ -61,10 +61,12 @@ impl ResponseParser for TrtllmParser {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
+
         let Some(choice) = data["choices"].get(0) else {
             return Ok(ResponseChunk::default());
         };
         let ids = parse_token_ids(&choice["token_ids"])?;
+
         let end = match choice["finish_reason"].as_str() {
             None => None,
             Some("length") => Some(StreamEnd::Length),
@@ -76,6 +78,7 @@ impl ResponseParser for TrtllmParser {
             }),
             Some(other) => return Err(ResponseError::FinishReason(other.to_owned())),
         };
+
         let cached_tokens = parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"])
             .filter(|_| !std::mem::replace(&mut self.cached_reported, true));
         Ok(ResponseChunk {

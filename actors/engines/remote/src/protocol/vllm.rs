@@ -33,6 +33,7 @@ pub(super) fn build_request(
         "skip_special_tokens": false,
         "add_special_tokens": false,
     });
+
     if let Some(model) = request.adapter.as_deref().or(context.model) {
         body["model"] = json!(model);
     }
@@ -40,6 +41,7 @@ pub(super) fn build_request(
     if let Some(salt) = cache_salt(request, context.seed) {
         body["cache_salt"] = json!(salt);
     }
+
     if request.sampling.prompt_logprobs.is_some() {
         // vLLM streams prompt logprobs only as part of an echo.
         body["echo"] = json!(true);
@@ -49,6 +51,7 @@ pub(super) fn build_request(
         // Key `top_logprobs` by token ID, because different tokens can decode to the same text.
         body["return_tokens_as_token_ids"] = json!(true);
     }
+
     HttpRequest {
         path: "/v1/completions",
         body,
@@ -80,11 +83,13 @@ impl ResponseParser for VllmParser {
         if let Some(error) = parse_error_event(data) {
             return Ok(ResponseChunk::error(error));
         }
+
         self.cached =
             parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]).or(self.cached);
         let Some(choice) = data["choices"].get(0) else {
             return Ok(ResponseChunk::default());
         };
+
         let ids = &choice["token_ids"];
         if ids.is_null() && choice["text"].as_str().is_some_and(|text| !text.is_empty()) {
             return Err(ResponseError::OldVllm);
@@ -94,12 +99,14 @@ impl ResponseParser for VllmParser {
         } else {
             parse_token_ids(ids)?
         };
+
         let echoed_ids = match &choice["prompt_token_ids"] {
             ids @ Value::Array(_) if self.num_prompt_logprobs > 0 => parse_token_ids(ids)?,
             _ => Vec::new(),
         };
         let prompt_logprobs = attach_logprobs(&echoed_ids, &choice["logprobs"], 0)?;
         let sampled = attach_logprobs(&ids, &choice["logprobs"], echoed_ids.len())?;
+
         let end = match choice["finish_reason"].as_str() {
             None => {
                 return Ok(ResponseChunk {
@@ -114,6 +121,7 @@ impl ResponseParser for VllmParser {
             Some("length" | "repetition") => StreamEnd::Length,
             Some(other) => return Err(ResponseError::FinishReason(other.to_owned())),
         };
+
         self.final_chunk = Some(ResponseChunk {
             tokens: sampled,
             end: Some(end),

@@ -118,6 +118,7 @@ impl Fixture {
             index: PrefixIndex::new(IndexLimits::default()),
             lookups: RefCell::default(),
         };
+
         let mut router =
             ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 1)
                 .with_thresholds(config.thresholds);
@@ -135,6 +136,7 @@ impl Fixture {
             };
             router.add_worker(&worker(index), INCARNATION, limits, WorkerHealth::Healthy);
         }
+
         Self {
             queue: FairQueue::new(config),
             router,
@@ -212,11 +214,13 @@ fn queued_request_uses_cache_state_at_dispatch() {
     let mut fixture = Fixture::new();
     fixture.report_load([1_536, 1_536], 0, ms(0));
     assert!(!fixture.router.has_capacity(ms(0)));
+
     let uncached = chain(1, 40);
     let document = chain(2, 40);
     fixture.enqueue_prompt(1, &uncached, ms(0));
     fixture.enqueue_prompt(2, &document, ms(5));
     assert!(fixture.dispatch(ms(6)).is_empty());
+
     // Another request caches the document on worker 1 in the meantime.
     fixture.caches.store(1, &document);
     fixture.report_load([1_535, 1_535], 0, ms(10));
@@ -232,6 +236,7 @@ fn queued_request_uses_cache_state_at_dispatch() {
             .map(|(request_id, worker, _)| (*request_id, *worker)),
         Some((1, 0))
     );
+
     let record = fixture.router.explain(RequestId(2)).remove(0);
     assert_eq!(
         (record.waited_ms, record.queue_reason.as_str()),
@@ -262,6 +267,7 @@ fn full_kv_cache_accepts_only_requests_for_its_prefixes() {
 fn requests_pinned_to_saturated_worker_do_not_block_others() {
     let mut fixture = Fixture::new();
     fixture.report_load([1_536, 1_536], 0, ms(0));
+
     let pinned = RoutingConstraints {
         worker: Some(worker(0)),
         ..RoutingConstraints::default()
@@ -274,8 +280,10 @@ fn requests_pinned_to_saturated_worker_do_not_block_others() {
         fixture.enqueue(request, ms(request_id as u64));
     }
     fixture.enqueue_prompt(999, &chain(999, 4), ms(300));
+
     fixture.report_load([1_536, 0], 0, ms(301));
     assert_eq!(fixture.dispatch(ms(301)), [(999, 1, 0)]);
+
     fixture.report_load([1_000, 1_536], 1, ms(302));
     let dispatched = fixture.dispatch(ms(302));
     assert!(
@@ -291,6 +299,7 @@ fn requests_pinned_to_saturated_worker_do_not_block_others() {
 fn queued_request_exclusions_do_not_penalize_workers() {
     let mut fixture = Fixture::new();
     fixture.report_load([1_536, 1_536], 0, ms(0));
+
     let failed = vec![worker(0)];
     let source = Some(worker(0));
     fixture.enqueue(
@@ -308,12 +317,14 @@ fn queued_request_exclusions_do_not_penalize_workers() {
         ms(1),
     );
     fixture.enqueue_prompt(3, &chain(3, 4), ms(2));
+
     fixture.report_load([0, 1_536], 0, ms(3));
     assert_eq!(
         fixture.dispatch(ms(3)),
         [(3, 0, 0)],
         "worker 0 should serve the request that does not exclude it"
     );
+
     fixture.report_load([1_536, 0], 1, ms(4));
     let dispatched: Vec<_> = fixture
         .dispatch(ms(4))
@@ -348,6 +359,7 @@ fn evicted_prefix_loses_its_priority() {
 fn requests_with_shared_prefix_are_dispatched_together() {
     let mut fixture = Fixture::new();
     fixture.report_load([1_536, 1_536], 0, ms(0));
+
     let document = chain(2, 200);
     for request_id in 0..6u128 {
         let prompt: Vec<BlockHash> = document
@@ -362,6 +374,7 @@ fn requests_with_shared_prefix_are_dispatched_together() {
             ms(request_id as u64),
         );
     }
+
     let mut order = Vec::new();
     for step in 0..12 {
         // Each iteration frees capacity for one request and completes it.
@@ -380,6 +393,7 @@ fn requests_with_shared_prefix_are_dispatched_together() {
             assert!(fixture.router.release(decision.reservation));
         }
     }
+
     assert_eq!(order.len(), 12);
     let last_sibling = order
         .iter()
@@ -418,10 +432,12 @@ fn prefix_hits_of_queued_requests_are_cached() {
             WorkerHealth::Draining,
         );
     }
+
     fixture.report_load([1_536, 1_536], 0, ms(0));
     for request_id in 0..20 {
         fixture.enqueue_prompt(request_id, &chain(request_id, 4), ms(0));
     }
+
     let lookups = |fixture: &mut Fixture, now| {
         *fixture.caches.lookups.borrow_mut() = 0;
         fixture.report_load([1_535, 9_000], 0, ms(now));
@@ -435,6 +451,7 @@ fn prefix_hits_of_queued_requests_are_cached() {
         assert!(fixture.router.release(dispatched[0].1.reservation));
         *fixture.caches.lookups.borrow()
     };
+
     assert_eq!(
         lookups(&mut fixture, 1),
         20 + 1,
@@ -443,6 +460,7 @@ fn prefix_hits_of_queued_requests_are_cached() {
     for now in 2..10 {
         assert_eq!(lookups(&mut fixture, now), 1, "only the dispatch");
     }
+
     fixture.enqueue_prompt(99, &chain(99, 4), ms(10));
     assert_eq!(
         lookups(&mut fixture, 10),
@@ -499,6 +517,7 @@ fn enqueue_for_tenant(fixture: &mut Fixture, tenant: &str, request: TestRequest)
 fn tenants_are_charged_for_tokens_uncached_at_dispatch() {
     let mut fixture = Fixture::new();
     fixture.report_load([1_536, 1_536], 0, ms(0));
+
     let document = chain(7, 30);
     for request_id in 0..60u128 {
         // Costs are equal on arrival, but 75% of each of one tenant's prompts is cached by dispatch
@@ -516,6 +535,7 @@ fn tenants_are_charged_for_tokens_uncached_at_dispatch() {
         );
     }
     fixture.caches.store(0, &document);
+
     let mut served: HashMap<bool, (usize, u64)> = HashMap::new();
     for step in 0..40 {
         fixture.report_load([1_535, 1_536], 0, ms(step));
@@ -531,6 +551,7 @@ fn tenants_are_charged_for_tokens_uncached_at_dispatch() {
             assert!(fixture.router.release(decision.reservation));
         }
     }
+
     let (dispatches, cached) = served[&true];
     let (uncached_dispatches, uncached) = served[&false];
     assert!(
@@ -543,6 +564,7 @@ fn tenants_are_charged_for_tokens_uncached_at_dispatch() {
 fn tenant_with_too_many_constraint_groups_is_suspended() {
     let mut fixture = Fixture::new();
     fixture.report_load([1_536, 1_536], 0, ms(0));
+
     for request_id in 0..400u128 {
         // A distinct exclusion puts each request in its own constraint group.
         let exclude = vec![worker(100 + request_id as u16)];
@@ -561,6 +583,7 @@ fn tenant_with_too_many_constraint_groups_is_suspended() {
             },
         );
     }
+
     enqueue_for_tenant(
         &mut fixture,
         "modest",
@@ -580,6 +603,7 @@ fn tenant_with_too_many_constraint_groups_is_suspended() {
             ..TestRequest::new(998, &chain(998, 4))
         },
     );
+
     fixture.report_load([1_536, 0], 0, ms(1));
     let mut dispatched: Vec<_> = fixture
         .dispatch(ms(1))
@@ -588,6 +612,7 @@ fn tenant_with_too_many_constraint_groups_is_suspended() {
         .collect();
     dispatched.sort_unstable();
     assert_eq!(dispatched, [(998, 1), (999, 1)]);
+
     fixture.report_load([0, 1_536], 2, ms(2));
     let dispatched = fixture.dispatch(ms(2));
     assert!(
@@ -603,6 +628,7 @@ fn tenant_with_too_many_constraint_groups_is_suspended() {
 fn unroutable_tenant_does_not_block_others() {
     let mut fixture = Fixture::new();
     fixture.report_load([1_536, 1_536], 0, ms(0));
+
     for request_id in 0..40u128 {
         let exclude = vec![worker(1)];
         enqueue_for_tenant(
@@ -619,6 +645,7 @@ fn unroutable_tenant_does_not_block_others() {
         "modest",
         TestRequest::new(999, &chain(999, 40)),
     );
+
     let rates = Some(StepRates {
         prefill_ms_per_token: 1.0,
         ..StepRates::default()
@@ -640,6 +667,7 @@ fn unroutable_tenant_does_not_block_others() {
             ..full
         },
     );
+
     assert_eq!(
         fixture.dispatch(ms(1)),
         [(999, 1, 0)],

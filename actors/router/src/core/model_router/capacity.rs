@@ -135,6 +135,7 @@ impl ModelRouter {
         slot_hits.clear();
         let device_hits = snapshot.device.iter();
         slot_hits.extend(device_hits.map(|(slot, depth)| (*slot as WorkerSlot, *depth)));
+
         if !snapshot.offloaded.is_empty() {
             self.offloaded
                 .resize(self.workers.num_slots(), OffloadedHits::default());
@@ -144,11 +145,13 @@ impl ModelRouter {
                 }
             }
         }
+
         self.set_hits(request, &slot_hits);
         let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, 0);
         let min_ms = [&available.decode_free_blocks, &available.free_blocks]
             .into_iter()
             .find_map(|free_blocks| min_prefill_ms(&ctx, free_blocks));
+
         self.clear_hits(&slot_hits);
         self.offloaded.clear();
         self.slot_hits = slot_hits;
@@ -223,6 +226,7 @@ mod tests {
         let mut router =
             ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 1)
                 .with_thresholds(AdmissionThresholds::default());
+
         for (index, (running, queued, free, role, speed, ..)) in specs.iter().enumerate() {
             let worker = WorkerId {
                 node: NodeId::new("n").expect("valid name"),
@@ -242,6 +246,7 @@ mod tests {
                 role,
             };
             router.add_worker(&worker, Incarnation(1), limits, WorkerHealth::Healthy);
+
             let report = ReportedLoad {
                 running: *running,
                 prefill_tokens: *queued,
@@ -259,6 +264,7 @@ mod tests {
             };
             router.update_load(&worker, Incarnation(1), report);
         }
+
         router
     }
 

@@ -84,6 +84,7 @@ impl ModelRouter {
             .scorers
             .iter()
             .any(|(_, scorer)| scorer.name() == "latency");
+
         Self {
             workers: WorkerTable::default(),
             policy,
@@ -153,6 +154,7 @@ impl ModelRouter {
         if previous != Some(incarnation) {
             self.owner_slots.clear();
         }
+
         let slot = self.workers.insert(worker, incarnation, limits);
         self.workers.health[slot] = health;
         if self.unreported.len() < self.workers.num_slots() {
@@ -161,6 +163,7 @@ impl ModelRouter {
             self.hits.resize(self.workers.num_slots(), 0);
             self.eligibility.resize(self.workers.num_slots());
         }
+
         slot
     }
 
@@ -193,10 +196,12 @@ impl ModelRouter {
         self.eligibility
             .record_exclusions(&request, &mut self.workers, now);
         self.set_hits(&request, hits);
+
         let seed = mix(self.seed, self.num_decisions);
         // Only the latency cost includes the wait for KV blocks.
         let allow_kv_overcommit = self.uses_latency_cost && request.migration_source.is_none();
         self.collect_available(&request, allow_kv_overcommit, seed, now);
+
         let peer_pulls = self.plan_peer_pulls(&request);
         let scored = SchedulingRequest {
             peer_pulls: &peer_pulls,
@@ -209,6 +214,7 @@ impl ModelRouter {
             self.log_decision(&scored, selection, source.is_some(), now, seed);
             self.reserve(&request, Selection { slot, ..selection }, source, now)
         });
+
         if let Some(decision) = &decision
             && let Some(annotations) = self.decision_log.annotations_mut(decision.reservation)
         {
@@ -216,6 +222,7 @@ impl ModelRouter {
             annotations.source = source.map(|source| (decision.worker.clone(), source));
             annotations.cache_misses.clone_from(&decision.cache_misses);
         }
+
         self.clear_hits(hits);
         decision
     }
@@ -321,6 +328,7 @@ impl ModelRouter {
         if self.exceeds_tenant_cap(request) {
             return self.eligible.clear();
         }
+
         self.collect_eligible(request, seed, now);
         let workers = &self.workers;
         self.eligibility.retain_with_capacity(
@@ -331,6 +339,7 @@ impl ModelRouter {
             now,
             &mut self.eligible,
         );
+
         let can_decode = |slot: &WorkerSlot| workers.limits[*slot].role.can_decode();
         if workers.has_dedicated_roles() && self.eligible.iter().any(can_decode) {
             self.eligible.retain(can_decode);
@@ -395,6 +404,7 @@ impl ModelRouter {
     ) -> Vec<(WorkerSlot, u32)> {
         let mut slot_hits = std::mem::take(&mut self.slot_hits);
         slot_hits.clear();
+
         for overlap in overlaps {
             let has_offloaded = overlap.host | overlap.disk > 0;
             if overlap.device == 0 && !has_offloaded {
@@ -406,6 +416,7 @@ impl ModelRouter {
             else {
                 continue;
             };
+
             slot_hits.push((slot, overlap.device));
             if has_offloaded && self.workers.reports[slot].tiers.is_some() {
                 self.offloaded
@@ -417,6 +428,7 @@ impl ModelRouter {
                     self.offloaded[slot].longer(OffloadedHits { device, host, disk });
             }
         }
+
         slot_hits
     }
 
@@ -481,6 +493,7 @@ impl ModelRouter {
             candidates.push((selection.slot, selection.cost));
             candidates.len() - 1
         });
+
         let reservation = ReservationId(self.num_decisions + 1);
         let header = DecisionHeader {
             request: request.id,
@@ -494,12 +507,14 @@ impl ModelRouter {
         };
         let predicted_ttft_ms =
             |slot: WorkerSlot| LatencyScorer::default().cost_terms(&ctx, slot).ttft_ms();
+
         let entry = self.decision_log.push(reservation, header);
         for (slot, state) in self.eligibility.open_breakers(now) {
             if let Some(worker) = workers.worker_id(slot) {
                 entry.add_open_breaker(worker, state.label());
             }
         }
+
         for (slot, cost) in candidates.iter() {
             let Some((worker, incarnation)) = workers.identity(*slot) else {
                 continue;
@@ -517,6 +532,7 @@ impl ModelRouter {
             };
             entry.add_candidate(candidate, |emit| self.policy.explain(&ctx, *slot, emit));
         }
+
         // Sample decisions for the regret estimate, except those with a KV transfer, which the TTFT
         // prediction does not cover.
         if !has_kv_source && reservation.0.is_multiple_of(SAMPLE_INTERVAL) {

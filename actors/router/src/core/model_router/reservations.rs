@@ -61,6 +61,7 @@ impl ModelRouter {
         let Some(slot) = self.workers.remove(worker) else {
             return;
         };
+
         let mut remote_prefills = Vec::new();
         for (id, reservation) in self.reservations.extract_if(|_, entry| entry.slot == slot) {
             self.inflight.remove(id);
@@ -69,11 +70,13 @@ impl ModelRouter {
                 self.tenant_slots.release(tenant, reservation.sequences);
             }
         }
+
         // The removed worker will not decode these requests, so release their reservations on
         // prefill workers too.
         for remote_prefill in remote_prefills {
             self.release(remote_prefill);
         }
+
         self.unreported[slot].clear();
         self.eligibility.reset_slot(slot);
         self.owner_slots.clear();
@@ -98,6 +101,7 @@ impl ModelRouter {
         if identity.is_none_or(|(_, current)| *current != incarnation) {
             return;
         }
+
         self.workers.update_load(slot, report);
         self.eligibility.on_load_report(slot);
         self.regret_estimator
@@ -109,6 +113,7 @@ impl ModelRouter {
                     self.mean_output_tokens,
                 )
             });
+
         let mut unreported = std::mem::take(&mut self.unreported[slot]);
         unreported.retain(|pending| {
             let is_reported = match pending.admission_seq {
@@ -143,23 +148,27 @@ impl ModelRouter {
         let Some(reservation) = self.reservations.get_mut(&id) else {
             return false;
         };
+
         reservation.can_migrate = true;
         let new_prefixes = std::mem::take(&mut reservation.new_prefixes);
         self.prompt_history.insert(&new_prefixes);
         let slot = reservation.slot;
         let remote_prefill = reservation.remote_prefill.take();
+
         // Requests with transferred KV blocks get no `admission_seq`. Using 0 treats them as
         // included in the next load report.
         let unreported = &mut self.unreported[slot];
         if let Some(pending) = unreported.iter_mut().find(|pending| pending.id == id) {
             pending.admission_seq.get_or_insert(0);
         }
+
         for scorer in self.policy.scorers_mut() {
             scorer.on_first_token(reservation.request_id, slot);
         }
         if let Some(remote_prefill) = remote_prefill {
             self.release(remote_prefill);
         }
+
         let breaker_closed = self.eligibility.record_success(slot);
         if breaker_closed {
             // The worker received no work while its breaker was open, so it would otherwise look
@@ -176,6 +185,7 @@ impl ModelRouter {
             .filter_map(|slot| self.estimate_step(slot))
             .collect();
         let plan = self.rebalancer.evaluate(&estimates, now)?;
+
         let is_candidate = |reservation: &Reservation| {
             reservation.slot == plan.source
                 && reservation.can_migrate
@@ -189,6 +199,7 @@ impl ModelRouter {
             .filter(|(_, reservation)| is_candidate(reservation))
             .max_by_key(|(id, _)| **id)?;
         reservation.can_migrate = false;
+
         if let Some(target) = self.workers.worker_id(plan.target).cloned()
             && let Some(annotations) = self.decision_log.annotations_mut(id)
         {
@@ -203,6 +214,7 @@ impl ModelRouter {
         if workers.identity(slot).is_none() || !workers.has_reported[slot] {
             return None;
         }
+
         let report = &workers.reports[slot];
         let rates = &workers.rates[slot];
         let limits = &workers.limits[slot];
@@ -211,6 +223,7 @@ impl ModelRouter {
             .min(u64::from(limits.max_num_batched_tokens));
         let base_ms = rates.step_ms + prefill_tokens as f64 * rates.prefill_ms_per_token;
         let step = |running: u32| base_ms + f64::from(running) * rates.decode_ms_per_sequence;
+
         let can_receive =
             workers.health[slot] == WorkerHealth::Healthy && report.transfer_rate.block_bytes > 0;
         Some(StepEstimate {
@@ -239,10 +252,12 @@ impl ModelRouter {
         let Some(&Reservation { slot, .. }) = self.reservations.get(&id) else {
             return false;
         };
+
         self.clear_unreported(slot, id);
         self.unreported[slot].retain(|pending| pending.id != id);
         self.eligibility.on_release(slot, id);
         self.inflight.remove(id);
+
         let Some(reservation) = self.reservations.remove(&id) else {
             return false;
         };
@@ -252,12 +267,14 @@ impl ModelRouter {
         self.workers.requests[slot] -= 1;
         self.workers.sequences[slot] -= reservation.sequences;
         self.workers.refresh(slot);
+
         for scorer in self.policy.scorers_mut() {
             scorer.on_release(reservation.request_id, slot);
         }
         if let Some(remote_prefill) = reservation.remote_prefill {
             self.release(remote_prefill);
         }
+
         true
     }
 
@@ -292,6 +309,7 @@ impl ModelRouter {
             let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, 0);
             tokens = u64::from(ctx.prefill_tokens(slot));
         }
+
         let sequences = request.num_choices.max(1);
         let prefill_tokens = match source {
             Some(source) if source.remote_prefill => {
@@ -300,6 +318,7 @@ impl ModelRouter {
             Some(source) => tokens.min(uncached_demand(request, hit_blocks.max(source.blocks)).0),
             None => tokens,
         };
+
         // Prefill tokens are charged to the prefill worker; the decode worker still needs the
         // blocks.
         let remote_prefill = source.filter(|source| source.remote_prefill);
@@ -311,11 +330,13 @@ impl ModelRouter {
         let id = self.add_reservation(request.id, slot, sequences, tokens, blocks, now);
         let output_tokens = request.expected_output_tokens * f64::from(sequences);
         self.workers.record_work(slot, tokens, output_tokens, now);
+
         let remote_prefill = remote_prefill.map(|source| {
             let (tokens, blocks) = uncached_demand(request, self.hits[source.slot]);
             self.workers.record_work(source.slot, tokens, 0.0, now);
             self.add_reservation(request.id, source.slot, 1, tokens, blocks, now)
         });
+
         let (cache_misses, new_prefixes) = self.explain_misses(request, slot, prefill_tokens, now);
         if let Some(reservation) = self.reservations.get_mut(&id) {
             reservation.remote_prefill = remote_prefill;
@@ -325,6 +346,7 @@ impl ModelRouter {
                 reservation.tenant = Some(cap.tenant.clone());
             }
         }
+
         self.eligibility.record_dispatch(slot, id, now);
         if self.uses_latency_cost && source.is_none() {
             self.inflight.insert(id, slot, request.hashes);
@@ -334,6 +356,7 @@ impl ModelRouter {
         for scorer in self.policy.scorers_mut() {
             scorer.on_reserve(request, slot, reused_blocks);
         }
+
         let source = source.and_then(|source| {
             let (worker, incarnation) = self.workers.identity(source.slot)?.clone();
             Some(KvSource {
@@ -347,6 +370,7 @@ impl ModelRouter {
                 read_ms: (source.reads.wait_ms + source.reads.duration_ms).ceil() as u32,
             })
         });
+
         Some(RoutingDecision {
             reservation: id,
             worker,
@@ -371,6 +395,7 @@ impl ModelRouter {
         if request.migration_source.is_some() || request.is_pass_through() {
             return (Vec::new(), Vec::new());
         }
+
         let (seen_blocks, new_prefixes) = self.prompt_history.lookup(request.hashes);
         let caches = CacheState {
             workers: &self.workers,
@@ -380,6 +405,7 @@ impl ModelRouter {
             prefill_tokens,
             seen_blocks,
         };
+
         let is_breaker_open = |slot| {
             let mut open_breakers = self.eligibility.open_breakers(now);
             open_breakers.any(|(open, _)| open == slot)
@@ -402,17 +428,20 @@ impl ModelRouter {
         self.num_decisions += 1;
         self.workers.last_selected[slot] = self.num_decisions;
         let id = ReservationId(self.num_decisions);
+
         self.workers.requests[slot] += 1;
         self.workers.sequences[slot] += sequences;
         self.workers.unreported_seqs[slot] += sequences;
         self.workers.unreported_tokens[slot] += tokens;
         self.workers.unreported_blocks[slot] += blocks;
         self.workers.refresh(slot);
+
         self.unreported[slot].push_back(UnreportedReservation {
             id,
             created_at: now,
             admission_seq: None,
         });
+
         let reservation = Reservation {
             request_id,
             slot,

@@ -35,11 +35,13 @@ fn config_composes_policy_and_errors_name_the_key() {
         .collect();
     assert_eq!(scorers, [(1.0, "latency"), (2.5, "load"), (1.0, "kv")]);
     assert_eq!(policy.name, "composed");
+
     let filtered = parse_config("name = 'dynamo'\nfilters = ['topology']")
         .expect("valid config")
         .build()
         .expect("valid policy");
     assert_eq!((filtered.name, filtered.filters.len()), ("dynamo", 5));
+
     for (text, key, hint) in [
         (
             "scorers = [{ name = 'luck' }]",
@@ -118,6 +120,7 @@ fn custom_scorer_is_resolved_by_name() {
             self.0 * (3.0 - slot as f64)
         }
     }
+
     let config = parse_config("scorers = [{ name = 'late', by = 2.0 }]").expect("valid config");
     assert!(
         config
@@ -126,11 +129,13 @@ fn custom_scorer_is_resolved_by_name() {
             .to_string()
             .contains("late")
     );
+
     let config = config.with_scorer("late", |params| {
         Ok(HighSlotScorer(params.number("by", 0.0..=9.0, 1.0)?))
     });
     let mut fixture = Fixture::with_policy(config.build().expect("valid policy"), 3);
     assert_eq!(fixture.route(&hashes(1, 4), &[], None).worker, worker(2));
+
     let record = &fixture.router.explain(RequestId(1))[0];
     assert_eq!(
         (record.policy.as_str(), record.candidates[0].terms[0].1),
@@ -151,6 +156,7 @@ fn softmin_favors_cheaper_workers() {
                 .expect("valid policy"),
             2,
         );
+
         let busy = ReportedLoad {
             received_at: fixture.now,
             running: 1_000_000,
@@ -159,6 +165,7 @@ fn softmin_favors_cheaper_workers() {
         fixture.router.update_load(&worker(1), Incarnation(1), busy);
         fixture.route_many(400, |index| hashes(index as u128, 1))
     };
+
     assert_eq!(counts_at(0.0), [400, 0]);
     // At temperature 1 the costlier worker gets 1 / (1 + e) = 27%.
     let counts = counts_at(1.0);

@@ -43,6 +43,7 @@ fn constraints_and_taints_exclude_workers() {
         &[("zone", "north"), ("taint.batch", "yes")],
     );
     set_labels(&mut fixture, 2, &[("zone", "south")]);
+
     let select = |text: &str| RoutingConstraints {
         selector: text.to_owned(),
         ..RoutingConstraints::default()
@@ -60,11 +61,13 @@ fn constraints_and_taints_exclude_workers() {
         selected_workers(&mut fixture, &select("zone=east"), None),
         Vec::<usize>::new()
     );
+
     let tolerating = RoutingConstraints {
         tolerations: vec!["batch".to_owned()],
         ..select("zone=north")
     };
     assert_eq!(selected_workers(&mut fixture, &tolerating, None), [0, 1]);
+
     let pinned = |index| RoutingConstraints {
         worker: Some(worker(index)),
         ..RoutingConstraints::default()
@@ -74,6 +77,7 @@ fn constraints_and_taints_exclude_workers() {
         selected_workers(&mut fixture, &pinned(8), None),
         Vec::<usize>::new()
     );
+
     set_labels(&mut fixture, 3, &[("revision", "2")]);
     let with_revision = |revision: &str| RoutingConstraints {
         revision: Some(revision.to_owned()),
@@ -88,9 +92,11 @@ fn constraints_and_taints_exclude_workers() {
         Vec::<usize>::new()
     );
     set_labels(&mut fixture, 3, &[]);
+
     // A suspect worker is selected if no other is eligible.
     fixture.router.set_health(&worker(2), WorkerHealth::Suspect);
     assert_eq!(selected_workers(&mut fixture, &pinned(2), None), [2]);
+
     // Label changes apply immediately, and a new worker does not inherit the labels of the removed
     // worker whose table slot it reuses.
     set_labels(&mut fixture, 0, &[("zone", "south")]);
@@ -98,6 +104,7 @@ fn constraints_and_taints_exclude_workers() {
         selected_workers(&mut fixture, &select("zone=south"), None),
         [0]
     );
+
     fixture.router.remove_worker(&worker(0));
     fixture.router.add_worker(
         &worker(5),
@@ -132,6 +139,7 @@ fn configured_filters_are_hard_or_soft() {
     let origin = |zone: &str| Labels::from([("zone".to_owned(), zone.to_owned())]);
     let unconstrained = RoutingConstraints::default();
     let base_config = "picker = 'round-robin'\nfilters = ";
+
     let mut required = fixture_with(&format!(
         "{base_config}[{{ name = 'labels', selector = 'gpu=a|b' }}]"
     ));
@@ -139,6 +147,7 @@ fn configured_filters_are_hard_or_soft() {
         selected_workers(&mut required, &unconstrained, None),
         [0, 1]
     );
+
     let mut unmatched = fixture_with(&format!(
         "{base_config}[{{ name = 'labels', selector = 'gpu=c' }}]"
     ));
@@ -146,6 +155,7 @@ fn configured_filters_are_hard_or_soft() {
         selected_workers(&mut unmatched, &unconstrained, None),
         Vec::<usize>::new()
     );
+
     let mut preferred = fixture_with(&format!(
         "{base_config}[{{ name = 'labels', selector = 'gpu=c', prefer = true }}]"
     ));
@@ -153,6 +163,7 @@ fn configured_filters_are_hard_or_soft() {
         selected_workers(&mut preferred, &unconstrained, None),
         [0, 1, 2]
     );
+
     let mut zone = fixture_with(&format!("{base_config}['topology']"));
     assert_eq!(
         selected_workers(&mut zone, &unconstrained, Some(&origin("south"))),
@@ -163,6 +174,7 @@ fn configured_filters_are_hard_or_soft() {
         Vec::<usize>::new()
     );
     assert_eq!(selected_workers(&mut zone, &unconstrained, None), [0, 1, 2]);
+
     let mut zone = fixture_with(&format!(
         "{base_config}[{{ name = 'topology', prefer = true }}]"
     ));
@@ -174,6 +186,7 @@ fn configured_filters_are_hard_or_soft() {
         selected_workers(&mut zone, &unconstrained, Some(&origin("east"))),
         [0, 1, 2]
     );
+
     // As a scorer, leaving the zone costs as much as 30 in-flight requests.
     let mut weighted = fixture_with("scorers = ['load', { name = 'topology', weight = 30 }]");
     assert_eq!(
@@ -200,12 +213,14 @@ fn hard_constraint_waits_and_soft_filter_spills_over() {
     )
     .with_thresholds(thresholds);
     set_labels(&mut fixture, 0, &[("zone", "north")]);
+
     let pinned = RoutingConstraints {
         worker: Some(worker(0)),
         ..RoutingConstraints::default()
     };
     let unconstrained = RoutingConstraints::default();
     let north = Labels::from([("zone".to_owned(), "north".to_owned())]);
+
     // Ten requests saturate a worker: eight in the batch and two waiting.
     let mut route = |constraints| {
         let request = SchedulingRequest {
@@ -219,12 +234,14 @@ fn hard_constraint_waits_and_soft_filter_spills_over() {
             .select_worker(&request, &[], fixture.now)
             .map(|decision| decision.worker)
     };
+
     let first: Vec<_> = (0..10).map(|_| route(&unconstrained)).collect();
     assert!(
         first.iter().all(|chosen| *chosen == Some(worker(0))),
         "{first:?}"
     );
     assert_eq!(route(&pinned), None);
+
     // While any worker is unsaturated, unpinned requests queue on the preferred worker up to its
     // hard limit.
     let queued: Vec<_> = (0..62).map(|_| route(&unconstrained)).collect();
@@ -233,6 +250,7 @@ fn hard_constraint_waits_and_soft_filter_spills_over() {
         "{queued:?}"
     );
     assert_eq!(route(&unconstrained), Some(worker(1)));
+
     let unknown_worker = RoutingConstraints {
         worker: Some(worker(9)),
         ..RoutingConstraints::default()
@@ -250,6 +268,7 @@ fn hard_constraint_waits_and_soft_filter_spills_over() {
 fn unhealthy_workers_are_last_resort_and_excluded_are_never_selected() {
     let mut fixture = Fixture::new(PolicyName::RoundRobin, 3);
     fixture.router.set_health(&worker(0), WorkerHealth::Suspect);
+
     let route = |exclude: &[WorkerId], failed: &[WorkerId], fixture: &mut Fixture| {
         let hashes = hashes(1, 2);
         let request = SchedulingRequest {
@@ -266,6 +285,7 @@ fn unhealthy_workers_are_last_resort_and_excluded_are_never_selected() {
             .select_worker(&request, &[], fixture.now)
             .map(|decision| decision.worker)
     };
+
     for _ in 0..4 {
         assert_ne!(route(&[], &[], &mut fixture), Some(worker(0)));
     }

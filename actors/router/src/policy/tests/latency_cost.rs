@@ -20,8 +20,10 @@ fn cache_hit_is_weighed_against_queue_time() {
             .router
             .update_load(&worker(index), Incarnation(1), idle);
     }
+
     let warm = fixture.route(&hashes(1, 60), &[(1, 60)], None);
     assert_eq!(warm.worker, worker(1));
+
     // The 40,000 queued tokens take 4 s; recomputing 960 takes 0.1 s.
     let busy = ReportedLoad {
         received_at: fixture.now,
@@ -36,6 +38,7 @@ fn cache_hit_is_weighed_against_queue_time() {
         fixture.route(&hashes(1, 60), &[(1, 60)], None).worker,
         worker(0)
     );
+
     let record = &fixture.router.explain(RequestId(2))[0];
     let total = |index: usize| {
         record.candidates[index]
@@ -65,6 +68,7 @@ fn shared_system_prompt_spreads_to_all_workers() {
             .router
             .update_load(&worker(index), Incarnation(1), report);
     }
+
     let mut cached_on: Vec<usize> = vec![0];
     let mut assigned = [0u32; 8];
     for session in 0..160u128 {
@@ -80,6 +84,7 @@ fn shared_system_prompt_spreads_to_all_workers() {
             cached_on.push(slot);
         }
         assigned[slot] += 1;
+
         // Prefill completes immediately, so no queue builds up.
         let admitted = 2 + u64::from(assigned[slot]);
         fixture.router.confirm(decision.reservation, admitted);
@@ -95,6 +100,7 @@ fn shared_system_prompt_spreads_to_all_workers() {
             .router
             .update_load(&decision.worker, Incarnation(1), report);
     }
+
     // With empty queues, only the cost of delaying running decodes spreads the load, so the first
     // workers to cache the prefix get a larger share.
     let min = assigned.iter().min().expect("there are workers");
@@ -142,10 +148,12 @@ fn conversation_stays_on_its_worker() {
             .router
             .update_load(&worker(index), Incarnation(1), report);
     }
+
     let mut hits: Vec<(usize, u32)> = (0..8).map(|slot| (slot, 32)).collect();
     hits[3].1 = 140;
     let decision = fixture.route(&hashes(9, 146), &hits, None);
     assert_eq!(decision.worker, worker(3));
+
     let record = &fixture.router.explain(RequestId(1))[0];
     let total = |index: usize| {
         record.candidates[index]
@@ -164,6 +172,7 @@ fn conversation_stays_on_its_worker() {
 fn recompute_penalty_keeps_conversation_on_moderately_busy_worker() {
     let mut fixture = Fixture::new(PolicyName::Starling, 8);
     let rates = fixture.use_large_workers();
+
     // Worker 3 caches all but 96 of the 2,336 tokens.
     let mut stays_on_worker = |queued: f64| {
         for index in 0..8 {
@@ -179,10 +188,12 @@ fn recompute_penalty_keeps_conversation_on_moderately_busy_worker() {
                 .router
                 .update_load(&worker(index), Incarnation(1), report);
         }
+
         let decision = fixture.route(&hashes(9, 146), &[(3, 140)], None);
         fixture.router.release(decision.reservation);
         decision.worker == worker(3)
     };
+
     assert!(
         stays_on_worker(0.0) && stays_on_worker(2_240.0 * 8.0),
         "should stay behind a short queue"
@@ -302,6 +313,7 @@ fn new_conversations_avoid_worker_with_most_recent_work() {
             .router
             .update_load(&worker(index), Incarnation(1), report);
     }
+
     let mut run_turn = |hits: &[(usize, u32)], prompt: u128| {
         let decision = fixture.route(&hashes(prompt, 64), hits, None);
         let slot = fixture
@@ -312,10 +324,12 @@ fn new_conversations_avoid_worker_with_most_recent_work() {
         fixture.router.release(decision.reservation);
         slot
     };
+
     // Turns are sequential, so all workers are idle at each decision.
     for _ in 0..30 {
         assert_eq!(run_turn(&[(2, 60)], 7), 2);
     }
+
     let mut started = [0u32; 4];
     for prompt in 0..40 {
         started[run_turn(&[], 100 + prompt)] += 1;
@@ -324,6 +338,7 @@ fn new_conversations_avoid_worker_with_most_recent_work() {
         started[2] < 5 && started.iter().sum::<u32>() == 40,
         "{started:?}"
     );
+
     let (min, max) = ([0, 1, 3].map(|slot| started[slot]))
         .iter()
         .fold((99, 0), |(low, high), count| {

@@ -104,6 +104,7 @@ impl Fixture {
     ) -> RoutingDecision {
         self.last_request_id += 1;
         self.now += Duration::from_millis(1);
+
         let request = SchedulingRequest {
             id: RequestId(self.last_request_id),
             prompt_tokens: 16 * hashes.len() as u32,
@@ -125,6 +126,7 @@ impl Fixture {
                 )
             })
             .collect();
+
         self.router
             .select_worker(&request, &slots, self.now)
             .expect("a worker is available")

@@ -75,6 +75,7 @@ impl IndexedFixture {
         self.base.last_request_id += 1;
         let mut overlaps = Vec::new();
         self.index.overlaps(hashes, &mut overlaps);
+
         let request_id = RequestId(self.base.last_request_id);
         let prompt_tokens = 16 * hashes.len() as u32;
         let request = SchedulingRequest {
@@ -84,17 +85,20 @@ impl IndexedFixture {
             max_output_tokens: 64,
             ..SchedulingRequest::default()
         };
+
         let resolve_owner = |owner| self.index.resolve_owner(owner).map(|(worker, ..)| worker);
         let decision = self
             .base
             .router
             .select_from_overlaps(&request, &overlaps, resolve_owner, self.base.now)
             .expect("a worker is available");
+
         let record = self.base.router.explain(request_id).remove(0);
         let candidate = record
             .candidates
             .into_iter()
             .find(|candidate| candidate.worker == worker(worker_index));
+
         self.base.router.release(decision.reservation);
         (decision, candidate.expect("worker is a candidate"))
     }
@@ -115,12 +119,14 @@ fn offloaded_hit_attracts_request() {
         for owner in 0..2 {
             let mut fixture = IndexedFixture::new(PolicyName::Starling, [Some(TIERS); 2]);
             fixture.store(owner, tier, &chain);
+
             let (decision, candidate) = fixture.route(&chain, owner);
             assert_eq!(
                 (&decision.worker, decision.hit_blocks),
                 (&worker(owner), 0),
                 "nothing is on the device yet"
             );
+
             // The last block is always recomputed.
             assert!(
                 (term(&candidate, "kv-load").expect("present in the decision record") - onboard_ms)
@@ -135,6 +141,7 @@ fn offloaded_hit_attracts_request() {
                     < 1e-9,
                 "{candidate:?}"
             );
+
             let offloaded = candidate.offloaded.expect("present in the decision record");
             assert_eq!(
                 (
@@ -150,6 +157,7 @@ fn offloaded_hit_attracts_request() {
             );
             let summed: f64 = candidate.terms.iter().map(|(_, ms)| ms).sum();
             assert!((summed - candidate.cost).abs() < 1e-6, "{candidate:?}");
+
             let (_, other) = fixture.route(&chain, 1 - owner);
             assert_eq!((term(&other, "kv-load"), other.offloaded), (None, None));
         }
@@ -233,6 +241,7 @@ fn onboarded_tokens_are_not_counted_as_queued() {
     let chain = hashes(6, 64);
     let mut fixture = IndexedFixture::new(PolicyName::Starling, [Some(TIERS); 2]);
     fixture.store(0, Tier::Host, &chain);
+
     let mut overlaps = Vec::new();
     fixture.index.overlaps(&chain, &mut overlaps);
     let request = SchedulingRequest {
@@ -252,6 +261,7 @@ fn onboarded_tokens_are_not_counted_as_queued() {
         .router
         .select_from_overlaps(&request, &overlaps, resolve_owner, fixture.base.now)
         .expect("a worker is available");
+
     let workers = fixture.base.router.workers();
     let slot = workers
         .slot(&decision.worker)
@@ -270,10 +280,12 @@ fn local_host_hit_beats_peer_pull() {
         block_bytes: 1 << 20,
         bytes_per_ms: 1.0e6,
     };
+
     for (tiers, pulls) in [(None, true), (Some(TIERS), false)] {
         let mut fixture = IndexedFixture::new(PolicyName::Starling, [None, None]);
         fixture.store(0, Tier::Device, &chain);
         fixture.store(1, Tier::Host, &chain);
+
         // Worker 0 is backlogged, so worker 1 is selected.
         for (worker_index, queued, tiers) in [(0, 400_000, None), (1, 0, tiers)] {
             let report = ReportedLoad {
@@ -289,6 +301,7 @@ fn local_host_hit_beats_peer_pull() {
                 .router
                 .update_load(&worker(worker_index), Incarnation(1), report);
         }
+
         let (decision, _) = fixture.route(&chain, 1);
         assert_eq!(
             (decision.worker, decision.source.is_some()),
@@ -312,6 +325,7 @@ fn pull_includes_only_tiers_faster_than_prefill() {
         disk_wait_ms: 60_000.0,
         ..TIERS
     };
+
     // The last of the 64 blocks is always recomputed.
     for (tiers, expected) in [
         (TIERS, Some((63, 24, 23))),
@@ -336,6 +350,7 @@ fn pull_includes_only_tiers_faster_than_prefill() {
         fixture.store(0, Tier::Device, &chain[..16]);
         fixture.store(0, Tier::Host, &chain[..40]);
         fixture.store(0, Tier::Disk, &chain);
+
         for (worker_index, queued, tiers) in [(0, 400_000, Some(tiers)), (1, 0, None)] {
             let received_at = fixture.base.now;
             let rates = Some(RATES);
@@ -353,6 +368,7 @@ fn pull_includes_only_tiers_faster_than_prefill() {
                 .router
                 .update_load(&worker(worker_index), Incarnation(1), report);
         }
+
         let (decision, _) = fixture.route(&chain, 1);
         let actual = decision
             .source
@@ -363,6 +379,7 @@ fn pull_includes_only_tiers_faster_than_prefill() {
             (worker(1), expected),
             "{tiers:?}"
         );
+
         let read = decision
             .source
             .map(|source| (source.worker, source.compute, source.read_ms));
@@ -382,6 +399,7 @@ fn disk_only_prefix_is_pulled_over_fast_link() {
         block_bytes: 1 << 20,
         bytes_per_ms: 1.0e5,
     };
+
     for (transfer_rate, pulls) in [
         (
             KvTransferRate {
@@ -395,6 +413,7 @@ fn disk_only_prefix_is_pulled_over_fast_link() {
     ] {
         let mut fixture = IndexedFixture::new(PolicyName::Starling, [None, None]);
         fixture.store(0, Tier::Disk, &chain);
+
         for (worker_index, queued, tiers) in [(0, 400_000, Some(TIERS)), (1, 0, None)] {
             let received_at = fixture.base.now;
             let rates = Some(RATES);
@@ -412,6 +431,7 @@ fn disk_only_prefix_is_pulled_over_fast_link() {
                 .router
                 .update_load(&worker(worker_index), Incarnation(1), report);
         }
+
         let (decision, _) = fixture.route(&chain, 1);
         assert_eq!(
             (decision.worker, decision.source.is_some()),

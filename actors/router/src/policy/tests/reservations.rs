@@ -12,6 +12,7 @@ fn reservations_are_released_once_across_worker_restart() {
         max_num_seqs: 8,
         ..WorkerLimits::default()
     };
+
     // A restarted worker starts without load, and events for its old reservations are ignored.
     fixture
         .router
@@ -28,6 +29,7 @@ fn reservations_are_released_once_across_worker_restart() {
         ),
         (0, 0)
     );
+
     for decision in &decisions {
         let was_dropped = decision.worker == worker(0);
         fixture.router.confirm(decision.reservation, 1);
@@ -40,6 +42,7 @@ fn reservations_are_released_once_across_worker_restart() {
             "second release should be a no-op"
         );
     }
+
     assert_eq!(fixture.router.num_reservations(), 0);
     let workers = fixture.router.workers();
     for (_, slot) in workers.iter_slots() {
@@ -69,9 +72,11 @@ fn load_report_does_not_double_count_reservations() {
         .workers()
         .slot(&worker(0))
         .expect("worker is registered");
+
     let first = fixture.route(&hashes(1, 4), &[], None);
     let second = fixture.route(&hashes(2, 4), &[], None);
     assert_eq!(fixture.router.workers().queued_tokens(slot), 128);
+
     // A load report that includes the first request arrives before that request's admission is
     // confirmed.
     let report = ReportedLoad {
@@ -93,6 +98,7 @@ fn load_report_does_not_double_count_reservations() {
         ),
         (2, 128)
     );
+
     fixture.router.update_load(
         &worker(0),
         Incarnation(1),
@@ -110,6 +116,7 @@ fn load_report_does_not_double_count_reservations() {
         ),
         (2, 128)
     );
+
     assert!(
         fixture.router.release(first.reservation) && fixture.router.release(second.reservation)
     );
@@ -148,10 +155,13 @@ fn tenant_slots_are_returned_on_release_and_when_a_worker_leaves() {
             .filter_map(|_| router.select_worker(&request, &[], Duration::ZERO))
             .collect::<Vec<_>>()
     };
+
     let decisions = fill(&mut fixture.router);
     assert_eq!(decisions.len(), 8);
+
     fixture.router.release(decisions[0].reservation);
     assert_eq!(fill(&mut fixture.router).len(), 1);
+
     let limits = fixture.router.workers().limits[0];
     for index in 0..2 {
         fixture.router.add_worker(

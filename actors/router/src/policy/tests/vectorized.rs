@@ -17,6 +17,7 @@ fn new_router(specs: &[WorkerSpec]) -> ModelRouter {
             .expect("valid policy"),
         7,
     );
+
     for (index, (running, waiting, queued, used_blocks, speed, max_num_seqs)) in
         specs.iter().copied().enumerate()
     {
@@ -33,6 +34,7 @@ fn new_router(specs: &[WorkerSpec]) -> ModelRouter {
             limits,
             WorkerHealth::Healthy,
         );
+
         let speed = f64::from(speed);
         let rates = StepRates {
             prefill_ms_per_token: speed / 64.0,
@@ -50,6 +52,7 @@ fn new_router(specs: &[WorkerSpec]) -> ModelRouter {
         };
         router.update_load(&worker(index), Incarnation(1), report);
     }
+
     router
 }
 

@@ -8,6 +8,7 @@ use crate::workers::saturation_thresholds::reference::ResourceDemand;
 #[test]
 fn worker_saturates_on_sequences_and_prefill_backlog() {
     use crate::workers::table::{ReportedLoad, WorkerLimits, WorkerTable};
+
     let worker = starling_ids::WorkerId {
         node: starling_ids::NodeId::new("n").expect("valid name"),
         index: 0,
@@ -22,6 +23,7 @@ fn worker_saturates_on_sequences_and_prefill_backlog() {
     };
     let slot = workers.insert(&worker, starling_ids::Incarnation(1), limits);
     let thresholds = AdmissionThresholds::default();
+
     let mut check = |running, waiting, prefill_tokens| {
         workers.update_load(
             slot,
@@ -45,12 +47,14 @@ fn worker_saturates_on_sequences_and_prefill_backlog() {
             ),
         )
     };
+
     assert_eq!(check(8, 1, 0), (true, true));
     assert_eq!(check(8, 2, 0), (false, true));
     assert_eq!(check(8, 15, 0), (false, true));
     assert_eq!(check(8, 16, 0), (false, false));
     assert_eq!(check(1, 1, 3 * 512 - 1), (true, true));
     assert_eq!(check(1, 1, 3 * 512), (false, true));
+
     check(0, 0, 0);
     let huge = ResourceDemand {
         sequences: 100,
@@ -65,6 +69,7 @@ fn worker_saturates_on_sequences_and_prefill_backlog() {
 #[test]
 fn worker_saturates_on_pinned_and_queued_blocks() {
     use crate::workers::table::{ReportedLoad, WorkerLimits, WorkerTable};
+
     let worker = starling_ids::WorkerId {
         node: starling_ids::NodeId::new("n").expect("valid name"),
         index: 0,
@@ -82,6 +87,7 @@ fn worker_saturates_on_pinned_and_queued_blocks() {
         kv_percent: 100,
         ..AdmissionThresholds::default()
     };
+
     let mut check = |blocks_pinned, prefill_tokens, blocks| {
         workers.update_load(
             slot,
@@ -105,6 +111,7 @@ fn worker_saturates_on_pinned_and_queued_blocks() {
             ),
         )
     };
+
     // The worker keeps 2 of its 200 blocks as a watermark.
     assert_eq!(check(190, 0, 8), (true, true));
     assert_eq!(check(190, 0, 9), (true, false));
@@ -116,6 +123,7 @@ fn worker_saturates_on_pinned_and_queued_blocks() {
         (false, true),
         "a demand of zero blocks skips the KV check"
     );
+
     let unlimited = AdmissionThresholds {
         kv_percent: 0,
         ..AdmissionThresholds::default()
@@ -194,6 +202,7 @@ fn migrations_do_not_count_as_prefill_backlog() {
     use crate::policy::PolicyConfig;
     use crate::request::SchedulingRequest;
     use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
+
     let worker = |index| starling_ids::WorkerId {
         node: starling_ids::NodeId::new("n").expect("valid name"),
         index,
@@ -214,6 +223,7 @@ fn migrations_do_not_count_as_prefill_backlog() {
         };
         router.add_worker(&worker(index), incarnation, limits, WorkerHealth::Healthy);
     }
+
     let now = Duration::from_millis(1);
     let migration_source = worker(0);
     let request = |request_id, migration_source| SchedulingRequest {
@@ -227,6 +237,7 @@ fn migrations_do_not_count_as_prefill_backlog() {
             router.select_worker(&request(request_id, Some(&migration_source)), &[], now)
         })
         .collect();
+
     assert_eq!(
         migrated
             .iter()
@@ -246,6 +257,7 @@ fn migrations_do_not_count_as_prefill_backlog() {
         (8, 8 * 30),
         "migrated blocks need KV capacity"
     );
+
     // Workers do not confirm the admission of a migrated request, so the router assumes that the
     // load report after its first token includes it.
     router.record_first_token(migrated[0].reservation);
@@ -262,6 +274,7 @@ fn migrations_do_not_count_as_prefill_backlog() {
         },
     );
     assert_eq!(router.workers().used_blocks(slot), 8 * 30, "counted once");
+
     let num_routed = (0..16)
         .filter_map(|request_id| router.select_worker(&request(100 + request_id, None), &[], now))
         .count();

@@ -90,6 +90,7 @@ impl Harness {
             has_parked,
             ..
         } = self;
+
         match step {
             Step::Enqueue {
                 tenant,
@@ -161,6 +162,7 @@ impl Harness {
             }
             Step::Advance(elapsed_ms) => *now += ms(elapsed_ms),
         }
+
         Ok(())
     }
 

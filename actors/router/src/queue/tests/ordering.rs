@@ -44,6 +44,7 @@ fn orders_by_deadline_or_shortest_miss() {
             "c",
             ms(2),
         );
+
         let actual: Vec<_> = std::iter::from_fn(|| pop(&mut queue, ms(3))).collect();
         assert_eq!(actual, expected, "{order:?}");
     }
@@ -57,6 +58,7 @@ fn cached_requests_overtake_within_reorder_window() {
         ..QueueConfig::default()
     };
     let mut queue = queue(config);
+
     enqueue(&mut queue, attrs_with_prefill("t", 0, 90), "long", ms(0));
     enqueue(
         &mut queue,
@@ -82,6 +84,7 @@ fn cached_requests_overtake_within_reorder_window() {
         "too late",
         ms(1_001),
     );
+
     let actual: Vec<_> = std::iter::from_fn(|| pop(&mut queue, ms(1_002))).collect();
     assert_eq!(actual, ["cached", "long", "later", "endless", "too late"]);
 }
@@ -123,6 +126,7 @@ fn head_is_always_rescored_and_tail_in_rotation() {
     queue
         .enqueue(attrs_with_prefill("t", 60_000, 50), usize::MAX, ms(0))
         .expect("queue has capacity");
+
     let mut rescore_counts: HashMap<usize, usize> = HashMap::new();
     for _ in 0..4 {
         let head = queue.peek(ms(1)).expect("queue is not empty");
@@ -134,6 +138,7 @@ fn head_is_always_rescored_and_tail_in_rotation() {
                 .or_default() += 1
         });
     }
+
     assert!(
         (0..RESCORE_HEAD).all(|index| rescore_counts[&index] == 4),
         "{rescore_counts:?}"
@@ -143,6 +148,7 @@ fn head_is_always_rescored_and_tail_in_rotation() {
             && !rescore_counts.contains_key(&usize::MAX),
         "{rescore_counts:?}"
     );
+
     // A request in the tail becomes cached.
     let entry_id = queue
         .entries
@@ -152,6 +158,7 @@ fn head_is_always_rescored_and_tail_in_rotation() {
         .expect("request is queued");
     queue.update_prefill_time(entry_id, ms(0));
     assert_eq!(pop(&mut queue, ms(2)), Some(40));
+
     let by_deadline = QueueConfig {
         order: QueueOrder::Deadline,
         ..QueueConfig::default()
@@ -181,6 +188,7 @@ fn rescore_cursor_is_per_tenant_and_class() {
                 .expect("queue has capacity");
         }
     }
+
     let heads: Vec<EntryId> = (0..flows.len())
         .map(|flow| {
             *queue
@@ -191,6 +199,7 @@ fn rescore_cursor_is_per_tenant_and_class() {
                 .0
         })
         .collect();
+
     let mut rescore_counts: HashMap<(usize, usize), usize> = HashMap::new();
     // Three rounds move the rescore window once over each flow (tenant and priority pair), with the
     // flows interleaved.
@@ -203,6 +212,7 @@ fn rescore_cursor_is_per_tenant_and_class() {
             }
         }
     }
+
     let missed = (0..flows.len()).flat_map(|flow| (0..count).map(move |index| (flow, index)));
     let missed: Vec<_> = missed
         .filter(|payload| !rescore_counts.contains_key(payload))

@@ -81,6 +81,7 @@ fn suspended_tenant_is_skipped_except_for_aging() {
     enqueue(&mut queue, new_attrs("a", 0, 10), "a-2", ms(1));
     enqueue(&mut queue, new_attrs("a", 7, 10), "a-low", ms(2));
     (0..9).for_each(|_| ignore_id(enqueue(&mut queue, new_attrs("b", 0, 10), "b", ms(900))));
+
     queue.suspend_tenant(first);
     enqueue(&mut queue, new_attrs("a", 0, 10), "a-3", ms(900));
     let order: Vec<_> = (0..7)
@@ -92,12 +93,14 @@ fn suspended_tenant_is_skipped_except_for_aging() {
         Some("a-1"),
         "aging should dispatch the oldest request"
     );
+
     let rest: Vec<_> = std::iter::from_fn(|| pop(&mut queue, ms(1_500))).collect();
     assert_eq!(
         rest,
         ["b", "b", "a-low"],
         "suspension applies to one class only"
     );
+
     queue.unpark_all();
     let rest: Vec<_> = std::iter::from_fn(|| pop(&mut queue, ms(1_500))).collect();
     assert_eq!(rest, ["a-2", "a-3"]);

@@ -11,6 +11,7 @@ fn higher_priority_displaces_lowest_when_full() {
     enqueue(&mut queue, new_attrs("a", 0, 10), "usual", ms(0));
     enqueue(&mut queue, new_attrs("a", 7, 10), "low-1", ms(1));
     enqueue(&mut queue, new_attrs("a", 7, 10), "low-2", ms(2));
+
     let rejection = expect_rejection(&mut queue, new_attrs("a", 7, 10), ms(3));
     assert_eq!(
         rejection,
@@ -19,14 +20,17 @@ fn higher_priority_displaces_lowest_when_full() {
             retry_after: secs(1)
         }
     );
+
     let (_, displaced) = queue
         .enqueue(new_attrs("a", -1, 10), "high", ms(4))
         .expect("admitted");
     assert_eq!(displaced.map(|entry| entry.payload), Some("low-2"));
+
     let (_, displaced) = queue
         .enqueue(new_attrs("a", 0, 10), "usual-2", ms(5))
         .expect("admitted");
     assert_eq!(displaced.map(|entry| entry.payload), Some("low-1"));
+
     assert_eq!(
         expect_rejection(&mut queue, new_attrs("a", 0, 10), ms(6)).reason,
         ShedReason::Full
@@ -53,27 +57,32 @@ fn largest_tenant_is_displaced_and_tenant_capacity_is_enforced() {
         ShedReason::Full,
         "a sole tenant is limited by total capacity"
     );
+
     for _ in 0..2 {
         let (_, displaced) = queue
             .enqueue(new_attrs("modest", 0, 10), "modest", ms(6))
             .expect("admitted");
         assert_eq!(displaced.map(|entry| entry.payload), Some("greedy"));
     }
+
     // Each tenant now has two queued requests.
     assert_eq!(
         expect_rejection(&mut queue, new_attrs("greedy", 0, 10), ms(7)).reason,
         ShedReason::Full
     );
+
     let (_, displaced) = queue
         .enqueue(new_attrs("third", 0, 10), "third", ms(8))
         .expect("admitted");
     assert!(displaced.is_some());
+
     let low = expect_rejection(&mut queue, new_attrs("fourth", 3, 10), ms(9));
     assert_eq!(
         low.reason,
         ShedReason::Full,
         "a lower priority cannot displace entries"
     );
+
     let mut queue = self::queue(QueueConfig {
         tenant_capacity: 2,
         ..QueueConfig::default()
@@ -90,6 +99,7 @@ fn largest_tenant_is_displaced_and_tenant_capacity_is_enforced() {
         expect_rejection(&mut queue, new_attrs("greedy", 0, 10), ms(3)).reason,
         ShedReason::TenantShare
     );
+
     (0..5).for_each(|step| {
         ignore_id(enqueue(
             &mut queue,
@@ -106,6 +116,7 @@ fn predicted_timeout_is_rejected_with_retry_after() {
         max_wait_ms: 10_000,
         ..QueueConfig::default()
     });
+
     // Some of these requests are expected to be rejected.
     let try_enqueue = |queue: &mut FairQueue<u64>, now_ms| {
         queue
@@ -114,12 +125,14 @@ fn predicted_timeout_is_rejected_with_retry_after() {
             .unwrap_or(())
     };
     (0..20).for_each(|step| try_enqueue(&mut queue, step));
+
     // Drain at 1,000 tokens/s.
     for step in 1..=20 {
         pop(&mut queue, ms(step * 100));
         try_enqueue(&mut queue, step * 100);
     }
     (0..200).for_each(|step| try_enqueue(&mut queue, 2_000 + step));
+
     let result = queue
         .enqueue(new_attrs("a", 0, 100), 0, ms(2_300))
         .map_err(|(rejection, _)| rejection);
@@ -130,6 +143,7 @@ fn predicted_timeout_is_rejected_with_retry_after() {
     else {
         panic!("{result:?}")
     };
+
     // The backlog barely exceeds the 10 s limit, so the retry delay is short.
     assert!(
         retry_after >= secs(1) && retry_after <= secs(3),
@@ -140,6 +154,7 @@ fn predicted_timeout_is_rejected_with_retry_after() {
         "{} requests queued",
         queue.len()
     );
+
     // Another tenant waits only briefly, and a higher priority not at all.
     assert!(queue.estimate_wait(&new_attrs("b", 0, 100)) < secs(1));
     assert_eq!(
@@ -167,6 +182,7 @@ fn expiry_distinguishes_deadline_from_timeout() {
         ms(0),
     );
     enqueue(&mut queue, new_attrs("a", 0, 10), "long", ms(0));
+
     assert!(queue.expire(ms(1_499)).is_empty());
     let mut expire = |now| {
         queue

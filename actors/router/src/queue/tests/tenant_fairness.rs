@@ -13,6 +13,7 @@ fn tenants_share_tokens_by_weight_not_requests() {
         capacity: 9_000,
         ..Default::default()
     });
+
     for _ in 0..1_500 {
         queue
             .enqueue(new_attrs("small", 0, 100), 100, ms(0))
@@ -31,12 +32,14 @@ fn tenants_share_tokens_by_weight_not_requests() {
             .enqueue(new_attrs("large", 0, 1_000), 1_000, ms(0))
             .expect("queue has capacity");
     }
+
     let mut dispatches: HashMap<u64, u64> = HashMap::new();
     (0..1_000).for_each(|_| {
         *dispatches
             .entry(pop(&mut queue, ms(1)).expect("queue is not empty"))
             .or_default() += 1
     });
+
     // Token shares of 3:1:1 give request shares of 3:1:0.1.
     assert!((720..=740).contains(&dispatches[&300]), "{dispatches:?}");
     assert!((238..=248).contains(&dispatches[&100]), "{dispatches:?}");

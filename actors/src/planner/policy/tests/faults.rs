@@ -48,6 +48,7 @@ fn scales_to_minimum_when_idle_and_ignores_missing_metrics_and_outliers() {
         "{:?}",
         cluster.last_evaluation
     );
+
     let mut cluster = FluidCluster::new(replicas(4, 0, 0), FluidCluster::act_config());
     for _ in 0..100 {
         let mut observation = cluster.simulate_interval(IDLE);
@@ -62,6 +63,7 @@ fn scales_to_minimum_when_idle_and_ignores_missing_metrics_and_outliers() {
             .last_evaluation
             .is_some_and(|last| last.decision.reason.contains("router a"))
     );
+
     // A single outlier must not trigger scaling.
     let mut cluster = FluidCluster::new(replicas(2, 0, 0), FluidCluster::act_config());
     for tick in 0..40 {
@@ -72,6 +74,7 @@ fn scales_to_minimum_when_idle_and_ignores_missing_metrics_and_outliers() {
         }
         cluster.evaluate(&observation);
     }
+
     let scaled = cluster
         .changes
         .iter()
@@ -92,6 +95,7 @@ fn respects_max_replicas_and_backs_off_when_hook_fails() {
         prompt_tokens: 50.0,
         output_tokens: 60.0,
     };
+
     for _ in 0..60 {
         cluster.tick(decode_heavy);
         assert!(cluster.num_processes() <= 4);
@@ -102,6 +106,7 @@ fn respects_max_replicas_and_backs_off_when_hook_fails() {
         "{:?}",
         cluster.last_evaluation
     );
+
     // A failing hook is retried with exponential backoff.
     let mut cluster = FluidCluster::new(replicas(1, 0, 0), config);
     cluster.hook_fails = true;
@@ -114,6 +119,7 @@ fn respects_max_replicas_and_backs_off_when_hook_fails() {
         times.windows(2).all(|pair| pair[1] - pair[0] >= 30),
         "{times:?}"
     );
+
     cluster.hook_fails = false;
     (0..140).for_each(|_| drop(cluster.tick(BUSY)));
     assert_eq!(cluster.replicas().total(), 4);
@@ -141,6 +147,7 @@ fn backlog_triggers_scale_up_without_completions() {
     let config = FluidCluster::act_config();
     let mut autoscaler = Autoscaler::new(config, Duration::ZERO);
     let mut desired = replicas(1, 0, 0);
+
     for tick in 1..12u32 {
         let mut traffic = TrafficCounters {
             queue_depth: tick * 40,
@@ -148,6 +155,7 @@ fn backlog_triggers_scale_up_without_completions() {
         };
         // The arrival rate is low and constant, but no request completes.
         (0..40).for_each(|_| traffic.record_arrival(500));
+
         let mut worker = idle_worker(0, WorkerRole::Both);
         worker.running = 60;
         worker.queued_tokens = u64::from(tick) * 4_000;
@@ -164,6 +172,7 @@ fn backlog_triggers_scale_up_without_completions() {
             .evaluate(&observation, config.interval * tick)
             .desired;
     }
+
     assert!(desired.total() > 1, "{desired:?}");
 }
 
@@ -187,6 +196,7 @@ fn external_scale_up_is_counted_and_starts_cooldown() {
         "{:?}",
         cluster.last_evaluation
     );
+
     cluster.scale_up_to(replicas(5, 0, 0), 0);
     for tick in 0..30 {
         let evaluation = cluster.tick(Workload { rate: 30.0, ..BUSY });
@@ -200,6 +210,7 @@ fn external_scale_up_is_counted_and_starts_cooldown() {
             "{evaluation:?}"
         );
     }
+
     assert!(
         cluster.changes.is_empty(),
         "advise mode must not apply changes"
@@ -215,6 +226,7 @@ fn concurrent_planners_respect_cooldown() {
     let mut cluster = FluidCluster::new(replicas(0, 1, 3), config);
     let mut other = Autoscaler::new(config, Duration::ZERO);
     let mut changes = Vec::new();
+
     for tick in 0..120 {
         let prefill_heavy = Workload {
             rate: 10.0,
@@ -231,6 +243,7 @@ fn concurrent_planners_respect_cooldown() {
         } else {
             decode_heavy
         });
+
         let before = cluster.replicas();
         // The second planner observes the first one's changes an interval late.
         cluster.evaluate(&observation);
@@ -241,6 +254,7 @@ fn concurrent_planners_respect_cooldown() {
             changes.push((cluster.now, evaluation.decision.action));
         }
     }
+
     changes.extend(cluster.changes.clone());
     changes.sort_by_key(|(at, _)| *at);
     assert!(
@@ -403,6 +417,7 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
             block_size: 16,
         }
     };
+
     let mut tracker = DeltaTracker::default();
     let at = Duration::from_secs;
     assert_eq!(
@@ -410,6 +425,7 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
         None,
         "nothing to compare with"
     );
+
     let observation = tracker
         .update(snapshot(1, 520, 9_400), at(20))
         .expect("an interval has elapsed");
@@ -421,11 +437,13 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
         ),
         (20, 400, at(10))
     );
+
     assert_eq!(
         tracker.update(snapshot(1, 520, 9_400), at(20)),
         None,
         "no time has passed"
     );
+
     let observation = tracker
         .update(snapshot(2, 7, 30), at(30))
         .expect("an interval has elapsed");
@@ -437,6 +455,7 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
         (7, 30),
         "both counters were reset"
     );
+
     let unresponsive = CounterSnapshot {
         routers: BTreeMap::from([(router.clone(), None)]),
         ..snapshot(2, 7, 30)
@@ -449,6 +468,7 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
             .len(),
         1
     );
+
     let mut two_routers = snapshot(2, 8, 31);
     two_routers.routers.insert(
         NodeId::new("s").expect("name"),
@@ -476,6 +496,7 @@ fn saturated_decode_pool_grows_under_bursty_arrivals() {
             ..FluidCluster::act_config()
         },
     );
+
     for interval in 0..12 {
         let mut observation = cluster.simulate_interval(Workload {
             rate: 5.0,
@@ -488,6 +509,7 @@ fn saturated_decode_pool_grows_under_bursty_arrivals() {
         observation.traffic.prompt_tokens *= interval % 2 * 2;
         cluster.evaluate(&observation);
     }
+
     assert_eq!(
         cluster.replicas().decode,
         3,

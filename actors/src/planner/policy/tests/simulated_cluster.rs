@@ -149,6 +149,7 @@ impl FluidCluster {
 
     fn apply(&mut self, action: &ScalingAction) {
         self.changes.push((self.now, action.clone()));
+
         match action {
             ScalingAction::Hold => {}
             ScalingAction::Switch { worker, to, .. } => {
@@ -188,6 +189,7 @@ impl FluidCluster {
         for worker in &mut self.workers {
             worker.ready_in = worker.ready_in.saturating_sub(1);
         }
+
         let replicas = self.replicas();
         let mut traffic = TrafficCounters::default();
         let window = self.config.interval;
@@ -196,6 +198,7 @@ impl FluidCluster {
         let mut generated = 0.0;
         let token_ms = RATES.prefill_ms_per_token * self.slowdown;
         let prompt_ms = load.prompt_tokens * token_ms;
+
         for _ in 0..STEPS_PER_INTERVAL {
             self.arrived += load.rate * step_secs;
             self.prefill_backlog_ms += load.rate * step_secs * prompt_ms;
@@ -204,6 +207,7 @@ impl FluidCluster {
             self.prefill_backlog_ms -= done;
             prefilled += done / token_ms;
             self.running += done / prompt_ms.max(1e-9);
+
             let batch = (self.running / allocation.1.max(1e-9)).min(64.0);
             let step_ms = (RATES.step_ms + batch * RATES.decode_ms_per_sequence) * self.slowdown;
             let tokens = (batch * allocation.1 / step_ms * step_secs * 1e3)
@@ -211,12 +215,14 @@ impl FluidCluster {
             generated += tokens;
             self.running -= tokens / load.output_tokens;
             self.completed += tokens / load.output_tokens;
+
             // Shed excess load, as a router would.
             let workers = f64::from(replicas.total());
             self.prefill_backlog_ms = self
                 .prefill_backlog_ms
                 .min(MAX_PREFILL_BACKLOG_MS * workers);
             self.running = self.running.min(MAX_RUNNING * workers);
+
             let wait_ms = self.prefill_backlog_ms / allocation.0.max(1e-9);
             for _ in 0..take_integer_part(&mut self.arrived) {
                 traffic.record_arrival(load.prompt_tokens as u32);
@@ -228,6 +234,7 @@ impl FluidCluster {
                 traffic.itl.record(step_ms);
             }
         }
+
         self.now += window;
         let workers = self.observe_workers(replicas, prefilled, generated);
         let drained = self.workers.iter().filter(|worker| worker.draining);
@@ -236,6 +243,7 @@ impl FluidCluster {
             state: DrainState::Complete,
         });
         let lacks_phase = self.single_phase && !replicas.meets_minimum(1);
+
         Observation {
             window,
             traffic,
@@ -280,6 +288,7 @@ impl FluidCluster {
             .workers
             .iter()
             .filter(|worker| worker.ready_in == 0 && !worker.draining);
+
         let observe = |worker: &Worker| {
             let running = if worker.role.can_decode() {
                 (self.running / num_decoders).min(64.0)
@@ -308,6 +317,7 @@ impl FluidCluster {
                 ..idle_worker(worker.id, worker.role)
             }
         };
+
         active.map(observe).collect()
     }
 }

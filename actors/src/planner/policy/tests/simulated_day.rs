@@ -98,16 +98,19 @@ impl Worker {
             request.prompt_tokens_left -= chunk;
             prefill_tokens += chunk;
         }
+
         let steps = match self.running.peek() {
             Some(Reverse((last_step, _))) if prefill_tokens == 0 => {
                 (last_step - self.steps).min((until_us - self.clock_us).div_ceil(decode_us))
             }
             _ => 1,
         };
+
         self.steps += steps;
         self.clock_us += steps * decode_us + prefill_tokens * PREFILL_US_PER_TOKEN;
         self.prefilled += prefill_tokens;
         self.generated += steps * batch;
+
         while let Some(&(mut request)) = self.waiting.front()
             && request.prompt_tokens_left == 0
         {
@@ -276,6 +279,7 @@ fn simulate(period_us: Range<u64>, replicas: usize, mut autoscaler: Option<Autos
     let interval_us = interval.as_micros() as u64;
     let mut rng = StdRng::seed_from_u64(1);
     let mut request = next_request(&mut rng, period_us.start);
+
     for start_us in period_us.step_by(interval_us as usize) {
         let now_us = start_us + interval_us;
         while request.arrived_us < now_us {
@@ -284,6 +288,7 @@ fn simulate(period_us: Range<u64>, replicas: usize, mut autoscaler: Option<Autos
         }
         pool.advance(now_us);
         pool.stats.worker_hours += pool.workers.len() as f64 * interval.as_secs_f64() / 3_600.0;
+
         let Some(autoscaler) = &mut autoscaler else {
             continue;
         };
@@ -294,6 +299,7 @@ fn simulate(period_us: Range<u64>, replicas: usize, mut autoscaler: Option<Autos
             autoscaler.on_action_succeeded(now);
         }
     }
+
     pool.advance(u64::MAX);
     pool.stats.cold_starts = usize::from(pool.next_id) - replicas;
     pool.stats
@@ -305,16 +311,19 @@ fn autoscaled_day_matches_a_peak_sized_pool_with_fewer_worker_hours() {
     let meets_peak = |replicas: &usize| {
         simulate(peak_hour.clone(), *replicas, None).attainment() >= PEAK_ATTAINMENT
     };
+
     // Fewer workers cannot sustain the peak rate at any latency.
     assert!(!meets_peak(&7));
     let peak_replicas = (8..).find(meets_peak).expect("an unbounded search");
     let fixed = simulate(0..DAY_US, peak_replicas, None);
+
     let config = AutoscalerConfig {
         max_replicas: 64,
         ..FluidCluster::act_config()
     };
     let autoscaler = Autoscaler::new(config, Duration::ZERO);
     let scaled = simulate(0..DAY_US, peak_replicas, Some(autoscaler));
+
     let describe = |stats: &Stats| {
         let attainment = stats.attainment();
         format!(
@@ -325,6 +334,7 @@ fn autoscaled_day_matches_a_peak_sized_pool_with_fewer_worker_hours() {
     eprintln!("{} requests", fixed.requests);
     eprintln!("{peak_replicas} fixed workers: {}", describe(&fixed));
     eprintln!("autoscaled: {}", describe(&scaled));
+
     assert!(scaled.attainment() >= 0.95 * fixed.attainment());
     assert!(scaled.worker_hours <= 0.7 * fixed.worker_hours);
 }

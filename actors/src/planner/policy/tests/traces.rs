@@ -80,6 +80,7 @@ fn step_load_scales_up_then_down_after_stabilization() {
             last.metrics.ttft_p50_ms.is_some_and(|ms| ms < 500.0),
             "{last:?}"
         );
+
         let down = run(&mut cluster, std::iter::repeat_n(load(1.0), 120));
         assert_eq!((down[119], count_reversals(&down)), (1, 0), "{down:?}");
         assert!(
@@ -169,6 +170,7 @@ fn role_switches_follow_the_bottleneck() {
         },
         config,
     );
+
     let prefill_heavy = Workload {
         rate: 10.0,
         prompt_tokens: 1_500.0,
@@ -185,6 +187,7 @@ fn role_switches_follow_the_bottleneck() {
         "{:?} {counts:?}",
         cluster.last_evaluation
     );
+
     let decode_heavy = Workload {
         rate: 10.0,
         prompt_tokens: 100.0,
@@ -218,6 +221,7 @@ fn last_decode_worker_switches_to_aggregated() {
         },
         config,
     );
+
     run(
         &mut cluster,
         std::iter::repeat_n(
@@ -229,6 +233,7 @@ fn last_decode_worker_switches_to_aggregated() {
             40,
         ),
     );
+
     assert_eq!(
         cluster.replicas(),
         ReplicaCounts {

@@ -29,6 +29,7 @@ fn rejects_layout_mismatch_and_stale_incarnation() {
             "{error}"
         );
     }
+
     let stale = LeaseRequest {
         producer: transfer_peer("p", 2),
         ..lease_request(1, 1, 1)
@@ -54,6 +55,7 @@ fn rejection_lists_differing_layout_fields() {
         tp_rank: 0,
         tp_size: 1,
     };
+
     let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits())
         .with_layout(Some(local), Some(5));
     let mut rejection = |kv_layout| {
@@ -67,6 +69,7 @@ fn rejection_lists_differing_layout_fields() {
             .expect_err("rejected")
             .to_string()
     };
+
     let cases = [
         (
             KvLayout {
@@ -104,6 +107,7 @@ fn rejection_lists_differing_layout_fields() {
         let message = rejection(Some(remote));
         assert!(message.ends_with(reason), "{message}");
     }
+
     assert!(rejection(None).ends_with("100 bytes per block)"));
     let order = KvOrder::LayerHeadKeysTransposed;
     assert!(
@@ -130,12 +134,14 @@ fn accepts_different_dimension_order_with_same_numerics() {
         order: KvOrder::LayerHeadKeysTransposed,
         ..local
     };
+
     let opens = |numerics_digest, request: LeaseRequest| {
         ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits())
             .with_layout(Some(local), numerics_digest)
             .open(ms(0), request)
             .is_ok()
     };
+
     let other = LeaseRequest {
         layout_digest: 8,
         kv_layout: Some(remote),

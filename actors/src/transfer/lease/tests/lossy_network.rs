@@ -166,6 +166,7 @@ impl Simulation {
                                 .map(|(index, _)| *index)
                                 .eq(0..received.len() as u32)
                     );
+
                     for block_id in received
                         .into_iter()
                         .map(|(_, block_id)| block_id)
@@ -258,12 +259,14 @@ impl Simulation {
         if self.free.len() < blocks as usize {
             return;
         }
+
         if !retry || self.next_request == 0 {
             self.next_request += 1;
         }
         let request = self.next_request;
         let attempt = self.attempts.entry(request).or_insert(0);
         *attempt += 1;
+
         let reserved = self.free.split_off(self.free.len() - blocks as usize);
         self.reserved.extend(reserved.iter().copied());
         let producer = transfer_peer("p", self.producer_incarnation);
@@ -274,6 +277,7 @@ impl Simulation {
             block_bytes: LAYOUT.1,
         };
         let lease_id = self.consumer.open(self.now, spec);
+
         let open_request = LeaseRequest {
             producer,
             attempt: AttemptId(*attempt),
@@ -287,6 +291,7 @@ impl Simulation {
         let Some(producer) = self.producer.as_mut() else {
             return;
         };
+
         match message {
             ConsumerMessage::Open(open_request) => {
                 let remote_id = open_request.lease_id;

@@ -86,10 +86,12 @@ fn lease_expires_and_stale_attempt_is_rejected() {
     let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits());
     let (first, _) = producer.open(ms(0), lease_request(1, 1, 1)).expect("open");
     producer.add_pins(first, &[BlockId(3), BlockId(4)]);
+
     let (second, effects) = producer
         .open(ms(10), lease_request(1, 2, 2))
         .expect("a later attempt");
     assert_eq!(count_released(&effects), 2, "{effects:?}");
+
     // A late completion from the first attempt does not affect the second, under either lease ID.
     assert_eq!(
         producer.apply_op(ms(20), first, AttemptId(1), LeaseOp::Complete),
@@ -106,6 +108,7 @@ fn lease_expires_and_stale_attempt_is_rejected() {
         })
     );
     assert_eq!(producer.num_leases(), 1);
+
     // A 2 s transfer under a 500 ms lease that is never renewed.
     let mut consumer = ConsumerCore::new(limits());
     let lease_id = consumer.open(ms(0), lease_spec(2));
@@ -116,6 +119,7 @@ fn lease_expires_and_stale_attempt_is_rejected() {
     let (_, _, copies) = consumer
         .next_transfer(&transfer_peer("p", 1))
         .expect("a transfer");
+
     let effects = consumer.tick(ms(600));
     assert_eq!(
         effects,
@@ -125,6 +129,7 @@ fn lease_expires_and_stale_attempt_is_rejected() {
         }],
         "blocks stay reserved while the transfer is in flight"
     );
+
     let effects = consumer.on_transfer_finished(ms(2_000), lease_id, &copies, Ok(()));
     let [
         ConsumerEffect::Settled {
@@ -141,6 +146,7 @@ fn lease_expires_and_stale_attempt_is_rejected() {
         received.is_empty() && unused.len() == 2,
         "late blocks are discarded"
     );
+
     assert_eq!(
         count_released(&producer.tick(ms(600)))
             + producer.num_pinned_blocks()
@@ -154,11 +160,13 @@ fn renewals_extend_lease_until_consumer_pauses() {
     let mut producer = ProducerCore::new(transfer_peer("p", 1), LAYOUT.0, LAYOUT.1, limits());
     let (lease_id, _) = producer.open(ms(0), lease_request(1, 1, 1)).expect("open");
     producer.add_pins(lease_id, &[BlockId(1)]);
+
     for index in 1..20 {
         let renewed = producer.apply_op(ms(index * 300), lease_id, AttemptId(1), LeaseOp::Renew);
         assert_eq!(renewed, Ok(Vec::new()), "at {}", index * 300);
         assert_eq!(producer.tick(ms(index * 300 + 200)), Vec::new());
     }
+
     // Pause for twice the TTL.
     let effects = producer.tick(ms(19 * 300 + 1_000));
     assert!(
@@ -202,12 +210,14 @@ fn abandoned_pull_releases_blocks_within_ttl() {
                 )
                 .expect("granted");
         }
+
         // Either the consumer aborts or the producer stops responding.
         let effects = if round % 2 == 0 {
             consumer.close(lease_id, LeaseOutcome::Aborted)
         } else {
             consumer.tick(now + ms(500))
         };
+
         assert!(
             matches!(effects.last(), Some(ConsumerEffect::Settled { unused, .. }) if unused.len() == 4),
             "{effects:?}"
@@ -255,6 +265,7 @@ fn leases_and_transfers_are_limited_per_peer_and_fair() {
         producer.open(ms(0), lease_request(9, 1, 1)),
         Err(LeaseRejection::TooManyLeases { limit: 4 })
     );
+
     let mut consumer = ConsumerCore::new(limits());
     let long = consumer.open(ms(0), lease_spec(20));
     let short = consumer.open(ms(0), lease_spec(2));
@@ -272,6 +283,7 @@ fn leases_and_transfers_are_limited_per_peer_and_fair() {
             )
             .expect("granted");
     }
+
     let peer = transfer_peer("p", 1);
     let (first, _, copies) = consumer.next_transfer(&peer).expect("a transfer");
     assert_eq!((first, copies.len()), (long, 3));
@@ -282,6 +294,7 @@ fn leases_and_transfers_are_limited_per_peer_and_fair() {
         None,
         "two transfers are already in flight"
     );
+
     consumer.on_transfer_finished(ms(1), long, &copies, Ok(()));
     assert!(consumer.next_transfer(&peer).is_some());
 }

@@ -144,6 +144,7 @@ fn options(arguments: &[String]) -> Result<(ModelOptions, CpuOptions), String> {
         "portable" => KernelChoice::Portable,
         other => return Err(format!("invalid value {other:?} for --kernel")),
     };
+
     let options = ModelOptions {
         path: Some(parse_flag(arguments, "--model", model_path())?),
         overrides: Default::default(),
@@ -159,6 +160,7 @@ fn options(arguments: &[String]) -> Result<(ModelOptions, CpuOptions), String> {
         kernel,
         activations: parse_activations(arguments)?,
     };
+
     Ok((options, cpu))
 }
 
@@ -184,9 +186,11 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let (options, cpu) = options(arguments)?;
     let runs = parse_flag(arguments, "--runs", 3usize)?;
     let only = parse_flag(arguments, "--only", String::new())?;
+
     let start = Instant::now();
     let model = EmbeddedModel::load(&options, cpu, &mut |_| {})?;
     let load_ms = start.elapsed().as_secs_f64() * 1e3;
+
     let vocab_size = model.card().vocab_size;
     let mut runner = Runner {
         engine: model.create_engine(),
@@ -195,6 +199,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         next_id: 0,
         structured_output: None,
     };
+
     let mut measurements = Vec::new();
     let is_selected = |name: &str| only.is_empty() || only.split(',').any(|only| only == name);
     for len in PROMPT_LENS
@@ -205,6 +210,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
             runner.prefill(len)
         })?);
     }
+
     for batch in BATCH_SIZES
         .into_iter()
         .filter(|batch| is_selected(&format!("decode_b{batch}")))
@@ -216,6 +222,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
             || runner.decode(batch),
         )?);
     }
+
     for len in PROMPT_LENS
         .into_iter()
         .filter(|len| is_selected(&format!("cached_{len}")))
@@ -224,6 +231,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
             runner.cached_ttft(len)
         })?);
     }
+
     runner.structured_output = Some(StructuredOutput::Schema(JSON_SCHEMA.to_owned()));
     for batch in BATCH_SIZES
         .into_iter()
@@ -236,6 +244,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
             || runner.decode(batch),
         )?);
     }
+
     let report = Report {
         setting: RunMetadata::capture(SEED, model.threads(), model.kernels()),
         load_ms,
@@ -245,6 +254,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         println!("{}", serde_json::to_string_pretty(&report)?);
         return Ok(());
     }
+
     println!("{:?}", report.setting);
     println!("load {:.0} ms", report.load_ms);
     for measurement in &report.measurements {

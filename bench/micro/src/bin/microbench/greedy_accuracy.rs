@@ -59,6 +59,7 @@ fn generate(
         pass_through: None,
         trace_parent: None,
     })?;
+
     let mut tokens = Vec::new();
     loop {
         let output = engine.step()?;
@@ -82,6 +83,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         .lines()
         .map(serde_json::from_str)
         .collect::<Result<Vec<GoldenCase>, _>>()?;
+
     let options = ModelOptions {
         path: Some(parse_flag(arguments, "--model", model_path())?),
         overrides: Default::default(),
@@ -97,8 +99,10 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         kernel: KernelChoice::Auto,
         activations: parse_activations(arguments)?,
     };
+
     let model = EmbeddedModel::load(&options, cpu, &mut |_| {})?;
     let mut engine = model.create_engine();
+
     let mut matches = 0;
     for (id, case) in (0u64..).zip(&golden) {
         let tokens = generate(&mut *engine, id, case)?;
@@ -114,6 +118,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
             ),
         }
     }
+
     println!(
         "{:?}, {}: {matches} of {} outputs match the reference",
         cpu.activations,

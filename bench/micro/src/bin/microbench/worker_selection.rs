@@ -17,12 +17,14 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
             .map_or(default, String::as_str)
             .to_owned()
     };
+
     let samples = flag("--samples", "3000")
         .parse()
         .map_err(|_| "--samples must be a number".to_owned())?;
     let policy: PolicyName = flag("--policy", "starling")
         .parse()
         .map_err(|error| format!("{error}"))?;
+
     for workers in flag("--workers", "32,1024,10000").split(',') {
         let workers: usize = workers
             .parse()
@@ -34,5 +36,6 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
             );
         }
     }
+
     Ok(())
 }

@@ -54,6 +54,7 @@ fn request(workers: u64) -> SchedulingRequest {
         active_requests: n % 17,
         ..Default::default()
     };
+
     SchedulingRequest {
         mode: ScheduleMode::QueryOnly { request_id: None },
         token_seq: None,
@@ -95,6 +96,7 @@ fn measure(workers: usize, samples: usize) {
         .collect();
     let request = request(workers as u64);
     let selector = DefaultWorkerSelector::new(Some(KvRouterConfig::default()), "prefill");
+
     let batch_size = (2_000 / workers).clamp(1, 64) as u64;
     let mut times: Vec<u64> = (0..samples)
         .map(|_| {
@@ -111,6 +113,7 @@ fn measure(workers: usize, samples: usize) {
             start.elapsed().as_nanos() as u64 / batch_size
         })
         .collect();
+
     times.sort_unstable();
     let p50 = times[samples / 2];
     let p99 = times[samples * 99 / 100];

@@ -34,6 +34,7 @@ fn healed_partition_causes_no_false_positives() {
             cluster.run(15 * SECOND + Duration::from_millis(37 * (seed - 100)));
             cluster.outbound_blocked.clear();
             cluster.inbound_blocked.clear();
+
             for step in 0..120 {
                 cluster.run(SECOND / 40);
                 assert_eq!(
@@ -57,6 +58,7 @@ fn healed_partition_causes_no_false_positives() {
 fn down_report_is_confirmed_with_the_member() {
     for seed in 110..114 {
         let mut cluster = TestCluster::joined(seed, 0.05, 10);
+
         let [sender, receiver, reported] =
             [1, 2, 5].map(|node: usize| cluster.nodes[node].driver.identity().clone());
         let header = Header {
@@ -72,6 +74,7 @@ fn down_report_is_confirmed_with_the_member() {
             receiver.address(),
             message::encode_swim(&packet),
         );
+
         let all: Vec<usize> = (0..10).collect();
         for step in 0..100 {
             cluster.run(SECOND / 40);
@@ -81,6 +84,7 @@ fn down_report_is_confirmed_with_the_member() {
                 "seed {seed}, step {step}"
             );
         }
+
         assert_eq!(
             cluster.nodes[5].driver.identity().generation,
             1,
@@ -103,6 +107,7 @@ fn rejoin_discards_failure_reports() {
         (1..4).map(|node| Member::alive(identity(node))).collect(),
         SECOND,
     );
+
     driver.apply_updates(
         vec![Member::down(identity(1))],
         member_updates::Rebroadcast::Yes,
@@ -113,6 +118,7 @@ fn rejoin_discards_failure_reports() {
             .iter()
             .any(|member| *member == Member::down(identity(1)))
     );
+
     let local = driver.identity().clone();
     driver.apply_updates(vec![Member::down(local)], member_updates::Rebroadcast::Yes);
     driver.flush_outbox();
@@ -123,6 +129,7 @@ fn rejoin_discards_failure_reports() {
             .iter()
             .any(|member| member.state() == State::Down)
     );
+
     driver.reconcile_local_down(&[Member::alive(identity(1))]);
     driver.apply_updates(
         vec![Member::alive(identity(1))],

@@ -115,6 +115,7 @@ impl TestCluster {
         let identity = Identity::new(name(node), address(port), Incarnation(incarnation));
         let mut driver = SwimDriver::new(identity, self.rng.random(), self.now);
         driver.set_seeds(seeds.iter().map(|seed| address(*seed)).collect());
+
         let index = self.nodes.len();
         self.nodes.push(Node {
             driver,
@@ -128,6 +129,7 @@ impl TestCluster {
             next_tick: self.now,
             bytes_sent: 0,
         });
+
         self.ticks.insert((self.now, index));
         self.by_address.insert(address(port), index);
         index
@@ -146,6 +148,7 @@ impl TestCluster {
             else {
                 break;
             };
+
             self.now = next.max(self.now);
             if event == Some(next) {
                 if let Some((_, event)) = self.events.pop_first() {
@@ -158,6 +161,7 @@ impl TestCluster {
                 self.apply_effects(node);
             }
         }
+
         self.now = end;
         self.check_invariants();
     }
@@ -293,6 +297,7 @@ impl TestCluster {
                     if kind == TcpProbeKind::Connect && result != TcpProbeResult::Refused {
                         continue;
                     }
+
                     let wait = if result == TcpProbeResult::NoResponse {
                         TCP_PROBE_TIMEOUT
                     } else {
@@ -310,6 +315,7 @@ impl TestCluster {
                 SwimEffect::MembersChanged(_) => {}
             }
         }
+
         let next_tick = self.nodes[node].driver.next_tick();
         self.ticks.remove(&(self.nodes[node].next_tick, node));
         self.nodes[node].next_tick = next_tick;
@@ -397,6 +403,7 @@ impl TestCluster {
             let entry = newest.entry(node).or_default();
             *entry = incarnation.max(*entry);
         }
+
         for node in &self.nodes {
             for member in node.driver.members().values() {
                 assert_ne!(
@@ -412,6 +419,7 @@ impl TestCluster {
                     self.seed
                 );
             }
+
             let timer = node.driver.outbox.timers.next_deadline();
             assert!(
                 timer.is_none() || !node.running || node.frozen || timer >= Some(self.now),

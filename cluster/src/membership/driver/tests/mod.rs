@@ -125,6 +125,7 @@ fn name_conflict_stops_exactly_one_node() {
         });
         cluster.run(20 * SECOND);
         assert!(cluster.is_converged(), "seed {seed}");
+
         let loser = if incarnations.0 <= incarnations.1 {
             one
         } else {
@@ -206,6 +207,7 @@ fn leave_with_mismatched_identity_is_ignored() {
     );
     let current = Identity::new(name("w"), address(9), Incarnation(5)).with_generation(2);
     driver.import(vec![Member::alive(current.clone())], SECOND);
+
     let others = [
         Identity::new(name("w"), address(9), Incarnation(4)),
         Identity::new(name("w"), address(8), Incarnation(5)),
@@ -220,6 +222,7 @@ fn leave_with_mismatched_identity_is_ignored() {
             .expect("well formed");
         assert_eq!(driver.members().len(), 1);
     }
+
     let payload =
         message::encode_control(&message::ControlMessage::Leave(current)).expect("encodes");
     driver
@@ -448,6 +451,7 @@ fn asymmetric_partition_does_not_affect_healthy_nodes() {
         } else {
             cluster.inbound_blocked.insert(address(4))
         };
+
         let others: Vec<usize> = (0..10).filter(|node| *node != 4).collect();
         for _ in 0..300 {
             cluster.run(SECOND);
@@ -647,17 +651,20 @@ fn push_pull_delivers_down_state_without_recirculating_tombstones() {
     let dead = Identity::new(name("dead"), address(9), Incarnation(4));
     stale.import(vec![Member::alive(dead.clone())], SECOND);
     informed.import(vec![Member::down(dead.clone())], SECOND);
+
     push_pull(&mut stale, &mut informed);
     assert_eq!(
         stale.member_status(&name("dead")),
         Some((Incarnation(4), false)),
         "the down report must be confirmed first"
     );
+
     (1..=5).for_each(|step| stale.tick(SECOND + step * SECOND / 10));
     assert_eq!(
         stale.member_status(&name("dead")),
         Some((Incarnation(4), true))
     );
+
     for server in [&mut informed, &mut stale] {
         push_pull(&mut fresh, server);
     }
@@ -665,6 +672,7 @@ fn push_pull_delivers_down_state_without_recirculating_tombstones() {
         push_pull(other, &mut fresh);
     }
     assert!(!fresh.members().contains_key(&name("dead")));
+
     push_pull(&mut fresh, &mut stale);
     let before = stale.export().len();
     push_pull(&mut stale, &mut fresh);

@@ -30,19 +30,24 @@ async fn remote_stream_supports_half_close() {
         } else {
             (client, server)
         };
+
         first.end();
         assert_eq!(with_timeout(second_rx.recv()).await, None);
+
         for n in 0..200 {
             with_timeout(second.send(frame(n))).await.unwrap();
             assert_eq!(with_timeout(first_rx.recv()).await, Some(Ok(frame(n))));
         }
+
         second.end();
         assert_eq!(with_timeout(first_rx.recv()).await, None);
     }
+
     wait_until("no stream is left", || {
         a.open_streams(&b) == 0 && b.open_streams(&a) == 0
     })
     .await;
+
     a.stop().await;
     b.stop().await;
 }
@@ -51,6 +56,7 @@ async fn remote_stream_supports_half_close() {
 async fn request_and_response_stream_concurrently() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
     let (mut client, (tx, mut rx)) = a.stream(&mut b).await;
+
     // Send more than both windows, so that any coupling between the directions deadlocks.
     let echoing = async move {
         let mut count = 0u32;
@@ -61,6 +67,7 @@ async fn request_and_response_stream_concurrently() {
         tx.end();
         count
     };
+
     let client_tx = client.tx;
     let sending = async move {
         for n in 0..2000u32 {
@@ -71,6 +78,7 @@ async fn request_and_response_stream_concurrently() {
         }
         client_tx.end();
     };
+
     let reading = async {
         let mut next = 0u32;
         while let Some(item) = client.rx.recv().await {
@@ -79,8 +87,10 @@ async fn request_and_response_stream_concurrently() {
         }
         next
     };
+
     let ((), read, echoed) = with_timeout(async { tokio::join!(sending, reading, echoing) }).await;
     assert_eq!((read, echoed), (2000, 2000));
+
     a.stop().await;
     b.stop().await;
 }
@@ -96,6 +106,7 @@ async fn cancellation_affects_only_one_direction() {
         } else {
             (client, server)
         };
+
         drop(dropped_rx);
         assert_eq!(
             with_timeout(other_tx.cancelled()).await,
@@ -106,11 +117,13 @@ async fn cancellation_affects_only_one_direction() {
             with_timeout(other_tx.send(frame(1))).await,
             Err(StreamError::Cancelled)
         );
+
         with_timeout(kept_tx.send(frame(2))).await.unwrap();
         kept_tx.end();
         assert_eq!(with_timeout(other_rx.recv()).await, Some(Ok(frame(2))));
         assert_eq!(with_timeout(other_rx.recv()).await, None);
     }
+
     a.stop().await;
     b.stop().await;
 }
@@ -158,6 +171,7 @@ async fn frames_reset_inactivity_timeout() {
     let (mut client, (tx, _rx)) = a.stream(&mut b).await;
     let timeout = Duration::from_millis(1_500);
     client.rx.set_inactivity_timeout(Some(timeout));
+
     let start = std::time::Instant::now();
     let sending = async {
         while start.elapsed() < 2 * timeout {
@@ -172,9 +186,11 @@ async fn frames_reset_inactivity_timeout() {
         }
         (last, start.elapsed())
     };
+
     let ((), (last, elapsed)) = with_timeout(async { tokio::join!(sending, reading) }).await;
     assert_eq!(last, Err(StreamError::Inactive(1_500)));
     assert!(elapsed >= 2 * timeout, "{elapsed:?}");
+
     a.stop().await;
     b.stop().await;
 }
@@ -183,6 +199,7 @@ async fn frames_reset_inactivity_timeout() {
 async fn window_violation_closes_link() {
     for (frames, len) in [(65, 1), (30, 40_000), (3, 2 << 20)] {
         let (a, mut opened, mut peer) = connect_raw_peer(LinkTimeouts::default()).await;
+
         let mut bytes = BytesMut::new();
         encode(
             &Frame::Data {
@@ -198,6 +215,7 @@ async fn window_violation_closes_link() {
             }
         }
         peer.connection.flush().await.ok();
+
         let mut read = 0;
         let last = loop {
             match with_timeout(opened.rx.recv()).await {
@@ -212,6 +230,7 @@ async fn window_violation_closes_link() {
             "{frames} frames of {len}"
         );
         assert!(read < frames * len);
+
         a.stop().await;
     }
 }
@@ -281,6 +300,7 @@ async fn unread_limit_aborts_slowest_stream() {
     for n in 0..200u32 {
         streams.push(open_stream(&mux, 2 * n + 1).await);
     }
+
     // Nearly fill each window. All frames share one allocation.
     let payload = Bytes::from(vec![0; 16 << 10]);
     let mut unread_samples = Vec::new();
@@ -301,9 +321,11 @@ async fn unread_limit_aborts_slowest_stream() {
             );
         }
     }
+
     let peak: usize = unread_samples.into_iter().max().unwrap();
     assert!(peak <= limits::LINK_UNREAD_BYTES, "{peak}");
     assert!(peak > limits::LINK_UNREAD_BYTES / 2, "{peak}");
+
     let first = streams.remove(0);
     let mut rx = first.rx;
     let error = rx.recv().await.unwrap().unwrap_err();
@@ -321,6 +343,7 @@ async fn unread_limit_aborts_slowest_stream() {
         drain_frames(&mux).contains(&Frame::Cancel { stream: 1 }),
         "the sender must be canceled"
     );
+
     let mut last = streams.pop().unwrap();
     assert_eq!(
         last.rx.recv().await,
@@ -356,6 +379,7 @@ async fn control_frames_overtake_queued_data() {
     let slow = open_stream(&mux, 1).await;
     let mut other = open_stream(&mux, 3).await;
     drain_frames(&mux);
+
     while slow.tx.try_send(Bytes::from(vec![0; 5000])).is_ok() {}
     for _ in 0..16 {
         inject_frames(
@@ -368,6 +392,7 @@ async fn control_frames_overtake_queued_data() {
         other.rx.recv().await.unwrap().unwrap();
     }
     drop(other);
+
     let frames = drain_frames(&mux);
     assert!(
         matches!(frames[0], Frame::Credit { stream: 3, .. }),
@@ -380,6 +405,7 @@ async fn control_frames_overtake_queued_data() {
             .iter()
             .any(|frame| matches!(frame, Frame::Data { stream: 1, .. }))
     );
+
     mux.terminate(&LinkExit {
         reason: "over".into(),
         graceful: false,

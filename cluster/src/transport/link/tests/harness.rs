@@ -101,6 +101,7 @@ pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeo
     let tls = ClusterTls::new(key, &name).unwrap();
     let socket = Arc::new(TcpListener::bind("127.0.0.1:0").await.unwrap());
     let address = socket.local_addr().unwrap();
+
     let root = SupervisorHandle::root(ActorRegistry::default(), RestartPolicy::default())
         .await
         .unwrap();
@@ -109,12 +110,14 @@ pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeo
     let handlers = TaskSpawner::closed(1000);
     let ops = OpRegistry::default();
     let owner = TaskOwner::open(&handlers);
+
     let (halves, accepted) = mpsc::unbounded_channel();
     let (acceptors, pending_opens) = mpsc::unbounded_channel();
     endpoints.serve(endpoint("t/t/yes"), Arc::new(AcceptHandler(halves)));
     endpoints.serve(endpoint("t/t/no"), Arc::new(RejectHandler));
     endpoints.serve(endpoint("t/t/panic"), Arc::new(PanicOnOpen));
     endpoints.serve(endpoint("t/t/defer"), Arc::new(DeferHandler(acceptors)));
+
     ops.serve(
         "test/echo",
         Arc::new(|from, body| {
@@ -128,6 +131,7 @@ pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeo
         }),
     );
     endpoints.serve(endpoint(CONTROL_ENDPOINT), Arc::new(ControlEndpoint(ops)));
+
     let reachability = ReachabilityLog::default();
     let log = reachability.clone();
     let setup = LinkLayerArgs {
@@ -144,6 +148,7 @@ pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeo
     };
     let layer = LinkLayer::start(&root, setup).await.unwrap();
     layer.listen(&root, socket).await.unwrap();
+
     TestNode {
         name,
         incarnation,

@@ -37,20 +37,24 @@ async fn streams_work_in_both_directions_over_one_link() {
             rx: mut client_rx,
         } = client;
         assert_eq!(reply, "hi");
+
         for n in 0..200 {
             client_tx.send(frame(n)).await.unwrap();
             assert_eq!(rx.recv().await, Some(Ok(frame(n))));
             tx.send(frame(n)).await.unwrap();
             assert_eq!(client_rx.recv().await, Some(Ok(frame(n))));
         }
+
         client_tx.end();
         assert_eq!(rx.recv().await, None);
+
         let large = Bytes::from(vec![7; limits::MAX_FRAME_PAYLOAD]);
         tx.send(large.clone()).await.unwrap();
         tx.end();
         assert_eq!(client_rx.recv().await, Some(Ok(large)));
         assert_eq!(client_rx.recv().await, None);
     }
+
     assert_eq!(
         (a.links(), b.links()),
         (vec!["links/b".to_owned()], vec!["links/a".to_owned()])
@@ -60,6 +64,7 @@ async fn streams_work_in_both_directions_over_one_link() {
     })
     .await;
     assert_eq!(*a.reachability.lock().unwrap(), [(b.name.clone(), true)]);
+
     a.stop().await;
     wait_until("peer closed the link", || b.links().is_empty()).await;
     assert_eq!(
@@ -77,12 +82,14 @@ async fn rejections_failures_and_panics_return_typed_errors() {
         StreamError::Rejected(rpc_error) => rpc_error.kind,
         other => panic!("{other}"),
     };
+
     let overloaded_error = RpcError::overloaded("full").retry_after_ms(5);
     let rejected = a
         .open(&b, "t/t/no", context(), Bytes::new())
         .await
         .unwrap_err();
     assert_eq!(rejected, StreamError::Rejected(overloaded_error));
+
     for (endpoint_name, expected) in [
         ("t/t/missing", RpcErrorKind::NotFound),
         ("t/t/panic", RpcErrorKind::Internal),
@@ -97,6 +104,7 @@ async fn rejections_failures_and_panics_return_typed_errors() {
             "{endpoint_name}"
         );
     }
+
     let (mut client, (tx, rx)) = a.stream(&mut b).await;
     let rpc_error = RpcError::internal("out of blocks");
     tx.send(frame(1)).await.unwrap();
@@ -112,6 +120,7 @@ async fn rejections_failures_and_panics_return_typed_errors() {
         StreamError::Cancelled
     );
     drop(client);
+
     let (mut client, halves) = a.stream(&mut b).await;
     drop(halves);
     assert!(matches!(
@@ -119,10 +128,12 @@ async fn rejections_failures_and_panics_return_typed_errors() {
         Some(Err(StreamError::Broken(_)))
     ));
     drop(client);
+
     wait_until("no stream is left", || {
         a.open_streams(&b) == 0 && b.open_streams(&a) == 0
     })
     .await;
+
     a.stop().await;
     b.stop().await;
 }
@@ -167,6 +178,7 @@ async fn slow_receiver_stalls_only_its_own_stream() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
     let (slow_client, (slow, _slow_rx)) = a.stream(&mut b).await;
     let (mut fast_client, (fast, _fast_rx)) = a.stream(&mut b).await;
+
     let payload = Bytes::from(vec![1; 16_000]);
     let mut sent = 0;
     while slow.try_send(payload.clone()).is_ok() {
@@ -176,6 +188,7 @@ async fn slow_receiver_stalls_only_its_own_stream() {
         sent, STREAM_WINDOW_FRAMES,
         "in-flight frames must be bounded by the window"
     );
+
     for _ in 0..10 * STREAM_WINDOW_FRAMES {
         with_timeout(fast.send(payload.clone())).await.unwrap();
         assert_eq!(
@@ -183,11 +196,13 @@ async fn slow_receiver_stalls_only_its_own_stream() {
             Some(Ok(payload.clone()))
         );
     }
+
     let mut slow_client = slow_client;
     for _ in 0..STREAM_WINDOW_FRAMES {
         assert!(with_timeout(slow_client.rx.recv()).await.unwrap().is_ok());
     }
     with_timeout(slow.send(payload)).await.unwrap();
+
     a.stop().await;
     b.stop().await;
 }
@@ -198,6 +213,7 @@ async fn link_panic_breaks_streams_and_reconnects() {
     let (mut client, (tx, mut rx)) = a.stream(&mut b).await;
     tx.send(frame(5)).await.unwrap();
     assert_eq!(client.rx.recv().await, Some(Ok(frame(5))));
+
     assert!(a.root.registry().inject_panic("links/b").await);
     assert!(matches!(
         with_timeout(client.rx.recv()).await,
@@ -215,6 +231,7 @@ async fn link_panic_breaks_streams_and_reconnects() {
         with_timeout(tx.cancelled()).await,
         StreamError::Broken(_)
     ));
+
     wait_until("peer is reported unreachable", || {
         a.reachability.lock().unwrap().contains(&(id("b"), false))
     })
@@ -223,9 +240,11 @@ async fn link_panic_breaks_streams_and_reconnects() {
         a.reachability.lock().unwrap().last() == Some(&(id("b"), true))
     })
     .await;
+
     let (mut client, (tx, _rx)) = with_timeout(a.stream(&mut b)).await;
     tx.send(frame(6)).await.unwrap();
     assert_eq!(client.rx.recv().await, Some(Ok(frame(6))));
+
     // Established links survive pool and listener restarts.
     for path in ["connection-pool", "listener"] {
         assert!(b.root.registry().inject_panic(path).await);
@@ -242,12 +261,14 @@ async fn link_panic_breaks_streams_and_reconnects() {
         row("connection-pool").restarts == 1 && row("listener").restarts == 1
     })
     .await;
+
     tx.send(frame(7)).await.unwrap();
     assert_eq!(
         client.rx.recv().await,
         Some(Ok(frame(7))),
         "the link must survive the restarts"
     );
+
     a.stop().await;
     b.stop().await;
 }
@@ -274,6 +295,7 @@ async fn simultaneous_dial_leaves_one_link() {
 #[tokio::test]
 async fn listener_rejects_wrong_key_and_survives_garbage() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
+
     let outsider = start_node(&ClusterKey::generate(), "c", LinkTimeouts::default()).await;
     outsider.set_peers(&[(&b.name, b.incarnation, b.address)]);
     let rejected = outsider
@@ -289,6 +311,7 @@ async fn listener_rejects_wrong_key_and_survives_garbage() {
             .await
             .is_err()
     );
+
     for garbage in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
         &[0; 5000],
@@ -298,9 +321,11 @@ async fn listener_rejects_wrong_key_and_survives_garbage() {
         let mut stream = tokio::net::TcpStream::connect(b.address).await.unwrap();
         stream.write_all(garbage).await.ok();
     }
+
     let _stalled = tokio::net::TcpStream::connect(b.address).await.unwrap();
     with_timeout(a.stream(&mut b)).await;
     assert_eq!(b.links(), ["links/a"]);
+
     let row = b
         .root
         .registry()
@@ -309,6 +334,7 @@ async fn listener_rejects_wrong_key_and_survives_garbage() {
         .find(|row| row.path == "listener")
         .unwrap();
     assert_eq!(row.restarts, 0);
+
     for node in [a, b, outsider] {
         node.stop().await;
     }
@@ -336,6 +362,7 @@ async fn malformed_frames_close_only_the_link() {
     let key = ClusterKey::generate();
     let b = start_node(&key, "b", LinkTimeouts::default()).await;
     let tls = ClusterTls::new(&key, &id("m")).unwrap();
+
     let dial = async || {
         let connection = tls
             .connect(
@@ -352,6 +379,7 @@ async fn malformed_frames_close_only_the_link() {
             .unwrap()
             .connection
     };
+
     let bad: [&[u8]; 3] = [
         &[0; 16],
         &[0xff; 64],
@@ -366,17 +394,20 @@ async fn malformed_frames_close_only_the_link() {
             wait_until("link is closed", || b.links().is_empty()).await;
         }
     }
+
     assert_eq!(
         b.links().len(),
         1,
         "data for an unknown stream must be ignored"
     );
+
     b.stop().await;
 }
 
 #[tokio::test]
 async fn stale_incarnation_is_rejected_at_either_end() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
+
     // The service discovery snapshot of `a` has the wrong incarnation (boot count) for `b`.
     a.set_peers(&[(&b.name, Incarnation(9), b.address)]);
     let header = || OpenHeader {
@@ -397,6 +428,7 @@ async fn stale_incarnation_is_rejected_at_either_end() {
             current: Incarnation(1)
         }
     );
+
     // `b` knows a newer incarnation of `a`.
     b.set_peers(&[(&a.name, Incarnation(2), a.address)]);
     a.set_peers(&[(&b.name, b.incarnation, b.address)]);
@@ -414,8 +446,10 @@ async fn stale_incarnation_is_rejected_at_either_end() {
         ),
         "{stale_dialer_error}"
     );
+
     b.set_peers(&[(&a.name, a.incarnation, a.address)]);
     with_timeout(a.stream(&mut b)).await;
+
     // The node at the dialed address has a different name.
     let key = ClusterKey::generate();
     let c = start_node(&key, "c", LinkTimeouts::default()).await;
@@ -430,12 +464,14 @@ async fn stale_incarnation_is_rejected_at_either_end() {
         matches!(wrong_node_error, StreamError::Connect { .. }),
         "{wrong_node_error}"
     );
+
     let unknown_node_error = c
         .layer
         .open(&id("y"), Incarnation(1), header(), Bytes::new())
         .await
         .unwrap_err();
     assert_eq!(unknown_node_error, StreamError::UnknownNode(id("y")));
+
     for node in [a, b, c, d] {
         node.stop().await;
     }
@@ -449,17 +485,20 @@ async fn idle_link_closes_and_reconnects_transparently() {
         ..LinkTimeouts::default()
     };
     let (a, mut b) = node_pair(idle).await;
+
     for _ in 0..3 {
         let streams = with_timeout(a.stream(&mut b)).await;
         drop(streams);
         wait_until("closed", || a.links().is_empty() && b.links().is_empty()).await;
     }
+
     // Opens that race with the idle close are retried on a new link.
     for _ in 0..50 {
         let streams = with_timeout(a.stream(&mut b)).await;
         drop(streams);
         tokio::time::sleep(Duration::from_millis(19)).await;
     }
+
     assert!(
         a.reachability
             .lock()
@@ -468,6 +507,7 @@ async fn idle_link_closes_and_reconnects_transparently() {
             .all(|(_, reachable)| *reachable),
         "an idle close must not mark the peer unreachable"
     );
+
     a.stop().await;
     b.stop().await;
 }
@@ -481,12 +521,14 @@ async fn connect_raw_peer(
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let tls = ClusterTls::new(&key, &id("m")).unwrap();
     a.set_peers(&[(&id("m"), Incarnation(1), socket.local_addr().unwrap())]);
+
     let peer = async {
         let (connection, _) = tls.accept(socket.accept().await.unwrap().0).await.unwrap();
         let hello = Hello::new(PeerKind::Node, id("m"), Incarnation(1), "test".into());
         let mut established = handshake::server_handshake(connection, &tls, &hello, |_| Ok(()))
             .await
             .unwrap();
+
         let mut bytes = bytes::BytesMut::new();
         crate::transport::wire::encode(
             &crate::transport::wire::Frame::Accept {
@@ -495,6 +537,7 @@ async fn connect_raw_peer(
             },
             &mut bytes,
         );
+
         wait_until("the stream is being opened", || {
             let mux = a.layer.registry.get(&id("m"), Incarnation(1));
             mux.is_some_and(|mux| mux.activity().0 == 1)
@@ -503,6 +546,7 @@ async fn connect_raw_peer(
         established.connection.write_all(&bytes).await.unwrap();
         established
     };
+
     let header = OpenHeader {
         endpoint: endpoint("t/t/yes"),
         context: context(),
@@ -556,6 +600,7 @@ async fn unreachable_node_fails_fast_and_is_redialed() {
         .local_addr()
         .unwrap();
     a.set_peers(&[(&id("b"), Incarnation(1), closed_address)]);
+
     let header = || OpenHeader {
         endpoint: endpoint("t/t/yes"),
         context: context(),
@@ -572,6 +617,7 @@ async fn unreachable_node_fails_fast_and_is_redialed() {
         a.reachability.lock().unwrap().first(),
         Some(&(id("b"), false))
     );
+
     // The background redial finds the node at its new address.
     let b = start_node(&key, "b", LinkTimeouts::default()).await;
     a.set_peers(&[(&b.name, b.incarnation, b.address)]);
@@ -579,6 +625,7 @@ async fn unreachable_node_fails_fast_and_is_redialed() {
         a.reachability.lock().unwrap().last() == Some(&(id("b"), true))
     })
     .await;
+
     a.stop().await;
     b.stop().await;
 }
@@ -592,6 +639,7 @@ async fn non_member_client_calls_operations_and_opens_streams() {
         (client.node(), client.incarnation()),
         (&b.name, b.incarnation)
     );
+
     let timeout = Duration::from_secs(10);
     assert_eq!(
         client
@@ -599,6 +647,7 @@ async fn non_member_client_calls_operations_and_opens_streams() {
             .await,
         Ok(Bytes::from_static(b"x"))
     );
+
     let empty_body_error = client
         .call("test/echo", Bytes::new(), timeout)
         .await
@@ -615,6 +664,7 @@ async fn non_member_client_calls_operations_and_opens_streams() {
             .kind,
         RpcErrorKind::NotFound
     );
+
     let mut opened = client
         .open(&endpoint("t/t/yes"), context(), Bytes::new())
         .await
@@ -626,12 +676,14 @@ async fn non_member_client_calls_operations_and_opens_streams() {
         b.reachability.lock().unwrap().is_empty(),
         "clients must not affect reachability"
     );
+
     drop(client);
     assert!(matches!(
         with_timeout(tx.cancelled()).await,
         StreamError::Broken(_)
     ));
     wait_until("link closed", || b.links().is_empty()).await;
+
     b.stop().await;
 }
 

@@ -194,6 +194,7 @@ impl Simulation<'_> {
                 index += 1;
                 continue;
             };
+
             let PendingOpen { tag, .. } = self.pending.remove(index);
             match result {
                 Ok(OpenedStream { reply, tx, rx }) => {
@@ -204,6 +205,7 @@ impl Simulation<'_> {
                         .position(|server| server.tag == tag)
                         .expect("stream should have been accepted");
                     let server = self.accepted.remove(server);
+
                     self.flows.push(Flow {
                         tx: Some(tx),
                         rx: Some(server.rx),
@@ -233,6 +235,7 @@ impl Simulation<'_> {
         };
         let flow = &mut self.flows[index];
         let Some(tx) = &flow.tx else { return };
+
         for _ in 0..1 + self.rng.below(8) {
             let len = match self.rng.below(40) {
                 0 => self.rng.below(2 << 20),
@@ -240,6 +243,7 @@ impl Simulation<'_> {
                 2..6 => self.rng.below(20_000),
                 _ => self.rng.below(60),
             };
+
             self.next_number += 1;
             match tx.try_send(payload(self.next_number, len)) {
                 Ok(()) => flow.model.sent.push((self.next_number, len.max(4))),
@@ -249,6 +253,7 @@ impl Simulation<'_> {
                     assert!(flow.model.receiver_dropped, "unexpected cancellation");
                 }
             }
+
             let unread = &flow.model.sent[flow.model.read..];
             if !flow.model.receiver_dropped {
                 assert!(
@@ -358,6 +363,7 @@ impl Simulation<'_> {
         for flow in &mut self.flows {
             while read_one(flow) {}
         }
+
         self.run_until_idle().await;
         for flow in &mut self.flows {
             while read_one(flow) {}
@@ -380,6 +386,7 @@ impl Simulation<'_> {
                 assert_eq!(tx.is_cancelled(), Some(StreamError::Cancelled));
             }
         }
+
         self.flows.clear();
         self.pending.clear();
         self.accepted.clear();
@@ -391,6 +398,7 @@ impl Simulation<'_> {
             .iter()
             .for_each(|peer| peer.handler.0.lock().unwrap().clear());
         self.run_until_idle().await;
+
         for peer in &self.peers {
             assert_eq!(peer.mux.activity().0, 0, "streams leaked");
             assert_eq!(
@@ -398,6 +406,7 @@ impl Simulation<'_> {
                 limits::LINK_QUEUE_BYTES,
                 "write capacity leaked"
             );
+
             peer.mux.close(CloseReason::Leaving);
             peer.mux.terminate(&LinkExit {
                 reason: "over".into(),
@@ -429,6 +438,7 @@ fn read_one(flow: &mut Flow) -> bool {
     let Poll::Ready(item) = poll(&mut Box::pin(rx.recv())) else {
         return false;
     };
+
     let all_read = model.read == model.sent.len();
     match item {
         Some(Ok(frame)) => {
@@ -452,6 +462,7 @@ fn read_one(flow: &mut Flow) -> bool {
         }
         Some(Err(other)) => panic!("{other}"),
     }
+
     model.finished = true;
     false
 }
@@ -502,6 +513,7 @@ fn random_frame(rng: &mut fuzz_seeds::FuzzRng) -> Frame {
     };
     let context = Context::new(RequestId(1), Duration::from_millis(rng.next() % 1_000_000));
     let error = RpcError::invalid("hostile");
+
     match rng.below(40) {
         0..8 => {
             let endpoint_name = *rng.choose(&["t/t/queue", "t/t/queue", "t/t/missing"]);
@@ -563,12 +575,14 @@ fn hostile_frames_never_panic_or_exceed_limits() {
             let mut halves: Vec<(StreamTx, StreamRx)> = Vec::new();
             let mut opening: Vec<OpenFuture> = Vec::new();
             let peer_reads = rng.below(3) > 0;
+
             for _ in 0..rng.below(2000) {
                 encode(&random_frame(rng), victim.decoder.buffer());
                 match victim.mux.process_frames(&mut victim.decoder) {
                     Ok(None) => {}
                     Ok(Some(_)) | Err(_) => break,
                 }
+
                 match rng.below(12) {
                     0 if opening.len() < 10 => {
                         let mux = victim.mux.clone();
@@ -605,6 +619,7 @@ fn hostile_frames_never_panic_or_exceed_limits() {
                     }
                     _ => {}
                 }
+
                 if peer_reads {
                     let mut batch = WriteBatch::default();
                     victim.mux.write_queue.fill_batch(&mut batch);
@@ -613,6 +628,7 @@ fn hostile_frames_never_panic_or_exceed_limits() {
                 }
                 assert_within_limits(&victim);
             }
+
             victim.mux.terminate(&LinkExit {
                 reason: "over".into(),
                 graceful: false,

@@ -58,6 +58,7 @@ fn frame() -> impl Strategy<Value = Frame> {
         ..Hello::new(PeerKind::Node, node, Incarnation(3), "starling 1".into())
     };
     let endpoint = EndpointName::new("a/b/c").unwrap();
+
     prop_oneof![
         Just(Frame::Hello(Box::new(hello))),
         (any::<u32>(), context(), bytes()).prop_map(move |(stream, context, body)| Frame::Open {
@@ -183,12 +184,14 @@ fn corrupt_frames_never_panic_or_exceed_buffer_limit() {
         );
         let mut runner =
             proptest::test_runner::TestRunner::new_with_rng(ProptestConfig::default(), rng);
+
         let mut wire = BytesMut::new();
         for _ in 0..1 + random.below(20) {
             let offset = wire.len();
             encode(&frame().new_tree(&mut runner).unwrap().current(), &mut wire);
             corrupt(random, &mut wire, offset);
         }
+
         let mut decoder = Decoder::default();
         'wire: while !wire.is_empty() {
             let chunk = wire.split_to((1 + random.below(3000)).min(wire.len()));

@@ -28,10 +28,12 @@ unsafe fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> ([__m256i; 4
         );
         let lanes2 = _mm_max_ps(_mm_movehl_ps(lanes4, lanes4), lanes4);
         let max_abs = _mm_cvtss_f32(_mm_max_ss(_mm_movehdup_ps(lanes2), lanes2));
+
         let (scale, inverse) = float_ops::scale_and_inverse(max_abs, max_quant);
         let inverse = _mm256_set1_ps(inverse);
         // The conversion rounds ties to even, like the portable kernel.
         let rounded = x.map(|x| _mm256_cvtps_epi32(_mm256_mul_ps(x, inverse)));
+
         let sums = _mm256_add_epi32(
             _mm256_add_epi32(rounded[0], rounded[1]),
             _mm256_add_epi32(rounded[2], rounded[3]),
@@ -45,6 +47,7 @@ unsafe fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> ([__m256i; 4
             lanes2,
             _mm_shuffle_epi32::<0b10_11_00_01>(lanes2),
         ));
+
         (rounded, scale, sum)
     }
 }
@@ -113,6 +116,7 @@ impl Simd for Avx2 {
             out.len() >= (R - 1) * SCORE_STRIDE + KEYS_PER_BLOCK,
             "score buffer too short"
         );
+
         // SAFETY: the assertions check the bounds, and the caller guarantees AVX2 and FMA.
         unsafe {
             let mut acc = [[_mm256_setzero_ps(); 2]; R];
@@ -125,6 +129,7 @@ impl Simd for Avx2 {
                     acc[1] = _mm256_fmadd_ps(query, high, acc[1]);
                 }
             }
+
             for (row, acc) in acc.iter().enumerate() {
                 let out = out.as_mut_ptr().add(row * SCORE_STRIDE);
                 _mm256_storeu_ps(out, acc[0]);
@@ -143,6 +148,7 @@ impl Simd for Avx2 {
         /// Registers of one row's output computed together.
         const TILE_REGISTERS: usize = 2;
         let dim = out.len() / R;
+
         assert!(
             dim.is_multiple_of(8 * TILE_REGISTERS) && values.len() >= num_keys * dim,
             "invalid value block shape"
@@ -151,6 +157,7 @@ impl Simd for Avx2 {
             weights.len() >= (R - 1) * SCORE_STRIDE + num_keys,
             "weight buffer too short"
         );
+
         for start in (0..dim).step_by(8 * TILE_REGISTERS) {
             // SAFETY: the assertions check the bounds, and the caller guarantees AVX2 and FMA.
             unsafe {
@@ -160,6 +167,7 @@ impl Simd for Avx2 {
                         *acc = _mm256_loadu_ps(out.as_ptr().add(row * dim + start + i * 8));
                     }
                 }
+
                 for key in 0..num_keys {
                     let value: [__m256; TILE_REGISTERS] = std::array::from_fn(|i| {
                         _mm256_loadu_ps(values.as_ptr().add(key * dim + start + i * 8))
@@ -172,6 +180,7 @@ impl Simd for Avx2 {
                         }
                     }
                 }
+
                 for (row, acc) in acc.iter().enumerate() {
                     for (i, acc) in acc.iter().enumerate() {
                         _mm256_storeu_ps(out.as_mut_ptr().add(row * dim + start + i * 8), *acc);

@@ -160,6 +160,7 @@ pub(super) unsafe fn matmul_q4<const INT16: bool>(
         // SAFETY: the caller upholds this function's contract.
         return unsafe { matvec_q4::<INT16>(panel, x, first, acc) };
     }
+
     acc.fill(0.0);
     let parts = if INT16 { 4 } else { 2 };
     let mut w = UnpackedBlock::ZERO;
@@ -178,6 +179,7 @@ pub(super) unsafe fn matmul_q4<const INT16: bool>(
                 }
             }
         }
+
         // SAFETY: scales and offsets follow the quants, and the caller guarantees the bounds of
         // `x`.
         unsafe {
@@ -242,6 +244,7 @@ unsafe fn accumulate_tile<const C: usize, const INT16: bool, const HAS_OFFSET: b
     // SAFETY: the caller upholds this function's contract.
     let columns: [*const i8; C] =
         std::array::from_fn(|column| unsafe { activation_ptr::<INT16>(x, pos + column) });
+
     // `black_box` prevents unrolling, which would reorder the additions and spill registers.
     for step in 0..std::hint::black_box(STEPS_PER_BLOCK * if INT16 { 2 } else { 1 }) {
         // SAFETY: each step has 64 bytes of unpacked weights and four bytes of activations.
@@ -257,6 +260,7 @@ unsafe fn accumulate_tile<const C: usize, const INT16: bool, const HAS_OFFSET: b
             }
         }
     }
+
     for half in 0..2 {
         // SAFETY: scales and offsets fill two registers each. The caller guarantees the bounds of
         // `acc` and `x`.
@@ -292,6 +296,7 @@ unsafe fn matvec_q4<const INT16: bool>(
 ) {
     let parts = if INT16 { 4 } else { 2 };
     let mut sums = [_mm256_setzero_ps(); 2];
+
     for (index, block) in QuantFormat::Q4.blocks(panel).enumerate() {
         prefetch(block);
         let pos = index * x.num_columns + first;
@@ -310,6 +315,7 @@ unsafe fn matvec_q4<const INT16: bool>(
                 }
             }
         }
+
         // SAFETY: scales and offsets follow the quants, and the caller guarantees the bounds of
         // `x`.
         unsafe {
@@ -329,6 +335,7 @@ unsafe fn matvec_q4<const INT16: bool>(
             }
         }
     }
+
     for (half, sum) in sums.iter().enumerate() {
         // SAFETY: `acc` has 16 elements.
         unsafe { _mm256_storeu_ps(acc.as_mut_ptr().add(half * 8), *sum) };

@@ -35,6 +35,7 @@ pub(super) unsafe fn matmul_q8_i16(
         // SAFETY: the caller upholds this function's contract.
         return unsafe { matvec_q8_i16(panel, x, first, acc) };
     }
+
     acc.fill(0.0);
     let mut w = UnpackedBlock::ZERO;
     for (index, block) in QuantFormat::Q8.blocks(panel).enumerate() {
@@ -50,6 +51,7 @@ pub(super) unsafe fn matmul_q8_i16(
                 }
             }
         }
+
         // SAFETY: scales follow the quants, and the caller guarantees the bounds of `x`.
         unsafe {
             load_f16x16(block, Q8_QUANT_BYTES, &mut w.scales);
@@ -64,6 +66,7 @@ pub(super) unsafe fn matmul_q8_i16(
 #[inline]
 unsafe fn matvec_q8_i16(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     let mut sums = [_mm256_setzero_ps(); 2];
+
     for (index, block) in QuantFormat::Q8.blocks(panel).enumerate() {
         prefetch(block);
         let pos = index * x.num_columns + first;
@@ -80,6 +83,7 @@ unsafe fn matvec_q8_i16(panel: &[u8], x: &QuantizedActivations, first: usize, ac
                 }
             }
         }
+
         for half in 0..2 {
             let dot = _mm256_add_epi32(dots[half][0], dots[half][1]);
             // SAFETY: scales follow the quants, and the caller guarantees the bounds of `x`.
@@ -89,6 +93,7 @@ unsafe fn matvec_q8_i16(panel: &[u8], x: &QuantizedActivations, first: usize, ac
             }
         }
     }
+
     for (half, sum) in sums.iter().enumerate() {
         // SAFETY: `acc` has 16 elements.
         unsafe { _mm256_storeu_ps(acc.as_mut_ptr().add(half * 8), *sum) };
@@ -136,6 +141,7 @@ unsafe fn accumulate_tile_i8<const C: usize>(
 ) {
     let ones = _mm256_set1_epi16(1);
     let mut dots = [[_mm256_setzero_si256(); 2]; C];
+
     for step in 0..std::hint::black_box(STEPS_PER_BLOCK) {
         // SAFETY: a block has 512 bytes of quants, and the caller guarantees the bounds of `x`.
         unsafe {
@@ -154,6 +160,7 @@ unsafe fn accumulate_tile_i8<const C: usize>(
             }
         }
     }
+
     for half in 0..2 {
         // SAFETY: scales follow the quants, and the caller guarantees the bounds of `acc` and `x`.
         unsafe {

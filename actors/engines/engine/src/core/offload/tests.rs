@@ -138,9 +138,11 @@ fn engine(kv_blocks: u32, options: &OffloadOptions) -> CoreEngine<VerifyingBacke
         max_num_batched_tokens: 64,
         kv_blocks,
     };
+
     let backend = VerifyingBackend {
         memory: Region::private(kv_blocks as usize * BLOCK_BYTES).expect("memory"),
     };
+
     let mut engine = CoreEngine::new(
         backend,
         Capabilities {
@@ -210,6 +212,7 @@ fn run(
             .scheduler
             .check_invariants()
             .expect("invariants hold");
+
         for delta in output.deltas {
             assert_ne!(delta.finish, Some(FinishReason::Error));
             results
@@ -225,10 +228,12 @@ fn run(
                 );
             }
         }
+
         results.steps += 1;
         if output.idle {
             return;
         }
+
         after_step(engine, results.steps);
         assert!(
             started_at.elapsed() < Duration::from_secs(120),
@@ -269,6 +274,7 @@ fn assert_idle(engine: &CoreEngine<VerifyingBackend>) {
         );
         std::thread::park_timeout(Duration::from_millis(1));
     }
+
     engine
         .scheduler
         .check_invariants()
@@ -302,6 +308,7 @@ fn onboarded_blocks_match_offloaded_blocks() {
     let prompts: Vec<Vec<TokenId>> = (0..192)
         .map(|id| prompt(id % 16, 20 + (id as usize * 5) % 29))
         .collect();
+
     for round in prompts.chunks(64).enumerate() {
         let (round, prompts) = round;
         for (index, prompt) in prompts.iter().enumerate() {
@@ -311,6 +318,7 @@ fn onboarded_blocks_match_offloaded_blocks() {
         }
         run(&mut engine, &mut results, |_, _| ());
     }
+
     for (id, prompt) in prompts.iter().enumerate() {
         assert_eq!(
             results.outputs[&(id as u64)],
@@ -324,6 +332,7 @@ fn onboarded_blocks_match_offloaded_blocks() {
             prompt.len()
         );
     }
+
     assert_idle(&engine);
     let stats = engine.tier_stats().expect("offloading is enabled");
     assert!(
@@ -349,12 +358,14 @@ fn cancellations_under_load_leak_no_blocks() {
         .map(|id| prompt(id * 17 % 40, 8 + (id as usize * 11) % 40))
         .collect();
     let mut cancelled = std::collections::HashSet::new();
+
     for (round, chunk) in prompts.chunks(100).enumerate() {
         for (index, prompt) in chunk.iter().enumerate() {
             engine
                 .submit(request((round * 100 + index) as u64, prompt, 3))
                 .expect("has capacity");
         }
+
         // Cancel 10% at different steps, to hit queued, fetching, running and finished sequences.
         let mut to_cancel: Vec<u64> = (0..10)
             .map(|n| (round * 100 + n * 10 + (n + round) % 10) as u64)
@@ -367,6 +378,7 @@ fn cancellations_under_load_leak_no_blocks() {
             }
         });
     }
+
     assert!(cancelled.len() > 50, "{}", cancelled.len());
     for (id, prompt) in prompts
         .iter()
@@ -379,6 +391,7 @@ fn cancellations_under_load_leak_no_blocks() {
             "{id}"
         );
     }
+
     assert_idle(&engine);
     assert!(engine.tier_stats().expect("offloading is enabled").fetched > 0);
     engine.scheduler.pool_mut().clear();
@@ -394,6 +407,7 @@ fn disk_cache_survives_restart() {
     let dir = tempfile::tempdir().expect("temp dir");
     let options = tiers(dir.path(), 0, 100);
     let long_prompt = prompt(3, 62);
+
     let mut first = engine(64, &options);
     assert_eq!(
         run_one(&mut first, 1, &long_prompt),
@@ -410,6 +424,7 @@ fn disk_cache_survives_restart() {
     );
     first.close_tiers(Duration::from_secs(30));
     drop(first);
+
     let mut second = engine(64, &options);
     let persisted: usize = second
         .inventory()
@@ -422,6 +437,7 @@ fn disk_cache_survives_restart() {
     assert_eq!((output, cached), (expected_output(&long_prompt, 3), 60));
     assert_eq!(second.load().tokens_prefilled, 2);
     assert_idle(&second);
+
     // Blocks already on disk are not rewritten.
     let before = second
         .tier_stats()
@@ -495,11 +511,13 @@ fn hung_disk_times_out_without_failing_requests() {
     let mut options = tiers(dir.path(), 0, 200);
     options.disk.as_mut().expect("disk tier is configured").file = Some(file.clone());
     let mut engine = engine(16, &options);
+
     let prompts: Vec<Vec<TokenId>> = (0..6).map(|family| prompt(family, 40)).collect();
     for (id, prompt) in prompts.iter().enumerate() {
         run_one(&mut engine, id as u64, prompt);
     }
     assert_idle(&engine);
+
     *file.blocked.lock().expect("lock") = true;
     let started_at = Instant::now();
     let mut results = RunResults::default();
@@ -509,12 +527,14 @@ fn hung_disk_times_out_without_failing_requests() {
             .expect("has capacity");
     }
     run(&mut engine, &mut results, |_, _| ());
+
     for (id, prompt) in prompts.iter().enumerate() {
         assert_eq!(
             results.outputs[&(100 + id as u64)],
             expected_output(prompt, 3)
         );
     }
+
     assert!(
         started_at.elapsed() < Duration::from_secs(30),
         "{:?}",
@@ -525,6 +545,7 @@ fn hung_disk_times_out_without_failing_requests() {
         (1..=6).contains(&timeouts),
         "{timeouts} timeouts: the disk should be skipped once it hangs"
     );
+
     *file.blocked.lock().expect("lock") = false;
     file.released.notify_all();
     assert_idle(&engine);

@@ -38,6 +38,7 @@ pub(crate) fn convert(gguf: &Gguf) -> Result<LoadedTokenizer, TokenizerError> {
         true => PrefixSpace::Always,
         false => PrefixSpace::Never,
     };
+
     let metaspace_bpe =
         |merges: &[Merge<'_>]| with_metaspace(builder::bpe(&tokens, merges), Vec::new(), prefix);
     let json = match model {
@@ -51,6 +52,7 @@ pub(crate) fn convert(gguf: &Gguf) -> Result<LoadedTokenizer, TokenizerError> {
             ));
         }
     };
+
     let add_bos = gguf.bool("tokenizer.ggml.add_bos_token");
     let mut bundle = TokenizerBundle {
         tokenizer_json: json.to_string(),
@@ -59,6 +61,7 @@ pub(crate) fn convert(gguf: &Gguf) -> Result<LoadedTokenizer, TokenizerError> {
     };
     complete_bundle(gguf, &mut bundle);
     bundle.add_bos &= bundle.bos_token.is_some();
+
     let control_id = |text: &str| {
         let is_match = |token: &Token| token.kind == TokenKind::Control && token.text == text;
         Some(tokens.iter().position(is_match)? as TokenId)
@@ -69,6 +72,7 @@ pub(crate) fn convert(gguf: &Gguf) -> Result<LoadedTokenizer, TokenizerError> {
     if control_id("<|call|>").or(control_id("<|calls|>")).is_none() {
         eos_ids.extend(control_id("<|end|>"));
     }
+
     Ok(LoadedTokenizer {
         bundle,
         eos_ids,
@@ -175,6 +179,7 @@ fn byte_level_bpe(
         "falcon" => (&patterns::FALCON, false),
         other => return Err(TokenizerError::GgufKind("pre-tokenizer", other.to_owned())),
     };
+
     Ok(builder::byte_level_bpe(
         tokens,
         merges,

@@ -86,9 +86,11 @@ pub(super) fn load(path: &Path, model_dir: &Path) -> Result<LoadedTokenizer, Loa
         }
         None => path.to_owned(),
     };
+
     let settings = TokenizerSettings::read([file.parent().unwrap_or(path), model_dir])?;
     let bytes = fs::read(&file).map_err(LoadError::io(&file))?;
     let definition = convert(&bytes, &settings).map_err(LoadError::tokenizer(&file))?;
+
     let json = &definition.json;
     let mut special_tokens = settings.special_tokens;
     let bos_token = special_tokens.remove("bos_token").or(definition.bos_token);
@@ -98,6 +100,7 @@ pub(super) fn load(path: &Path, model_dir: &Path) -> Result<LoadedTokenizer, Loa
     let add_bos = bos_token
         .as_deref()
         .is_some_and(|bos| add_bos.unwrap_or_else(|| prepends_bos(bos)));
+
     let eos = added_tokens(json).filter(|(_, text)| Some(*text) == eos_token.as_deref());
     Ok(LoadedTokenizer {
         eos_ids: eos.map(|(id, _)| id).collect(),

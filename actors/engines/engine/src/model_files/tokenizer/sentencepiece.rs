@@ -77,23 +77,27 @@ pub(super) fn convert(
     if model.trainer.treat_whitespace_as_suffix {
         return Err(TokenizerError::WhitespaceSuffix);
     }
+
     let to_token = |piece: &Piece| Token {
         score: piece.score.into(),
         ..Token::new(&piece.text, TokenKind::from_code(piece.kind))
     };
     let mut tokens = model.pieces.iter().map(to_token).collect();
     settings.add_tokens(&mut tokens)?;
+
     // `tokenizers` matches added tokens before it replaces spaces, and SentencePiece afterward.
     for token in tokens.iter_mut().take(model.pieces.len()) {
         if token.kind == TokenKind::UserDefined {
             token.text = token.text.replace(METASPACE, " ");
         }
     }
+
     let json = match model.trainer.model_type() {
         MODEL_TYPE_BPE => builder::bpe(&tokens, &builder::derive_merges(&tokens)),
         MODEL_TYPE_UNIGRAM => builder::unigram(&tokens),
         other => return Err(TokenizerError::ModelType(other)),
     };
+
     let prefix = model.normalizer.prefix_space(&settings.config);
     let text = |id: i32| Some(tokens.get(usize::try_from(id).ok()?)?.text.clone());
     Ok(TokenizerDefinition {
@@ -147,6 +151,7 @@ pub(super) fn with_metaspace(
         json!({"type": "ByteFallback"}),
         json!({"type": "Fuse"}),
     ];
+
     normalizers.push(replace(" ", METASPACE));
     match prefix {
         PrefixSpace::Never => {}
@@ -161,6 +166,7 @@ pub(super) fn with_metaspace(
     if prefix != PrefixSpace::Never {
         decoders.push(json!({"type": "Strip", "content": " ", "start": 1, "stop": 0}));
     }
+
     tokenizer["normalizer"] = json!({"type": "Sequence", "normalizers": normalizers});
     tokenizer["decoder"] = json!({"type": "Sequence", "decoders": decoders});
     tokenizer

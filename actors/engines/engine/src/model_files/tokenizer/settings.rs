@@ -46,6 +46,7 @@ impl TokenizerSettings {
             path.map_or(Ok(Value::Null), |path| read_json(&path))
         };
         let config = read("tokenizer_config.json")?;
+
         // The model's token files must not override the configuration of a custom tokenizer.
         let has_own_config = dirs[0].join("tokenizer_config.json").exists();
         let read_tokens = |name: &str| {
@@ -56,6 +57,7 @@ impl TokenizerSettings {
             }
         };
         let token_map = read_tokens("special_tokens_map.json")?;
+
         // Later entries win. As in `transformers`, the map overrides only an old configuration.
         let mut sources = [&config["extra_special_tokens"], &config, &token_map];
         if config["added_tokens_decoder"].is_object() {
@@ -67,10 +69,12 @@ impl TokenizerSettings {
             .filter(|(name, _)| name.ends_with("_token"))
             .filter_map(|(name, token)| Some((name.clone(), token_text(token)?.to_owned())))
             .collect();
+
         let mut templates = ChatTemplates::read(dirs[0])?;
         if templates.default.is_none() {
             templates = ChatTemplates::read(dirs[1])?;
         }
+
         Ok(Self {
             legacy_added_tokens: read_tokens("added_tokens.json")?,
             model_type: read("config.json")?["model_type"]
@@ -100,6 +104,7 @@ impl TokenizerSettings {
             };
             Some((id.parse().ok()?, token))
         });
+
         for (id, token) in legacy.chain(current) {
             if id > MAX_TOKEN_ID {
                 return Err(TokenizerError::AddedToken(id));
@@ -111,6 +116,7 @@ impl TokenizerSettings {
                 token.insert_into(tokens, id);
             }
         }
+
         Ok(())
     }
 }
@@ -123,6 +129,7 @@ impl ChatTemplates {
             let text = path.exists().then(|| fs::read_to_string(&path));
             text.transpose().map_err(LoadError::io(&path))
         };
+
         let mut templates = Self {
             default: read_text("chat_template.jinja")?,
             tool_use: read_text("additional_chat_templates/tool_use.jinja")?,
@@ -130,6 +137,7 @@ impl ChatTemplates {
         if templates.default.is_some() {
             return Ok(templates);
         }
+
         let processor = read_optional_json(&dir.join("chat_template.json"))?;
         let tokenizer = read_optional_json(&dir.join("tokenizer_config.json"))?;
         let processor = &processor["chat_template"];
@@ -137,6 +145,7 @@ impl ChatTemplates {
         let tokenizer_default = named_template(tokenizer, "default");
         templates.default =
             named_template(processor, "default").or_else(|| tokenizer_default.clone());
+
         // Like vLLM, use the tokenizer's template for tools, which a processor's usually omits.
         templates.tool_use = templates
             .tool_use

@@ -44,6 +44,7 @@ pub(super) fn convert(json: Value) -> Result<TokenizerDefinition, TokenizerError
     let mut tokens: Vec<_> = (0..file.config.default_num_special_tokens)
         .map(|id| Token::new(format!("<SPECIAL_{id}>"), TokenKind::Control))
         .collect();
+
     let names: Vec<_> = match &file.special_tokens {
         Some(listed) => listed
             .iter()
@@ -55,10 +56,12 @@ pub(super) fn convert(json: Value) -> Result<TokenizerDefinition, TokenizerError
         let out_of_range = || TokenizerError::SpecialToken(id);
         tokens.get_mut(id).ok_or_else(out_of_range)?.text = text.to_owned();
     }
+
     for (rank, entry) in file.vocab.iter().enumerate() {
         tokens.push(tiktoken::ranked_token(&entry.token_bytes, rank)?);
     }
     tokens.truncate(file.config.default_vocab_size);
+
     Ok(TokenizerDefinition {
         json: tiktoken::build(&tokens, &file.config.pattern),
         bos_token: Some("<s>".to_owned()),

@@ -81,18 +81,21 @@ pub(super) fn convert(
             _ => Err(TokenizerError::Rank(rank)),
         })
         .try_collect()?;
+
     let num_ranks = tokens.len();
     let family = detect_family(num_ranks, settings).ok_or(TokenizerError::UnknownSplitPattern)?;
     tracing::info!(
         family = family.name,
         "selected the split pattern of a tiktoken vocabulary"
     );
+
     settings.add_tokens(&mut tokens)?;
     if tokens.len() == num_ranks {
         for &(offset, text) in family.special_tokens {
             Token::new(text, TokenKind::Control).insert_into(&mut tokens, num_ranks + offset);
         }
     }
+
     let special_token = |index: usize| {
         let (_, text) = family.special_tokens[index];
         tokens

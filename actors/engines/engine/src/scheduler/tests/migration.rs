@@ -34,11 +34,13 @@ impl Migration {
             source.scheduler.release_blocks(&self.pinned);
             return false;
         };
+
         self.pinned.extend(migrated.block_ids);
         source
             .scheduler
             .check_invariants()
             .expect("invariants hold");
+
         let resumed_tokens = (migrated.tokens.len() - original.prompt.len()) as u32;
         let mut stop = original.stop.clone();
         stop.max_tokens -= resumed_tokens;
@@ -48,12 +50,14 @@ impl Migration {
             stop,
             ..original.clone()
         };
+
         let full = migrated.tokens.len() / BLOCK_SIZE;
         let hashes =
             starling_kv::hash::block_hashes(request.hash_seed, &migrated.tokens, BLOCK_SIZE);
         let local_blocks = target
             .scheduler
             .pin_prefix(&hashes[..full.min(self.pinned.len())], &migrated.tokens);
+
         let received = target
             .scheduler
             .reserve(self.pinned.len() - local_blocks.len())
@@ -65,6 +69,7 @@ impl Migration {
                 .copy_from_slice(&source.memory[src..src + BLOCK_SIZE]);
         }
         source.scheduler.release_blocks(&self.pinned);
+
         let incoming = IncomingBlocks {
             local: local_blocks,
             received,
@@ -96,6 +101,7 @@ fn migration_recomputes_nothing() {
     let prompt: Vec<TokenId> = (40..55).collect();
     let original = request_ignoring_eos(&prompt, 20);
     source.scheduler.submit(&original).expect("has capacity");
+
     let mut migration = Migration {
         id: original.id,
         pinned: Vec::new(),
@@ -109,6 +115,7 @@ fn migration_recomputes_nothing() {
         4,
         "18 computed tokens in blocks of 4"
     );
+
     assert!(migration.cut_over(&mut source, &mut target, &original));
     source.run();
     assert_eq!(
@@ -118,6 +125,7 @@ fn migration_recomputes_nothing() {
         ),
         (0, 0)
     );
+
     let before = source.computed_tokens;
     target.run();
     assert_eq!(
@@ -163,6 +171,7 @@ fn migration_queues_on_full_batch_and_releases_blocks_on_rejection() {
         .submit(&request(7, &[3, 2, 1], 8))
         .expect("has capacity");
     target.step();
+
     let original = request_ignoring_eos(&(40..55).collect::<Vec<_>>(), 12);
     source.scheduler.submit(&original).expect("has capacity");
     source.step();
@@ -174,6 +183,7 @@ fn migration_queues_on_full_batch_and_releases_blocks_on_rejection() {
         .cut_over(&mut source, &mut target, &original)
     );
     assert_eq!(target.scheduler.load().waiting, 1);
+
     source.run();
     target.run();
     assert_eq!(
@@ -185,6 +195,7 @@ fn migration_queues_on_full_batch_and_releases_blocks_on_rejection() {
         "all blocks are kept while waiting, including the partial one"
     );
     assert_eq!(target.scheduler.load().tokens_recomputed, 0);
+
     let reserved = target.scheduler.reserve(3).expect("has capacity");
     let rejected = target.scheduler.migrate_in(
         &request(2, &[], 4),
@@ -205,6 +216,7 @@ fn migration_queues_on_full_batch_and_releases_blocks_on_rejection() {
 fn running_sequence_reclaims_blocks_from_queued_migration() {
     let mut source = Harness::new(limits(4, 16, 32));
     let mut target = Harness::new(limits(1, 16, 8));
+
     let local = request_ignoring_eos(&[3, 2, 1], 24);
     target
         .scheduler
@@ -214,6 +226,7 @@ fn running_sequence_reclaims_blocks_from_queued_migration() {
         })
         .expect("has capacity");
     target.step();
+
     let original = request_ignoring_eos(&(40..55).collect::<Vec<_>>(), 8);
     source.scheduler.submit(&original).expect("has capacity");
     source.step();
@@ -229,6 +242,7 @@ fn running_sequence_reclaims_blocks_from_queued_migration() {
         1 + 4,
         "both sequences hold blocks"
     );
+
     target.run();
     assert_eq!(
         target.outputs[&SequenceId(7)],
@@ -254,8 +268,10 @@ fn queued_migration_without_blocks_counts_cache_hits_at_admission() {
         .submit(&request_ignoring_eos(&prompt, 2))
         .expect("has capacity");
     target.run();
+
     let first = expected_output_ignoring_eos(&prompt, 1)[0];
     let prompt_after: Vec<TokenId> = prompt.iter().copied().chain([first]).collect();
+
     for (index, mismatched) in [(0, false), (1, true)] {
         let local = SequenceRequest {
             id: SequenceId(70 + index),
@@ -263,6 +279,7 @@ fn queued_migration_without_blocks_counts_cache_hits_at_admission() {
         };
         target.scheduler.submit(&local).expect("has capacity");
         target.step();
+
         // The migration has either no blocks or blocks of a different prefix.
         let other: Vec<TokenId> = prompt[..4].to_vec();
         let hashes = starling_kv::hash::block_hashes(HashSeed(1), &other, BLOCK_SIZE);
@@ -278,11 +295,13 @@ fn queued_migration_without_blocks_counts_cache_hits_at_admission() {
             (&prompt_after, 12)
         };
         assert_eq!(local_blocks.len(), usize::from(mismatched));
+
         let migrated = SequenceRequest {
             id: SequenceId(20 + index),
             resumed_tokens: 1,
             ..request_ignoring_eos(tokens, 4)
         };
+
         let before = target.scheduler.load();
         target
             .scheduler
@@ -301,6 +320,7 @@ fn queued_migration_without_blocks_counts_cache_hits_at_admission() {
             ),
             (1, 0)
         );
+
         target.run();
         let after = target.scheduler.load();
         assert_eq!(

@@ -166,6 +166,7 @@ impl Harness {
                 sequence.blocks()[position / BLOCK_SIZE].0 as usize * BLOCK_SIZE
                     + position % BLOCK_SIZE
             };
+
             let mut state = match item.start {
                 0 => 7,
                 start => self.memory[offset(start - 1)].expect("previous position was computed"),
@@ -178,11 +179,13 @@ impl Harness {
                 );
                 self.memory[offset(position)] = Some(state);
             }
+
             self.computed_tokens += item.num_tokens;
             if item.needs_logits {
                 outcomes.push(SampleOutcome::Token(token_after(state)));
             }
         }
+
         outcomes
     }
 
@@ -205,11 +208,13 @@ impl Harness {
         self.tier
             .in_flight
             .retain(|(_, fetch)| !canceled.contains(&fetch.fetch_id));
+
         let (due, later) = std::mem::take(&mut self.tier.in_flight)
             .into_iter()
             .partition(|(due, _)| *due <= self.steps);
         self.tier.in_flight = later;
         let due: Vec<(usize, FetchRequest)> = due;
+
         for (_, fetch) in due {
             let fails = self.tier.random().is_multiple_of(4);
             let num_loaded = if fails {
@@ -217,6 +222,7 @@ impl Harness {
             } else {
                 fetch.chain.len()
             };
+
             for (index, hash) in fetch.chain.iter().enumerate().take(num_loaded) {
                 let target = self
                     .scheduler
@@ -225,10 +231,12 @@ impl Harness {
                 let offset = target.block_id.0 as usize * BLOCK_SIZE;
                 self.memory[offset..offset + BLOCK_SIZE].copy_from_slice(&self.tier.blocks[hash]);
             }
+
             self.tier.fetched += num_loaded;
             self.scheduler.complete_fetch(fetch.fetch_id, num_loaded);
             assert_eq!(self.scheduler.onboard_target(fetch.fetch_id, 0), None);
         }
+
         let now = Duration::from_secs(self.steps as u64);
         for fetch_id in self
             .scheduler
@@ -243,8 +251,10 @@ impl Harness {
 
     fn step(&mut self) -> SchedulerOutput {
         self.poll_fetches();
+
         let scheduled = self.scheduler.schedule(&mut self.tier);
         self.offload_and_start_fetches(&scheduled);
+
         assert!(
             scheduled
                 .items
@@ -260,6 +270,7 @@ impl Harness {
             !scheduled.items.is_empty() || may_stall,
             "at least one sequence must make progress"
         );
+
         let outcomes = self.compute(&scheduled);
         for (update, outcome) in self
             .scheduler
@@ -281,6 +292,7 @@ impl Harness {
                 );
             }
         }
+
         self.scheduler.check_invariants().expect("invariants hold");
         self.steps += 1;
         scheduled
@@ -376,6 +388,7 @@ fn output_is_cached_for_next_turn() {
         .submit(&request(1, &prompt, 6))
         .expect("has capacity");
     harness.run();
+
     let turn = [
         prompt.as_slice(),
         &harness.outputs[&SequenceId(1)],
@@ -387,6 +400,7 @@ fn output_is_cached_for_next_turn() {
         .submit(&request(2, &turn, 2))
         .expect("has capacity");
     harness.run();
+
     assert_eq!(
         harness.cached[&SequenceId(2)],
         12,
@@ -444,6 +458,7 @@ fn lower_priority_value_runs_first() {
         priority,
         ..request(id, &[id as TokenId; 9], 12)
     };
+
     harness
         .scheduler
         .submit(&with_priority(1, 5))
@@ -456,8 +471,10 @@ fn lower_priority_value_runs_first() {
         .scheduler
         .submit(&with_priority(3, -1))
         .expect("has capacity");
+
     let first = harness.step();
     assert_eq!(first.items[0].id, SequenceId(3));
+
     harness.run();
     let order: Vec<u64> = harness.finished.iter().map(|(id, _)| id.0).collect();
     assert_eq!(order.last(), Some(&1));
@@ -476,6 +493,7 @@ fn rejected_requests_leave_no_state() {
         max_waiting: 1,
         ..limits(1, 8, 4)
     }));
+
     assert_eq!(
         scheduler.submit(&request(1, &[], 1)),
         Err(SubmitError::EmptyPrompt)
@@ -499,6 +517,7 @@ fn rejected_requests_leave_no_state() {
         Err(SubmitError::PoolTooSmall { blocks: 5, pool: 4 })
     );
     assert!(scheduler.is_idle());
+
     scheduler
         .submit(&request(1, &[1; 3], 1))
         .expect("batch has capacity");
@@ -564,9 +583,11 @@ fn offloaded_blocks_are_onboarded_instead_of_recomputed() {
         ..FakeTier::default()
     };
     harness.scheduler.pool_mut().track_evictions();
+
     let prompts: Vec<Vec<TokenId>> = (0..4)
         .map(|n| (0..40).map(|offset| 1 + (n * 11 + offset) % 90).collect())
         .collect();
+
     for round in 0..3 {
         for (n, prompt) in prompts.iter().enumerate() {
             let id = round * 10 + n as u64;
@@ -578,6 +599,7 @@ fn offloaded_blocks_are_onboarded_instead_of_recomputed() {
             assert_eq!(harness.outputs[&SequenceId(id)], expected_output(prompt, 2));
         }
     }
+
     assert!(harness.tier.fetched > 20, "{}", harness.tier.fetched);
     assert!(
         harness.computed_tokens + BLOCK_SIZE * harness.tier.fetched <= 3 * 4 * 41,

@@ -34,6 +34,7 @@ fn lower_node(rules: &mut RuleSet, format: &Format) -> Expression {
             .map(|format| lower_node(rules, format))
             .collect()
     };
+
     let body = match format {
         Format::Literal(text) => return Ok(literal(text)),
         Format::Regex(pattern) if is_lark => {
@@ -67,6 +68,7 @@ fn lower_node(rules: &mut RuleSet, format: &Format) -> Expression {
         Format::Optional(format) => format!("({})?", lower_node(rules, format)?),
         Format::Repeated(format) => format!("({})*", lower_node(rules, format)?),
     };
+
     Ok(rules.rule(body))
 }
 

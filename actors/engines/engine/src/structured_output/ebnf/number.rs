@@ -19,21 +19,25 @@ pub(super) fn range_pattern(schema: &Value, has_fraction: bool) -> Option<String
         }
         _ => Some(default),
     };
+
     let min = bound("minimum", -LIMIT)?;
     let max = bound("maximum", LIMIT)?;
     let above = bound("exclusiveMinimum", -LIMIT - 1)?;
     let below = bound("exclusiveMaximum", LIMIT + 1)?;
+
     let mut branches = Vec::new();
     let mut add = |sign: &str, first: i128, last: i128, suffix: &str| {
         if first <= last {
             branches.push(format!("{sign}({}){suffix}", naturals(first, last)));
         }
     };
+
     let first = min.max(above + 1);
     let last = max.min(below - 1);
     let zeros = if has_fraction { r"(\.0{1,6})?" } else { "" };
     add("", first.max(0), last, zeros);
     add("-", (-last).max(1), -first, zeros);
+
     if has_fraction {
         // The numbers strictly between two consecutive integers.
         const FRACTION: &str = r"\.0{0,9}[1-9]\d{0,12}";
@@ -42,6 +46,7 @@ pub(super) fn range_pattern(schema: &Value, has_fraction: bool) -> Option<String
         add("", low.max(0), high - 1, FRACTION);
         add("-", (-high).max(0), -low - 1, FRACTION);
     }
+
     (!branches.is_empty()).then(|| branches.join("|"))
 }
 

@@ -69,6 +69,7 @@ fn lower_node(rules: &mut RuleSet, hir: &Hir, forbidden: &ClassUnicode) -> Optio
             .map(|node| lower_node(rules, node, forbidden))
             .collect()
     };
+
     let body = match hir.kind() {
         HirKind::Empty | HirKind::Look(Look::Start | Look::End) => return Some(quote("")),
         HirKind::Look(_) => return None,
@@ -90,6 +91,7 @@ fn lower_node(rules: &mut RuleSet, hir: &Hir, forbidden: &ClassUnicode) -> Optio
         HirKind::Concat(nodes) => lower_all(nodes)?.join(" "),
         HirKind::Alternation(nodes) => alternatives(lower_all(nodes)?),
     };
+
     Some(rules.lexeme(body))
 }
 

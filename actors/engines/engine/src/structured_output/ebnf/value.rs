@@ -62,6 +62,7 @@ impl<'a> ValueWriter<'a> {
         if let Some(keyword) = schema::intersection_keyword(schema) {
             self.enforcement.allow_unenforced(keyword)?;
         }
+
         let branches: Result<Vec<_>, _> = if let Some(path) = schema["$ref"].as_str() {
             let target =
                 schema::resolve(self.root, path).ok_or_else(|| unsupported_keyword("$ref"))?;
@@ -81,6 +82,7 @@ impl<'a> ValueWriter<'a> {
                 .map(|name| self.typed(schema, name))
                 .collect()
         };
+
         match branches? {
             none if none.is_empty() => Err(unsupported_keyword("type")),
             branches => Ok(self.rules.rule(alternatives(branches))),
@@ -149,6 +151,7 @@ impl<'a> ValueWriter<'a> {
                 let field = |(name, value): (&String, _)| {
                     format!("{} {}", self.key(name, false), self.constant(value))
                 };
+
                 let fields: Vec<_> = fields.iter().map(field).collect();
                 format!(r#""{{" {} "}}""#, fields.join(self.comma()))
             }
@@ -236,6 +239,7 @@ impl<'a> ValueWriter<'a> {
                 .allow_unenforced_keywords(schema, &LENGTHS)?;
             return Ok(Some(body));
         }
+
         self.enforcement
             .allow_unenforced_keywords(schema, &["pattern", "format"])?;
         let body = match LENGTHS.map(|keyword| schema[keyword].as_u64()) {
@@ -246,6 +250,7 @@ impl<'a> ValueWriter<'a> {
             self.enforcement
                 .allow_unenforced_keywords(schema, &LENGTHS)?;
         }
+
         Ok(body)
     }
 
@@ -253,6 +258,7 @@ impl<'a> ValueWriter<'a> {
         const COUNTS: [&str; 2] = ["minItems", "maxItems"];
         let [min, max] = COUNTS.map(|keyword| schema[keyword].as_u64());
         let min = min.unwrap_or(0);
+
         if let Some(tuple) = schema["prefixItems"].as_array() {
             if !(min..=max.unwrap_or(u64::MAX)).contains(&(tuple.len() as u64)) {
                 self.enforcement.allow_unenforced("prefixItems")?;
@@ -260,9 +266,11 @@ impl<'a> ValueWriter<'a> {
             let items: Result<Vec<_>, _> = tuple.iter().map(|item| self.nested(item)).collect();
             return Ok(items?.join(self.comma()));
         }
+
         if max == Some(0) || schema["items"] == false {
             return Ok(quote(""));
         }
+
         let item = self.nested(&schema["items"])?;
         let next = format!("{}{item}", self.comma());
         let rest = repeat(&next, min.saturating_sub(1), max.map(|max| max - 1));
@@ -271,6 +279,7 @@ impl<'a> ValueWriter<'a> {
                 .allow_unenforced_keywords(schema, &COUNTS)?;
         }
         let rest = rest.unwrap_or_else(|| format!("({next})*"));
+
         Ok(format!(
             "({item} {rest}){}",
             if min == 0 { "?" } else { "" }
@@ -322,6 +331,7 @@ impl<'a> ValueWriter<'a> {
             // Gemma's chat template sorts keys, so the model writes them in that order.
             properties.sort_by_cached_key(|(name, _)| name.to_lowercase());
         }
+
         // Both match the remaining properties: `first` at the start of the object, and `rest` after
         // another property.
         let mut first = quote("");
@@ -342,6 +352,7 @@ impl<'a> ValueWriter<'a> {
                 first = self.rules.rule(format!("{present} | {first}"));
             }
         }
+
         Ok(first)
     }
 }

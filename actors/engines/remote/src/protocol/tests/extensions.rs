@@ -40,6 +40,7 @@ fn prompt_logprobs_arrive_with_the_first_token() {
         "input_token_logprobs": [[null, 3, null], [-2.0, 4, null]],
         "input_top_logprobs": [null, [[-0.5, 8, null]]],
     }});
+
     for (protocol, event) in [
         (EngineProtocol::Vllm, vllm),
         (EngineProtocol::Sglang, sglang),
@@ -47,6 +48,7 @@ fn prompt_logprobs_arrive_with_the_first_token() {
         let delta = first_delta(protocol, &event)
             .expect("valid")
             .expect("has a token");
+
         let scored = &delta.prompt_logprobs;
         assert_eq!((scored[0].logprob, scored[1].logprob), (None, Some(-2.0)));
         assert_eq!(
