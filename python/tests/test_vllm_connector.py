@@ -197,6 +197,7 @@ def test_prefix_hit_after_a_failed_load_waits_for_a_step(fixture: Fixture) -> No
 
 def test_request_aborted_during_a_load_saves_nothing(fixture: Fixture) -> None:
     fixture.start_load()
+    fixture.scheduler.step()
     fixture.scheduler.finish_request(fixture.request)
     assert json.loads(fixture.node_socket.recv(4096))["type"] == "finish"
 

@@ -61,9 +61,7 @@ class _RequestState:
     is_prefill_only: bool
     num_local_blocks: int = 0
     num_saved_blocks: int = 0
-    # False while a load is pending, when `num_computed_tokens` includes blocks that are not loaded.
-    has_started: bool = False
-    # `num_computed_tokens` when the request last started or resumed, set at the end of that step.
+    # `num_computed_tokens` at the end of the step that last admitted the request or began its load.
     num_tokens_at_start: int | None = None
 
 
@@ -143,7 +141,6 @@ class ConnectorScheduler:
             return
 
         state.num_loadable_blocks = 0
-        state.has_started = num_external_tokens == 0
         state.num_tokens_at_start = None
         if num_external_tokens > 0:
             first = state.num_local_blocks
@@ -168,7 +165,7 @@ class ConnectorScheduler:
         self._release_abandoned_loads(now)
 
         for state in self._requests.values():
-            if state.has_started and state.num_tokens_at_start is None:
+            if state.num_tokens_at_start is None:
                 state.num_tokens_at_start = state.request.num_computed_tokens
             self._save_new_blocks(state)
         return results
