@@ -231,6 +231,24 @@ def test_unsupported_version_names_the_supported_one(version: str) -> None:
         compatibility.check_version(version)
 
 
+def test_priority_scheduling_is_refused() -> None:
+    config: Any = SimpleNamespace(
+        kv_transfer_config=SimpleNamespace(kv_role="kv_both", kv_load_failure_policy="recompute"),
+        parallel_config=SimpleNamespace(
+            decode_context_parallel_size=1, prefill_context_parallel_size=1
+        ),
+        weight_transfer_config=None,
+        scheduler_config=SimpleNamespace(policy="fcfs"),
+    )
+    group = SimpleNamespace(kv_cache_spec=type("FullAttentionSpec", (), {})())
+    cache: Any = SimpleNamespace(kv_cache_groups=[group])
+    compatibility.check_config(config, cache)
+
+    config.scheduler_config.policy = "priority"
+    with pytest.raises(UnsupportedEngineError, match="remove --scheduling-policy"):
+        compatibility.check_config(config, cache)
+
+
 def test_pages_follow_the_cache_layout() -> None:
     tensor = SimpleNamespace(offset=0, layers=["a", "b"], layer_stride=80, block_stride=8)
     cache: Any = SimpleNamespace(kv_cache_tensors=[tensor])

@@ -41,15 +41,16 @@ def check_config(config: VllmConfig, cache: KVCacheConfig) -> None:
         raise UnsupportedEngineError("context parallelism is not supported")
     if config.weight_transfer_config is not None:
         raise UnsupportedEngineError("--weight-transfer-config changes the weights at run time")
+    # That policy can preempt a request after scheduling it, which leaves unwritten blocks cached.
+    if config.scheduler_config.policy == "priority":
+        raise UnsupportedEngineError("remove --scheduling-policy priority, which is not supported")
 
     specs = [group.kv_cache_spec for group in cache.kv_cache_groups]
     layers = [
         layer for spec in specs for layer in getattr(spec, "kv_cache_specs", {"": spec}).values()
     ]
     if any(getattr(layer, "non_causal", False) for layer in layers):
-        raise UnsupportedEngineError(
-            "the model's attention is not causal, so prefixes cannot be reused"
-        )
+        raise UnsupportedEngineError("attention is not causal, so prefixes cannot be reused")
 
     kinds = {type(layer).__name__ for layer in layers}
     if len(specs) != 1 or not kinds <= SUPPORTED_CACHE_SPECS:
