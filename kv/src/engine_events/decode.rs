@@ -91,7 +91,7 @@ pub enum EngineEvent {
     Removed(RemovedBlocks),
     /// The cache was cleared.
     Cleared,
-    /// An unknown event type.
+    /// An unknown event type, or a store that does not describe its blocks.
     Other,
 }
 
@@ -281,6 +281,8 @@ impl EventFields {
 
     fn into_event(self, kind: &str) -> EngineEvent {
         match kind {
+            // vLLM's offloading connector announces hashes with no size, tokens or cache kind.
+            "BlockStored" if self.block_size == 0 && !self.hashes.is_empty() => EngineEvent::Other,
             "BlockStored" => EngineEvent::Stored(self.into_stored()),
             "BlockRemoved" => EngineEvent::Removed(RemovedBlocks {
                 hashes: self.hashes,

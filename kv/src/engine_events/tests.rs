@@ -517,6 +517,19 @@ fn events_of_other_groups_do_not_discard_the_batch() {
 }
 
 #[test]
+fn offloading_placeholder_does_not_discard_the_batch() {
+    let placeholder = serde_json::json!({"type": "BlockStored", "block_hashes": [5], "token_ids": [],
+        "block_size": 0, "medium": "CPU", "group_idx": 0});
+    let store = serde_json::json!(["BlockStored", [6], null, [1, 2], 2]);
+
+    let batch = decode(&pack(&serde_json::json!([1.0, [placeholder, store]]))).unwrap();
+    assert!(matches!(
+        batch.events[..],
+        [EngineEvent::Other, EngineEvent::Stored(_)]
+    ));
+}
+
+#[test]
 fn blocks_over_the_limit_are_skipped() {
     let mut translator = EventTranslator::new(SEED, 2, 3);
     let store = serde_json::json!([
