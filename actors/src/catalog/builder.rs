@@ -14,7 +14,8 @@ use starling_protocol::constraints::{Labels, advertised_adapters};
 use starling_protocol::endpoints;
 use starling_protocol::model::{Capabilities, VersionedModel};
 use starling_router::catalog::{
-    Catalog, CatalogModel, CatalogWorker, ON_DEMAND_LABEL_PREFIX, PARTITIONS_LABEL_PREFIX,
+    Catalog, CatalogModel, CatalogWorker, EPOCH_LABEL, ON_DEMAND_LABEL_PREFIX,
+    PARTITIONS_LABEL_PREFIX,
 };
 use starling_router::sharding::partitioning::MAX_PARTITIONS;
 
@@ -151,7 +152,10 @@ fn add_worker(
 /// Overlays the worker's labels on its node's labels. Omits `epoch`, the worker actor's start
 /// count, so that a restart does not change the result.
 fn merge_labels(view: &NodeView, instance: &Instance) -> Labels {
-    let instance_labels = instance.labels.iter().filter(|(key, _)| *key != "epoch");
+    let instance_labels = instance
+        .labels
+        .iter()
+        .filter(|(key, _)| *key != EPOCH_LABEL);
     view.record
         .labels
         .iter()

@@ -20,7 +20,7 @@ use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
 use starling_router::catalog::{
-    KV_EVENTS_LABEL, MODEL_VERSION_LABEL, NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL,
+    EPOCH_LABEL, KV_EVENTS_LABEL, MODEL_VERSION_LABEL, NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL,
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -283,7 +283,7 @@ impl WorkerContext {
         labels.insert("engine".to_owned(), self.engine_name.clone());
         labels.insert("role".to_owned(), self.role().to_string());
         let epoch = self.epoch.load(Ordering::Relaxed);
-        labels.insert("epoch".to_owned(), epoch.to_string());
+        labels.insert(EPOCH_LABEL.to_owned(), epoch.to_string());
         let adapters = self.adapters.read();
         labels.extend(adapter_labels(&adapters));
 

@@ -13,6 +13,8 @@ use starling_kv_transport::{
     Fabric, FabricConfig, GrantToken, HostId, RegionDescriptor, RegionId, TransferError,
     TransportPreference,
 };
+use starling_protocol::endpoints;
+use starling_router::catalog::EPOCH_LABEL;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -126,8 +128,10 @@ impl DataPlane {
                 attempt.send_replace(Some(result.map(Arc::new)));
             });
         };
+
+        let epoch = worker_epoch(&self.mesh, &peer);
         self.sessions
-            .get_or_connect(Instant::now(), peer, pool, start)
+            .get_or_connect(Instant::now(), peer, epoch, pool, start)
     }
 
     /// Releases expired grants, the sessions of idle or dead peers, and the pools of stopped local
@@ -137,10 +141,9 @@ impl DataPlane {
 
         // Comparing with the current membership covers failures, departures and restarts alike,
         // in any order relative to the connection attempt.
-        self.sessions.sweep(now, |peer| {
-            self.mesh
-                .check_alive(&peer.worker.node, peer.incarnation)
-                .is_ok()
+        self.sessions.sweep(now, |peer, epoch| {
+            let node = self.mesh.check_alive(&peer.worker.node, peer.incarnation);
+            node.is_ok() && worker_epoch(&self.mesh, peer) == epoch
         });
 
         for (_, id) in self
@@ -151,6 +154,14 @@ impl DataPlane {
             tokio::task::spawn_blocking(move || fabric.deregister(id));
         }
     }
+}
+
+/// Returns the epoch that `peer` advertises, which changes when the worker restarts or is removed.
+fn worker_epoch(mesh: &Mesh, peer: &TransferPeer) -> Option<u64> {
+    let snapshot = mesh.snapshot();
+    let record = &snapshot.node(&peer.worker.node)?.record;
+    let instance = record.instance(&endpoints::worker_generate(peer.worker.index))?;
+    instance.labels.get(EPOCH_LABEL)?.parse().ok()
 }
 
 /// Runs `operation` on a blocking thread.

@@ -16,8 +16,7 @@ use crate::transfer::lease::TransferPeer;
 /// Beyond this, the least recently used session is dropped.
 const MAX_SESSIONS: usize = 1_024;
 
-/// How long an unused session stays cached. Releases the pool of a worker that has stopped while
-/// its node lives on.
+/// How long an unused session stays cached.
 pub(in crate::transfer) const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The result of a connection attempt; `None` while it is in flight.
@@ -26,6 +25,8 @@ pub(crate) type ConnectResult = Option<Result<Arc<Session>, TransferError>>;
 struct Entry {
     /// Changes when the worker or its node's transfer agent restarts.
     pool: (HostId, RegionId),
+    /// The worker's epoch in service discovery when the attempt began, if it was listed.
+    epoch: Option<u64>,
     attempt: watch::Receiver<ConnectResult>,
     last_used: Instant,
 }
@@ -52,6 +53,7 @@ impl SessionCache {
         &mut self,
         now: Instant,
         peer: TransferPeer,
+        epoch: Option<u64>,
         pool: &RegionDescriptor,
         connect: impl FnOnce(watch::Sender<ConnectResult>),
     ) -> watch::Receiver<ConnectResult> {
@@ -74,6 +76,7 @@ impl SessionCache {
         connect(result);
         let entry = Entry {
             pool,
+            epoch,
             attempt: attempt.clone(),
             last_used: now,
         };
@@ -88,13 +91,14 @@ impl SessionCache {
         });
     }
 
-    /// Drops idle sessions, and the sessions and attempts of peers that are no longer alive.
+    /// Drops idle sessions, and the sessions and attempts whose peer and epoch are no longer alive.
     pub(in crate::transfer) fn sweep(
         &mut self,
         now: Instant,
-        is_alive: impl Fn(&TransferPeer) -> bool,
+        is_alive: impl Fn(&TransferPeer, Option<u64>) -> bool,
     ) {
-        self.entries
-            .retain(|peer, entry| is_alive(peer) && now < entry.last_used + SESSION_IDLE_TIMEOUT);
+        self.entries.retain(|peer, entry| {
+            is_alive(peer, entry.epoch) && now < entry.last_used + SESSION_IDLE_TIMEOUT
+        });
     }
 }

@@ -172,6 +172,25 @@ async fn pool_from_before_a_restart_is_unmapped() {
     consumer.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pool_of_a_worker_that_restarts_on_a_live_node_is_unmapped() {
+    let (consumer, producer) = start_pair("crashed").await;
+    let agent = &consumer.node.workers()[0].agent;
+    for (name, index) in [("crashed-worker", 0), ("its-neighbor", 1)] {
+        let peer = worker_of(&producer, index);
+        RemotePool::new(name).pull(agent, peer).await;
+        assert!(is_mapped(name));
+    }
+
+    let actors = producer.mesh.actor_registry();
+    assert!(actors.inject_panic("workers/0").await);
+
+    eventually("the pool is unmapped", || !is_mapped("crashed-worker")).await;
+    assert!(is_mapped("its-neighbor"));
+    with_timeout("node shutdown", producer.shutdown()).await;
+    consumer.shutdown().await;
+}
+
 #[test]
 fn session_to_a_peer_that_died_while_connecting_is_not_kept() {
     let pool = RemotePool::new("died-connecting");
@@ -179,12 +198,12 @@ fn session_to_a_peer_that_died_while_connecting_is_not_kept() {
     let mut connecting = None;
     let now = Instant::now();
     drop(
-        cache.get_or_connect(now, any_peer(), &pool.descriptor, |attempt| {
+        cache.get_or_connect(now, any_peer(), None, &pool.descriptor, |attempt| {
             connecting = Some(attempt)
         }),
     );
 
-    cache.sweep(now, |_| false);
+    cache.sweep(now, |_, _| false);
     let session = pool.connect();
     connecting.unwrap().send_replace(Some(Ok(session.clone())));
 
@@ -197,10 +216,13 @@ fn failed_or_abandoned_attempt_is_shared_and_then_retried() {
     let mut cache = SessionCache::default();
     let mut connect = || {
         let mut started = None;
-        let waiter =
-            cache.get_or_connect(Instant::now(), any_peer(), &pool.descriptor, |attempt| {
-                started = Some(attempt)
-            });
+        let waiter = cache.get_or_connect(
+            Instant::now(),
+            any_peer(),
+            None,
+            &pool.descriptor,
+            |attempt| started = Some(attempt),
+        );
         (started, waiter)
     };
 
@@ -226,7 +248,7 @@ fn idle_or_failed_session_is_closed_but_not_its_successor() {
     let now = Instant::now();
     let open = |cache: &mut SessionCache| {
         let session = pool.connect();
-        cache.get_or_connect(now, any_peer(), &pool.descriptor, |attempt| {
+        cache.get_or_connect(now, any_peer(), None, &pool.descriptor, |attempt| {
             attempt.send_replace(Some(Ok(session.clone())));
         });
         session
@@ -238,9 +260,9 @@ fn idle_or_failed_session_is_closed_but_not_its_successor() {
 
     let successor = open(&mut cache);
     cache.evict(&failed);
-    cache.sweep(now, |_| true);
+    cache.sweep(now, |_, _| true);
     assert_eq!(Arc::strong_count(&successor), 2);
 
-    cache.sweep(now + SESSION_IDLE_TIMEOUT, |_| true);
+    cache.sweep(now + SESSION_IDLE_TIMEOUT, |_, _| true);
     assert_eq!(Arc::strong_count(&successor), 1);
 }
