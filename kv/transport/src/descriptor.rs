@@ -82,8 +82,6 @@ pub struct RegionDescriptor {
     pub version: u16,
     /// The host that owns the region.
     pub host: HostId,
-    /// Incarnation of the node that owns the region, which changes when the node restarts.
-    pub epoch: u64,
     /// Kernel boot ID, used to detect peers on the same machine. `None` if it is unreadable.
     pub boot_id: Option<String>,
     /// The region's ID on its host.

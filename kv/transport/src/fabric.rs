@@ -31,8 +31,6 @@ pub struct FabricConfig {
     pub host: HostId,
     /// Random token that authorizes data connections.
     pub connect_token: GrantToken,
-    /// This node's incarnation, which changes on restart. Advertised in region descriptors.
-    pub epoch: u64,
     /// Listen address. `None` disables incoming TCP, and UCX, which needs a TCP control connection.
     pub listen: Option<SocketAddr>,
     /// Address advertised to peers, if different from the listen address.
@@ -56,7 +54,6 @@ impl FabricConfig {
         Self {
             host,
             connect_token,
-            epoch: 0,
             listen,
             advertise: None,
             transports,
@@ -69,7 +66,6 @@ impl FabricConfig {
 #[derive(Debug)]
 pub struct Fabric {
     host: Arc<Host>,
-    epoch: u64,
     boot_id: Option<String>,
     transports: Vec<Box<dyn Transport>>,
     ucx_version: Result<Version, TransferError>,
@@ -148,7 +144,6 @@ impl Fabric {
 
         Ok(Self {
             host,
-            epoch: config.epoch,
             boot_id,
             transports,
             ucx_version,
@@ -228,7 +223,6 @@ impl Fabric {
         Ok(RegionDescriptor {
             version: PROTOCOL_VERSION,
             host: self.host.id,
-            epoch: self.epoch,
             boot_id: self.boot_id.clone(),
             region,
             len: memory.len() as u64,

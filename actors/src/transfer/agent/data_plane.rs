@@ -175,7 +175,6 @@ pub(super) async fn run_blocking<T: Send + 'static>(
 /// Starts the transports on the mesh address, or on all interfaces if that address cannot be bound.
 fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric, TransferError> {
     let config = FabricConfig {
-        epoch: mesh.incarnation().0,
         advertise: Some(mesh.address().ip()),
         transports: preference.kinds(mesh.address().ip().is_loopback()),
         ucx: preference.ucx.clone(),

@@ -34,7 +34,7 @@ fn lease_messages() {
 
     let token = [7; 16];
     let memory = json!({
-        "version": 1, "host": 2, "epoch": 3, "boot_id": "boot", "region": 4, "len": 5,
+        "version": 1, "host": 2, "boot_id": "boot", "region": 4, "len": 5,
         "layout_digest": 6, "connect_token": token,
         "offers": (["mem", "shm", "ucx", "tcp"].map(|kind| json!({"kind": kind, "address": "a"}))),
     });
