@@ -59,20 +59,6 @@ impl BlockPool {
         Some(block_id)
     }
 
-    /// Evicts all unpinned blocks. Emits a single `Cleared` event if the cache ends up empty.
-    pub fn clear(&mut self) {
-        let cached_before = self.cached.len();
-        let events = self.events.len();
-        while let Some(&(_, block_id)) = self.evictable.first() {
-            self.evict(block_id);
-        }
-        if cached_before > 0 && self.cached.is_empty() {
-            // `Cleared` supersedes the removals just emitted.
-            self.events.truncate(events);
-            self.events.push(KvEvent::Cleared);
-        }
-    }
-
     /// Evicts the block if it is an unpinned leaf, and returns whether it was.
     pub fn try_evict(&mut self, block_id: BlockId) -> bool {
         let block = self.blocks.get(block_id.0 as usize);

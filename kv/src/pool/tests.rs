@@ -7,6 +7,12 @@ use crate::hash::{HashSeed, block_hashes};
 
 const BLOCK_SIZE: usize = 4;
 
+fn evict_all(pool: &mut BlockPool) {
+    while let Some(&(_, block_id)) = pool.evictable.first() {
+        assert!(pool.try_evict(block_id));
+    }
+}
+
 /// Runs one sequence through the pool as a scheduler would; `None` when blocks ran out.
 fn run_sequence(pool: &mut BlockPool, tokens: &[TokenId]) -> Option<(usize, Vec<BlockId>)> {
     let hashes = block_hashes(HashSeed(1), tokens, BLOCK_SIZE);
@@ -82,8 +88,9 @@ fn chain_emits_one_event_and_is_evicted_tail_first() {
 
     assert_eq!(pool.match_prefix(&hashes, &tokens).len(), 2);
 
-    pool.clear();
-    assert_eq!(pool.take_events(), [KvEvent::Cleared]);
+    evict_all(&mut pool);
+    let blocks = vec![hashes[1], hashes[0]];
+    assert_eq!(pool.take_events(), [KvEvent::Removed { blocks }]);
     assert_eq!(pool.counts().free, 3);
 }
 
@@ -110,8 +117,8 @@ fn evictions_are_recorded_only_when_tracked() {
         );
         pool.release(block_id);
 
-        // Cleared and discarded blocks are not recorded for offloading.
-        pool.clear();
+        // Only blocks that an allocation evicts are recorded for offloading.
+        evict_all(&mut pool);
         let (_, block_ids) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
         pool.discard_all(&block_ids);
         assert!(pool.take_evicted().is_empty());
@@ -260,7 +267,7 @@ proptest! {
                 0..6 => live.extend(run_sequence(&mut pool, &tokens).map(|(_, block_ids)| block_ids)),
                 6..8 if !live.is_empty() => pool.release_all(&live.swap_remove(pick.index(live.len()))),
                 8 if !live.is_empty() => pool.discard_all(&live.swap_remove(pick.index(live.len()))),
-                9 => pool.clear(),
+                9 => evict_all(&mut pool),
                 _ => {}
             }
             pool.check_invariants();
@@ -268,8 +275,7 @@ proptest! {
                 match event {
                     KvEvent::Stored { blocks, .. } => blocks.iter().for_each(|hash| assert!(published.insert(*hash))),
                     KvEvent::Removed { blocks } => blocks.iter().for_each(|hash| assert!(published.remove(hash))),
-                    KvEvent::Cleared => published.clear(),
-                    other => panic!("unexpected offload event {other:?}"),
+                    other => panic!("unexpected event {other:?}"),
                 }
             }
             let mut seen = std::collections::HashSet::new();

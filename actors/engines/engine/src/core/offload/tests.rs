@@ -394,7 +394,7 @@ fn cancellations_under_load_leak_no_blocks() {
 
     assert_idle(&engine);
     assert!(engine.tier_stats().expect("offloading is enabled").fetched > 0);
-    engine.scheduler.pool_mut().clear();
+    while (0..48).any(|id| engine.scheduler.pool_mut().try_evict(BlockId(id))) {}
     assert_eq!(
         engine.scheduler.pool().counts().free,
         48,
