@@ -42,7 +42,7 @@ pub(crate) struct PullRequest<'a> {
     pub(crate) max_blocks: usize,
     /// For a migration, identifies which dispatch of the request is running on the producer.
     pub(crate) migrating_attempt: Option<AttemptId>,
-    pub(crate) choice: u32,
+    pub(crate) choice: Option<u32>,
     /// When to stop waiting and recompute instead.
     pub(crate) deadline: Option<Instant>,
 }

@@ -77,7 +77,7 @@ impl RemoteKvRequest {
             first_block: blocks.start,
             max_blocks: blocks.end,
             migrating_attempt: None,
-            choice: 0,
+            choice: Some(0),
             deadline: None,
         }
     }

@@ -371,7 +371,7 @@ impl TransferAgent {
                 attempt: AttemptId(request.context.attempt.0 + 1),
                 layout_digest: LAYOUT_DIGEST,
                 block_bytes: BLOCK_BYTES,
-                choice: 0,
+                choice: Some(0),
                 kv_layout: None,
                 numerics_digest: None,
             },

@@ -25,8 +25,8 @@ pub(crate) struct LeaseRequest {
     pub(crate) attempt: AttemptId,
     pub(crate) layout_digest: u64,
     pub(crate) block_bytes: u64,
-    /// Each choice of a request has its own lease.
-    pub(crate) choice: u32,
+    /// Each choice of a request has its own lease; `None` is for the prompt that they share.
+    pub(crate) choice: Option<u32>,
     /// `None` if the engine does not report its layout.
     pub(crate) kv_layout: Option<KvLayout>,
     /// See [`starling_engine::LoadedModel::numerics_digest`]. `None` if the consumer cannot

@@ -33,6 +33,8 @@ pub(super) async fn serve(
 ) -> Result<Infallible, LeaseOutcome> {
     let engine = &task.kv.engine;
     let attempt = task.request.migrating_attempt;
+    let choice = task.request.lease_request.choice;
+    let choice = choice.ok_or(LeaseOutcome::Failed)?;
     let mut prefill = None;
     let key = match attempt {
         Some(attempt) => engine
@@ -48,7 +50,7 @@ pub(super) async fn serve(
     let cutover = Arc::new(AtomicBool::new(false));
     let migration = OutboundMigration {
         key,
-        choice: task.request.lease_request.choice,
+        choice,
         next_block,
         max_blocks,
         cutover: attempt.map(|_| cutover.clone()),

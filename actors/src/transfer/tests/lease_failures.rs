@@ -70,7 +70,7 @@ impl<'a> TestConsumer<'a> {
             attempt: AttemptId(attempt),
             layout_digest: self.kv.pool.layout_digest,
             block_bytes: self.memory().block_bytes,
-            choice: 0,
+            choice: Some(0),
             kv_layout: self.kv.pool.kv_layout,
             numerics_digest: self.kv.pool.numerics_digest,
         }

@@ -235,7 +235,7 @@ async fn pull_deadline_covers_connection_setup() {
         first_block: 0,
         max_blocks: BLOCKS as usize,
         migrating_attempt: None,
-        choice: 0,
+        choice: Some(0),
         deadline: Some(Instant::now() + Duration::from_millis(250)),
     };
     let reserved = BlockGuard::new(Vec::new(), &kv.engine.release_queue);

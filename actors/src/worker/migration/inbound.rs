@@ -99,9 +99,7 @@ async fn pull_shared_prefix(request: &RemoteKvRequest, migration: &MigrationSour
     let first_block = cached.block_ids().len();
     let pull = PullRequest {
         spec: &spec,
-        // The source allows one transfer per request and choice, so use an index that no real
-        // choice has.
-        choice: u32::MAX,
+        choice: None,
         ..request.pull_from(&source, first_block..max_blocks)
     };
     let (received, _) = pull_blocks(&pull, reserved, |_| {}).await;
@@ -149,7 +147,7 @@ async fn pull_sequence(
     let source = kv_source(migration, max_blocks);
     let pull = PullRequest {
         migrating_attempt: Some(migration.attempt),
-        choice,
+        choice: Some(choice),
         ..request.pull_from(&source, cached.block_ids().len()..max_blocks)
     };
 

@@ -46,7 +46,7 @@ fn lease_request(request: u128, attempt: u32, lease_id: u64) -> LeaseRequest {
         attempt: AttemptId(attempt),
         layout_digest: LAYOUT.0,
         block_bytes: LAYOUT.1,
-        choice: 0,
+        choice: Some(0),
         kv_layout: None,
         numerics_digest: None,
     }
