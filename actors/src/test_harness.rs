@@ -116,7 +116,7 @@ impl LoadedModel for TestModel {
         };
         let capabilities = Capabilities {
             card: self.card.clone(),
-            layout_digest: 1,
+            layout_digest: Some(1),
             limits,
         };
 

@@ -438,7 +438,7 @@ mod tests {
 
         let rows = rows_with_card(&CardState::Loaded(Arc::new(Capabilities {
             card,
-            layout_digest: 0,
+            layout_digest: None,
             limits,
         })));
 

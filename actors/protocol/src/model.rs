@@ -59,8 +59,8 @@ pub struct EngineLimits {
 pub struct Capabilities {
     /// The loaded model.
     pub card: ModelCard,
-    /// Digest of the KV layout. Transfers require matching layouts.
-    pub layout_digest: u64,
+    /// Digest of the KV layout. Transfers require matching layouts. `None` without access to blocks.
+    pub layout_digest: Option<u64>,
     /// Batch, queue and KV cache limits.
     pub limits: EngineLimits,
 }

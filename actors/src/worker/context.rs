@@ -310,7 +310,7 @@ impl WorkerContext {
                 .and_then(|capabilities| model_cards::publish_blob(&self.mesh, capabilities)),
             bundle: Some(self.bundle),
             capacity: capabilities.map(|capabilities| capabilities.limits.max_num_seqs),
-            layout: capabilities.map(|capabilities| capabilities.layout_digest),
+            layout: capabilities.and_then(|capabilities| capabilities.layout_digest),
             ..Instance::new(endpoint, InstanceKind::Worker, lifecycle)
         };
         register_instance(&self.mesh, instance);

@@ -156,7 +156,7 @@ fn build_capabilities(
             eos_ids: metadata.eos_ids.clone(),
             processing: Default::default(),
         },
-        layout_digest: 0,
+        layout_digest: None,
         limits: EngineLimits {
             max_num_seqs,
             max_waiting,

@@ -217,7 +217,7 @@ impl LoadedModel for EmbeddedModel {
         });
         let capabilities = Capabilities {
             card: self.card.clone(),
-            layout_digest: self.layout_digest(),
+            layout_digest: Some(self.layout_digest()),
             limits: self.options.limits(kv_blocks),
         };
         Box::new(

@@ -142,7 +142,7 @@ impl RemoteEngine {
     }
 
     pub(crate) fn set_layout_digest(&mut self, digest: u64) {
-        self.capabilities.layout_digest = digest;
+        self.capabilities.layout_digest = Some(digest);
     }
 
     /// Maximum number of prompt plus output tokens.

@@ -304,7 +304,7 @@ impl LoadedModel for RemoteModel {
         // The layout digest is set when a KV connector registers.
         let capabilities = Capabilities {
             card: self.card.clone(),
-            layout_digest: 0,
+            layout_digest: None,
             limits: self.limits.clone(),
         };
         let engine = RemoteEngine::start(capabilities, self, rank);

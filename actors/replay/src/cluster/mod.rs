@@ -245,7 +245,7 @@ impl<'a> ReplayCluster<'a> {
             .with_context_length(context_length);
         let capabilities = Capabilities {
             card: model.card().clone(),
-            layout_digest: model.layout().digest(),
+            layout_digest: Some(model.layout().digest()),
             limits: engine_limits(config),
         };
 

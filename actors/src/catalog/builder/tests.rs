@@ -22,7 +22,7 @@ fn capabilities(model: &str, block_size: u32) -> Capabilities {
             hash_seed: HashSeed(1),
             processing: Default::default(),
         },
-        layout_digest: 1,
+        layout_digest: Some(1),
         limits: EngineLimits {
             max_num_seqs: 8,
             max_waiting: 8,

@@ -47,7 +47,7 @@ impl LoadedModel for ReorderedModel {
         let region = Region::shared("reordered", memory.region.len()).expect("memory");
         let exposed_layout = self.layout().expect("the model reports its layout");
         let capabilities = Capabilities {
-            layout_digest: exposed_layout.digest(),
+            layout_digest: Some(exposed_layout.digest()),
             ..inner.capabilities().clone()
         };
         let exposed_pool = KvMemory {

@@ -159,6 +159,7 @@ impl<'a> EngineLoop<'a> {
     /// Notifies the actor once the engine has a KV pool.
     fn report_kv_pool(&mut self) {
         if !self.reported_kv_pool
+            && let Some(layout_digest) = self.engine.capabilities().layout_digest
             && let Some(kv) = self.engine.kv()
             && let Some(memory) = kv.memory()
         {
@@ -166,7 +167,7 @@ impl<'a> EngineLoop<'a> {
             self.reported_kv_pool = true;
             self.load_metrics.serves_offloaded = true;
             (self.args.notify)(EngineLoopEvent::KvPool(Box::new(KvPoolInfo {
-                layout_digest: self.engine.capabilities().layout_digest,
+                layout_digest,
                 kv_layout: self.args.model.layout(),
                 numerics_digest: self.args.model.numerics_digest(),
                 memory,

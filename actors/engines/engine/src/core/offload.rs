@@ -129,17 +129,18 @@ impl Offloader {
 impl<B: Backend> CoreEngine<B> {
     /// Opens the offload tiers. If the disk is unusable, returns the error and keeps the host tier.
     pub(super) fn open_offload_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError> {
-        let Some(memory) = &self.memory else {
+        let (Some(memory), Some(layout_digest)) = (&self.memory, self.capabilities.layout_digest)
+        else {
             return Ok(());
         };
+
         let card = &self.capabilities.card;
         let spec = OffloadBlockSpec {
             block_bytes: memory.block_bytes as usize,
             block_size: card.block_size as usize,
-            layout_digest: self.capabilities.layout_digest,
+            layout_digest,
             seed: card.hash_seed,
         };
-        // A backend without KV memory has nothing to offload.
 
         let (opened, result) = match OffloadStore::open(options, spec) {
             Ok(tiers) => (tiers, Ok(())),

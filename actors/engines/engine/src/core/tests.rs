@@ -68,7 +68,7 @@ fn engine(backend: DenseBackend) -> CoreEngine<DenseBackend> {
         backend,
         Capabilities {
             card,
-            layout_digest: 5,
+            layout_digest: Some(5),
             limits,
         },
     )

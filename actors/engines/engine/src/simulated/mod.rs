@@ -168,7 +168,7 @@ impl SimulatedModel {
         );
         let capabilities = Capabilities {
             card: self.card.clone(),
-            layout_digest: self.layout().digest(),
+            layout_digest: Some(self.layout().digest()),
             limits: self.limits.clone(),
         };
         CoreEngine::new(backend, capabilities).with_grammar_cache(self.grammars.clone())

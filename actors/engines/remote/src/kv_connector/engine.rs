@@ -176,7 +176,7 @@ impl ConnectorEngine {
         let spec = OffloadBlockSpec {
             block_bytes: host.block_bytes as usize,
             block_size: self.block_size(),
-            layout_digest: self.capabilities().layout_digest,
+            layout_digest: self.capabilities().layout_digest?,
             seed: self.capabilities().card.hash_seed,
         };
         OffloadStore::open(&options, spec).unwrap_or_else(|error| {

@@ -147,7 +147,7 @@ fn engine(kv_blocks: u32, options: &OffloadOptions) -> CoreEngine<VerifyingBacke
         backend,
         Capabilities {
             card,
-            layout_digest: 5,
+            layout_digest: Some(5),
             limits,
         },
     );

@@ -35,7 +35,7 @@ fn capabilities(limits: EngineLimits) -> Capabilities {
     };
     Capabilities {
         card,
-        layout_digest: 0,
+        layout_digest: None,
         limits,
     }
 }
