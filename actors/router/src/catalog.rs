@@ -16,7 +16,7 @@ use starling_protocol::model::{
 /// The worker label that is set to `off` if the worker publishes no KV events.
 pub const KV_EVENTS_LABEL: &str = "kv-events";
 
-/// Worker label that counts the starts of its actor, each with a new engine and KV pool.
+/// The worker label that counts the starts of its actor, each with a new engine and KV pool.
 pub const EPOCH_LABEL: &str = "epoch";
 
 /// The worker label that holds its [`ModelVersion`].

@@ -438,21 +438,21 @@ async fn agent_restart_releases_blocks_and_ignores_stale_guards() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn worker_restart_drops_the_connector() {
+async fn worker_restart_drops_its_pool_handle() {
     let harness = TestNode::with_model("pool-restart", simulated_model(), 1).await;
     let peer = TestConsumer::new(&harness, "pool").await;
     let lease = peer.kv.open_producer_lease(peer.lease_request(1)).await;
-    let connector = Arc::downgrade(&peer.kv);
+    let handle = Arc::downgrade(&peer.kv);
     drop((lease.unwrap(), peer));
 
     let actors = harness.mesh.actor_registry();
     assert!(actors.inject_panic("workers/0").await);
-    eventually("the connector is dropped", || connector.strong_count() == 0).await;
+    eventually("the handle is dropped", || handle.strong_count() == 0).await;
     harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dropping_the_connector_unmaps_its_pool() {
+async fn dropping_the_handle_unmaps_its_pool() {
     let harness = TestNode::with_model("pool-unmap", simulated_model(), 1).await;
     let peer = TestConsumer::new(&harness, "pool").await;
     let mut pool = peer.kv.pool.clone();

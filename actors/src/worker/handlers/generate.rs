@@ -248,7 +248,7 @@ fn disable_transfer_for_prompt_logprobs(
     Ok(())
 }
 
-/// Submits a request for local prefill.  
+/// Submits a request for local prefill.
 async fn submit(
     engine: &EngineHandle,
     engine_request: EngineRequest,

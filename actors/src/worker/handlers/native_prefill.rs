@@ -102,7 +102,9 @@ async fn prefill(
     let (sender, mut outbox) = mpsc::channel(outbox_capacity(&spec));
     let (mut request, admission) = EngineRequest::new(key, seed, choices, spec, context, sender);
     let (ticket_tx, ticket_rx) = oneshot::channel();
-    let on_ticket = Box::new(move |params| drop(ticket_tx.send(params)));
+    let on_ticket = Box::new(move |params| {
+        ticket_tx.send(params).ok();
+    });
     request.phases = vec![DisaggPhase::Native(NativePhase::Prefill(on_ticket))];
 
     send_command(&engine, EngineCommand::Submit(Box::new(request)))?;
