@@ -69,7 +69,7 @@ impl ConfigArgs {
             let configured = merged.get(&setting.key);
             SettingRow {
                 name: setting.name,
-                value: configured.map(|value| redact_credentials(&value.text)),
+                value: configured.map(|value| setting.redact(&value.text)),
                 source: configured
                     .map_or_else(|| "default".to_owned(), |value| value.source.to_string()),
                 derived: configured
@@ -92,33 +92,5 @@ impl ConfigArgs {
         }
         table::print(out);
         Ok(())
-    }
-}
-
-/// Hides the password and query of an HTTP URL. Returns any other text unchanged.
-fn redact_credentials(text: &str) -> String {
-    let Ok(mut url) = reqwest::Url::parse(text) else {
-        return text.to_owned();
-    };
-    let has_secret = url.password().is_some() || url.query().is_some();
-    if !has_secret || !matches!(url.scheme(), "http" | "https") {
-        return text.to_owned();
-    }
-    url.set_query(url.query().and(Some("REDACTED")));
-    let redacted = url.set_password(url.password().and(Some("REDACTED")));
-    redacted.map_or_else(|()| "REDACTED".to_owned(), |()| url.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn credentials_in_urls_are_not_printed() {
-        assert_eq!(
-            redact_credentials("https://user:secret@host/v1?token=secret"),
-            "https://user:REDACTED@host/v1?REDACTED"
-        );
-        assert_eq!(redact_credentials("http://host:4318"), "http://host:4318");
     }
 }

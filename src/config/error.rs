@@ -27,7 +27,7 @@ pub enum ConfigError {
     Value {
         /// The setting.
         key: Key,
-        /// The value, truncated to 120 characters.
+        /// The value, without credentials and truncated to 120 characters.
         text: String,
         /// Where the value was set.
         origin: SettingSource,
@@ -78,9 +78,9 @@ pub enum ConfigFileError {
     /// The file cannot be read.
     #[error("cannot be read: {0}")]
     Read(io::Error),
-    /// The file is not TOML.
-    #[error("{}", .0.to_string().trim_end())]
-    Syntax(Box<toml::de::Error>),
+    /// The given line is not TOML. It is not quoted, because it may hold credentials.
+    #[error("invalid TOML on line {0}: {1}")]
+    Syntax(usize, String),
     /// A key resembles no setting.
     #[error("unknown key `{0}`: `starling config` lists all keys")]
     UnknownKey(String),

@@ -92,26 +92,24 @@ pub(super) fn parse_setting<T>(
     key: Key,
     parser: &dyn Parser<Value = T>,
 ) -> Result<T, ConfigError> {
-    let parsed = match merged.get(&key) {
-        Some(value) => parser.parse(&value.text),
-        None => parser.unset(),
-    };
-    parsed.ok_or_else(|| invalid_value(merged, key))
-}
-
-fn invalid_value(merged: &MergedSettings, key: Key) -> ConfigError {
     let value = merged.get(&key);
-    ConfigError::Value {
+    let text = value.map(|value| value.text.as_str());
+
+    let parsed = text.map_or_else(|| parser.unset(), |text| parser.parse(text));
+    parsed.ok_or_else(|| ConfigError::Value {
         key,
-        text: format!("{:.120}", value.map_or("", |value| &value.text)),
+        text: format!("{:.120}", key.setting().redact(text.unwrap_or_default())),
         origin: value.map_or(SettingSource::Default, |value| value.source.clone()),
-    }
+    })
 }
 
 /// Parses a TOML file into settings, rejecting unknown keys.
 fn parse_file(text: &str) -> Result<Vec<(Key, String)>, ConfigFileError> {
-    let table = text.parse::<toml::Table>();
-    let table = table.map_err(|error| ConfigFileError::Syntax(Box::new(error)))?;
+    let table = text.parse::<toml::Table>().map_err(|error| {
+        let before = text.bytes().take(error.span().unwrap_or_default().start);
+        let line = before.filter(|byte| *byte == b'\n').count() + 1;
+        ConfigFileError::Syntax(line, error.message().to_owned())
+    })?;
 
     let mut values = Vec::with_capacity(table.len());
     for (name, value) in &table {
@@ -218,6 +216,18 @@ mod tests {
             .to_string();
         assert!(
             error.contains("`engine`") && error.contains("table"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn syntax_error_names_the_line_without_quoting_it() {
+        let text = "workers = 1\nhub-endpoint = \"https://user:secret@host";
+        let error = merge(false, file(text), &empty_env, &[])
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("line 2") && !error.contains("secret"),
             "{error}"
         );
     }

@@ -662,6 +662,18 @@ mod tests {
     }
 
     #[test]
+    fn invalid_url_errors_omit_credentials() {
+        for name in ["engine-url", "hub-endpoint", "otlp-traces-endpoint"] {
+            let flags = [(name, "https://user:secret@host:port?token=secret")];
+            let error = parse_config(false, &flags).unwrap_err().to_string();
+            assert!(
+                error.contains("host:port") && !error.contains("secret"),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
     fn documented_ranges_are_the_enforced_ranges() {
         let mut num_ranges = 0;
         for setting in settings::SETTINGS {

@@ -91,6 +91,14 @@ impl Setting {
     pub fn default_value(&self, join: bool) -> DefaultValue {
         self.join.filter(|_| join).unwrap_or(self.up)
     }
+
+    /// Returns a value of this setting without the credentials that a URL may contain.
+    pub(crate) fn redact(&self, text: &str) -> String {
+        match self.placeholder {
+            Some("URL") => starling_hub::redact_url(text),
+            _ => text.to_owned(),
+        }
+    }
 }
 
 impl Key {

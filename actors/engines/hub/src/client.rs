@@ -172,7 +172,7 @@ impl<'a> HubClient<'a> {
     /// optional.
     fn check_status(&self, response: Response) -> Result<Response, HubError> {
         let model = self.model.clone();
-        let hub = self.options.endpoint.clone();
+        let hub = redact_url(&self.options.endpoint);
         let code = header(response.headers(), "x-error-code").unwrap_or_default();
         match (response.status(), code.as_str()) {
             (_, "GatedRepo") => Err(HubError::Gated { model, hub }),
@@ -193,14 +193,14 @@ impl<'a> HubClient<'a> {
     fn model_not_found(&self) -> HubError {
         HubError::ModelNotFound {
             model: self.model.clone(),
-            hub: self.options.endpoint.clone(),
+            hub: redact_url(&self.options.endpoint),
         }
     }
 
     fn unexpected_response(&self, reason: &str) -> HubError {
         HubError::UnexpectedResponse {
             model: self.model.clone(),
-            hub: self.options.endpoint.clone(),
+            hub: redact_url(&self.options.endpoint),
             reason: reason.to_owned(),
         }
     }
@@ -214,10 +214,25 @@ impl<'a> HubClient<'a> {
 fn unreachable_error(options: &HubOptions, model: &HubModel, reason: NetworkError) -> HubError {
     HubError::Unreachable {
         model: model.clone(),
-        hub: options.endpoint.clone(),
+        hub: redact_url(&options.endpoint),
         reason,
         cache: options.cache.clone(),
     }
+}
+
+/// Hides the credentials and query of a URL, which need not be valid.
+pub fn redact_url(url: &str) -> String {
+    let scheme = ["http://", "https://"]
+        .into_iter()
+        .find(|scheme| url.starts_with(scheme));
+    let (start, user) = url.rfind('@').map_or((0, ""), |at| (at + 1, "REDACTED@"));
+    let (end, query) = url
+        .find('?')
+        .map_or((url.len(), ""), |at| (at, "?REDACTED"));
+
+    let scheme = scheme.filter(|_| start > 0).unwrap_or_default();
+    let address = url.get(start..end).unwrap_or_default();
+    format!("{scheme}{user}{address}{query}")
 }
 
 fn header(headers: &HeaderMap, name: &str) -> Option<String> {

@@ -20,8 +20,8 @@ use std::time::Duration;
 use thiserror::Error;
 
 pub use self::cache::{FileStatus, HubModel, HubModelError, RepoCache};
-pub use self::client::NetworkError;
 use self::client::{HubClient, RemoteFile};
+pub use self::client::{NetworkError, redact_url};
 
 /// Configuration and tokenizer files, in download order. Only the first existing file of each
 /// group is downloaded.

@@ -586,3 +586,22 @@ async fn unreachable_hub_falls_back_to_cache() {
         );
     }
 }
+
+#[test]
+fn credentials_in_urls_are_not_printed() {
+    for (url, expected) in [
+        ("http://host:4318", "http://host:4318"),
+        (
+            "https://user:secret@host/v1?token=secret",
+            "https://REDACTED@host/v1?REDACTED",
+        ),
+        ("https://secret@host:port", "https://REDACTED@host:port"),
+        ("user:secret@host", "REDACTED@host"),
+        (
+            "http://host?user=a@b&token=secret",
+            "http://REDACTED@?REDACTED",
+        ),
+    ] {
+        assert_eq!(redact_url(url), expected);
+    }
+}
