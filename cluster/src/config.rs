@@ -12,7 +12,8 @@ use crate::membership::{SeedError, Seeds};
 use crate::security::KeyRing;
 pub use crate::transport::link::timeouts::LinkTimeouts;
 
-const MAX_LABELS: usize = 64;
+/// Maximum number of labels of a node.
+pub const MAX_LABELS: usize = 64;
 
 /// Cluster settings for one node.
 #[derive(Debug, Clone)]

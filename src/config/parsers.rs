@@ -10,10 +10,13 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use itertools::Itertools;
 use starling_backend_remote::EngineProtocol;
+use starling_cluster::config::MAX_LABELS;
 use starling_cluster::discovery::MAX_LABEL_BYTES;
 use starling_cluster::membership::Seeds;
 use starling_kv_transport::TransportKind;
+use starling_router::policy::PolicyName;
 use tracing_subscriber::EnvFilter;
 
 use super::values::{ConnectorMode, EngineKind, HttpListener, ModelSource, NodeRoles};
@@ -21,6 +24,9 @@ use super::values::{ConnectorMode, EngineKind, HttpListener, ModelSource, NodeRo
 pub(super) const KIB: u64 = 1 << 10;
 pub(super) const MIB: u64 = 1 << 20;
 pub(super) const TIB: u64 = 1 << 40;
+const MAX_ADAPTERS: usize = 64;
+const MAX_ADAPTER_LEN: usize = 128;
+const MAX_NAME_LEN: usize = 64;
 const UNITS: [(&str, u64); 5] = [
     ("TiB", TIB),
     ("GiB", 1 << 30),
@@ -139,6 +145,19 @@ impl<T> Parser for Custom<T> {
     }
 }
 
+/// Like [`Custom`], for a description that is built from limits or names defined elsewhere.
+#[derive(derive_more::Display)]
+#[display("{}", (self.0)())]
+pub(super) struct Described<T>(pub(super) fn() -> String, pub(super) fn(&str) -> Option<T>);
+
+impl<T> Parser for Described<T> {
+    type Value = T;
+
+    fn parse(&self, text: &str) -> Option<T> {
+        self.1(text)
+    }
+}
+
 /// A value that is `None` if the setting is unset.
 #[derive(derive_more::Display)]
 pub(super) struct Optional<P>(pub(super) P);
@@ -180,6 +199,14 @@ pub(super) const CONNECTOR_MODES: Choice<ConnectorMode> = Choice(&[
     ("off", ConnectorMode::Off),
 ]);
 
+pub(super) const TRANSPORTS: Choice<Option<TransportKind>> = Choice(&[
+    ("auto", None),
+    ("shm", Some(TransportKind::Shm)),
+    ("tcp", Some(TransportKind::Tcp)),
+    ("ucx", Some(TransportKind::Ucx)),
+    ("tcp-plaintext", Some(TransportKind::TcpPlaintext)),
+]);
+
 pub(super) const ROLES: Custom<NodeRoles> =
     Custom("one or more of worker, router, gateway, all", |text| {
         let mut roles = NodeRoles::default();
@@ -195,8 +222,12 @@ pub(super) const ROLES: Custom<NodeRoles> =
     });
 
 /// The last value of a repeated key wins.
-pub(super) const LABELS: Custom<BTreeMap<String, String>> = Custom(
-    "up to 64 comma-separated KEY=VALUE pairs with non-empty keys; keys and values at most 1024 bytes",
+pub(super) const LABELS: Described<BTreeMap<String, String>> = Described(
+    || {
+        format!(
+            "up to {MAX_LABELS} comma-separated KEY=VALUE pairs with non-empty keys; keys and values at most {MAX_LABEL_BYTES} bytes"
+        )
+    },
     |text| {
         let mut labels = BTreeMap::new();
         for pair in items(text) {
@@ -207,34 +238,36 @@ pub(super) const LABELS: Custom<BTreeMap<String, String>> = Custom(
             }
             labels.insert(key.to_owned(), value.to_owned());
         }
-        (labels.len() <= 64).then_some(labels)
+        (labels.len() <= MAX_LABELS).then_some(labels)
     },
 );
 
-pub(super) const ADAPTERS: Custom<Vec<String>> = Custom(
-    "1 to 64 names of 1 to 128 visible ASCII characters, without commas",
+pub(super) const ADAPTERS: Described<Vec<String>> = Described(
+    || format!("up to {MAX_ADAPTERS} names of 1 to {MAX_ADAPTER_LEN} visible ASCII characters"),
     |text| {
         if text.trim().is_empty() {
             return Some(Vec::new());
         }
-        let parse = |name| word(name, 128, |byte| byte.is_ascii_graphic());
+        let parse = |name| word(name, MAX_ADAPTER_LEN, |byte| byte.is_ascii_graphic());
         let names: Vec<_> = text.split(',').map(parse).collect::<Option<_>>()?;
-        (names.len() <= 64).then_some(names)
+        (names.len() <= MAX_ADAPTERS).then_some(names)
     },
 );
 
-pub(super) const GROUP_NAME: Custom<String> =
-    Custom("a name of 1 to 64 letters, digits and hyphens", |text| {
-        word(text, 64, |byte| {
-            byte.is_ascii_alphanumeric() || byte == b'-'
+pub(super) const GROUP_NAME: Described<String> = Described(
+    || format!("a name of 1 to {MAX_NAME_LEN} letters, digits and hyphens"),
+    |text| {
+        word(text, MAX_NAME_LEN, |b| {
+            b.is_ascii_alphanumeric() || b == b'-'
         })
-    });
+    },
+);
 
-pub(super) const HEADER_NAME: Custom<String> = Custom(
-    "the name of an HTTP header, 1 to 64 characters from a-z 0-9 - _",
+pub(super) const HEADER_NAME: Described<String> = Described(
+    || format!("the name of an HTTP header, 1 to {MAX_NAME_LEN} characters from a-z 0-9 - _"),
     |text| {
         let is_valid = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
-        word(&text.to_ascii_lowercase(), 64, is_valid)
+        word(&text.to_ascii_lowercase(), MAX_NAME_LEN, is_valid)
     },
 );
 
@@ -324,14 +357,12 @@ pub(super) fn seeds(text: &str) -> Option<Vec<String>> {
     list(text).filter(|seeds: &Vec<String>| Seeds::new(seeds).is_ok())
 }
 
-/// Parses a transport, or `auto` as `Some(None)`.
-pub(super) fn transport(text: &str) -> Option<Option<TransportKind>> {
-    match text.trim() {
-        "auto" => Some(None),
-        "shm" => Some(Some(TransportKind::Shm)),
-        "ucx" => Some(Some(TransportKind::Ucx)),
-        "tcp" => Some(Some(TransportKind::Tcp)),
-        "tcp-plaintext" => Some(Some(TransportKind::TcpPlaintext)),
-        _ => None,
-    }
+pub(super) fn parser_names<F: strum::VariantArray + Display>() -> String {
+    let names = F::VARIANTS.iter().join(", ");
+    format!("auto, none, {names}, or another vLLM name for one of these")
+}
+
+pub(super) fn policy_names() -> String {
+    let names = PolicyName::ALL.iter().map(|name| name.as_str()).join(", ");
+    format!("{names}, or a TOML table")
 }

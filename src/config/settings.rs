@@ -165,8 +165,7 @@ macro_rules! settings {
 settings! {
     "Node" {
         /// Unique, stable name of this node in the cluster
-        name: Option<NodeId> = "name" "NAME",
-            optional("1 to 48 characters from a-z 0-9 . _ - starting with a letter or digit", from_str),
+        name: Option<NodeId> = "name" "NAME", optional(NodeId::RULE, from_str),
             Unset("the host name"), join Unset("the host name plus a random suffix, stored in the data directory");
         /// Components to run: worker, router, gateway or all; comma-separated or repeated
         roles: NodeRoles = "role" "ROLE", ROLES, Fixed("all"), join Fixed("worker");
@@ -222,8 +221,7 @@ settings! {
             Unset("the remote engine's model, else HuggingFaceTB/SmolLM2-135M-Instruct");
         /// Model name exposed by the API
         served_model_name: Option<ModelId> = "served-model-name" "NAME" alias "served-name",
-            optional("1 to 256 bytes, no control characters, no leading or trailing spaces", from_str),
-            Unset("the remote engine's name, else derived from --model");
+            optional(ModelId::RULE, from_str), Unset("the remote engine's name, else derived from --model");
         /// Tokenizer that replaces the model's on this worker: a tokenizer.json, tiktoken, Tekken,
         /// SentencePiece or GGUF file, a directory or a Hugging Face ID
         tokenizer: Option<ModelSource> = "tokenizer" "TOKENIZER",
@@ -340,9 +338,7 @@ settings! {
         /// Comma-separated LoRA adapters of the simulated engine; vLLM and SGLang report their own
         adapters: Vec<String> = "adapters" "NAMES", ADAPTERS, Unset("none");
         /// Fault to inject at startup; see `starling fault`
-        fault: InjectedFault = "fault" "FAULT",
-            Custom("none, hang, crash, slow=FACTOR (above 1, at most 1000), reject, wrong-events or output=ID,ID (1 to 1024 token IDs)", from_str),
-            Fixed("none");
+        fault: InjectedFault = "fault" "FAULT", Described(InjectedFault::syntax, from_str), Fixed("none");
     }
 
     "KV cache, offloading and transfer" {
@@ -361,10 +357,8 @@ settings! {
         /// Disk space per worker for KV cache offloading
         kv_disk_size: u64 = "kv-disk-size" "BYTES", Bytes(MIB..=1024 * TIB), Fixed("16GiB");
         /// Transport for KV transfer between processes; auto measures the available transports and
-        /// picks the fastest. tcp uses mutual TLS
-        kv_transport: Option<TransportKind> = "kv-transport" "TRANSPORT",
-            Custom("auto, shm, tcp, or with --allow-unencrypted-kv also ucx or tcp-plaintext", transport),
-            Fixed("auto");
+        /// picks the fastest. tcp uses mutual TLS; ucx and tcp-plaintext need --allow-unencrypted-kv
+        kv_transport: Option<TransportKind> = "kv-transport" "TRANSPORT", TRANSPORTS, Fixed("auto");
         /// Allow the KV transports that have no encryption: UCX (including RDMA), which auto then
         /// considers, and tcp-plaintext
         allow_unencrypted_kv: bool = "allow-unencrypted-kv", SWITCH, Fixed("off");
@@ -382,9 +376,7 @@ settings! {
     "Routing" {
         /// Routing policy; the default is KV-aware and minimizes estimated latency. Use the same
         /// policy on all routers
-        policy: String = "policy" "POLICY",
-            Custom("starling, dynamo, round-robin, random, p2c, least-loaded, session, prefix-hash, or a TOML table", from_str),
-            Fixed("starling");
+        policy: String = "policy" "POLICY", Described(policy_names, from_str), Fixed("starling");
         /// Request header that identifies a session for session affinity
         session_header: String = "session-header" "HEADER", HEADER_NAME, Fixed("x-session-id");
         /// Routing decisions per second per model above which the number of router shards doubles
@@ -485,18 +477,15 @@ settings! {
         /// File of API keys, one per line with its tenant, scopes and rate limit; reloaded on
         /// change and on SIGHUP
         api_keys_file: Option<PathBuf> = "api-keys-file" "FILE",
-            optional("a path to a file with at least one key of 8 to 512 visible ASCII characters", path),
-            Unset("none: authentication is disabled");
+            optional("a path to a file with at least one key", path), Unset("none: authentication is disabled");
         /// Tool call parser of this worker's model, or the default on a node without workers; auto
         /// detects the format from the chat template, and none disables parsing
         tool_call_parser: ParserChoice<ToolFormat> = "tool-call-parser" "NAME" alias "tool-parser",
-            Custom("auto, none, deepseek_v3, deepseek_v31, deepseek_v32, deepseek_v4, deepseek_v41, gemma4, glm45, glm47, granite, hermes, kimi_k2, kimi_k3, llama3_json, llama4_pythonic, minimax_m2, minimax_m3, mistral, muse_glimmer, nemotron_json, openai, phi4_mini_json or qwen3_coder", from_str),
-            Fixed("auto");
+            Described(parser_names::<ToolFormat>, from_str), Fixed("auto");
         /// Reasoning parser of this worker's model, or the default on a node without workers; auto
         /// detects the format from the chat template, and none disables parsing
         reasoning_parser: ParserChoice<ReasoningFormat> = "reasoning-parser" "NAME",
-            Custom("auto, none, deepseek_r1, deepseek_v3, gemma4, glm45, granite, inkling, kimi_k2, kimi_k3, minimax_m2, minimax_m3, mistral, muse_glimmer, nemotron_v3, openai_gptoss, qwen3 or seed_oss", from_str),
-            Fixed("auto");
+            Described(parser_names::<ReasoningFormat>, from_str), Fixed("auto");
         /// Threads that parse, render and tokenize large requests; 0 means one per core, and at
         /// least two
         tokenizer_threads: usize = "tokenizer-threads" "N", Integer(0..=1024), Fixed("0");

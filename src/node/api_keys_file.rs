@@ -41,7 +41,7 @@ enum KeysFileError {
     NotAFile,
     #[error("has {0} bytes, the limit is {MAX_FILE_BYTES}")]
     TooLarge(u64),
-    #[error("holds no keys; expected one per line, 8 to 512 visible ASCII characters each")]
+    #[error("holds no keys; expected one per line")]
     Empty,
     #[error("line {0}: {1}")]
     Line(usize, FieldError),

@@ -17,17 +17,17 @@ use crate::name::NameError;
 pub struct ModelId(Arc<str>);
 
 impl ModelId {
+    /// The valid names, worded to follow "must be".
+    pub const RULE: &str =
+        "1 to 256 bytes, with no control characters and no leading or trailing spaces";
+
     /// Validates a model name.
     pub fn new(name: &str) -> Result<Self, NameError> {
         let valid_len = !name.is_empty() && name.len() <= 256;
         if valid_len && name.trim() == name && !name.chars().any(char::is_control) {
             return Ok(Self(name.into()));
         }
-        Err(NameError::new(
-            "model",
-            name,
-            "1 to 256 bytes, with no control characters and no leading or trailing spaces",
-        ))
+        Err(NameError::new("model", name, Self::RULE))
     }
 
     /// Returns the name as a string slice.

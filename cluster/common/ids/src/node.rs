@@ -20,17 +20,15 @@ pub struct NodeId(Arc<str>);
 impl NodeId {
     /// Maximum length in bytes. Every gossiped member record includes the name.
     pub const MAX_LEN: usize = 48;
+    /// The valid names, worded to follow "must be".
+    pub const RULE: &str = "1 to 48 characters from a-z 0-9 . _ - starting with a letter or digit";
 
     /// Validates a node name.
     pub fn new(name: &str) -> Result<Self, NameError> {
         if is_label(name, Self::MAX_LEN) {
             return Ok(Self(name.into()));
         }
-        Err(NameError::new(
-            "node name",
-            name,
-            "1 to 48 characters from a-z 0-9 . _ - starting with a letter or digit",
-        ))
+        Err(NameError::new("node name", name, Self::RULE))
     }
 
     /// Returns the name as a string slice.

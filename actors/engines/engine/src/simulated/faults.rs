@@ -58,10 +58,7 @@ pub enum InjectedFault {
 
 /// An invalid fault specification.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error(
-    "invalid fault {0:?}; expected none, hang, crash, slow=FACTOR (above 1, at most 1000), \
-     reject, wrong-events or output=ID,ID (1 to 1024 token IDs)"
-)]
+#[error("invalid fault {0:?}; expected {syntax}", syntax = InjectedFault::syntax())]
 pub struct ParseFaultError(String);
 
 impl FromStr for InjectedFault {
@@ -90,6 +87,13 @@ impl FromStr for InjectedFault {
 }
 
 impl InjectedFault {
+    /// Describes the text that parses to a fault.
+    pub fn syntax() -> String {
+        format!(
+            "none, hang, crash, slow=FACTOR (above 1, at most {MAX_SLOWDOWN}), reject, wrong-events or output=ID,ID (1 to {MAX_FIXED_OUTPUT_TOKENS} token IDs)"
+        )
+    }
+
     /// Returns `None` if a parameter is out of range.
     pub fn validated(self) -> Option<Self> {
         match self {
