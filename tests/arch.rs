@@ -178,6 +178,12 @@ struct Package {
     name: String,
     manifest_path: PathBuf,
     dependencies: Vec<Dependency>,
+    targets: Vec<Target>,
+}
+
+#[derive(Deserialize)]
+struct Target {
+    doctest: bool,
 }
 
 #[derive(Deserialize)]
@@ -375,6 +381,32 @@ fn every_source_file_has_a_module_header() {
     assert!(
         missing.is_empty(),
         "files must start with a `//!` summary of at least 20 characters: {missing:#?}"
+    );
+}
+
+#[test]
+fn crates_without_doc_tests_have_no_examples() {
+    let has_example = |file: &PathBuf| {
+        let text = fs::read_to_string(file).expect("failed to read a source file");
+        let fences = text.lines().filter_map(|line| {
+            let comment = line.trim().strip_prefix("//")?.strip_prefix(['/', '!'])?;
+            comment.trim().strip_prefix("```")
+        });
+        // Every other fence opens a block.
+        fences
+            .step_by(2)
+            .any(|language| !matches!(language, "text" | "toml" | "console"))
+    };
+
+    let untested: Vec<_> = workspace_packages()
+        .iter()
+        .filter(|package| !package.targets.iter().any(|target| target.doctest))
+        .flat_map(|package| rust_files(&package.manifest_path.with_file_name("src")))
+        .filter(has_example)
+        .collect();
+    assert!(
+        untested.is_empty(),
+        "remove `doctest = false` so that these examples run: {untested:#?}"
     );
 }
 
