@@ -57,7 +57,7 @@ Load is relative to the saturation throughput of the `dynamo` policy.
 
 Exit codes: 0 success, 1 request or I/O failure, 2 usage error.";
 
-/// Benchmark routing policies in simulation.
+/// Benchmark routing policies by trace replay.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct BenchArgs {

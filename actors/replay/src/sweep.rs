@@ -66,7 +66,7 @@ impl<'a> Sweep<'a> {
     /// Measures saturated throughput in requests per second over the middle 60% of completions.
     ///
     /// # Errors
-    /// Fails if the simulation fails or the trace is too short.
+    /// Fails if the replay fails or the trace is too short.
     pub fn measure_capacity(
         &self,
         progress: impl FnMut(usize, Duration),

@@ -1,4 +1,4 @@
-//! Deterministic discrete-event simulator for membership and discovery, with 3 to 10,000 nodes.
+//! Scale tests of membership and discovery, with 3 to 10,000 virtual nodes.
 //!
 //! Runs the production SWIM and service discovery state machines against simulated time, networks
 //! and processes. The same seed reproduces the same run. Start with [`World`] and [`SCENARIOS`].
