@@ -39,13 +39,16 @@ mod tests {
             load_timing("analytical").unwrap(),
             load_timing("terms").unwrap()
         );
+
         let error = load_timing("/nowhere/rates.toml").unwrap_err().to_string();
         assert!(error.contains("timing /nowhere/rates.toml"), "{error}");
+
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("rates.toml");
         std::fs::write(&file, "speedup = 2.0\n[curve.terms]\nstep_ms = 5.0\n").unwrap();
         let path = file.display().to_string();
         assert_eq!(load_timing(&path).unwrap().speedup, 2.0);
+
         std::fs::write(&file, "speedup = -2.0\n").unwrap();
         assert!(
             load_timing(&path)

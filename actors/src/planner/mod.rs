@@ -385,6 +385,7 @@ impl PlannerState {
                 return;
             }
         };
+
         self.record_result(model, result);
     }
 

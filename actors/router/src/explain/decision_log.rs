@@ -83,6 +83,7 @@ impl LogEntry {
                 .collect(),
             ..row.score.clone()
         };
+
         DecisionRecord {
             candidates: self.rows.iter().map(to_candidate).collect(),
             request: self.header.request,

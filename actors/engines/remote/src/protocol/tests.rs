@@ -358,6 +358,7 @@ fn vllm_invalid_events_are_reported() {
             .to_string()
             .contains("0.10.2")
     );
+
     let invalid = json!({"choices": [{"text": "Hi", "finish_reason": null, "token_ids": [1, -5]}]});
     assert!(
         parser
@@ -366,6 +367,7 @@ fn vllm_invalid_events_are_reported() {
             .to_string()
             .contains("invalid token id -5")
     );
+
     let aborted = json!({"choices": [{"text": "", "finish_reason": "abort", "token_ids": []}]});
     assert!(
         parser
@@ -374,6 +376,7 @@ fn vllm_invalid_events_are_reported() {
             .to_string()
             .contains("abort")
     );
+
     let error =
         json!({"error": {"message": "out of memory", "type": "InternalServerError", "code": 500}});
     let end = parser.parse_event(&error).expect("event should parse").end;

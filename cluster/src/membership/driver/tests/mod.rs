@@ -35,12 +35,14 @@ fn isolated_node_rejoins_with_and_without_seeds() {
             cluster.start(&format!("n{node}"), node, 1, &[0]);
         }
         cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
+
         cluster.partitioned.insert(address(isolated));
         cluster.run(60 * SECOND);
         assert!(
             cluster.nodes[isolated].driver.members().is_empty(),
             "seed {seed}: the isolated node must list no peers"
         );
+
         cluster.partitioned.clear();
         let healed = cluster.run_until(30 * SECOND, "healed", TestCluster::is_converged);
         println!("seed {seed}: node {isolated} back after {healed:?}");
@@ -350,12 +352,14 @@ fn process_and_host_failures_are_detected_in_time() {
         (8, 50, 0.2, 6),
     ] {
         let mut cluster = TestCluster::joined(seed, loss, n);
+
         cluster.kill(n - 1);
         let killed = cluster.run_until(
             limit * SECOND,
             "process failure detected",
             TestCluster::is_converged,
         );
+
         cluster.run(5 * SECOND);
         cluster.power_off(n - 2);
         let unplugged = cluster.run_until(
@@ -399,6 +403,7 @@ fn link_failure_hint_detects_crash_within_a_second() {
             TestCluster::is_converged,
         );
         println!("seed {seed}: {n} nodes: known after {elapsed:?}");
+
         // Reporting a connection failure for a healthy node, or for the wrong incarnation of it,
         // must not get that node declared down.
         for incarnation in [1, 7] {
@@ -408,6 +413,7 @@ fn link_failure_hint_detects_crash_within_a_second() {
                 .suspect_hint(&name("n2"), Incarnation(incarnation), now);
             cluster.apply_effects(1);
         }
+
         cluster.run(5 * SECOND);
         assert!(cluster.is_converged() && total_rejoins(&cluster) == 0);
     }
@@ -425,6 +431,7 @@ fn mass_failure_is_detected() {
                     cluster.power_off(node)
                 }
             }
+
             let elapsed = cluster.run_until(
                 limit * SECOND,
                 "all failures detected",
@@ -501,6 +508,7 @@ fn frozen_node_keeps_members_and_causes_no_false_positives() {
         cluster.freeze(4);
         cluster.run(60 * SECOND);
         assert_eq!(cluster.nodes[4].driver.member_count(), 9);
+
         cluster.thaw(4);
         let elapsed = cluster.run_until(
             5 * SECOND,
@@ -511,6 +519,7 @@ fn frozen_node_keeps_members_and_causes_no_false_positives() {
             cluster.run(SECOND / 2);
             assert!(cluster.is_converged(), "seed {seed}");
         }
+
         let frozen_rejoins = cluster.nodes[4].driver.identity().generation;
         assert_eq!(
             total_rejoins(&cluster),
