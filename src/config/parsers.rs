@@ -14,9 +14,7 @@ use itertools::Itertools;
 use starling_backend_remote::EngineProtocol;
 use starling_cluster::config::MAX_LABELS;
 use starling_cluster::discovery::MAX_LABEL_BYTES;
-use starling_cluster::membership::Seeds;
 use starling_kv_transport::TransportKind;
-use starling_router::policy::PolicyName;
 use tracing_subscriber::EnvFilter;
 
 use super::values::{ConnectorMode, EngineKind, HttpListener, ModelSource, NodeRoles};
@@ -223,11 +221,7 @@ pub(super) const ROLES: Custom<NodeRoles> =
 
 /// The last value of a repeated key wins.
 pub(super) const LABELS: Described<BTreeMap<String, String>> = Described(
-    || {
-        format!(
-            "up to {MAX_LABELS} comma-separated KEY=VALUE pairs with non-empty keys; keys and values at most {MAX_LABEL_BYTES} bytes"
-        )
-    },
+    || format!("up to {MAX_LABELS} KEY=VALUE pairs of at most {MAX_LABEL_BYTES} bytes per part"),
     |text| {
         let mut labels = BTreeMap::new();
         for pair in items(text) {
@@ -257,9 +251,8 @@ pub(super) const ADAPTERS: Described<Vec<String>> = Described(
 pub(super) const GROUP_NAME: Described<String> = Described(
     || format!("a name of 1 to {MAX_NAME_LEN} letters, digits and hyphens"),
     |text| {
-        word(text, MAX_NAME_LEN, |b| {
-            b.is_ascii_alphanumeric() || b == b'-'
-        })
+        let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+        word(text, MAX_NAME_LEN, is_valid)
     },
 );
 
@@ -342,10 +335,6 @@ pub(super) fn socket_address(text: &str) -> Option<SocketAddr> {
     })
 }
 
-pub(super) fn routable_address(text: &str) -> Option<SocketAddr> {
-    socket_address(text).filter(|address| !address.ip().is_unspecified())
-}
-
 pub(super) fn http_listener(text: &str) -> Option<HttpListener> {
     match text.trim() {
         "none" => Some(HttpListener::Disabled),
@@ -353,16 +342,7 @@ pub(super) fn http_listener(text: &str) -> Option<HttpListener> {
     }
 }
 
-pub(super) fn seeds(text: &str) -> Option<Vec<String>> {
-    list(text).filter(|seeds: &Vec<String>| Seeds::new(seeds).is_ok())
-}
-
 pub(super) fn parser_names<F: strum::VariantArray + Display>() -> String {
     let names = F::VARIANTS.iter().join(", ");
     format!("auto, none, {names}, or another vLLM name for one of these")
-}
-
-pub(super) fn policy_names() -> String {
-    let names = PolicyName::ALL.iter().map(|name| name.as_str()).join(", ");
-    format!("{names}, or a TOML table")
 }

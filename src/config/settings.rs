@@ -20,6 +20,7 @@ use starling_actors::planner::policy::PlannerMode;
 use starling_actors::planner::policy::load_predictor::PredictorKind;
 use starling_backend_cpu::{ActivationPrecision, KernelChoice};
 use starling_backend_remote::{BootstrapAddress, ServerUrl, ZmqEndpoint};
+use starling_cluster::membership::Seeds;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
 use starling_gateway::postprocess::tool_parsers::ToolFormat;
@@ -29,6 +30,7 @@ use starling_ids::{ModelId, NodeId};
 use starling_kv_transport::TransportKind;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::pass_through::ProcessingMode;
+use starling_router::policy::PolicyName;
 use starling_router::queue::QueueOrder;
 
 use self::DefaultValue::{Fixed, Unset};
@@ -202,10 +204,12 @@ settings! {
             join Unset("the local address that routes to the first seed, on a free port");
         /// Address that other nodes use to reach this node; port 0 means the bound port
         advertise: Option<SocketAddr> = "advertise" "ADDR",
-            optional("an address with a port that is not 0.0.0.0 or [::]", routable_address), Unset("the bind address");
+            optional("an address with a port that is not 0.0.0.0 or [::]", |text| socket_address(text).filter(|address| !address.ip().is_unspecified())),
+            Unset("the bind address");
         /// Seed nodes to join; DNS names and seed files are resolved again on every attempt
         seeds: Vec<String> = "seeds" "SEED,...",
-            Custom("a comma-separated list of HOST:PORT, [IPV6]:PORT or file:PATH (one seed per line, # starts a comment)", seeds),
+            Custom("a comma-separated list of HOST:PORT, [IPV6]:PORT or file:PATH (one seed per line, # starts a comment)",
+                |text| list(text).filter(|seeds: &Vec<String>| Seeds::new(seeds).is_ok())),
             Unset("none"), join Unset("the arguments of `starling join`");
         /// File containing the shared cluster key (mode 0600, or at most 0640 if root owns it)
         key_file: Option<PathBuf> = "key-file" "FILE", optional("a path to a key file", path),
@@ -376,7 +380,8 @@ settings! {
     "Routing" {
         /// Routing policy; the default is KV-aware and minimizes estimated latency. Use the same
         /// policy on all routers
-        policy: String = "policy" "POLICY", Described(policy_names, from_str), Fixed("starling");
+        policy: String = "policy" "POLICY",
+            Described(|| PolicyName::ALL.map(PolicyName::as_str).join(", ") + ", or a TOML table", from_str), Fixed("starling");
         /// Request header that identifies a session for session affinity
         session_header: String = "session-header" "HEADER", HEADER_NAME, Fixed("x-session-id");
         /// Routing decisions per second per model above which the number of router shards doubles

@@ -6,9 +6,6 @@ use super::{ConfigError, TimingFileError};
 
 /// Loads the latency model `analytical` (alias `terms`), `dynamo` (alias `published`), or one from
 /// a TOML file.
-///
-/// # Errors
-/// Fails if the file is unreadable or invalid.
 pub(crate) fn load_timing(text: &str) -> Result<TimingModel, ConfigError> {
     let load = || -> Result<_, TimingFileError> {
         let timing = match text {

@@ -42,12 +42,9 @@ impl FromStr for WorkerRole {
     type Err = ParseRoleError;
 
     fn from_str(text: &str) -> Result<Self, ParseRoleError> {
-        match text {
-            "both" => Ok(Self::Both),
-            "prefill" => Ok(Self::Prefill),
-            "decode" => Ok(Self::Decode),
-            other => Err(ParseRoleError(other.to_owned())),
-        }
+        let roles = [Self::Both, Self::Prefill, Self::Decode];
+        let found = roles.into_iter().find(|role| role.to_string() == text);
+        found.ok_or_else(|| ParseRoleError(text.to_owned()))
     }
 }
 

@@ -222,17 +222,12 @@ fn unreachable_error(options: &HubOptions, model: &HubModel, reason: NetworkErro
 
 /// Hides the credentials and query of a URL, which need not be valid.
 pub fn redact_url(url: &str) -> String {
-    let scheme = ["http://", "https://"]
-        .into_iter()
-        .find(|scheme| url.starts_with(scheme));
-    let (start, user) = url.rfind('@').map_or((0, ""), |at| (at + 1, "REDACTED@"));
-    let (end, query) = url
-        .find('?')
-        .map_or((url.len(), ""), |at| (at, "?REDACTED"));
+    let (start, user) = url.rfind('@').map_or((0, ""), |i| (i + 1, "REDACTED@"));
+    let (end, query) = url.find('?').map_or((url.len(), ""), |i| (i, "?REDACTED"));
 
-    let scheme = scheme.filter(|_| start > 0).unwrap_or_default();
+    let scheme_len = url[..start.min(end)].find("://").map_or(0, |i| i + 3);
     let address = url.get(start..end).unwrap_or_default();
-    format!("{scheme}{user}{address}{query}")
+    format!("{}{user}{address}{query}", &url[..scheme_len])
 }
 
 fn header(headers: &HeaderMap, name: &str) -> Option<String> {
