@@ -401,6 +401,8 @@ impl<'a> EngineLoop<'a> {
             EngineCommand::ReserveBlocks(request) => {
                 if let Some(kv) = self.engine.kv() {
                     transfer_blocks::reserve(kv, &self.args.release_queue, *request);
+                } else {
+                    request.reply.send(None).ok();
                 }
             }
             EngineCommand::ImportBlocks(mut import) => {
