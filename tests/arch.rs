@@ -133,6 +133,7 @@ const IO_FREE: &[&str] = &[
     "kv/transport/src/descriptor.rs",
     "kv/transport/src/error.rs",
     "kv/transport/src/grant.rs",
+    "kv/transport/src/kind.rs",
     "kv/transport/src/protocol.rs",
     "kv/transport/src/range_lock.rs",
     "kv/transport/src/server_backend.rs",

@@ -132,7 +132,10 @@ impl Batch {
     pub(crate) fn validate(&self) -> Result<(), TransferError> {
         let pages = self.pages.len();
         if pages > MAX_PAGES {
-            return Err(TransferError::TooManyPages { pages });
+            return Err(TransferError::TooManyPages {
+                pages,
+                limit: MAX_PAGES,
+            });
         }
 
         let is_invalid = |page: &Page| {

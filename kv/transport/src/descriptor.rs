@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::batch::RegionId;
 use crate::error::{ConnectError, TransferError};
 use crate::grant::GrantToken;
+use crate::kind::TransportKind;
 use crate::tls::TlsCredentials;
 
 /// Data plane protocol version. Peers must match exactly.
@@ -23,47 +24,6 @@ pub const PROTOCOL_VERSION: u16 = 3;
 #[derive(derive_more::Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[debug("HostId({_0:032x})")]
 pub struct HostId(pub u128);
-
-/// Identifies a KV transport.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[derive(derive_more::Display)]
-#[display("{}", self.name())]
-pub enum TransportKind {
-    /// In-process copy.
-    Mem,
-    /// Shared memory between processes on one machine.
-    Shm,
-    /// UCX one-sided operations or active messages.
-    Ucx,
-    /// TCP with mutual TLS.
-    Tcp,
-    /// TCP without encryption.
-    #[serde(rename = "tcp-plaintext")]
-    TcpPlaintext,
-    /// A transport added by a newer version.
-    #[serde(other)]
-    Unknown,
-}
-
-impl TransportKind {
-    /// The name used in configuration, metric labels and CLI output.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Mem => "mem",
-            Self::Shm => "shm",
-            Self::Ucx => "ucx",
-            Self::Tcp => "tcp",
-            Self::TcpPlaintext => "tcp-plaintext",
-            Self::Unknown => "unknown",
-        }
-    }
-
-    /// Whether KV blocks can cross a network in plaintext.
-    pub const fn is_unencrypted(self) -> bool {
-        matches!(self, Self::Ucx | Self::TcpPlaintext)
-    }
-}
 
 /// A transport and address at which a region is available.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,8 +7,7 @@ use rustix::io::Errno;
 use thiserror::Error;
 use ucx_sys::{LoadError, UcxError};
 
-use crate::batch::MAX_PAGES;
-use crate::descriptor::TransportKind;
+use crate::kind::TransportKind;
 
 /// The reason a data plane request was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -106,11 +105,13 @@ pub enum TransferError {
     /// The request was rejected.
     #[error("rejected: {0}")]
     Rejected(#[from] PeerRejection),
-    /// A batch has more than [`MAX_PAGES`] pages.
-    #[error("batch of {pages} pages exceeds the limit of {MAX_PAGES}")]
+    /// A batch has more than [`MAX_PAGES`](crate::MAX_PAGES) pages.
+    #[error("batch of {pages} pages exceeds the limit of {limit}")]
     TooManyPages {
         /// Pages in the batch.
         pages: usize,
+        /// The most pages that a batch may have.
+        limit: usize,
     },
     /// A batch does not have one checksum per page.
     #[error("batch of {pages} pages has {checksums} checksums")]

@@ -8,12 +8,11 @@ use std::sync::Arc;
 use ucx_sys::Version;
 
 use crate::batch::RegionId;
-use crate::descriptor::{
-    HostId, PROTOCOL_VERSION, RegionDescriptor, TransportKind, TransportOffer,
-};
+use crate::descriptor::{HostId, PROTOCOL_VERSION, RegionDescriptor, TransportOffer};
 use crate::error::{PeerRejection, TransferError};
 use crate::grant::{GrantTable, GrantToken};
 use crate::in_process::InProcessTransport;
+use crate::kind::TransportKind;
 use crate::region::Region;
 use crate::server::TcpEndpoint;
 use crate::server_state::Host;

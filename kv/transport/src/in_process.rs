@@ -8,8 +8,9 @@ use std::time::Instant;
 
 use crate::batch::{Batch, RegionId};
 use crate::checksum::verify_page;
-use crate::descriptor::{RegionDescriptor, TransportKind};
+use crate::descriptor::RegionDescriptor;
 use crate::error::{ConnectError, TransferError};
+use crate::kind::TransportKind;
 use crate::region::Region;
 use crate::server_state::Host;
 use crate::session::{Session, TransportClient};

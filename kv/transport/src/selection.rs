@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use crate::Fabric;
 use crate::batch::{Batch, Page};
-use crate::descriptor::{RegionDescriptor, TransportKind};
+use crate::descriptor::RegionDescriptor;
 use crate::error::{ConnectError, TransferError};
+use crate::kind::TransportKind;
 use crate::region::Region;
 use crate::server_state::{Host, PROBE_BYTES, PROBE_REGION};
 use crate::session::Session;

@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 
 use crate::batch::Batch;
 use crate::deadline_io::{WakeEvent, spin_until};
-use crate::descriptor::TransportKind;
 use crate::error::{PeerRejection, TransferError};
+use crate::kind::TransportKind;
 use crate::transfer_handle::{Transfer, TransferProgress, TransferStats};
 
 /// Maximum number of queued batches per session.

@@ -20,9 +20,10 @@ use rustix::io;
 
 use crate::batch::{Batch, RegionId};
 use crate::deadline_io::is_closed;
-use crate::descriptor::{HostId, RegionDescriptor, TransportKind};
+use crate::descriptor::{HostId, RegionDescriptor};
 use crate::error::{ConnectError, PeerRejection, TransferError};
 use crate::in_process::copy_pages;
+use crate::kind::TransportKind;
 use crate::protocol::{Op, RESPONSE_BYTES, decode_response};
 use crate::region::Region;
 use crate::session::{Session, TransportClient};

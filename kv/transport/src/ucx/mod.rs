@@ -40,8 +40,9 @@ use ucx_sys::{Context, Library, MemoryRegistration, UcxError, Version};
 
 use crate::Transport;
 use crate::batch::RegionId;
-use crate::descriptor::{RegionDescriptor, TransportKind};
+use crate::descriptor::RegionDescriptor;
 use crate::error::{ConnectError, TransferError};
+use crate::kind::TransportKind;
 use crate::region::Region;
 use crate::server_backend::ServerBackend;
 use crate::server_state::{Host, PROBE_BYTES, PROBE_REGION};
