@@ -17,10 +17,10 @@ use starling_telemetry::request_span;
 use tokio::time::timeout;
 use tracing::field::Empty;
 
-use super::agent::connector::KvPoolHandle;
 use super::agent::layout_conversion::LayoutConversion;
 use super::agent::lease_guards::ConsumerLease;
 use super::agent::message::{ConsumerOp, LeaseEvent, TransferRoute};
+use super::agent::pool_handle::KvPoolHandle;
 use super::lease::consumer::ConsumerLeaseSpec;
 use super::lease::producer::{LeaseOp, LeaseRequest};
 use super::lease::{LeaseOutcome, ProducerLeaseId, TransferPeer};

@@ -16,7 +16,7 @@ mod tests;
 pub(crate) mod wire;
 
 pub(crate) use agent::TransferAgent;
-pub(crate) use agent::connector::{KvPoolHandle, TransferAgentHandle};
+pub(crate) use agent::pool_handle::{KvPoolHandle, TransferAgentHandle};
 pub(crate) use consumer::{PullEvent, PullRequest, pull_blocks};
 pub(crate) use lease::{LeaseOutcome, TransferPeer};
 pub(crate) use producer::{ProducerTask, serve_lease};

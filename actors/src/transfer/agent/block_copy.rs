@@ -11,10 +11,10 @@ use starling_kv_transport::{Batch, Page, PeerRejection, TransferError};
 use starling_metrics::Metric;
 use tokio::sync::watch;
 
-use super::connector::KvPoolHandle;
 use super::data_plane::run_blocking;
 use super::layout_conversion::LayoutConversion;
 use super::message::{AgentMsg, ConsumerOp, TableId, TransferRoute};
+use super::pool_handle::KvPoolHandle;
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::transfer::lease::consumer::BlockCopy;
 use crate::transfer::lease::{ConsumerLeaseId, LeaseOutcome};

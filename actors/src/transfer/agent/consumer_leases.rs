@@ -10,9 +10,9 @@ use starling_metrics::Metric;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 
 use super::block_copy::{InflightTransfer, TransferSource, run_transfer};
-use super::connector::KvPoolHandle;
 use super::lease_guards::ConsumerLease;
 use super::message::{ConsumerOp, LeaseEvent, TableId};
+use super::pool_handle::KvPoolHandle;
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::transfer::lease::consumer::{ConsumerCore, ConsumerEffect, ConsumerLeaseSpec};
 use crate::transfer::lease::{ConsumerLeaseId, LeaseLimits, LeaseOutcome, TransferPeer};

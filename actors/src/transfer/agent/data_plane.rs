@@ -18,8 +18,8 @@ use starling_router::catalog::EPOCH_LABEL;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::connector::KvPoolHandle;
 use super::message::{AgentMsg, OpenProducer};
+use super::pool_handle::KvPoolHandle;
 use super::sessions::{ConnectResult, SessionCache};
 use crate::transfer::lease::TransferPeer;
 

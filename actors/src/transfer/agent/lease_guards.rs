@@ -7,8 +7,8 @@ use ractor::RpcReplyPort;
 use starling_kv_transport::RegionDescriptor;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 
-use super::connector::TransferAgentHandle;
 use super::message::{AgentMsg, ConsumerOp, LeaseEvent, ProducerOp, TableId};
+use super::pool_handle::TransferAgentHandle;
 use crate::transfer::lease::{ConsumerLeaseId, LeaseClosed, LeaseOutcome, ProducerLeaseId};
 
 /// A lease under which a peer reads local blocks.

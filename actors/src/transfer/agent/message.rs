@@ -16,9 +16,9 @@ use starling_ids::AttemptId;
 use starling_kv_transport::{GrantToken, RegionDescriptor, RegionId, Session, TransferError};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::connector::KvPoolHandle;
 use super::layout_conversion::LayoutConversion;
 use super::lease_guards::{ConsumerLease, ProducerLease};
+use super::pool_handle::KvPoolHandle;
 use super::sessions::ConnectResult;
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::transfer::lease::consumer::{BlockCopy, ConsumerLeaseSpec};

@@ -9,12 +9,12 @@
 //! reserved blocks return to their engines once the transports have stopped using them.
 
 mod block_copy;
-pub(super) mod connector;
 mod consumer_leases;
 mod data_plane;
 pub(super) mod layout_conversion;
 pub(super) mod lease_guards;
 pub(super) mod message;
+pub(super) mod pool_handle;
 mod producer_leases;
 pub(super) mod sessions;
 
@@ -22,10 +22,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use connector::{KvPoolHandle, TransferAgentHandle};
 use consumer_leases::ConsumerLeases;
 use data_plane::DataPlane;
 use message::{AgentMsg, OpenProducer, TableId};
+use pool_handle::{KvPoolHandle, TransferAgentHandle};
 use producer_leases::ProducerLeases;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::supervision::TaskOwner;

@@ -11,9 +11,9 @@ use starling_kv_transport::{Grant, GrantTable, GrantToken, RegionDescriptor, Reg
 use starling_metrics::Metric;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::connector::KvPoolHandle;
 use super::lease_guards::ProducerLease;
 use super::message::{ProducerOp, TableId};
+use super::pool_handle::KvPoolHandle;
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::transfer::lease::producer::{
     LeaseRejection, LeaseRequest, ProducerCore, ProducerEffect,

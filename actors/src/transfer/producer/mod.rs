@@ -24,9 +24,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::Span;
 
-use super::agent::connector::KvPoolHandle;
 use super::agent::lease_guards::ProducerLease;
 use super::agent::message::ProducerOp;
+use super::agent::pool_handle::KvPoolHandle;
 use super::lease::producer::LeaseOp;
 use super::lease::{GrantedBlock, LeaseLimits, LeaseOutcome};
 use super::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMsg};

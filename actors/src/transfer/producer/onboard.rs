@@ -20,7 +20,7 @@ use tokio::sync::{SemaphorePermit, mpsc};
 use super::ProducerTask;
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::handle::EngineHandle;
-use crate::transfer::agent::connector::KvPoolHandle;
+use crate::transfer::agent::pool_handle::KvPoolHandle;
 use crate::transfer::lease::GrantedBlock;
 
 /// Time limit for reading one prefix. The consumer may give up earlier.
