@@ -123,7 +123,7 @@ pub struct SnapshotPart {
     pub blocks: Vec<(Option<BlockHash>, BlockHash)>,
     /// The tier that stores the blocks.
     pub tier: Tier,
-    /// The [`EventPosition::epoch`] to use when resuming the stream; 0 if resuming is unsupported.
+    /// The [`EventPosition::epoch`] to use when resuming the stream.
     pub epoch: u64,
 }
 

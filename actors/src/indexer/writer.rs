@@ -54,9 +54,8 @@ struct TrackedWorker {
     snapshot_parts: [Vec<(Option<BlockHash>, BlockHash)>; Tier::ALL.len()],
     /// Position in the event sequence; `None` until the snapshot is complete.
     cursor: Option<EventCursor>,
-    /// Identifies the engine instance that `cursor` refers to and changes on engine restart. 0 if
-    /// the worker does not support resuming.
-    epoch: u64,
+    /// Identifies the engine instance that `cursor` refers to and changes on engine restart.
+    epoch: Option<u64>,
     /// Whether a replay has been requested for the current sequence gap.
     replay_requested: bool,
     /// Blocks of a partially received bucket.
@@ -101,7 +100,7 @@ impl IndexWriter {
             incarnation,
             snapshot_parts: Default::default(),
             cursor: None,
-            epoch: 0,
+            epoch: None,
             replay_requested: false,
             bucket_blocks: Vec::new(),
             approx_index: None,
@@ -188,15 +187,13 @@ impl IndexWriter {
         worker: &WorkerId,
         token: SubscriptionToken,
     ) -> Option<EventPosition> {
-        let tracked = self
-            .worker_mut(worker, token)
-            .ok()
-            .filter(|tracked| tracked.epoch > 0)?;
-        let cursor = tracked.cursor.as_ref()?;
+        let tracked = self.worker_mut(worker, token).ok()?;
+        let (cursor, epoch) = tracked.cursor.as_ref().zip(tracked.epoch)?;
+
         // Fall back to a snapshot if a replay did not close the gap.
         let already_requested = std::mem::replace(&mut tracked.replay_requested, cursor.has_gap());
         (!(already_requested && cursor.has_gap())).then(|| EventPosition {
-            epoch: tracked.epoch,
+            epoch,
             seq: cursor.next_seq(),
         })
     }
@@ -219,7 +216,7 @@ impl IndexWriter {
         let mut cursor = EventCursor::new(tracked.incarnation);
         cursor.finish_resync(part.incarnation, part.seq)?;
         tracked.cursor = Some(cursor);
-        tracked.epoch = part.epoch;
+        tracked.epoch = Some(part.epoch);
 
         if had_estimate {
             // The engine may have restarted with an empty cache.
