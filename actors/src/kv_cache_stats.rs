@@ -79,7 +79,7 @@ pub(crate) fn collect_tier_stats(
         rejected: load.rejected + load.dropped,
         errors: load.read_errors + load.corrupt + load.write_errors,
         timeouts: stats.timeouts,
-        bytes_per_second: load.bytes_per_second,
+        bytes_per_second: load.bytes_per_second.unwrap_or(0.0),
         ..device.clone()
     };
 

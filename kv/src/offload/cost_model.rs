@@ -113,18 +113,15 @@ impl FetchCostModel {
         }
     }
 
-    /// Returns a tier's read throughput, or 0 until measured.
-    pub(super) fn bytes_per_second(&self, tier: Tier) -> f64 {
+    /// Returns a tier's read throughput, or `None` until measured.
+    pub(super) fn bytes_per_second(&self, tier: Tier) -> Option<f64> {
         let rate = match tier {
-            Tier::Device => return 0.0,
+            Tier::Device => return None,
             Tier::Host => self.host,
             Tier::Disk => self.disk,
         };
-        if rate.measured {
-            f64::from(1 << 20) * 1e3 / rate.ms.max(1e-9)
-        } else {
-            0.0
-        }
+        rate.measured
+            .then(|| f64::from(1 << 20) * 1e3 / rate.ms.max(1e-9))
     }
 
     /// Estimates the time to fetch one block from `tier`.

@@ -132,8 +132,8 @@ pub struct TierUsage {
     pub corrupt: u64,
     /// Failed block or index writes.
     pub write_errors: u64,
-    /// Recent read throughput; 0 until measured.
-    pub bytes_per_second: f64,
+    /// Recent read throughput; `None` until measured.
+    pub bytes_per_second: Option<f64>,
     /// Expected time to onboard one block. Uses a default until measured.
     pub block_ms: f64,
 }

@@ -151,7 +151,7 @@ fn host_spills_to_disk_and_both_serve_fetches() {
     assert_eq!(store.plan_fetch(&hashes).map(|plan| plan.blocks), Some(6));
     assert_intact(&fetch(&store, 1, &hashes), 0);
     wait_idle(&store);
-    assert!(store.stats().disk.bytes_per_second > 0.0);
+    assert!(store.stats().disk.bytes_per_second > Some(0.0));
 
     let mut published: HashMap<Tier, Vec<BlockHash>> = HashMap::new();
     for event in store.take_events() {

@@ -115,7 +115,6 @@ impl HostCache {
 
         let usage = TierUsage {
             max_blocks,
-            bytes_per_second: DEFAULT_BANDWIDTH,
             ..TierUsage::default()
         };
         Ok(Self {
@@ -204,7 +203,7 @@ impl HostCache {
         self.usage.fetched += num_blocks as u64;
         let measured = num_blocks as f64 * self.memory.block_bytes as f64 / elapsed.as_secs_f64();
         if measured.is_normal() {
-            let average = &mut self.usage.bytes_per_second;
+            let average = self.usage.bytes_per_second.get_or_insert(DEFAULT_BANDWIDTH);
             *average += BANDWIDTH_SMOOTHING * (measured - *average);
         }
     }
@@ -212,13 +211,16 @@ impl HostCache {
     pub(super) fn stats(&self) -> OffloadStats {
         let counts = self.pool.counts();
         let block_bytes = self.memory.block_bytes;
+        let bandwidth = self.usage.bytes_per_second.unwrap_or(DEFAULT_BANDWIDTH);
         let disk_stats = self.disk.as_ref().map(OffloadStore::stats);
+
         OffloadStats {
             block_bytes,
             lookups: self.num_lookups,
             host: TierUsage {
                 blocks: u64::from(counts.ready + counts.pinned),
-                block_ms: 1e3 * block_bytes as f64 / self.usage.bytes_per_second,
+                bytes_per_second: Some(bandwidth),
+                block_ms: 1e3 * block_bytes as f64 / bandwidth,
                 ..self.usage
             },
             ..disk_stats.unwrap_or_default()
