@@ -14,6 +14,7 @@ from harness.scripted_server import Reply, ScriptedServer, chunk, usage
 THINK_ID = 3
 END_THINK_ID = 4
 EOS_ID = 2
+OPEN_BRACE_ID = 107
 NEWLINE_ID = 198
 YES_ID = 10407
 
@@ -101,7 +102,9 @@ def test_grammar_begins_after_reasoning(cluster: Cluster, flags: list[str]) -> N
     for is_open, bias in [
         (True, {END_THINK_ID: 100}),
         (False, {THINK_ID: 100, END_THINK_ID: 70}),
-        (False, {YES_ID: 100, THINK_ID: -100}),
+        # Only the grammar keeps "yes" out. The brace must come next, or the model may spell
+        # "<think>" with ordinary tokens.
+        (False, {YES_ID: 100, OPEN_BRACE_ID: 50, THINK_ID: -100}),
     ]:
         reply = message(
             node,
