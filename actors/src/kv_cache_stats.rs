@@ -18,8 +18,8 @@ pub struct CacheTierStats {
     pub blocks: u64,
     /// Capacity in blocks.
     pub max_blocks: u64,
-    /// Size of one block; 0 if unknown.
-    pub block_bytes: u64,
+    /// Size of one block; `None` without offloading.
+    pub block_bytes: Option<u64>,
     /// For the device tier, prompt tokens looked up. For offload tiers, blocks looked up after a
     /// device miss.
     pub lookups: u64,
@@ -35,8 +35,8 @@ pub struct CacheTierStats {
     pub errors: u64,
     /// Requests that timed out waiting for offloaded blocks and recomputed them.
     pub timeouts: u64,
-    /// Bandwidth of loading blocks from this tier to the device; 0 until measured.
-    pub bytes_per_second: f64,
+    /// Bandwidth of loading blocks from this tier to the device; `None` until measured.
+    pub bytes_per_second: Option<f64>,
 }
 
 impl CacheTierStats {
@@ -57,7 +57,7 @@ pub(crate) fn collect_tier_stats(
         tier: "device".to_owned(),
         blocks: u64::from(load.blocks_pinned) + u64::from(load.blocks_cached),
         max_blocks: u64::from(load.blocks_total),
-        block_bytes: stats.map_or(0, |stats| stats.block_bytes),
+        block_bytes: stats.map(|stats| stats.block_bytes),
         lookups: load.tokens_cached + load.tokens_prefilled,
         hits: load.tokens_cached,
         stored: 0,
@@ -65,7 +65,7 @@ pub(crate) fn collect_tier_stats(
         rejected: 0,
         errors: 0,
         timeouts: 0,
-        bytes_per_second: 0.0,
+        bytes_per_second: None,
     };
 
     let offload_row = |stats: &OffloadStats, tier: &str, load: &TierUsage| CacheTierStats {
@@ -79,7 +79,7 @@ pub(crate) fn collect_tier_stats(
         rejected: load.rejected + load.dropped,
         errors: load.read_errors + load.corrupt + load.write_errors,
         timeouts: stats.timeouts,
-        bytes_per_second: load.bytes_per_second.unwrap_or(0.0),
+        bytes_per_second: load.bytes_per_second,
         ..device.clone()
     };
 

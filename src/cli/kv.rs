@@ -63,20 +63,22 @@ impl KvArgs {
 fn format_row(row: &CacheTierStats) -> [String; 11] {
     let is_offload_tier = row.tier != "device";
     let offload_cell = |value: u64| table::or_dash(is_offload_tier.then_some(value));
-    let size = row.blocks as f64 * row.block_bytes as f64;
-    let bandwidth = row.bytes_per_second;
+    let size = row
+        .block_bytes
+        .map(|bytes| row.blocks as f64 * bytes as f64);
+    let bandwidth = row.bytes_per_second.map(format_bytes);
     [
         row.worker.clone(),
         row.tier.clone(),
         row.blocks.to_string(),
         row.max_blocks.to_string(),
-        table::or_dash((row.block_bytes > 0).then(|| format_bytes(size))),
+        table::or_dash(size.map(format_bytes)),
         table::or_dash(row.hit_rate().map(|rate| format!("{:.1} %", rate * 100.0))),
         offload_cell(row.stored),
         offload_cell(row.evicted + row.rejected),
         offload_cell(row.errors),
         offload_cell(row.timeouts),
-        table::or_dash((bandwidth > 0.0).then(|| format!("{}/s", format_bytes(bandwidth)))),
+        table::or_dash(bandwidth.map(|bytes| format!("{bytes}/s"))),
     ]
 }
 

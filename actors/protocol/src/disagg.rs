@@ -49,20 +49,21 @@ impl FromStr for WorkerRole {
 }
 
 /// A worker's reported rate for inbound KV transfers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct KvTransferRate {
-    /// Size of one KV block; 0 if the engine does not support transfers.
+    /// Size of one KV block.
     pub block_bytes: u64,
     /// Estimated bandwidth to the worker's node.
     pub bytes_per_ms: f64,
 }
 
 impl KvTransferRate {
-    /// Estimates the time to transfer `blocks` blocks. Returns `None` if transfers are unavailable.
+    /// Estimates the time to transfer `blocks` blocks. Returns `None` unless the bandwidth is
+    /// positive.
     pub fn transfer_ms(&self, blocks: u32) -> Option<f64> {
-        let can_transfer = self.block_bytes > 0 && self.bytes_per_ms > 0.0;
         // Block sizes are far below 2^52 bytes, so the cast to `f64` is exact.
-        can_transfer.then(|| self.block_bytes as f64 * f64::from(blocks) / self.bytes_per_ms)
+        let bytes = self.block_bytes as f64 * f64::from(blocks);
+        (self.bytes_per_ms > 0.0).then(|| bytes / self.bytes_per_ms)
     }
 }
 

@@ -116,8 +116,8 @@ pub struct LoadReport {
     pub heartbeat_age_ms: u64,
     /// Requests admitted since the worker last started. `load` includes the unfinished ones.
     pub admitted: u64,
-    /// Inbound KV transfer rate.
-    pub transfer_rate: KvTransferRate,
+    /// Inbound KV transfer rate; `None` if the engine does not support transfers.
+    pub transfer_rate: Option<KvTransferRate>,
     /// Offload tier read times; `None` without offloading.
     pub tiers: Option<TierRates>,
 }
@@ -158,7 +158,7 @@ mod tests {
             rates: None,
             heartbeat_age_ms: 0,
             admitted: 0,
-            transfer_rate: KvTransferRate::default(),
+            transfer_rate: None,
             tiers: None,
         }
     }

@@ -39,7 +39,6 @@ use handlers::native_prefill::NativePrefillHandler;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::supervision::TaskOwner;
-use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::endpoints;
 use starling_protocol::load::{EngineLoad, LoadReport};
 use starling_protocol::model::ModelVersion;
@@ -264,7 +263,7 @@ fn initial_load_report(worker: &WorkerContext) -> LoadReport {
         rates: None,
         heartbeat_age_ms: 0,
         admitted: 0,
-        transfer_rate: KvTransferRate::default(),
+        transfer_rate: None,
         tiers: None,
     }
 }

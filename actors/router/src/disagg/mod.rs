@@ -109,7 +109,7 @@ fn plan_remote_prefill(
         let terms = scorer.cost_terms(ctx, slot);
         let missing_blocks = blocks.saturating_sub(ctx.hits[slot]);
         let transfer_ms = workers.reports[slot]
-            .transfer_rate
+            .transfer_rate?
             .transfer_ms(missing_blocks)?;
         Some(terms.slot_wait + terms.kv_wait + transfer_ms + OVERHEAD_MS)
     };
@@ -164,7 +164,7 @@ fn has_long_prefill(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
 /// Returns whether a worker may take part in a KV transfer for this request.
 fn can_transfer(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
     ctx.workers.health[slot] == WorkerHealth::Healthy
-        && ctx.workers.reports[slot].transfer_rate.block_bytes > 0
+        && ctx.workers.reports[slot].transfer_rate.is_some()
         && !ctx.is_excluded(slot)
         && tolerates_taints(ctx, slot)
 }

@@ -167,7 +167,7 @@ fn pull_options<'a>(
 
             let reads = offloaded.plan_reads(tiers, local_blocks, blocks);
             let transfer_ms = workers.reports[consumer]
-                .transfer_rate
+                .transfer_rate?
                 .transfer_ms(extra_blocks)?;
             let cost_ms = transfer_ms.max(reads.duration_ms) + reads.wait_ms + OVERHEAD_MS;
 

@@ -44,10 +44,10 @@ fn router_with_policy(policy: PolicyName, roles: &[WorkerRole]) -> ModelRouter {
 }
 
 fn report_load(router: &mut ModelRouter, index: u16, prefill_tokens: u64) {
-    let transfer_rate = KvTransferRate {
+    let transfer_rate = Some(KvTransferRate {
         block_bytes: 368_640,
         bytes_per_ms: 2e6,
-    };
+    });
     let report = ReportedLoad {
         prefill_tokens,
         transfer_rate,
@@ -366,10 +366,10 @@ fn rebalance_selects_each_request_once_and_records_it() {
         role: WorkerRole::Both,
     };
     router.add_worker(&worker(1), Incarnation(1), limits, WorkerHealth::Healthy);
-    let transfer_rate = KvTransferRate {
+    let transfer_rate = Some(KvTransferRate {
         block_bytes: 368_640,
         bytes_per_ms: 2e6,
-    };
+    });
     for (index, running) in [(0, 12), (1, 0)] {
         router.update_load(
             &worker(index),

@@ -159,10 +159,10 @@ mod tests {
     fn new_router() -> ModelRouter {
         let policy = PolicyConfig::default().build().expect("valid policy");
         let mut router = ModelRouter::new(policy, 1);
-        let transfer_rate = KvTransferRate {
+        let transfer_rate = Some(KvTransferRate {
             block_bytes: 1_000,
             bytes_per_ms: 1e6,
-        };
+        });
 
         for index in 0..2 {
             let limits = WorkerLimits {

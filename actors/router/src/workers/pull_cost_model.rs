@@ -17,8 +17,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3);
 /// Local estimates of transfer and prefill speed.
 #[derive(Debug, Clone, Copy)]
 pub struct PullCostModel {
-    /// The block size and inbound bandwidth.
-    pub link: KvTransferRate,
+    /// The block size and inbound bandwidth; `None` if unknown.
+    pub link: Option<KvTransferRate>,
     /// `None` until measured.
     pub rates: Option<StepRates>,
     /// Tokens per block.
@@ -34,7 +34,8 @@ impl PullCostModel {
     /// estimates, the router's decision to pull stands.
     pub fn pull_timeout(&self, blocks: u32) -> Option<Duration> {
         let rates = self.rates.filter(StepRates::has_prefill_rate);
-        let (Some(rates), Some(transfer_ms)) = (rates, self.link.transfer_ms(blocks)) else {
+        let transfer_ms = self.link.and_then(|link| link.transfer_ms(blocks));
+        let (Some(rates), Some(transfer_ms)) = (rates, transfer_ms) else {
             return Some(MAX_TIMEOUT);
         };
         let tokens = f64::from(blocks) * f64::from(self.block_size);
@@ -69,7 +70,7 @@ mod tests {
             bytes_per_ms,
         };
         PullCostModel {
-            link,
+            link: Some(link),
             rates: Some(rates),
             block_size: 16,
             max_num_batched_tokens: 256,

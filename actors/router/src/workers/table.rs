@@ -70,8 +70,8 @@ pub struct ReportedLoad {
     pub admitted: u64,
     /// Learned step rates; `None` during warmup.
     pub rates: Option<StepRates>,
-    /// Block size and inbound bandwidth for KV transfers.
-    pub transfer_rate: KvTransferRate,
+    /// Block size and inbound bandwidth; `None` if the engine does not support KV transfers.
+    pub transfer_rate: Option<KvTransferRate>,
     /// Read rates of the offload tiers, if reported.
     pub tiers: Option<TierRates>,
 }
@@ -382,8 +382,8 @@ impl WorkerTable {
 
     pub(crate) fn update_load(&mut self, slot: WorkerSlot, report: ReportedLoad) {
         let old_rates = self.reports[slot].rates;
-        self.num_transfer_capable -= usize::from(self.reports[slot].transfer_rate.block_bytes > 0);
-        self.num_transfer_capable += usize::from(report.transfer_rate.block_bytes > 0);
+        self.num_transfer_capable -= usize::from(self.reports[slot].transfer_rate.is_some());
+        self.num_transfer_capable += usize::from(report.transfer_rate.is_some());
         self.reports[slot] = report;
         self.has_reported[slot] = true;
         if report.rates != old_rates {
@@ -429,7 +429,7 @@ impl WorkerTable {
         self.health[slot] = WorkerHealth::Vacant;
         self.num_dedicated -= usize::from(self.limits[slot].role != WorkerRole::Both);
         self.limits[slot] = WorkerLimits::default();
-        self.num_transfer_capable -= usize::from(self.reports[slot].transfer_rate.block_bytes > 0);
+        self.num_transfer_capable -= usize::from(self.reports[slot].transfer_rate.is_some());
         self.reports[slot] = ReportedLoad::default();
         self.has_reported[slot] = false;
         self.requests[slot] = 0;

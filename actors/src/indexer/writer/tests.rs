@@ -230,7 +230,7 @@ fn disconnected_draining_or_stalled_worker_is_unhealthy() {
         rates: None,
         heartbeat_age_ms: 0,
         admitted: 0,
-        transfer_rate: starling_protocol::disagg::KvTransferRate::default(),
+        transfer_rate: None,
         tiers: None,
     };
     writer

@@ -96,7 +96,7 @@ impl Worker {
             rates: None,
             heartbeat_age_ms: 0,
             admitted: 0,
-            transfer_rate: TRANSFER_RATE,
+            transfer_rate: Some(TRANSFER_RATE),
             tiers: None,
         });
         let (tier_stats_tx, tier_stats) = watch::channel(None);

@@ -176,7 +176,7 @@ pub(crate) async fn prepare_pull(
         }
         let limits = engine.limits.get();
         let cost_model = PullCostModel {
-            link,
+            link: Some(link),
             rates: engine.load.borrow().rates,
             block_size,
             max_num_batched_tokens: limits.map_or(1, |limits| limits.max_num_batched_tokens),

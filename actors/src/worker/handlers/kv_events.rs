@@ -143,9 +143,7 @@ fn encode_load_report(
     let mut report = load.borrow_and_update().clone();
     report.heartbeat_age_ms =
         u64::try_from(engine.watchdog.time_since_progress().as_millis()).unwrap_or(u64::MAX);
-    if let Some(kv) = worker.kv_pool_of(engine) {
-        report.transfer_rate = kv.link_estimate();
-    }
+    report.transfer_rate = worker.kv_pool_of(engine).map(|kv| kv.link_estimate());
     report.draining = worker.draining.load(Ordering::Relaxed);
     encode(&WorkerEvent::Load(report)).unwrap_or_default()
 }

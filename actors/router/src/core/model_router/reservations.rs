@@ -225,7 +225,7 @@ impl ModelRouter {
         let step = |running: u32| base_ms + f64::from(running) * rates.decode_ms_per_sequence;
 
         let can_receive =
-            workers.health[slot] == WorkerHealth::Healthy && report.transfer_rate.block_bytes > 0;
+            workers.health[slot] == WorkerHealth::Healthy && report.transfer_rate.is_some();
         Some(StepEstimate {
             slot,
             step_ms: step(report.running),

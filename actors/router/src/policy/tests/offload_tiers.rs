@@ -276,10 +276,10 @@ fn onboarded_tokens_are_not_counted_as_queued() {
 #[test]
 fn local_host_hit_beats_peer_pull() {
     let chain = hashes(7, 64);
-    let transfer_rate = KvTransferRate {
+    let transfer_rate = Some(KvTransferRate {
         block_bytes: 1 << 20,
         bytes_per_ms: 1.0e6,
-    };
+    });
 
     for (tiers, pulls) in [(None, true), (Some(TIERS), false)] {
         let mut fixture = IndexedFixture::new(PolicyName::Starling, [None, None]);
@@ -313,10 +313,10 @@ fn local_host_hit_beats_peer_pull() {
 #[test]
 fn pull_includes_only_tiers_faster_than_prefill() {
     let chain = hashes(8, 64);
-    let transfer_rate = KvTransferRate {
+    let transfer_rate = Some(KvTransferRate {
         block_bytes: 1 << 20,
         bytes_per_ms: 1.0e6,
-    };
+    });
     let slow = TierRates {
         disk_ms: 6.0,
         ..TIERS
@@ -402,14 +402,14 @@ fn disk_only_prefix_is_pulled_over_fast_link() {
 
     for (transfer_rate, pulls) in [
         (
-            KvTransferRate {
+            Some(KvTransferRate {
                 bytes_per_ms: 1.0e6,
                 ..slow_link
-            },
+            }),
             true,
         ),
-        (slow_link, false),
-        (KvTransferRate::default(), false),
+        (Some(slow_link), false),
+        (None, false),
     ] {
         let mut fixture = IndexedFixture::new(PolicyName::Starling, [None, None]);
         fixture.store(0, Tier::Disk, &chain);
