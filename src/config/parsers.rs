@@ -14,6 +14,7 @@ use itertools::Itertools;
 use starling_backend_remote::EngineProtocol;
 use starling_cluster::config::MAX_LABELS;
 use starling_cluster::discovery::MAX_LABEL_BYTES;
+use starling_gateway::ApiKeys;
 use starling_kv_transport::TransportKind;
 use tracing_subscriber::EnvFilter;
 
@@ -221,7 +222,12 @@ pub(super) const ROLES: Custom<NodeRoles> =
 
 /// The last value of a repeated key wins.
 pub(super) const LABELS: Described<BTreeMap<String, String>> = Described(
-    || format!("up to {MAX_LABELS} KEY=VALUE pairs of at most {MAX_LABEL_BYTES} bytes per part"),
+    || {
+        format!(
+            "up to {MAX_LABELS} comma-separated KEY=VALUE pairs with non-empty keys; keys and \
+             values at most {MAX_LABEL_BYTES} bytes"
+        )
+    },
     |text| {
         let mut labels = BTreeMap::new();
         for pair in items(text) {
@@ -237,7 +243,12 @@ pub(super) const LABELS: Described<BTreeMap<String, String>> = Described(
 );
 
 pub(super) const ADAPTERS: Described<Vec<String>> = Described(
-    || format!("up to {MAX_ADAPTERS} names of 1 to {MAX_ADAPTER_LEN} visible ASCII characters"),
+    || {
+        format!(
+            "up to {MAX_ADAPTERS} comma-separated names of 1 to {MAX_ADAPTER_LEN} visible ASCII \
+             characters"
+        )
+    },
     |text| {
         if text.trim().is_empty() {
             return Some(Vec::new());
@@ -246,6 +257,16 @@ pub(super) const ADAPTERS: Described<Vec<String>> = Described(
         let names: Vec<_> = text.split(',').map(parse).collect::<Option<_>>()?;
         (names.len() <= MAX_ADAPTERS).then_some(names)
     },
+);
+
+pub(super) const API_KEYS_FILE: Described<PathBuf> = Described(
+    || {
+        format!(
+            "a path to a file with at least one key of {}",
+            ApiKeys::key_rule()
+        )
+    },
+    path,
 );
 
 pub(super) const GROUP_NAME: Described<String> = Described(

@@ -167,7 +167,7 @@ macro_rules! settings {
 settings! {
     "Node" {
         /// Unique, stable name of this node in the cluster
-        name: Option<NodeId> = "name" "NAME", optional(NodeId::RULE, from_str),
+        name: Option<NodeId> = "name" "NAME", Optional(Described(NodeId::rule, from_str)),
             Unset("the host name"), join Unset("the host name plus a random suffix, stored in the data directory");
         /// Components to run: worker, router, gateway or all; comma-separated or repeated
         roles: NodeRoles = "role" "ROLE", ROLES, Fixed("all"), join Fixed("worker");
@@ -225,7 +225,8 @@ settings! {
             Unset("the remote engine's model, else HuggingFaceTB/SmolLM2-135M-Instruct");
         /// Model name exposed by the API
         served_model_name: Option<ModelId> = "served-model-name" "NAME" alias "served-name",
-            optional(ModelId::RULE, from_str), Unset("the remote engine's name, else derived from --model");
+            Optional(Described(ModelId::rule, from_str)),
+            Unset("the remote engine's name, else derived from --model");
         /// Tokenizer that replaces the model's on this worker: a tokenizer.json, tiktoken, Tekken,
         /// SentencePiece or GGUF file, a directory or a Hugging Face ID
         tokenizer: Option<ModelSource> = "tokenizer" "TOKENIZER",
@@ -481,8 +482,8 @@ settings! {
             Custom("comma-separated host names without ports, or *", list), Unset("none");
         /// File of API keys, one per line with its tenant, scopes and rate limit; reloaded on
         /// change and on SIGHUP
-        api_keys_file: Option<PathBuf> = "api-keys-file" "FILE",
-            optional("a path to a file with at least one key", path), Unset("none: authentication is disabled");
+        api_keys_file: Option<PathBuf> = "api-keys-file" "FILE", Optional(API_KEYS_FILE),
+            Unset("none: authentication is disabled");
         /// Tool call parser of this worker's model, or the default on a node without workers; auto
         /// detects the format from the chat template, and none disables parsing
         tool_call_parser: ParserChoice<ToolFormat> = "tool-call-parser" "NAME" alias "tool-parser",

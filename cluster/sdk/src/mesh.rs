@@ -69,7 +69,7 @@ impl Mesh {
             return Err(NameError {
                 field: "namespace",
                 value: name.to_owned(),
-                rule: "a name other than the reserved `starling`",
+                rule: "a name other than the reserved `starling`".to_owned(),
             });
         }
         EndpointName::new(&format!("{name}/c/e"))?;

@@ -1,6 +1,7 @@
 //! The API keys that a gateway accepts, replaceable while it serves.
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -9,6 +10,8 @@ use serde::Deserialize;
 use super::identity::is_visible_ascii;
 use crate::{ApiKey, ConfigError};
 
+const KEY_LEN: RangeInclusive<usize> = 8..=512;
+
 /// A shared set of API keys; clones observe [`ApiKeys::replace`]. An empty set disables
 /// authentication.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -16,6 +19,12 @@ use crate::{ApiKey, ConfigError};
 pub struct ApiKeys(Arc<ArcSwap<Vec<ApiKey>>>);
 
 impl ApiKeys {
+    /// Describes the valid keys.
+    pub fn key_rule() -> String {
+        let (min, max) = KEY_LEN.into_inner();
+        format!("{min} to {max} visible ASCII characters")
+    }
+
     /// The current keys.
     pub fn load(&self) -> Arc<Vec<ApiKey>> {
         self.0.load_full()
@@ -54,12 +63,12 @@ pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
     let mut rate_limits = HashMap::new();
     for (index, ApiKey { key, caller }) in keys.iter().enumerate() {
         let tenant_limit = rate_limits.entry(&caller.tenant);
-        let violated = if !is_visible_ascii(key, 8..=512) {
-            Some("each key must have 8 to 512 visible ASCII characters")
+        let violated = if !is_visible_ascii(key, KEY_LEN) {
+            Some(format!("each key must have {}", ApiKeys::key_rule()))
         } else if *tenant_limit.or_insert(caller.tokens_per_minute) != caller.tokens_per_minute {
-            Some("all keys of a tenant must have the same budget")
+            Some("all keys of a tenant must have the same budget".to_owned())
         } else {
-            caller.violated_constraint()
+            caller.violated_constraint().map(str::to_owned)
         };
         if let Some(rule) = violated {
             return Err(invalid(&format!("{rule} (key number {})", index + 1)));

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use derive_more::Debug;
 use serde::{Deserialize, Serialize};
 
-use crate::name::{NameError, is_label};
+use crate::name::{NameError, is_label, label_rule};
 
-/// The name of an endpoint: three labels of 1 to 48 bytes of `a-z 0-9 . _ -`, joined by `/`.
+/// The name of an endpoint: three labels joined by `/`, each with the format of a
+/// [`NodeId`](crate::NodeId).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 #[debug("{_0}")]
 #[serde(try_from = "String", into = "String")]
@@ -18,13 +19,13 @@ pub struct EndpointName(Arc<str>);
 impl EndpointName {
     /// Validates an endpoint name.
     pub fn new(name: &str) -> Result<Self, NameError> {
-        if name.split('/').count() == 3 && name.split('/').all(|label| is_label(label, 48)) {
+        if name.split('/').count() == 3 && name.split('/').all(is_label) {
             return Ok(Self(name.into()));
         }
         Err(NameError::new(
             "endpoint",
             name,
-            "namespace/component/endpoint, each 1 to 48 characters from a-z 0-9 . _ -",
+            format!("namespace/component/endpoint, each {}", label_rule()),
         ))
     }
 

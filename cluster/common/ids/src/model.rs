@@ -9,25 +9,32 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::NameError;
 
-/// The name a model is served under: 1 to 256 bytes of UTF-8, without control characters or leading
-/// or trailing whitespace. Compared byte for byte.
+/// The name a model is served under: 1 to [`ModelId::MAX_LEN`] bytes of UTF-8, without control
+/// characters or leading or trailing whitespace. Compared byte for byte.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 #[debug("{_0}")]
 #[serde(try_from = "String", into = "String")]
 pub struct ModelId(Arc<str>);
 
 impl ModelId {
-    /// The valid names, worded to follow "must be".
-    pub const RULE: &str =
-        "1 to 256 bytes, with no control characters and no leading or trailing spaces";
+    /// Maximum length in bytes.
+    pub const MAX_LEN: usize = 256;
+
+    /// Describes the valid names, worded to follow "must be".
+    pub fn rule() -> String {
+        format!(
+            "1 to {} bytes, with no control characters and no leading or trailing spaces",
+            Self::MAX_LEN
+        )
+    }
 
     /// Validates a model name.
     pub fn new(name: &str) -> Result<Self, NameError> {
-        let valid_len = !name.is_empty() && name.len() <= 256;
+        let valid_len = !name.is_empty() && name.len() <= Self::MAX_LEN;
         if valid_len && name.trim() == name && !name.chars().any(char::is_control) {
             return Ok(Self(name.into()));
         }
-        Err(NameError::new("model", name, Self::RULE))
+        Err(NameError::new("model", name, Self::rule()))
     }
 
     /// Returns the name as a string slice.

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use derive_more::{Debug, Display};
 use serde::{Deserialize, Serialize};
 
-use crate::name::{NameError, is_label};
+use crate::name::{MAX_LABEL_LEN, NameError, is_label, label_rule};
 
-/// Stable node name: 1 to 48 bytes of `a-z 0-9 . _ -`, starting with a letter or digit.
+/// Stable node name: 1 to [`NodeId::MAX_LEN`] bytes of `a-z 0-9 . _ -`, starting with a letter or
+/// digit.
 ///
 /// The name survives restarts. [`Incarnation`] distinguishes successive processes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
@@ -19,16 +20,19 @@ pub struct NodeId(Arc<str>);
 
 impl NodeId {
     /// Maximum length in bytes. Every gossiped member record includes the name.
-    pub const MAX_LEN: usize = 48;
-    /// The valid names, worded to follow "must be".
-    pub const RULE: &str = "1 to 48 characters from a-z 0-9 . _ - starting with a letter or digit";
+    pub const MAX_LEN: usize = MAX_LABEL_LEN;
+
+    /// Describes the valid names, worded to follow "must be".
+    pub fn rule() -> String {
+        label_rule()
+    }
 
     /// Validates a node name.
     pub fn new(name: &str) -> Result<Self, NameError> {
-        if is_label(name, Self::MAX_LEN) {
+        if is_label(name) {
             return Ok(Self(name.into()));
         }
-        Err(NameError::new("node name", name, Self::RULE))
+        Err(NameError::new("node name", name, Self::rule()))
     }
 
     /// Returns the name as a string slice.

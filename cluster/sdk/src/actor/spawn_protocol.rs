@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use starling_cluster::supervision::{Restart, SupervisorError};
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
-use starling_ids::{EndpointName, NameError};
+use starling_ids::{EndpointName, NameError, NodeId};
 use thiserror::Error;
 
 use super::link_owners::Owner;
@@ -64,7 +64,7 @@ pub(crate) fn actor_endpoint(name: &str) -> Result<EndpointName, NameError> {
     EndpointName::new(&format!("{ACTOR_ENDPOINT_PREFIX}{name}")).map_err(|_| NameError {
         field: "actor name",
         value: name.chars().take(80).collect(),
-        rule: "1 to 48 characters from a-z 0-9 . _ -, starting with a letter or digit",
+        rule: NodeId::rule(),
     })
 }
 
