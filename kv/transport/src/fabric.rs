@@ -253,7 +253,7 @@ impl Fabric {
     }
 
     /// Returns a connected session over the fastest transport that both peers support. Blocks for
-    /// up to twice [`super::PROBE_TIMEOUT`] per transport.
+    /// up to twice [`super::PROBE_TIMEOUT`] per transport, plus one retry.
     pub fn connect_fastest(&self, peer: &RegionDescriptor) -> Result<Session, TransferError> {
         selection::connect_fastest(self, peer)
     }

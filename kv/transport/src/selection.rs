@@ -80,6 +80,7 @@ pub(crate) fn connect_fastest(
 
     let mut last_error = ConnectError::NoCommonTransport.into();
     let mut sessions: Vec<Session> = Vec::new();
+    let mut timed_out = None;
     for kind in local_kinds.iter().copied() {
         let has_shm = sessions
             .iter()
@@ -93,10 +94,23 @@ pub(crate) fn connect_fastest(
             Ok(session) => sessions.push(session),
             Err(error) => {
                 tracing::debug!(%kind, %error, "failed to connect over KV transport");
+                if sessions.is_empty() && error == TransferError::Timeout {
+                    timed_out.get_or_insert(kind);
+                }
                 last_error = error;
             }
         }
     }
+
+    // A later transport answered, so the peer may only have paused. Without a second attempt, the
+    // slower transport would be used for as long as the session lasts.
+    if let Some(preferred) = timed_out
+        && !sessions.is_empty()
+        && let Ok(session) = connect_and_test(fabric, peer, preferred)
+    {
+        return Ok(session);
+    }
+
     if sessions.len() <= 1 {
         return sessions.pop().ok_or(last_error);
     }

@@ -9,6 +9,7 @@ mod grants;
 mod memory;
 mod peer_process;
 mod protocol;
+mod selection;
 mod server;
 
 use std::sync::Arc;
