@@ -218,8 +218,11 @@ async fn open_stream(
         Err(_) => return Err(LeaseOutcome::PeerLost),
     };
 
-    let opened: KvTransferAccepted =
-        starling_codec::decode(&stream.reply).map_err(|_| LeaseOutcome::Failed)?;
+    // The error is not logged, because it may quote the reply, which holds the pool's keys.
+    let opened: KvTransferAccepted = starling_codec::decode(&stream.reply).map_err(|_| {
+        tracing::warn!(producer = %producer.worker, "failed to decode producer's KV lease reply; recomputing locally. Check that both nodes run the same release");
+        LeaseOutcome::Failed
+    })?;
     let region = opened.memory.region;
     let conversion = layout_conversion(kv, &opened)?;
 
