@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from .client import Client, HttpError
-from .paths import MODEL, ROOT, gguf_file, installed, model_dir
+from .paths import ENGINES, MODEL, ROOT, gguf_file, installed, model_dir
 from .process import Process, free_port
 
 SERVED_NAME = "smol"
@@ -79,6 +79,10 @@ class Vllm(Engine):
         return cls.custom_python or str(installed(cls.kind, "bin/python"))
 
     @classmethod
+    def main_module(cls) -> str:
+        return "vllm.entrypoints.cli.main"
+
+    @classmethod
     def checkpoint(cls) -> str:
         return str(model_dir())
 
@@ -90,14 +94,7 @@ class Vllm(Engine):
             "--max-num-batched-tokens 512 --max-num-seqs 8 --kv-cache-memory-bytes 200000000 "
             "--gpu-memory-utilization 0.05 --enable-prompt-tokens-details"
         )
-        return [
-            cls.python(),
-            "-m",
-            "vllm.entrypoints.cli.main",
-            "serve",
-            cls.checkpoint(),
-            *flags.split(),
-        ]
+        return [cls.python(), "-m", cls.main_module(), "serve", cls.checkpoint(), *flags.split()]
 
     @classmethod
     def base_env(cls) -> dict[str, str]:
@@ -108,6 +105,9 @@ class Vllm(Engine):
             env["VLLM_CPU_OMP_THREADS_BIND"] = "nobind"
             # Otherwise the first request for log probabilities compiles a kernel.
             env["TORCHDYNAMO_DISABLE"] = "1"
+            # Without cached bytecode, most of the start-up time goes to compiling modules.
+            env["PYTHONDONTWRITEBYTECODE"] = ""
+            env["PYTHONPYCACHEPREFIX"] = str(ENGINES / "bytecode")
         return env
 
     def event_flags(self) -> list[str]:

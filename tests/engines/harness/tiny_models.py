@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import os
 import shutil
 import subprocess
 import tempfile
@@ -9,7 +10,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from .engines import Vllm
-from .paths import ENGINES, model_dir
+from .paths import ENGINES, installed, model_dir
 
 # The vocabulary is the test model's. The weights are large enough for every KV block to affect
 # the log probabilities.
@@ -25,6 +26,11 @@ BASE_CONFIG = {
     "head_dim": 64,
     "initializer_range": 0.1,
 }
+SLIDING_WINDOW = {
+    "num_hidden_layers": 4,
+    "layer_types": ["sliding_attention", "full_attention"] * 2,
+    "sliding_window": 128,
+}
 
 # Runs in vLLM's environment, which has PyTorch.
 WRITE_CHECKPOINT = """
@@ -36,7 +42,34 @@ transformers.AutoModelForCausalLM.from_config(config).float().save_pretrained(sy
 
 
 class TinyVllm(Vllm):
+    """Runs with vLLM's GPU defaults, such as async scheduling: see `cpu_vllm.py`."""
+
     config: ClassVar[dict[str, Any]]
+    # What the model needs in order to run on a CPU.
+    model_flags: ClassVar[list[str]] = []
+    # The version of an official wheel. None selects the vLLM of the environment itself.
+    release: ClassVar[str | None] = None
+
+    @classmethod
+    def on_release(cls, release: str) -> type["TinyVllm"]:
+        """Needs `scripts/install_engine.sh vllm-RELEASE`."""
+        return type(cls.__name__, (cls,), {"release": release})
+
+    @classmethod
+    def main_module(cls) -> str:
+        return super().main_module() if cls.custom_python else "cpu_vllm"
+
+    @classmethod
+    def base_command(cls) -> list[str]:
+        return [*super().base_command(), *cls.model_flags]
+
+    @classmethod
+    def base_env(cls) -> dict[str, str]:
+        env = super().base_env()
+        if cls.release and not cls.custom_python:
+            env["PYTHONPATH"] += f":{installed(f'vllm-{cls.release}', 'ready').parent}"
+            env["VLLM_TARGET_DEVICE"] = "cpu"
+        return env
 
     @classmethod
     def checkpoint(cls) -> str:
@@ -48,7 +81,8 @@ class TinyVllm(Vllm):
 
         directory.parent.mkdir(parents=True, exist_ok=True)
         partial = Path(tempfile.mkdtemp(dir=directory.parent))
-        subprocess.run([cls.python(), "-c", WRITE_CHECKPOINT, config, partial], check=True)
+        command = [cls.python(), "-c", WRITE_CHECKPOINT, config, partial]
+        subprocess.run(command, env={**os.environ, **Vllm.base_env()}, check=True)
         for name in ["tokenizer.json", "tokenizer_config.json"]:
             shutil.copyfile(model_dir() / name, partial / name)
         return str(partial.rename(directory))
@@ -59,12 +93,81 @@ class TinyLlama(TinyVllm):
 
 
 class TinyGptOss(TinyVllm):
-    """A hybrid model, with a sliding-window and a full-attention KV cache group."""
+    """Sliding-window and full attention."""
 
     config: ClassVar = {
         "model_type": "gpt_oss",
-        "layer_types": ["sliding_attention", "full_attention"],
-        "sliding_window": 128,
+        **SLIDING_WINDOW,
         "num_local_experts": 4,
         "num_experts_per_tok": 2,
     }
+
+
+class TinyGemma4(TinyVllm):
+    """Full attention has heads twice as large, so sliding-window blocks have twice the tokens."""
+
+    config: ClassVar = {
+        "model_type": "gemma4_text",
+        **SLIDING_WINDOW,
+        "head_dim": 32,
+        "global_head_dim": 64,
+        "hidden_size_per_layer_input": 0,
+        "vocab_size_per_layer_input": BASE_CONFIG["vocab_size"],
+    }
+
+
+class TinyQwen35(TinyVllm):
+    """Gated DeltaNet and full attention. vLLM enlarges the blocks until one can hold a state."""
+
+    block_size = 160
+    config: ClassVar = {
+        "model_type": "qwen3_5_text",
+        "num_hidden_layers": 4,
+        "layer_types": ["linear_attention", "full_attention"] * 2,
+        "linear_key_head_dim": 128,
+        "linear_value_head_dim": 128,
+        "linear_num_key_heads": 2,
+        "linear_num_value_heads": 2,
+    }
+    # The CPU's DeltaNet kernel has no float32 version.
+    model_flags: ClassVar = ["--dtype", "bfloat16"]
+
+
+class TinyNemotronH(TinyVllm):
+    """Mamba-2 and full attention. vLLM puts each of the two Mamba layers in a group of its own."""
+
+    block_size = 64
+    config: ClassVar = {
+        "model_type": "nemotron_h",
+        "num_hidden_layers": 4,
+        "hybrid_override_pattern": "M*M-",
+        "head_dim": 32,
+        "mamba_num_heads": 8,
+        "mamba_head_dim": 32,
+        "ssm_state_size": 16,
+        "n_groups": 2,
+        "chunk_size": 32,
+    }
+
+
+class TinyDeepSeekV3(TinyVllm):
+    """MLA. The CPU kernel supports only the real model's latent sizes and one block size."""
+
+    block_size = 16
+    config: ClassVar = {
+        "model_type": "deepseek_v3",
+        "first_k_dense_replace": 2,
+        "num_key_value_heads": 4,
+        "kv_lora_rank": 512,
+        "q_lora_rank": 64,
+        "qk_rope_head_dim": 64,
+        "qk_nope_head_dim": 128,
+        "v_head_dim": 128,
+    }
+    # With its own CPU kernels for normalization, vLLM's output differs from that of Transformers.
+    model_flags: ClassVar = [
+        "--compilation-config",
+        json.dumps({"custom_ops": ["none"]}),
+        "--kernel-config",
+        json.dumps({"ir_op_priority": {"rms_norm": ["native"], "fused_add_rms_norm": ["native"]}}),
+    ]

@@ -1,0 +1,70 @@
+"""vLLM's command line for tests on a CPU: `python -m cpu_vllm serve …`.
+
+It makes the official wheels run without Triton, restores the GPU defaults that vLLM's CPU platform
+turns off, and forks vLLM's processes, so that they import nothing again and inherit these changes.
+The scheduler, the KV cache manager and the attention kernels are unchanged.
+"""
+
+import contextlib
+import os
+from typing import Any
+from unittest import mock
+
+import vllm
+from vllm.entrypoints.cli.main import main
+from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
+from vllm.model_executor.models import registry
+from vllm.platforms import CpuArchEnum
+from vllm.platforms.cpu import CpuPlatform
+
+# From 0.34, x86 CPUs need triton-cpu, which is not on PyPI. Other CPUs get a model runner without.
+NEEDS_TRITON = vllm.__version_tuple__ >= (0, 34)
+
+
+def use_standalone_model_runner() -> None:
+    import cpu_model_runner_ops
+    from vllm import _cpu_ops
+
+    CpuPlatform.uses_standalone_cpu_model_runner = classmethod(lambda _: True)
+    for name in cpu_model_runner_ops.__all__:
+        setattr(_cpu_ops, name, getattr(cpu_model_runner_ops, name))
+
+
+def keep_gpu_defaults() -> None:
+    update_config = CpuPlatform.check_and_update_config
+    not_x86 = mock.patch.object(CpuPlatform, "get_cpu_architecture", lambda: CpuArchEnum.OTHER)
+
+    def check_and_update_config(config: Any) -> None:
+        settings = [
+            (config.parallel_config, "distributed_executor_backend"),
+            (config.scheduler_config, "async_scheduling"),
+            # These three are overridden for MLA.
+            (config.scheduler_config, "enable_chunked_prefill"),
+            (config.scheduler_config, "max_num_batched_tokens"),
+            (config.cache_config, "enable_prefix_caching"),
+        ]
+        values = [getattr(*setting) for setting in settings]
+        with not_x86 if NEEDS_TRITON else contextlib.nullcontext():
+            update_config(config)
+
+        for setting, value in zip(settings, values, strict=True):
+            setattr(*setting, value)
+        os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
+
+    CpuPlatform.check_and_update_config = staticmethod(check_and_update_config)
+
+
+if __name__ == "__main__":
+    if NEEDS_TRITON:
+        use_standalone_model_runner()
+    keep_gpu_defaults()
+
+    # Mamba-2 promises checkpoints from within a step, which the CPU's scan cannot export.
+    if vllm.__version_tuple__ >= (0, 35):
+        del MambaMixer2.get_cache_checkpoint_alignment
+    else:
+        del MambaMixer2.get_kv_cache_spec
+    # The subprocess only keeps CUDA from being initialized.
+    registry._run_in_subprocess = lambda function: function()
+
+    main()
