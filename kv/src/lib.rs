@@ -4,6 +4,7 @@
 
 pub mod engine_events;
 pub mod events;
+pub mod groups;
 pub mod hash;
 pub mod index;
 pub mod layout;

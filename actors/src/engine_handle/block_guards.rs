@@ -6,6 +6,7 @@ use std::sync::mpsc::SyncSender;
 
 use starling_engine::Waker;
 use starling_engine::backend::{BlockId, KvMemory};
+use starling_kv::groups::CacheGroups;
 use starling_kv::layout::KvLayout;
 use starling_kv::offload::TierReader;
 use starling_kv::pool::ReleaseQueue;
@@ -96,6 +97,7 @@ pub(crate) struct KvPoolInfo {
     /// Identifies how KV values are computed, regardless of dimension order; `None` if unknown.
     pub(crate) numerics_digest: Option<u64>,
     pub(crate) memory: KvMemory,
+    pub(crate) groups: CacheGroups,
     /// Reads offloaded blocks. `None` without offload tiers.
     pub(crate) tier_reader: Option<TierReader>,
 }

@@ -47,7 +47,7 @@ pub(crate) struct SubscriberId(pub(crate) u64);
 /// Requests that the cached blocks of a prefix be pinned for transfer.
 #[derive(Debug)]
 pub(crate) struct PinRequest {
-    /// Hashes of the requested full blocks of `tokens`.
+    /// Hashes of the requested full blocks of `tokens`, then those of their checkpoint.
     pub(crate) hashes: Vec<BlockHash>,
     pub(crate) tokens: Arc<[TokenId]>,
     pub(crate) reply: oneshot::Sender<BlockGuard>,

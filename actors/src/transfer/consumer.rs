@@ -4,6 +4,7 @@
 //! A failed pull returns the prefix received so far, and the caller recomputes the rest. The lease
 //! is renewed while the producer is responsive; the caller enforces the request deadline.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -38,7 +39,7 @@ pub(crate) struct PullRequest<'a> {
     pub(crate) context: &'a Context,
     /// Number of leading blocks already cached locally.
     pub(crate) first_block: usize,
-    /// Maximum prefix length in blocks, including the cached ones.
+    /// Maximum prefix length in blocks, including the cached ones. A checkpoint may follow.
     pub(crate) max_blocks: usize,
     /// For a migration, identifies which dispatch of the request is running on the producer.
     pub(crate) migrating_attempt: Option<AttemptId>,
@@ -127,11 +128,15 @@ async fn run_lease(
         block_bytes: request.kv.pool.memory.block_bytes,
     };
 
+    let wanted = request.first_block..request.first_block + spec.reserved.len();
+
     let Ok(mut lease) = request.kv.open_consumer_lease(spec, reserved).await else {
         return (None, LeaseOutcome::Failed);
     };
     let outcome = match open_stream(request, &lease, &producer, attempt).await {
-        Ok(lease_stream) => receive_blocks(request, &mut lease, lease_stream, &mut on_event).await,
+        Ok(lease_stream) => {
+            receive_blocks(request, wanted, &mut lease, lease_stream, &mut on_event).await
+        }
         Err(outcome) => outcome,
     };
 
@@ -276,9 +281,10 @@ fn layout_conversion(
     conversion.map(Some).ok_or(LeaseOutcome::Failed)
 }
 
-/// Handles producer messages until all granted blocks are received or the lease ends.
+/// Handles producer messages until the granted blocks among `wanted` are received or the lease ends.
 async fn receive_blocks(
     request: &PullRequest<'_>,
+    wanted: Range<usize>,
     lease: &mut ConsumerLease,
     mut lease_stream: LeaseStream,
     on_event: &mut (impl FnMut(PullEvent) + Send),
@@ -311,7 +317,7 @@ async fn receive_blocks(
             biased;
             message = lease_stream.stream.rx.recv() => match message.and_then(Result::ok).map(|bytes| starling_codec::decode(&bytes)) {
                 Some(Ok(ProducerMsg::Blocks(grant, blocks))) => {
-                    granted += blocks.iter().filter(|block| (request.first_block..request.max_blocks).contains(&(block.index as usize))).count();
+                    granted += blocks.iter().filter(|block| wanted.contains(&(block.index as usize))).count();
                     if lease.call(|reply| ConsumerOp::Granted { remote, grant, blocks, reply }).await.is_err() {
                         break LeaseOutcome::Expired;
                     }

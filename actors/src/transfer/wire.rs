@@ -22,7 +22,7 @@ pub(crate) struct KvTransferRequest {
     /// Whether to prefill, sample the first token and then migrate the sequence, including its
     /// partial last block. Otherwise only cached blocks are granted.
     pub(crate) run_prefill: bool,
-    /// Maximum prefix length in blocks.
+    /// Maximum prefix length in blocks. A checkpoint may follow.
     pub(crate) max_blocks: u32,
     pub(crate) priority: i32,
     /// For a migration, identifies which dispatch of the request is running on the producer.

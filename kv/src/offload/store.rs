@@ -149,6 +149,11 @@ impl OffloadStore {
         self.shared.lock().manager.record_access(chain);
     }
 
+    /// Returns whether a tier has the block, without updating its recency.
+    pub fn contains(&self, hash: BlockHash) -> bool {
+        self.shared.lock().manager.tier_of(hash).is_some()
+    }
+
     /// Feeds a prefill measurement to the cost model.
     pub fn record_prefill(&self, tokens: usize, elapsed: Duration) {
         let mut state = self.shared.lock();

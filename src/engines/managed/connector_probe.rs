@@ -13,9 +13,9 @@ import os, sys
 from importlib import metadata, util
 if not (util.find_spec('starling') and util.find_spec('starling.vllm')):
     sys.exit(3)
-from starling.vllm.compatibility import UnsupportedEngineError, check_version
+from starling.vllm.releases import Release, UnsupportedEngineError
 try:
-    check_version(metadata.version('vllm'))
+    Release.parse(metadata.version('vllm'))
 except UnsupportedEngineError:
     sys.exit(4)
 except metadata.PackageNotFoundError:

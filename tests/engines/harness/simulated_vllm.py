@@ -31,6 +31,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from starling.vllm.client import NodeClient
+from starling.vllm.groups import CacheGroup
+from starling.vllm.layout import Layer, PageFormat, describe_groups
 from starling.vllm.scheduler import ConnectorScheduler, LoadResults
 
 BLOCK_SIZE = 32
@@ -48,6 +50,7 @@ class Block:
     block_id: int
     ref_cnt: int = 0
     prefix_hash: int | None = None
+    is_null: bool = False
 
 
 class Request:
@@ -177,17 +180,19 @@ class Engine:
         self.num_preemptions = 0
         self.prompt_tokens = {"local_compute": 0, "local_cache_hit": 0, "external_kv_transfer": 0}
 
-        pages = [{"offset": offset, "size": PAGE_BYTES} for offset in self.memory.layer_offsets]
+        groups = [CacheGroup("full", BLOCK_SIZE, reach=1 << 40, tables=[0])]
+        page = PageFormat([(0, PAGE_BYTES)], NUM_RANKS, [])
+        layers = [Layer(str(at), 0, at, PAGE_BYTES, page) for at in self.memory.layer_offsets]
         cache = {
-            "block_size": BLOCK_SIZE,
             "num_blocks": num_blocks,
             "weights": {"hub_commit": "test/simulated@0"},
-            "numerics": os.environ.get("NUMERICS"),
-            "ranks": [{"memory": "memfd", "pages": pages, "page_format": None}] * NUM_RANKS,
+            "format": os.environ.get("NUMERICS"),
+            "ranks": ["memfd"] * NUM_RANKS,
+            "groups": describe_groups(groups, [layers] * NUM_RANKS)[0],
         }
         hello = {"engine": {"cache": cache}}
         client = NodeClient(options["socket"], lambda: hello, self.memory.fds)
-        self.connector = ConnectorScheduler(client, self, BLOCK_SIZE, options["timeout_seconds"])
+        self.connector = ConnectorScheduler(client, self, groups, options["timeout_seconds"])
 
     def get_blocks(self, request_id: str) -> SimpleNamespace:
         return SimpleNamespace(blocks=[self.requests[request_id].blocks])
@@ -203,7 +208,8 @@ class Engine:
                 request.output.put(None)
 
         batch = self._schedule()
-        self._finish_loads(self.connector.step())
+        scheduled = {chunk.request.request_id: len(chunk.positions) for chunk in batch}
+        self._finish_loads(self.connector.step(scheduled))
         for chunk in batch:
             chunk.request.num_computed_tokens += len(chunk.positions)
             chunk.request.num_in_flight_tokens += len(chunk.positions)
@@ -269,9 +275,6 @@ class Engine:
     def _finish_loads(self, loads: LoadResults) -> None:
         for request in filter(None, map(self.requests.get, loads.finished_requests)):
             request.is_loading = False
-            valid = [block.block_id not in loads.invalid_blocks for block in request.blocks]
-            num_valid = sum(itertools.takewhile(bool, valid)) * BLOCK_SIZE
-            request.num_computed_tokens = min(request.num_computed_tokens, num_valid)
             if request.request_id in loads.failed_requests:
                 self.block_pool.release(request)
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use starling_ids::{BlockHash, TokenId};
+use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierReader};
 
@@ -15,16 +16,19 @@ pub trait KvCache {
     /// Returns the memory from which transfers read pinned blocks, and to which they write reserved
     /// ones. `None` until a remote engine's KV connector registers; afterwards it does not change.
     fn memory(&self) -> Option<KvMemory>;
+    /// Returns the model's cache groups. They do not change once there is a [`KvCache::memory`].
+    fn groups(&self) -> CacheGroups;
     /// Returns the cached blocks of the prefix of `tokens` and pins them against eviction. A block
-    /// matches only if both its tokens and its entry in `hashes` do.
+    /// matches only if both its tokens and its entry in `hashes` do. `hashes` may end with a
+    /// checkpoint; see [`CacheGroups::append_checkpoint`].
     fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId>;
     /// Releases pinned or reserved blocks, each exactly once and after all writes to it have ended.
     fn release_blocks(&mut self, block_ids: &[BlockId]);
     /// Reserves blocks for an incoming transfer, all or none. The caller commits or releases them.
     fn reserve(&mut self, blocks: usize) -> Option<Vec<BlockId>>;
     /// Adds received and verified blocks to the prefix cache. The reserved `ids` hold the KV
-    /// data of `tokens`, starting at block number `first`. The caller must not release them
-    /// afterwards, even those that were not added.
+    /// data of `tokens`, starting at block number `first`, and then a checkpoint. The caller must not
+    /// release them afterwards, even those that were not added.
     fn commit_blocks(&mut self, seed: HashSeed, tokens: &[TokenId], first: usize, ids: &[BlockId]);
 
     /// Pins the full blocks of a sequence without pausing it, skipping the first `from`, which the
@@ -60,7 +64,7 @@ pub trait KvCache {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MigratedSequence {
     /// The sequence's blocks after the first `from`, which the caller pinned earlier. The last may
-    /// be partial. The caller must release them.
+    /// be partial. For a hybrid model, its latest checkpoint follows. The caller must release them.
     pub block_ids: Vec<BlockId>,
     /// Prompt followed by output.
     pub tokens: Vec<TokenId>,

@@ -85,9 +85,13 @@ pub(crate) fn parse(text: &str, rank: Option<u32>) -> ServerLoad {
     }
 }
 
-/// Returns vLLM's block size in tokens.
+/// Returns the block size of vLLM's full-attention layers in tokens. `block_size` is the smallest
+/// of all cache groups.
 pub(crate) fn vllm_block_size(text: &str) -> Option<u32> {
-    vllm_cache_configs(text).find_map(|sample| sample.label("block_size")?.try_into().ok())
+    vllm_cache_configs(text).find_map(|sample| {
+        let size = sample.label("effective_attention_block_size");
+        size.or_else(|| sample.label("block_size"))?.try_into().ok()
+    })
 }
 
 /// Returns vLLM's data-parallel ranks in ascending order, or rank 0 if it reports none.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use starling_cluster::supervision::TaskSpawner;
 use starling_cluster::transport::stream::{Context, RpcError};
 use starling_ids::{BlockHash, TokenId};
+use starling_kv::groups::CacheGroups;
 use starling_protocol::disagg::{KvSource, KvTransferRate};
 use starling_protocol::generate::{Admission, AdmissionAck, GenerateSpec, WorkerRequest};
 use starling_protocol::load::{EngineLoad, LoadReport};
@@ -337,7 +338,9 @@ impl Worker {
 
         let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
         let pull = async {
-            let (mut pulled, plan) = prepare_pull(&request, &source, &prompt, TRANSFER_RATE).await;
+            let groups = CacheGroups::dense(model_card().block_size as usize);
+            let (mut pulled, plan) =
+                prepare_pull(&request, &source, &prompt, &groups, TRANSFER_RATE).await;
             if let Some(plan) = plan {
                 let transfers = &self.transfers;
                 let outcome = transfers.pull(&request, &source, plan, &mut pulled).await;

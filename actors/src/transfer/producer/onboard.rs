@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::{BlockHash, TokenId};
+use starling_kv::groups::is_sparse;
 use starling_kv::index::Tier;
 use starling_kv::offload::{BlockReadStream, OffloadedBlock};
 use starling_kv_transport::page_checksum;
@@ -82,11 +83,13 @@ impl OnboardJob {
             .copied();
         let tokens = self
             .tokens
-            .get(index * self.block_size..(index + 1) * self.block_size)?;
+            .get(index * self.block_size..(index + 1) * self.block_size);
+        // A sparse block has no tokens, and its hash covers its parent.
+        let has_content =
+            is_sparse(block.hash) || (block.parent == parent && Some(&*block.tokens) == tokens);
+
         let bytes: &[u8] = &block.bytes;
-        let matches = Some(&block.hash) == self.hashes.get(index)
-            && block.parent == parent
-            && *block.tokens == *tokens;
+        let matches = Some(&block.hash) == self.hashes.get(index) && has_content;
         if !matches || bytes.len() as u64 != self.memory.block_bytes {
             return None;
         }

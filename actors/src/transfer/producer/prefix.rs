@@ -1,5 +1,6 @@
 //! Serves a cached prefix to another worker (the consumer) by granting it read access to the blocks
-//! in order: first those in the device pool, then those in the offload tiers.
+//! in order: first those in the device pool, then those in the offload tiers. For a hybrid model,
+//! the checkpoint at the end of the prefix follows its blocks.
 
 use std::convert::Infallible;
 
@@ -85,6 +86,7 @@ pub(super) async fn serve(
 ) -> Result<Infallible, LeaseOutcome> {
     let mut hashes = block_hashes(task.seed, &task.tokens, task.block_size);
     hashes.truncate(task.request.max_blocks as usize);
+    task.kv.pool.groups.append_checkpoint(&mut hashes);
 
     let (reply, pinned_rx) = oneshot::channel();
     let request = PinRequest {

@@ -12,6 +12,7 @@ use starling_engine::{
 use starling_hub::RepoCache;
 use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
+use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::layout::{KvLayout, KvOrder};
 use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierReader};
@@ -176,6 +177,10 @@ impl KvCache for ReorderedEngine {
 
     fn tier_stats(&self) -> Option<OffloadStats> {
         None
+    }
+
+    fn groups(&self) -> CacheGroups {
+        CacheGroups::dense(self.capabilities().card.block_size as usize)
     }
 
     fn tier_reader(&self) -> Option<TierReader> {

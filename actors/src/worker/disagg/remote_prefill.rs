@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use starling_cluster::transport::stream::RpcError;
 use starling_engine::LoadedModel;
 use starling_ids::{BlockHash, TokenId};
+use starling_kv::groups::CacheGroups;
 use starling_kv::hash::block_hashes;
 use starling_metrics::Metric;
 use starling_protocol::disagg::{KvSource, KvTransferRate};
@@ -59,7 +60,8 @@ impl PulledPrefix {
 
 /// The blocks to pull from the source.
 pub(crate) struct PullPlan {
-    /// Block indices in the sequence.
+    /// From the number of cached blocks, which can include parts of the checkpoint, to the length
+    /// of the prefix.
     pub(crate) blocks: Range<usize>,
     /// Destination blocks.
     pub(crate) reserved: BlockGuard,
@@ -122,7 +124,9 @@ async fn pull_prefix(
     prompt: &Arc<[TokenId]>,
 ) -> PulledPrefix {
     let local = request.engine_view();
-    let (mut pulled, plan) = prepare_pull(&local, source, prompt, request.kv.link_estimate()).await;
+    let groups = &request.kv.pool.groups;
+    let link = request.kv.link_estimate();
+    let (mut pulled, plan) = prepare_pull(&local, source, prompt, groups, link).await;
     let Some(plan) = plan else {
         return pulled;
     };
@@ -143,18 +147,29 @@ pub(crate) async fn prepare_pull(
     request: &EngineRequestView<'_>,
     source: &KvSource,
     prompt: &Arc<[TokenId]>,
+    groups: &CacheGroups,
     link: KvTransferRate,
 ) -> (PulledPrefix, Option<PullPlan>) {
     let engine = request.engine;
     let block_size = request.model.card().block_size;
-    let mut hashes = block_hashes(request.seed, prompt, block_size as usize);
-    if !source.compute {
-        hashes.truncate(source.blocks as usize);
+    let mut hashes = block_hashes(request.seed, prompt, groups.block_size);
+    if !request.model.transfer_support(request.spec).first_token {
+        // The local engine computes the last token.
+        hashes.truncate(prompt.len().saturating_sub(1) / groups.block_size);
     }
 
-    // A remote prefill also transfers the partial last block.
-    let extra = usize::from(source.compute);
-    let max_blocks = hashes.len() + extra;
+    let (max_blocks, extra) = if source.compute {
+        // A remote prefill also transfers the partial last block and its checkpoint.
+        (
+            hashes.len() + 1,
+            1 + groups.max_checkpoint_parts(prompt.len()),
+        )
+    } else {
+        hashes.truncate(source.blocks as usize);
+        let max_blocks = hashes.len();
+        groups.append_checkpoint(&mut hashes);
+        (max_blocks, 0)
+    };
     let Ok(Some(BlockReservation { cached, reserved })) =
         engine.reserve_blocks(hashes, prompt.clone(), extra).await
     else {

@@ -163,6 +163,7 @@ impl<'a> EngineLoop<'a> {
             && let Some(kv) = self.engine.kv()
             && let Some(memory) = kv.memory()
         {
+            let groups = kv.groups();
             let tier_reader = kv.tier_reader();
             self.reported_kv_pool = true;
             self.load_metrics.serves_offloaded = true;
@@ -171,6 +172,7 @@ impl<'a> EngineLoop<'a> {
                 kv_layout: self.args.model.layout(),
                 numerics_digest: self.args.model.numerics_digest(),
                 memory,
+                groups,
                 tier_reader,
             })));
         }
@@ -406,9 +408,8 @@ impl<'a> EngineLoop<'a> {
                 }
             }
             EngineCommand::ImportBlocks(mut import) => {
-                let block_size = self.engine.capabilities().card.block_size as usize;
                 if let Some(kv) = self.engine.kv() {
-                    transfer_blocks::import_blocks(kv, &mut import, block_size);
+                    transfer_blocks::import_blocks(kv, &mut import);
                 }
                 self.publisher.publish(self.engine.take_events());
                 if let Some(engine_request) = import.engine_request {

@@ -35,16 +35,11 @@ pub(crate) fn reserve(
     request.reply.send(reservation).ok();
 }
 
-/// Adds received blocks of `block_size` tokens to the prefix cache.
-pub(crate) fn import_blocks(kv: &mut dyn KvCache, import: &mut BlockImport, block_size: usize) {
+/// Adds received blocks to the prefix cache.
+pub(crate) fn import_blocks(kv: &mut dyn KvCache, import: &mut BlockImport) {
     if let Some(received) = import.received.take() {
         let block_ids = received.into_block_ids();
-        let first = import.first_block;
-        // A partial block cannot be cached.
-        let num_full = (import.tokens.len() / block_size.max(1)).saturating_sub(first);
-        let (full, partial) = block_ids.split_at(block_ids.len().min(num_full));
-        kv.commit_blocks(import.seed, &import.tokens, first, full);
-        kv.release_blocks(partial);
+        kv.commit_blocks(import.seed, &import.tokens, import.first_block, &block_ids);
     }
 
     if let Some(cached) = import.cached.take() {

@@ -139,8 +139,10 @@ async fn pull_sequence(
     let known_tokens: Arc<[TokenId]> = [&spec.prompt, output].concat().into();
     let hashes = request.block_hashes(&known_tokens);
     let max_blocks = hashes.len() + EXTRA_BLOCKS;
+    let groups = &request.kv.pool.groups;
+    let extra = EXTRA_BLOCKS + groups.max_checkpoint_parts(max_blocks * groups.block_size);
     let BlockReservation { cached, reserved } =
-        reserve_with_retry(engine, hashes, &known_tokens, EXTRA_BLOCKS)
+        reserve_with_retry(engine, hashes, &known_tokens, extra)
             .await
             .ok_or_else(|| RpcError::unavailable("not enough free KV blocks for migration"))?;
 

@@ -7,28 +7,25 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from .errors import UnsupportedEngineError
+from .releases import Release
+
 if TYPE_CHECKING:
     from vllm.config import ModelConfig, VllmConfig
     from vllm.v1.kv_cache_interface import KVCacheConfig
 
-# The connector depends on scheduler internals that vLLM changes between minor releases.
-SUPPORTED_VLLM_SERIES = "0.32"
 WEIGHT_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".gguf"}
-SUPPORTED_CACHE_SPECS = {"FullAttentionSpec", "MLAAttentionSpec"}
+# Specs whose pages hold one entry per token and head. `groups.py` checks how they are managed.
+ATTENTION_SPECS = {
+    "AttentionSpec",
+    "FullAttentionSpec",
+    "MLAAttentionSpec",
+    "SlidingWindowSpec",
+    "ChunkedLocalAttentionSpec",
+}
 
 
-class UnsupportedEngineError(RuntimeError):
-    """The engine must run without the connector. The message names the remedy."""
-
-
-def check_version(version: str) -> None:
-    if not version.startswith(f"{SUPPORTED_VLLM_SERIES}."):
-        raise UnsupportedEngineError(
-            f"vLLM {version} is not supported; install vLLM {SUPPORTED_VLLM_SERIES}.x"
-        )
-
-
-def check_config(config: VllmConfig, cache: KVCacheConfig) -> None:
+def check_config(config: VllmConfig) -> None:
     transfer = config.kv_transfer_config
     parallel = config.parallel_config
 
@@ -45,39 +42,33 @@ def check_config(config: VllmConfig, cache: KVCacheConfig) -> None:
     if config.scheduler_config.policy == "priority":
         raise UnsupportedEngineError("remove --scheduling-policy priority, which is not supported")
 
-    specs = [group.kv_cache_spec for group in cache.kv_cache_groups]
-    layers = [
-        layer for spec in specs for layer in getattr(spec, "kv_cache_specs", {"": spec}).values()
-    ]
-    if any(getattr(layer, "non_causal", False) for layer in layers):
+
+def check_cache(release: Release, config: VllmConfig, cache: KVCacheConfig) -> None:
+    groups = cache.kv_cache_groups
+    specs = [spec for group in groups for spec in release.layer_specs(group).values()]
+
+    for spec in specs:
+        name = type(spec).__name__
+        if name == "MambaSpec":
+            _check_recurrent_state(config)
+        elif name not in ATTENTION_SPECS or spec.tokens_per_state != 1:
+            raise UnsupportedEngineError(f"this model's KV cache ({name}) is not supported")
+
+    if not release.is_causal(config, specs):
         raise UnsupportedEngineError("attention is not causal, so prefixes cannot be reused")
+    if len(cache.prefix_cacheable_group_ids) != len(groups):
+        raise UnsupportedEngineError("vLLM does not cache a part of this model's KV cache")
 
-    kinds = {type(layer).__name__ for layer in layers}
-    if len(specs) != 1 or not kinds <= SUPPORTED_CACHE_SPECS:
+
+def _check_recurrent_state(config: VllmConfig) -> None:
+    cache = config.cache_config
+    if cache.mamba_cache_mode != "align":
         raise UnsupportedEngineError(
-            f"the KV cache must be one full-attention group, but has {len(specs)} of "
-            f"{', '.join(sorted(kinds))}; for a model that mixes full and sliding-window "
-            "attention, pass --disable-hybrid-kv-cache-manager"
+            "recurrent state is saved only at the checkpoints of vLLM's prefix cache; "
+            "pass --enable-prefix-caching"
         )
-
-
-def describe_pages(layout: str, cache: KVCacheConfig) -> list[dict[str, int]]:
-    """Lists the pages of block 0. Block `b` has each page at `offset + b * size` bytes.
-
-    `layout` is vLLM's dimension order, outermost first; L is the layer and B is the block.
-    """
-    tensors = cache.kv_cache_tensors
-    if layout.startswith("B"):
-        return [{"offset": 0, "size": tensors[0].block_stride}]
-    if layout.startswith("LB"):
-        return [
-            {"offset": tensor.offset + layer * tensor.layer_stride, "size": tensor.block_stride}
-            for tensor in tensors
-            for layer in range(len(tensor.layers))
-        ]
-    raise UnsupportedEngineError(
-        f"KV cache layout {layout} is not supported; set VLLM_KV_CACHE_LAYOUT=LBNHC or LBHNC"
-    )
+    if cache.use_replayssm or cache.use_kda_recoverssm:
+        raise UnsupportedEngineError("remove --use-replayssm, with which states lag their tokens")
 
 
 def describe_numerics(config: VllmConfig, version: str) -> dict[str, Any]:
@@ -109,7 +100,9 @@ class WeightSource:
 
     def __init__(self, model: ModelConfig, load_format: str) -> None:
         self._name: str = model.model
-        self._commit = getattr(model.revision, "resolved", None)
+        # vLLM replaces the revision of a model from the Hub with a string that knows its commit.
+        is_resolved = type(model.revision).__name__ == "ResolvedRevision"
+        self._commit = model.revision.resolved if is_resolved else None
         # Random weights, or weights streamed from object storage.
         self._is_opaque = load_format == "dummy" or bool(model.model_weights)
         self._files_at_start = self._stat_files()

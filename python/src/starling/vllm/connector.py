@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import platform
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,13 +18,16 @@ import vllm
 from vllm.distributed.kv_transfer.kv_connector import utils as connector_utils
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 
-from . import compatibility, cuda_ipc, shared_memory
+from . import compatibility, cuda_ipc, layout, releases, shared_memory
 from .client import Message, NodeClient, logger
-from .compatibility import UnsupportedEngineError
+from .errors import UnsupportedEngineError
+from .groups import combine_groups
+from .releases import Release
 from .scheduler import ConnectorScheduler, LoadResults
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
+    from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.kv_cache_interface import KVCacheConfig
     from vllm.v1.request import Request
 
@@ -35,7 +38,11 @@ DEFAULT_TIMEOUT_SECONDS = 5.0
 class RankExport(base.KVConnectorHandshakeMetadata):
     """One worker's KV cache, or the reason why it cannot be shared."""
 
-    description: Message | None = None
+    # The JSON form of the node's `MemoryHandle`.
+    memory: object = None
+    layers: list[layout.Layer] = field(default_factory=list)
+    # The device and the attention backends, which determine the order of the bytes in a page.
+    kernels: list[str] = field(default_factory=list)
     # Path under /proc from which the scheduler process opens a CPU cache.
     memfd_path: str | None = None
     boot_id: str = ""
@@ -73,9 +80,6 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         if not isinstance(self._timeout_seconds, int | float) or self._timeout_seconds <= 0:
             raise ValueError("timeout_seconds in --kv-transfer-config must be a positive number")
 
-        if rank := getattr(vllm_config.parallel_config, "data_parallel_index", 0):
-            self._socket = f"{self._socket}.{rank}"
-
         self._client: NodeClient | None = None
         self._scheduler: ConnectorScheduler | None = None
         self._export: RankExport | None = None
@@ -83,10 +87,27 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         self._is_disabled = False
 
         try:
-            compatibility.check_version(vllm.__version__)
-            compatibility.check_config(vllm_config, kv_cache_config)
-        except UnsupportedEngineError as error:
-            self._disable(str(error))
+            if rank := vllm_config.parallel_config.data_parallel_index:
+                self._socket = f"{self._socket}.{rank}"
+            self._release = Release.parse(vllm.__version__)
+            compatibility.check_config(vllm_config)
+            compatibility.check_cache(self._release, vllm_config, kv_cache_config)
+        except Exception as error:  # An exception in a hook stops the engine.
+            self._disable(_describe_error(error))
+
+    @classmethod
+    def get_required_kvcache_layout(cls, vllm_config: VllmConfig) -> str | None:
+        """Head-major pages can be divided among any number of ranks. MLA has only one head."""
+        return None if vllm_config.model_config.use_mla else "LBHNC"
+
+    @classmethod
+    def kv_cache_access(cls, kv_transfer_config: object) -> Any:
+        return releases.legacy_ipc_access()
+
+    @classmethod
+    def supports_lookahead_block_hashes(cls, kv_transfer_config: object) -> bool:
+        """The node's block hashes do not cover the tokens that a draft model looks ahead to."""
+        return False
 
     def _disable(self, reason: str) -> None:
         self._is_disabled = True
@@ -105,9 +126,11 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         if self._is_disabled:
             return
         try:
-            self._export = _export_cache(self._vllm_config, self._kv_cache_config, kv_caches)
+            config = self._vllm_config
+            layers = layout.describe_layers(self._release, config, self._kv_cache_config, kv_caches)
+            self._export = _export_cache(config, layers, kv_caches)
         except Exception as error:  # An exception in a hook stops the engine.
-            self._export = RankExport(error=str(error))
+            self._export = RankExport(error=_describe_error(error))
 
     def get_handshake_metadata(self) -> RankExport | None:
         return self._export
@@ -122,9 +145,6 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             results.finished_recving = self._loads.finished_requests
             results.failed_recving = self._loads.failed_requests
         return results
-
-    def get_block_ids_with_load_errors(self) -> set[int]:
-        return self._loads.invalid_blocks if self._loads is not None else set()
 
     def _do_nothing(self, *args: Any, **kwargs: Any) -> None:
         """The node copies whole blocks asynchronously, so the forward pass needs no hooks."""
@@ -141,7 +161,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         try:
             self._connect(dict(sorted(metadata.items())))
         except Exception as error:  # An exception in a hook stops the engine.
-            self._disable(str(error))
+            self._disable(_describe_error(error))
 
     def _connect(self, exports: dict[tuple[int, int], RankExport]) -> None:
         config = self._vllm_config
@@ -152,28 +172,38 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
                 raise UnsupportedEngineError(export.error)
             if export.boot_id != _boot_id():
                 raise UnsupportedEngineError("all ranks of an engine must be on one machine")
-        paths = [export.memfd_path for export in exports.values()]
-        fds = [os.open(path, os.O_RDWR) for path in paths if path is not None]
-        block_size = self._kv_cache_config.kv_cache_groups[0].kv_cache_spec.block_size
-        weights = compatibility.WeightSource(config.model_config, config.load_config.load_format)
+
+        groups = combine_groups(self._kv_cache_manager.coordinator.single_type_managers)
+        ranks = list(exports.values())
+        descriptions, formats = layout.describe_groups(groups, [rank.layers for rank in ranks])
+        kernels = sorted({kernel for rank in ranks for kernel in rank.kernels})
         cache = {
-            "block_size": block_size,
             "num_blocks": self._kv_cache_config.num_blocks,
-            "numerics": [compatibility.describe_numerics(config, vllm.__version__), list(exports)],
-            "ranks": [export.description for export in exports.values()],
+            "format": [compatibility.describe_numerics(config, vllm.__version__), kernels, formats],
+            "ranks": [rank.memory for rank in ranks],
+            "groups": descriptions,
         }
+        weights = compatibility.WeightSource(config.model_config, config.load_config.load_format)
 
         def hello() -> Message:
             return {"engine": {"cache": {**cache, "weights": weights.describe()}}}
 
+        fds = [os.open(rank.memfd_path, os.O_RDWR) for rank in ranks if rank.memfd_path]
         self._client = NodeClient(self._socket, hello, fds)
         self._scheduler = ConnectorScheduler(
-            self._client, self._kv_cache_manager, block_size, self._timeout_seconds
+            self._client,
+            self._kv_cache_manager,
+            groups,
+            self._timeout_seconds,
+            is_speculative=config.speculative_config is not None,
         )
 
     def on_new_request(self, request: Request) -> None:
         if self._scheduler is not None:
             self._scheduler.add_request(request)
+
+    def may_load_async(self, request: Request) -> bool:
+        return self._scheduler is not None and self._scheduler.has_loadable_tokens(request)
 
     def get_num_new_matched_tokens(
         self, request: Request, num_computed_tokens: int
@@ -189,10 +219,10 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         if self._scheduler is not None:
             self._scheduler.on_blocks_allocated(request, num_external_tokens)
 
-    def build_connector_meta(self, scheduler_output: object) -> StepMetadata:
+    def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepMetadata:
         if self._scheduler is None:
             return StepMetadata(None)
-        loads = self._scheduler.step()
+        loads = self._scheduler.step(scheduler_output.num_scheduled_tokens)
         return StepMetadata(loads if loads.finished_requests else None)
 
     def request_finished_all_groups(self, request: Request, block_ids: object) -> tuple[bool, None]:
@@ -213,38 +243,36 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         return True
 
 
+def _describe_error(error: Exception) -> str:
+    if isinstance(error, RuntimeError):
+        return str(error)
+    logger.debug("Starling: the connector failed", exc_info=error)
+    return f"the connector does not work with vLLM {vllm.__version__}: {error!r}"
+
+
 def _export_cache(
-    config: VllmConfig, cache: KVCacheConfig, layers: dict[str, torch.Tensor]
+    config: VllmConfig, layers: list[layout.Layer], views: dict[str, torch.Tensor]
 ) -> RankExport:
-    layout = config.cache_config.get_resolved_kv_cache_layout().name
-    pages = compatibility.describe_pages(layout, cache)
-    if len({layer.untyped_storage().data_ptr() for layer in layers.values()}) != 1:
+    if len({view.untyped_storage().data_ptr() for view in views.values()}) != 1:
         raise UnsupportedEngineError("the layers of the KV cache are not in one allocation")
 
-    storage = next(iter(layers.values())).untyped_storage()
-    export = RankExport(boot_id=_boot_id())
-    memory: object
+    storage = next(iter(views.values())).untyped_storage()
+    export = RankExport(layers=layers, boot_id=_boot_id())
     if storage.device.type == "cpu":
         export.memfd_path = f"/proc/{os.getpid()}/fd/{shared_memory.move_to_memfd(storage)}"
-        memory = "memfd"
+        export.memory = "memfd"
         # The CPU attention kernel, and with it the order within a page, depends on these.
         capability = torch.backends.cpu.get_cpu_capability()
         device = [platform.machine(), capability, torch.cpu._is_amx_tile_supported()]
     elif storage.device.type == "cuda" and torch.version.hip is None:
-        memory = {"cuda": cuda_ipc.export_allocation(storage.data_ptr(), storage.nbytes())}
+        export.memory = {"cuda": cuda_ipc.export_allocation(storage.data_ptr(), storage.nbytes())}
         device = ["cuda", *torch.cuda.get_device_capability(storage.device)]
     else:
         raise UnsupportedEngineError("the KV cache must be on a CPU or an NVIDIA GPU")
 
     backends = connector_utils.get_current_attn_backends(config)
-    page_format = {
-        "device": device,
-        "layout": layout,
-        "backends": sorted(backend.get_name() for backend in backends),
-        "layers": [[name, str(layer.dtype), *layer.shape[1:]] for name, layer in layers.items()],
-    }
-
-    export.description = {"memory": memory, "pages": pages, "page_format": page_format}
+    page_order = config.cache_config.get_resolved_kv_cache_layout().name[2:]
+    export.kernels = [str(device), page_order, *(backend.get_name() for backend in backends)]
     return export
 
 

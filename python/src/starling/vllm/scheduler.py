@@ -6,6 +6,9 @@ vLLM adds blocks to its prefix cache when it schedules them, so a request can be
 on blocks that are not written yet. Steps run in order, so a request saves nothing until one of its
 own steps has completed since it was last admitted.
 
+vLLM frees the blocks of sparse groups while a request runs. They are referenced from the step that
+fills them, and saved once that step has completed.
+
 If the node stops responding, the session is aborted and requests recompute their prompts:
 
 - The blocks of a save are released at once. The node checks for an abort after copying and then
@@ -19,11 +22,12 @@ from __future__ import annotations
 import itertools
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from .client import Message, NodeClient, Session, logger
+from .groups import CacheGroup, CheckpointSelector, GroupBlock, find_blocks
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
@@ -44,8 +48,6 @@ class LoadResults:
     finished_requests: set[str] = field(default_factory=set)
     # Finished requests that must give up their blocks and start over.
     failed_requests: set[str] = field(default_factory=set)
-    # Blocks that were not loaded and can be recomputed in place.
-    invalid_blocks: set[int] = field(default_factory=set)
 
 
 @dataclass
@@ -54,13 +56,17 @@ class _RequestState:
     session: Session
     # The node's ID for the request.
     sequence: int
-    # Length of the prefix that the node can load. Reset on first use: vLLM would otherwise retry a
+    # Length of the prefix that the node can load. Reset on use: vLLM would otherwise retry a
     # failing load forever.
-    num_loadable_blocks: int
+    num_loadable_tokens: int
     # Whether to also save the prompt's partial block, for a decode worker.
     is_prefill_only: bool
-    num_local_blocks: int = 0
-    num_saved_blocks: int = 0
+    checkpoints: CheckpointSelector
+    # Referenced sparse blocks that a step has yet to fill.
+    pending_blocks: list[GroupBlock] = field(default_factory=list)
+    num_local_tokens: int = 0
+    num_saved_tokens: int = 0
+    num_failed_loads: int = 0
     # `num_computed_tokens` at the end of the step that last admitted the request or began its load.
     num_tokens_at_start: int | None = None
 
@@ -68,7 +74,8 @@ class _RequestState:
 @dataclass
 class _Job:
     session: Session
-    blocks: list[KVCacheBlock]
+    pages: list[KVCacheBlock]
+    num_tokens: int
     # The request that waits for this load. None for a save.
     waiting_request: str | None
     deadline: float
@@ -81,13 +88,16 @@ class ConnectorScheduler:
         self,
         client: NodeClient,
         manager: KVCacheManager,
-        block_size: int,
+        groups: Sequence[CacheGroup],
         timeout_seconds: float,
+        is_speculative: bool = False,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._client = client
         self._manager = manager
-        self._block_size = block_size
+        self._groups = groups
+        self._block_size = groups[0].block_size
+        self._is_speculative = is_speculative
         self._timeout_seconds = timeout_seconds
         self._clock = clock
         self._requests: dict[str, _RequestState] = {}
@@ -102,8 +112,8 @@ class ConnectorScheduler:
 
     @property
     def will_free_blocks(self) -> bool:
-        """Whether a pending job holds the only reference to its last block."""
-        return any(job.blocks[-1].ref_cnt == 1 for job in self._jobs.values())
+        """Whether a pending job holds the only reference to a block."""
+        return any(page.ref_cnt == 1 for job in self._jobs.values() for page in job.pages)
 
     def add_request(self, request: Request) -> None:
         """Tracks a request if it came from the node. Any client can set `kv_transfer_params`."""
@@ -111,50 +121,70 @@ class ConnectorScheduler:
         match request.kv_transfer_params:
             case {"starling": dict(params)} if session and params.get("session") == session.id:
                 self._requests[request.request_id] = _RequestState(
-                    request, session, params["sequence"], params["blocks"], params["prefill_only"]
+                    request,
+                    session,
+                    params["sequence"],
+                    params["num_tokens"],
+                    params["prefill_only"],
+                    self._new_selector(request),
                 )
+
+    def has_loadable_tokens(self, request: Request) -> bool:
+        state = self._requests.get(request.request_id)
+        return state is not None and state.num_loadable_tokens > 0
 
     def count_loadable_tokens(self, request: Request, num_local_tokens: int) -> int | None:
         """Returns None if the request should wait for other loads to finish."""
         state = self._requests.get(request.request_id)
         if state is None or not self._can_submit(state):
             return 0
-        state.num_local_blocks = num_local_tokens // self._block_size
+        state.num_local_tokens = num_local_tokens
+
         # Abandoned loads keep their blocks, so leave enough room to recompute the prompt elsewhere.
-        # The margin covers the prompt's partial block and vLLM's null block.
+        # One block of the pool is vLLM's null block.
         pool_size: int = self._manager.block_pool.num_gpu_blocks
-        room: int = pool_size - request.num_tokens // self._block_size - 2
-        count = min(state.num_loadable_blocks - state.num_local_blocks, room)
-        # The last token is always computed, to produce logits.
-        num_tokens: int = min(count * self._block_size, request.num_tokens - 1 - num_local_tokens)
+        room = pool_size - 1 - self._count_pages(0, request.num_tokens + 1)
+        end = state.num_loadable_tokens
+        if len(self._groups) == 1:
+            end = min(end, num_local_tokens + room // self._count_pages(0, 1) * self._block_size)
+
         # Less than a block is not worth the extra steps of a load.
-        if num_tokens < self._block_size:
+        num_pages = self._count_pages(num_local_tokens, end)
+        if end - num_local_tokens < self._block_size or num_pages > room:
             return 0
-        loading = sum(len(job.blocks) for job in self._jobs.values() if job.waiting_request)
-        if loading and count + loading > min(room, pool_size // 2):
+
+        loading = sum(len(job.pages) for job in self._jobs.values() if job.waiting_request)
+        if loading and num_pages + loading > min(room, pool_size // 2):
             return None
-        return num_tokens
+        return end - num_local_tokens
 
     def on_blocks_allocated(self, request: Request, num_external_tokens: int) -> None:
         state = self._requests.get(request.request_id)
         if state is None:
             return
 
-        state.num_loadable_blocks = 0
+        state.num_loadable_tokens = 0
         state.num_tokens_at_start = None
+        state.checkpoints = self._new_selector(request)
+        self._drop_pending_blocks(state)
+
         if num_external_tokens > 0:
-            first = state.num_local_blocks
-            end = first + math.ceil(num_external_tokens / self._block_size)
-            self._submit(state, {"type": "load"}, first, end)
+            end = state.num_local_tokens + num_external_tokens
+            blocks = self._find_blocks(state, self._missing_blocks(state.num_local_tokens, end))
+            self._submit(state, {"type": "load"}, blocks, end)
 
     def finish_request(self, request: Request) -> None:
         state = self._requests.pop(request.request_id, None)
         if state is not None:
-            self._save_new_blocks(state)
+            self._save_new_blocks(state, is_finished=True)
+            self._drop_pending_blocks(state)
             state.session.send({"type": "finish", "sequence": state.sequence})
 
-    def step(self) -> LoadResults:
-        """Collects finished jobs and saves the blocks that earlier steps have filled."""
+    def step(self, num_scheduled_tokens: Mapping[str, int]) -> LoadResults:
+        """Collects finished jobs and saves the blocks that earlier steps have filled.
+
+        Call this once vLLM has scheduled a step, and before it counts those tokens as computed.
+        """
         results = LoadResults()
         now = self._clock()
         if (session := self._client.session) is not None:
@@ -164,57 +194,133 @@ class ConnectorScheduler:
         self._abandon_failed_jobs(now, results)
         self._release_abandoned_loads(now)
 
-        for state in self._requests.values():
+        for request_id, state in self._requests.items():
+            num_computed = state.request.num_computed_tokens
             if state.num_tokens_at_start is None:
-                state.num_tokens_at_start = state.request.num_computed_tokens
-            self._save_new_blocks(state)
+                state.num_tokens_at_start = num_computed
+            self._save_new_blocks(state, is_finished=False)
+
+            if request_id in num_scheduled_tokens:
+                self._hold_sparse_blocks(state, num_computed + num_scheduled_tokens[request_id])
+            elif num_computed == 0:
+                # The request was preempted, to free its blocks.
+                self._drop_pending_blocks(state)
         return results
+
+    def _new_selector(self, request: Request) -> CheckpointSelector:
+        return CheckpointSelector(self._groups, request.num_prompt_tokens, self._is_speculative)
 
     def _can_submit(self, state: _RequestState) -> bool:
         return state.session.is_active and len(self._jobs) < MAX_JOBS
 
-    def _save_new_blocks(self, state: _RequestState) -> None:
+    def _missing_blocks(self, start: int, end: int) -> list[range]:
+        """Returns the blocks of each group that resuming at `end` needs beyond those at `start`."""
+        needed = ((group.needed_blocks(end), group.block_size) for group in self._groups)
+        return [range(max(blocks.start, start // size), blocks.stop) for blocks, size in needed]
+
+    def _count_pages(self, start: int, end: int) -> int:
+        missing = zip(self._groups, self._missing_blocks(start, end), strict=True)
+        return sum(len(group.tables) * len(indexes) for group, indexes in missing)
+
+    def _find_blocks(self, state: _RequestState, indexes: Iterable[range]) -> list[GroupBlock]:
+        tables = self._manager.get_blocks(state.request.request_id).blocks
+        found = (find_blocks(self._groups, tables, *each) for each in enumerate(indexes))
+        return list(itertools.chain.from_iterable(found))
+
+    def _hold_sparse_blocks(self, state: _RequestState, step_end: int) -> None:
+        if len(self._groups) > 1:
+            tables = self._manager.get_blocks(state.request.request_id).blocks
+            blocks = state.checkpoints.select(tables, step_end)
+            self._manager.block_pool.touch(_pages(blocks))
+            state.pending_blocks += blocks
+
+    def _drop_pending_blocks(self, state: _RequestState) -> None:
+        if state.pending_blocks:
+            self._release(_pages(state.pending_blocks))
+            state.pending_blocks = []
+
+    def _save_new_blocks(self, state: _RequestState, is_finished: bool) -> None:
         request = state.request
         # vLLM counts tokens as computed when it schedules them, including speculative ones.
         num_written = request.num_computed_tokens - request.num_in_flight_tokens
         if state.num_tokens_at_start is None or num_written <= state.num_tokens_at_start:
             return
 
-        num_to_save = min(num_written, request.num_tokens - 1)
-        if not (state.is_prefill_only and num_to_save == request.num_prompt_tokens):
-            num_to_save -= num_to_save % self._block_size
-        end = math.ceil(num_to_save / self._block_size)
-        first = state.num_saved_blocks
-        if end <= first or not self._can_submit(state):
-            return
+        end = min(num_written, request.num_tokens - 1)
+        is_hand_off = state.is_prefill_only and is_finished and end == request.num_prompt_tokens
+        if not is_hand_off:
+            end -= end % self._block_size
+            if end <= state.num_saved_tokens and not state.pending_blocks:
+                return
 
-        output_start = max(first * self._block_size, request.num_prompt_tokens)
-        output = request.all_token_ids[output_start:num_to_save]
-        self._submit(state, {"type": "save", "output_tokens": output}, first, end)
-        state.num_saved_blocks = end
+        filled = [block for block in state.pending_blocks if self._block_end(block) <= end]
+        state.pending_blocks = [
+            each for each in state.pending_blocks if self._block_end(each) > end
+        ]
+        if self._can_submit(state):
+            first = state.num_saved_tokens // self._block_size
+            blocks = self._find_blocks(state, [range(first, math.ceil(end / self._block_size))])
+            partial = self._find_partial_blocks(state, end) if is_hand_off else []
+            self._submit_save(state, blocks + filled + partial, end)
+        self._release(_pages(filled))
 
-    def _submit(self, state: _RequestState, message: Message, first: int, end: int) -> None:
-        request_id = state.request.request_id
-        blocks = list(self._manager.get_blocks(request_id).blocks[0][first:end])
-        self._manager.block_pool.touch(blocks)
+    def _block_end(self, block: GroupBlock) -> int:
+        return (block.index + 1) * self._groups[block.group].block_size
+
+    def _find_partial_blocks(self, state: _RequestState, end: int) -> list[GroupBlock]:
+        """Returns the sparse blocks that a request which stopped at `end` has begun to fill."""
+        # A step with draft tokens has advanced the recurrent states beyond `end`.
+        is_state_exact = state.checkpoints.num_scheduled_tokens == end
+        indexes = [range(0)] * len(self._groups)
+        for number, group in enumerate(self._groups[1:], start=1):
+            if is_state_exact or group.kind != "recurrent":
+                indexes[number] = range(end // group.block_size, math.ceil(end / group.block_size))
+        return self._find_blocks(state, indexes)
+
+    def _submit_save(self, state: _RequestState, blocks: list[GroupBlock], end: int) -> None:
+        if blocks:
+            request = state.request
+            output = request.all_token_ids[
+                max(state.num_saved_tokens, request.num_prompt_tokens) : end
+            ]
+            self._submit(state, {"type": "save", "output_tokens": output}, blocks, end)
+            state.num_saved_tokens = max(state.num_saved_tokens, end)
+
+    def _submit(
+        self, state: _RequestState, message: Message, blocks: list[GroupBlock], num_tokens: int
+    ) -> None:
+        pages = _pages(blocks)
+        self._manager.block_pool.touch(pages)
+
         job_id = next(self._job_ids)
-        waiting_request = request_id if message["type"] == "load" else None
-        backlog = len(blocks) + sum(len(job.blocks) for job in self._jobs.values())
+        waiting_request = state.request.request_id if message["type"] == "load" else None
+        backlog = len(pages) + sum(len(job.pages) for job in self._jobs.values())
         deadline = self._clock() + self._timeout_seconds + backlog * SECONDS_PER_BLOCK
-        self._jobs[job_id] = _Job(state.session, blocks, waiting_request, deadline)
-        block_ids = [block.block_id for block in blocks]
-        message.update(job=job_id, sequence=state.sequence, first_block=first, block_ids=block_ids)
+        self._jobs[job_id] = _Job(state.session, pages, num_tokens, waiting_request, deadline)
+
+        message.update(job=job_id, sequence=state.sequence, num_tokens=num_tokens)
+        message["blocks"] = [
+            [block.group, block.index, [page.block_id for page in block.pages]] for block in blocks
+        ]
         state.session.send(message)
 
     def _complete_job(self, reply: Message, results: LoadResults) -> None:
         job = self._jobs.pop(reply["job"], None)
         if job is None:
             return
-        if job.waiting_request is not None:
-            results.finished_requests.add(job.waiting_request)
-            missing = job.blocks[reply["num_loaded"] :]
-            results.invalid_blocks.update(block.block_id for block in missing)
-        self._release(job)
+        self._release(job.pages)
+        if job.waiting_request is None:
+            return
+
+        results.finished_requests.add(job.waiting_request)
+        if reply["num_tokens"] == job.num_tokens:
+            return
+
+        # vLLM cannot keep part of a hybrid model's load, so the request tries a shorter one.
+        results.failed_requests.add(job.waiting_request)
+        if state := self._requests.get(job.waiting_request):
+            state.num_failed_loads += 1
+            state.num_loadable_tokens = reply["num_tokens"] if state.num_failed_loads == 1 else 0
 
     def _abandon_failed_jobs(self, now: float, results: LoadResults) -> None:
         for job_id, job in list(self._jobs.items()):
@@ -225,7 +331,7 @@ class ConnectorScheduler:
                 job.session.abort()
             del self._jobs[job_id]
             if job.waiting_request is None:
-                self._release(job)
+                self._release(job.pages)
             else:
                 results.finished_requests.add(job.waiting_request)
                 results.failed_requests.add(job.waiting_request)
@@ -240,9 +346,13 @@ class ConnectorScheduler:
             if now < job.deadline:
                 remaining.append(job)
             else:
-                self._release(job)
+                self._release(job.pages)
         self._abandoned_loads = remaining
 
-    def _release(self, job: _Job) -> None:
+    def _release(self, pages: list[KVCacheBlock]) -> None:
         # vLLM evicts in the order of release, and the end of a prefix should go first.
-        self._manager.block_pool.free_blocks(reversed(job.blocks))
+        self._manager.block_pool.free_blocks(reversed(pages))
+
+
+def _pages(blocks: Iterable[GroupBlock]) -> list[KVCacheBlock]:
+    return [page for block in blocks for page in block.pages]

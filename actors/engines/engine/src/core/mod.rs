@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
+use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierReader};
 use starling_kv::pool::BlockId;
@@ -341,6 +342,10 @@ impl<B: Backend> KvCache for CoreEngine<B> {
         self.memory.clone()
     }
 
+    fn groups(&self) -> CacheGroups {
+        CacheGroups::dense(self.capabilities().card.block_size as usize)
+    }
+
     fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId> {
         self.scheduler.pin_prefix(hashes, tokens)
     }
@@ -358,7 +363,12 @@ impl<B: Backend> KvCache for CoreEngine<B> {
     }
 
     fn commit_blocks(&mut self, seed: HashSeed, tokens: &[TokenId], first: usize, ids: &[BlockId]) {
-        self.scheduler.commit_blocks(seed, tokens, first, ids);
+        // A partial block cannot be cached.
+        let num_full = (tokens.len() / self.groups().block_size).saturating_sub(first);
+        let (full, partial) = ids.split_at(ids.len().min(num_full));
+
+        self.scheduler.commit_blocks(seed, tokens, first, full);
+        self.scheduler.release_blocks(partial);
     }
 
     fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockId>> {

@@ -1,36 +1,51 @@
 //! Copies blocks between the engine's paged KV cache and the host cache.
 //!
-//! A host block is the concatenation of every rank's pages, followed by a trailer with the block's
-//! hash and the XXH3 checksum of the pages. Transports and the disk tier treat the trailer as data,
-//! so a load verifies the bytes end to end.
+//! A host block holds the segments of one block or part, zeros, and a trailer with the block's
+//! [`BlockLabel`] and the XXH3 checksum of the bytes before the trailer. Transports and the disk
+//! tier treat the trailer as data, so a load verifies the bytes end to end.
 
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::BlockHash;
+use starling_kv::groups::CacheGroups;
 use starling_kv_transport::{CopyDirection, EngineMemory, Page, TransferError, page_checksum};
 
-use super::messages::PageLayout;
+use super::messages::Segment;
 
 /// The trailer is padded so that blocks stay aligned to cache lines.
 pub(super) const TRAILER_BYTES: u64 = 64;
 
+/// Little-endian: hash (16 bytes), parent (16), checksum (8), whether there is a parent (1).
 type Trailer = [u8; TRAILER_BYTES as usize];
 
-/// One rank's part of the engine's KV cache.
-pub(super) struct RankCache {
-    pub(super) memory: Box<dyn EngineMemory>,
-    pub(super) pages: Vec<PageLayout>,
+/// Says which block the bytes of a host block belong to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct BlockLabel {
+    pub(super) hash: BlockHash,
+    pub(super) parent: Option<BlockHash>,
 }
 
-#[derive(Debug, Clone, Copy)]
+/// The engine's side of a copy.
+#[derive(Debug, Clone)]
+pub(super) struct EnginePart {
+    pub(super) group: usize,
+    pub(super) part: usize,
+    /// See [`super::messages::EngineBlock::ids`].
+    pub(super) ids: Vec<u32>,
+}
+
+#[derive(Debug, Clone)]
 pub(super) struct BlockMapping {
-    pub(super) hash: BlockHash,
+    pub(super) label: BlockLabel,
     pub(super) host_block: BlockId,
-    pub(super) engine_block: u32,
+    pub(super) engine: EnginePart,
 }
 
 pub(super) struct BlockCopier {
     pub(super) host: KvMemory,
-    pub(super) ranks: Vec<RankCache>,
+    pub(super) ranks: Vec<Box<dyn EngineMemory>>,
+    pub(super) groups: CacheGroups,
+    /// The segments of each part of each group. Group 0 is full attention.
+    pub(super) parts: Vec<Vec<Vec<Segment>>>,
     pub(super) num_engine_blocks: u32,
 }
 
@@ -38,76 +53,158 @@ impl BlockCopier {
     /// Copies blocks to the host cache and writes their trailers.
     pub(super) fn save(&self, blocks: &[BlockMapping]) -> Result<(), TransferError> {
         self.copy(CopyDirection::ToHost, blocks)?;
+
         for (page, block) in blocks.iter().enumerate() {
-            compute_trailer(&self.host, block.host_block, block.hash)
-                .and_then(|(offset, trailer)| self.host.region.write(offset, &trailer))
+            self.seal(block)
                 .ok_or(TransferError::OutOfBounds { page })?;
         }
         Ok(())
     }
 
-    /// Copies the blocks before the first corrupt one to the engine and returns their number.
-    pub(super) fn load(&self, blocks: &[BlockMapping]) -> Result<usize, TransferError> {
-        let num_intact = blocks
-            .iter()
-            .take_while(|block| is_intact(&self.host, block.host_block, block.hash))
-            .count();
-        self.copy(CopyDirection::ToEngine, &blocks[..num_intact])?;
-        Ok(num_intact)
+    /// Overwrites what the block's previous contents left after the segments, then the trailer.
+    fn seal(&self, block: &BlockMapping) -> Option<()> {
+        let sizes = self.segments(block).iter().map(|segment| segment.size);
+        let used_bytes = u64::from(sizes.sum::<u32>());
+        let zeros = vec![0; (self.host.block_bytes - TRAILER_BYTES - used_bytes) as usize];
+        if !zeros.is_empty() {
+            let offset = self.host.offset(block.host_block) + used_bytes;
+            self.host.region.write(offset, &zeros)?;
+        }
+
+        let trailer = compute_trailer(&self.host, block.host_block, block.label)?;
+        let offset = trailer_offset(&self.host, block.host_block);
+        self.host.region.write(offset, &trailer)
+    }
+
+    /// Returns the index of the first block whose bytes do not match its label and checksum.
+    pub(super) fn find_corrupt(&self, blocks: &[BlockMapping]) -> Option<usize> {
+        blocks.iter().position(|block| {
+            let expected = compute_trailer(&self.host, block.host_block, block.label);
+            expected.is_none() || read_trailer(&self.host, block.host_block) != expected
+        })
+    }
+
+    /// Copies blocks to the engine.
+    pub(super) fn load(&self, blocks: &[BlockMapping]) -> Result<(), TransferError> {
+        self.copy(CopyDirection::ToEngine, blocks)
+    }
+
+    fn segments(&self, block: &BlockMapping) -> &[Segment] {
+        &self.parts[block.engine.group][block.engine.part]
     }
 
     fn copy(&self, direction: CopyDirection, blocks: &[BlockMapping]) -> Result<(), TransferError> {
-        let is_invalid = |block: &BlockMapping| block.engine_block >= self.num_engine_blocks;
-        if let Some(page) = blocks.iter().position(is_invalid) {
-            return Err(TransferError::OutOfBounds { page });
-        }
-        let mut offset_in_block = 0;
-        for rank in &self.ranks {
-            let mut pages = Vec::with_capacity(blocks.len() * rank.pages.len());
-            for layout in &rank.pages {
-                pages.extend(blocks.iter().map(|block| Page {
-                    local: self.host.offset(block.host_block) + offset_in_block,
-                    remote: layout.offset + u64::from(block.engine_block) * u64::from(layout.size),
-                    len: layout.size,
-                }));
-                offset_in_block += u64::from(layout.size);
+        let mut pages_by_rank = vec![Vec::new(); self.ranks.len()];
+        for (index, block) in blocks.iter().enumerate() {
+            let mut local = self.host.offset(block.host_block);
+            for segment in self.segments(block) {
+                let id = block.engine.ids.get(segment.table).copied();
+                let id = id.filter(|id| *id < self.num_engine_blocks);
+                let id = id.ok_or(TransferError::OutOfBounds { page: index })?;
+                let page = Page {
+                    local,
+                    remote: segment.offset + u64::from(id) * segment.stride,
+                    len: segment.size,
+                };
+                local += u64::from(segment.size);
+
+                let ranks = match direction {
+                    CopyDirection::ToEngine => &segment.ranks[..],
+                    // Replicas take turns, so that saves use every GPU's link.
+                    CopyDirection::ToHost => {
+                        &segment.ranks[id as usize % segment.ranks.len()..][..1]
+                    }
+                };
+                for rank in ranks {
+                    pages_by_rank[*rank].push(page);
+                }
             }
-            rank.memory.copy(direction, &pages)?;
         }
-        Ok(())
+
+        let mut ranks = self.ranks.iter().zip(&pages_by_rank);
+        ranks.try_for_each(|(memory, pages)| memory.copy(direction, pages))
     }
 }
 
-/// Returns whether a host block holds the unmodified data of the block with `hash`.
-fn is_intact(host: &KvMemory, block_id: BlockId, hash: BlockHash) -> bool {
-    let mut stored: Trailer = [0; _];
-    compute_trailer(host, block_id, hash).is_some_and(|(offset, expected)| {
-        host.region.read(offset, &mut stored).is_some() && stored == expected
+/// Cuts `segments` into parts of `part_bytes`. Only the last part can be shorter.
+pub(super) fn split_into_parts(segments: &[Segment], part_bytes: u32) -> Vec<Vec<Segment>> {
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut room = part_bytes;
+
+    for mut rest in segments.iter().cloned() {
+        while rest.size > 0 {
+            let size = rest.size.min(room);
+            part.push(Segment {
+                size,
+                ..rest.clone()
+            });
+            rest.offset += u64::from(size);
+            rest.size -= size;
+
+            room -= size;
+            if room == 0 {
+                parts.push(std::mem::take(&mut part));
+                room = part_bytes;
+            }
+        }
+    }
+
+    parts.extend((!part.is_empty()).then_some(part));
+    parts
+}
+
+/// Reads a host block's label without verifying the block.
+pub(super) fn read_label(host: &KvMemory, block_id: BlockId) -> Option<BlockLabel> {
+    let trailer = read_trailer(host, block_id)?;
+    let hash_at = |start: usize| {
+        Some(BlockHash(u128::from_le_bytes(
+            *trailer[start..].first_chunk()?,
+        )))
+    };
+
+    Some(BlockLabel {
+        hash: hash_at(0)?,
+        parent: hash_at(16).filter(|_| trailer[40] == 1),
     })
 }
 
-/// Returns the offset of a block's trailer and the value that matches the block's current pages.
-fn compute_trailer(host: &KvMemory, block_id: BlockId, hash: BlockHash) -> Option<(u64, Trailer)> {
-    let start = host.offset(block_id);
-    let page_bytes = host.block_bytes - TRAILER_BYTES;
-    let checksum = host.region.checksum(start, page_bytes)?;
-    Some((start + page_bytes, encode_trailer(hash, checksum)))
-}
-
-/// Copies a host block, or returns `None` unless it holds the data of the block with `hash`.
+/// Copies a host block, or returns `None` unless it holds the data of the block with `label`.
 pub(super) fn read_verified(
     host: &KvMemory,
     block_id: BlockId,
-    hash: BlockHash,
+    label: BlockLabel,
 ) -> Option<Vec<u8>> {
     let bytes = host.read_block(block_id)?;
-    let (pages, trailer): (_, &Trailer) = bytes.split_last_chunk()?;
-    (*trailer == encode_trailer(hash, page_checksum(pages))).then_some(bytes)
+    let (payload, trailer): (_, &Trailer) = bytes.split_last_chunk()?;
+    (*trailer == encode_trailer(label, page_checksum(payload))).then_some(bytes)
 }
 
-fn encode_trailer(hash: BlockHash, checksum: u64) -> Trailer {
+fn trailer_offset(host: &KvMemory, block_id: BlockId) -> u64 {
+    host.offset(block_id) + host.block_bytes - TRAILER_BYTES
+}
+
+fn read_trailer(host: &KvMemory, block_id: BlockId) -> Option<Trailer> {
     let mut trailer: Trailer = [0; _];
-    trailer[..16].copy_from_slice(&hash.0.to_le_bytes());
-    trailer[16..24].copy_from_slice(&checksum.to_le_bytes());
+    host.region
+        .read(trailer_offset(host, block_id), &mut trailer)?;
+    Some(trailer)
+}
+
+/// Returns the trailer that matches a block's current bytes.
+fn compute_trailer(host: &KvMemory, block_id: BlockId, label: BlockLabel) -> Option<Trailer> {
+    let payload_bytes = host.block_bytes - TRAILER_BYTES;
+    let checksum = host.region.checksum(host.offset(block_id), payload_bytes)?;
+    Some(encode_trailer(label, checksum))
+}
+
+fn encode_trailer(label: BlockLabel, checksum: u64) -> Trailer {
+    let parent = label.parent.map_or(0, |parent| parent.0);
+
+    let mut trailer: Trailer = [0; _];
+    trailer[..16].copy_from_slice(&label.hash.0.to_le_bytes());
+    trailer[16..32].copy_from_slice(&parent.to_le_bytes());
+    trailer[32..40].copy_from_slice(&checksum.to_le_bytes());
+    trailer[40] = label.parent.is_some().into();
     trailer
 }

@@ -8,22 +8,22 @@ use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::time::{Duration, Instant};
 
-use itertools::izip;
 use starling_engine::backend::BlockId;
 use starling_engine::{EngineError, SequenceId, SequenceRequest, Waker};
 use starling_kv::offload::OffloadStore;
 
-use super::block_copier::BlockMapping;
+use super::block_copier::{BlockMapping, EnginePart};
+use super::block_table::{BlockTable, SequenceBlock};
 use super::connection::{Job, JobKind};
 use super::copy_thread::CopyThread;
-use super::host_cache::{BlockTable, HostCache};
+use super::host_cache::HostCache;
 
 /// Shorter than the connector's timeout, so that a slow disk does not end the session.
 const DISK_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the blocks of an ended sequence wait for the engine's final save.
 const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-struct SequenceBlocks {
+struct SequenceState {
     table: BlockTable,
     jobs: VecDeque<Job>,
     is_copying: bool,
@@ -33,43 +33,37 @@ struct SequenceBlocks {
     ended_at: Option<Instant>,
 }
 
-impl SequenceBlocks {
-    /// Pairs `host_blocks`, which start at position `first`, with the job's engine blocks.
-    fn map_blocks(&self, job: &Job, first: usize, host_blocks: &[BlockId]) -> Vec<BlockMapping> {
-        let hashes = self.table.hashes().iter().skip(first);
-        let engine_blocks = job.request.block_ids.iter().skip(first - job.range().start);
-        izip!(hashes, host_blocks, engine_blocks)
-            .map(|(&hash, &host_block, &engine_block)| BlockMapping {
-                hash,
-                host_block,
-                engine_block,
-            })
-            .collect()
-    }
-}
+/// A block that a job copies, and its place in the engine.
+type JobBlock = (SequenceBlock, EnginePart);
 
 enum CopyResult {
     Saved {
-        block_ids: Vec<BlockId>,
+        blocks: Vec<(SequenceBlock, BlockId)>,
         is_valid: bool,
     },
-    /// The first `num_read` of `block_ids` were read from disk for `load`.
+    /// The first `num_read` of `blocks` were read from disk for `load`.
     ReadFromDisk {
-        block_ids: Vec<BlockId>,
+        blocks: Vec<(SequenceBlock, BlockId)>,
         num_read: usize,
         load: Job,
+        load_blocks: Vec<JobBlock>,
     },
     Loaded {
         num_blocks: usize,
+        num_full_attention_blocks: usize,
         elapsed: Duration,
-        /// Position of a block that failed verification.
-        corrupt_block: Option<usize>,
     },
+    /// `block` failed verification, so nothing was loaded.
+    Corrupt {
+        block: SequenceBlock,
+        load: Job,
+    },
+    LoadFailed,
 }
 
 pub(super) struct BlockManager {
     pub(super) cache: HostCache,
-    sequences: HashMap<SequenceId, SequenceBlocks>,
+    sequences: HashMap<SequenceId, SequenceState>,
     saves: CopyThread<(SequenceId, CopyResult)>,
     loads: CopyThread<(SequenceId, CopyResult)>,
     disk_reads: CopyThread<(SequenceId, CopyResult)>,
@@ -86,20 +80,30 @@ impl BlockManager {
         })
     }
 
-    /// Pins the request's cached prefix. Returns how many leading blocks the engine can load.
+    /// Pins the request's cached prefix. Returns how many leading tokens the engine can load.
     pub(super) fn add_sequence(&mut self, request: &SequenceRequest) -> usize {
-        let block_size = self.cache.pool().block_size();
+        let block_size = self.cache.groups.block_size;
         let mut table = BlockTable::new(request.hash_seed, block_size, &request.prompt);
         // The last token is always computed, to produce logits.
-        let max_blocks = request.prompt.len().saturating_sub(1).div_ceil(block_size);
-        self.cache.pin_cached(&mut table, max_blocks);
-        self.cache.num_lookups += max_blocks as u64;
-        let num_cached = table.blocks.len();
+        let max_tokens = request.prompt.len().saturating_sub(1);
+        self.cache.num_lookups += max_tokens.div_ceil(block_size) as u64;
+
+        let blocks = table.blocks(max_tokens);
+        let pinned = blocks
+            .iter()
+            .map_while(|block| table.pin(&mut self.cache, block));
+        let num_in_memory = pinned.count();
         let disk_plan = self.cache.disk.as_ref().and_then(|disk| {
-            disk.record_access(table.hashes());
-            disk.plan_fetch(&table.hashes()[num_cached..max_blocks])
+            let hashes = table.hashes(max_tokens);
+            disk.record_access(&hashes);
+            disk.plan_fetch(&hashes[num_in_memory..])
         });
-        let sequence = SequenceBlocks {
+
+        let num_blocks = num_in_memory + disk_plan.map_or(0, |plan| plan.blocks);
+        let num_tokens = max_tokens.min(num_blocks * block_size);
+        let hit = self.pin_hit(&mut table, num_tokens, true);
+
+        let sequence = SequenceState {
             table,
             jobs: VecDeque::new(),
             is_copying: false,
@@ -107,7 +111,28 @@ impl BlockManager {
             ended_at: None,
         };
         self.sequences.insert(request.id, sequence);
-        num_cached + disk_plan.map_or(0, |plan| plan.blocks)
+        hit
+    }
+
+    /// Returns the position of the last checkpoint within `max_tokens`, and pins what the host cache
+    /// has of it.
+    fn pin_hit(&mut self, table: &mut BlockTable, max_tokens: usize, use_disk: bool) -> usize {
+        let cache = &mut self.cache;
+        let disk = cache.disk.as_ref().filter(|_| use_disk);
+        let hashes = table.hashes(max_tokens);
+        let hit = cache.groups.longest_hit(&hashes, max_tokens, |hash| {
+            cache.pool().find_by_hash(hash).is_some()
+                || disk.is_some_and(|disk| disk.contains(hash))
+        });
+
+        let parts = cache.groups.checkpoint(&hashes, hit);
+        let blocks: Vec<_> = parts
+            .map(|part| SequenceBlock::sparse(part, &hashes))
+            .collect();
+        for block in &blocks {
+            table.pin(cache, block);
+        }
+        hit
     }
 
     /// Releases the sequence's blocks once its remaining saves are done.
@@ -131,19 +156,37 @@ impl BlockManager {
         }
     }
 
-    /// Returns the host blocks that hold a prefix of the sequence.
-    pub(super) fn saved_blocks(&self, id: SequenceId, include_partial: bool) -> &[BlockId] {
-        match self.sequences.get(&id) {
-            Some(sequence) if include_partial => &sequence.table.blocks,
-            Some(sequence) => sequence.table.full_blocks(),
-            None => &[],
-        }
+    /// Returns the leading full-attention blocks of the sequence's first `num_tokens` tokens that
+    /// are in the host cache.
+    pub(super) fn saved_blocks(
+        &self,
+        id: SequenceId,
+        num_tokens: usize,
+    ) -> impl Iterator<Item = BlockId> {
+        let sequence = self.sequences.get(&id).into_iter();
+        sequence.flat_map(move |sequence| sequence.table.pinned_blocks(num_tokens))
     }
 
     /// Returns whether [`Self::saved_blocks`] may still grow.
     pub(super) fn is_saving(&self, id: SequenceId) -> bool {
         let sequence = self.sequences.get(&id);
         sequence.is_some_and(|sequence| sequence.expects_saves || sequence.is_copying)
+    }
+
+    /// Returns the blocks of the last checkpoint within `max_tokens` that the host cache has.
+    pub(super) fn last_checkpoint(&self, id: SequenceId, max_tokens: usize) -> Vec<BlockId> {
+        let Some(SequenceState { table, .. }) = self.sequences.get(&id) else {
+            return Vec::new();
+        };
+
+        let max_tokens = max_tokens.min(table.num_tokens());
+        let hashes = table.hashes(max_tokens);
+        let find = |hash| self.cache.pool().find_by_hash(hash);
+        let groups = &self.cache.groups;
+        let hit = groups.longest_hit(&hashes, max_tokens, |hash| find(hash).is_some());
+
+        let parts = groups.checkpoint(&hashes, hit);
+        parts.filter_map(|part| find(part.hash)).collect()
     }
 
     pub(super) fn add_job(&mut self, job: Job) {
@@ -175,75 +218,87 @@ impl BlockManager {
             }
         }
 
-        let is_done = |_: &SequenceId, sequence: &mut SequenceBlocks| {
+        let is_done = |_: &SequenceId, sequence: &mut SequenceState| {
             let has_all_saves = |end| !sequence.expects_saves || now >= end + FINAL_SAVE_TIMEOUT;
             !sequence.is_copying && sequence.ended_at.is_some_and(has_all_saves)
         };
         for (_, sequence) in self.sequences.extract_if(is_done) {
-            self.cache.release(&sequence.table.blocks);
+            sequence.table.release(&mut self.cache);
         }
 
         Ok(has_results)
     }
 
-    fn start_next_job(&mut self, id: SequenceId, sequence: &mut SequenceBlocks) {
+    fn start_next_job(&mut self, id: SequenceId, sequence: &mut SequenceState) {
         while !sequence.is_copying
             && let Some(job) = sequence.jobs.pop_front()
         {
-            let padded_block = sequence.table.append_output(&job.request.output_tokens);
-            self.cache.release(&padded_block);
-            let end = job.range().end;
-            if end > sequence.table.hashes().len() {
-                tracing::warn!("the KV connector requested blocks beyond the end of a sequence");
+            sequence.table.append_output(&job.request.output_tokens);
+            let Some(blocks) = resolve_blocks(&sequence.table, &job) else {
+                tracing::warn!("the KV connector requested blocks that a sequence does not have");
                 continue;
-            }
-            self.cache.pin_cached(&mut sequence.table, end);
-            let is_cached = sequence.table.blocks.len() >= end;
+            };
+
             match job.kind {
-                JobKind::Save if is_cached => {}
-                JobKind::Save => self.start_save(id, sequence, job),
-                JobKind::Load if is_cached => self.start_load(id, sequence, job),
-                JobKind::Load => self.start_disk_read(id, sequence, job),
+                JobKind::Save => self.start_save(id, sequence, job, blocks),
+                JobKind::Load => self.start_disk_read(id, sequence, job, blocks),
             }
         }
     }
 
-    fn start_save(&mut self, id: SequenceId, sequence: &mut SequenceBlocks, job: Job) {
-        let first = sequence.table.blocks.len();
-        // An earlier save was incomplete, and blocks cannot be cached without their prefix.
-        if first < job.range().start {
-            return;
+    /// Copies the blocks that are not cached yet.
+    fn start_save(
+        &mut self,
+        id: SequenceId,
+        sequence: &mut SequenceState,
+        job: Job,
+        mut blocks: Vec<JobBlock>,
+    ) {
+        let table = &mut sequence.table;
+        blocks.retain(|(block, _)| table.pin(&mut self.cache, block).is_none());
+        // After an incomplete save, later blocks cannot be cached for want of their prefix.
+        let first = blocks.first();
+        if !first.is_some_and(|(block, _)| table.has_prefix_of(block.index)) {
+            return table.release_superseded(&mut self.cache);
         }
 
-        let num_missing = job.range().end - first;
-        let block_ids = self.cache.allocate(num_missing);
-        sequence.expects_saves &= block_ids.len() == num_missing;
+        let block_ids = self.cache.allocate(blocks.len());
+        sequence.expects_saves &= block_ids.len() == blocks.len();
         sequence.is_copying = true;
 
-        let blocks = sequence.map_blocks(&job, first, &block_ids);
         self.saves.submit(move || {
-            let copied = job.connection.copier.save(&blocks);
+            let copied = job.connection.copier.save(&map_blocks(&blocks, &block_ids));
             if let Err(error) = &copied {
                 tracing::warn!(%error, "failed to copy KV blocks from the engine");
             }
             let is_valid = copied.is_ok() && job.connection.is_open();
             drop(job);
 
-            let result = CopyResult::Saved {
-                block_ids,
-                is_valid,
-            };
-            (id, result)
+            let blocks = blocks.into_iter().map(|(block, _)| block);
+            let blocks = blocks.zip(block_ids).collect();
+            (id, CopyResult::Saved { blocks, is_valid })
         });
     }
 
-    /// Reads the blocks of `load` that are not in the host cache.
-    fn start_disk_read(&mut self, id: SequenceId, sequence: &mut SequenceBlocks, load: Job) {
-        let hashes = &sequence.table.hashes()[sequence.table.blocks.len()..load.range().end];
+    /// Reads from disk what `load` needs and the host cache lacks, then starts the load.
+    fn start_disk_read(
+        &mut self,
+        id: SequenceId,
+        sequence: &mut SequenceState,
+        load: Job,
+        load_blocks: Vec<JobBlock>,
+    ) {
+        // The host cache also needs the part of the prefix that the engine already has.
+        let mut missing = sequence.table.blocks(load.request.num_tokens);
+        let sparse = load_blocks.iter().filter(|(_, engine)| engine.group > 0);
+        missing.extend(sparse.map(|(block, _)| block.clone()));
+        missing.retain(|block| sequence.table.pin(&mut self.cache, block).is_none());
+
+        let hashes: Vec<_> = missing.iter().map(|block| block.label.hash).collect();
         let reader = self.cache.disk.as_ref().map(OffloadStore::reader);
-        let Some(mut stream) = reader.and_then(|reader| reader.read(hashes, DISK_READ_TIMEOUT))
+        let Some(mut stream) = reader.and_then(|reader| reader.read(&hashes, DISK_READ_TIMEOUT))
         else {
-            return self.start_load(id, sequence, load);
+            return self.start_load(id, sequence, load, load_blocks);
         };
 
         let block_ids = self.cache.allocate(stream.num_blocks());
@@ -258,73 +313,156 @@ impl BlockManager {
             let num_read = block_ids.iter().map_while(read_block).count();
 
             let result = CopyResult::ReadFromDisk {
-                block_ids,
+                blocks: missing.into_iter().zip(block_ids).collect(),
                 num_read,
                 load,
+                load_blocks,
             };
             (id, result)
         });
     }
 
-    /// Loads as many of the job's blocks as the host cache has.
-    fn start_load(&mut self, id: SequenceId, sequence: &mut SequenceBlocks, mut job: Job) {
-        let first = job.range().start;
-        let host_blocks = sequence.table.blocks.get(first..).unwrap_or_default();
-        let blocks = sequence.map_blocks(&job, first, host_blocks);
+    fn start_load(
+        &mut self,
+        id: SequenceId,
+        sequence: &mut SequenceState,
+        mut load: Job,
+        mut blocks: Vec<JobBlock>,
+    ) {
+        let table = &mut sequence.table;
+        let pinned = blocks
+            .iter()
+            .map_while(|(block, _)| table.pin(&mut self.cache, block));
+        let block_ids: Vec<_> = pinned.collect();
+        if let Some((missing, _)) = blocks.get(block_ids.len()) {
+            return self.fail_load(table, load, missing);
+        }
+
         sequence.is_copying = true;
         self.loads.submit(move || {
             let started_at = Instant::now();
-            let mut corrupt_block = None;
-            match job.connection.copier.load(&blocks) {
-                Ok(num_intact) => {
-                    job.num_loaded = num_intact;
-                    corrupt_block = (num_intact < blocks.len()).then_some(first + num_intact);
-                }
-                Err(error) => tracing::warn!(%error, "failed to copy KV blocks to the engine"),
+            let copier = &load.connection.copier;
+            let mappings = map_blocks(&blocks, &block_ids);
+            if let Some(index) = copier.find_corrupt(&mappings) {
+                let (block, _) = blocks.swap_remove(index);
+                return (id, CopyResult::Corrupt { block, load });
             }
+
+            if let Err(error) = copier.load(&mappings) {
+                tracing::warn!(%error, "failed to copy KV blocks to the engine");
+                return (id, CopyResult::LoadFailed);
+            }
+            load.num_loadable_tokens = load.request.num_tokens;
+            drop(load);
+
+            let full_attention = blocks.iter().filter(|(_, engine)| engine.group == 0);
             let result = CopyResult::Loaded {
-                num_blocks: job.num_loaded,
+                num_blocks: blocks.len(),
+                num_full_attention_blocks: full_attention.count(),
                 elapsed: started_at.elapsed(),
-                corrupt_block,
             };
-            drop(job);
             (id, result)
         });
     }
 
-    fn finish_copy(&mut self, id: SequenceId, sequence: &mut SequenceBlocks, result: CopyResult) {
+    /// Offers the engine the longest prefix in host memory that does not need `block`.
+    fn fail_load(&mut self, table: &mut BlockTable, mut load: Job, block: &SequenceBlock) {
+        let block_size = self.cache.groups.block_size;
+        let num_blocks = table.pinned_blocks(block.index * block_size).count();
+        load.num_loadable_tokens = self.pin_hit(table, num_blocks * block_size, false);
+    }
+
+    fn finish_copy(&mut self, id: SequenceId, sequence: &mut SequenceState, result: CopyResult) {
         sequence.is_copying = false;
+        let table = &mut sequence.table;
 
         match result {
-            CopyResult::Saved {
-                block_ids,
-                is_valid: true,
-            } => self.cache.commit(&mut sequence.table, &block_ids),
-            CopyResult::Saved { block_ids, .. } => {
-                self.cache.release(&block_ids);
-                sequence.expects_saves = false;
+            CopyResult::Saved { blocks, is_valid } => {
+                sequence.expects_saves &= is_valid;
+                self.commit(table, &blocks, if is_valid { blocks.len() } else { 0 });
+                table.release_superseded(&mut self.cache);
             }
             CopyResult::ReadFromDisk {
-                block_ids,
+                blocks,
                 num_read,
                 load,
+                load_blocks,
             } => {
-                let (read, unused) = block_ids.split_at(num_read);
-                self.cache.commit(&mut sequence.table, read);
-                self.cache.release(unused);
-                self.start_load(id, sequence, load);
+                self.commit(table, &blocks, num_read);
+                self.start_load(id, sequence, load, load_blocks);
             }
             CopyResult::Loaded {
                 num_blocks,
+                num_full_attention_blocks,
                 elapsed,
-                corrupt_block,
-            } => {
-                self.cache.record_load(num_blocks, elapsed);
-                if let Some(index) = corrupt_block {
-                    tracing::warn!("a KV block failed verification; the engine recomputes it");
-                    self.cache.evict_corrupt(&mut sequence.table, index);
-                }
+            } => self
+                .cache
+                .record_load(num_blocks, num_full_attention_blocks, elapsed),
+            CopyResult::Corrupt { block, load } => {
+                tracing::warn!("a KV block failed verification; the engine recomputes it");
+                table.truncate(&mut self.cache, block.index);
+                self.cache.evict_corrupt(block.label.hash);
+                self.fail_load(table, load, &block);
             }
+            CopyResult::LoadFailed => {}
         }
     }
+
+    /// Caches the first `num_valid` of the allocated `blocks`, and releases the others.
+    fn commit(
+        &mut self,
+        table: &mut BlockTable,
+        blocks: &[(SequenceBlock, BlockId)],
+        num_valid: usize,
+    ) {
+        let (valid, unused) = blocks.split_at(num_valid);
+        for (block, block_id) in valid {
+            table.commit(&mut self.cache, block, *block_id);
+        }
+        for (_, block_id) in unused {
+            self.cache.release(&[*block_id]);
+        }
+    }
+}
+
+/// Names the host blocks that correspond to a job's engine blocks. Returns `None` if one lies
+/// outside the sequence or its groups.
+fn resolve_blocks(table: &BlockTable, job: &Job) -> Option<Vec<JobBlock>> {
+    let groups = &job.connection.copier.groups;
+    let num_tokens = job.request.num_tokens;
+    let hashes = (num_tokens <= table.num_tokens()).then(|| table.hashes(num_tokens))?;
+
+    let mut resolved = Vec::new();
+    for block in &job.request.blocks {
+        let engine_part = |part| EnginePart {
+            group: block.group,
+            part,
+            ids: block.ids.clone(),
+        };
+
+        let Some(sparse_index) = block.group.checked_sub(1) else {
+            hashes.get(block.index)?;
+            resolved.push((table.block(block.index, num_tokens), engine_part(0)));
+            continue;
+        };
+
+        let group = *groups.sparse.get(sparse_index)?;
+        if block.index >= group.needed_blocks(num_tokens).end {
+            return None;
+        }
+        let parts = groups.parts(group, block.index, &hashes, num_tokens);
+        let parts = parts.map(|part| SequenceBlock::sparse(part, &hashes));
+        resolved.extend(parts.zip((0..).map(engine_part)));
+    }
+    Some(resolved)
+}
+
+/// Pairs the leading `blocks` with `host_blocks`.
+fn map_blocks(blocks: &[JobBlock], host_blocks: &[BlockId]) -> Vec<BlockMapping> {
+    let map_block = |((block, engine), host_block): (&JobBlock, &BlockId)| BlockMapping {
+        label: block.label,
+        host_block: *host_block,
+        engine: engine.clone(),
+    };
+    blocks.iter().zip(host_blocks).map(map_block).collect()
 }

@@ -8,7 +8,6 @@
 
 use std::io::Write;
 use std::net::Shutdown;
-use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -75,7 +74,8 @@ pub(super) struct Job {
     pub(super) kind: JobKind,
     pub(super) request: JobRequest,
     pub(super) connection: Arc<Connection>,
-    pub(super) num_loaded: usize,
+    /// Reported in [`NodeMessage::Done`].
+    pub(super) num_loadable_tokens: usize,
 }
 
 impl Job {
@@ -92,14 +92,8 @@ impl Job {
             kind,
             request,
             connection: connection.clone(),
-            num_loaded: 0,
+            num_loadable_tokens: 0,
         })
-    }
-
-    /// Positions of the job's blocks in its sequence.
-    pub(super) fn range(&self) -> Range<usize> {
-        let first = self.request.first_block as usize;
-        first..first + self.request.block_ids.len()
     }
 }
 
@@ -109,7 +103,7 @@ impl Drop for Job {
         if self.connection.is_open() {
             let done = NodeMessage::Done {
                 job: self.request.job,
-                num_loaded: self.num_loaded,
+                num_tokens: self.num_loadable_tokens,
             };
             send(&self.connection.stream, &done);
         }

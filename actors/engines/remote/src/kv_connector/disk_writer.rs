@@ -9,18 +9,17 @@ use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
 use std::time::Duration;
 
 use starling_engine::backend::{BlockId, KvMemory};
-use starling_ids::{BlockHash, TokenId};
+use starling_ids::TokenId;
 use starling_kv::offload::{OffloadedBlock, TierWriter};
 
-use super::block_copier::read_verified;
+use super::block_copier::{BlockLabel, read_verified};
 
 /// How long to wait for a slow disk before discarding the backlog.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct PendingWrite {
     pub(super) block_id: BlockId,
-    pub(super) hash: BlockHash,
-    pub(super) parent: Option<BlockHash>,
+    pub(super) label: BlockLabel,
     pub(super) tokens: Box<[TokenId]>,
 }
 
@@ -37,15 +36,16 @@ impl DiskWriter {
         let run = move || {
             let _exit_guard = exit_guard;
             for write in &queue {
+                let BlockLabel { hash, parent } = write.label;
                 let read_block = || {
                     Some(OffloadedBlock {
-                        bytes: read_verified(&host, write.block_id, write.hash)?.into(),
-                        hash: write.hash,
-                        parent: write.parent,
+                        bytes: read_verified(&host, write.block_id, write.label)?.into(),
+                        hash,
+                        parent,
                         tokens: write.tokens,
                     })
                 };
-                if !tier.offload(write.hash, WRITE_TIMEOUT, read_block) {
+                if !tier.offload(hash, WRITE_TIMEOUT, read_block) {
                     queue.try_iter().for_each(drop);
                 }
             }

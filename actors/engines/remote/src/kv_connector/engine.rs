@@ -13,6 +13,7 @@ use starling_engine::{
 };
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
+use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{
     DiskError, OffloadBlockSpec, OffloadOptions, OffloadStats, OffloadStore, TierReader,
@@ -23,8 +24,9 @@ use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::FinishReason;
 
 use super::block_manager::BlockManager;
+use super::block_table::BlockTable;
 use super::connection::Connection;
-use super::host_cache::{BlockTable, HostCache};
+use super::host_cache::HostCache;
 use super::listener::{ConnectorEvent, ConnectorSocket, Listener};
 use super::messages::RequestParams;
 use super::registration::Registrar;
@@ -37,7 +39,7 @@ const CUTOVER_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What migration needs to know about a submitted sequence.
 struct SequenceProgress {
-    /// The prompt and the output that has been returned from [`Engine::step`].
+    /// The prompt and, unless prefill only, the output that has been returned from [`Engine::step`].
     tokens: Vec<TokenId>,
     has_output: bool,
     is_prefill_only: bool,
@@ -45,13 +47,13 @@ struct SequenceProgress {
 }
 
 impl SequenceProgress {
-    /// Number of blocks to send to another worker. The last token has no KV data yet.
-    fn num_transfer_blocks(&self, block_size: usize) -> usize {
+    /// Length of the prefix to send to another worker. The last token has no KV data yet.
+    fn num_transfer_tokens(&self, block_size: usize) -> usize {
         let num_computed = self.tokens.len() - 1;
         if self.is_prefill_only {
-            num_computed.div_ceil(block_size)
+            num_computed
         } else {
-            num_computed / block_size
+            num_computed - num_computed % block_size
         }
     }
 }
@@ -151,8 +153,10 @@ impl ConnectorEngine {
 
     fn attach(&mut self, connection: Arc<Connection>) -> Result<(), EngineError> {
         let host = &connection.copier.host;
+        let groups = &connection.copier.groups;
         tracing::info!(
             ranks = connection.copier.ranks.len(),
+            sparse_groups = ?groups.sparse,
             block_bytes = host.block_bytes,
             host_cache_mib = host.region.len() >> 20,
             layout = format_args!("{:016x}", connection.layout_digest),
@@ -160,7 +164,7 @@ impl ConnectorEngine {
         );
         if self.blocks.is_none() {
             self.inner.set_layout_digest(connection.layout_digest);
-            let cache = HostCache::new(host.clone(), self.block_size(), self.open_disk_tier(host));
+            let cache = HostCache::new(host.clone(), groups.clone(), self.open_disk_tier(host));
             let blocks = cache.and_then(|cache| BlockManager::start(cache, &self.waker));
             self.blocks = Some(blocks.map_err(thread_error)?);
         }
@@ -191,8 +195,11 @@ impl ConnectorEngine {
                 continue;
             };
             sequence.has_output |= !delta.tokens.is_empty();
-            let tokens = delta.tokens.iter().map(|token| token.id);
-            sequence.tokens.extend(tokens);
+            if !sequence.is_prefill_only {
+                let tokens = delta.tokens.iter().map(|token| token.id);
+                sequence.tokens.extend(tokens);
+            }
+
             let has_failed = !sequence.has_output || delta.finish == Some(FinishReason::Error);
             if sequence.is_prefill_only && !has_failed {
                 // The sequence stays until `migrate_out` has pinned its blocks.
@@ -212,26 +219,29 @@ impl ConnectorEngine {
 
     fn add_sequence(
         &mut self,
-        request: SequenceRequest,
+        mut request: SequenceRequest,
         is_prefill_only: bool,
     ) -> Result<(), SubmitError> {
+        let tokens = request.prompt.to_vec();
+        // The decode worker computes the last token, and cannot rewind a recurrent state to do so.
+        if is_prefill_only && let Some((_, prefix)) = tokens.split_last() {
+            request.prompt = prefix.into();
+        }
         self.inner.submit(request.clone())?;
 
-        let block_size = self.block_size();
         if let (Some(connection), Some(blocks)) = (&self.connection, &mut self.blocks)
             && Self::can_share_blocks(&self.identity, request.adapter.as_deref())
             // Prompt logprobs need logits, which loading KV blocks does not produce.
             && request.sampling.prompt_logprobs.is_none()
         {
-            let num_blocks = blocks.add_sequence(&request);
+            let num_tokens = blocks.add_sequence(&request);
             let request_params = RequestParams {
                 session: &connection.session,
                 sequence: request.id.0,
-                blocks: num_blocks,
+                num_tokens,
                 prefill_only: is_prefill_only,
             };
 
-            let num_tokens = (num_blocks * block_size).min(request.prompt.len() - 1);
             let params = ConnectorParams {
                 kv_transfer_params: json!({"starling": request_params}),
                 num_loadable_tokens: u32::try_from(num_tokens).unwrap_or(u32::MAX),
@@ -240,7 +250,7 @@ impl ConnectorEngine {
         }
 
         let progress = SequenceProgress {
-            tokens: request.prompt.to_vec(),
+            tokens,
             has_output: false,
             is_prefill_only,
             cutover_deadline: None,
@@ -364,13 +374,16 @@ impl KvCache for ConnectorEngine {
         Some(self.cache()?.memory.clone())
     }
 
+    fn groups(&self) -> CacheGroups {
+        match self.cache() {
+            Some(cache) => cache.groups.clone(),
+            None => CacheGroups::dense(self.block_size()),
+        }
+    }
+
     fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId> {
-        let Some(cache) = self.cache_mut() else {
-            return Vec::new();
-        };
-        let block_ids = cache.pool().match_prefix(hashes, tokens);
-        cache.pin(&block_ids);
-        block_ids
+        let cache = self.cache_mut();
+        cache.map_or_else(Vec::new, |cache| cache.pin_prefix(hashes, tokens))
     }
 
     fn release_blocks(&mut self, block_ids: &[BlockId]) {
@@ -395,25 +408,18 @@ impl KvCache for ConnectorEngine {
 
     fn commit_blocks(&mut self, seed: HashSeed, tokens: &[TokenId], first: usize, ids: &[BlockId]) {
         let mut table = BlockTable::new(seed, self.block_size(), tokens);
-        let Some(cache) = self.cache_mut() else {
-            return;
-        };
-        cache.pin_cached(&mut table, first);
-        if table.blocks.len() == first {
-            cache.commit(&mut table, ids);
-        } else {
-            cache.release(ids);
+        if let Some(cache) = self.cache_mut() {
+            table.commit_received(cache, first, ids);
+            table.release(cache);
         }
-        cache.release(&table.blocks);
     }
 
     fn pin_sequence_blocks(&mut self, id: SequenceId, from: usize) -> Option<Vec<BlockId>> {
         let sequence = self.sequences.get(&id)?;
         // Saves can run ahead of the token stream.
-        let max_blocks = sequence.num_transfer_blocks(self.block_size());
+        let num_tokens = sequence.num_transfer_tokens(self.block_size());
         let blocks = self.blocks.as_mut()?;
-        let saved = blocks.saved_blocks(id, sequence.is_prefill_only);
-        let block_ids: Vec<_> = saved.iter().take(max_blocks).skip(from).copied().collect();
+        let block_ids: Vec<_> = blocks.saved_blocks(id, num_tokens).skip(from).collect();
         blocks.cache.pin(&block_ids);
         Some(block_ids)
     }
@@ -423,10 +429,11 @@ impl KvCache for ConnectorEngine {
         let (Some(sequence), Some(blocks)) = (self.sequences.get_mut(&id), &self.blocks) else {
             return true;
         };
-        let num_saved = blocks.saved_blocks(id, sequence.is_prefill_only).len();
+        let num_tokens = sequence.num_transfer_tokens(block_size);
         let is_behind = sequence.has_output
             && blocks.is_saving(id)
-            && num_saved < sequence.num_transfer_blocks(block_size);
+            && blocks.saved_blocks(id, num_tokens).count() < num_tokens.div_ceil(block_size);
+
         let deadline = &mut sequence.cutover_deadline;
         if !is_behind {
             *deadline = None;
@@ -437,12 +444,19 @@ impl KvCache for ConnectorEngine {
 
     /// A running sequence takes only its full blocks along; the target recomputes the rest.
     fn migrate_out(&mut self, id: SequenceId, from: usize) -> Option<MigratedSequence> {
-        let block_ids = self.pin_sequence_blocks(id, from)?;
+        let mut block_ids = self.pin_sequence_blocks(id, from)?;
         self.inner.cancel(id);
         let tokens = self.remove_sequence(id)?.tokens;
         let num_saved_tokens = (from + block_ids.len()) * self.block_size();
+        let num_computed_tokens = num_saved_tokens.min(tokens.len() - 1);
+
+        let blocks = self.blocks.as_mut()?;
+        let checkpoint = blocks.last_checkpoint(id, num_computed_tokens);
+        blocks.cache.pin(&checkpoint);
+        block_ids.extend(checkpoint);
+
         Some(MigratedSequence {
-            num_computed_tokens: num_saved_tokens.min(tokens.len() - 1),
+            num_computed_tokens,
             block_ids,
             tokens,
         })

@@ -6,11 +6,12 @@ use std::time::Duration;
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
-use starling_kv::hash::{BlockHasher, HashSeed};
+use starling_kv::groups::{CacheGroups, is_sparse};
 use starling_kv::index::Tier;
 use starling_kv::offload::{OffloadStats, OffloadStore, TierInventory, TierUsage};
-use starling_kv::pool::{BlockKey, BlockPool, CommitOutcome};
+use starling_kv::pool::{BlockKey, BlockPool, BlockState, CommitOutcome};
 
+use super::block_copier::BlockLabel;
 use super::disk_writer::{DiskWriter, PendingWrite};
 
 /// Load bandwidth assumed until the first measurement, in bytes per second.
@@ -18,79 +19,9 @@ const DEFAULT_BANDWIDTH: f64 = 4e9;
 /// Weight of a new measurement in the moving average of the load bandwidth.
 const BANDWIDTH_SMOOTHING: f64 = 0.25;
 
-/// Outside every vocabulary.
-const PADDING_TOKEN: TokenId = TokenId::MAX;
-
-/// A token sequence and the host blocks that hold a prefix of it.
-///
-/// A partial last block is padded, so that it has a hash and can be cached like any other. Prefill
-/// workers save that block, which leaves a decode worker only one token to compute.
-pub(super) struct BlockTable {
-    tokens: Vec<TokenId>,
-    hasher: BlockHasher,
-    /// The length and hasher without the padding. `None` once output has replaced the padding.
-    unpadded: Option<(usize, BlockHasher)>,
-    /// Pinned until the owner of the table releases them.
-    pub(super) blocks: Vec<BlockId>,
-}
-
-impl BlockTable {
-    pub(super) fn new(seed: HashSeed, block_size: usize, prompt: &[TokenId]) -> Self {
-        let mut hasher = BlockHasher::new(seed, block_size);
-        hasher.extend(prompt);
-        let unpadded = Some((prompt.len(), hasher.clone()));
-        let mut tokens = prompt.to_vec();
-        tokens.resize(prompt.len().next_multiple_of(block_size), PADDING_TOKEN);
-        hasher.extend(&tokens);
-        Self {
-            tokens,
-            hasher,
-            unpadded,
-            blocks: Vec::new(),
-        }
-    }
-
-    /// Returns the padded block if the table held it. The caller must release it.
-    pub(super) fn append_output(&mut self, output: &[TokenId]) -> Vec<BlockId> {
-        if output.is_empty() {
-            return Vec::new();
-        }
-        let padded_block = self.blocks.split_off(self.full_blocks().len());
-        if let Some((len, hasher)) = self.unpadded.take() {
-            self.tokens.truncate(len);
-            self.hasher = hasher;
-        }
-        self.tokens.extend(output);
-        self.hasher.extend(&self.tokens);
-        padded_block
-    }
-
-    /// Returns `blocks` without the padded block.
-    pub(super) fn full_blocks(&self) -> &[BlockId] {
-        match &self.unpadded {
-            Some((_, hasher)) => &self.blocks[..self.blocks.len().min(hasher.hashes().len())],
-            None => &self.blocks,
-        }
-    }
-
-    /// One hash per block of tokens, including a padded one.
-    pub(super) fn hashes(&self) -> &[BlockHash] {
-        self.hasher.hashes()
-    }
-
-    /// Identifies the block that follows `blocks`, if its tokens are known.
-    fn next_key(&self, block_size: usize) -> Option<BlockKey<'_>> {
-        let index = self.blocks.len();
-        Some(BlockKey {
-            hash: *self.hashes().get(index)?,
-            parent: self.blocks.last().copied(),
-            tokens: self.tokens.chunks_exact(block_size).nth(index)?,
-        })
-    }
-}
-
 pub(super) struct HostCache {
     pub(super) memory: KvMemory,
+    pub(super) groups: CacheGroups,
     pub(super) disk: Option<OffloadStore>,
     disk_writer: Option<DiskWriter>,
     pool: BlockPool,
@@ -102,11 +33,12 @@ pub(super) struct HostCache {
 impl HostCache {
     pub(super) fn new(
         memory: KvMemory,
-        block_size: usize,
+        groups: CacheGroups,
         disk: Option<OffloadStore>,
     ) -> std::io::Result<Self> {
         let max_blocks = memory.region.len() as u64 / memory.block_bytes;
-        let pool = BlockPool::new(u32::try_from(max_blocks).unwrap_or(u32::MAX), block_size);
+        let num_blocks = u32::try_from(max_blocks).unwrap_or(u32::MAX);
+        let pool = BlockPool::new(num_blocks, groups.block_size);
 
         let start_writer = |disk: &OffloadStore| {
             DiskWriter::start(memory.clone(), disk.writer(), max_blocks as usize)
@@ -119,6 +51,7 @@ impl HostCache {
         };
         Ok(Self {
             memory,
+            groups,
             disk,
             disk_writer,
             pool,
@@ -142,15 +75,41 @@ impl HostCache {
         self.pool.release_all(block_ids);
     }
 
-    /// Extends `table` with cached blocks, up to a length of `max_blocks`.
-    pub(super) fn pin_cached(&mut self, table: &mut BlockTable, max_blocks: usize) {
-        while table.blocks.len() < max_blocks
-            && let Some(key) = table.next_key(self.pool.block_size())
-            && let Some(block_id) = self.pool.find(key)
-        {
-            self.pool.pin(block_id);
-            table.blocks.push(block_id);
-        }
+    /// Releases a pinned block and evicts it unless it is in use.
+    pub(super) fn discard(&mut self, block_id: BlockId) {
+        self.pool.discard_all(&[block_id]);
+    }
+
+    /// Pins the block with `label` and `tokens`, if it is cached and its parent is pinned.
+    pub(super) fn pin_block(&mut self, label: BlockLabel, tokens: &[TokenId]) -> Option<BlockId> {
+        let block_id = self.pool.find(self.key(label, tokens)?)?;
+        self.pool.pin(block_id);
+        Some(block_id)
+    }
+
+    /// Pins the leading cached blocks of `hashes`: those of `tokens`, then sparse blocks.
+    pub(super) fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId> {
+        let mut block_ids = self.pool.match_prefix(hashes, tokens);
+        let rest = hashes[block_ids.len()..].iter().copied();
+        let checkpoint = rest.take_while(|hash| is_sparse(*hash));
+        block_ids.extend(checkpoint.map_while(|hash| self.pool.find_by_hash(hash)));
+
+        self.pin(&block_ids);
+        block_ids
+    }
+
+    /// Returns `None` unless the block's parent, if it has one, is pinned.
+    fn key<'a>(&self, label: BlockLabel, tokens: &'a [TokenId]) -> Option<BlockKey<'a>> {
+        let is_pinned = |id: &BlockId| matches!(self.pool.state(*id), BlockState::Pinned(_));
+        let parent = match label.parent {
+            Some(parent) => Some(self.pool.find_by_hash(parent).filter(is_pinned)?),
+            None => None,
+        };
+        Some(BlockKey {
+            hash: label.hash,
+            parent,
+            tokens,
+        })
     }
 
     /// Allocates up to `count` blocks, evicting unpinned ones if necessary.
@@ -162,29 +121,37 @@ impl HostCache {
         block_ids
     }
 
-    /// Caches allocated blocks that hold the next blocks of `table` and appends them to it.
-    /// Releases those that cannot be cached.
-    pub(super) fn commit(&mut self, table: &mut BlockTable, block_ids: &[BlockId]) {
-        for (index, block_id) in block_ids.iter().enumerate() {
-            let key = table.next_key(self.pool.block_size());
-            match key.map(|key| self.pool.commit(*block_id, key)) {
-                Some(CommitOutcome::Stored) => {
-                    self.usage.stored += 1;
-                    self.write_to_disk(*block_id, table.hashes()[table.blocks.len()]);
-                    table.blocks.push(*block_id);
+    /// Caches and pins the allocated block `block_id`. Returns it, or an equal block that was
+    /// already cached. Releases it if its parent is not pinned.
+    pub(super) fn commit(
+        &mut self,
+        block_id: BlockId,
+        label: BlockLabel,
+        tokens: &[TokenId],
+    ) -> Option<BlockId> {
+        let key = self.key(label, tokens);
+        match key.map(|key| self.pool.commit(block_id, key)) {
+            Some(CommitOutcome::Stored) => {
+                self.usage.stored += 1;
+                // Most sparse blocks of an output are superseded; their table writes the others.
+                if !is_sparse(label.hash) {
+                    self.write_to_disk(block_id, label.hash);
                 }
-                Some(CommitOutcome::Shared(existing)) => table.blocks.push(existing),
-                Some(CommitOutcome::Private) | None => return self.release(&block_ids[index..]),
+                Some(block_id)
+            }
+            Some(CommitOutcome::Shared(existing)) => Some(existing),
+            Some(CommitOutcome::Private) | None => {
+                self.pool.release(block_id);
+                None
             }
         }
     }
 
-    /// Truncates `table` before its corrupt block `index`, and evicts that block and its
-    /// descendants unless they are pinned elsewhere.
-    pub(super) fn evict_corrupt(&mut self, table: &mut BlockTable, index: usize) {
+    /// Evicts a corrupt block and its descendants, except for those that are pinned.
+    pub(super) fn evict_corrupt(&mut self, hash: BlockHash) {
         self.usage.corrupt += 1;
-        self.release(&table.blocks.split_off(index));
-        let mut subtree = vec![table.hashes()[index]];
+
+        let mut subtree = vec![hash];
         let mut members = HashSet::from([subtree[0]]);
         for (parent, hash) in self.pool.inventory() {
             if parent.is_some_and(|parent| members.contains(&parent)) {
@@ -199,8 +166,10 @@ impl HostCache {
         }
     }
 
-    pub(super) fn record_load(&mut self, num_blocks: usize, elapsed: Duration) {
-        self.usage.fetched += num_blocks as u64;
+    /// Records a load of `num_blocks`, of which `num_hits` are full-attention blocks.
+    pub(super) fn record_load(&mut self, num_blocks: usize, num_hits: usize, elapsed: Duration) {
+        self.usage.fetched += num_hits as u64;
+
         let measured = num_blocks as f64 * self.memory.block_bytes as f64 / elapsed.as_secs_f64();
         if measured.is_normal() {
             let average = self.usage.bytes_per_second.get_or_insert(DEFAULT_BANDWIDTH);
@@ -263,14 +232,13 @@ impl HostCache {
         }
     }
 
-    fn write_to_disk(&self, block_id: BlockId, hash: BlockHash) {
+    pub(super) fn write_to_disk(&self, block_id: BlockId, hash: BlockHash) {
         if let Some(writer) = &self.disk_writer
             && let Some((parent, tokens)) = self.pool.content(block_id)
         {
             writer.queue(PendingWrite {
                 block_id,
-                hash,
-                parent,
+                label: BlockLabel { hash, parent },
                 tokens: tokens.into(),
             });
         }

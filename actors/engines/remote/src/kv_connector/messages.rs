@@ -3,15 +3,17 @@
 //! The engine sends one byte with [`PROTOCOL_VERSION`] and its memfds attached, then JSON objects,
 //! one per line: a [`Hello`] followed by [`EngineMessage`]s. The node sends [`NodeMessage`]s.
 
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_cuda::CudaAllocation;
 use starling_ids::TokenId;
+use starling_kv::groups::SparseKind;
 
 /// Part of the layout digest, so blocks saved under another version are never loaded.
-pub(super) const PROTOCOL_VERSION: u8 = 2;
+pub(super) const PROTOCOL_VERSION: u8 = 3;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Hello {
@@ -30,15 +32,16 @@ pub(super) enum EngineStatus {
 
 #[derive(Debug, Deserialize)]
 pub(super) struct CacheDescription {
-    /// Tokens per block.
-    pub(super) block_size: u32,
+    /// Size of the engine's block pool, which all groups share.
     pub(super) num_blocks: u32,
     /// `None` if the engine cannot tell which weights it has loaded.
     pub(super) weights: Option<WeightSource>,
-    /// Opaque description of the settings that affect KV values.
-    pub(super) numerics: Value,
-    /// One entry per tensor-parallel and pipeline-parallel rank.
-    pub(super) ranks: Vec<RankDescription>,
+    /// Opaque description of what else determines a block's bytes, apart from its tokens.
+    pub(super) format: Value,
+    /// The KV cache of each tensor-parallel and pipeline-parallel rank.
+    pub(super) ranks: Vec<MemoryHandle>,
+    /// The full-attention group, followed by the sparse groups.
+    pub(super) groups: Vec<GroupDescription>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -50,12 +53,13 @@ pub(super) enum WeightSource {
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct RankDescription {
-    pub(super) memory: MemoryHandle,
-    /// The pages that make up this rank's part of a block, typically one per layer.
-    pub(super) pages: Vec<PageLayout>,
-    /// Opaque description of the bytes within the pages.
-    pub(super) page_format: Value,
+pub(super) struct GroupDescription {
+    /// `None` for full attention.
+    pub(super) sparse: Option<SparseKind>,
+    /// Tokens per block.
+    pub(super) block_size: NonZeroU32,
+    /// A block of this group is the concatenation of these.
+    pub(super) segments: Vec<Segment>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -66,19 +70,23 @@ pub(super) enum MemoryHandle {
     Cuda(CudaAllocation),
 }
 
-/// Block `b` has a page of `size` bytes at `offset + b * size`.
-#[derive(Debug, Clone, Copy, Deserialize)]
-pub(super) struct PageLayout {
+/// `size` bytes at `offset + id * stride`, where `id` is entry `table` of [`EngineBlock::ids`].
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Segment {
+    /// The ranks that have these bytes, all at the same offset.
+    pub(super) ranks: Vec<usize>,
+    pub(super) table: usize,
     pub(super) offset: u64,
+    pub(super) stride: u64,
     pub(super) size: u32,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum EngineMessage {
-    /// Copy blocks out of the engine. A sequence's saves are contiguous from block 0.
+    /// Copy blocks out of the engine. A sequence's full-attention blocks are saved in order.
     Save(JobRequest),
-    /// Copy blocks into the engine.
+    /// Copy blocks into the engine, all or none.
     Load(JobRequest),
     /// No further jobs follow for the sequence.
     Finish { sequence: u64 },
@@ -88,13 +96,25 @@ pub(super) enum EngineMessage {
 pub(super) struct JobRequest {
     pub(super) job: u64,
     pub(super) sequence: u64,
-    /// Position of `block_ids[0]` in the sequence, in blocks.
-    pub(super) first_block: u32,
-    /// Block numbers in the engine's cache.
-    pub(super) block_ids: Vec<u32>,
-    /// The tokens of the saved blocks that are not part of the prompt.
+    /// Length of the prefix to which the blocks belong. If it ends within a block, that block is
+    /// partial.
+    pub(super) num_tokens: usize,
+    /// Full-attention blocks come first.
+    pub(super) blocks: Vec<EngineBlock>,
+    /// The output tokens of the prefix that no earlier job has carried.
     #[serde(default)]
     pub(super) output_tokens: Vec<TokenId>,
+}
+
+/// Where the engine keeps one block of a sequence. Sent as an array.
+#[derive(Debug, Deserialize)]
+pub(super) struct EngineBlock {
+    /// Index into [`CacheDescription::groups`].
+    pub(super) group: usize,
+    /// Position in the sequence, in blocks of that group.
+    pub(super) index: usize,
+    /// One block number for each of the engine's block tables that the group combines.
+    pub(super) ids: Vec<u32>,
 }
 
 #[derive(Debug, Serialize)]
@@ -104,10 +124,12 @@ pub(super) enum NodeMessage<'a> {
     Rejected {
         reason: &'a str,
     },
-    /// The node no longer accesses the job's blocks. It has loaded the first `num_loaded`.
+    /// The node no longer accesses the job's blocks.
     Done {
         job: u64,
-        num_loaded: usize,
+        /// For a load, the job's `num_tokens` on success. Otherwise the length of a shorter prefix
+        /// that can be loaded instead.
+        num_tokens: usize,
     },
 }
 
@@ -116,8 +138,8 @@ pub(super) enum NodeMessage<'a> {
 pub(super) struct RequestParams<'a> {
     pub(super) session: &'a str,
     pub(super) sequence: u64,
-    /// Number of leading blocks that can be loaded. The last may be the prompt's partial block.
-    pub(super) blocks: usize,
+    /// Length of the prefix that can be loaded.
+    pub(super) num_tokens: usize,
     /// Whether to also save the prompt's partial block, for a decode worker.
     pub(super) prefill_only: bool,
 }

@@ -1,15 +1,18 @@
 //! The node's side of the vLLM KV connector (`python/src/starling/vllm`).
 //!
 //! The engine registers its KV cache over a Unix socket. As it fills blocks, the node *saves* them:
-//! it gathers their pages from every rank into a write-through cache in host memory. When a request
+//! it gathers their segments from the ranks into a write-through cache in host memory. When a request
 //! has a prefix in that cache or on disk, the node *loads* it into blocks that the engine allocated.
 //!
 //! The host cache is what [`starling_engine::KvCache::memory`] exposes, so disaggregation, peer
 //! pulls and migration use the same leases and transports as with an in-process engine. Peers never
 //! hold the engine's own blocks, and the cache outlives the engine.
+//!
+//! "KV blocks" in `ARCHITECTURE.md` defines segments, sparse blocks and checkpoints.
 
 mod block_copier;
 mod block_manager;
+mod block_table;
 mod connection;
 mod copy_thread;
 mod disk_writer;

@@ -2,14 +2,18 @@
 
 use std::os::fd::OwnedFd;
 
+use serde_json::json;
 use starling_cuda::CudaEngineMemory;
 use starling_engine::IdentityOptions;
 use starling_engine::backend::KvMemory;
+use starling_kv::groups::{CacheGroups, SparseGroup};
 use starling_kv_transport::{EngineMemory, MAX_PAGE_BYTES, Region, SharedEngineMemory};
 use starling_protocol::model::hash_fields;
 
-use super::block_copier::{BlockCopier, RankCache, TRAILER_BYTES};
-use super::messages::{CacheDescription, MemoryHandle, PROTOCOL_VERSION, PageLayout, WeightSource};
+use super::block_copier::{BlockCopier, TRAILER_BYTES, split_into_parts};
+use super::messages::{
+    CacheDescription, GroupDescription, MemoryHandle, PROTOCOL_VERSION, Segment, WeightSource,
+};
 use super::rejection::Rejection;
 use crate::checkpoint_identity::identify_weights;
 
@@ -43,38 +47,29 @@ impl Registrar {
         }
     }
 
-    /// Blocks while weights are hashed and memory is faulted in.  
+    /// Blocks while weights are hashed and memory is faulted in.
     pub(super) fn register(
         &mut self,
         cache: CacheDescription,
         fds: Vec<OwnedFd>,
     ) -> Result<Registration, Rejection> {
-        if cache.block_size != self.block_size {
-            return Err(Rejection::BlockSize(cache.block_size, self.block_size));
-        }
-
+        let (groups, payload_bytes) = self.check_groups(&cache.groups)?;
         let layout_digest = self.layout_digest(&cache)?;
         let host = match &self.host {
             Some((host, digest)) if *digest == layout_digest => host.clone(),
             Some(_) => return Ok(Registration::LayoutChanged),
-            None => self.allocate_host_memory(&cache)?,
+            None => self.allocate_host_memory(&cache, payload_bytes)?,
         };
 
         let mut fds = fds.into_iter();
-        let mut ranks = Vec::new();
-        for (index, rank) in cache.ranks.into_iter().enumerate() {
-            let memory = map_memory(&rank.memory, &mut fds, &host.region)
-                .map_err(|error| Rejection::Map(index, error))?;
-            let exceeds_memory = |page: &PageLayout| {
-                let bytes = u64::from(cache.num_blocks) * u64::from(page.size);
-                page.offset.saturating_add(bytes) > memory.size()
-            };
-            if rank.pages.iter().any(exceeds_memory) {
-                return Err(Rejection::PagesOutOfBounds(index));
-            }
-
-            let pages = rank.pages;
-            ranks.push(RankCache { memory, pages });
+        let map_rank = |(index, handle)| {
+            map_memory(handle, &mut fds, &host.region).map_err(|error| Rejection::Map(index, error))
+        };
+        let ranks = cache.ranks.iter().enumerate().map(map_rank);
+        let ranks = ranks.collect::<Result<Vec<_>, _>>()?;
+        let mut segments = cache.groups.iter().flat_map(|group| &group.segments);
+        if !segments.all(|segment| is_within(segment, cache.num_blocks, &ranks)) {
+            return Err(Rejection::InvalidCache("a segment exceeds a rank's memory"));
         }
 
         if self.host.is_none() {
@@ -83,15 +78,54 @@ impl Registrar {
             self.host = Some((host.clone(), layout_digest));
         }
 
+        let parts = |group: &GroupDescription| split_into_parts(&group.segments, payload_bytes);
         let copier = BlockCopier {
             host,
             ranks,
+            groups,
+            parts: cache.groups.iter().map(parts).collect(),
             num_engine_blocks: cache.num_blocks,
         };
         Ok(Registration::Accepted {
             copier,
             layout_digest,
         })
+    }
+
+    /// Returns the groups and the size of a full-attention block in bytes.
+    fn check_groups(&self, groups: &[GroupDescription]) -> Result<(CacheGroups, u32), Rejection> {
+        let Some((full, sparse)) = groups.split_first() else {
+            return Err(Rejection::InvalidCache("it has no groups"));
+        };
+        if full.block_size.get() != self.block_size {
+            return Err(Rejection::BlockSize(full.block_size.get(), self.block_size));
+        }
+
+        let full_bytes = block_bytes(full);
+        if full_bytes == 0 || full_bytes + TRAILER_BYTES > u64::from(MAX_PAGE_BYTES) {
+            return Err(Rejection::BlockBytes(full_bytes));
+        }
+
+        let check_sparse = |group: &GroupDescription| {
+            let size = group.block_size.get();
+            let is_nested = size.max(self.block_size) % size.min(self.block_size) == 0;
+            let num_parts = u32::try_from(block_bytes(group).div_ceil(full_bytes)).ok();
+            Some(SparseGroup {
+                kind: group.sparse?,
+                block_size: group.block_size,
+                num_parts: num_parts.filter(|parts| is_nested && *parts > 0)?,
+            })
+        };
+        let sparse = sparse.iter().map(check_sparse).collect::<Option<_>>();
+        let groups = CacheGroups {
+            block_size: self.block_size as usize,
+            sparse: sparse
+                .filter(|_| full.sparse.is_none())
+                .ok_or(Rejection::InvalidCache(
+                    "a group has the wrong kind or size",
+                ))?,
+        };
+        Ok((groups, full_bytes as u32))
     }
 
     /// Digests everything that determines a block's bytes apart from its tokens. Peers and the disk
@@ -111,26 +145,29 @@ impl Registrar {
             PROTOCOL_VERSION.to_string(),
             weights.unwrap_or_default(),
             revision.unwrap_or_default(),
-            cache.block_size.to_string(),
-            cache.numerics.to_string(),
+            cache.format.to_string(),
         ];
-        for rank in &cache.ranks {
-            fields.push(rank.page_format.to_string());
-            fields.extend(rank.pages.iter().map(|page| page.size.to_string()));
-        }
+        fields.extend(
+            cache.groups.iter().map(|group| {
+                json!([group.sparse, group.block_size, block_bytes(group)]).to_string()
+            }),
+        );
         Ok(hash_fields(fields) as u64)
     }
 
-    fn allocate_host_memory(&self, cache: &CacheDescription) -> Result<KvMemory, Rejection> {
-        let pages = cache.ranks.iter().flat_map(|rank| &rank.pages);
-        let page_bytes: u64 = pages.map(|page| u64::from(page.size)).sum();
-        let block_bytes = page_bytes + TRAILER_BYTES;
-        if page_bytes == 0 || block_bytes > u64::from(MAX_PAGE_BYTES) {
-            return Err(Rejection::BlockBytes(page_bytes));
-        }
+    fn allocate_host_memory(
+        &self,
+        cache: &CacheDescription,
+        payload_bytes: u32,
+    ) -> Result<KvMemory, Rejection> {
+        let block_bytes = u64::from(payload_bytes) + TRAILER_BYTES;
+        // A full-attention block takes one of the engine's blocks for each of its tables.
+        let tables = cache.groups[0].segments.iter().map(|segment| segment.table);
+        let num_tables = tables.max().unwrap_or(0) as u64 + 1;
+        let engine_bytes = u64::from(cache.num_blocks) / num_tables * block_bytes;
 
         let bytes = match self.host_bytes {
-            0 => default_host_bytes(u64::from(cache.num_blocks) * block_bytes, cache.ranks.len()),
+            0 => default_host_bytes(engine_bytes, cache.ranks.len()),
             bytes => bytes,
         };
         let num_blocks = bytes / block_bytes;
@@ -138,10 +175,10 @@ impl Registrar {
             return Err(Rejection::HostCacheTooSmall(MIN_HOST_BLOCKS * block_bytes));
         }
 
-        if num_blocks < cache.num_blocks.into() {
+        if bytes < engine_bytes {
             tracing::warn!(
                 "the host cache is smaller than the engine's KV cache, so transfers fall back to recomputing under load; set --kv-host-size to at least {}MiB",
-                (u64::from(cache.num_blocks) * block_bytes).div_ceil(1 << 20)
+                engine_bytes.div_ceil(1 << 20)
             );
         }
 
@@ -153,6 +190,23 @@ impl Registrar {
             block_bytes,
         })
     }
+}
+
+fn block_bytes(group: &GroupDescription) -> u64 {
+    let sizes = group.segments.iter().map(|segment| u64::from(segment.size));
+    sizes.sum()
+}
+
+/// Returns whether `segment` names at least one rank, and lies in their memory for every block.
+fn is_within(segment: &Segment, num_blocks: u32, ranks: &[Box<dyn EngineMemory>]) -> bool {
+    let last_start = u128::from(num_blocks.saturating_sub(1)) * u128::from(segment.stride);
+    let end = last_start + u128::from(segment.offset) + u128::from(segment.size);
+    let fits = |rank: &usize| {
+        ranks
+            .get(*rank)
+            .is_some_and(|rank| end <= rank.size().into())
+    };
+    !segment.ranks.is_empty() && segment.ranks.iter().all(fits)
 }
 
 /// Returns twice the engine's cache size, limited so that the ranks of an 8-GPU machine together use

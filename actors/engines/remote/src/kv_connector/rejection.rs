@@ -29,8 +29,8 @@ pub(super) enum Rejection {
     UnknownWeights,
     #[error("cannot map the KV cache of rank {0}: {1}")]
     Map(usize, Box<dyn std::error::Error>),
-    #[error("the pages of rank {0} exceed its KV cache")]
-    PagesOutOfBounds(usize),
+    #[error("invalid description of the KV cache: {0}")]
+    InvalidCache(&'static str),
     #[error(
         "a KV block has {0} bytes, but must have 1 to {MAX_PAGE_BYTES}; lower the engine's --block-size"
     )]

@@ -2,7 +2,7 @@
 //! connector end to end.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -12,31 +12,71 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use serde_json::{Value, json};
+use starling_engine::backend::BlockId;
 use starling_engine::{IdentityOptions, SequenceId, Waker};
-use starling_kv::hash::HashSeed;
 
 use super::ConnectorSocket;
 use super::block_manager::BlockManager;
+use super::block_table::BlockTable;
 use super::connection::{Connection, Job, JobKind};
-use super::host_cache::{BlockTable, HostCache};
-use super::messages::JobRequest;
+use super::host_cache::HostCache;
+use super::listener::Listener;
+use super::messages::PROTOCOL_VERSION;
 use super::registration::{Registrar, Registration};
 
 const BLOCK_SIZE: u32 = 2;
 const PAGE_BYTES: usize = 16;
-const NUM_BLOCKS: usize = 8;
+const NUM_BLOCKS: usize = 16;
+const PROMPT: [u32; 9] = [1, 2, 3, 4, 5, 6, 7, 8, 9];
 
-/// Two ranks with two layers each.
+/// One layer's page on `ranks`.
+fn segment(ranks: &[usize], layer: usize, table: usize) -> Value {
+    let offset = layer * NUM_BLOCKS * PAGE_BYTES;
+    json!({"ranks": ranks, "table": table, "offset": offset, "stride": PAGE_BYTES, "size": PAGE_BYTES})
+}
+
+/// Two layers, each sharded over two ranks.
+fn sharded(table: usize) -> Vec<Value> {
+    let segments = itertools::iproduct!(0..2, 0..2);
+    segments
+        .map(|(layer, rank)| segment(&[rank], layer, table))
+        .collect()
+}
+
+fn group(sparse: &Value, segments: &[Value]) -> Value {
+    json!({"sparse": sparse, "block_size": BLOCK_SIZE, "segments": segments})
+}
+
 fn description() -> Value {
-    let page = |layer| json!({"offset": layer * NUM_BLOCKS * PAGE_BYTES, "size": PAGE_BYTES});
-    let rank = json!({"memory": "memfd", "pages": [page(0), page(1)], "page_format": "test"});
     json!({
-        "block_size": BLOCK_SIZE,
         "num_blocks": NUM_BLOCKS,
         "weights": {"hub_commit": "org/name@abc"},
-        "numerics": "float32",
-        "ranks": [rank, rank],
+        "format": "float32",
+        "ranks": ["memfd", "memfd"],
+        "groups": [group(&Value::Null, &sharded(0))],
     })
+}
+
+/// Adds a window of two blocks, and a state of two tables that takes two host blocks.
+fn hybrid_groups() -> Value {
+    json!([
+        group(&Value::Null, &sharded(0)),
+        group(&json!({"sliding_window": 4}), &sharded(0)),
+        group(&json!("recurrent"), &[sharded(0), sharded(1)].concat()),
+    ])
+}
+
+/// The full-attention blocks from the start of a sequence.
+fn prefix(ids: &[u32]) -> Vec<Value> {
+    let blocks = ids.iter().enumerate();
+    blocks.map(|(index, id)| json!([0, index, [id]])).collect()
+}
+
+/// The blocks of [`hybrid_groups`] that are needed to resume after three blocks, in `ids`.
+fn hybrid_blocks(ids: [u32; 7]) -> Vec<Value> {
+    let window = [json!([1, 1, [ids[3]]]), json!([1, 2, [ids[4]]])];
+    let state = [json!([2, 2, [ids[5], ids[6]]])];
+    [&prefix(&ids[..3])[..], &window, &state].concat()
 }
 
 /// Returns the ranks' memory, with a different value in every page.
@@ -80,9 +120,15 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
+        Self::with_groups(description()["groups"].take())
+    }
+
+    fn with_groups(groups: Value) -> Self {
         let ranks = engine_memory();
         let fds = ranks.iter().map(|file| file.try_clone().unwrap().into());
-        let cache = serde_json::from_value(description()).unwrap();
+        let mut cache = description();
+        cache["groups"] = groups;
+        let cache = serde_json::from_value(cache).unwrap();
         let registration = registrar(None).register(cache, fds.collect());
         let Ok(Registration::Accepted { copier, .. }) = registration else {
             panic!("registration failed");
@@ -91,7 +137,7 @@ impl Fixture {
         let (node_socket, engine_socket) = UnixStream::pair().unwrap();
         let (wake, wakeups) = channel();
         let waker: Waker = Arc::new(move || wake.send(()).unwrap());
-        let cache = HostCache::new(copier.host.clone(), BLOCK_SIZE as usize, None).unwrap();
+        let cache = HostCache::new(copier.host.clone(), copier.groups.clone(), None).unwrap();
 
         Self {
             manager: BlockManager::start(cache, &waker).unwrap(),
@@ -107,33 +153,61 @@ impl Fixture {
         }
     }
 
-    /// Adds a sequence of three full blocks and returns how many of them can be loaded.
-    fn add_sequence(&mut self, id: u64) -> usize {
-        let request = crate::tests::request(id, &[1, 2, 3, 4, 5, 6, 7]);
-        self.manager.add_sequence(&request)
+    /// Adds a sequence and returns how many of its tokens can be loaded.
+    fn add_sequence(&mut self, id: u64, prompt: &[u32]) -> usize {
+        self.manager
+            .add_sequence(&crate::tests::request(id, prompt))
     }
 
-    fn job(&self, kind: JobKind, sequence: u64, block_ids: [u32; 3]) -> Job {
-        let request = JobRequest {
-            job: sequence,
-            sequence,
-            first_block: 0,
-            block_ids: block_ids.into(),
-            output_tokens: Vec::new(),
-        };
+    fn job(&self, kind: JobKind, sequence: u64, num_tokens: usize, blocks: &[Value]) -> Job {
+        let request =
+            json!({"job": 0, "sequence": sequence, "num_tokens": num_tokens, "blocks": blocks});
+        let request = serde_json::from_value(request).unwrap();
         Job::new(kind, request, &self.connection).unwrap()
     }
 
-    /// Runs a sequence with a single job to its end.
-    fn run(&mut self, kind: JobKind, id: u64, block_ids: [u32; 3]) {
-        self.add_sequence(id);
-        self.manager.add_job(self.job(kind, id, block_ids));
-        self.manager.finish_saves(SequenceId(id));
-        self.manager.end_sequence(SequenceId(id), Instant::now());
+    /// Runs a job that copies blocks to its end.
+    fn copy(&mut self, job: Job) {
+        self.manager.add_job(job);
         self.wakeups.recv_timeout(Duration::from_secs(30)).unwrap();
         assert!(self.manager.poll(Instant::now()).unwrap());
-        let counts = self.manager.cache.pool().counts();
-        assert_eq!(counts.pinned + counts.filling, 0);
+    }
+
+    fn end_sequence(&mut self, id: u64) {
+        self.manager.finish_saves(SequenceId(id));
+        self.manager.end_sequence(SequenceId(id), Instant::now());
+        self.manager.poll(Instant::now()).unwrap();
+
+        let pool = self.manager.cache.pool();
+        pool.check_invariants();
+        assert_eq!(pool.counts().pinned + pool.counts().filling, 0);
+    }
+
+    /// Runs a sequence with a single job for the first `num_tokens` of [`PROMPT`].
+    fn run(&mut self, kind: JobKind, num_tokens: usize, blocks: &[Value]) {
+        self.add_sequence(0, &PROMPT);
+        self.copy(self.job(kind, 0, num_tokens, blocks));
+        self.end_sequence(0);
+    }
+
+    fn hit(&mut self, prompt: &[u32]) -> usize {
+        let hit = self.add_sequence(1, prompt);
+        self.end_sequence(1);
+        hit
+    }
+
+    /// Returns `num_tokens` of the reply to the second job.
+    fn second_reply(&self) -> u64 {
+        let line = BufReader::new(&self.engine_socket).lines().nth(1);
+        let reply: Value = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
+        reply["num_tokens"].as_u64().unwrap()
+    }
+
+    /// Corrupts the `index`th block that was allocated in the host cache.
+    fn corrupt(&self, index: u32) {
+        let memory = &self.manager.cache.memory;
+        let offset = memory.offset(BlockId(index));
+        memory.region.write(offset, &[0xff]).unwrap();
     }
 
     fn engine_block(&self, block: usize) -> Vec<[u8; PAGE_BYTES]> {
@@ -152,68 +226,166 @@ impl Fixture {
 #[test]
 fn load_restores_every_page_of_every_rank() {
     let mut fixture = Fixture::new();
-    fixture.run(JobKind::Save, 1, [2, 0, 1]);
-    fixture.run(JobKind::Load, 2, [4, 7, 5]);
+    fixture.run(JobKind::Save, 6, &prefix(&[2, 0, 1]));
+    fixture.run(JobKind::Load, 6, &prefix(&[4, 7, 5]));
+
     let stats = fixture.manager.cache.stats();
-    assert_eq!((stats.host.fetched, stats.lookups), (3, 6));
+    assert_eq!((stats.host.fetched, stats.lookups), (3, 8));
+    assert_eq!(fixture.second_reply(), 6);
     for (source, target) in [(2, 4), (0, 7), (1, 5)] {
         assert_eq!(fixture.engine_block(target), fixture.engine_block(source));
     }
 }
 
 #[test]
-fn partial_block_matches_only_the_same_prompt_and_is_replaced_by_output() {
-    let mut fixture = Fixture::new();
-    let cache = &mut fixture.manager.cache;
-    let table = |tokens: &[u32]| BlockTable::new(HashSeed(1), BLOCK_SIZE as usize, tokens);
-    let mut saved = table(&[1, 2, 3]);
-    let block_ids = cache.allocate(2);
-    cache.commit(&mut saved, &block_ids);
-    for (tokens, hits) in [(&[1, 2, 3][..], 2), (&[1, 2, 4], 1), (&[1, 2, 3, 4], 1)] {
-        let mut other = table(tokens);
-        cache.pin_cached(&mut other, 2);
-        assert_eq!(other.blocks, block_ids[..hits]);
+fn replicated_pages_are_stored_once_and_loaded_into_every_rank() {
+    let segments = [segment(&[0, 1], 0, 0), segment(&[0, 1], 1, 0)];
+    let mut fixture = Fixture::with_groups(json!([group(&Value::Null, &segments)]));
+    fixture.run(JobKind::Save, 2, &prefix(&[2]));
+    fixture.run(JobKind::Load, 2, &prefix(&[4]));
+
+    assert_eq!(
+        fixture.manager.cache.memory.block_bytes,
+        2 * PAGE_BYTES as u64 + 64
+    );
+    assert_eq!(
+        fixture.engine_block(4),
+        fixture.engine_block(2)[..2].repeat(2)
+    );
+}
+
+#[test]
+fn hybrid_load_restores_the_window_and_a_state_of_several_parts() {
+    let mut fixture = Fixture::with_groups(hybrid_groups());
+    fixture.run(JobKind::Save, 6, &hybrid_blocks([0, 1, 2, 3, 4, 5, 6]));
+    fixture.run(JobKind::Load, 6, &hybrid_blocks([8, 9, 10, 11, 12, 13, 14]));
+
+    for source in 0..7 {
+        assert_eq!(
+            fixture.engine_block(source + 8),
+            fixture.engine_block(source)
+        );
     }
-    assert_eq!(saved.append_output(&[4]), block_ids[1..]);
-    assert_eq!(saved.hashes(), table(&[1, 2, 3, 4]).hashes());
+}
+
+#[test]
+fn hybrid_prefix_is_a_hit_only_up_to_a_checkpoint() {
+    let mut fixture = Fixture::with_groups(hybrid_groups());
+    let mut blocks = hybrid_blocks([0, 1, 2, 3, 4, 5, 6]);
+    blocks.insert(3, json!([0, 3, [7]]));
+    fixture.run(JobKind::Save, 8, &blocks);
+
+    assert_eq!(fixture.hit(&PROMPT), 6);
+    assert_eq!(fixture.hit(&[1, 2, 3, 4, 0, 0, 0]), 0);
+}
+
+#[test]
+fn long_output_keeps_the_checkpoints_of_the_prompt_and_of_its_end() {
+    let mut fixture = Fixture::with_groups(hybrid_groups());
+    let tokens: Vec<u32> = (0..41).collect();
+    fixture.add_sequence(0, &tokens[..2]);
+
+    for index in 0..20 {
+        let blocks = [0, 1, 2].map(|group| json!([group, index, [0, 1]]));
+        let mut job = fixture.job(JobKind::Save, 0, 2 * index + 2, &blocks);
+        job.request.output_tokens = tokens[(2 * index).max(2)..2 * index + 2].to_vec();
+        fixture.copy(job);
+    }
+    fixture.end_sequence(0);
+
+    // The cache has 32 blocks, and the sequence has saved 80.
+    assert_eq!(fixture.manager.cache.stats().host.dropped, 0);
+    assert_eq!(fixture.hit(&tokens), 40);
+}
+
+#[test]
+fn received_blocks_are_committed_by_their_labels() {
+    let mut producer = Fixture::with_groups(hybrid_groups());
+    producer.run(JobKind::Save, 6, &hybrid_blocks([0, 1, 2, 3, 4, 5, 6]));
+
+    for (prompt, hit) in [(PROMPT, 6), ([1, 2, 3, 4, 0, 0, 0, 0, 0], 0)] {
+        let mut consumer = Fixture::with_groups(hybrid_groups());
+        let cache = &mut consumer.manager.cache;
+        let block_ids = cache.allocate(7);
+        for block_id in &block_ids {
+            let bytes = producer.manager.cache.memory.read_block(*block_id).unwrap();
+            assert!(cache.memory.write_block(*block_id, &bytes));
+        }
+
+        let seed = crate::tests::request(0, &prompt).hash_seed;
+        let mut table = BlockTable::new(seed, BLOCK_SIZE as usize, &prompt);
+        table.commit_received(cache, 0, &block_ids);
+        table.release(cache);
+        assert_eq!(consumer.hit(&prompt), hit);
+    }
+}
+
+#[test]
+fn partial_block_matches_only_the_same_prefix() {
+    let mut fixture = Fixture::new();
+    fixture.run(JobKind::Save, 3, &prefix(&[0, 1]));
+
+    assert_eq!(fixture.hit(&[1, 2, 3, 0]), 3);
+    assert_eq!(fixture.hit(&[1, 2, 4, 0]), 2);
+    assert_eq!(fixture.hit(&[1, 2, 3, 4, 0]), 2);
 }
 
 #[test]
 fn corrupt_block_is_not_loaded_and_is_evicted_with_its_descendants() {
     let mut fixture = Fixture::new();
-    fixture.run(JobKind::Save, 1, [0, 1, 2]);
-    let cache = &fixture.manager.cache;
-    let (_, hash) = cache.pool().inventory()[1];
-    let offset = cache
-        .memory
-        .offset(cache.pool().find_by_hash(hash).unwrap());
-    cache.memory.region.write(offset, &[0xff]).unwrap();
+    fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
+    fixture.corrupt(1);
     let untouched = fixture.engine_block(5);
-    fixture.run(JobKind::Load, 2, [4, 5, 6]);
-    assert_eq!(fixture.engine_block(4), fixture.engine_block(0));
+    fixture.run(JobKind::Load, 6, &prefix(&[4, 5, 6]));
+
     assert_eq!(fixture.engine_block(5), untouched);
-    assert_eq!(fixture.add_sequence(3), 1);
+    assert_eq!(fixture.second_reply(), 2);
+    assert_eq!(fixture.hit(&PROMPT), 2);
+}
+
+#[test]
+fn corrupt_state_fails_the_whole_load() {
+    let mut fixture = Fixture::with_groups(hybrid_groups());
+    fixture.run(JobKind::Save, 6, &hybrid_blocks([0, 1, 2, 3, 4, 5, 6]));
+    fixture.corrupt(6);
+    fixture.run(JobKind::Load, 6, &hybrid_blocks([8, 9, 10, 11, 12, 13, 14]));
+
+    assert_eq!(fixture.second_reply(), 0);
+    assert_eq!(fixture.hit(&PROMPT), 0);
 }
 
 #[test]
 fn save_is_discarded_if_the_engine_gave_up_on_it() {
     let mut fixture = Fixture::new();
     fixture.engine_socket.shutdown(Shutdown::Write).unwrap();
-    fixture.run(JobKind::Save, 1, [0, 1, 2]);
-    assert_eq!(fixture.add_sequence(2), 0);
+    fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
+    assert_eq!(fixture.hit(&PROMPT), 0);
 }
 
 #[test]
 fn block_number_beyond_the_engine_cache_is_rejected() {
     let mut fixture = Fixture::new();
-    fixture.run(JobKind::Save, 1, [0, 1, NUM_BLOCKS as u32]);
-    assert_eq!(fixture.add_sequence(2), 0);
+    fixture.run(JobKind::Save, 6, &prefix(&[0, 1, NUM_BLOCKS as u32]));
+    assert_eq!(fixture.hit(&PROMPT), 0);
+}
+
+#[test]
+fn connector_of_an_older_protocol_is_told_to_upgrade() {
+    let directory = tempfile::tempdir().unwrap();
+    let socket = ConnectorSocket::bind(&directory.path().join("kv.sock")).unwrap();
+    let _listener = Listener::start(&socket, registrar(None), Arc::new(|| {})).unwrap();
+
+    let mut stream = UnixStream::connect(&socket.path).unwrap();
+    stream.write_all(&[PROTOCOL_VERSION - 1]).unwrap();
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply).unwrap();
+    assert!(reply.contains("install the Python package"), "{reply}");
 }
 
 #[test]
 fn engine_reads_eof_only_after_the_last_job_has_ended() {
     let mut fixture = Fixture::new();
-    let job = fixture.job(JobKind::Load, 1, [0, 1, 2]);
+    let job = fixture.job(JobKind::Load, 1, 6, &prefix(&[0, 1, 2]));
     drop(fixture.connection);
     fixture.engine_socket.shutdown(Shutdown::Write).unwrap();
     fixture.engine_socket.set_nonblocking(true).unwrap();
@@ -246,7 +418,8 @@ fn host_cache_is_reused_only_for_the_same_weights_and_numerics() {
     };
     assert!(is_accepted("num_blocks", json!(NUM_BLOCKS)));
     assert!(is_accepted("num_blocks", json!(NUM_BLOCKS / 2)));
-    assert!(!is_accepted("numerics", json!("bfloat16")));
+    assert!(!is_accepted("groups", hybrid_groups()));
+    assert!(!is_accepted("format", json!("bfloat16")));
     assert!(!is_accepted(
         "weights",
         json!({"hub_commit": "org/name@def"})
@@ -256,9 +429,19 @@ fn host_cache_is_reused_only_for_the_same_weights_and_numerics() {
 #[test]
 fn inconsistent_description_is_rejected() {
     for (key, value, reason) in [
-        ("block_size", json!(4), "block size"),
+        (
+            "groups",
+            json!([{"sparse": null, "block_size": 4, "segments": []}]),
+            "block size",
+        ),
         ("num_blocks", json!(NUM_BLOCKS + 1), "exceed"),
-        ("ranks", json!([]), "0 bytes"),
+        ("ranks", json!(["memfd"]), "exceed"),
+        ("groups", json!([group(&Value::Null, &[])]), "0 bytes"),
+        (
+            "groups",
+            json!([group(&json!("recurrent"), &sharded(0))]),
+            "wrong kind",
+        ),
     ] {
         let error = register_with(&mut registrar(None), key, value)
             .err()

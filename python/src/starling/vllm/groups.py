@@ -1,0 +1,139 @@
+"""Cache groups: which blocks a sequence needs in order to resume, and which to save for that.
+
+See "KV blocks" in ARCHITECTURE.md. `kv/src/groups.rs` has the node's side of these rules.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Literal
+
+from .errors import UnsupportedEngineError
+
+if TYPE_CHECKING:
+    from vllm.v1.core.kv_cache_utils import KVCacheBlock
+
+    # A request's block table in each of vLLM's groups.
+    BlockTables = Sequence[Sequence[KVCacheBlock]]
+
+Kind = Literal["full", "sliding_window", "recurrent"]
+
+# Subclasses of these managers follow other rules.
+KINDS_BY_MANAGER: dict[str, Kind] = {
+    "FullAttentionManager": "full",
+    "SlidingWindowManager": "sliding_window",
+    "MambaManager": "recurrent",
+}
+# Longer than any window.
+_LONG_SEQUENCE = 1 << 40
+
+
+@dataclass
+class CacheGroup:
+    """All of vLLM's KV cache groups that follow one rule. How vLLM splits them does not matter."""
+
+    kind: Kind
+    block_size: int
+    # The number of earlier tokens whose blocks a token reads.
+    reach: int
+    # vLLM's IDs of the groups.
+    tables: list[int] = field(default_factory=list)
+
+    def needed_blocks(self, num_tokens: int) -> range:
+        """Returns the indexes of the blocks that are needed to resume after `num_tokens`."""
+        first = max(num_tokens - self.reach, 0) // self.block_size
+        return range(first, math.ceil(num_tokens / self.block_size))
+
+    def describe(self) -> dict[str, Any]:
+        sparse = {
+            "full": None,
+            "sliding_window": {"sliding_window": self.reach + 1},
+            "recurrent": "recurrent",
+        }
+        return {"sparse": sparse[self.kind], "block_size": self.block_size}
+
+
+@dataclass
+class GroupBlock:
+    """One block of a request, which has a page in each of its group's tables."""
+
+    group: int
+    index: int
+    pages: list[KVCacheBlock]
+
+
+def combine_groups(managers: Sequence[Any]) -> list[CacheGroup]:
+    """Returns the full-attention group, then the sparse groups, given vLLM's per-group managers."""
+    groups: dict[tuple[int, int], CacheGroup] = {}
+    for table, manager in enumerate(managers):
+        name = type(manager).__name__
+        if name not in KINDS_BY_MANAGER:
+            remedy = "; pass --disable-hybrid-kv-cache-manager" if "ChunkedLocal" in name else ""
+            raise UnsupportedEngineError(f"KV caches of vLLM's {name} are not supported{remedy}")
+
+        reach = _LONG_SEQUENCE - manager.get_num_skipped_tokens(_LONG_SEQUENCE)
+        group = CacheGroup(KINDS_BY_MANAGER[name], manager.block_size, reach)
+        groups.setdefault((-reach, group.block_size), group).tables.append(table)
+
+    full, *sparse = (groups[key] for key in sorted(groups))
+    if full.kind != "full":
+        raise UnsupportedEngineError("models without a full-attention layer are not supported")
+    for group in sparse:
+        smaller, larger = sorted([full.block_size, group.block_size])
+        if group.kind == "full" or larger % smaller:
+            raise UnsupportedEngineError(
+                f"KV cache groups with block sizes {smaller} and {larger} are not supported"
+            )
+    return [full, *sparse]
+
+
+def find_blocks(
+    groups: Sequence[CacheGroup], tables: BlockTables, group: int, indexes: range
+) -> Iterator[GroupBlock]:
+    """Yields the blocks of `group` at `indexes`, except those that vLLM has skipped or freed."""
+    for index in indexes:
+        pages = [tables[table][index] for table in groups[group].tables]
+        if not any(page.is_null for page in pages):
+            yield GroupBlock(group, index, pages)
+
+
+class CheckpointSelector:
+    """Selects the sparse blocks of one request that are worth saving.
+
+    Those are the blocks that vLLM keeps in its own prefix cache, and all that are needed to resume
+    at the prompt's last block boundary or later. The node drops those that become obsolete.
+    """
+
+    def __init__(
+        self, groups: Sequence[CacheGroup], num_prompt_tokens: int, is_speculative: bool
+    ) -> None:
+        alignment = math.lcm(*(group.block_size for group in groups))
+        self._groups = groups
+        self._last_prompt_boundary = (num_prompt_tokens - 1) // alignment * alignment
+        # Draft tokens can be rejected, so it is unknown where a state ends once decoding has begun.
+        self._max_state_tokens = num_prompt_tokens if is_speculative else math.inf
+        self.num_scheduled_tokens = 0
+
+    def select(self, tables: BlockTables, step_end: int) -> list[GroupBlock]:
+        """Returns the blocks that are full after a step that was just scheduled, each once."""
+        selected = []
+        for number, group in enumerate(self._groups[1:], start=1):
+            size = group.block_size
+            indexes = range(self.num_scheduled_tokens // size, step_end // size)
+            blocks = find_blocks(self._groups, tables, number, indexes)
+            selected += [block for block in blocks if self._is_useful(group, block, step_end)]
+
+        self.num_scheduled_tokens = max(self.num_scheduled_tokens, step_end)
+        return selected
+
+    def _is_useful(self, group: CacheGroup, block: GroupBlock, step_end: int) -> bool:
+        end = (block.index + 1) * group.block_size
+        is_cached = all(page.block_hash_num_tokens == end for page in block.pages)
+        is_needed = block.index >= group.needed_blocks(self._last_prompt_boundary).start
+        if group.kind != "recurrent":
+            return is_cached or is_needed
+
+        # A step leaves the state at its last token. A block before that can hold anything.
+        return step_end <= self._max_state_tokens and (is_cached or (is_needed and end == step_end))
