@@ -51,8 +51,10 @@ fn install_connector(cluster: &Cluster, vllm_version: &str) {
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join(name), text).unwrap();
     };
-    let module = include_str!("../../python/src/starling/vllm/compatibility.py");
-    write("starling/vllm", "compatibility.py", module);
+    let module = include_str!("../../python/src/starling/vllm/releases.py");
+    write("starling/vllm", "releases.py", module);
+    let module = include_str!("../../python/src/starling/vllm/errors.py");
+    write("starling/vllm", "errors.py", module);
     let metadata = format!("Name: vllm\nVersion: {vllm_version}\n");
     write("vllm-0.dist-info", "METADATA", &metadata);
 }
