@@ -12,11 +12,14 @@ import pytest
 
 from starling.vllm import compatibility
 from starling.vllm.client import MAX_UNSENT_BYTES, Session
-from starling.vllm.compatibility import UnsupportedEngineError
+from starling.vllm.errors import UnsupportedEngineError
+from starling.vllm.groups import CacheGroup
+from starling.vllm.releases import Release
 from starling.vllm.scheduler import RELEASE_DELAY_SECONDS, ConnectorScheduler, LoadResults
 
 BLOCK_SIZE = 4
 TIMEOUT = 5.0
+FULL = CacheGroup("full", BLOCK_SIZE, reach=1 << 40, tables=[0])
 
 
 class Fixture:
@@ -34,7 +37,7 @@ class Fixture:
 
         stand_in: Any = self
         self.scheduler = ConnectorScheduler(
-            stand_in, stand_in, BLOCK_SIZE, TIMEOUT - 1, lambda: self.now
+            stand_in, stand_in, [FULL], TIMEOUT - 1, clock=lambda: self.now
         )
 
         self.request: Any = SimpleNamespace(
@@ -43,7 +46,7 @@ class Fixture:
                 "starling": {
                     "session": self.session.id,
                     "sequence": 1,
-                    "blocks": 3,
+                    "num_tokens": 12,
                     "prefill_only": False,
                 }
             },
@@ -55,7 +58,9 @@ class Fixture:
         )
 
     def get_blocks(self, request_id: str) -> Any:
-        return SimpleNamespace(blocks=[[SimpleNamespace(block_id=n) for n in range(10, 20)]])
+        return SimpleNamespace(
+            blocks=[[SimpleNamespace(block_id=n, is_null=False) for n in range(10, 20)]]
+        )
 
     def touch(self, blocks: Iterable[Any]) -> None:
         self.held += [block.block_id for block in blocks]
@@ -76,17 +81,17 @@ class Fixture:
         """Schedules the rest of the prompt, in the order in which vLLM calls and updates."""
         self.scheduler.on_blocks_allocated(self.request, 0)
         self.request.num_computed_tokens = num_cached_tokens
-        self.scheduler.step()
+        self.scheduler.step({})
         self.request.num_computed_tokens = 13
         self.request.num_in_flight_tokens += 13 - num_cached_tokens
 
     def complete_step(self, num_tokens: int) -> None:
         self.request.num_in_flight_tokens -= num_tokens
-        self.scheduler.step()
+        self.scheduler.step({})
 
     def preempt(self) -> None:
         self.request.num_computed_tokens = 0
-        self.scheduler.step()
+        self.scheduler.step({})
 
     def start_save(self, num_written_tokens: int) -> None:
         self.scheduler.add_request(self.request)
@@ -99,11 +104,12 @@ class Fixture:
             messages = map(json.loads, self.node_socket.recv(4096).splitlines())
         except BlockingIOError:
             return []
-        return [block for each in messages if each["type"] == "save" for block in each["block_ids"]]
+        saves = (each for each in messages if each["type"] == "save")
+        return [block for each in saves for _, _, [block] in each["blocks"]]
 
     def step_after(self, seconds: float) -> LoadResults:
         self.now += seconds
-        return self.scheduler.step()
+        return self.scheduler.step({})
 
 
 @pytest.fixture
@@ -116,12 +122,12 @@ def fixture() -> Iterator[Fixture]:
 
 def test_timed_out_load_keeps_its_blocks_until_the_node_disconnects(fixture: Fixture) -> None:
     fixture.start_load()
-    assert fixture.step_after(TIMEOUT) == LoadResults({"a"}, {"a"}, set())
+    assert fixture.step_after(TIMEOUT) == LoadResults({"a"}, {"a"})
     assert fixture.step_after(1000) == LoadResults()
     assert fixture.held == [11, 12]
     assert not fixture.scheduler.needs_step
     fixture.session.close()
-    fixture.scheduler.step()
+    fixture.scheduler.step({})
     assert fixture.held and fixture.scheduler.needs_step
     fixture.step_after(RELEASE_DELAY_SECONDS)
     assert not fixture.held and not fixture.scheduler.needs_step
@@ -151,7 +157,7 @@ def test_prefix_hit_is_saved_only_after_a_step_of_the_request(fixture: Fixture) 
     fixture.scheduler.add_request(fixture.request)
     fixture.admit(3 * BLOCK_SIZE)
     # Async scheduling starts the next step before this one completes.
-    fixture.scheduler.step()
+    fixture.scheduler.step({})
     assert fixture.saved_blocks() == []
 
     fixture.complete_step(1)
@@ -185,8 +191,8 @@ def test_prefix_hit_after_preemption_waits_for_another_step(
 
 def test_prefix_hit_after_a_failed_load_waits_for_a_step(fixture: Fixture) -> None:
     job = fixture.start_load()["job"]
-    fixture.session.replies.append({"job": job, "num_loaded": 0})
-    fixture.scheduler.step()
+    fixture.session.replies.append({"job": job, "num_tokens": 0})
+    fixture.scheduler.step({})
 
     fixture.admit(2 * BLOCK_SIZE)
     assert fixture.saved_blocks() == []
@@ -197,21 +203,27 @@ def test_prefix_hit_after_a_failed_load_waits_for_a_step(fixture: Fixture) -> No
 
 def test_request_aborted_during_a_load_saves_nothing(fixture: Fixture) -> None:
     fixture.start_load()
-    fixture.scheduler.step()
+    fixture.scheduler.step({})
     fixture.scheduler.finish_request(fixture.request)
     assert json.loads(fixture.node_socket.recv(4096))["type"] == "finish"
 
 
-def test_partial_load_invalidates_the_rest_and_is_not_offered_again(fixture: Fixture) -> None:
+def test_failed_load_is_retried_once_with_the_prefix_that_the_node_offers(fixture: Fixture) -> None:
     job = fixture.start_load()["job"]
-    fixture.session.replies.append({"job": job, "num_loaded": 1})
-    assert fixture.step_after(TIMEOUT) == LoadResults({"a"}, set(), {12})
+    fixture.session.replies.append({"job": job, "num_tokens": 2 * BLOCK_SIZE})
+    assert fixture.step_after(TIMEOUT) == LoadResults({"a"}, {"a"})
     assert not fixture.held
+    assert fixture.scheduler.count_loadable_tokens(fixture.request, 0) == 2 * BLOCK_SIZE
+
+    fixture.scheduler.on_blocks_allocated(fixture.request, 2 * BLOCK_SIZE)
+    fixture.session.replies.append({"job": job + 1, "num_tokens": BLOCK_SIZE})
+    assert fixture.step_after(0) == LoadResults({"a"}, {"a"})
     assert fixture.scheduler.count_loadable_tokens(fixture.request, 0) == 0
 
 
 @pytest.mark.parametrize(
-    "params", [None, {"starling": 1}, {"starling": {"session": "0", "sequence": 1, "blocks": 3}}]
+    "params",
+    [None, {"starling": 1}, {"starling": {"session": "0", "sequence": 1, "num_tokens": 12}}],
 )
 def test_requests_of_other_clients_are_ignored(fixture: Fixture, params: object) -> None:
     fixture.request.kv_transfer_params = params
@@ -225,10 +237,10 @@ def test_node_that_stops_reading_does_not_block_the_engine(fixture: Fixture) -> 
     assert fixture.session.aborted
 
 
-@pytest.mark.parametrize("version", ["0.31.1", "0.320.0", "dev"])
-def test_unsupported_version_names_the_supported_one(version: str) -> None:
-    with pytest.raises(UnsupportedEngineError, match=r"install vLLM 0\.32\.x"):
-        compatibility.check_version(version)
+@pytest.mark.parametrize("version", ["0.31.1", "0.36.0", "0.320.0", "dev"])
+def test_unsupported_version_names_the_supported_ones(version: str) -> None:
+    with pytest.raises(UnsupportedEngineError, match=r"install 0\.32 to 0\.35"):
+        Release.parse(version)
 
 
 def test_priority_scheduling_is_refused() -> None:
@@ -240,23 +252,11 @@ def test_priority_scheduling_is_refused() -> None:
         weight_transfer_config=None,
         scheduler_config=SimpleNamespace(policy="fcfs"),
     )
-    group = SimpleNamespace(kv_cache_spec=type("FullAttentionSpec", (), {})())
-    cache: Any = SimpleNamespace(kv_cache_groups=[group])
-    compatibility.check_config(config, cache)
+    compatibility.check_config(config)
 
     config.scheduler_config.policy = "priority"
     with pytest.raises(UnsupportedEngineError, match="remove --scheduling-policy"):
-        compatibility.check_config(config, cache)
-
-
-def test_pages_follow_the_cache_layout() -> None:
-    tensor = SimpleNamespace(offset=0, layers=["a", "b"], layer_stride=80, block_stride=8)
-    cache: Any = SimpleNamespace(kv_cache_tensors=[tensor])
-    pages = [{"offset": 0, "size": 8}, {"offset": 80, "size": 8}]
-    assert compatibility.describe_pages("LBNHC", cache) == pages
-    assert compatibility.describe_pages("BLHNC", cache) == pages[:1]
-    with pytest.raises(UnsupportedEngineError, match="VLLM_KV_CACHE_LAYOUT"):
-        compatibility.describe_pages("LHBNC", cache)
+        compatibility.check_config(config)
 
 
 def test_replaced_or_random_weights_are_unidentified(tmp_path: Path) -> None:

@@ -108,7 +108,9 @@ impl Registrar {
 
         let check_sparse = |group: &GroupDescription| {
             let size = group.block_size.get();
-            let is_nested = size.max(self.block_size) % size.min(self.block_size) == 0;
+            let is_nested = size
+                .max(self.block_size)
+                .is_multiple_of(size.min(self.block_size));
             let num_parts = u32::try_from(block_bytes(group).div_ceil(full_bytes)).ok();
             Some(SparseGroup {
                 kind: group.sparse?,

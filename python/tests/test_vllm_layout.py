@@ -1,0 +1,104 @@
+"""Cache groups and segments, which do not need vLLM."""
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from starling.vllm.errors import UnsupportedEngineError
+from starling.vllm.groups import CacheGroup, CheckpointSelector, combine_groups
+from starling.vllm.layout import Layer, PageFormat, describe_groups
+
+FULL = CacheGroup("full", 4, reach=1 << 40, tables=[0])
+WINDOW = CacheGroup("sliding_window", 4, reach=7, tables=[1])
+STATE = CacheGroup("recurrent", 4, reach=1, tables=[1])
+NUM_HEADS = 4
+
+
+def manager(name: str, reach: int | None, block_size: int = 4) -> Any:
+    def skipped(_: object, num_tokens: int) -> int:
+        return 0 if reach is None else num_tokens - reach
+
+    return type(name, (), {"block_size": block_size, "get_num_skipped_tokens": skipped})()
+
+
+def test_groups_with_the_same_rule_are_combined_after_full_attention() -> None:
+    window = manager("SlidingWindowManager", 7)
+    managers = [manager("MambaManager", 1), window, manager("FullAttentionManager", None), window]
+
+    groups = [(group.describe()["sparse"], group.tables) for group in combine_groups(managers)]
+    assert groups == [(None, [2]), ({"sliding_window": 8}, [1, 3]), ("recurrent", [0])]
+
+
+@pytest.mark.parametrize(
+    ("managers", "message"),
+    [
+        ([manager("RSWAManager", None)], "RSWAManager are not supported$"),
+        ([manager("ChunkedLocalAttentionManager", 8)], "--disable-hybrid-kv-cache-manager"),
+        ([manager("MambaManager", 1)], "without a full-attention layer"),
+        ([manager("FullAttentionManager", None), manager("MambaManager", 1, 6)], "4 and 6"),
+    ],
+)
+def test_unknown_kind_of_cache_is_refused(managers: list[Any], message: str) -> None:
+    with pytest.raises(UnsupportedEngineError, match=message):
+        combine_groups(managers)
+
+
+def select(
+    group: CacheGroup, step_ends: list[int], cached: int | None = None, is_speculative: bool = False
+) -> list[int]:
+    """Runs steps of a 22-token prompt. vLLM has cached the block that ends at token `cached`."""
+    pages: Any = [
+        SimpleNamespace(is_null=False, block_hash_num_tokens=end if end == cached else None)
+        for end in range(4, 40, 4)
+    ]
+    selector = CheckpointSelector([FULL, group], 22, is_speculative)
+    return [block.index for end in step_ends for block in selector.select([[], pages], end)]
+
+
+def test_window_is_saved_from_the_end_of_the_prompt_and_where_vllm_keeps_it() -> None:
+    assert select(WINDOW, [22]) == [3, 4]
+    assert select(WINDOW, [16, 22, 23, 24], cached=4) == [0, 3, 4, 5]
+
+
+def test_state_is_saved_only_where_a_step_ends_or_vllm_keeps_it() -> None:
+    assert select(STATE, [22]) == []
+    assert select(STATE, [22], cached=20) == [4]
+    assert select(STATE, [8, 20, 22, 23, 24]) == [4, 5]
+
+
+def test_state_is_not_saved_after_draft_tokens() -> None:
+    assert select(STATE, [20, 22, 24], cached=24, is_speculative=True) == [4]
+
+
+def gather(num_ranks: int, num_stages: int) -> tuple[list[str], Any]:
+    """Returns the heads in a block, in order, of an engine with one byte per layer and head."""
+    heads_per_rank = max(NUM_HEADS // num_ranks, 1)
+    page = PageFormat([(0, heads_per_rank)], min(num_ranks, NUM_HEADS), [])
+
+    ranks, memory = [], []
+    for stage in range(num_stages):
+        numbers = range(12 * stage // num_stages, 12 * (stage + 1) // num_stages)
+        for rank in range(num_ranks):
+            offsets = enumerate(numbers)
+            ranks.append([Layer(f"l.{n}", 0, i * heads_per_rank, 64, page) for i, n in offsets])
+            first = rank * NUM_HEADS // num_ranks
+            heads = range(first, first + heads_per_rank)
+            memory.append([f"{number}.{head}" for number in numbers for head in heads])
+
+    [group], formats = describe_groups([FULL], ranks)
+    block = []
+    for segment in group["segments"]:
+        copies = [memory[rank][segment["offset"] :][: segment["size"]] for rank in segment["ranks"]]
+        assert copies == [copies[0]] * max(num_ranks // NUM_HEADS, 1)
+        block += copies[0]
+    return block, formats
+
+
+@pytest.mark.parametrize("num_stages", [1, 2])
+@pytest.mark.parametrize("num_ranks", [1, 2, 4, 8])
+def test_block_does_not_depend_on_the_parallel_layout(num_ranks: int, num_stages: int) -> None:
+    block, formats = gather(num_ranks, num_stages)
+
+    assert block == [f"{layer}.{head}" for layer in range(12) for head in range(NUM_HEADS)]
+    assert formats == gather(1, 1)[1]
