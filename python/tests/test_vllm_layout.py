@@ -102,3 +102,12 @@ def test_block_does_not_depend_on_the_parallel_layout(num_ranks: int, num_stages
 
     assert block == [f"{layer}.{head}" for layer in range(12) for head in range(NUM_HEADS)]
     assert formats == gather(1, 1)[1]
+
+
+def test_replicated_run_of_a_sharded_page_is_stored_once() -> None:
+    page = PageFormat([(0, 8), (8, 2)], 2, [], replicated=frozenset([8]))
+    [group], formats = describe_groups([FULL], [[Layer("l", 0, 0, 16, page)]] * 2)
+
+    segments = [(each["ranks"], each["offset"]) for each in group["segments"]]
+    assert segments == [([0], 0), ([1], 0), ([0, 1], 8)]
+    assert formats == [["l", [], [16, 2]]]

@@ -36,6 +36,11 @@ class PageFormat:
     num_shards: int
     # What determines the meaning of the bytes, apart from the sizes of the runs.
     shape: list[Any]
+    # Offsets of the runs that are the same on all ranks, whatever `num_shards` is.
+    replicated: frozenset[int] = frozenset()
+
+    def count_shards(self, offset: int) -> int:
+        return 1 if offset in self.replicated else self.num_shards
 
 
 @dataclass
@@ -148,7 +153,17 @@ def _state_format(release: Release, config: VllmConfig, spec: MambaSpec) -> Page
     counts = [count * width for count in channels] if is_dim_first else channels * width
     run_sizes = [count * spec.dtypes[0].itemsize for count in counts]
     runs = list(zip(itertools.accumulate(run_sizes, initial=0), run_sizes, strict=False))
-    return PageFormat([*runs, (starts[1], sizes[1])], num_shards, shape)
+
+    # A single group of B and C cannot be sharded, so vLLM repeats it on every rank.
+    is_repeated = spec.mamba_type.name == "MAMBA2" and _has_one_state_group(config)
+    replicated = frozenset(run[0] for index, run in enumerate(runs) if is_repeated and index % 3)
+    return PageFormat([*runs, (starts[1], sizes[1])], num_shards, shape, replicated)
+
+
+def _has_one_state_group(config: VllmConfig) -> bool:
+    settings = config.model_config.hf_text_config.to_dict()
+    counts = {settings.get(key) for key in ("n_groups", "mamba_n_groups", "mamba_ngroups")}
+    return counts - {None} == {1}
 
 
 def describe_groups(
@@ -176,15 +191,16 @@ def describe_groups(
             _append_or_merge(segments[number], segment)
 
         page = layer.format
-        formats.append([name, page.shape, [size * page.num_shards for _, size in page.runs]])
+        sizes = [size * page.count_shards(offset) for offset, size in page.runs]
+        formats.append([name, page.shape, sizes])
 
     pairs = zip(groups, segments, strict=True)
     return [{**group.describe(), "segments": each} for group, each in pairs], formats
 
 
 def _segments(layer: Layer, table: int, ranks: list[int]) -> Iterator[dict[str, Any]]:
-    num_replicas = len(ranks) // layer.format.num_shards
     for offset, size in layer.format.runs:
+        num_replicas = len(ranks) // layer.format.count_shards(offset)
         for first in range(0, len(ranks), num_replicas):
             yield {
                 "ranks": ranks[first : first + num_replicas],
