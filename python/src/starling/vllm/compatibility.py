@@ -62,7 +62,7 @@ def check_cache(release: Release, config: VllmConfig, cache: KVCacheConfig) -> N
 
 def _check_recurrent_state(config: VllmConfig) -> None:
     cache = config.cache_config
-    if cache.mamba_cache_mode != "align":
+    if not cache.enable_prefix_caching:
         raise UnsupportedEngineError(
             "recurrent state is saved only at the checkpoints of vLLM's prefix cache; "
             "pass --enable-prefix-caching"
