@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs the tests. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines record-engines test-observability test-gpu chaos simulate valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
+.PHONY: up test test-clients test-engines test-differential record-engines test-observability test-gpu chaos simulate valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -21,6 +21,9 @@ test-dashboard: ## install Playwright and drive the dashboard in Chromium; ARGS 
 
 test-engines:   ## install pinned vLLM, SGLang and llama.cpp, and test against them; ARGS="-m vllm" is passed to pytest
 	@scripts/test_engines.sh $(ARGS)
+
+test-differential: ## test the KV connector against the scheduler of each vLLM release; takes VERSION, SEEDS, SEED and ARGS
+	@VERSION="$(VERSION)" scripts/test_differential.sh $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),2000)) $(ARGS)
 
 test-deploy:    ## install pinned Kubernetes tools, and test the Helm chart and the other files in deploy/; needs root
 	@scripts/test_deploy.sh $(ARGS)

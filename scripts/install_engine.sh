@@ -1,7 +1,8 @@
 #!/bin/sh
-# Usage: install_engine.sh vllm|vllm-VERSION|sglang|llama.cpp
+# Usage: install_engine.sh vllm|vllm-VERSION|vllm-scheduler|sglang|llama.cpp
 # Installs a pinned CPU build of an engine for tests/engines, unless it is up to date. Needs micromamba and x86-64 Linux.
 # vllm-VERSION, such as vllm-0.35.0, is the official wheel of a release: see install_vllm_release.sh.
+# vllm-scheduler is a small environment that can run only vLLM's scheduler: see install_vllm_scheduler.sh.
 set -eu
 cd "$(dirname "$0")/../tests/engines/environments"
 
@@ -10,10 +11,11 @@ engine=${1:-}
 torch='pytorch=2.13.0=cpu_mkl* torchvision=0.28.0=cpu*'
 case "$engine" in
 vllm) conda_packages=$torch inputs="common.txt vllm.txt" ;;
+vllm-scheduler) conda_packages='pytorch=2.13.0=cpu_generic*' inputs="common.txt vllm-scheduler.txt" ;;
 vllm-*) exec ../../../scripts/install_vllm_release.sh "${engine#vllm-}" ;;
 sglang) conda_packages=$torch inputs="common.txt sglang.txt sgl_kernel.py" ;;
 llama.cpp) conda_packages='llama.cpp=9222=cpu*' inputs=llama.cpp.txt ;;
-*) echo "usage: install_engine.sh vllm|vllm-VERSION|sglang|llama.cpp" >&2; exit 2 ;;
+*) echo "usage: install_engine.sh vllm|vllm-VERSION|vllm-scheduler|sglang|llama.cpp" >&2; exit 2 ;;
 esac
 prefix=${XDG_CACHE_HOME:-$HOME/.cache}/starling/engines/$engine
 site_packages=$prefix/lib/python3.11/site-packages

@@ -9,6 +9,7 @@ With CI set, an unlisted skip is a failure.
 import ctypes
 import json
 import os
+import platform
 import re
 import shutil
 import socket
@@ -69,11 +70,13 @@ DEPENDENT_TESTS = {
         "::system supervision::hung_external_server",
     ],
     "llama.cpp": [],
+    "vLLM's scheduler": [],
 }
 
 DEPENDENT_PYTHON_TESTS = {
     "model": ["tests/clients *real_model*", "tests/engines", "python/tests *real_model*"],
     "llama.cpp": ["tests/engines -m llama_cpp"],
+    "vLLM's scheduler": ["tests/engines/differential"],
 }
 
 # Prerequisites that CI may lack. Container runtimes often disable IPv6, and nothing can be installed to enable it.
@@ -161,6 +164,12 @@ def install_llama_cpp():
     output("scripts/install_engine.sh", "llama.cpp")
 
 
+def install_vllm_scheduler():
+    if (platform.system(), platform.machine()) != ("Linux", "x86_64"):
+        raise OSError("not x86-64 Linux")
+    output("scripts/install_vllm_scheduler.sh", "newest")
+
+
 def set_up(probe, package=None):
     """Returns why `probe` raises OSError even after need.sh has installed `package`, or None."""
     try:
@@ -193,8 +202,8 @@ def build():
 
 def prepare(needs_python):
     """Builds while it installs. Returns the tests, why each missing prerequisite is missing, and the interpreter."""
-    # apt allows one installation at a time, and venv.sh may call it too.
-    with ThreadPoolExecutor(1) as apt, ThreadPoolExecutor() as downloads:
+    # apt and micromamba each allow one installation at a time, and venv.sh may call apt too.
+    with ThreadPoolExecutor(1) as apt, ThreadPoolExecutor(1) as conda, ThreadPoolExecutor() as downloads:
         with stage("build"):
             reasons = {
                 "UCX": apt.submit(set_up, probe_ucx, "ucx"),
@@ -204,7 +213,8 @@ def prepare(needs_python):
             }
             if needs_python:
                 venv = apt.submit(output, "scripts/venv.sh")
-                reasons["llama.cpp"] = downloads.submit(set_up, install_llama_cpp)
+                reasons["llama.cpp"] = conda.submit(set_up, install_llama_cpp)
+                reasons["vLLM's scheduler"] = conda.submit(set_up, install_vllm_scheduler)
             tests = build()
 
         with stage("remaining downloads"):
@@ -263,17 +273,27 @@ def pytest_sessions(missing):
     return sessions
 
 
-def run_pytest(python, sessions):
+def python_test_commands(python, missing):
+    commands = {
+        name: [python, "-m", "pytest", "--quiet", "--durations=5", *arguments]
+        for name, arguments in pytest_sessions(missing).items()
+    }
+    if "vLLM's scheduler" not in missing:
+        commands["differential"] = ["env", "VERSION=newest", "scripts/test_differential.sh", "--jobs", "2"]
+    return commands
+
+
+def run_python_tests(commands):
     """Runs the sessions concurrently, prints each one's output when it ends, and returns the names of the failed."""
 
     def run(name):
-        command = [python, "-m", "pytest", "--quiet", "--durations=5", *sessions[name]]
+        command = commands[name]
         return name, subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
 
     failed = []
     with ThreadPoolExecutor(CONCURRENT_PYTEST_SESSIONS) as pool:
         try:
-            for session in as_completed([pool.submit(run, name) for name in sessions]):
+            for session in as_completed([pool.submit(run, name) for name in commands]):
                 name, done = session.result()
                 print(f"\n-- {name}\n{done.stdout}", end="", flush=True)
                 if done.returncode != 0:
@@ -309,7 +329,7 @@ def main(nextest_arguments):
             if subprocess.call(["cargo", "test", *CARGO_ARGUMENTS, "--doc", "--quiet"]) != 0:
                 failed.append("doc tests")
         with stage("Python tests"):
-            failed += run_pytest(python, pytest_sessions(missing))
+            failed += run_python_tests(python_test_commands(python, missing))
 
     print()
     for test in expected + unexpected:

@@ -1,0 +1,159 @@
+"""Relays the connector's socket, so that the seed decides between which steps the node copies.
+
+A real node copies at any time between a job's submission and its reply. The extremes reveal the
+most: before the step in flight has written its pages, or many steps later.
+"""
+
+import contextlib
+import json
+import os
+import random
+import select
+import socket
+from collections import deque
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from .history import History
+
+REPLY_TIMEOUT_S = 60
+MAX_RANKS = 64
+
+
+class _Peer:
+    """One end of the relay, which exchanges lines of JSON."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.socket = connection
+        self.is_closed = False
+        self._buffer = b""
+
+    def receive(self, timeout: float = 0) -> list[bytes]:
+        try:
+            self.socket.settimeout(timeout)
+            data = self.socket.recv(1 << 20)
+        except BlockingIOError:
+            return []
+        except ConnectionError:
+            data = b""
+
+        self.is_closed = not data
+        *lines, self._buffer = (self._buffer + data).split(b"\n")
+        return lines
+
+    def send(self, line: bytes) -> None:
+        self.socket.settimeout(REPLY_TIMEOUT_S)
+        with contextlib.suppress(ConnectionError):
+            self.socket.sendall(line + b"\n")
+
+
+@dataclass
+class _HeldMessage:
+    due_step: int
+    line: bytes
+
+
+class Relay:
+    def __init__(
+        self, path: Path, node_path: Path, rng: random.Random, max_delay: int, history: History
+    ) -> None:
+        self.is_registered = False
+        # While set, the node looks frozen. It thaws some steps after the connector has given up.
+        self.is_stalled = False
+        self._node_path = node_path
+        self._rng = rng
+        self._max_delay = max_delay
+        self._history = history
+        self._step = 0
+        self._engine: _Peer | None = None
+        self._node: _Peer | None = None
+        self._held: deque[_HeldMessage] = deque()
+        self._jobs: dict[int, Any] = {}
+
+        path.unlink(missing_ok=True)
+        self._listener = socket.create_server(str(path), family=socket.AF_UNIX)
+
+    @property
+    def is_holding(self) -> bool:
+        return bool(self._held) and not self.is_stalled
+
+    def advance(self) -> None:
+        """Passes on the messages that are due in this step, and waits until their jobs are done."""
+        self._step += 1
+        if self._engine is None or self._node is None:
+            return self._connect()
+
+        for line in self._engine.receive():
+            delay = self._rng.randint(0, self._max_delay) if self.is_registered else 0
+            self._held.append(_HeldMessage(self._step + delay, line))
+        if self._engine.is_closed and self.is_stalled:
+            self._thaw()
+
+        while self.is_holding and self._held[0].due_step <= self._step:
+            self._send_to_node(self._held.popleft().line, self._node)
+        self._pass_replies(self._node, self._engine)
+
+        if self._node.is_closed or (self._engine.is_closed and not self._held):
+            self.disconnect()
+
+    def disconnect(self) -> None:
+        self._history.add("disconnect")
+        for peer in filter(None, [self._node, self._engine]):
+            peer.socket.close()
+        self._engine = self._node = None
+        self.is_registered = self.is_stalled = False
+        self._held.clear()
+        self._jobs.clear()
+
+    def close(self) -> None:
+        self.disconnect()
+        self._listener.close()
+
+    def _connect(self) -> None:
+        if not select.select([self._listener], [], [], 0)[0]:
+            return
+        node = socket.socket(socket.AF_UNIX)
+        if node.connect_ex(str(self._node_path)):
+            return node.close()
+
+        engine, _ = self._listener.accept()
+        version, fds, _, _ = socket.recv_fds(engine, 1, MAX_RANKS)
+        with contextlib.suppress(ConnectionError):
+            socket.send_fds(node, [version], fds)
+        for fd in fds:
+            os.close(fd)
+        self._engine, self._node = _Peer(engine), _Peer(node)
+
+    def _thaw(self) -> None:
+        self._history.counts["timeouts"] += 1
+        self.is_stalled = False
+        for message in self._held:
+            message.due_step = self._step + self._rng.randint(1, 30)
+
+    def _send_to_node(self, line: bytes, node: _Peer) -> None:
+        message = json.loads(line)
+        # The node would notice that the connector has given up, and discard the copy.
+        if self._engine and self._engine.is_closed and message.get("type") == "save":
+            return
+        if "job" in message:
+            self._jobs[message["job"]] = message
+        if "type" in message:
+            self._history.add(f"to node {line.decode()}")
+        node.send(line)
+
+    def _pass_replies(self, node: _Peer, engine: _Peer) -> None:
+        while True:
+            for line in node.receive(REPLY_TIMEOUT_S if self._jobs else 0):
+                self._record_reply(json.loads(line))
+                engine.send(line)
+            if node.is_closed or not self._jobs:
+                return
+
+    def _record_reply(self, reply: Any) -> None:
+        assert reply["type"] != "rejected", f"the node rejected the engine: {reply['reason']}"
+        self._history.add(f"from node {reply}")
+        self.is_registered = True
+        if job := self._jobs.pop(reply.get("job"), None):
+            has_failed = job["type"] == "load" and reply["num_tokens"] != job["num_tokens"]
+            self._history.counts["failed loads" if has_failed else f"{job['type']}s"] += 1
