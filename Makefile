@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs the tests. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines test-differential record-engines test-observability test-gpu chaos simulate valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
+.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu chaos simulate valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -24,6 +24,9 @@ test-engines:   ## install pinned vLLM, SGLang and llama.cpp, and test against t
 
 test-differential: ## test the KV connector against the scheduler of each vLLM release; takes VERSION, SEEDS, SEED and ARGS
 	@VERSION="$(VERSION)" scripts/test_differential.sh $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),2000)) $(ARGS)
+
+qualify-vllm:   ## install the vLLM release VERSION=0.N.0, and test the KV connector against it; ARGS is passed to pytest
+	@scripts/qualify_vllm.sh "$(VERSION)" $(ARGS)
 
 test-deploy:    ## install pinned Kubernetes tools, and test the Helm chart and the other files in deploy/; needs root
 	@scripts/test_deploy.sh $(ARGS)

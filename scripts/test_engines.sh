@@ -4,7 +4,8 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-[ -n "${STARLING_TEST_VLLM_PYTHON:-}" ] || scripts/install_engine.sh vllm
+newest_vllm=$(sed -n '$s/^vllm==\([^ ]*\).*/\1/p' tests/engines/environments/vllm_releases.txt)
+[ -n "${STARLING_TEST_VLLM_PYTHON:-}" ] || scripts/install_engine.sh "vllm-$newest_vllm"
 [ -n "${STARLING_TEST_SGLANG_PYTHON:-}" ] || scripts/install_engine.sh sglang
 scripts/install_engine.sh llama.cpp
 

@@ -1,14 +1,28 @@
 """Cluster fixtures, and process logs in failure reports."""
 
+import re
 from collections.abc import Generator, Iterator
 
 import pytest
 
-from harness import Cluster
+from harness import ROOT, Cluster
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--record", action="store_true", help="rewrite recordings/ from real engines")
+    parser.addoption(
+        "--vllm-release",
+        action="append",
+        help="the official wheel for tests that take `release`; repeatable; default: the newest",
+    )
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "release" in metafunc.fixturenames:
+        pins = (ROOT / "tests/engines/environments/vllm_releases.txt").read_text()
+        newest = re.findall(r"^vllm==(\S+)", pins, re.MULTILINE)[-1]
+        releases = metafunc.config.getoption("--vllm-release") or [newest]
+        metafunc.parametrize("release", releases, scope="module")
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -5,18 +5,13 @@ its own copy. Each trial therefore sends traffic with a new shared prefix, and l
 without that prefix load it.
 """
 
-import contextlib
-import random
-import time
 from collections import Counter
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any
 
 import pytest
 
-from harness import Cluster, Engine, Node, Stream, wait_until
+from harness import Cluster, Engine, Node
 from harness.kv_connector import (
     BLOCK_SIZE,
     FORCED_OUTPUT,
@@ -25,9 +20,9 @@ from harness.kv_connector import (
     Worker,
     logprobs,
     prompt_tokens,
-    random_prompt,
 )
 from harness.tiny_models import TinyLlama
+from harness.traffic import Traffic
 
 LOGPROB_TOLERANCE = 1e-4
 # A prefill takes three steps. The last one fills the prefix's last block and has room to admit
@@ -44,71 +39,6 @@ class IndexedSimulatedVllm(SimulatedVllm):
     @property
     def node_flags(self) -> list[str]:
         return [*super().node_flags, "--kv-events-endpoint", f"tcp://127.0.0.1:{self.events_port}"]
-
-
-class Traffic:
-    """Each kind of traffic returns a sequence whose full blocks the worker must have saved."""
-
-    def __init__(self, gateway: Node, worker: Worker) -> None:
-        self._gateway = gateway
-        self._worker = worker
-        self._rng = random.Random(0)
-
-    def pair(self) -> list[int]:
-        prompts = self._prompts(2)
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda prompt: self._stream(prompt).finish(), prompts))
-        return prompts[0]
-
-    def choices(self) -> list[int]:
-        [prompt] = self._prompts(1)
-        self._stream(prompt, n=self._rng.randint(2, 4), temperature=1).finish()
-        return prompt
-
-    def prompt_list(self) -> list[int]:
-        prompts = self._prompts(3)
-        self._stream(prompts).finish()
-        return prompts[0]
-
-    def cancellation(self) -> list[int]:
-        """Cancels three requests at random points of the prefill, and a fourth while it decodes."""
-        prompts = self._prompts(4)
-
-        def cancel(prompt: list[int], delay: float | None) -> None:
-            with contextlib.closing(self._stream(prompt, max_tokens=100)) as stream:
-                next(stream) if delay is None else time.sleep(delay)
-
-        delays = [*(self._rng.uniform(0, 0.1) for _ in range(3)), None]
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(cancel, prompts, delays))
-        return prompts[-1]
-
-    def preemption(self) -> list[int]:
-        """Returns the request that ends last, with the output that it generated after resuming."""
-
-        def overflow_cache() -> list[int] | None:
-            before = self._worker.engine.metric("vllm:num_preemptions_total")
-            prompts = self._prompts(7, suffix_tokens=56)
-            choices = self._stream(prompts, max_tokens=48, return_token_ids=True).finish().choices
-            if self._worker.engine.metric("vllm:num_preemptions_total") == before:
-                return None
-
-            last = choices[-1]["index"]
-            chunks = [
-                choice.get("token_ids") or [] for choice in choices if choice["index"] == last
-            ]
-            return prompts[last] + [token for chunk in chunks for token in chunk]
-
-        return wait_until(overflow_cache, "a preemption")
-
-    def _prompts(self, count: int, suffix_tokens: int = 8) -> list[list[int]]:
-        prefix = random_prompt(self._rng.getrandbits(64), PREFIX_TOKENS)
-        seeds = [self._rng.getrandbits(64) for _ in range(count)]
-        return [prefix + random_prompt(seed, suffix_tokens) for seed in seeds]
-
-    def _stream(self, prompt: Any, max_tokens: int = 2, **params: Any) -> Stream:
-        pin = self._worker.node.pin
-        return self._gateway.stream(prompt, pin, max_tokens=max_tokens, ignore_eos=True, **params)
 
 
 @dataclass
@@ -184,7 +114,7 @@ def test_loaded_blocks_give_the_logprobs_of_a_cold_run(
     gateway = deployment.gateway
     origin, peer = deployment.workers
 
-    traffic = Traffic(gateway, origin)
+    traffic = Traffic(gateway, origin, PREFIX_TOKENS)
     kinds = [traffic.pair, traffic.choices, traffic.prompt_list]
     kinds += [traffic.cancellation, traffic.preemption]
     trials = [run_trial(send, peer.engine) for send in kinds * rounds]

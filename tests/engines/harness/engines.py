@@ -91,9 +91,13 @@ class Vllm(Engine):
         flags = (
             f"--served-model-name {SERVED_NAME} --max-model-len {CONTEXT_LENGTH} "
             f"--block-size {cls.block_size} --dtype float32 --enforce-eager "
-            "--max-num-batched-tokens 512 --max-num-seqs 8 --kv-cache-memory-bytes 200000000 "
-            "--gpu-memory-utilization 0.05 --enable-prompt-tokens-details"
+            "--max-num-batched-tokens 512 --max-num-seqs 8 --enable-prompt-tokens-details"
         )
+        if cls.custom_python:
+            # A size in bytes would turn off the cache allocator that vLLM uses by default on CUDA.
+            flags += " --gpu-memory-utilization 0.15"
+        else:
+            flags += " --gpu-memory-utilization 0.05 --kv-cache-memory-bytes 200000000"
         return [cls.python(), "-m", cls.main_module(), "serve", cls.checkpoint(), *flags.split()]
 
     @classmethod

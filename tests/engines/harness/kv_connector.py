@@ -5,8 +5,11 @@ import json
 import random
 import re
 import sys
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from .client import Client, Completion, HttpError
 from .cluster import Cluster, Env
@@ -34,7 +37,7 @@ class SimulatedVllm(Engine):
         return [sys.executable, str(Path(__file__).with_name("simulated_vllm.py"))]
 
 
-def connector_flags(socket: Path, timeout_seconds: float = 5) -> list[str]:
+def connector_flags(socket: Path, timeout_seconds: float = 5, **overrides: str) -> list[str]:
     config = {
         "kv_connector": "StarlingConnector",
         "kv_connector_module_path": "starling.vllm",
@@ -42,7 +45,7 @@ def connector_flags(socket: Path, timeout_seconds: float = 5) -> list[str]:
         "kv_load_failure_policy": "recompute",
         "kv_connector_extra_config": {"socket": str(socket), "timeout_seconds": timeout_seconds},
     }
-    return ["--kv-transfer-config", json.dumps(config)]
+    return ["--kv-transfer-config", json.dumps(config | overrides)]
 
 
 def random_prompt(seed: int, num_tokens: int) -> list[int]:
@@ -102,20 +105,23 @@ class Worker:
 
 
 class Deployment:
+    """`flags_by_worker` follow `engine_flags` on the command line of one engine each."""
+
     def __init__(
         self,
         cluster: Cluster,
         kind: type[Engine],
         *engine_flags: object,
+        flags_by_worker: Sequence[Sequence[object]] = ((), ()),
         disk: bool = False,
         node_env: Env = None,
     ) -> None:
         self.is_real = issubclass(kind, Vllm)
         self.gateway = cluster.up("--role", "router,gateway", env=node_env)
         self.workers = []
-        for name in "ab":
+        for name, own_flags in zip("ab", flags_by_worker, strict=True):
             socket = cluster.dir / f"{name}.sock"
-            flags = [*connector_flags(socket, timeout_seconds=2), *engine_flags]
+            flags = [*connector_flags(socket, timeout_seconds=2), *engine_flags, *own_flags]
             engine = cluster.start(kind, *flags, env={"VLLM_SERVER_DEV_MODE": "1"}, wait=False)
             flags = ["--role", "worker", *engine.node_flags, "--kv-connector-socket", socket]
             if disk:
@@ -128,7 +134,7 @@ class Deployment:
         for worker in workers or self.workers:
             worker.engine.wait_ready()
             worker.node.wait_ready()
-            wait_until(lambda node=worker.node: self._is_serving(node), worker.node.name)
+            wait_until(lambda worker=worker: self._is_serving(worker), worker.node.name)
             worker.wait_idle()
 
     def restart_nodes(self, roles: tuple[str, str] = ("both", "both"), **settings: str) -> None:
@@ -141,7 +147,36 @@ class Deployment:
             worker.node.restart(wait=False)
         self.wait_ready()
 
-    def _is_serving(self, node: Node) -> bool:
+    def drain(self, prompts: list[list[int]], after_chunks: int, **params: Any) -> list[Completion]:
+        """Starts a stream for each prompt on the first worker, and migrates all to the second."""
+        source, target = self.workers
+        # Every stream starts on the source, because the target joins later.
+        assert target.node.terminate() == 0
+        with ThreadPoolExecutor(len(prompts)) as pool:
+            streams = list(pool.map(lambda prompt: self.gateway.stream(prompt, **params), prompts))
+        for stream in streams * after_chunks:
+            next(stream)
+
+        source.engine.freeze()
+        try:
+            target.node.restart()
+            self.wait_ready(target)
+        finally:
+            source.engine.resume()
+
+        migrations = "starling_gateway_migrations_total"
+        num_before = self.gateway.metric(migrations, outcome="migrated")
+        self.gateway.cli("drain", source.node.worker)
+        completions = [stream.finish() for stream in streams]
+
+        target.wait_idle()
+        source.wait_idle()
+        assert self.gateway.metric(migrations, outcome="migrated") - num_before == len(prompts)
+        return completions
+
+    def _is_serving(self, worker: Worker) -> bool:
+        node = worker.node
+        assert worker.engine.is_running(), f"the engine of {node.name} exited"
         try:
             self.gateway.complete([1000], node.pin, max_tokens=1)
         except (HttpError, IndexError):

@@ -37,7 +37,12 @@ WRITE_CHECKPOINT = """
 import json, sys, transformers
 transformers.set_seed(0)
 config = transformers.AutoConfig.for_model(**json.loads(sys.argv[1]))
-transformers.AutoModelForCausalLM.from_config(config).float().save_pretrained(sys.argv[2])
+model = transformers.AutoModelForCausalLM.from_config(config).float()
+for name, weight in model.named_parameters():
+    # As initialized, a recurrent state decays within a few tokens, and a wrong one would not show.
+    if name.endswith("A_log"):
+        weight.data.fill_(-5)
+model.save_pretrained(sys.argv[2])
 """
 
 
@@ -47,6 +52,8 @@ class TinyVllm(Vllm):
     config: ClassVar[dict[str, Any]]
     # What the model needs in order to run on a CPU.
     model_flags: ClassVar[list[str]] = []
+    # How far rounding can move a log probability when a prompt is split into other steps.
+    logprob_tolerance = 1e-4
     # The version of an official wheel. None selects the vLLM of the environment itself.
     release: ClassVar[str | None] = None
 
@@ -54,6 +61,11 @@ class TinyVllm(Vllm):
     def on_release(cls, release: str) -> type["TinyVllm"]:
         """Needs `scripts/install_engine.sh vllm-RELEASE`."""
         return type(cls.__name__, (cls,), {"release": release})
+
+    @classmethod
+    def hit_alignment(cls) -> int:
+        """Returns the number of tokens of which every prefix cache hit is a multiple."""
+        return cls.block_size
 
     @classmethod
     def main_module(cls) -> str:
@@ -75,7 +87,8 @@ class TinyVllm(Vllm):
     def checkpoint(cls) -> str:
         """Builds the model on first use."""
         config = json.dumps(BASE_CONFIG | cls.config)
-        directory = ENGINES / "tiny-models" / hashlib.sha256(config.encode()).hexdigest()[:16]
+        digest = hashlib.sha256((WRITE_CHECKPOINT + config).encode()).hexdigest()
+        directory = ENGINES / "tiny-models" / digest[:16]
         if directory.exists():
             return str(directory)
 
@@ -90,6 +103,18 @@ class TinyVllm(Vllm):
 
 class TinyLlama(TinyVllm):
     config: ClassVar = {"model_type": "llama"}
+
+
+class TinyLlama4(TinyVllm):
+    """Chunked local and full attention, for which vLLM turns its hybrid cache manager off."""
+
+    config: ClassVar = {
+        "model_type": "llama4_text",
+        "no_rope_layers": [1, 0],
+        "attention_chunk_size": 128,
+        "interleave_moe_layer_step": 3,
+        "intermediate_size_mlp": 128,
+    }
 
 
 class TinyGptOss(TinyVllm):
@@ -115,6 +140,10 @@ class TinyGemma4(TinyVllm):
         "vocab_size_per_layer_input": BASE_CONFIG["vocab_size"],
     }
 
+    @classmethod
+    def hit_alignment(cls) -> int:
+        return 2 * cls.block_size
+
 
 class TinyQwen35(TinyVllm):
     """Gated DeltaNet and full attention. vLLM enlarges the blocks until one can hold a state."""
@@ -131,6 +160,8 @@ class TinyQwen35(TinyVllm):
     }
     # The CPU's DeltaNet kernel has no float32 version.
     model_flags: ClassVar = ["--dtype", "bfloat16"]
+    # Without the connector, prefilling tokens instead of decoding them already gives 0.19.
+    logprob_tolerance = 0.3
 
 
 class TinyNemotronH(TinyVllm):
@@ -148,6 +179,12 @@ class TinyNemotronH(TinyVllm):
         "n_groups": 2,
         "chunk_size": 32,
     }
+
+
+class TinyNemotronHOneGroup(TinyNemotronH):
+    """Every tensor-parallel rank repeats the part of the state that belongs to the one group."""
+
+    config: ClassVar = TinyNemotronH.config | {"n_groups": 1}
 
 
 class TinyDeepSeekV3(TinyVllm):

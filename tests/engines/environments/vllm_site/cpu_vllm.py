@@ -10,6 +10,7 @@ import os
 from typing import Any
 from unittest import mock
 
+import torch
 import vllm
 from vllm.entrypoints.cli.main import main
 from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
@@ -28,6 +29,18 @@ def use_standalone_model_runner() -> None:
     CpuPlatform.uses_standalone_cpu_model_runner = classmethod(lambda _: True)
     for name in cpu_model_runner_ops.__all__:
         setattr(_cpu_ops, name, getattr(cpu_model_runner_ops, name))
+
+
+def repair_slot_mapping() -> None:
+    """In 0.32.0, the stand-in for this Triton kernel expects other arguments than it gets."""
+    from vllm.utils import cpu_triton_utils
+
+    def compute_slot_mapping(*arguments: Any) -> None:
+        _, _, query_starts, positions, table, _, slots, block_size, *_ = arguments
+        kernel = torch.ops._C.compute_slot_mapping_kernel_impl
+        kernel(query_starts, positions, table, slots, block_size)
+
+    cpu_triton_utils._compute_slot_mapping_kernel_impl = compute_slot_mapping
 
 
 def keep_gpu_defaults() -> None:
@@ -57,6 +70,8 @@ def keep_gpu_defaults() -> None:
 if __name__ == "__main__":
     if NEEDS_TRITON:
         use_standalone_model_runner()
+    elif vllm.__version_tuple__ < (0, 33):
+        repair_slot_mapping()
     keep_gpu_defaults()
 
     # Mamba-2 promises checkpoints from within a step, which the CPU's scan cannot export.
