@@ -81,7 +81,7 @@ class Fixture:
         """Schedules the rest of the prompt, in the order in which vLLM calls and updates."""
         self.scheduler.on_blocks_allocated(self.request, 0)
         self.request.num_computed_tokens = num_cached_tokens
-        self.scheduler.step({})
+        self.scheduler.step({"a": 13 - num_cached_tokens})
         self.request.num_computed_tokens = 13
         self.request.num_in_flight_tokens += 13 - num_cached_tokens
 
@@ -201,6 +201,14 @@ def test_prefix_hit_after_a_failed_load_waits_for_a_step(fixture: Fixture) -> No
     assert fixture.saved_blocks() == [10, 11, 12]
 
 
+def test_blocks_allocated_for_a_load_that_vllm_defers_are_not_saved(fixture: Fixture) -> None:
+    fixture.scheduler.add_request(fixture.request)
+    fixture.scheduler.step({})
+    fixture.request.num_computed_tokens = 3 * BLOCK_SIZE
+    fixture.scheduler.step({})
+    assert fixture.saved_blocks() == []
+
+
 def test_request_aborted_during_a_load_saves_nothing(fixture: Fixture) -> None:
     fixture.start_load()
     fixture.scheduler.step({})
@@ -243,15 +251,26 @@ def test_unsupported_version_names_the_supported_ones(version: str) -> None:
         Release.parse(version)
 
 
-def test_priority_scheduling_is_refused() -> None:
-    config: Any = SimpleNamespace(
+@pytest.fixture
+def config() -> Any:
+    return SimpleNamespace(
         kv_transfer_config=SimpleNamespace(kv_role="kv_both", kv_load_failure_policy="recompute"),
         parallel_config=SimpleNamespace(
             decode_context_parallel_size=1, prefill_context_parallel_size=1
         ),
         weight_transfer_config=None,
-        scheduler_config=SimpleNamespace(policy="fcfs"),
+        scheduler_config=SimpleNamespace(policy="fcfs", enable_chunked_prefill=True),
+        cache_config=SimpleNamespace(enable_prefix_caching=False),
     )
+
+
+def test_model_that_may_not_be_causal_is_refused(config: Any) -> None:
+    config.scheduler_config.enable_chunked_prefill = False
+    with pytest.raises(UnsupportedEngineError, match="not causal"):
+        compatibility.check_config(config)
+
+
+def test_priority_scheduling_is_refused(config: Any) -> None:
     compatibility.check_config(config)
 
     config.scheduler_config.policy = "priority"

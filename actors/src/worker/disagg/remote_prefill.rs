@@ -17,6 +17,7 @@ use starling_metrics::Metric;
 use starling_protocol::disagg::{KvSource, KvTransferRate};
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::FinishReason;
+use starling_router::disagg::MIN_TRANSFER_TOKENS;
 use starling_router::workers::pull_cost_model::PullCostModel;
 
 use crate::engine_handle::block_guards::BlockGuard;
@@ -82,7 +83,8 @@ pub(crate) fn is_eligible(model: &dyn LoadedModel, spec: &GenerateSpec, kv_block
         && spec.partial_outputs.is_empty()
         && valid_tokens
         && fits_in_pool
-        && tokens >= block_size
+        // A hybrid model's block can be longer than a prompt that is worth disaggregating.
+        && tokens >= block_size.min(MIN_TRANSFER_TOKENS as usize)
 }
 
 /// Pulls the prefix, then submits the request to the local engine.

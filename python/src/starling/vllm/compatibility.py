@@ -41,6 +41,14 @@ def check_config(config: VllmConfig) -> None:
     # That policy can preempt a request after scheduling it, which leaves unwritten blocks cached.
     if config.scheduler_config.policy == "priority":
         raise UnsupportedEngineError("remove --scheduling-policy priority, which is not supported")
+    # vLLM turns both off if a token's KV values depend on later tokens. It gives no other sign.
+    if not (
+        config.cache_config.enable_prefix_caching or config.scheduler_config.enable_chunked_prefill
+    ):
+        raise UnsupportedEngineError(
+            "prefix caching and chunked prefill are both off, as for a model whose attention "
+            "is not causal; if you turned them off, turn one on"
+        )
 
 
 def check_cache(release: Release, config: VllmConfig, cache: KVCacheConfig) -> None:
@@ -54,8 +62,6 @@ def check_cache(release: Release, config: VllmConfig, cache: KVCacheConfig) -> N
         elif name not in ATTENTION_SPECS or spec.tokens_per_state != 1:
             raise UnsupportedEngineError(f"this model's KV cache ({name}) is not supported")
 
-    if not release.is_causal(config, specs):
-        raise UnsupportedEngineError("attention is not causal, so prefixes cannot be reused")
     if len(cache.prefix_cacheable_group_ids) != len(groups):
         raise UnsupportedEngineError("vLLM does not cache a part of this model's KV cache")
 

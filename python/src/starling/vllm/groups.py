@@ -73,6 +73,7 @@ def combine_groups(managers: Sequence[Any]) -> list[CacheGroup]:
             remedy = "; pass --disable-hybrid-kv-cache-manager" if "ChunkedLocal" in name else ""
             raise UnsupportedEngineError(f"KV caches of vLLM's {name} are not supported{remedy}")
 
+        # Unlike the model's window, this includes what vLLM retains for a draft model.
         reach = _LONG_SEQUENCE - manager.get_num_skipped_tokens(_LONG_SEQUENCE)
         group = CacheGroup(KINDS_BY_MANAGER[name], manager.block_size, reach)
         groups.setdefault((-reach, group.block_size), group).tables.append(table)

@@ -19,7 +19,7 @@ from .releases import Release
 
 if TYPE_CHECKING:
     import torch
-    from vllm.config import VllmConfig
+    from vllm.config import ModelConfig, VllmConfig
     from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheConfig, MambaSpec
 
 # Formats that keep nothing but the values of one head in that head's part of a page.
@@ -116,14 +116,22 @@ def _count_attention_shards(config: VllmConfig, spec: AttentionSpec) -> int:
     models = [config.model_config]
     if config.speculative_config and config.speculative_config.draft_model_config:
         models.append(config.speculative_config.draft_model_config)
-    counts: list[int] = [model.get_total_num_kv_heads() for model in models]
-    for model in models:
-        for key, value in model.hf_text_config.to_dict().items():
-            if re.search("(kv|key_value)_heads$", key) and isinstance(value, int) and value > 0:
-                counts.append(value)
+    counts = [count for model in models for count in _kv_head_counts(model)]
 
-    num_heads = math.lcm(*counts)
+    # Only a layer with at most one head per rank can be this one.
+    num_heads = math.lcm(*[count for count in counts if count <= num_ranks] or [num_ranks])
     return num_heads if num_ranks % num_heads == 0 else num_ranks
+
+
+def _kv_head_counts(model: ModelConfig) -> Iterator[int]:
+    """Yields every number of KV heads that a layer of the model may have."""
+    yield model.get_total_num_kv_heads()
+
+    overrides = model.model_arch_config.per_layer_overrides or []
+    for settings in [model.hf_text_config.to_dict(), *overrides]:
+        for key, value in settings.items():
+            if re.search("(kv|key_value)_heads$", key) and isinstance(value, int) and value > 0:
+                yield value
 
 
 def _state_format(release: Release, config: VllmConfig, spec: MambaSpec) -> PageFormat:
@@ -141,7 +149,8 @@ def _state_format(release: Release, config: VllmConfig, spec: MambaSpec) -> Page
         return PageFormat(list(zip(starts, sizes, strict=False)), num_shards, [*shape, num_shards])
 
     # The convolution's channels are three projections, each sharded by itself: x, B and C in
-    # Mamba-2, and queries, keys and values in gated DeltaNet.
+    # Mamba-2, and queries, keys and values in gated DeltaNet. For a width of 2, the runs are
+    # [x0 x1][B0 B1][C0 C1] if channels come first, and [x0][B0][C0][x1][B1][C1] otherwise.
     convolution, (num_heads, head_size, _) = spec.shapes
     num_channels, width = convolution if is_dim_first else reversed(convolution)
     values = num_heads * head_size

@@ -7,14 +7,12 @@ release, extend `SUPPORTED` and run `make qualify-vllm VERSION=0.N.0`.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from .errors import UnsupportedEngineError
 
 if TYPE_CHECKING:
-    from vllm.config import VllmConfig
     from vllm.v1.kv_cache_interface import KVCacheSpec, MambaSpec
 
 # The N of vLLM 0.N.
@@ -42,13 +40,6 @@ class Release:
         if type(group.kv_cache_spec).__name__ == "UniformTypeKVCacheSpecs":
             return dict(group.kv_cache_spec.kv_cache_specs)
         return dict.fromkeys(group.layer_names, group.kv_cache_spec)
-
-    def is_causal(self, config: VllmConfig, specs: Iterable[KVCacheSpec]) -> bool:
-        """Returns whether the KV values of a token are independent of later tokens."""
-        if self.minor >= 35:
-            return "PrefixLM" not in str(config.scheduler_config.scheduler_cls)
-        full_attention = {"FullAttentionSpec", "MLAAttentionSpec"}
-        return not any(spec.non_causal for spec in specs if type(spec).__name__ in full_attention)
 
     def state_alignment(self, spec: MambaSpec) -> int:
         """Returns the alignment in bytes of the states within a recurrent layer's page."""

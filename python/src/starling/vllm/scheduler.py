@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 MAX_JOBS = 1024
+# A load of fewer tokens, or of less than a block if that is smaller, is not worth its extra steps.
+MIN_LOAD_TOKENS = 64
 # Added to the timeout for every pending block, so that a busy node does not look frozen.
 SECONDS_PER_BLOCK = 0.01
 # A killed node's socket can close slightly before the GPU driver has stopped its copies.
@@ -67,7 +69,7 @@ class _RequestState:
     num_local_tokens: int = 0
     num_saved_tokens: int = 0
     num_failed_loads: int = 0
-    # `num_computed_tokens` at the end of the step that last admitted the request or began its load.
+    # `num_computed_tokens` before the request's first step since it was last admitted.
     num_tokens_at_start: int | None = None
 
 
@@ -146,11 +148,12 @@ class ConnectorScheduler:
         room = pool_size - 1 - self._count_pages(0, request.num_tokens + 1)
         end = state.num_loadable_tokens
         if len(self._groups) == 1:
-            end = min(end, num_local_tokens + room // self._count_pages(0, 1) * self._block_size)
+            # Without checkpoints, any part of the prefix is useful.
+            max_blocks = room // len(self._groups[0].tables)
+            end = min(end, num_local_tokens + max_blocks * self._block_size)
 
-        # Less than a block is not worth the extra steps of a load.
         num_pages = self._count_pages(num_local_tokens, end)
-        if end - num_local_tokens < self._block_size or num_pages > room:
+        if end - num_local_tokens < min(self._block_size, MIN_LOAD_TOKENS) or num_pages > room:
             return 0
 
         loading = sum(len(job.pages) for job in self._jobs.values() if job.waiting_request)
@@ -196,11 +199,11 @@ class ConnectorScheduler:
 
         for request_id, state in self._requests.items():
             num_computed = state.request.num_computed_tokens
-            if state.num_tokens_at_start is None:
-                state.num_tokens_at_start = num_computed
             self._save_new_blocks(state, is_finished=False)
 
             if request_id in num_scheduled_tokens:
+                if state.num_tokens_at_start is None:
+                    state.num_tokens_at_start = num_computed
                 self._hold_sparse_blocks(state, num_computed + num_scheduled_tokens[request_id])
             elif num_computed == 0:
                 # The request was preempted, to free its blocks.

@@ -110,7 +110,7 @@ impl BlockCopier {
 
                 let ranks = match direction {
                     CopyDirection::ToEngine => &segment.ranks[..],
-                    // Replicas take turns, so that saves use every GPU's link.
+                    // Replicas take turns, so that no GPU serves all saves.
                     CopyDirection::ToHost => {
                         &segment.ranks[id as usize % segment.ranks.len()..][..1]
                     }

@@ -18,8 +18,10 @@ use super::connection::{Job, JobKind};
 use super::copy_thread::CopyThread;
 use super::host_cache::HostCache;
 
-/// Shorter than the connector's timeout, so that a slow disk does not end the session.
+/// Time limit for reading a load's blocks: a base and an allowance per block. Both are less than the
+/// connector's, so that a slow disk does not end the session.
 const DISK_READ_TIMEOUT: Duration = Duration::from_secs(3);
+const DISK_READ_TIME_PER_BLOCK: Duration = Duration::from_millis(5);
 /// How long the blocks of an ended sequence wait for the engine's final save.
 const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -101,7 +103,7 @@ impl BlockManager {
 
         let num_blocks = num_in_memory + disk_plan.map_or(0, |plan| plan.blocks);
         let num_tokens = max_tokens.min(num_blocks * block_size);
-        let hit = self.pin_hit(&mut table, num_tokens, true);
+        let hit = self.pin_hit(&mut table, num_tokens);
 
         let sequence = SequenceState {
             table,
@@ -116,9 +118,9 @@ impl BlockManager {
 
     /// Returns the position of the last checkpoint within `max_tokens`, and pins what the host cache
     /// has of it.
-    fn pin_hit(&mut self, table: &mut BlockTable, max_tokens: usize, use_disk: bool) -> usize {
+    fn pin_hit(&mut self, table: &mut BlockTable, max_tokens: usize) -> usize {
         let cache = &mut self.cache;
-        let disk = cache.disk.as_ref().filter(|_| use_disk);
+        let disk = cache.disk.as_ref();
         let hashes = table.hashes(max_tokens);
         let hit = cache.groups.longest_hit(&hashes, max_tokens, |hash| {
             cache.pool().find_by_hash(hash).is_some()
@@ -295,9 +297,10 @@ impl BlockManager {
         missing.retain(|block| sequence.table.pin(&mut self.cache, block).is_none());
 
         let hashes: Vec<_> = missing.iter().map(|block| block.label.hash).collect();
+        let num_blocks = u32::try_from(load.request.blocks.len()).unwrap_or(u32::MAX);
+        let timeout = DISK_READ_TIMEOUT + DISK_READ_TIME_PER_BLOCK * num_blocks;
         let reader = self.cache.disk.as_ref().map(OffloadStore::reader);
-        let Some(mut stream) = reader.and_then(|reader| reader.read(&hashes, DISK_READ_TIMEOUT))
-        else {
+        let Some(mut stream) = reader.and_then(|reader| reader.read(&hashes, timeout)) else {
             return self.start_load(id, sequence, load, load_blocks);
         };
 
@@ -365,11 +368,12 @@ impl BlockManager {
         });
     }
 
-    /// Offers the engine the longest prefix in host memory that does not need `block`.
+    /// Offers the engine the longest prefix in host memory that has a checkpoint before `block`. The
+    /// offer is sent when `load` is dropped.
     fn fail_load(&mut self, table: &mut BlockTable, mut load: Job, block: &SequenceBlock) {
         let block_size = self.cache.groups.block_size;
         let num_blocks = table.pinned_blocks(block.index * block_size).count();
-        load.num_loadable_tokens = self.pin_hit(table, num_blocks * block_size, false);
+        load.num_loadable_tokens = self.pin_hit(table, num_blocks * block_size);
     }
 
     fn finish_copy(&mut self, id: SequenceId, sequence: &mut SequenceState, result: CopyResult) {
