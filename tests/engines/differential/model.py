@@ -7,14 +7,14 @@ kernels do, and fails if a page does not hold the value of the request's own pre
 import random
 import zlib
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, get_args
 
 import numpy as np
 
 from . import releases
 from .history import History
 from .pages import AttentionPages, StatePages
-from .settings import Layer, Model
+from .settings import Kind, Layer, Model
 from .tokens import generate, prefix_hashes
 
 REJECTED_DRAFT_VALUE = -1
@@ -98,6 +98,23 @@ class StandInModel:
                 self._advance_state(group, chunk)
 
         return {chunk.row.sequence.name: self._sample(chunk) for chunk in chunks}
+
+    def check_block(
+        self, sequence: Sequence, num_tokens: int, number: int, index: int, block_ids: list[int]
+    ) -> None:
+        """Checks block `index` of a prefix. `number` is the connector protocol's group."""
+        kinds = [kind for kind in get_args(Kind) if kind in self._model.block_sizes]
+        groups = [each for each in self._groups.values() if each.layer.kind == kinds[number]]
+        size = groups[0].layer.block_size
+        values = sequence.values[:num_tokens][index * size :][:size]
+
+        for group, block in zip(groups, block_ids, strict=True):
+            for pages in group.pages:
+                if not pages.holds_block(block, values):
+                    raise WrongPageError(
+                        f"block {block} of {pages.layer} is wrong when it is saved as block "
+                        f"{index} of request {sequence.name}"
+                    )
 
     def _update_rows(self, step: Any) -> None:
         self._history.counts["preemptions"] += len(step.preempted_req_ids or ())
@@ -208,7 +225,7 @@ class StandInModel:
         for pages in group.pages:
             if row.state_index is not None:
                 source = table[row.state_index + row.state_offset]
-                if not pages.holds(source, values[positions.start - 1]):
+                if not pages.holds_block(source, values[: positions.start]):
                     raise _wrong_page(chunk, pages.layer, f"the state in block {source}")
             for num_tokens, target in writes:
                 pages.write(table[target], values[num_tokens - 1])

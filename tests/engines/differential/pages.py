@@ -63,6 +63,10 @@ class AttentionPages:
         is_wrong = self._view[blocks, :, offsets] ^ self._keys != values[:, None, None]
         return int(np.argwhere(is_wrong)[0, 0]) if is_wrong.any() else None
 
+    def holds_block(self, block: int, values: np.ndarray) -> bool:
+        slots = block * self.layer.block_size + np.arange(len(values))
+        return self.find_wrong(slots, values) is None
+
 
 class StatePages:
     """A convolution state over three projections, followed by a temporal state."""
@@ -102,5 +106,5 @@ class StatePages:
     def write(self, block: int, value: int) -> None:
         self.blocks[block] = self._keys ^ value
 
-    def holds(self, block: int, value: int) -> bool:
-        return self.blocks[block].tobytes() == (self._keys ^ value).tobytes()
+    def holds_block(self, block: int, values: np.ndarray) -> bool:
+        return self.blocks[block].tobytes() == (self._keys ^ values[-1]).tobytes()

@@ -31,7 +31,7 @@ FAULTS = {
     "a load starts one block late": [
         ("scheduler.py", "_blocks(state.num_local_tokens,", "_blocks(state.num_local_tokens + 32,"),
     ],
-    "a window is one token short": [
+    "a checkpoint reaches back one token too little": [
         ("groups.py", "max(num_tokens - self.reach, 0)", "max(num_tokens - self.reach + 1, 0)"),
     ],
     "replicas are not loaded": [

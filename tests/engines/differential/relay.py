@@ -11,6 +11,7 @@ import random
 import select
 import socket
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -56,8 +57,14 @@ class _HeldMessage:
 
 class Relay:
     def __init__(
-        self, path: Path, node_path: Path, rng: random.Random, max_delay: int, history: History
+        self,
+        node_path: Path,
+        rng: random.Random,
+        max_delay: int,
+        history: History,
+        check_save: Callable[[Any], None],
     ) -> None:
+        self.path = node_path.with_suffix(".relay")
         self.is_registered = False
         # While set, the node looks frozen. It thaws some steps after the connector has given up.
         self.is_stalled = False
@@ -65,14 +72,15 @@ class Relay:
         self._rng = rng
         self._max_delay = max_delay
         self._history = history
+        self._check_save = check_save
         self._step = 0
         self._engine: _Peer | None = None
         self._node: _Peer | None = None
         self._held: deque[_HeldMessage] = deque()
         self._jobs: dict[int, Any] = {}
 
-        path.unlink(missing_ok=True)
-        self._listener = socket.create_server(str(path), family=socket.AF_UNIX)
+        self.path.unlink(missing_ok=True)
+        self._listener = socket.create_server(str(self.path), family=socket.AF_UNIX)
 
     @property
     def is_holding(self) -> bool:
@@ -140,6 +148,8 @@ class Relay:
             self._jobs[message["job"]] = message
         if "type" in message:
             self._history.add(f"to node {line.decode()}")
+        if message.get("type") == "save":
+            self._check_save(message)
         node.send(line)
 
     def _pass_replies(self, node: _Peer, engine: _Peer) -> None:

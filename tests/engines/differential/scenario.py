@@ -254,10 +254,15 @@ class Scenario:
 
     def _check_repeat_was_loaded(self, repeat: Exchange) -> None:
         worker = self._deployment.workers[repeat.plan.worker]
-        if self._must_load(worker):
+        model = self._deployment.settings.model
+        # vLLM then computes its checkpoint within a block, and none at the block's boundary.
+        has_no_checkpoint = model.has_prefill_checkpoints and any(
+            engine.prefix_match_unit for engine in self.engines
+        )
+
+        if self._must_load(worker) and not has_no_checkpoint:
             self._deployment.counts["required loads"] += 1
-            alignment = self._deployment.settings.model.alignment
-            expected = (len(repeat.plan.prompt) - 1) // alignment * alignment
+            expected = (len(repeat.plan.prompt) - 1) // model.alignment * model.alignment
             self._check_cached_tokens(repeat, worker, expected)
 
     def _check_cached_tokens(self, exchange: Exchange, worker: Worker, expected: int) -> None:

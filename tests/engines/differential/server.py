@@ -61,10 +61,14 @@ class EngineServer:
         self.calls = {}
         self._history = history
         self._names = map(str, itertools.count())
-        path = self._node_socket.with_suffix(".relay")
-        self.relay = Relay(path, self._node_socket, rng, settings.max_job_delay, history)
+        self._sequences_by_node_id: dict[int, Sequence] = {}
+
+        delay = settings.max_job_delay
+        self.relay = Relay(self._node_socket, rng, delay, history, self._check_save)
         self._runner = StandInModel(self._factory.model, rng, history)
-        self._core = self._factory.start(settings, path, self._runner, self.relay.advance)
+        self._core = self._factory.start(
+            settings, self.relay.path, self._runner, self.relay.advance
+        )
 
     @property
     def has_work(self) -> bool:
@@ -90,6 +94,12 @@ class EngineServer:
         for output in (each for batch in (outputs or {}).values() for each in batch.outputs):
             self._send_output(self.calls[output.request_id], output)
         return is_executed or self.relay.is_holding
+
+    def _check_save(self, job: Any) -> None:
+        """Most saved blocks are never loaded, so a wrong one would otherwise go unnoticed."""
+        sequence = self._sequences_by_node_id[job["sequence"]]
+        for group, index, block_ids in job["blocks"]:
+            self._runner.check_block(sequence, job["num_tokens"], group, index, block_ids)
 
     def _accept(self) -> None:
         connection, _ = self._listener.accept()
@@ -127,6 +137,8 @@ class EngineServer:
         self._history.add(f"add request {name}, {len(sequence.prompt)} tokens, {transfer}")
         call = Call(sequence, connection, bool(transfer and transfer["starling"]["prefill_only"]))
         self.calls[name] = call
+        if transfer:
+            self._sequences_by_node_id[transfer["starling"]["sequence"]] = sequence
         self._selector.register(connection, selectors.EVENT_READ, lambda: self._abort(call))
         _send(connection, _head(200))
 
