@@ -144,6 +144,7 @@ const IO_FREE: &[&str] = &[
     "src/admin/traffic/snapshot.rs",
     "src/config/layers.rs",
     "src/config/settings.rs",
+    "src/engines/managed/group/formation",
     "src/engines/managed/plan",
 ];
 

@@ -123,11 +123,15 @@ impl Gateway {
 
     /// Like [`Self::bind_admin`], for a node that has no backend yet. `/live` succeeds, while
     /// `/health` and the API return 503.
+    ///
+    /// `/health` reports `reason`, if it returns one.
     pub async fn bind_starting(
         config: GatewayConfig,
         render_metrics: MetricsRenderer,
+        reason: impl Fn() -> Option<String> + Send + Sync + 'static,
     ) -> Result<Self, GatewayError> {
-        let mut gateway = Self::bind(config, Arc::new(StartingBackend), render_metrics).await?;
+        let backend = Arc::new(StartingBackend { reason });
+        let mut gateway = Self::bind(config, backend, render_metrics).await?;
         gateway.routes = |app, _| admin_router(app).fallback(startup::reject);
         Ok(gateway)
     }

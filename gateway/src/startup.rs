@@ -14,9 +14,12 @@ use crate::{Backend, BackendRequest, GenerationStream, Readiness};
 const REASON: &str = "the node is starting";
 
 /// A backend that has no models and is never ready.
-pub(crate) struct StartingBackend;
+pub(crate) struct StartingBackend<F> {
+    /// Says what the node is waiting for, if that is known.
+    pub(crate) reason: F,
+}
 
-impl Backend for StartingBackend {
+impl<F: Fn() -> Option<String> + Send + Sync + 'static> Backend for StartingBackend<F> {
     fn models(&self) -> Vec<ServedModel> {
         Vec::new()
     }
@@ -36,7 +39,7 @@ impl Backend for StartingBackend {
     }
 
     fn readiness(&self) -> Readiness {
-        Readiness::NotReady(REASON.to_owned())
+        Readiness::NotReady((self.reason)().unwrap_or_else(|| REASON.to_owned()))
     }
 }
 

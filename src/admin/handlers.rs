@@ -28,6 +28,7 @@ use super::responses::{
     ActorRow, ActorsResponse, CachesResponse, ExplainResponse, NodeFailure, NodeRow, PlansResponse,
     RequestRow, RequestsResponse, actor_rows, instance_rows, node_rows, request_row,
 };
+use crate::engines::managed::group;
 
 const MAX_CONCURRENT_CALLS: usize = 16;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,13 +63,13 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
     });
 
     register(mesh, op::ROLE, async |mesh, body| {
-        encode(&forward_to_worker(admin_endpoints::set_role(&mesh), &body).await?)
+        encode(&forward_to_worker(&mesh, admin_endpoints::set_role(&mesh), &body).await?)
     });
     register(mesh, op::DRAIN, async |mesh, body| {
-        encode(&forward_to_worker(admin_endpoints::drain(&mesh), &body).await?)
+        encode(&forward_to_worker(&mesh, admin_endpoints::drain(&mesh), &body).await?)
     });
     register(mesh, op::FAULT, async |mesh, body| {
-        encode(&forward_to_worker(admin_endpoints::inject_fault(&mesh), &body).await?)
+        encode(&forward_to_worker(&mesh, admin_endpoints::inject_fault(&mesh), &body).await?)
     });
 
     register(mesh, op::KEYS, async |mesh, body| {
@@ -220,8 +221,12 @@ pub(super) async fn fan_out<T: DeserializeOwned>(
 }
 
 /// Decodes `body` as `("NODE/INDEX", argument)` and sends `command` with that argument to worker
-/// `INDEX` on node `NODE`.
-async fn forward_to_worker<T, A>(command: WorkerCommand<T, A>, body: &[u8]) -> Result<A, RpcError>
+/// `INDEX` on node `NODE`, or on the leader of that node's engine group.
+async fn forward_to_worker<T, A>(
+    mesh: &Mesh,
+    command: WorkerCommand<T, A>,
+    body: &[u8],
+) -> Result<A, RpcError>
 where
     T: Serialize + DeserializeOwned,
     A: DeserializeOwned + Send + 'static,
@@ -231,6 +236,7 @@ where
     if let Some((node, index)) = worker.rsplit_once('/')
         && let (Ok(node), Ok(index)) = (NodeId::new(node), index.parse())
     {
+        let node = group::leader_of(&mesh.snapshot(), &node).unwrap_or(node);
         let worker = WorkerId { node, index };
         return admin_endpoints::send(command, &worker, argument, CALL_TIMEOUT).await;
     }

@@ -6,6 +6,7 @@ use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
 use super::table;
 use crate::admin::{NodeRow, op};
+use crate::engines::managed::group::ANNOUNCEMENT_LABEL;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -53,7 +54,8 @@ impl NodesArgs {
             "software",
         ];
         let mut out = table::with_columns(&columns);
-        for row in rows {
+        for mut row in rows {
+            row.labels.remove(ANNOUNCEMENT_LABEL);
             let name = row.name_conflict.map_or(row.name.clone(), |conflict| {
                 format!("{} (also {conflict})", row.name)
             });

@@ -4,8 +4,8 @@ use clap::Args;
 
 use super::error::CliError;
 use super::node_flags::NodeFlags;
-use crate::config::{Config, MergedSettings};
-use crate::engines::managed::{EngineLaunch, ManagedEngine};
+use crate::config::{Config, GroupSettings, MergedSettings};
+use crate::engines::managed::{EngineLaunch, LaunchError, ManagedEngine};
 use crate::node::shutdown_signals::ShutdownSignals;
 use crate::node::{ExitReason, Node, StartError, systemd};
 
@@ -69,6 +69,9 @@ pub(super) async fn run(
 ) -> Result<(), CliError> {
     if engine_command.is_empty() {
         let config = Config::from_layers(join, &settings)?.validate()?;
+        if GroupSettings::parse(&settings)?.is_some() {
+            return Err(CliError::usage(LaunchError::GroupUnsupported));
+        }
         let mut signals = init_process(&config)?;
         return exit_result(run_node(&config, None, &mut signals).await?);
     }
@@ -123,7 +126,8 @@ async fn run_once(
     let show_banner = !config.join;
 
     let startup = async {
-        let node = Box::pin(Node::start(config.clone()));
+        let group = engine.as_ref().and_then(|engine| engine.group());
+        let node = Box::pin(Node::start_with_group(config.clone(), group));
         match engine {
             Some(engine) => engine.monitor_startup(node).await,
             None => Ok(node.await),

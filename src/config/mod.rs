@@ -5,6 +5,7 @@
 //! them. This is the only module that reads environment variables. Loading a configuration opens no
 //! sockets and creates no files.
 
+mod engine_group;
 mod error;
 mod hub;
 mod layers;
@@ -21,6 +22,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+pub(crate) use engine_group::GroupSettings;
 use error::require;
 pub use error::{ConfigError, ConfigFileError, TimingFileError};
 pub use layers::{MergedSettings, SettingSource, SettingValue};
@@ -35,6 +37,7 @@ use starling_router::policy::PolicyConfig;
 pub use telemetry::TraceEndpoint;
 pub use values::{
     ConnectorMode, DeploymentTarget, EngineKind, HttpListener, LogFormat, ModelSource, NodeRoles,
+    WorkloadKind,
 };
 
 /// The default model: a small chat model under the Apache-2.0 license.

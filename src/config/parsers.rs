@@ -277,6 +277,11 @@ pub(super) const GROUP_NAME: Described<String> = Described(
     },
 );
 
+/// An engine group's roster must fit in one label.
+const MAX_GROUP_SIZE: u16 = 64;
+pub(super) const GROUP_SIZE: Integer<u16> = Integer(2..=MAX_GROUP_SIZE);
+pub(super) const GROUP_RANK: Integer<u16> = Integer(0..=MAX_GROUP_SIZE - 1);
+
 pub(super) const HEADER_NAME: Described<String> = Described(
     || format!("the name of an HTTP header, 1 to {MAX_NAME_LEN} characters from a-z 0-9 - _"),
     |text| {

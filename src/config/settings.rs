@@ -320,6 +320,13 @@ settings! {
         /// Add Starling's KV connector to the vLLM command after `--`; auto adds it if the engine's
         /// environment has the starling Python package
         kv_connector: ConnectorMode = "kv-connector" "auto|on|off", CONNECTOR_MODES, Fixed("auto");
+        /// Run the vLLM or SGLang command after `--` as one engine across the nodes that have this
+        /// name
+        engine_group: Option<String> = "engine-group" "NAME", Optional(GROUP_NAME), Unset("none");
+        /// Number of nodes that the engine of --engine-group spans
+        engine_group_size: Option<u16> = "engine-group-size" "N", Optional(GROUP_SIZE), Unset("none");
+        /// This node's rank in --engine-group; rank 0 runs the worker
+        engine_group_rank: Option<u16> = "engine-group-rank" "N", Optional(GROUP_RANK), Unset("any free rank");
     }
 
     "Embedded engine" {
@@ -437,7 +444,7 @@ settings! {
         planner_predictor: PredictorKind = "planner-predictor" "KIND",
             Choice(&[("constant", PredictorKind::Constant), ("trend", PredictorKind::Trend)]), Fixed("constant");
         /// Kubernetes Deployments in the router's namespace that the planner scales; ROLE is both
-        /// (the default), prefill or decode
+        /// (the default), prefill or decode, and lws/NAME names a LeaderWorkerSet
         planner_deployments: Vec<DeploymentTarget> = "planner-deployments" "LIST",
             Custom("a comma-separated list of DEPLOYMENT[:ROLE]=MODEL", |text| items(text).map(DeploymentTarget::parse).collect()),
             Unset("none");

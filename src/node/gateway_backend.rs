@@ -25,6 +25,7 @@ use starling_router::catalog::Catalog;
 
 use super::cluster_auth;
 use crate::admin;
+use crate::engines::managed::group;
 
 /// Backend for nodes with the gateway role.
 #[derive(Debug)]
@@ -195,6 +196,10 @@ impl Backend for AdminBackend {
     fn readiness(&self) -> Readiness {
         if !self.ready.load(Ordering::Acquire) {
             return Readiness::NotReady("the node is starting".to_owned());
+        }
+
+        if let Some(reason) = group::unready_reason(&self.mesh.local_record()) {
+            return Readiness::NotReady(reason);
         }
 
         let snapshot = self.mesh.snapshot();

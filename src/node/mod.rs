@@ -3,7 +3,8 @@
 //! Startup installs the metrics recorder, locks the data directory, loads the cluster key and the
 //! model, joins the cluster, starts the actors and the HTTP server, and writes `node.json` so that
 //! the CLI can find the node. A failed step releases what earlier steps acquired. Shutdown runs in
-//! reverse and drains for at most `--drain-timeout-secs`.
+//! reverse and drains for at most `--drain-timeout-secs`. A member of an engine group loads the
+//! model after it has joined, because the group forms by gossip.
 
 pub(crate) mod api_keys_file;
 mod cluster_auth;
@@ -62,6 +63,7 @@ use thiserror::Error;
 
 use crate::admin;
 use crate::config::Config;
+use crate::engines::managed::group::{EngineGroup, GroupRole};
 
 /// Interval for aggregating histogram samples, which otherwise accumulate between scrapes.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -149,6 +151,7 @@ pub struct Node {
     data_dir: DataDir,
     mesh: Mesh,
     actors: supervision_tree::Node,
+    group: Option<EngineGroup>,
     http: Option<HttpServer>,
     metrics: PrometheusHandle,
     traffic: admin::TrafficRecorder,
@@ -158,7 +161,15 @@ pub struct Node {
 
 impl Node {
     /// Starts the configured roles and waits until the node is ready.
-    pub async fn start(mut config: Config) -> Result<Self, StartError> {
+    pub async fn start(config: Config) -> Result<Self, StartError> {
+        Box::pin(Self::start_with_group(config, None)).await
+    }
+
+    /// Like [`Self::start`], for a node that may run one rank of an engine.
+    pub(crate) async fn start_with_group(
+        mut config: Config,
+        group: Option<EngineGroup>,
+    ) -> Result<Self, StartError> {
         let metrics = prometheus::install()?;
         open_file_limit::raise();
 
@@ -171,29 +182,48 @@ impl Node {
             .map(|http| gateway_config(&config, http))
             .transpose()?;
 
-        let startup_server = Box::pin(start_startup_server(gateway.clone(), &metrics)).await?;
+        let starting = start_startup_server(gateway.clone(), &metrics, group.clone());
+        let startup_server = Box::pin(starting).await?;
 
-        let loading = Box::pin(model_loader::load(&mut config, &data_dir.dir));
-        let model = timed_step("model", loading).await?;
-        let model_name = model.as_ref().map(|model| model.card().id.to_string());
+        let mut model = None;
+        if group.is_none() {
+            let loading = Box::pin(model_loader::load(&mut config, &data_dir.dir));
+            model = timed_step("model", loading).await?;
+        }
 
         let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
         let api_key_watch =
             cluster_auth::publish_api_key_use(&mesh, config.api_keys_file.is_some());
         let traffic = admin::TrafficRecorder::serve(&mesh);
 
-        match Box::pin(Self::start_services(
-            &config,
-            &data_dir,
-            &mesh,
-            model,
-            &metrics,
-            startup_server,
-            gateway,
-        ))
-        .await
-        {
+        let mut model_name = None;
+        let starting = async {
+            if let Some(group) = &group {
+                model = tokio::select! {
+                    model = Box::pin(join_group(group, &mesh, &mut config, &data_dir)) => model?,
+                    fatal_error = mesh.failed() => return Err(aborted(fatal_error)),
+                };
+            }
+            model_name = model.as_ref().map(|model| model.card().id.to_string());
+
+            Box::pin(Self::start_services(
+                &config,
+                &data_dir,
+                &mesh,
+                model,
+                &metrics,
+                startup_server,
+                gateway,
+            ))
+            .await
+        };
+        let started = Box::pin(starting).await;
+
+        match started {
             Ok((actors, http)) => {
+                if let Some(group) = &group {
+                    group.attach_workers(actors.workers());
+                }
                 let summary = startup_summary(&config, &data_dir, &mesh, model_name, http.as_ref());
                 data_dir.write_node_file(&node_file(&summary, &data_dir))?;
                 Ok(Self {
@@ -201,6 +231,7 @@ impl Node {
                     data_dir,
                     mesh,
                     actors,
+                    group,
                     http,
                     metrics,
                     traffic,
@@ -264,6 +295,9 @@ impl Node {
         if !self.actors.drain(remaining).await {
             tracing::warn!("drain timed out with sequences still running");
         }
+        if let Some(group) = &self.group {
+            group.leave(deadline).await;
+        }
         self.actors.stop().await;
         self.mesh.leave().await;
         tracing::info!(name = %self.data_dir.name, "node stopped");
@@ -322,7 +356,7 @@ impl Node {
             },
             queue: config.queue_config(),
             partitioning: config.partition_config(),
-            planner: kubernetes::planner_options(config).await?,
+            planner: kubernetes::planner_options(config, mesh).await?,
             expects_peers: !config.seeds.is_empty(),
         };
 
@@ -339,15 +373,34 @@ impl Node {
 
         tokio::select! {
             () = timed_step("workers", actors.ready()) => {}
-            fatal_error = mesh.failed() => return Err(match fatal_error {
-                FatalError::StaleIncarnation { .. } => StartError::StaleIncarnation(fatal_error),
-                fatal_error => StartError::Aborted(fatal_error),
-            }),
+            fatal_error = mesh.failed() => return Err(aborted(fatal_error)),
         }
 
         ready.store(true, Ordering::Release);
         publish_gateway(mesh, http.as_ref(), Lifecycle::Serving);
         Ok((actors, http))
+    }
+}
+
+/// Waits until the engine group has formed. Only its leader loads the model and runs workers.
+async fn join_group(
+    group: &EngineGroup,
+    mesh: &Mesh,
+    config: &mut Config,
+    data_dir: &DataDir,
+) -> Result<Option<Arc<dyn LoadedModel>>, StartError> {
+    group.join(mesh).await?;
+    if group.wait_for_role().await == GroupRole::Leader {
+        return Box::pin(model_loader::load(config, &data_dir.dir)).await;
+    }
+    config.workers = 0;
+    Ok(None)
+}
+
+fn aborted(fatal_error: FatalError) -> StartError {
+    match fatal_error {
+        FatalError::StaleIncarnation { .. } => StartError::StaleIncarnation(fatal_error),
+        fatal_error => StartError::Aborted(fatal_error),
     }
 }
 
@@ -463,12 +516,13 @@ pub(crate) fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
 async fn start_startup_server(
     gateway: Option<GatewayConfig>,
     metrics: &PrometheusHandle,
+    group: Option<EngineGroup>,
 ) -> Result<StartupServer, HttpError> {
     // Skip port 0: probes cannot know an ephemeral port before the node reports it.
     let Some(gateway) = gateway.filter(|gateway| gateway.http.port() != 0) else {
         return Ok(StartupServer::default());
     };
-    Ok(StartupServer::start(gateway, metrics.clone()).await?)
+    Ok(StartupServer::start(gateway, metrics.clone(), group).await?)
 }
 
 fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, StartError> {

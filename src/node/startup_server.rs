@@ -8,6 +8,8 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use starling_gateway::{Gateway, GatewayConfig, GatewayError};
 use tokio::task::JoinSet;
 
+use crate::engines::managed::group::EngineGroup;
+
 /// Stops serving when dropped. The default value serves nothing.
 #[derive(Debug, Default)]
 pub(super) struct StartupServer {
@@ -18,8 +20,12 @@ impl StartupServer {
     pub(super) async fn start(
         config: GatewayConfig,
         metrics: PrometheusHandle,
+        group: Option<EngineGroup>,
     ) -> Result<Self, GatewayError> {
-        let gateway = Gateway::bind_starting(config, Arc::new(move || metrics.render())).await?;
+        let render_metrics = Arc::new(move || metrics.render());
+        let reason = move || group.as_ref().map(EngineGroup::describe);
+        let gateway = Gateway::bind_starting(config, render_metrics, reason).await?;
+
         let mut task = JoinSet::new();
         task.spawn(async move {
             Box::pin(gateway.serve(std::future::pending())).await;

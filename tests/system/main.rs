@@ -24,6 +24,7 @@ mod dashboard;
 mod doctor;
 mod engine_discovery;
 mod engine_faults;
+mod engine_group;
 mod examples;
 mod failover;
 mod http_connections;

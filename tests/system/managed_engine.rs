@@ -12,7 +12,7 @@ use crate::support::harness::{
     Cluster, StartingNode, WAIT_TIMEOUT, fixed_length_request, model_path, wait_until,
 };
 
-const FAKE_VLLM: &str = concat!(
+pub(crate) const FAKE_VLLM: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/tests/system/support/fake_vllm.py"
 );

@@ -1,6 +1,6 @@
 //! Registers this node's service instances, such as workers and routers, with service discovery.
 
-use starling_cluster::discovery::Instance;
+use starling_cluster::discovery::{Instance, Lifecycle};
 use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
 use starling_protocol::constraints::Labels;
@@ -35,6 +35,17 @@ pub(crate) fn replace_labels(mesh: &Mesh, endpoint: &EndpointName, prefix: &str,
         if let Some(instance) = instances.find(|instance| instance.endpoint == *endpoint) {
             instance.labels.retain(|key, _| !key.starts_with(prefix));
             instance.labels.extend(labels);
+        }
+    });
+    log_publish_error(published);
+}
+
+/// Changes the lifecycle state of a registered instance.
+pub(crate) fn set_lifecycle(mesh: &Mesh, endpoint: &EndpointName, lifecycle: Lifecycle) {
+    let published = mesh.publish(|record| {
+        let mut instances = record.instances.iter_mut();
+        if let Some(instance) = instances.find(|instance| instance.endpoint == *endpoint) {
+            instance.lifecycle = lifecycle;
         }
     });
     log_publish_error(published);

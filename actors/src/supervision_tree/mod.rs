@@ -155,6 +155,11 @@ impl Node {
         &self.client
     }
 
+    /// Returns the workers that started with the node.
+    pub fn workers(&self) -> &[Arc<WorkerContext>] {
+        &self.workers
+    }
+
     /// Returns a handle that adds workers to this node.
     pub fn dynamic_workers(&self) -> &DynamicWorkers {
         &self.dynamic_workers

@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, watch};
 use super::admin_endpoints::SCALE_DOWN_LABEL;
 use super::config::{EngineOptions, WorkerConfig};
 use crate::catalog::instance_registration::{
-    deregister_instance, register_instance, replace_labels,
+    deregister_instance, register_instance, replace_labels, set_lifecycle,
 };
 use crate::catalog::model_cards;
 use crate::engine_handle::handle::EngineHandle;
@@ -67,6 +67,8 @@ pub struct WorkerContext {
     pub(crate) engine_handle: Arc<HandleSlot<EngineHandle>>,
     pub(crate) kv_pool: Arc<HandleSlot<KvPoolHandle>>,
     pub(crate) draining: AtomicBool,
+    /// See [`Self::set_suspended`]. The lock is held while publishing, to keep updates in order.
+    suspended: RwLock<bool>,
     /// Whether running requests should migrate to other workers.
     pub(crate) should_migrate: watch::Sender<bool>,
     pub(crate) agent: Arc<TransferAgentHandle>,
@@ -132,6 +134,7 @@ impl WorkerContext {
             engine_handle: Arc::default(),
             kv_pool: Arc::default(),
             draining: AtomicBool::new(false),
+            suspended: RwLock::new(false),
             should_migrate: watch::Sender::new(false),
             agent: agent.clone(),
             role: watch::Sender::new(config.role),
@@ -213,7 +216,7 @@ impl WorkerContext {
 
     fn update_should_migrate(&self) {
         self.should_migrate
-            .send_replace(self.draining.load(Ordering::SeqCst) || !self.role().can_decode());
+            .send_replace(!self.admits_requests() || !self.role().can_decode());
     }
 
     /// Returns the KV pool of `engine`, if that engine is running and supports KV transfer.
@@ -241,6 +244,32 @@ impl WorkerContext {
         }
     }
 
+    /// Starts or ends a reversible drain, during which service discovery lists the worker as
+    /// warming.
+    pub fn set_suspended(&self, suspended: bool) {
+        let mut current = self.suspended.write();
+        if std::mem::replace(&mut *current, suspended) == suspended {
+            return;
+        }
+
+        let lifecycle = listed_lifecycle(*self.lifecycle.borrow(), suspended);
+        let endpoint = endpoints::worker_generate(self.id.index);
+        set_lifecycle(&self.mesh, &endpoint, lifecycle);
+        drop(current);
+
+        self.update_should_migrate();
+    }
+
+    /// Returns whether the worker is neither draining nor suspended.
+    pub(crate) fn admits_requests(&self) -> bool {
+        !self.draining.load(Ordering::SeqCst) && !*self.suspended.read()
+    }
+
+    /// Returns whether the worker is waiting for its engine to start or recover.
+    pub fn is_warming(&self) -> bool {
+        *self.lifecycle.borrow() < Lifecycle::Serving
+    }
+
     /// Labels the worker as selected for scale-down, then drains it.
     pub(super) fn drain_for_removal(&self) {
         let endpoint = endpoints::worker_generate(self.id.index);
@@ -249,7 +278,8 @@ impl WorkerContext {
         self.drain();
     }
 
-    pub(crate) fn num_in_flight(&self) -> u64 {
+    /// Returns the number of requests that are admitted or being admitted.
+    pub fn num_in_flight(&self) -> u64 {
         *self.in_flight.borrow() as u64
     }
 
@@ -303,6 +333,8 @@ impl WorkerContext {
         }
 
         let endpoint = endpoints::worker_generate(self.id.index);
+        let suspended = self.suspended.read();
+        let listed = listed_lifecycle(lifecycle, *suspended);
         let instance = Instance {
             model: Some(self.model.card().id.clone()),
             labels,
@@ -311,10 +343,17 @@ impl WorkerContext {
             bundle: Some(self.bundle),
             capacity: capabilities.map(|capabilities| capabilities.limits.max_num_seqs),
             layout: capabilities.and_then(|capabilities| capabilities.layout_digest),
-            ..Instance::new(endpoint, InstanceKind::Worker, lifecycle)
+            ..Instance::new(endpoint, InstanceKind::Worker, listed)
         };
         register_instance(&self.mesh, instance);
         self.lifecycle.send_replace(lifecycle);
+    }
+}
+
+fn listed_lifecycle(lifecycle: Lifecycle, is_suspended: bool) -> Lifecycle {
+    match lifecycle {
+        Lifecycle::Serving if is_suspended => Lifecycle::Warming,
+        other => other,
     }
 }
 

@@ -34,6 +34,14 @@ pub(crate) enum LaunchError {
         "--kv-connector on requires a vLLM command without --kv-transfer-config and --kv-offloading-size"
     )]
     ConnectorUnsupported,
+    #[error("--engine-group requires a vLLM or SGLang command after `--`")]
+    GroupUnsupported,
+    #[error("--engine-group assigns the engine's ranks and addresses; remove the engine's --{0}")]
+    GroupFlag(&'static str),
+    #[error(
+        "Starling's KV connector cannot serve ranks on several machines; remove --kv-connector on"
+    )]
+    GroupConnector,
     #[error("the engine must serve HTTP on a TCP port; remove --{0}")]
     NoTcpPort(&'static str),
     #[error("the engine's --port must be from 1 to 65535; omit it to use a free port")]

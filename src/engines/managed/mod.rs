@@ -1,27 +1,29 @@
 //! Runs the engine of `starling up -- COMMAND` as a supervised child process.
 //!
 //! The engine starts before the node joins the cluster and stops after the node has drained and
-//! left, so it has its own supervisor. The node treats it like any other remote engine.
+//! left, so it has its own supervisor. The node treats it like any other remote engine. An
+//! engine that spans machines is the exception: its [`group`] starts it after the node has joined.
 
 mod actor;
 mod connector_probe;
 mod error;
+pub(crate) mod group;
 mod log;
 mod plan;
+mod process;
 mod process_group;
 mod resources;
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
-use std::time::Duration;
 
-use actor::{EngineProcess, KILL_TIMEOUT, SHUTDOWN_GRACE};
+use actor::EngineProcess;
 pub(crate) use error::LaunchError;
-use plan::{API_KEY_FILE, EngineCommand, LaunchPlan, LaunchResources};
+use group::EngineGroup;
+use plan::{API_KEY_FILE, EngineCommand, GroupPlan, LaunchPlan, LaunchResources};
+use process::{ACTOR_KIND, ProcessSpec, restart_policy};
 use resources::{PortReservation, RuntimeDir};
-use starling_cluster::supervision::{
-    ActorRegistry, Handle, Restart, RestartPolicy, SupervisorHandle, child,
-};
+use starling_cluster::supervision::{ActorRegistry, Handle, Restart, SupervisorHandle, child};
 use tokio::sync::mpsc;
 
 use crate::config::{Config, ConnectorMode, Key, MergedSettings, connector_mode, env_var};
@@ -50,7 +52,10 @@ impl EngineLaunch {
 
         let mode = connector_mode(&settings)?;
         let mut obstacle = None;
+        let is_group = settings.contains_key(&Key::engine_group);
         let connector = match (mode, plan::accepts_connector(&command)) {
+            (ConnectorMode::On, _) if is_group => return Err(LaunchError::GroupConnector),
+            _ if is_group => false,
             (ConnectorMode::On, true) => true,
             (ConnectorMode::On, false) => return Err(LaunchError::ConnectorUnsupported),
             (ConnectorMode::Auto, true) => {
@@ -113,7 +118,7 @@ impl EngineLaunch {
         Ok(())
     }
 
-    /// Starts the engine without waiting for it to become ready.
+    /// Starts the engine without waiting for it to become ready, unless its group starts it.
     pub(crate) async fn start(self) -> Result<ManagedEngine, LaunchError> {
         self.check_address()?;
 
@@ -121,48 +126,32 @@ impl EngineLaunch {
         for warning in plan.warnings {
             tracing::warn!("{warning}");
         }
-        tracing::info!(added_flags = %plan.added_args.join(" "), "starting the engine");
 
-        let (sender, mut startup_failure) = mpsc::channel(1);
-        let process = EngineProcess {
+        let process = ProcessSpec {
             program: plan.argv[0].clone(),
             args: [&plan.argv[1..], &plan.added_args[..]].concat(),
+            env: Vec::new(),
             secrets: self.secrets,
             runtime_dir: self.runtime_dir.path.clone(),
-            startup_failure: sender,
         };
-
-        let supervisor = SupervisorHandle::root(ActorRegistry::default(), restart_policy()).await?;
-        let factory = move || (process.clone(), ());
-        let spec = child(
-            "engine",
-            "engine-process",
-            Restart::Transient,
-            &Handle::new(),
-            factory,
-        );
-
-        if let Err(error) = supervisor.add(spec).await {
-            return Err(startup_failure.try_recv().unwrap_or(error.into()));
-        }
-
-        Ok(ManagedEngine {
-            supervisor,
+        let (sender, startup_failure) = mpsc::channel(1);
+        let mut engine = ManagedEngine {
+            supervisor: SupervisorHandle::root(ActorRegistry::default(), restart_policy()).await?,
             startup_failure,
+            process,
+            group: plan.group,
             _runtime_dir: self.runtime_dir,
             _port: self.port,
-        })
-    }
-}
+        };
 
-fn restart_policy() -> RestartPolicy {
-    RestartPolicy {
-        min_backoff: Duration::from_secs(1),
-        max_backoff: Duration::from_secs(60),
-        // Uptime includes loading the model, which can take minutes.
-        healthy_after: Duration::from_secs(600),
-        stop_timeout: SHUTDOWN_GRACE + 2 * KILL_TIMEOUT,
-        ..RestartPolicy::without_escalation()
+        let added_flags = plan.added_args.join(" ");
+        if engine.group.is_some() {
+            tracing::info!(%added_flags, "the engine starts once its group is complete");
+        } else {
+            tracing::info!(%added_flags, "starting the engine");
+            engine.spawn(sender).await?;
+        }
+        Ok(engine)
     }
 }
 
@@ -170,11 +159,32 @@ fn restart_policy() -> RestartPolicy {
 pub(crate) struct ManagedEngine {
     supervisor: SupervisorHandle,
     startup_failure: mpsc::Receiver<LaunchError>,
+    process: ProcessSpec,
+    group: Option<GroupPlan>,
     _runtime_dir: RuntimeDir,
     _port: PortReservation,
 }
 
 impl ManagedEngine {
+    async fn spawn(&mut self, failures: mpsc::Sender<LaunchError>) -> Result<(), LaunchError> {
+        let actor = EngineProcess {
+            spec: self.process.clone(),
+            startup_failure: failures,
+        };
+        let factory = move || (actor.clone(), ());
+        let handle = Handle::new();
+        let spec = child("engine", ACTOR_KIND, Restart::Transient, &handle, factory);
+
+        let started = self.supervisor.add(spec).await;
+        started.map_err(|error| self.startup_failure.try_recv().unwrap_or(error.into()))
+    }
+
+    /// Returns a new membership in the engine's group, if the engine spans machines.
+    pub(crate) fn group(&self) -> Option<EngineGroup> {
+        let plan = self.group.clone()?;
+        Some(EngineGroup::new(plan, self.process.clone()))
+    }
+
     /// Runs the node's `startup`, and fails if the engine exits meanwhile. Once `startup` has
     /// finished, an engine that exits is restarted.
     pub(crate) async fn monitor_startup<T>(

@@ -1,4 +1,4 @@
-//! Guards for the engine's runtime directory and HTTP port.
+//! Guards for the engine's runtime directory and ports.
 
 use std::fs::DirBuilder;
 use std::hash::{BuildHasher, RandomState};
@@ -65,7 +65,42 @@ impl PortReservation {
     }
 }
 
-fn random() -> u64 {
+/// Hands out blocks of consecutive ports for an engine group's rendezvous. Cycles through all blocks
+/// before it repeats one, so that a rank left over from an earlier generation finds no listener.
+pub(super) struct RendezvousPorts {
+    next_block: u16,
+    reserved: Vec<PortReservation>,
+}
+
+impl RendezvousPorts {
+    /// SGLang derives up to seven more ports from the first.
+    const BLOCK_SIZE: u16 = 8;
+    const NUM_BLOCKS: u16 = (PORTS.end - PORTS.start) / Self::BLOCK_SIZE;
+
+    pub(super) fn new() -> Self {
+        Self {
+            next_block: random() as u16 % Self::NUM_BLOCKS,
+            reserved: Vec::new(),
+        }
+    }
+
+    /// Releases the current block and returns the first port of the next free one.
+    pub(super) fn advance(&mut self) -> Result<u16, LaunchError> {
+        for _ in 0..Self::NUM_BLOCKS {
+            let first = PORTS.start + self.next_block * Self::BLOCK_SIZE;
+            self.next_block = (self.next_block + 1) % Self::NUM_BLOCKS;
+
+            let block = (first..first + Self::BLOCK_SIZE).map(PortReservation::try_acquire);
+            if let Some(reserved) = block.collect() {
+                self.reserved = reserved;
+                return Ok(first);
+            }
+        }
+        Err(LaunchError::NoFreePort(PORTS))
+    }
+}
+
+pub(super) fn random() -> u64 {
     RandomState::new().hash_one(())
 }
 

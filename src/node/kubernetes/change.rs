@@ -5,6 +5,9 @@
 //! name first. The count is then lowered to the number of started pods, which leaves the controller
 //! only pods that are still starting to delete, such as the replacement that it has just created.
 //!
+//! A LeaderWorkerSet counts groups, each represented by its leader pod, and always removes the one
+//! with the highest ordinal. Only that group is drained, and lowering the count deletes it.
+//!
 //! Counts derive from the pods, not from the previous count, so a repeated request changes nothing.
 
 use itertools::Itertools;
@@ -13,7 +16,7 @@ use starling_ids::{NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use thiserror::Error;
 
-use crate::config::DeploymentTarget;
+use crate::config::{DeploymentTarget, WorkloadKind};
 
 /// A Deployment's replica count and its pods that are neither terminating nor terminated.
 #[derive(Debug)]
@@ -29,15 +32,22 @@ pub(super) enum RemovalError {
     RollingOut,
     #[error("the Deployment has no running pod named {0}; check the worker's --name and namespace")]
     NoPod(NodeId),
+    #[error("a LeaderWorkerSet removes its last group first, and {0} does not lead that group")]
+    NotLast(NodeId),
 }
 
 impl DeploymentState {
     /// Checks that deleting the pod of `worker` would shrink the Deployment.
     pub(super) fn check_removal(&self, worker: &WorkerId) -> Result<(), RemovalError> {
-        if !self.has_pod(worker) {
-            Err(RemovalError::NoPod(worker.node.clone()))
-        } else if self.is_rolling_out() {
+        let Some(pod) = self.pods.iter().find(|pod| pod.runs_any([worker])) else {
+            return Err(RemovalError::NoPod(worker.node.clone()));
+        };
+
+        let is_later = |other: &PodState| other.is_ready && other.ordinal > pod.ordinal;
+        if self.is_rolling_out() {
             Err(RemovalError::RollingOut)
+        } else if self.pods.iter().any(is_later) {
+            Err(RemovalError::NotLast(worker.node.clone()))
         } else {
             Ok(())
         }
@@ -57,7 +67,9 @@ impl DeploymentState {
 pub(super) struct PodState {
     /// Also the name of the pod's Starling node.
     pub(super) name: String,
-    /// Identifies the pod's ReplicaSet.
+    /// The index of the pod's group in a LeaderWorkerSet. `None` in a Deployment.
+    pub(super) ordinal: Option<u32>,
+    /// Identifies the revision of the pod's template.
     pub(super) template_hash: Option<String>,
     pub(super) is_ready: bool,
 }
@@ -81,16 +93,26 @@ impl DeploymentChange {
             pod.runs_any(serving.chain(&request.draining))
         };
         let num_workers = count(kept.iter().filter(|pod| is_worker(pod)));
-        let num_started = count(kept.iter().filter(|pod| pod.is_ready || is_worker(pod)));
+        let started = kept.iter().filter(|pod| pod.is_ready || is_worker(pod));
+        let first_drained = drained.iter().filter_map(|pod| pod.ordinal).min();
+
         let replicas = if added > 0 {
             state.replicas.max(num_workers.saturating_add(added))
         } else if drained.is_empty() || state.is_rolling_out() {
             state.replicas
+        } else if let Some(first_drained) = first_drained {
+            let needed = started.filter_map(|pod| pod.ordinal?.checked_add(1));
+            state.replicas.min(needed.fold(first_drained, u32::max))
         } else {
-            state.replicas.min(num_started)
+            state.replicas.min(count(started))
         };
+
+        // A drained group that the count retains is deleted, so that a new one replaces it.
+        let delete = drained
+            .iter()
+            .filter(|pod| pod.ordinal.is_none_or(|ordinal| ordinal < replicas));
         Self {
-            delete: drained.iter().map(|pod| pod.name.clone()).collect(),
+            delete: delete.map(|pod| pod.name.clone()).collect(),
             replicas,
         }
     }
@@ -132,9 +154,19 @@ pub(super) fn added_workers(
         .sum()
 }
 
-/// Returns whether `pod` has the form `DEPLOYMENT-HASH-SUFFIX`.
-pub(super) fn is_pod_of(deployment: &str, pod: &str) -> bool {
-    pod.rsplitn(3, '-').nth(2) == Some(deployment)
+/// Returns whether `pod` has the form `DEPLOYMENT-HASH-SUFFIX`, or leads a group of `target`.
+pub(super) fn is_pod_of(target: &DeploymentTarget, pod: &str) -> bool {
+    match target.kind {
+        WorkloadKind::Deployment => pod.rsplitn(3, '-').nth(2) == Some(&target.name),
+        WorkloadKind::LeaderWorkerSet => group_ordinal(target, pod).is_some(),
+    }
+}
+
+/// Parses the name of a LeaderWorkerSet's leader pod, which is `SET-ORDINAL`.
+pub(super) fn group_ordinal(target: &DeploymentTarget, pod: &str) -> Option<u32> {
+    let (set, ordinal) = pod.rsplit_once('-')?;
+    let is_leader = target.kind == WorkloadKind::LeaderWorkerSet && set == target.name;
+    ordinal.parse().ok().filter(|_| is_leader)
 }
 
 #[cfg(test)]
@@ -185,6 +217,9 @@ mod tests {
     fn deployment(ready: &[&str], unready: &[&str]) -> DeploymentState {
         let pod = |name: &&str| PodState {
             name: (*name).to_owned(),
+            ordinal: name
+                .strip_prefix("set-")
+                .map(|ordinal| ordinal.parse().unwrap()),
             template_hash: None,
             is_ready: ready.contains(name),
         };
@@ -268,6 +303,7 @@ mod tests {
             decode: 2,
         };
         let targets = [WorkerRole::Decode, WorkerRole::Prefill].map(|role| DeploymentTarget {
+            kind: WorkloadKind::Deployment,
             name: role.to_string(),
             role,
             model: request.model.clone(),
@@ -280,10 +316,37 @@ mod tests {
     }
 
     #[test]
-    fn pods_are_matched_to_their_deployment_by_name() {
-        assert!(is_pod_of("pool", "pool-5d8f7c9b6d-x2x7q"));
+    fn leader_worker_set_shrinks_from_its_last_started_group() {
+        let state = deployment(&["set-0", "set-1"], &["set-2"]);
+        assert_eq!(state.check_removal(&worker_id("set-1")), Ok(()));
+        let first = worker_id("set-0");
+        assert_eq!(
+            state.check_removal(&first),
+            Err(RemovalError::NotLast(first.node.clone()))
+        );
+
+        let remove = |request| DeploymentChange::new(&state, &request, 0);
+        assert_eq!(remove(request(&["set-0"], &["set-1"])), change(&[], 1));
+        assert_eq!(
+            remove(request(&["set-0", "set-2"], &["set-1"])),
+            change(&["set-1"], 3)
+        );
+    }
+
+    #[test]
+    fn pods_are_matched_to_their_workload_by_name() {
+        let mut target = DeploymentTarget {
+            kind: WorkloadKind::Deployment,
+            name: "pool".to_owned(),
+            role: WorkerRole::Both,
+            model: ModelId::new("m").unwrap(),
+        };
+        assert!(is_pod_of(&target, "pool-5d8f7c9b6d-x2x7q"));
         for other in ["pool-big-5d8f7c9b6d-x2x7q", "pool-0", "pools-5d8f-x2x7q"] {
-            assert!(!is_pod_of("pool", other), "{other}");
+            assert!(!is_pod_of(&target, other), "{other}");
         }
+
+        target.kind = WorkloadKind::LeaderWorkerSet;
+        assert!(is_pod_of(&target, "pool-10") && !is_pod_of(&target, "pool-10-1"));
     }
 }

@@ -1,4 +1,5 @@
-//! Lets the planner scale Kubernetes Deployments. The API client needs the `kubernetes` feature.
+//! Lets the planner scale Kubernetes Deployments and LeaderWorkerSets. The API client needs the
+//! `kubernetes` feature.
 
 #[cfg(any(feature = "kubernetes", test))]
 mod change;
@@ -6,6 +7,7 @@ mod change;
 mod scaler;
 
 use starling_actors::planner::PlannerOptions;
+use starling_cluster::mesh::Mesh;
 use thiserror::Error;
 
 use crate::config::Config;
@@ -19,14 +21,18 @@ pub struct KubernetesError(Box<dyn std::error::Error + Send + Sync>);
 
 /// Returns the planner's options, with a Kubernetes scaler if this is a router with Deployments to
 /// scale. Sends no request, so that a node can start while the API server is down.
-pub(super) async fn planner_options(config: &Config) -> Result<PlannerOptions, KubernetesError> {
+#[cfg_attr(not(feature = "kubernetes"), expect(unused_variables))]
+pub(super) async fn planner_options(
+    config: &Config,
+    mesh: &Mesh,
+) -> Result<PlannerOptions, KubernetesError> {
     let options = config.planner_options();
 
     #[cfg(feature = "kubernetes")]
     if config.roles.router && !config.planner_deployments.is_empty() {
         let client = Box::pin(kube::Client::try_default()).await;
         let client = client.map_err(|error| KubernetesError(error.into()))?;
-        let scaler = scaler::KubernetesScaler::new(client, config.planner_deployments.clone());
+        let scaler = scaler::KubernetesScaler::new(client, mesh, &config.planner_deployments);
         return Ok(PlannerOptions {
             scaler: Some(std::sync::Arc::new(scaler)),
             ..options

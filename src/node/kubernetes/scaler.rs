@@ -1,6 +1,7 @@
 //! Applies scale requests through the Kubernetes API.
 //!
-//! Needs `get` and `patch` on `deployments/scale`, and `list` and `delete` on `pods`.
+//! Needs `get` and `patch` on `deployments/scale` or `leaderworkersets/scale`, and `list` and
+//! `delete` on `pods`.
 
 use std::time::Duration;
 
@@ -8,18 +9,23 @@ use futures::future::BoxFuture;
 use itertools::Itertools;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use kube::api::{
+    ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams,
+};
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 use starling_actors::planner::policy::ReplicaCounts;
 use starling_actors::planner::scaler::{ScaleRequest, Scaler, ScalerError};
+use starling_cluster::discovery::InstanceKind;
+use starling_cluster::mesh::Mesh;
 use starling_ids::{ModelId, NodeId, WorkerId};
 use thiserror::Error;
 
 use super::change::{
-    DeploymentChange, DeploymentState, PodState, RemovalError, added_workers, is_pod_of,
+    DeploymentChange, DeploymentState, PodState, RemovalError, added_workers, group_ordinal,
+    is_pod_of,
 };
-use crate::config::DeploymentTarget;
+use crate::config::{DeploymentTarget, WorkloadKind};
 
 /// Deadline for reading and changing one Deployment.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,14 +44,16 @@ enum ScaleError {
     PodNotFound(NodeId),
     #[error("the API server reported no pod selector")]
     NoSelector,
-    #[error("the drained pod was deleted, but a rollout prevents lowering the replica count")]
+    #[error(
+        "the drained pod was deleted, but a rollout or a newer group prevents lowering the replica count"
+    )]
     NotLowered,
 }
 
 fn describe(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) if status.is_forbidden() => format!(
-            "{}; grant get and patch on deployments/scale, and list and delete on pods",
+            "{}; grant get and patch on deployments/scale or leaderworkersets/scale, and list and delete on pods",
             status.message
         ),
         kube::Error::Api(status) => status.message.clone(),
@@ -53,22 +61,43 @@ fn describe(error: &kube::Error) -> String {
     }
 }
 
-/// Scales Deployments in the client's default namespace.
+/// Scales workloads in the client's default namespace.
 #[derive(derive_more::Debug)]
 #[debug("KubernetesScaler({targets:?})")]
 pub(super) struct KubernetesScaler {
-    deployments: Api<Deployment>,
+    mesh: Mesh,
+    deployments: Api<DynamicObject>,
+    leader_worker_sets: Api<DynamicObject>,
     pods: Api<Pod>,
     targets: Vec<DeploymentTarget>,
 }
 
 impl KubernetesScaler {
-    pub(super) fn new(client: Client, targets: Vec<DeploymentTarget>) -> Self {
+    pub(super) fn new(client: Client, mesh: &Mesh, targets: &[DeploymentTarget]) -> Self {
+        let api = |resource: ApiResource| Api::default_namespaced_with(client.clone(), &resource);
+        let set = GroupVersionKind::gvk("leaderworkerset.x-k8s.io", "v1", "LeaderWorkerSet");
         Self {
-            deployments: Api::default_namespaced(client.clone()),
+            mesh: mesh.clone(),
+            deployments: api(ApiResource::erase::<Deployment>(&())),
+            leader_worker_sets: api(ApiResource::from_gvk(&set)),
             pods: Api::default_namespaced(client),
-            targets,
+            targets: targets.to_vec(),
         }
+    }
+
+    fn api(&self, target: &DeploymentTarget) -> &Api<DynamicObject> {
+        match target.kind {
+            WorkloadKind::Deployment => &self.deployments,
+            WorkloadKind::LeaderWorkerSet => &self.leader_worker_sets,
+        }
+    }
+
+    /// Returns whether a group with a higher ordinal than that of `worker` runs a worker.
+    fn has_later_group(&self, target: &DeploymentTarget, worker: &WorkerId) -> bool {
+        let ordinal = |node: &NodeId| group_ordinal(target, node.as_str());
+        let snapshot = self.mesh.snapshot();
+        let mut workers = snapshot.instances(InstanceKind::Worker);
+        workers.any(|(view, _)| ordinal(&view.record.node) > ordinal(&worker.node))
     }
 
     fn targets_of(&self, model: &ModelId) -> Vec<&DeploymentTarget> {
@@ -78,7 +107,7 @@ impl KubernetesScaler {
 
     fn target_of(&self, model: &ModelId, worker: &WorkerId) -> Option<&DeploymentTarget> {
         let mut targets = self.targets_of(model).into_iter();
-        targets.find(|target| is_pod_of(&target.name, worker.node.as_str()))
+        targets.find(|target| is_pod_of(target, worker.node.as_str()))
     }
 
     /// Returns whether the pod existed.
@@ -93,8 +122,8 @@ impl KubernetesScaler {
         }
     }
 
-    async fn read_state(&self, name: &str) -> Result<DeploymentState, ScaleError> {
-        let scale = self.deployments.get_scale(name).await?;
+    async fn read_state(&self, target: &DeploymentTarget) -> Result<DeploymentState, ScaleError> {
+        let scale = self.api(target).get_scale(&target.name).await?;
         let selector = scale.status.and_then(|status| status.selector);
         let params = ListParams::default().labels(&selector.ok_or(ScaleError::NoSelector)?);
         let pods = self.pods.list(&params).await?;
@@ -102,17 +131,21 @@ impl KubernetesScaler {
         let replicas = scale.spec.and_then(|spec| spec.replicas);
         Ok(DeploymentState {
             replicas: replicas.map_or(0, i32::unsigned_abs),
-            pods: pods.iter().filter_map(active_pod).collect(),
+            pods: pods
+                .iter()
+                .filter_map(|pod| active_pod(target, pod))
+                .collect(),
         })
     }
 
     async fn scale_deployment(
         &self,
-        name: &str,
+        target: &DeploymentTarget,
         request: &ScaleRequest,
         added: u32,
     ) -> Result<(), ScaleError> {
-        let state = self.read_state(name).await?;
+        let name = target.name.as_str();
+        let state = self.read_state(target).await?;
         let change = DeploymentChange::new(&state, request, added);
 
         for pod in &change.delete {
@@ -122,12 +155,13 @@ impl KubernetesScaler {
         if change.replicas != state.replicas {
             let patch = Patch::Merge(json!({"spec": {"replicas": change.replicas}}));
             let params = PatchParams::default();
-            self.deployments.patch_scale(name, &params, &patch).await?;
+            self.api(target).patch_scale(name, &params, &patch).await?;
             tracing::info!(
                 deployment = name,
                 from = state.replicas,
                 to = change.replicas,
-                "scaled Deployment"
+                "scaled {}",
+                target.kind
             );
         } else if !change.delete.is_empty() {
             return Err(ScaleError::NotLowered);
@@ -136,7 +170,7 @@ impl KubernetesScaler {
         // A pod whose labels changed after the drain is not a replica any more, but still runs.
         for worker in &request.remove {
             let pod = worker.node.as_str();
-            if is_pod_of(name, pod) && !state.has_pod(worker) && !self.delete_pod(pod).await? {
+            if is_pod_of(target, pod) && !state.has_pod(worker) && !self.delete_pod(pod).await? {
                 return Err(ScaleError::PodNotFound(worker.node.clone()));
             }
         }
@@ -153,7 +187,8 @@ impl Scaler for KubernetesScaler {
     }
 
     fn can_remove(&self, model: &ModelId, worker: &WorkerId) -> bool {
-        self.target_of(model, worker).is_some()
+        let target = self.target_of(model, worker);
+        target.is_some_and(|target| !self.has_later_group(target, worker))
     }
 
     fn check_removal<'a>(
@@ -164,8 +199,7 @@ impl Scaler for KubernetesScaler {
         Box::pin(async move {
             let target = self.target_of(model, worker);
             let target = target.ok_or_else(|| format!("no Deployment runs worker {worker}"))?;
-            let checking =
-                async { Ok(self.read_state(&target.name).await?.check_removal(worker)?) };
+            let checking = async { Ok(self.read_state(target).await?.check_removal(worker)?) };
             with_timeout(target, CHECK_TIMEOUT, Box::pin(checking)).await
         })
     }
@@ -177,11 +211,11 @@ impl Scaler for KubernetesScaler {
             let mut errors = Vec::new();
             for target in &targets {
                 let added = added_workers(target, &targets, request);
-                let scaling = Box::pin(self.scale_deployment(&target.name, request, added));
+                let scaling = Box::pin(self.scale_deployment(target, request, added));
                 errors.extend(with_timeout(target, TIMEOUT, scaling).await.err());
             }
             for worker in &request.remove {
-                if !self.can_remove(&request.model, worker) {
+                if self.target_of(&request.model, worker).is_none() {
                     errors.push(ScaleError::PodNotFound(worker.node.clone()).into());
                 }
             }
@@ -202,11 +236,11 @@ async fn with_timeout(
 ) -> Result<(), ScalerError> {
     let result = tokio::time::timeout(limit, operation).await;
     let result = result.unwrap_or(Err(ScaleError::Timeout(limit)));
-    result.map_err(|error| format!("Deployment {}: {error}", target.name).into())
+    result.map_err(|error| format!("{} {}: {error}", target.kind, target.name).into())
 }
 
 /// Returns the pod's state, or `None` if it no longer counts as a replica.
-fn active_pod(pod: &Pod) -> Option<PodState> {
+fn active_pod(target: &DeploymentTarget, pod: &Pod) -> Option<PodState> {
     let status = pod.status.as_ref();
     let phase = status.and_then(|status| status.phase.as_deref());
     if pod.metadata.deletion_timestamp.is_some() || matches!(phase, Some("Succeeded" | "Failed")) {
@@ -214,9 +248,14 @@ fn active_pod(pod: &Pod) -> Option<PodState> {
     }
     let conditions = status.and_then(|status| status.conditions.as_deref());
     let mut conditions = conditions.unwrap_or_default().iter();
+    let revision_label = match target.kind {
+        WorkloadKind::Deployment => "pod-template-hash",
+        WorkloadKind::LeaderWorkerSet => "leaderworkerset.sigs.k8s.io/template-revision-hash",
+    };
     Some(PodState {
         name: pod.name_any(),
-        template_hash: pod.labels().get("pod-template-hash").cloned(),
+        ordinal: group_ordinal(target, &pod.name_any()),
+        template_hash: pod.labels().get(revision_label).cloned(),
         is_ready: conditions
             .any(|condition| condition.type_ == "Ready" && condition.status == "True"),
     })

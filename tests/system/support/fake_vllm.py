@@ -1,16 +1,22 @@
 #!/usr/bin/env python3
 """A fake `vllm serve` with a subprocess, controlled through files in $HOME.
 
-Each start writes its process IDs and arguments to `engine.json`. While `hold` exists, responses
-pause after their first token. The server does not listen while `loading` exists.
+Each start writes its process IDs and arguments to `$NODE.json`, by default `engine.json`. While
+`hold` exists, responses pause after their first token. The server does not listen while `loading`
+exists.
+
+With `--nnodes 2`, rank 1 connects to rank 0, which then appends both nodes' names to `groups`.
+Like a collective operation, neither rank exits when the other does, and responses hang.
 """
 
 import argparse
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
+import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -25,7 +31,14 @@ parser.add_argument("--kv-events-config", type=json.loads)
 parser.add_argument("--kv-transfer-config", type=json.loads)
 parser.add_argument("--fail", action="store_true")
 parser.add_argument("--subprocess-ignores-sigterm", action="store_true")
+parser.add_argument("--nnodes", type=int, default=1)
+parser.add_argument("--node-rank", type=int, default=0)
+parser.add_argument("--master-addr")
+parser.add_argument("--master-port", type=int)
+parser.add_argument("--headless", action="store_true")
 args, _ = parser.parse_known_args()
+node = os.environ.get("NODE", "engine")
+rank_lost = threading.Event()
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -47,7 +60,7 @@ class Handler(BaseHTTPRequestHandler):
         for remaining in reversed(range(request["max_tokens"])):
             choice = {"token_ids": [100], "finish_reason": None if remaining else "length"}
             self.wfile.write(f"data: {json.dumps({'choices': [choice]})}\n\n".encode())
-            while (Path.home() / "hold").exists():
+            while (Path.home() / "hold").exists() or rank_lost.is_set():
                 time.sleep(0.01)
         self.wfile.write(b"data: [DONE]\n\n")
 
@@ -57,16 +70,41 @@ def exit_on_sigterm(*_: object) -> None:
     os._exit(0)
 
 
+def follow() -> None:
+    while True:
+        with socket.socket() as leader:
+            if leader.connect_ex((args.master_addr, args.master_port)) == 0:
+                leader.sendall(node.encode())
+                signal.pause()
+        time.sleep(0.02)
+
+
+def lead() -> None:
+    listener = socket.create_server((args.master_addr, args.master_port))
+    follower, _ = listener.accept()
+    with (Path.home() / "groups").open("a") as groups:
+        print(node, follower.recv(100).decode(), args.master_port, file=groups)
+
+    def watch() -> None:
+        follower.recv(1)
+        rank_lost.set()
+
+    threading.Thread(target=watch, daemon=True).start()
+
+
 print("arguments:", sys.argv)
 if args.subprocess_ignores_sigterm:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
 core = subprocess.Popen(["sleep", "600"])
 signal.signal(signal.SIGTERM, exit_on_sigterm)
-record = Path.home() / "engine.tmp"
+record = Path.home() / f"{node}.tmp"
 record.write_text(json.dumps({"pids": [os.getpid(), core.pid], **vars(args)}))
 record.rename(record.with_suffix(".json"))
 if args.fail:
     sys.exit("CUDA out of memory")
 while (Path.home() / "loading").exists():
     time.sleep(0.05)
+if args.nnodes > 1:
+    assert args.headless == (args.node_rank > 0)
+    (follow if args.headless else lead)()
 ThreadingHTTPServer((args.host, args.port), Handler).serve_forever()

@@ -1,19 +1,11 @@
 //! Accessors through which tests inspect a node's actors.
 
-use std::sync::Arc;
-
 use starling_ids::{BlockHash, ModelId, RequestId, WorkerId};
 use starling_protocol::decision::DecisionRecord;
 
 use crate::supervision_tree::Node;
-use crate::worker::context::WorkerContext;
 
 impl Node {
-    /// The workers of this node.
-    pub(crate) fn workers(&self) -> &[Arc<WorkerContext>] {
-        &self.workers
-    }
-
     /// Returns the decision records that this node's shard retains for a request.
     pub(crate) async fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
         match &self.shard {

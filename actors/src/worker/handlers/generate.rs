@@ -4,7 +4,6 @@
 //! waiting queue bound admission.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::TrySendError;
 use std::time::Duration;
 
@@ -162,7 +161,7 @@ async fn admit(
     let in_flight = InFlightGuard::new(worker);
     // Check again now that the request counts as in flight, so that a concurrent drain either waits
     // for it or rejects it here.
-    if worker.draining.load(Ordering::SeqCst) {
+    if !worker.admits_requests() {
         return Err(draining(worker));
     }
 
@@ -369,7 +368,7 @@ pub(super) fn validate_request(
         return Err(invalid(message, "partial_outputs"));
     }
 
-    if worker.draining.load(Ordering::SeqCst) {
+    if !worker.admits_requests() {
         return Err(draining(worker));
     }
     let engine = worker.engine_handle.get().ok_or_else(restarting)?;

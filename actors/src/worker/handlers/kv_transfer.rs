@@ -2,7 +2,6 @@
 //! access to pinned KV blocks.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -72,7 +71,7 @@ async fn admit(
     // their blocks.
     let in_flight = (request.run_prefill || request.migrating_attempt.is_some())
         .then(|| InFlightGuard::new(worker));
-    if request.run_prefill && worker.draining.load(Ordering::SeqCst) {
+    if request.run_prefill && !worker.admits_requests() {
         return Err(draining(worker));
     }
     if request.run_prefill {

@@ -28,6 +28,8 @@ const FLAG_VARIABLES: &[(EngineProtocol, &str, &str)] = &[
     ),
 ];
 
+pub(super) const SECRET_FLAGS: &[&str] = &["api-key", "admin-api-key", "hf-token", "hft"];
+
 /// The command that follows `--`. Not `Debug`, because it may contain API keys.
 pub(crate) struct EngineCommand {
     pub(super) argv: Vec<String>,
@@ -134,7 +136,7 @@ impl EngineCommand {
     /// Returns the values that must not appear in logs, longest first.
     pub(crate) fn secrets(&self) -> Vec<String> {
         self.flags
-            .values(&["api-key", "admin-api-key", "hf-token", "hft"])
+            .values(SECRET_FLAGS)
             .flat_map(|value| value.split(','))
             .filter(|secret| !secret.is_empty())
             .sorted_by_key(|secret| std::cmp::Reverse(secret.len()))

@@ -1,6 +1,8 @@
 //! Reads the flags that the user gave to an engine, without knowing the engine's full grammar.
 
-use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value, json};
 
 /// Engine flags in increasing order of precedence. Not `Debug`, because values include API keys.
 #[derive(Default)]
@@ -106,6 +108,16 @@ impl EngineFlags {
             }
         }
         object.into()
+    }
+
+    /// Lists the flags other than `excluded` in a form that does not depend on their order.
+    pub(super) fn canonical(&self, excluded: &[&str]) -> Value {
+        let flags = self.0.iter();
+        let flags = flags.filter(|flag| !excluded.contains(&&*flag.name));
+        let last: BTreeMap<_, _> = flags
+            .map(|flag| ((&flag.name, &flag.field), &flag.values))
+            .collect();
+        json!(Vec::from_iter(last))
     }
 
     fn push_flag(&mut self, text: &str) {

@@ -4,10 +4,12 @@
 
 mod command;
 mod flags;
+mod group;
 #[cfg(test)]
 mod tests;
 
 pub(super) use command::EngineCommand;
+pub(super) use group::{GroupPlan, GroupSpec, RankAssignment};
 use serde_json::{Value, json};
 use starling_backend_remote::EngineProtocol;
 
@@ -19,6 +21,8 @@ use crate::config::{Key, MergedSettings, SettingSource, SettingValue};
 pub(super) const API_KEY_FILE: &str = "api-key";
 /// Default `kv_lease_duration` of vLLM's NIXL connector.
 const DEFAULT_NIXL_LEASE_SECS: u64 = 30;
+/// Default `--native-disaggregation` of an engine group.
+const NIXL_GROUP: &str = "nixl";
 
 /// Local resources reserved for the engine.
 pub(super) struct LaunchResources<'a> {
@@ -43,6 +47,8 @@ pub(super) struct LaunchPlan {
     pub(super) address: String,
     pub(super) api_key: Option<String>,
     pub(super) warnings: Vec<&'static str>,
+    /// Set if the engine spans machines.
+    pub(super) group: Option<GroupPlan>,
 }
 
 /// Returns a setting's value unless it is the default.
@@ -77,6 +83,7 @@ impl LaunchPlan {
         plan.configure_model(command);
         plan.configure_preprocessing(command);
         plan.configure_reporting(command);
+        plan.configure_group(command)?;
         plan.configure_events(command, resources.runtime_dir)?;
         plan.configure_connector(command, resources);
         plan.configure_lease(command)?;
@@ -199,6 +206,55 @@ impl LaunchPlan {
         };
         if !command.flags.contains(flag) {
             self.added_args.push(format!("--{flag}"));
+        }
+    }
+
+    /// Replaces the features that need all ranks on one machine.
+    fn configure_group(&mut self, command: &EngineCommand) -> Result<(), LaunchError> {
+        self.group = GroupPlan::new(command, &self.settings)?;
+        let Some(group) = &self.group else {
+            return Ok(());
+        };
+
+        if group.is_data_parallel && explicit(&self.settings, Key::kv_events).is_none() {
+            self.set_default(Key::kv_events, "off");
+            self.warnings.push("data-parallel ranks on other machines cannot publish KV events to this node, so routers will approximate the engine's cache; pass --kv-events off to accept this");
+        }
+        if command.protocol == EngineProtocol::Vllm {
+            self.configure_group_transfer(command);
+        }
+        Ok(())
+    }
+
+    /// Selects native disaggregation for a vLLM group that runs only one phase.
+    fn configure_group_transfer(&mut self, command: &EngineCommand) {
+        let role = explicit(&self.settings, Key::worker_role);
+        let is_disaggregated = match explicit(&self.settings, Key::native_disaggregation) {
+            Some(group) => group != "off",
+            None => role.is_some_and(|role| role != "both"),
+        };
+
+        if command.flags.contains("kv-transfer-config") {
+            let config = command.flags.object("kv-transfer-config");
+            if is_disaggregated && config["kv_connector"] == "NixlConnector" {
+                self.set_default(Key::native_disaggregation, NIXL_GROUP);
+            }
+        } else if is_disaggregated {
+            let lease = explicit(&self.settings, Key::native_lease);
+            let lease = lease.and_then(|secs| secs.parse().ok());
+            let config = json!({
+                "kv_connector": "NixlConnector",
+                "kv_role": "kv_both",
+                "kv_load_failure_policy": "recompute",
+                "kv_connector_extra_config": {
+                    "kv_lease_duration": lease.unwrap_or(DEFAULT_NIXL_LEASE_SECS),
+                },
+            });
+            self.add_flag("--kv-transfer-config", config);
+            self.set_default(Key::native_disaggregation, NIXL_GROUP);
+            self.warnings.push("Starling's KV connector cannot serve ranks on several machines, so this group uses native disaggregation through vLLM's NixlConnector; its peers need the same --native-disaggregation (nixl by default)");
+        } else if explicit(&self.settings, Key::kv_connector) != Some("off") {
+            self.warnings.push("KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines; pass --worker-role prefill or decode for native disaggregation, or --kv-connector off");
         }
     }
 

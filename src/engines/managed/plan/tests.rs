@@ -9,6 +9,7 @@ fn parse(line: &str, engine: Option<&str>) -> Result<EngineCommand, LaunchError>
 fn try_plan(line: &str, yaml: &str, settings: &[(Key, &str)]) -> Result<LaunchPlan, LaunchError> {
     let mut command = parse(line, None)?;
     command.add_defaults(yaml, &|_| None);
+    let is_group = settings.iter().any(|(key, _)| *key == Key::engine_group);
     let settings = settings.iter().map(|&(key, text)| {
         let text = text.to_owned();
         let source = SettingSource::Flag;
@@ -17,7 +18,7 @@ fn try_plan(line: &str, yaml: &str, settings: &[(Key, &str)]) -> Result<LaunchPl
     let resources = LaunchResources {
         runtime_dir: "/run/s",
         free_port: 9000,
-        connector: accepts_connector(&command),
+        connector: accepts_connector(&command) && !is_group,
     };
     LaunchPlan::new(&command, settings.collect(), &resources)
 }
@@ -229,4 +230,94 @@ fn model_aliases_cause_a_warning() {
             .is_empty()
     );
     assert!(plan("vllm serve a/b --served-model-name a b").warnings[0].contains("aliases"));
+}
+
+fn group_plan(line: &str, settings: &[(Key, &str)]) -> Result<LaunchPlan, LaunchError> {
+    let group = [(Key::engine_group, "g"), (Key::engine_group_size, "2")];
+    try_plan(line, "", &[&group, settings].concat())
+}
+
+#[test]
+fn ranks_get_their_engines_flags() {
+    let args = |line, rank| {
+        let rendezvous = "[fd00::1]:15000".parse().unwrap();
+        let group = group_plan(line, &[]).unwrap().group.unwrap();
+        group
+            .rank_args(RankAssignment { rank, rendezvous })
+            .join(" ")
+    };
+
+    assert_eq!(
+        args("vllm serve a/b", 0),
+        "--nnodes 2 --node-rank 0 --master-addr fd00::1 --master-port 15000"
+    );
+    assert!(args("vllm serve a/b -dp 2", 1).ends_with("--data-parallel-rpc-port 15001 --headless"));
+    assert_eq!(
+        args("sglang serve", 1),
+        "--nnodes 2 --node-rank 1 --dist-init-addr [fd00::1]:15000"
+    );
+}
+
+#[test]
+fn group_spec_ignores_order_wrappers_secrets_and_local_flags() {
+    let spec = |line, settings| group_plan(line, settings).unwrap().group.unwrap().spec;
+    let base = spec("vllm serve a/b -tp 2 --max-model-len 8", &[]);
+
+    let same = "env A=1 /venv/vllm serve a/b --max_model_len=8 --port 1 --api-key k -tp 2";
+    assert_eq!(spec(same, &[]), base);
+    assert_ne!(
+        spec("vllm serve a/c -tp 2 --max-model-len 8", &[]).model,
+        base.model
+    );
+    assert_ne!(
+        spec("vllm serve a/b -tp 2 --max-model-len 9", &[]).flags,
+        base.flags
+    );
+    assert_ne!(
+        spec(same, &[(Key::worker_role, "decode")]).flags,
+        base.flags
+    );
+}
+
+#[test]
+fn disaggregated_group_uses_nixl_with_the_nodes_lease() {
+    let settings = [(Key::worker_role, "prefill"), (Key::native_lease, "300")];
+    let plan = group_plan("vllm serve a/b", &settings).unwrap();
+
+    let config = flags::EngineFlags::parse(&plan.added_args).object("kv-transfer-config");
+    assert_eq!(config["kv_connector"], "NixlConnector");
+    assert_eq!(shortest_lease_secs(&config), Some(300));
+    assert_eq!(plan.settings[&Key::native_disaggregation].text, "nixl");
+    assert!(plan.warnings[0].contains("uses native disaggregation"));
+
+    let aggregated = group_plan("vllm serve a/b", &[]).unwrap();
+    assert!(
+        !aggregated
+            .added_args
+            .join(" ")
+            .contains("kv-transfer-config")
+    );
+}
+
+#[test]
+fn data_parallel_group_publishes_no_kv_events() {
+    let plan = group_plan("sglang serve --dp-size 2", &[]).unwrap();
+    assert!(!plan.settings.contains_key(&Key::kv_events_endpoint));
+}
+
+#[test]
+fn unusable_groups_are_rejected_with_a_remedy() {
+    for (line, rank, remedy) in [
+        ("llama-server", "0", "vLLM or SGLang"),
+        (
+            "vllm serve a/b --master-port 1",
+            "0",
+            "remove the engine's --master-port",
+        ),
+        ("vllm serve a/b", "2", "less than --engine-group-size"),
+    ] {
+        let error = group_plan(line, &[(Key::engine_group_rank, rank)]).err();
+        assert!(error.unwrap().to_string().contains(remedy), "{line}");
+    }
+    assert!(try_plan("vllm serve a/b", "", &[(Key::engine_group, "g")]).is_err());
 }

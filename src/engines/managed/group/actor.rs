@@ -1,0 +1,241 @@
+//! The actor that owns a node's [`Formation`] and the process of its rank.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_actors::worker::context::WorkerContext;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::supervision::FailureSignal;
+use starling_metrics::Metric;
+use tokio::sync::watch;
+
+use super::directory;
+use super::formation::{
+    Action, Allocator, Announcement, Formation, GroupRole, Member, Observation, Phase, StopReason,
+    Ticket,
+};
+use crate::config::env_var;
+use crate::engines::managed::LaunchError;
+use crate::engines::managed::plan::{GroupPlan, RankAssignment};
+use crate::engines::managed::process::{
+    ACTOR_KIND, ORPHAN_GRACE, ProcessSpec, RunningEngine, restart_policy,
+};
+use crate::engines::managed::resources::{RendezvousPorts, random};
+
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// State that the node shares with the actor, and that survives the actor's restarts.
+pub(super) struct GroupContext {
+    pub(super) plan: GroupPlan,
+    pub(super) process: ProcessSpec,
+    pub(super) workers: OnceLock<Vec<Arc<WorkerContext>>>,
+    pub(super) is_leaving: AtomicBool,
+    pub(super) status: watch::Sender<GroupStatus>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct GroupStatus {
+    pub(super) role: Option<GroupRole>,
+    /// Whether the node has left the group and its rank has exited.
+    pub(super) has_left: bool,
+    pub(super) summary: String,
+}
+
+pub(super) enum GroupMsg {
+    /// Rearmed only after it has been handled.
+    Tick,
+    /// The rank's main process exited with this status. Sent once per process.
+    Exited(String),
+}
+
+impl ractor::Message for GroupMsg {}
+
+pub(super) struct GroupActor {
+    pub(super) mesh: Mesh,
+    pub(super) context: Arc<GroupContext>,
+}
+
+pub(super) struct GroupState {
+    formation: Formation,
+    ports: RendezvousPorts,
+    engine: Option<RunningEngine>,
+    has_started: bool,
+}
+
+impl Allocator for RendezvousPorts {
+    fn ticket(&mut self) -> Ticket {
+        Ticket(random() as u32)
+    }
+
+    fn port(&mut self) -> Option<u16> {
+        let port = self.advance();
+        port.inspect_err(|error| tracing::error!(%error, "cannot start the engine group"))
+            .ok()
+    }
+}
+
+impl Actor for GroupActor {
+    type Msg = GroupMsg;
+    type State = GroupState;
+    type Arguments = ();
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<GroupMsg>,
+        (): (),
+    ) -> Result<GroupState, ActorProcessingErr> {
+        let local = Member {
+            node: self.mesh.node().clone(),
+            ip: self.mesh.address().ip(),
+            state: Announcement {
+                spec: self.context.plan.spec,
+                rank: self.context.plan.rank,
+                role: self.context.status.borrow().role,
+                phase: Phase::Stopped,
+                is_serving: false,
+                is_leaving: false,
+            },
+        };
+
+        myself.send_after(Duration::ZERO, || GroupMsg::Tick);
+        Ok(GroupState {
+            formation: Formation::new(local, restart_policy()),
+            ports: RendezvousPorts::new(),
+            engine: None,
+            has_started: false,
+        })
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<GroupMsg>,
+        message: GroupMsg,
+        state: &mut GroupState,
+    ) -> Result<(), ActorProcessingErr> {
+        let mut peers = directory::members(&self.mesh.snapshot(), &self.context.plan.name);
+        peers.retain(|member| member.node != *self.mesh.node());
+
+        let action = match message {
+            GroupMsg::Tick => {
+                myself.send_after(TICK_INTERVAL, || GroupMsg::Tick);
+                self.step(state, &peers)
+            }
+            GroupMsg::Exited(status) => state.formation.on_exit(status, Instant::now()),
+        };
+
+        // Published first, so that routers and the other ranks react while this rank terminates.
+        let summary = state.formation.status(&peers);
+        self.publish(&state.formation, &summary);
+
+        match action {
+            Some(Action::Start(assignment)) => self.start_rank(&myself, state, assignment),
+            Some(Action::Stop(reason)) => stop_rank(state, &reason).await,
+            None => {}
+        }
+
+        self.report(state.formation.announcement(), summary);
+        Ok(())
+    }
+
+    async fn post_stop(
+        &self,
+        _myself: ActorRef<GroupMsg>,
+        state: &mut GroupState,
+    ) -> Result<(), ActorProcessingErr> {
+        stop_rank(state, &StopReason::Drained).await;
+        Ok(())
+    }
+}
+
+impl GroupActor {
+    fn workers(&self) -> &[Arc<WorkerContext>] {
+        self.context.workers.get().map_or(&[], Vec::as_slice)
+    }
+
+    fn step(&self, state: &mut GroupState, peers: &[Member]) -> Option<Action> {
+        if self.context.is_leaving.load(Ordering::Relaxed) {
+            state.formation.leave();
+        }
+
+        let workers = self.workers();
+        let observation = Observation {
+            now: Instant::now(),
+            peers,
+            is_engine_up: !workers.is_empty() && !workers.iter().any(|worker| worker.is_warming()),
+            in_flight: workers.iter().map(|worker| worker.num_in_flight()).sum(),
+        };
+        state.formation.step(&observation, &mut state.ports)
+    }
+
+    fn publish(&self, formation: &Formation, summary: &str) {
+        for worker in self.workers() {
+            worker.set_suspended(!formation.admits_requests());
+        }
+        let name = &self.context.plan.name;
+        directory::publish(&self.mesh, name, formation.announcement(), summary);
+    }
+
+    fn report(&self, announcement: &Announcement, summary: String) {
+        let status = GroupStatus {
+            role: announcement.role,
+            has_left: announcement.is_leaving && !announcement.is_running(),
+            summary,
+        };
+        if *self.context.status.borrow() != status {
+            tracing::info!(
+                "{}",
+                directory::describe(&self.context.plan.name, &status.summary)
+            );
+            self.context.status.send_replace(status);
+        }
+    }
+
+    fn start_rank(
+        &self,
+        myself: &ActorRef<GroupMsg>,
+        state: &mut GroupState,
+        assignment: RankAssignment,
+    ) {
+        let plan = &self.context.plan;
+        let args = plan.rank_args(assignment);
+        tracing::info!(added_flags = %args.join(" "), "starting the engine");
+        if std::mem::replace(&mut state.has_started, true) {
+            metrics::counter!(Metric::ActorRestarts.name(), "kind" => ACTOR_KIND).increment(1);
+        }
+
+        let mut spec = self.context.process.clone();
+        spec.args.extend(args);
+        for &name in plan.address_variables() {
+            if env_var(name).is_none() {
+                spec.env.push((name, self.mesh.address().ip().to_string()));
+            }
+        }
+
+        let actor = myself.clone();
+        let on_exit = move |status| drop(actor.send_message(GroupMsg::Exited(status)));
+        match RunningEngine::spawn(&spec, &FailureSignal::new(myself), on_exit.clone()) {
+            Ok(engine) => state.engine = Some(engine),
+            Err(error) => {
+                tracing::error!("{}", LaunchError::Spawn(spec.program, error));
+                on_exit("the command could not be run".to_owned());
+            }
+        }
+    }
+}
+
+/// Terminates the rank with a short grace period, because its peers are stopping too and its
+/// requests fail over only once it has exited.
+async fn stop_rank(state: &mut GroupState, reason: &StopReason) {
+    let Some(mut engine) = state.engine.take() else {
+        return;
+    };
+
+    if *reason == StopReason::Drained {
+        tracing::info!(%reason, "stopping the engine");
+    } else {
+        tracing::warn!(%reason, "stopping the engine to restart its group");
+    }
+    engine.terminate(ORPHAN_GRACE).await;
+}

@@ -1,0 +1,102 @@
+//! Engine groups: one vLLM or SGLang engine whose ranks run on several nodes.
+//!
+//! The nodes find each other through labels in service discovery. The leader runs rank 0 and the
+//! group's worker, and the followers run no worker, so routers and planners see one replica.
+
+mod actor;
+mod directory;
+mod formation;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use actor::{GroupActor, GroupContext, GroupStatus};
+pub(crate) use directory::{ANNOUNCEMENT_LABEL, leader_of, unready_reason};
+pub(crate) use formation::GroupRole;
+use starling_actors::worker::context::WorkerContext;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::supervision::{Handle, Restart, SupervisorError, child};
+use tokio::sync::watch;
+
+use super::plan::GroupPlan;
+use super::process::ProcessSpec;
+
+/// A node's membership in an engine group. Cheap to clone.
+#[derive(Clone, derive_more::Debug)]
+#[debug("EngineGroup({})", context.plan.name)]
+pub(crate) struct EngineGroup {
+    context: Arc<GroupContext>,
+}
+
+impl EngineGroup {
+    pub(super) fn new(plan: GroupPlan, process: ProcessSpec) -> Self {
+        let status = GroupStatus {
+            role: None,
+            has_left: false,
+            summary: "joining the cluster".to_owned(),
+        };
+        let context = Arc::new(GroupContext {
+            plan,
+            process,
+            workers: OnceLock::new(),
+            is_leaving: AtomicBool::new(false),
+            status: watch::Sender::new(status),
+        });
+        Self { context }
+    }
+
+    /// Starts the actor that runs this node's rank. It stops when the node leaves the cluster.
+    pub(crate) async fn join(&self, mesh: &Mesh) -> Result<(), SupervisorError> {
+        let supervisor = mesh.supervisor();
+        let mesh = mesh.clone();
+        let context = self.context.clone();
+        let factory = move || {
+            let mesh = mesh.clone();
+            let context = context.clone();
+            (GroupActor { mesh, context }, ())
+        };
+
+        let name = "engine-group";
+        let spec = child(name, name, Restart::Permanent, &Handle::new(), factory);
+        supervisor.add(spec).await
+    }
+
+    /// Waits until this node starts rank 0, or runs another rank of an engine that serves. There is
+    /// no deadline, because a standby may never get a rank.
+    pub(crate) async fn wait_for_role(&self) -> GroupRole {
+        let mut status = self.context.status.subscribe();
+        loop {
+            if let Some(role) = status.borrow_and_update().role {
+                return role;
+            }
+            // The sender lives in `self`, so waiting cannot fail.
+            status.changed().await.ok();
+        }
+    }
+
+    /// Lets the group suspend the leader's workers while it drains or restarts.
+    pub(crate) fn attach_workers(&self, workers: &[Arc<WorkerContext>]) {
+        self.context.workers.get_or_init(|| workers.to_vec());
+    }
+
+    /// Names the group and says what it is doing or waiting for.
+    pub(crate) fn describe(&self) -> String {
+        let status = self.context.status.borrow();
+        directory::describe(&self.context.plan.name, &status.summary)
+    }
+
+    /// Has the leader drain, and waits until `deadline` for this node's rank to exit.
+    pub(crate) async fn leave(&self, deadline: Instant) {
+        self.context.is_leaving.store(true, Ordering::Relaxed);
+
+        let mut status = self.context.status.subscribe();
+        let left = async { status.wait_for(|status| status.has_left).await.is_ok() };
+        if tokio::time::timeout_at(deadline.into(), left)
+            .await
+            .is_err()
+        {
+            tracing::warn!("the engine group did not drain within --drain-timeout-secs");
+        }
+    }
+}

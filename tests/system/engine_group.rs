@@ -1,0 +1,249 @@
+//! `--engine-group`: engines whose two ranks run on different nodes.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use futures::future::join_all;
+use itertools::Itertools;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::managed_engine::FAKE_VLLM;
+use crate::support::harness::{
+    Cluster, Node, SseStream, StartingNode, WAIT_TIMEOUT, client, fixed_length_request, model_path,
+    wait_until,
+};
+use crate::support::ports::free_address;
+
+const MODEL: &str = "m";
+const NUM_TOKENS: u32 = 8;
+
+/// A gateway, and the engine groups that join it.
+struct Groups {
+    gateway: Node,
+    cluster: Cluster,
+}
+
+impl Groups {
+    async fn new() -> Self {
+        let cluster = Cluster::new().await;
+        symlink(FAKE_VLLM, cluster.path().join("vllm")).unwrap();
+        let gateway = cluster.up("gateway", &["--role", "gateway,router"]).await;
+        Self { gateway, cluster }
+    }
+
+    /// Starts a node in the group that is named after the first letter of `name`.
+    fn launch(&self, name: &str, http: &str, engine_flags: &str) -> StartingNode {
+        let args = format!(
+            "--engine-group {} --engine-group-size 2 --http {http} --served-model-name {MODEL} \
+             -- env NODE={name} {}/vllm serve {} {engine_flags}",
+            &name[..1],
+            self.cluster.path().display(),
+            model_path().display(),
+        );
+        let join = ["join", &self.gateway.address];
+        self.cluster
+            .launch(name, &join, &args.split_whitespace().collect_vec())
+    }
+
+    /// Starts the nodes at once and waits until their groups serve.
+    async fn start<const N: usize>(&self, names: [&str; N]) -> [Node; N] {
+        let starting = names.map(|name| self.launch(name, "127.0.0.1:0", "").ready());
+        join_all(starting).await.try_into().unwrap()
+    }
+
+    /// Returns the leader, follower and rendezvous port of each engine that has ever formed.
+    fn engines(&self) -> Vec<(String, String, String)> {
+        let text = fs::read_to_string(self.cluster.path().join("groups")).unwrap_or_default();
+        text.split_whitespace()
+            .map(str::to_owned)
+            .tuples()
+            .collect()
+    }
+
+    fn rank_pid(&self, node: &Node) -> Pid {
+        let record = fs::read(self.cluster.path().join(format!("{}.json", node.name))).unwrap();
+        let record: Value = serde_json::from_slice(&record).unwrap();
+        Pid::from_raw(record["pids"][0].as_i64().unwrap() as i32).unwrap()
+    }
+
+    /// Waits until `total` engines have formed and exactly these nodes have a routable worker.
+    async fn wait_for_workers(&self, total: usize, leaders: &[&Node]) {
+        let description = format!(
+            "{} workers serve after {total} engine starts",
+            leaders.len()
+        );
+        wait_until(&description, WAIT_TIMEOUT, async || {
+            let has_formed = self.engines().len() == total;
+            let rows = self.cluster.inspect("instances", &self.gateway).await;
+            let rows = rows.as_array().unwrap().iter();
+            let workers = rows.filter(|row| row["kind"] == "worker" && row["routable"] == "yes");
+            let nodes = workers.map(|row| row["node"].as_str().unwrap());
+            has_formed && nodes.eq(leaders.iter().map(|node| node.name.as_str()))
+        })
+        .await;
+    }
+
+    /// Opens streams that pause after their first token, and checks that each of `leaders` runs some.
+    async fn hold_streams(&self, leaders: &[&Node]) -> Vec<SseStream> {
+        wait_for_running(leaders, 0.0).await;
+        fs::write(self.cluster.path().join("hold"), "").unwrap();
+
+        let mut streams = Vec::new();
+        for prompt in ["a", "b", "c", "d"] {
+            let request = fixed_length_request(MODEL, prompt, NUM_TOKENS);
+            let mut stream = self.gateway.stream(&request).await;
+            assert_eq!(stream.first_text().await.len(), 1);
+            streams.push(stream);
+        }
+
+        wait_for_running(leaders, 4.0).await;
+        assert!(
+            !running(leaders).await.contains(&0.0),
+            "a group gets no requests"
+        );
+        streams
+    }
+
+    /// Releases the streams and checks that each has all its remaining tokens.
+    async fn finish(&self, streams: Vec<SseStream>) {
+        fs::remove_file(self.cluster.path().join("hold")).unwrap();
+        for output in join_all(streams.into_iter().map(SseStream::read_to_end)).await {
+            assert_eq!(
+                output.finish_reason.as_deref(),
+                Some("length"),
+                "{output:?}"
+            );
+            assert_eq!(output.text.len(), NUM_TOKENS as usize - 1, "{output:?}");
+        }
+    }
+}
+
+async fn running(nodes: &[&Node]) -> Vec<f64> {
+    join_all(
+        nodes
+            .iter()
+            .map(|node| node.metric("starling_worker_sequences_running", "")),
+    )
+    .await
+}
+
+async fn wait_for_running(nodes: &[&Node], total: f64) {
+    wait_until(
+        &format!("{total} sequences run"),
+        WAIT_TIMEOUT,
+        async || running(nodes).await.iter().sum::<f64>() == total,
+    )
+    .await;
+}
+
+async fn wait_for_reason(http: &str, reason: &str) {
+    wait_until(
+        &format!("/health says {reason:?}"),
+        WAIT_TIMEOUT,
+        async || {
+            let Ok(response) = client().get(format!("http://{http}/health")).send().await else {
+                return false;
+            };
+            response.status() == 503 && response.text().await.unwrap().contains(reason)
+        },
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn streams_fail_over_and_only_the_group_of_a_dead_rank_restarts() {
+    let groups = Groups::new().await;
+    let [a0, a1, b0, b1] = groups.start(["a0", "a1", "b0", "b1"]).await;
+    groups.wait_for_workers(2, &[&a0, &b0]).await;
+
+    for (victim, total) in [(&a1, 3), (&b0, 4)] {
+        let streams = groups.hold_streams(&[&a0, &b0]).await;
+        kill_process(groups.rank_pid(victim), Signal::KILL).unwrap();
+        groups.finish(streams).await;
+        groups.wait_for_workers(total, &[&a0, &b0]).await;
+    }
+
+    let streams = groups.hold_streams(&[&a0, &b0]).await;
+    a1.signal("KILL").await;
+    groups.finish(streams).await;
+    wait_for_reason(&a0.http, "waiting for rank 1 of 2").await;
+
+    let engines = groups.engines();
+    let pairs = engines
+        .iter()
+        .map(|(leader, follower, _)| format!("{leader}+{follower}"));
+    assert_eq!(
+        pairs.sorted().collect_vec(),
+        ["a0+a1", "a0+a1", "b0+b1", "b0+b1"]
+    );
+    assert!(engines.iter().all_unique(), "a rendezvous port was reused");
+    assert_eq!(
+        b1.metric("starling_actor_restarts_total", "engine-process")
+            .await,
+        1.0
+    );
+}
+
+#[tokio::test]
+async fn standby_replaces_a_frozen_leader() {
+    let groups = Groups::new().await;
+    let [a1, a2] = groups.start(["a1", "a2"]).await;
+    let http = free_address().to_string();
+    let standby = groups.launch("a0", &http, "");
+    wait_for_reason(&http, "standby").await;
+
+    a1.signal("STOP").await;
+    let a0 = standby.ready().await;
+    a1.signal("CONT").await;
+
+    wait_for_reason(&a1.http, "standby").await;
+    groups.wait_for_workers(2, &[&a0]).await;
+    assert_eq!(groups.engines()[1].1, a2.name);
+    let (status, body) = groups
+        .gateway
+        .chat(&fixed_length_request(MODEL, "Hi", 2))
+        .await;
+    assert_eq!(status, 200, "{body}");
+}
+
+#[tokio::test]
+async fn stopping_a_follower_drains_the_leader_until_a_replacement_joins() {
+    let groups = Groups::new().await;
+    let [leader, mut follower] = groups.start(["a1", "a2"]).await;
+    groups.wait_for_workers(1, &[&leader]).await;
+    let streams = groups.hold_streams(&[&leader]).await;
+
+    follower.signal("TERM").await;
+    groups.wait_for_workers(1, &[]).await;
+    wait_for_reason(&leader.http, "rank 0 of 2, draining").await;
+    groups.finish(streams).await;
+    let status = tokio::time::timeout(WAIT_TIMEOUT, follower.child.wait()).await;
+    assert!(status.unwrap().unwrap().success());
+
+    let _other_flags = groups.launch("a3", "127.0.0.1:0", "--max-model-len 64");
+    let reason = "waiting for rank 1 of 2; node a3 differs in its engine flags";
+    wait_for_reason(&leader.http, reason).await;
+
+    let _replacement = groups.start(["a0"]).await;
+    groups.wait_for_workers(2, &[&leader]).await;
+    let (status, body) = groups
+        .gateway
+        .chat(&fixed_length_request(MODEL, "Hi", 2))
+        .await;
+    assert_eq!(status, 200, "{body}");
+
+    let key = groups.cluster.key_path();
+    let target = [
+        "--node",
+        &groups.gateway.address,
+        "--key-file",
+        key.to_str().unwrap(),
+    ];
+    let drain = groups
+        .cluster
+        .run(&[&["drain", "a0/0"][..], &target].concat())
+        .await;
+    assert!(drain.status.success(), "{drain:?}");
+    groups.wait_for_workers(2, &[]).await;
+}
