@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
+import leader_worker_set
 from control_plane import CommandError, Namespace
-from harness import Cluster, Node, wait_until
+from harness import ROOT, Cluster, Node, model_dir, wait_until
 
 MODEL = "org/model:8b"
 POOL = {"autoscale": True, "model": MODEL, "settings": {"engine": "simulated"}}
@@ -175,6 +176,43 @@ def test_planner_adds_each_worker_to_the_deployment_of_its_role(release: Release
     release.start_workers(2)
     release.start_workers(3)
     assert [release.replicas(pool) for pool in pools] == [1, 2]
+
+
+def test_planner_scales_a_leader_worker_set_by_whole_groups(release: Release) -> None:
+    namespace = release.namespace
+    engine = [str(ROOT / "tests/system/support/fake_vllm.py"), "serve", str(model_dir())]
+    pool = {**POOL, "groupSize": 2, "settings": {"engine": "vllm"}, "engine": {"command": engine}}
+    leader_worker_set.install_definition(namespace)
+    release.install({"pool": pool})
+    namespace.kubectl("scale", "leaderworkerset/starling-pool", "--replicas=3")
+
+    for pod in leader_worker_set.create_pods(namespace, "starling-pool"):
+        name = pod["metadata"]["name"]
+        prefixes = ("--name", "--role", "--served", "--engine")
+        arguments = [flag for flag in leader_worker_set.arguments(pod) if flag.startswith(prefixes)]
+        env = {"HOME": str(release.cluster.dir), "NODE": name}
+        release.workers[name] = release.cluster.join(
+            release.gateway, *arguments, "--", *engine, env=env, wait=False
+        )
+    release.cluster.wait_ready()
+
+    def replicas() -> int:
+        return int(namespace.get("leaderworkerset", "starling-pool")["spec"]["replicas"])
+
+    router = release.start_router()
+    for last in (2, 1):
+        wait_until(lambda last=last: replicas() == last, "the lower count")
+        leader = f"starling-pool-{last}"
+        assert release.draining() == {leader}
+        for name in (leader, f"{leader}-1"):
+            namespace.kubectl("delete", "pod", name)
+            release.stop_worker(name)
+    assert router.terminate() == 0
+
+    release.install({"pool": pool}, minReplicas=2)
+    assert replicas() == 1
+    release.start_router()
+    wait_until(lambda: replicas() == 2, "one more group")
 
 
 def test_next_leader_deletes_the_pod_that_a_dead_leader_drained(release: Release) -> None:

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+import leader_worker_set
 from control_plane import CHART, TOOLS, CommandError, Namespace, run
 from harness import wait_until
 
@@ -68,6 +69,29 @@ def test_example_pods_are_admitted_and_have_one_disruption_budget(
     assert sorted(covered) == sorted(pod["metadata"]["name"] for pod in pods)
 
 
+def test_multi_node_example_gives_each_pod_its_group_and_rank(namespace: Namespace) -> None:
+    run(TOOLS / "helm", "lint", "--strict", CHART, f"--values={CHART}/examples/multi-node.yaml")
+    leader_worker_set.install_definition(namespace)
+    namespace.install(example="multi-node")
+    pods = leader_worker_set.create_pods(namespace, "starling-deepseek")
+
+    prefix = "--engine-group"
+    assert [
+        [flag for flag in leader_worker_set.arguments(pod) if flag.startswith(prefix)]
+        for pod in pods
+    ] == [
+        [f"{prefix}=starling-deepseek-{group}", f"{prefix}-rank={rank}", f"{prefix}-size=2"]
+        for group in range(2)
+        for rank in range(2)
+    ]
+
+    policy = namespace.get("networkpolicy", "starling-deepseek")["spec"]
+    [[source]] = [rule["from"] for rule in policy["ingress"] if "ports" not in rule]
+    everything = namespace.get("pods")["items"]
+    for selector in (policy["podSelector"], source["podSelector"]):
+        assert len(select(selector["matchLabels"], everything)) == len(pods)
+
+
 def test_upgrade_keeps_generated_keys(namespace: Namespace) -> None:
     def read_keys() -> list[Any]:
         secrets = namespace.get("secrets", "starling-cluster-key", "starling-api-keys")
@@ -109,6 +133,7 @@ def test_service_monitor_scrapes_each_pod_once(namespace: Namespace) -> None:
         ({"workers": {"a": {"role": "encode"}}}, "/workers/a/role"),
         ({"workers": {"router": {}}}, "router"),
         ({"workers": {"a" * 23: {}}}, "shorten the release or pool name"),
+        ({"workers": {"a": {"groupSize": 2}}}, "requires engine.command"),
         ({"settings": {"bind": "0.0.0.0:1"}}, "the chart sets --bind"),
         ({"serviceMonitor": {"enabled": True}}, "networkPolicy.monitoring"),
     ],

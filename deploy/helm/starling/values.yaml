@@ -41,6 +41,7 @@ podDefaults:
   # Of the PodDisruptionBudget; null omits the budget.
   maxUnavailable: 1
   # Of the Deployment. By default an update adds a pod before it removes one, which needs a spare GPU.
+  # With groupSize, the LeaderWorkerSet's rolloutStrategy.
   strategy: {}
   env: []
   envFrom: []
@@ -95,6 +96,8 @@ workers: {}
 
 workerDefaults:
   replicas: 1
+  # Pods per replica, for an engine that spans machines. More than 1 needs the LeaderWorkerSet controller.
+  groupSize: 1
   # Lets the planner set the number of replicas; see `autoscaling`. Requires `model`.
   autoscale: false
   # both (aggregated), prefill or decode.

@@ -7,6 +7,11 @@
 {{ include "starling.fullname" .root }}-{{ .name }}
 {{- end }}
 
+{{/* Not empty if the values are those of a pool whose engines span several pods. */}}
+{{- define "starling.spansPods" -}}
+{{- if gt (int .groupSize) 1 }}true{{ end -}}
+{{- end }}
+
 {{- define "starling.image" -}}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}

@@ -1,11 +1,12 @@
-{{/* A YAML map from the name of each autoscaled Deployment to its item in --planner-deployments. */}}
+{{/* A YAML map from the name of each autoscaled workload to its item in --planner-deployments. */}}
 {{- define "starling.autoscaledPools" -}}
 {{- range $name, $pool := .Values.workers }}
 {{- $values := mergeOverwrite (deepCopy $.Values.workerDefaults) (deepCopy $pool) }}
 {{- if $values.autoscale }}
 {{- $deployment := include "starling.workloadName" (dict "root" $ "name" $name) }}
 {{- $model := required (printf "workers.%s.autoscale requires workers.%s.model" $name $name) $values.model }}
-{{ $deployment }}: {{ printf "%s:%s=%s" $deployment $values.role $model | quote }}
+{{- $prefix := empty (include "starling.spansPods" $values) | ternary "" "lws/" }}
+{{ $deployment }}: {{ printf "%s%s:%s=%s" $prefix $deployment $values.role $model | quote }}
 {{- end }}
 {{- end }}
 {{- end }}

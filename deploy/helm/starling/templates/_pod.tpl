@@ -24,6 +24,14 @@
 {{- $_ := set $flags "served-model-name" . }}
 {{- end }}
 {{- end }}
+{{- if include "starling.spansPods" .values }}
+{{- if not .values.engine.command }}
+{{- fail (printf "groupSize of %s requires engine.command" .name) }}
+{{- end }}
+{{- $_ := set $flags "engine-group" (printf "%s-$(GROUP_INDEX)" .name) }}
+{{- $_ := set $flags "engine-group-size" .values.groupSize }}
+{{- $_ := set $flags "engine-group-rank" "$(GROUP_RANK)" }}
+{{- end }}
 {{- $settings := mergeOverwrite (deepCopy $chart.settings) .values.settings }}
 {{- range $name, $_ := $flags }}
 {{- if hasKey $settings $name }}
@@ -99,6 +107,10 @@ containers:
     env:
       - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
       - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+      {{- if include "starling.spansPods" $values }}
+      - {name: GROUP_INDEX, valueFrom: {fieldRef: {fieldPath: "metadata.labels['leaderworkerset.sigs.k8s.io/group-index']"}}}
+      - {name: GROUP_RANK, valueFrom: {fieldRef: {fieldPath: "metadata.labels['leaderworkerset.sigs.k8s.io/worker-index']"}}}
+      {{- end }}
       {{- /* STARLING_DATA_DIR also lets `kubectl exec` run admin commands. PyTorch needs USER if the image lacks the user. */}}
       {{- $env := dict "STARLING_DATA_DIR" "/var/lib/starling" }}
       {{- if $isWorker }}

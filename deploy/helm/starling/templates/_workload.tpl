@@ -1,9 +1,9 @@
 {{/*
-A group of identical nodes and its disruption budget. Arguments:
+A set of identical nodes and its disruption budget. Arguments:
   root    the chart's context
   role    gateway, router or worker
   name    the suffix of the workload's name
-  values  the group's values, which override podDefaults
+  values  the set's values, which override podDefaults
 */}}
 {{- define "starling.workload" -}}
 {{- $name := include "starling.workloadName" . }}
@@ -18,7 +18,30 @@ A group of identical nodes and its disruption budget. Arguments:
 {{- $_ := set $selector "starling/pool" .name }}
 {{- end }}
 {{- $labels := merge (include "starling.labels" .root | fromYaml) $selector }}
+{{- $pod := dict "root" .root "role" .role "name" $name "values" $values "selector" $selector "labels" $labels }}
 ---
+{{- if include "starling.spansPods" $values }}
+apiVersion: leaderworkerset.x-k8s.io/v1
+kind: LeaderWorkerSet
+metadata:
+  name: {{ $name }}
+  labels: {{- toYaml $labels | nindent 4 }}
+spec:
+  {{- if not $values.autoscale }}
+  replicas: {{ $values.replicas }}
+  {{- end }}
+  {{- with $values.strategy }}
+  rolloutStrategy: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  # The leader is not ready until all ranks run.
+  startupPolicy: LeaderCreated
+  leaderWorkerTemplate:
+    size: {{ $values.groupSize }}
+    # The nodes restart their ranks together, which keeps the other pods and their downloaded models.
+    restartPolicy: None
+    workerTemplate:
+      {{- include "starling.podTemplate" $pod | nindent 6 }}
+{{- else }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -36,13 +59,8 @@ spec:
   selector:
     matchLabels: {{- toYaml $selector | nindent 6 }}
   template:
-    metadata:
-      labels: {{- merge (dict) $labels $values.podLabels | toYaml | nindent 8 }}
-      {{- with $values.podAnnotations }}
-      annotations: {{- toYaml . | nindent 8 }}
-      {{- end }}
-    spec:
-      {{- include "starling.podSpec" (dict "root" .root "role" .role "values" $values "selector" $selector) | nindent 6 }}
+    {{- include "starling.podTemplate" $pod | nindent 4 }}
+{{- end }}
 {{- if not (kindIs "invalid" $values.maxUnavailable) }}
 ---
 apiVersion: policy/v1
@@ -56,4 +74,14 @@ spec:
   selector:
     matchLabels: {{- toYaml $selector | nindent 6 }}
 {{- end }}
+{{- end }}
+
+{{- define "starling.podTemplate" -}}
+metadata:
+  labels: {{- merge (dict) .labels .values.podLabels | toYaml | nindent 4 }}
+  {{- with .values.podAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  {{- include "starling.podSpec" . | nindent 2 }}
 {{- end }}

@@ -51,4 +51,24 @@ spec:
       {{- with .Values.networkPolicy.clients }}
       from: {{- toYaml . | nindent 8 }}
       {{- end }}
+{{- range $name, $pool := .Values.workers }}
+{{- if include "starling.spansPods" (mergeOverwrite (deepCopy $.Values.workerDefaults) (deepCopy $pool)) }}
+{{- $selector := merge (include "starling.selectorLabels" $ | fromYaml) (dict "starling/pool" $name) }}
+---
+# The ranks of an engine connect to each other on ports that they choose.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "starling.workloadName" (dict "root" $ "name" $name) }}
+  labels: {{- include "starling.labels" $ | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- toYaml $selector | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {{- toYaml $selector | nindent 14 }}
+{{- end }}
+{{- end }}
 {{- end }}

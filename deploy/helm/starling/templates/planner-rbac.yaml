@@ -15,10 +15,17 @@ metadata:
   name: {{ $name }}
   labels: {{- include "starling.labels" $ | nindent 4 }}
 rules:
+  {{- range $workload, $target := . }}
+  {{- if hasPrefix "lws/" $target }}
+  - apiGroups: [leaderworkerset.x-k8s.io]
+    resources: [leaderworkersets/scale]
+  {{- else }}
   - apiGroups: [apps]
     resources: [deployments/scale]
-    resourceNames: {{ keys . | sortAlpha | toJson }}
+  {{- end }}
+    resourceNames: [{{ $workload }}]
     verbs: [get, patch]
+  {{- end }}
   # The planner deletes the pod that it drained. Pod names are generated, so this rule covers the namespace.
   - apiGroups: [""]
     resources: [pods]
