@@ -12,6 +12,8 @@ use starling_ids::{BlockHash, Incarnation, WorkerId};
 use crate::tier::Tier;
 
 /// A change to the blocks a worker caches on its device or an offload tier.
+///
+/// [Tagged](crate::hash::tag) hashes are not part of a chain, and their parents are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KvEvent {
     /// A chain of blocks was cached on the device.
@@ -49,6 +51,29 @@ pub enum KvEvent {
         /// The offload tier.
         tier: Tier,
     },
+}
+
+impl KvEvent {
+    /// Returns the tier that the event changes.
+    pub fn tier(&self) -> Tier {
+        match self {
+            Self::Stored { .. } | Self::Removed { .. } | Self::Cleared => Tier::Device,
+            Self::OffloadStored { tier, .. }
+            | Self::OffloadRemoved { tier, .. }
+            | Self::OffloadCleared { tier } => *tier,
+        }
+    }
+
+    /// Returns the blocks that the event lists, or `None` if it clears a tier.
+    pub fn blocks_mut(&mut self) -> Option<&mut Vec<BlockHash>> {
+        match self {
+            Self::Stored { blocks, .. }
+            | Self::Removed { blocks }
+            | Self::OffloadStored { blocks, .. }
+            | Self::OffloadRemoved { blocks, .. } => Some(blocks),
+            Self::Cleared | Self::OffloadCleared { .. } => None,
+        }
+    }
 }
 
 /// Consecutive events from one worker. The next batch starts at `seq + events.len()`.

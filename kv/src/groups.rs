@@ -10,13 +10,8 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use starling_ids::BlockHash;
 
+use crate::hash::tag::HashTag;
 use crate::hash::{HashSeed, block_hash};
-
-/// Bits of a hash that mark a sparse block. Tables and digests use the two ends of a hash.
-const TAG_MASK: u128 = 0xffff_ffff << TAG_SHIFT;
-const TAG_SHIFT: u32 = 64;
-const FIRST_PART_TAG: u128 = 0x5ba2_5e00 << TAG_SHIFT;
-const LATER_PART_TAG: u128 = 0x5ba2_5e01 << TAG_SHIFT;
 
 /// What the layers of a sparse group keep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -64,23 +59,25 @@ impl SparseGroup {
         let fields = [window, self.block_size.get(), offset, part];
         let hash = block_hash(HashSeed(parent.0), None, &fields);
 
-        let tag = match part {
-            0 => FIRST_PART_TAG,
-            _ => LATER_PART_TAG,
-        };
-        BlockHash(hash.0 & !TAG_MASK | tag)
+        match part {
+            0 => HashTag::FirstPart.apply(hash),
+            _ => HashTag::LaterPart.apply(hash),
+        }
     }
 }
 
 /// Returns whether `hash` names a part of a sparse block. This is also true of one in 2³¹ other hashes.
 pub fn is_sparse(hash: BlockHash) -> bool {
-    matches!(hash.0 & TAG_MASK, FIRST_PART_TAG | LATER_PART_TAG)
+    matches!(
+        HashTag::of(hash),
+        Some(HashTag::FirstPart | HashTag::LaterPart)
+    )
 }
 
 /// Returns whether `hash` names a part of a sparse block other than the first. Parts are stored
 /// and evicted together, so routers track only the first.
 pub fn is_later_part(hash: BlockHash) -> bool {
-    hash.0 & TAG_MASK == LATER_PART_TAG
+    HashTag::of(hash) == Some(HashTag::LaterPart)
 }
 
 /// One part of a sparse block.
@@ -111,6 +108,21 @@ impl CacheGroups {
             block_size,
             sparse: Vec::new(),
         }
+    }
+
+    /// Returns whether the model has sparse groups and a valid block size.
+    pub fn is_hybrid(&self) -> bool {
+        !self.sparse.is_empty() && self.block_size > 0
+    }
+
+    /// Returns these groups as routers see them, with only the first part of each block.
+    #[must_use]
+    pub fn first_parts(&self) -> Self {
+        let mut groups = self.clone();
+        for group in &mut groups.sparse {
+            group.num_parts = 1;
+        }
+        groups
     }
 
     /// Lists the parts of block `index` of `group`, which must start before `num_tokens`.
@@ -176,14 +188,13 @@ impl CacheGroups {
         mut is_cached: impl FnMut(BlockHash) -> bool,
     ) -> usize {
         let mut hit = num_tokens;
-        // The last part is the most likely to be missing.
-        while hit > 0
-            && !self
-                .checkpoint(hashes, hit)
-                .rev()
-                .all(|part| is_cached(part.hash))
+        // The last part is the most likely to be missing. Every position between its end and `hit`
+        // needs that part too.
+        while let Some(missing) = self
+            .checkpoint(hashes, hit)
+            .rfind(|part| !is_cached(part.hash))
         {
-            hit = (hit - 1) / self.block_size * self.block_size;
+            hit = missing.parent_index * self.block_size;
         }
         hit
     }

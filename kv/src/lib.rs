@@ -10,4 +10,5 @@ pub mod index;
 pub mod layout;
 pub mod offload;
 pub mod pool;
+pub mod tagged_index;
 mod tier;

@@ -1,10 +1,13 @@
 """KV-aware routing for a model with several KV cache groups, from a real vLLM server's events."""
 
+from typing import ClassVar
+
 import pytest
 
 from harness import Cluster, wait_until
-from harness.kv_connector import random_prompt
-from harness.tiny_models import TinyGptOss
+from harness.hit_prediction import check_predictions, run_mixed_requests
+from harness.kv_connector import connector_flags, random_prompt
+from harness.tiny_models import TinyGemma4, TinyGptOss, TinyNemotronH, TinyQwen35
 
 NUM_PROMPTS = 16
 # Several windows long, so that the sliding-window group retains only some of the blocks.
@@ -42,3 +45,46 @@ def test_repeated_prompt_is_routed_to_its_cache(cluster: Cluster) -> None:
     hits = [gateway.complete(prompt, max_tokens=1).cached_tokens for prompt in prompts]
     assert hits == [num_cached] * NUM_PROMPTS
     assert num_lost_events() == 0
+
+
+class TinyGemma4SmallWindowBlocks(TinyGemma4):
+    """Events do not tell the positions of the window blocks that end within a full block."""
+
+    block_size = 64
+    config: ClassVar = TinyGemma4.config | {"head_dim": 64, "global_head_dim": 32}
+    model_flags: ClassVar = ["--block-size", "32"]
+
+
+MODELS = {
+    "gpt_oss": TinyGptOss,
+    "gemma4": TinyGemma4,
+    "gemma4_small_window_blocks": TinyGemma4SmallWindowBlocks,
+    "qwen3_5": TinyQwen35,
+    "nemotron_h": TinyNemotronH,
+}
+
+
+@pytest.mark.vllm
+@pytest.mark.parametrize("tiers", ["device", "connector"])
+@pytest.mark.parametrize("name", MODELS)
+def test_predicted_hits_equal_cached_tokens(
+    cluster: Cluster, name: str, tiers: str, release: str, pytestconfig: pytest.Config
+) -> None:
+    model = MODELS[name]
+    # The device holds only a few prompts, so that evictions matter.
+    engine_flags = ["--max-model-len", 1024, "--num-gpu-blocks-override", 4800 // model.block_size]
+    node_flags: list[object] = []
+    if tiers == "connector":
+        socket = cluster.dir / "connector.sock"
+        engine_flags += connector_flags(socket)
+        node_flags += ["--kv-connector-socket", socket]
+    engine = cluster.start(model.on_release(release), *engine_flags)
+    node = cluster.up(*engine.node_flags, *node_flags)
+
+    is_recorded = tiers == "device" and pytestconfig.getoption("--record")
+    outcomes = run_mixed_requests(node, engine, name if is_recorded else None)
+
+    check_predictions(outcomes)
+    assert any(outcome.offloaded_tokens for outcome in outcomes) == (tiers == "connector")
+    assert node.metric("starling_engine_events_lost_total") == 0
+    assert node.metric("starling_index_repairs_total") == 0

@@ -177,6 +177,14 @@ fn worker_events() {
             "heartbeat_age_ms": 6, "admitted": 7,
             "transfer_rate": {"block_bytes": 8, "bytes_per_ms": 9.5}, "tiers": tier_rates(),
         }},
+        "hybrid_load": {"Load": {
+            "worker": worker(1), "incarnation": 2, "draining": false, "load": load, "rates": null,
+            "heartbeat_age_ms": 3, "admitted": 4, "transfer_rate": null, "tiers": null,
+            "cache_groups": {"block_size": 5, "sparse": [
+                {"kind": {"sliding_window": 6}, "block_size": 7, "num_parts": 8},
+                {"kind": "recurrent", "block_size": 9, "num_parts": 10},
+            ]},
+        }},
         "digests": {"Digests": {
             "worker": worker(1), "incarnation": 2, "seq": 3, "tier": "Host", "digests": [4],
         }},

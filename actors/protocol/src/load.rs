@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use starling_ids::{Incarnation, WorkerId};
+use starling_kv::groups::CacheGroups;
 
 use crate::disagg::KvTransferRate;
 
@@ -120,6 +121,9 @@ pub struct LoadReport {
     pub transfer_rate: Option<KvTransferRate>,
     /// Offload tier read times; `None` without offloading.
     pub tiers: Option<TierRates>,
+    /// The cache groups of a hybrid model; `None` for a dense one, or until the engine shows them.
+    #[serde(default)]
+    pub cache_groups: Option<CacheGroups>,
 }
 
 impl LoadReport {
@@ -130,6 +134,7 @@ impl LoadReport {
         let previous_tokens = previous.load.prefill_tokens;
         let token_delta = self.load.prefill_tokens.abs_diff(previous_tokens);
         self.draining != previous.draining
+            || self.cache_groups != previous.cache_groups
             || (sequences(self) == 0) != (sequences(previous) == 0)
             || sequences(self).abs_diff(sequences(previous)) * 4 > sequences(previous)
             || token_delta * 4 > previous_tokens.max(256)
@@ -160,6 +165,7 @@ mod tests {
             admitted: 0,
             transfer_rate: None,
             tiers: None,
+            cache_groups: None,
         }
     }
 

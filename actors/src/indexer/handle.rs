@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use starling_ids::{BlockHash, Incarnation, WorkerId};
 use starling_kv::index::{CacheOwner, IndexLimits, Overlap, PrefixIndex};
+use starling_kv::tagged_index::TaggedIndex;
 use starling_protocol::load::LoadReport;
 use starling_router::request::SchedulingRequest;
 use tokio::sync::watch;
@@ -76,6 +77,7 @@ pub struct IndexHandle {
     clock: fn() -> Instant,
     created_at: Instant,
     pub(crate) index: PrefixIndex,
+    pub(super) tagged: TaggedIndex,
     pub(super) statuses: watch::Sender<HashMap<WorkerId, PublishedStatus>>,
     /// Coalescing queue from the indexer to the router: the workers whose latest load report is
     /// unread.
@@ -96,6 +98,7 @@ impl IndexHandle {
             clock,
             created_at: clock(),
             index: PrefixIndex::new(IndexLimits::default()),
+            tagged: TaggedIndex::default(),
             statuses: watch::Sender::default(),
             unread_reports: Mutex::default(),
             indexer: Arc::default(),
@@ -173,10 +176,9 @@ impl IndexHandle {
 
     /// Returns the caches that hold a prefix of `chain`, a prompt's block hashes, with the length
     /// of each match.
-    pub(crate) fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap> {
-        let mut overlaps = Vec::new();
-        self.index.overlaps(chain, &mut overlaps);
-        overlaps
+    pub(crate) fn overlaps(&self, chain: &[BlockHash], prompt_tokens: u32) -> Vec<Overlap> {
+        self.tagged
+            .overlaps(&self.index, chain, prompt_tokens as usize)
     }
 
     pub(crate) fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {

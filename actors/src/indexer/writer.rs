@@ -4,7 +4,8 @@
 //! sequence gap is repaired by replaying the missing range, or by a new snapshot if replay fails.
 //! To detect any remaining drift, workers group their block hashes into buckets and periodically
 //! send a digest of each. Only the buckets that differ are resynced. Snapshots and buckets may span
-//! several messages, called parts.
+//! several messages, called parts. Blocks with tagged hashes go to a separate index, and are
+//! recovered in the same ways.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use itertools::Itertools;
 use starling_ids::{BlockHash, Incarnation, WorkerId};
 use starling_kv::events::{EventBatch, EventCursor, KvEvent, WrongIncarnation};
+use starling_kv::hash::tag::is_tagged;
 use starling_kv::index::{BucketContents, CacheId, IndexError, IndexLimits, Tier};
 use starling_metrics::Metric;
 use starling_protocol::load::LoadReport;
@@ -77,6 +79,7 @@ impl IndexWriter {
     pub(crate) fn new(handle: Arc<IndexHandle>) -> Self {
         handle.statuses.send_modify(HashMap::clear);
         handle.index.clear();
+        handle.tagged.clear();
         let writer = Self {
             handle,
             workers: HashMap::new(),
@@ -94,6 +97,7 @@ impl IndexWriter {
         approximate: bool,
     ) -> Result<SubscriptionToken, IndexError> {
         self.handle.index.add_worker(worker.clone(), incarnation)?;
+        self.handle.tagged.remove_worker(worker);
         self.last_token.0 += 1;
         let tracked = TrackedWorker {
             token: self.last_token,
@@ -131,6 +135,7 @@ impl IndexWriter {
             statuses.remove(worker);
         });
         self.handle.index.remove_worker(worker);
+        self.handle.tagged.remove_worker(worker);
         self.update_gauge();
     }
 
@@ -211,7 +216,7 @@ impl IndexWriter {
             return Ok(());
         }
 
-        let blocks = std::mem::take(&mut tracked.snapshot_parts);
+        let mut blocks = std::mem::take(&mut tracked.snapshot_parts);
         let had_estimate = tracked.approx_index.take().is_some();
         let mut cursor = EventCursor::new(tracked.incarnation);
         cursor.finish_resync(part.incarnation, part.seq)?;
@@ -222,6 +227,12 @@ impl IndexWriter {
             // The engine may have restarted with an empty cache.
             self.apply_approximate(worker, part.incarnation, &KvEvent::Cleared);
             self.publish(worker, |status| status.next_expiry = None);
+        }
+
+        for (tier, blocks) in Tier::ALL.into_iter().zip(&mut blocks) {
+            let tagged = blocks.extract_if(.., |(_, hash)| is_tagged(*hash));
+            let tagged: Vec<_> = tagged.map(|(_, hash)| hash).collect();
+            self.handle.tagged.replace(worker, tier, None, &tagged);
         }
 
         let index = &self.handle.index;
@@ -252,12 +263,15 @@ impl IndexWriter {
         let expected = cursor.next_seq();
         let actual = batch.seq;
         let incarnation = batch.incarnation;
-        let ready = cursor.accept(batch)?;
+        let mut ready = cursor.accept(batch)?;
         if ready.resync {
             return Err(ApplyError::Gap { expected, actual });
         }
-        for event in &ready.events {
-            self.handle.index.apply(worker, incarnation, event)?;
+        for event in &mut ready.events {
+            self.handle.tagged.extract(worker, event);
+            if event.blocks_mut().is_none_or(|blocks| !blocks.is_empty()) {
+                self.handle.index.apply(worker, incarnation, event)?;
+            }
         }
         metrics::counter!(Metric::IndexEvents.name()).increment(ready.events.len() as u64);
         self.update_gauge();
@@ -287,14 +301,16 @@ impl IndexWriter {
 
         // A full index evicts blocks, so its digests are expected to differ. Resyncing those blocks
         // would only evict others.
-        let is_full =
-            self.handle.index.num_entries() >= IndexLimits::default().max_entries / 100 * 99;
+        let is_full = self.handle.index.num_entries()
+            >= IndexLimits::default().max_entries / 100 * 99
+            || self.handle.tagged.is_full();
         if reported.incarnation != incarnation || reported.seq != next_seq || is_full {
             return Ok(None);
         }
 
         let tier = reported.tier;
-        let indexed = self.handle.index.digests(worker, CacheId { rank: 0, tier });
+        let mut indexed = self.handle.index.digests(worker, CacheId { rank: 0, tier });
+        self.handle.tagged.add_digests(worker, tier, &mut indexed);
         let buckets = std::iter::zip(indexed.buckets(), &reported.digests)
             .positions(|(indexed, reported)| indexed != reported)
             .fold(0, |mask, bucket| mask | 1u64 << bucket);
@@ -323,13 +339,19 @@ impl IndexWriter {
             return Ok(());
         }
 
-        let blocks = std::mem::take(&mut tracked.bucket_blocks);
+        let bucket = usize::from(part.bucket);
+        let mut blocks = std::mem::take(&mut tracked.bucket_blocks);
+        let tagged: Vec<_> = blocks.extract_if(.., |hash| is_tagged(*hash)).collect();
+        self.handle
+            .tagged
+            .replace(worker, part.tier, Some(bucket), &tagged);
+
         let cache = CacheId {
             rank: 0,
             tier: part.tier,
         };
         let contents = BucketContents {
-            bucket: usize::from(part.bucket),
+            bucket,
             blocks: &blocks,
         };
         self.handle
@@ -411,6 +433,9 @@ impl IndexWriter {
         report: LoadReport,
     ) -> Result<(), ApplyError> {
         self.worker_mut(worker, token)?;
+        let groups = report.cache_groups.as_ref();
+        self.handle.tagged.set_groups(worker, groups);
+
         let now = self.handle.now();
         self.publish(worker, |status| {
             status.last_event_at = Some(now);

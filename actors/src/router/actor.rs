@@ -305,8 +305,8 @@ impl Drop for ShardState {
 }
 
 impl CacheIndex for IndexHandle {
-    fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap> {
-        Self::overlaps(self, chain)
+    fn overlaps(&self, chain: &[BlockHash], prompt_tokens: u32) -> Vec<Overlap> {
+        Self::overlaps(self, chain, prompt_tokens)
     }
 
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {

@@ -114,7 +114,7 @@ impl ShardHandle {
         };
 
         let spans = RouteSpans::start(&context);
-        let overlaps = self.index.overlaps(&request.hashes);
+        let overlaps = self.index.overlaps(&request.hashes, request.prompt_tokens);
         let snapshot = self.catalog_cache.mesh().snapshot();
         let origin = snapshot.node(&incoming.peer);
 

@@ -265,5 +265,6 @@ fn initial_load_report(worker: &WorkerContext) -> LoadReport {
         admitted: 0,
         transfer_rate: None,
         tiers: None,
+        cache_groups: None,
     }
 }

@@ -6,6 +6,7 @@
 //! `vllm/distributed/kv_events.py` and `sglang/srt/disaggregation/kv_events.py`.
 
 use std::fmt;
+use std::num::NonZeroU32;
 
 use serde::de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -13,6 +14,8 @@ use starling_ids::TokenId;
 use twox_hash::XxHash3_128;
 
 use super::dynamic_value::DynamicValue;
+use super::medium::Medium;
+use crate::groups::{SparseGroup, SparseKind};
 
 /// Maximum payload size, far above what one engine step produces.
 pub const MAX_PAYLOAD_BYTES: usize = 16 << 20;
@@ -40,10 +43,11 @@ pub struct StoredBlocks {
     pub hashes: Vec<EngineHash>,
     /// Parent of the first block; `None` at the start of a sequence.
     pub parent: Option<EngineHash>,
-    /// Token IDs, `hashes.len() * block_size` in total for a full-attention group. Other groups
-    /// list the tokens of the whole range, but only the hashes of the blocks that they retain.
+    /// Token IDs, `hashes.len() * block_size` in total for a full-attention group on the device.
+    /// Other groups list the tokens of the whole range, but only the hashes of the blocks that they
+    /// retain. Offload tiers may list none.
     pub tokens: Vec<TokenId>,
-    /// Tokens per block, from 1 to [`MAX_BLOCK_SIZE`].
+    /// Tokens per block, from 1 to [`MAX_BLOCK_SIZE`]. Offload tiers may report 0.
     pub block_size: usize,
     /// LoRA adapter name, or `Err` if the engine reported only a numeric ID.
     pub adapter: Result<Option<String>, UnnamedAdapter>,
@@ -57,13 +61,37 @@ pub struct StoredBlocks {
     pub group: Option<u32>,
     /// KV cache kind of the group, such as `full_attention` or `sliding_window`.
     pub kind: Option<String>,
+    /// The group's attention window in tokens, if it has one.
+    pub sliding_window: Option<u32>,
+    /// Whether the storage is remote from the engine, and hence shared with others.
+    pub is_remote: bool,
 }
 
 impl StoredBlocks {
-    /// Returns whether the event's group retains every block. The other groups are ignored.
+    /// Returns whether the event's group retains every block.
     pub(super) fn is_full_attention(&self) -> bool {
         let kind = self.kind.as_deref();
         kind.is_none_or(|kind| FULL_ATTENTION_KINDS.contains(&kind))
+    }
+
+    /// Describes the event's group if it is a sliding window or a recurrent state.
+    pub(super) fn sparse_group(&self) -> Option<SparseGroup> {
+        let kind = match self.kind.as_deref()? {
+            "sliding_window" | "sliding_window_mla" => {
+                SparseKind::SlidingWindow(NonZeroU32::new(self.sliding_window?)?)
+            }
+            "mamba" => SparseKind::Recurrent,
+            _ => return None,
+        };
+        Some(SparseGroup {
+            kind,
+            block_size: NonZeroU32::new(self.block_size.try_into().ok()?)?,
+            num_parts: 1,
+        })
+    }
+
+    pub(super) fn medium(&self) -> Option<Medium> {
+        Medium::parse(self.medium.as_deref(), self.is_remote)
     }
 }
 
@@ -80,6 +108,14 @@ pub struct RemovedBlocks {
     pub medium: Option<String>,
     /// KV cache group index.
     pub group: Option<u32>,
+    /// See [`StoredBlocks::is_remote`].
+    pub is_remote: bool,
+}
+
+impl RemovedBlocks {
+    pub(super) fn medium(&self) -> Option<Medium> {
+        Medium::parse(self.medium.as_deref(), self.is_remote)
+    }
 }
 
 /// A KV event as published by an engine.
@@ -91,7 +127,7 @@ pub enum EngineEvent {
     Removed(RemovedBlocks),
     /// The cache was cleared.
     Cleared,
-    /// An unknown event type, or a store that does not describe its blocks.
+    /// An unknown event type.
     Other,
 }
 
@@ -131,7 +167,8 @@ pub enum EventDecodeError {
 /// Decodes a message's payload (its third frame).
 ///
 /// # Errors
-/// Fails if the payload is oversized or malformed, or a full-attention event is inconsistent.
+/// Fails if the payload is oversized or malformed, or a full-attention event of the device is
+/// inconsistent.
 pub fn decode(payload: &[u8]) -> Result<EngineBatch, EventDecodeError> {
     if payload.len() > MAX_PAYLOAD_BYTES {
         return Err(EventDecodeError::TooLong(payload.len()));
@@ -145,6 +182,9 @@ pub fn decode(payload: &[u8]) -> Result<EngineBatch, EventDecodeError> {
             EngineEvent::Stored(stored) if stored.is_full_attention() => stored,
             _ => continue,
         };
+        if stored.medium() != Some(Medium::Device) {
+            continue;
+        }
 
         let block_size = stored.block_size;
         let blocks = stored.hashes.len();
@@ -202,7 +242,7 @@ impl<'de> Deserialize<'de> for EngineBatch {
 }
 
 /// Field order after the type tag in the array encoding.
-const STORED_FIELDS: [&str; 11] = [
+const STORED_FIELDS: [&str; 12] = [
     "block_hashes",
     "parent_block_hash",
     "token_ids",
@@ -214,8 +254,9 @@ const STORED_FIELDS: [&str; 11] = [
     "group_idx",
     "kv_cache_spec_kind",
     "kv_cache_spec_sliding_window",
+    "locality",
 ];
-const REMOVED_FIELDS: [&str; 3] = ["block_hashes", "medium", "group_idx"];
+const REMOVED_FIELDS: [&str; 4] = ["block_hashes", "medium", "group_idx", "locality"];
 
 /// Union of all event fields, buffered because `type` may come last in the map encoding.
 #[derive(Default)]
@@ -231,6 +272,8 @@ struct EventFields {
     medium: Option<String>,
     group: Option<u32>,
     kind: Option<String>,
+    sliding_window: Option<u32>,
+    is_remote: bool,
 }
 
 /// Yields the next field value from either encoding.
@@ -274,6 +317,10 @@ impl EventFields {
             "medium" => self.medium = values.value()?,
             "group_idx" => self.group = values.value()?,
             "kv_cache_spec_kind" => self.kind = values.value()?,
+            "kv_cache_spec_sliding_window" => self.sliding_window = values.value()?,
+            "locality" => {
+                self.is_remote = values.value::<DynamicValue>()?.as_str() == Some("REMOTE")
+            }
             _ => drop(values.value::<DynamicValue>()?),
         }
         Ok(())
@@ -281,13 +328,12 @@ impl EventFields {
 
     fn into_event(self, kind: &str) -> EngineEvent {
         match kind {
-            // vLLM's offloading connector announces hashes with no size, tokens or cache kind.
-            "BlockStored" if self.block_size == 0 && !self.hashes.is_empty() => EngineEvent::Other,
             "BlockStored" => EngineEvent::Stored(self.into_stored()),
             "BlockRemoved" => EngineEvent::Removed(RemovedBlocks {
                 hashes: self.hashes,
                 medium: self.medium,
                 group: self.group,
+                is_remote: self.is_remote,
             }),
             "AllBlocksCleared" => EngineEvent::Cleared,
             _ => EngineEvent::Other,
@@ -316,6 +362,8 @@ impl EventFields {
             medium: self.medium,
             group: self.group,
             kind: self.kind,
+            sliding_window: self.sliding_window,
+            is_remote: self.is_remote,
         }
     }
 }

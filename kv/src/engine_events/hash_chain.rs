@@ -4,9 +4,9 @@
 
 use starling_ids::{BlockHash, TokenId};
 
+use super::medium::Medium;
 use crate::events::KvEvent;
 use crate::hash::{HashSeed, block_hash};
-use crate::tier::Tier;
 
 /// The value that the next block hash chains from.
 #[derive(Debug, Clone, Copy)]
@@ -42,17 +42,26 @@ pub(super) struct ChainCursor {
     pub(super) pending_tokens: Box<[TokenId]>,
 }
 
+impl ChainCursor {
+    /// Returns the router block that ends exactly here, if any.
+    pub(super) fn last_block(&self) -> Option<BlockHash> {
+        self.parent
+            .block()
+            .filter(|_| self.pending_tokens.is_empty())
+    }
+}
+
 /// Coalesces consecutive router blocks into one store event.
 pub(super) struct StoredEventBuilder {
-    pub(super) tier: Tier,
+    pub(super) medium: Medium,
     parent: Option<BlockHash>,
     blocks: Vec<BlockHash>,
 }
 
 impl StoredEventBuilder {
-    pub(super) fn new(tier: Tier) -> Self {
+    pub(super) fn new(medium: Medium) -> Self {
         Self {
-            tier,
+            medium,
             parent: None,
             blocks: Vec::new(),
         }
@@ -72,18 +81,8 @@ impl StoredEventBuilder {
     }
 
     pub(super) fn flush(&mut self, out: &mut Vec<KvEvent>) {
-        let parent = self.parent;
         let blocks = std::mem::take(&mut self.blocks);
-        if !blocks.is_empty() {
-            out.push(match self.tier {
-                Tier::Device => KvEvent::Stored { parent, blocks },
-                tier => KvEvent::OffloadStored {
-                    tier,
-                    parent,
-                    blocks,
-                },
-            });
-        }
+        self.medium.emit_stored(self.parent, blocks, out);
     }
 }
 

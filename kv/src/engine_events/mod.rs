@@ -6,43 +6,50 @@
 //! several of the other, and a router block counts as cached only while all its engine blocks are.
 //! [`EventSequencer`] orders the incoming messages.
 //!
+//! The blocks of sliding-window and Mamba groups become [sparse blocks](crate::groups). An engine's
+//! own offload tiers become the host and disk tiers, and a store that it shares with other engines
+//! is published on the disk tier under [tagged](crate::hash::tag) hashes.
+//!
 //! Blocks with unknown hash inputs (multimodal data, an unnamed LoRA adapter) are skipped along
 //! with their descendants, so a published hash never aliases other content. At most `max_blocks`
-//! engine blocks are tracked.
+//! full-attention engine blocks are tracked, and about as many sparse ones.
 
 mod decode;
 mod dynamic_value;
+mod extra_keys;
+mod full_blocks;
 mod hash_chain;
-mod medium_and_extra_keys;
+mod medium;
 mod sequencer;
-
-use std::collections::HashMap;
+mod sparse_blocks;
 
 pub use decode::{
     EngineBatch, EngineEvent, EngineHash, EventDecodeError, MAX_BLOCK_SIZE, MAX_PAYLOAD_BYTES,
     RemovedBlocks, StoredBlocks, UnnamedAdapter, decode,
 };
-use hash_chain::{ChainCursor, ChainParent, StoredEventBuilder, advance_cursor};
-use medium_and_extra_keys::{cache_salt, is_hashable, tier_for_medium};
+use extra_keys::{cache_salt, is_hashable};
+use full_blocks::FullBlocks;
+use hash_chain::{ChainCursor, ChainParent, StoredEventBuilder};
+use medium::Medium;
 pub use sequencer::{EventSequencer, MAX_BUFFERED_MESSAGES, MessageSource, SequencerOutput};
-use starling_ids::{BlockHash, TokenId};
+use sparse_blocks::SparseBlocks;
+use starling_ids::BlockHash;
 
 use crate::events::KvEvent;
-use crate::hash::{BuildFoldHasher, HashSeed};
+use crate::groups::CacheGroups;
+use crate::hash::HashSeed;
 use crate::tier::Tier;
-
-const NUM_TIERS: usize = Tier::ALL.len();
 
 /// Cumulative counts of skipped blocks and events, by reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SkipCounts {
     /// Blocks with unknown hash inputs: multimodal data, prompt embeddings or an unnamed adapter.
     pub unhashable: u64,
-    /// Blocks whose parent was skipped or never received.
+    /// Blocks whose parent was skipped or never received, or that are named by an unknown hash.
     pub orphans: u64,
-    /// Blocks outside the first full-attention KV cache group.
+    /// Blocks of a further full-attention group, or of a kind of group that is not understood.
     pub ignored_group: u64,
-    /// Blocks on a medium that maps to no tier, such as `EXTERNAL`.
+    /// Blocks on a medium that maps to no tier.
     pub unknown_medium: u64,
     /// Blocks received while `max_blocks` were already tracked.
     pub over_limit: u64,
@@ -62,22 +69,6 @@ pub struct BlockSizeMismatch {
     pub router_block_size: usize,
 }
 
-#[derive(Debug)]
-struct EngineBlock {
-    parent: Option<EngineHash>,
-    /// Hashing state after this block's last token.
-    end: ChainCursor,
-    /// Router blocks that end in this block.
-    completed_hashes: Box<[BlockHash]>,
-    /// Router blocks that overlap this block but end in a later one.
-    partial_hashes: Vec<BlockHash>,
-    /// Copies per tier. An engine may store the same block more than once.
-    ref_counts: [u32; NUM_TIERS],
-    /// Per tier, whether this block is included in the `router_blocks` reference counts of its
-    /// `completed_hashes`.
-    published: [bool; NUM_TIERS],
-}
-
 /// Converts [`EngineEvent`]s to [`KvEvent`]s.
 #[derive(Debug)]
 pub struct EventTranslator {
@@ -86,12 +77,14 @@ pub struct EventTranslator {
     salt_resolver: Option<fn(&str) -> Option<HashSeed>>,
     block_size: usize,
     max_blocks: usize,
-    /// The tracked KV cache group, set by the first eligible event.
+    /// The tracked full-attention group, set by the first eligible event.
     group: Option<u32>,
-    engine_blocks: HashMap<EngineHash, EngineBlock>,
-    /// Per-tier reference counts of the router blocks reported as stored. If engine blocks are
-    /// larger than router blocks, two that start with the same tokens share a router block.
-    router_blocks: HashMap<BlockHash, [u32; NUM_TIERS], BuildFoldHasher>,
+    full: FullBlocks,
+    sparse: SparseBlocks,
+    /// Whether the engine has served a tenant or an adapter with its own seed.
+    has_scoped_blocks: bool,
+    /// Roughly how many blocks have been offloaded since the offload tiers were last cleared.
+    num_offloaded: usize,
     skipped: SkipCounts,
 }
 
@@ -99,14 +92,17 @@ impl EventTranslator {
     /// Creates a translator for a model's `seed` and `block_size` that tracks at most `max_blocks`
     /// engine blocks.
     pub fn new(seed: HashSeed, block_size: usize, max_blocks: usize) -> Self {
+        let block_size = block_size.max(1);
         Self {
             seed,
             salt_resolver: None,
-            block_size: block_size.max(1),
+            block_size,
             max_blocks,
             group: None,
-            engine_blocks: HashMap::new(),
-            router_blocks: HashMap::default(),
+            full: FullBlocks::new(block_size),
+            sparse: SparseBlocks::new(block_size),
+            has_scoped_blocks: false,
+            num_offloaded: 0,
             skipped: SkipCounts::default(),
         }
     }
@@ -125,302 +121,252 @@ impl EventTranslator {
         self.skipped
     }
 
-    /// Iterates over the router blocks cached on `tier`, in arbitrary order.
+    /// Returns the cache groups that the events have shown so far.
+    pub fn groups(&self) -> &CacheGroups {
+        self.sparse.groups()
+    }
+
+    /// Iterates over the hashes published for `tier`, in arbitrary order.
     pub fn blocks(&self, tier: Tier) -> impl Iterator<Item = BlockHash> + '_ {
-        self.router_blocks
-            .iter()
-            .filter(move |(_, counts)| counts[tier as usize] > 0)
-            .map(|(hash, _)| *hash)
+        let published = self.full.published().chain(self.sparse.published());
+        published
+            .filter(move |(_, medium)| medium.tier() == tier)
+            .map(|(hash, medium)| medium.published_hash(hash))
     }
 
     /// Translates `event` and appends the result to `out`.
     ///
     /// # Errors
-    /// Fails if the tracked group's block size is incompatible with the router's.
+    /// Fails if the device's full-attention block size is incompatible with the router's.
     pub fn apply(
         &mut self,
         event: &EngineEvent,
         out: &mut Vec<KvEvent>,
     ) -> Result<(), BlockSizeMismatch> {
-        match event {
-            EngineEvent::Stored(stored) => self.apply_stored(stored, out)?,
-            EngineEvent::Removed(removed) => self.apply_removed(removed, out),
-            EngineEvent::Cleared => self.clear(out),
-            EngineEvent::Other => self.skipped.unknown_events += 1,
+        self.apply_batch(std::slice::from_ref(event), out)
+    }
+
+    /// Like [`Self::apply`], for the events of one message.
+    pub fn apply_batch(
+        &mut self,
+        events: &[EngineEvent],
+        out: &mut Vec<KvEvent>,
+    ) -> Result<(), BlockSizeMismatch> {
+        // Sparse blocks can precede the full-attention blocks that locate them.
+        for events in events.split_inclusive(|event| matches!(event, EngineEvent::Cleared)) {
+            for event in events {
+                match event {
+                    EngineEvent::Stored(stored) => self.store_full(stored, out)?,
+                    EngineEvent::Removed(removed) => self.remove_full(removed, out),
+                    EngineEvent::Cleared => self.clear(out),
+                    EngineEvent::Other => self.skipped.unknown_events += 1,
+                }
+            }
+            for event in events {
+                match event {
+                    EngineEvent::Stored(stored) => self.store_sparse(stored, out),
+                    EngineEvent::Removed(removed) => self.remove_sparse(removed, out),
+                    EngineEvent::Cleared | EngineEvent::Other => {}
+                }
+            }
+        }
+
+        // Some offload tiers never report evictions, and must not crowd out the device's blocks.
+        let sizes = [
+            self.full.num_engine_blocks(),
+            self.full.num_router_blocks(),
+            self.sparse.len(),
+        ];
+        let is_nearly_full = |size: &usize| *size >= self.max_blocks - self.max_blocks / 8;
+        if sizes.iter().any(is_nearly_full) && self.num_offloaded > self.max_blocks / 4 {
+            self.clear_media(&[Medium::Host, Medium::Disk, Medium::Shared], out);
         }
         Ok(())
     }
 
     /// Drops all tracked blocks and emits a clear event for each non-empty tier.
     pub fn clear(&mut self, out: &mut Vec<KvEvent>) {
+        self.clear_media(&Medium::ALL, out);
+    }
+
+    fn clear_media(&mut self, media: &[Medium], out: &mut Vec<KvEvent>) {
         for tier in Tier::ALL {
-            if self.blocks(tier).next().is_some() {
-                out.push(if tier == Tier::Device {
-                    KvEvent::Cleared
-                } else {
-                    KvEvent::OffloadCleared { tier }
+            let is_cleared = media.iter().any(|medium| medium.tier() == tier);
+            if is_cleared && self.blocks(tier).next().is_some() {
+                out.push(match tier {
+                    Tier::Device => KvEvent::Cleared,
+                    tier => KvEvent::OffloadCleared { tier },
                 });
             }
         }
-        self.engine_blocks.clear();
-        self.router_blocks.clear();
+
+        self.full.clear(media);
+        self.sparse.clear(media);
+        self.num_offloaded = 0;
     }
 
-    fn apply_stored(
+    fn store_full(
         &mut self,
         stored: &StoredBlocks,
         out: &mut Vec<KvEvent>,
     ) -> Result<(), BlockSizeMismatch> {
         let count = stored.hashes.len() as u64;
-        if !self.tracks_group(stored) {
+        let Some(medium) = stored.medium() else {
+            self.skipped.unknown_medium += count;
+            return Ok(());
+        };
+        if medium == Medium::Device {
+            self.sparse.learn_group(stored);
+        } else {
+            let num_router_blocks = stored.tokens.len() / self.block_size;
+            self.num_offloaded += stored.hashes.len().max(num_router_blocks);
+        }
+
+        if self.sparse.find_group(stored.group).is_some() {
+            return Ok(());
+        }
+        if !self.tracks_group(stored, medium) {
             self.skipped.ignored_group += count;
             return Ok(());
         }
 
-        let engine_block_size = stored.block_size;
-        let router_block_size = self.block_size;
-        if engine_block_size == 0
-            || (!engine_block_size.is_multiple_of(router_block_size)
-                && !router_block_size.is_multiple_of(engine_block_size))
-        {
+        let size = stored.block_size;
+        let is_aligned = size > 0
+            && (size.is_multiple_of(self.block_size) || self.block_size.is_multiple_of(size));
+        let has_tokens = is_aligned && stored.tokens.len() / size >= stored.hashes.len();
+
+        let mut chain = StoredEventBuilder::new(medium);
+        if has_tokens {
+            self.store_chain(stored, &mut chain, out);
+        } else if medium == Medium::Device {
             return Err(BlockSizeMismatch {
-                engine_block_size,
-                router_block_size,
+                engine_block_size: size,
+                router_block_size: self.block_size,
             });
-        }
-
-        let Some(tier) = tier_for_medium(stored.medium.as_deref()) else {
-            self.skipped.unknown_medium += count;
-            return Ok(());
-        };
-        let Some(mut cursor) = self.start_cursor(stored) else {
-            return Ok(());
-        };
-
-        let mut parent = stored.parent;
-        let mut chain = StoredEventBuilder::new(tier);
-        let blocks = stored.tokens.chunks_exact(engine_block_size);
-        for (index, (hash, tokens)) in stored.hashes.iter().zip(blocks).enumerate() {
-            let remaining = count - index as u64;
-            if !is_hashable(stored, index) {
-                self.skipped.unhashable += remaining;
-                break;
+        } else {
+            for hash in &stored.hashes {
+                self.skipped.orphans += u64::from(!self.full.acquire_chunk(hash, &mut chain, out));
             }
-            if !self.engine_blocks.contains_key(hash) && self.engine_blocks.len() >= self.max_blocks
-            {
-                self.skipped.over_limit += remaining;
-                break;
-            }
-
-            let chain_parent = cursor.parent;
-            cursor = self.store(*hash, parent, tokens, tier, cursor);
-            self.publish(hash, chain_parent, tokens.len(), &mut chain, out);
-            parent = Some(*hash);
         }
-
         chain.flush(out);
         Ok(())
     }
 
-    /// Returns whether to translate events of this KV cache group. Only the first full-attention
-    /// group seen is tracked.
-    fn tracks_group(&mut self, stored: &StoredBlocks) -> bool {
-        let is_first = |group: u32| *self.group.get_or_insert(group) == group;
-        stored.is_full_attention() && stored.group.is_none_or(is_first)
+    /// Returns whether an event is of the first full-attention group seen on the device. Offload
+    /// tiers may omit a group's kind.
+    fn tracks_group(&mut self, stored: &StoredBlocks, medium: Medium) -> bool {
+        if !stored.is_full_attention() {
+            return false;
+        }
+        if medium == Medium::Device {
+            self.group = self.group.or(stored.group);
+        }
+        stored.group.is_none() || stored.group == self.group
+    }
+
+    /// Stores the blocks of an event that lists their tokens.
+    fn store_chain(
+        &mut self,
+        stored: &StoredBlocks,
+        chain: &mut StoredEventBuilder,
+        out: &mut Vec<KvEvent>,
+    ) {
+        let Some(mut cursor) = self.start_cursor(stored) else {
+            return;
+        };
+        // LMCache reports neither salts nor adapters, so a new block could be any tenant's.
+        let is_scope_unknown = chain.medium != Medium::Device
+            && self.has_scoped_blocks
+            && cache_salt(stored).is_none();
+
+        let mut parent = stored.parent;
+        let blocks = stored.tokens.chunks_exact(stored.block_size);
+        for (index, (hash, tokens)) in stored.hashes.iter().zip(blocks).enumerate() {
+            let remaining = (stored.hashes.len() - index) as u64;
+            let is_new = self.full.end(hash).is_none();
+            if !is_hashable(stored, index) || is_new && is_scope_unknown {
+                self.skipped.unhashable += remaining;
+                return;
+            }
+            if is_new && self.full.num_engine_blocks() >= self.max_blocks {
+                self.skipped.over_limit += remaining;
+                return;
+            }
+
+            cursor = self.full.insert(*hash, parent, tokens, cursor);
+            self.full.acquire(hash, chain, out);
+            parent = Some(*hash);
+        }
     }
 
     /// Returns the hashing state before the event's first block, or counts the blocks as skipped.
     fn start_cursor(&mut self, stored: &StoredBlocks) -> Option<ChainCursor> {
         let count = stored.hashes.len() as u64;
         if let Some(parent) = stored.parent {
-            let block = self.engine_blocks.get(&parent);
-            self.skipped.orphans += if block.is_none() { count } else { 0 };
-            return block.map(|block| block.end.clone());
+            let end = self.full.end(&parent);
+            self.skipped.orphans += if end.is_none() { count } else { 0 };
+            return end.cloned();
         }
-        let Ok(adapter) = &stored.adapter else {
-            self.skipped.unhashable += count;
-            return None;
+
+        let seed = match (&stored.adapter, self.salt_resolver, cache_salt(stored)) {
+            (Err(UnnamedAdapter), ..) => None,
+            (Ok(_), Some(resolve_salt), Some(salt)) => resolve_salt(salt),
+            (Ok(adapter), _, salt) => Some(self.seed.scoped(adapter.as_deref(), salt)),
         };
-        let seed = match (self.salt_resolver, cache_salt(stored)) {
-            (Some(resolve_salt), Some(salt)) => resolve_salt(salt),
-            (_, salt) => Some(self.seed.scoped(adapter.as_deref(), salt)),
-        };
-        let Some(seed) = seed else {
-            self.skipped.unhashable += count;
-            return None;
-        };
+        self.has_scoped_blocks |= seed != Some(self.seed);
+        self.skipped.unhashable += if seed.is_none() { count } else { 0 };
+
         Some(ChainCursor {
-            parent: ChainParent::Seed(seed),
+            parent: ChainParent::Seed(seed?),
             pending_tokens: Box::default(),
         })
     }
 
-    /// Records an engine block on `tier` and returns the hashing state after it.
-    fn store(
-        &mut self,
-        hash: EngineHash,
-        parent: Option<EngineHash>,
-        tokens: &[TokenId],
-        tier: Tier,
-        cursor: ChainCursor,
-    ) -> ChainCursor {
-        if let Some(block) = self.engine_blocks.get_mut(&hash) {
-            block.ref_counts[tier as usize] = block.ref_counts[tier as usize].saturating_add(1);
-            return block.end.clone();
-        }
-
-        let (completed_hashes, end) = advance_cursor(cursor, tokens, self.block_size);
-        for router_hash in &completed_hashes {
-            self.link_partial_blocks(parent, *router_hash, tokens.len());
-        }
-
-        let mut ref_counts = [0; NUM_TIERS];
-        ref_counts[tier as usize] = 1;
-        let block = EngineBlock {
-            parent,
-            end: end.clone(),
-            completed_hashes,
-            partial_hashes: Vec::new(),
-            ref_counts,
-            published: [false; NUM_TIERS],
-        };
-        self.engine_blocks.insert(hash, block);
-        end
-    }
-
-    /// Records `router_hash` in the earlier engine blocks that it overlaps.
-    fn link_partial_blocks(
-        &mut self,
-        mut parent: Option<EngineHash>,
-        router_hash: BlockHash,
-        engine_block_size: usize,
-    ) {
-        for _ in 1..self.block_size / engine_block_size {
-            let Some(block) = parent.and_then(|hash| self.engine_blocks.get_mut(&hash)) else {
-                return;
-            };
-            block.partial_hashes.push(router_hash);
-            parent = block.parent;
-        }
-    }
-
-    /// Adds the router blocks that become fully cached with engine block `hash` to `chain`, the
-    /// store event being built.
-    fn publish(
-        &mut self,
-        hash: &EngineHash,
-        chain_parent: ChainParent,
-        engine_block_size: usize,
-        chain: &mut StoredEventBuilder,
-        out: &mut Vec<KvEvent>,
-    ) {
-        if !self.is_complete(hash, chain.tier, engine_block_size) {
-            return;
-        }
-        let Some(block) = self.engine_blocks.get_mut(hash) else {
-            return;
-        };
-
-        let was_published = std::mem::replace(&mut block.published[chain.tier as usize], true);
-        let mut parent = chain_parent.block();
-        for router_hash in &block.completed_hashes {
-            let ref_count =
-                &mut self.router_blocks.entry(*router_hash).or_default()[chain.tier as usize];
-            if *ref_count == 0 {
-                chain.push(parent, *router_hash, out);
-            }
-
-            // If an earlier engine block of this router block was removed and stored again, the
-            // count is zero even though `was_published` is set.
-            if !was_published || *ref_count == 0 {
-                *ref_count += 1;
-            }
-            parent = Some(*router_hash);
-        }
-    }
-
-    /// Returns whether `tier` holds all engine blocks of the router block that ends in engine block
-    /// `hash`.
-    fn is_complete(&self, hash: &EngineHash, tier: Tier, engine_block_size: usize) -> bool {
-        let mut next = Some(*hash);
-        for _ in 0..(self.block_size / engine_block_size).max(1) {
-            let Some(block) = next.and_then(|hash| self.engine_blocks.get(&hash)) else {
-                return false;
-            };
-            if block.ref_counts[tier as usize] == 0 {
-                return false;
-            }
-            next = block.parent;
-        }
-        true
-    }
-
-    fn apply_removed(&mut self, removed: &RemovedBlocks, out: &mut Vec<KvEvent>) {
+    fn remove_full(&mut self, removed: &RemovedBlocks, out: &mut Vec<KvEvent>) {
         let count = removed.hashes.len() as u64;
-        if removed
-            .group
-            .is_some_and(|group| self.group.is_some_and(|tracked| tracked != group))
-        {
-            self.skipped.ignored_group += count;
-            return;
-        }
-        let Some(tier) = tier_for_medium(removed.medium.as_deref()) else {
+        let Some(medium) = removed.medium() else {
             self.skipped.unknown_medium += count;
             return;
         };
+        if self.sparse.find_group(removed.group).is_some() {
+            return;
+        }
+        if removed.group.zip(self.group).is_some_and(|(a, b)| a != b) {
+            self.skipped.ignored_group += count;
+            return;
+        }
 
         let mut blocks = Vec::new();
-        let mut release = |hash, count| release_refs(&mut self.router_blocks, hash, tier, count);
         for hash in &removed.hashes {
-            let Some(block) = self.engine_blocks.get_mut(hash) else {
-                continue;
-            };
-            let ref_count = &mut block.ref_counts[tier as usize];
-            *ref_count = ref_count.saturating_sub(1);
-            if *ref_count > 0 {
-                continue;
-            }
+            self.full.remove(*hash, medium, &mut blocks);
+        }
+        medium.emit_removed(blocks, out);
+    }
 
-            // Removing any engine block that a router block spans invalidates it, regardless of its
-            // reference count.
-            for router_hash in &block.partial_hashes {
-                blocks.extend(release(*router_hash, u32::MAX));
-            }
-            if std::mem::take(&mut block.published[tier as usize]) {
-                for router_hash in &block.completed_hashes {
-                    blocks.extend(release(*router_hash, 1));
-                }
-            }
-
-            if block.ref_counts == [0; NUM_TIERS] {
-                self.engine_blocks.remove(hash);
-            }
+    fn store_sparse(&mut self, stored: &StoredBlocks, out: &mut Vec<KvEvent>) {
+        let Some((group, medium)) = self.sparse.find_group(stored.group).zip(stored.medium())
+        else {
+            return;
+        };
+        if self.sparse.len() >= self.max_blocks {
+            self.skipped.over_limit += stored.hashes.len() as u64;
+            return;
         }
 
-        if !blocks.is_empty() {
-            out.push(match tier {
-                Tier::Device => KvEvent::Removed { blocks },
-                tier => KvEvent::OffloadRemoved { tier, blocks },
-            });
+        let locate = |hash: &EngineHash| self.full.end(hash)?.last_block();
+        let blocks = self.sparse.store(group, &stored.hashes, medium, locate);
+        medium.emit_stored(None, blocks, out);
+    }
+
+    fn remove_sparse(&mut self, removed: &RemovedBlocks, out: &mut Vec<KvEvent>) {
+        if let Some((group, medium)) = self.sparse.find_group(removed.group).zip(removed.medium()) {
+            let mut blocks = Vec::new();
+            for hash in &removed.hashes {
+                self.sparse.remove(group, *hash, medium, &mut blocks);
+            }
+            medium.emit_removed(blocks, out);
         }
     }
-}
-
-/// Releases `ref_count` references on `tier`. Returns the hash if the count dropped to zero.
-fn release_refs(
-    router_blocks: &mut HashMap<BlockHash, [u32; NUM_TIERS], BuildFoldHasher>,
-    router_hash: BlockHash,
-    tier: Tier,
-    ref_count: u32,
-) -> Option<BlockHash> {
-    let counts = router_blocks.get_mut(&router_hash)?;
-    let previous = counts[tier as usize];
-    counts[tier as usize] = previous.saturating_sub(ref_count);
-    let was_last = previous > 0 && counts[tier as usize] == 0;
-    if *counts == [0; NUM_TIERS] {
-        router_blocks.remove(&router_hash);
-    }
-    was_last.then_some(router_hash)
 }
 
 #[cfg(test)]

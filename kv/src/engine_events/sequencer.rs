@@ -131,9 +131,7 @@ impl EventSequencer {
     fn drain(&mut self, out: &mut Vec<KvEvent>) -> Result<(), BlockSizeMismatch> {
         while let Some(events) = self.buffered.remove(&self.next_seq) {
             self.next_seq += 1;
-            for event in &events {
-                self.translator.apply(event, out)?;
-            }
+            self.translator.apply_batch(&events, out)?;
         }
         Ok(())
     }

@@ -158,6 +158,7 @@ fn array_and_map_encodings_decode_equally() {
         hashes: vec![EngineHash(9)],
         medium: Some("CPU".into()),
         group: None,
+        is_remote: false,
     };
     assert_eq!(
         event(serde_json::json!(["BlockRemoved", [9], "CPU"])),
@@ -345,7 +346,7 @@ fn media_map_to_tiers_and_unknown_media_are_skipped() {
     };
     assert_eq!(apply(&mut translator, store("CPU_PINNED")), [offloaded]);
 
-    assert_eq!(apply(&mut translator, store("EXTERNAL")), []);
+    assert_eq!(apply(&mut translator, store("TAPE")), []);
     assert_eq!(translator.skipped().unknown_medium, 2);
 
     let removed = KvEvent::Removed {
@@ -525,7 +526,7 @@ fn offloading_placeholder_does_not_discard_the_batch() {
     let batch = decode(&pack(&serde_json::json!([1.0, [placeholder, store]]))).unwrap();
     assert!(matches!(
         batch.events[..],
-        [EngineEvent::Other, EngineEvent::Stored(_)]
+        [EngineEvent::Stored(_), EngineEvent::Stored(_)]
     ));
 }
 
@@ -547,6 +548,35 @@ fn blocks_over_the_limit_are_skipped() {
         ),
         (3, 2)
     );
+}
+
+#[test]
+fn tier_without_evictions_does_not_crowd_out_the_device() {
+    let mut translator = EventTranslator::new(SEED, 2, 16);
+    for id in 0..100 {
+        let store =
+            |medium| serde_json::json!(["BlockStored", [id], null, [id, id], 2, null, medium]);
+        assert_eq!(apply(&mut translator, store("GPU"))[0].tier(), Tier::Device);
+        apply(&mut translator, store("STORAGE"));
+        apply(&mut translator, serde_json::json!(["BlockRemoved", [id]]));
+    }
+    assert_eq!(translator.skipped().over_limit, 0);
+}
+
+#[test]
+fn offloaded_block_without_a_salt_is_skipped_once_tenants_exist() {
+    let mut translator = EventTranslator::new(SEED, 2, 100);
+    let salted = serde_json::json!({"type": "BlockStored", "block_hashes": [1], "token_ids": [1, 2],
+        "block_size": 2, "extra_keys": [["tenant"]]});
+    apply(&mut translator, salted);
+
+    let offloaded = |hash| serde_json::json!(["BlockStored", [hash], null, [1, 2], 2, null, "CPU"]);
+    assert_eq!(apply(&mut translator, offloaded(7)), []);
+
+    // The device's hash tells whose block it is.
+    apply(&mut translator, offloaded(1));
+    let expected = block_hashes(SEED.scoped(None, Some("tenant")), &[1, 2], 2);
+    assert_eq!(translator.blocks(Tier::Host).collect::<Vec<_>>(), expected);
 }
 
 /// Builds a message that stores a root block unique to `id`.
@@ -731,6 +761,8 @@ impl ReferenceEngine {
             medium: None,
             group: None,
             kind: None,
+            sliding_window: None,
+            is_remote: false,
         })
     }
 
@@ -792,8 +824,7 @@ impl ReferenceEngine {
                 let hashes = vec![engine_hash(&path)];
                 vec![EngineEvent::Removed(RemovedBlocks {
                     hashes,
-                    medium: None,
-                    group: None,
+                    ..RemovedBlocks::default()
                 })]
             }
         }

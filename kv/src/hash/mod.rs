@@ -4,6 +4,7 @@
 //! the token IDs as little-endian u32. Golden vectors keep hashes stable across releases.
 //! Specification: <https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>.
 
+pub mod tag;
 pub mod xxh3;
 mod xxh3_16_tokens;
 
@@ -192,6 +193,13 @@ impl BucketDigests {
     /// Adds `hash` if it is absent from the set and removes it otherwise.
     pub fn toggle(&mut self, hash: BlockHash) {
         self.0[Self::bucket(hash)].toggle(hash);
+    }
+
+    /// Adds the hashes of `other`, which must be disjoint from this set.
+    pub fn merge(&mut self, other: &Self) {
+        for (digest, other) in self.0.iter_mut().zip(other.buckets()) {
+            digest.0 ^= other.0;
+        }
     }
 
     /// The digest of the whole set.

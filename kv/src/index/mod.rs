@@ -265,6 +265,11 @@ impl PrefixIndex {
         }
     }
 
+    /// Returns the current handle of a worker's rank.
+    pub fn owner(&self, id: &WorkerId, rank: u16) -> Option<CacheOwner> {
+        self.registry.read().owner(id, rank)
+    }
+
     /// Returns the worker, incarnation and rank of `owner`, or `None` if the handle is stale.
     pub fn resolve_owner(&self, owner: CacheOwner) -> Option<(WorkerId, Incarnation, u16)> {
         let registry = self.registry.read();

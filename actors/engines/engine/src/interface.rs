@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
+use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::TierInventory;
 use starling_protocol::load::EngineLoad;
@@ -119,6 +120,17 @@ pub struct StepOutput {
     pub measurements: Option<Vec<StepMeasurement>>,
     /// All of the engine's LoRA adapters, if they may have changed since the last step.
     pub adapters: Option<LoraAdapters>,
+    /// What KV events have shown of a remote server's cache, if that changed in this step.
+    pub remote_cache: Option<RemoteCacheInfo>,
+}
+
+/// The structure of a remote server's KV cache.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RemoteCacheInfo {
+    /// The model's cache groups.
+    pub groups: CacheGroups,
+    /// Whether the server offloads blocks to tiers of its own.
+    pub has_offload_tiers: bool,
 }
 
 /// Wakes the thread that steps an engine.

@@ -26,8 +26,8 @@ pub mod structured_output;
 pub use error::{EngineError, LoadError, SequenceError, SubmitError, UnavailableError};
 pub use identity::{IdentityOptions, KvIdentity};
 pub use interface::{
-    CacheInventory, DisaggPhase, Engine, SequenceDelta, SequenceId, SequenceRequest,
-    StepMeasurement, StepOutput, Waker,
+    CacheInventory, DisaggPhase, Engine, RemoteCacheInfo, SequenceDelta, SequenceId,
+    SequenceRequest, StepMeasurement, StepOutput, Waker,
 };
 pub use kv_cache::{IncomingBlocks, KvCache, MigratedSequence};
 pub use model::{CacheIsolation, LoadedModel, ModelOptions, ProgressUpdate, TransferSupport};

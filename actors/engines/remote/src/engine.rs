@@ -10,11 +10,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use starling_engine::{
-    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, SequenceDelta, SequenceError,
-    SequenceId, SequenceRequest, StepMeasurement, StepOutput, SubmitError, UnavailableError, Waker,
+    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, RemoteCacheInfo, SequenceDelta,
+    SequenceError, SequenceId, SequenceRequest, StepMeasurement, StepOutput, SubmitError,
+    UnavailableError, Waker,
 };
 use starling_kv::events::KvEvent;
+use starling_kv::groups::CacheGroups;
 use starling_kv::hash::block_hashes;
+use starling_kv::index::Tier;
 use starling_metrics::Metric;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::{Capabilities, LoraAdapters};
@@ -22,7 +25,7 @@ use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 use tokio::sync::Notify;
 
 use crate::io_thread::{CancelGuard, IoThread};
-use crate::kv_events::cached_blocks::BlockInventory;
+use crate::kv_events::cached_blocks::{BlockInventory, PrefixHit};
 use crate::native_disagg::NativeDisagg;
 use crate::pass_through::stream_parser::StreamParser;
 use crate::protocol::EngineProtocol;
@@ -71,6 +74,9 @@ pub(crate) struct RemoteEngine {
     server_info: ServerInfo,
     server_load: ServerLoad,
     inventory: BlockInventory,
+    cache_info: RemoteCacheInfo,
+    /// Whether to drop the events of the server's own offload tiers.
+    ignores_offload_events: bool,
     adapters: LoraAdapters,
     /// Keyed by priority, then arrival order.
     waiting: BTreeMap<(i32, u64), SequenceRequest>,
@@ -120,6 +126,11 @@ impl RemoteEngine {
             server_info: ServerInfo::default(),
             server_load: ServerLoad::default(),
             inventory: BlockInventory::default(),
+            cache_info: RemoteCacheInfo {
+                groups: CacheGroups::dense(card.block_size as usize),
+                has_offload_tiers: false,
+            },
+            ignores_offload_events: false,
             adapters: LoraAdapters::new(),
             waiting: BTreeMap::new(),
             connector_params: HashMap::new(),
@@ -141,6 +152,12 @@ impl RemoteEngine {
         self.connector_params.insert(id, params);
     }
 
+    /// Reserves the host and disk tiers for the KV connector. Routers send peers to pull from these
+    /// tiers, and the connector cannot serve the blocks of the server's own.
+    pub(crate) fn ignore_offload_events(&mut self) {
+        self.ignores_offload_events = true;
+    }
+
     pub(crate) fn set_layout_digest(&mut self, digest: u64) {
         self.capabilities.layout_digest = Some(digest);
     }
@@ -153,14 +170,10 @@ impl RemoteEngine {
     fn handle_event(&mut self, event: IoEvent, now: Instant, output: &mut StepOutput) {
         match event {
             IoEvent::Chunk(id, chunk) => self.handle_chunk(id, chunk, now, output),
-            IoEvent::KvEvents(events) => {
-                for event in &events {
-                    if matches!(event, KvEvent::Stored { .. }) {
-                        self.watchdog.record_activity();
-                    }
-                    self.inventory.apply(event);
-                }
-                output.events.extend(events);
+            IoEvent::KvEvents(events) => self.handle_kv_events(events, output),
+            IoEvent::CacheGroups(groups) => {
+                self.cache_info.groups = groups;
+                output.remote_cache = Some(self.cache_info.clone());
             }
             IoEvent::Adapters(adapters) => self.update_adapters(adapters, output),
             IoEvent::Load(load) => {
@@ -191,6 +204,23 @@ impl RemoteEngine {
                 self.unavailable_reason = Some(UnavailableError::Unhealthy(reason));
             }
         }
+    }
+
+    fn handle_kv_events(&mut self, mut events: Vec<KvEvent>, output: &mut StepOutput) {
+        events.retain(|event| event.tier() == Tier::Device || !self.ignores_offload_events);
+
+        for event in &events {
+            match event {
+                KvEvent::Stored { .. } => self.watchdog.record_activity(),
+                KvEvent::OffloadStored { .. } if !self.cache_info.has_offload_tiers => {
+                    self.cache_info.has_offload_tiers = true;
+                    output.remote_cache = Some(self.cache_info.clone());
+                }
+                _ => {}
+            }
+            self.inventory.apply(event);
+        }
+        output.events.extend(events);
     }
 
     /// Fails the requests whose adapter was replaced or unloaded. The server selects adapters by
@@ -481,8 +511,11 @@ impl RemoteEngine {
             match self.try_send(&request) {
                 Ok(_cancel) => {
                     let connector = self.connector_params.remove(&id);
-                    let loadable = connector.map_or(0, |params| params.num_loadable_tokens);
-                    let cached = self.estimate_cached_tokens(&request);
+                    let hit = self.estimate_hit(&request);
+                    let [cached, offloaded] = [hit.device, hit.offloaded]
+                        .map(|tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
+                    let loadable = connector.map_or(offloaded, |params| params.num_loadable_tokens);
+
                     let mut sequence = RemoteSequence::new(request, cached.max(loadable), now);
                     sequence.num_loaded_tokens = loadable.saturating_sub(cached);
                     sequence.is_prefilled_remotely = has_ticket;
@@ -501,16 +534,13 @@ impl RemoteEngine {
     }
 
     /// Estimates the cached prefix length from the server's KV events.
-    fn estimate_cached_tokens(&self, request: &SequenceRequest) -> u32 {
+    fn estimate_hit(&self, request: &SequenceRequest) -> PrefixHit {
         if self.inventory.len() == 0 {
-            return 0;
+            return PrefixHit::default();
         }
-        let block_size = self.capabilities.card.block_size as usize;
-        let hashes = block_hashes(request.hash_seed, &request.prompt, block_size);
-        // Even on a full cache hit, the server recomputes the last prompt token to get logits.
-        let max_cached = request.prompt.len().saturating_sub(1);
-        let cached = self.inventory.cached_prefix_len(&hashes) * block_size;
-        u32::try_from(cached.min(max_cached)).unwrap_or(u32::MAX)
+        let groups = &self.cache_info.groups;
+        let hashes = block_hashes(request.hash_seed, &request.prompt, groups.block_size);
+        self.inventory.hit(groups, &hashes, request.prompt.len())
     }
 }
 

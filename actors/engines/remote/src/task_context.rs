@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use starling_engine::{SequenceId, SequenceRequest, Waker};
 use starling_kv::events::KvEvent;
+use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_protocol::model::LoraAdapters;
 use starling_protocol::pass_through::PassThroughRequest;
@@ -46,6 +47,8 @@ pub(crate) enum IoEvent {
     Adapters(LoraAdapters),
     /// KV events, translated to Starling block hashes.
     KvEvents(Vec<KvEvent>),
+    /// The cache groups that KV events have shown, sent when they change.
+    CacheGroups(CacheGroups),
 }
 
 /// A completion request for the I/O thread to run.

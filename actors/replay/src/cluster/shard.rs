@@ -23,7 +23,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1_000_000);
 struct IndexLookup<'a>(&'a PrefixIndex);
 
 impl CacheIndex for IndexLookup<'_> {
-    fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap> {
+    fn overlaps(&self, chain: &[BlockHash], _prompt_tokens: u32) -> Vec<Overlap> {
         let mut overlaps = Vec::new();
         self.0.overlaps(chain, &mut overlaps);
         overlaps
@@ -104,7 +104,7 @@ impl ReplayCluster<'_> {
 
         let started = Instant::now();
         let caches = IndexLookup(&self.index);
-        let overlaps = caches.overlaps(&state.hashes);
+        let overlaps = caches.overlaps(&state.hashes, input.request.prompt_tokens);
         core.route(RouteId(request as u64), input, &overlaps, &caches, self.now);
         self.result.routing_time += started.elapsed();
 

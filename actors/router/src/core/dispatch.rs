@@ -49,8 +49,9 @@ pub trait Schedulable {
 
 /// The router's interface to the prefix index.
 pub trait CacheIndex {
-    /// Returns each worker cache's prefix overlap with `chain`, a prompt's block hashes.
-    fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap>;
+    /// Returns each worker cache's prefix overlap with `chain`, the block hashes of a prompt of
+    /// `prompt_tokens` tokens.
+    fn overlaps(&self, chain: &[BlockHash], prompt_tokens: u32) -> Vec<Overlap>;
     /// Returns the worker that owns a cache, or `None` if the worker has left.
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId>;
     /// Records that a prompt was routed to a worker with a KV pool of `max_blocks`.
@@ -187,7 +188,7 @@ pub fn dispatch_queued<T: Schedulable>(
             ..entry.payload.scheduling_request()
         };
         let queue_time = now.saturating_sub(entry.enqueued_at);
-        let overlaps = caches.overlaps(request.hashes);
+        let overlaps = caches.overlaps(request.hashes, request.prompt_tokens);
         let Some(decision) = select_worker(router, caches, request, queue_time, &overlaps, now)
         else {
             if skips.record_skip(&entry.attrs.tenant) {
@@ -317,7 +318,7 @@ fn rescore_queue<T: Schedulable>(
         let needs_lookup =
             num_slots < MIN_WORKERS_FOR_HIT_CACHE || queue.cached_hits(entry_id, now).is_none();
         let hits = needs_lookup.then(|| {
-            let overlaps = caches.overlaps(request.hashes);
+            let overlaps = caches.overlaps(request.hashes, request.prompt_tokens);
             router.snapshot_hits(&overlaps, |owner| caches.resolve_owner(owner))
         });
         let current_hits = hits.as_ref().or_else(|| queue.cached_hits(entry_id, now));

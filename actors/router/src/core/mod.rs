@@ -103,6 +103,8 @@ impl RouterCore {
         received_at: Duration,
         report: &LoadReport,
     ) {
+        let groups = report.cache_groups.as_ref();
+        let checkpoint_blocks = groups.map_or(0, |groups| groups.max_checkpoint_parts(usize::MAX));
         let load = ReportedLoad {
             received_at,
             running: report.load.running,
@@ -113,6 +115,7 @@ impl RouterCore {
             rates: report.rates,
             transfer_rate: report.transfer_rate,
             tiers: report.tiers,
+            checkpoint_blocks: u32::try_from(checkpoint_blocks).unwrap_or(u32::MAX),
         };
         if let Some(router) = self.models.router_for_worker(worker) {
             router.update_load(worker, incarnation, load);

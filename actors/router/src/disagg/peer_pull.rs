@@ -2,7 +2,8 @@
 //!
 //! Reads from the peer's offload tiers are pipelined with the transfer, so a pull takes
 //! `max(transfer, read) + disk wait + OVERHEAD_MS` milliseconds. Three prefix lengths are
-//! considered per peer: its device blocks only, those plus host memory, and those plus disk.
+//! considered per peer: its device blocks only, those plus host memory, and those plus disk. A hybrid
+//! model's pull also moves a checkpoint, and must end where the peer's offload tiers have one.
 //!
 //! Pulls are planned for the least loaded candidates before a worker is selected, so that a prefix
 //! cached anywhere in the cluster costs them its transfer time instead of its prefill time.
@@ -126,12 +127,17 @@ fn top_two(ctx: &ScoringContext<'_>, depth: impl Fn(WorkerSlot) -> u32) -> [Opti
 /// Returns the prefix hits that a worker can send to peers. Offloaded blocks count only if the
 /// worker serves its offload tiers.
 fn exportable_hits(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> OffloadedHits {
-    let tiers = ctx.workers.reports[slot].tiers;
-    let serves_peers = tiers.is_some_and(|tiers| tiers.serves_peers);
+    let report = &ctx.workers.reports[slot];
+    let serves_peers = report.tiers.is_some_and(|tiers| tiers.serves_peers);
     let offloaded = match ctx.offloaded.get(slot) {
         Some(offloaded) if serves_peers && offloaded.has_blocks() => *offloaded,
         _ => OffloadedHits::default(),
     };
+
+    // The connector sends from its host cache, which may lack the checkpoint of a device hit.
+    if report.needs_checkpoints() {
+        return offloaded;
+    }
     offloaded.with_device_hits(ctx.hits[slot])
 }
 
@@ -166,9 +172,10 @@ fn pull_options<'a>(
             }
 
             let reads = offloaded.plan_reads(tiers, local_blocks, blocks);
+            let checkpoint_blocks = workers.reports[producer].checkpoint_blocks;
             let transfer_ms = workers.reports[consumer]
                 .transfer_rate?
-                .transfer_ms(extra_blocks)?;
+                .transfer_ms(extra_blocks.saturating_add(checkpoint_blocks))?;
             let cost_ms = transfer_ms.max(reads.duration_ms) + reads.wait_ms + OVERHEAD_MS;
 
             // Skip options with non-finite rates.

@@ -155,6 +155,7 @@ impl Scorer for DynamoScorer {
                     / request_blocks.ceil().max(1.0));
 
         let offloaded = ctx.offloaded.get(slot).copied().unwrap_or_default();
+        let offloaded = offloaded.with_device_hits(ctx.hits[slot]);
         let credit = self.weights.overlap * decay * f64::from(ctx.hits[slot])
             + self.weights.host * f64::from(offloaded.host)
             + self.weights.disk * f64::from(offloaded.disk);

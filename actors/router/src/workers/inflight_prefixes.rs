@@ -65,9 +65,12 @@ impl InflightPrefixes {
 
     /// Calls `on_hit` with the worker slot and predicted hit blocks of in-flight prompts that share a
     /// prefix with the block hashes in `chain`. A worker may appear more than once.
+    ///
+    /// A worker that `needs_checkpoints` will have one only at the end of an in-flight prompt.
     pub(crate) fn for_each_hit(
         &self,
         chain: &[BlockHash],
+        needs_checkpoints: impl Fn(WorkerSlot) -> bool,
         mut on_hit: impl FnMut(WorkerSlot, u32),
     ) {
         let mut previous = None;
@@ -77,7 +80,9 @@ impl InflightPrefixes {
                 && let Some(prompt) = self.prompts.get(reservation)
             {
                 let depth = common_prefix_len(&prompt.chain, chain);
-                on_hit(prompt.slot, u32::try_from(depth).unwrap_or(u32::MAX));
+                if depth == prompt.chain.len() || !needs_checkpoints(prompt.slot) {
+                    on_hit(prompt.slot, u32::try_from(depth).unwrap_or(u32::MAX));
+                }
             }
         }
     }
@@ -118,8 +123,21 @@ mod tests {
 
     fn find_hits(inflight: &InflightPrefixes, chain: &[BlockHash]) -> Vec<(WorkerSlot, u32)> {
         let mut hits = Vec::new();
-        inflight.for_each_hit(chain, |slot, depth| hits.push((slot, depth)));
+        inflight.for_each_hit(chain, |_| false, |slot, depth| hits.push((slot, depth)));
         hits
+    }
+
+    #[test]
+    fn hybrid_prompt_predicts_hits_only_for_its_extensions() {
+        let chain: Vec<_> = (1..=8).map(BlockHash).collect();
+        let mut inflight = InflightPrefixes::default();
+        inflight.insert(ReservationId(1), 3, &chain[..6]);
+
+        let mut hits = Vec::new();
+        for len in [4, 8] {
+            inflight.for_each_hit(&chain[..len], |_| true, |_, depth| hits.push(depth));
+        }
+        assert_eq!(hits, [6]);
     }
 
     #[test]

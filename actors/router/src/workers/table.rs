@@ -74,6 +74,15 @@ pub struct ReportedLoad {
     pub transfer_rate: Option<KvTransferRate>,
     /// Read rates of the offload tiers, if reported.
     pub tiers: Option<TierRates>,
+    /// The size of a hybrid model's largest checkpoint, in blocks; 0 for a dense model.
+    pub checkpoint_blocks: u32,
+}
+
+impl ReportedLoad {
+    /// Returns whether the worker can reuse a prefix only if it ends at a checkpoint.
+    pub fn needs_checkpoints(&self) -> bool {
+        self.checkpoint_blocks > 0
+    }
 }
 
 /// Per-worker columns, each indexed by [`WorkerSlot`] and [`Self::num_slots`] long.

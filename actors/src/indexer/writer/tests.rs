@@ -3,6 +3,7 @@ use std::collections::HashSet;
 use starling_ids::NodeId;
 use starling_kv::events::KvEvent;
 use starling_kv::hash::BucketDigests;
+use starling_kv::hash::tag::shared_hash;
 use starling_kv::index::{CacheId, Tier};
 use starling_protocol::load::EngineLoad;
 
@@ -232,6 +233,7 @@ fn disconnected_draining_or_stalled_worker_is_unhealthy() {
         admitted: 0,
         transfer_rate: None,
         tiers: None,
+        cache_groups: None,
     };
     writer
         .apply_load_report(&worker(), token, report.clone())
@@ -408,6 +410,41 @@ fn digests_reveal_the_loss_of_the_last_batch() {
             actual: 6
         })
     );
+}
+
+#[test]
+fn tagged_blocks_are_recovered_by_snapshots_and_digests() {
+    let (mut writer, token) = connected_writer();
+    let chain = [1, 2, 3, 4].map(BlockHash);
+    let tagged = chain.map(|hash| shared_hash(hash).0);
+    let depth = |writer: &IndexWriter| {
+        let overlaps = writer.handle.overlaps(&chain, u32::MAX);
+        overlaps.first().map_or(0, |overlap| overlap.total)
+    };
+
+    let snapshot = part(0, &[9, tagged[0]]);
+    for event in [
+        WorkerEvent::Snapshot(snapshot.clone()),
+        WorkerEvent::Events(stored(0, &tagged[1..2])),
+    ] {
+        assert_eq!(writer.apply(&worker(), token, event), Ok(None));
+    }
+    assert_eq!((depth(&writer), writer.handle.num_entries()), (2, 1));
+
+    // The worker stores a third block without publishing an event.
+    let cached = [9, tagged[0], tagged[1], tagged[2]].map(BlockHash).into();
+    let compare = |writer: &mut IndexWriter| {
+        let result = writer.compare_digests(&worker(), token, &digests(1, &cached));
+        result.expect("current token")
+    };
+    let request = compare(&mut writer).expect("digests differ");
+    for part in buckets(1, &cached, request) {
+        assert_eq!(writer.apply_bucket(&worker(), token, part), Ok(()));
+    }
+    assert_eq!((depth(&writer), compare(&mut writer)), (3, None));
+
+    assert_eq!(writer.apply_snapshot(&worker(), token, snapshot), Ok(()));
+    assert_eq!(depth(&writer), 1);
 }
 
 #[test]

@@ -65,7 +65,9 @@ impl Shard {
         self.streams.borrow_mut().insert(id, tx);
 
         let route_request: RouteRequest = decode(&request.body);
-        let overlaps = self.index.overlaps(&route_request.hashes);
+        let overlaps = self
+            .index
+            .overlaps(&route_request.hashes, route_request.prompt_tokens);
         let input = RouteInput {
             request: route_request,
             tenant: request.context.tenant.as_str().into(),

@@ -99,6 +99,7 @@ impl Worker {
             admitted: 0,
             transfer_rate: Some(TRANSFER_RATE),
             tiers: None,
+            cache_groups: None,
         });
         let (tier_stats_tx, tier_stats) = watch::channel(None);
 

@@ -2,13 +2,20 @@
 
 use std::time::Duration;
 
-use starling_engine::StepMeasurement;
+use starling_engine::{RemoteCacheInfo, StepMeasurement};
 use starling_ids::WorkerId;
+use starling_kv::groups::CacheGroups;
 use starling_kv::offload::{OffloadStats, TierUsage};
 use starling_metrics::Metric;
 use starling_protocol::load::{EngineLoad, LoadReport, TierRates};
 use starling_router::workers::step_time_model::{StepSample, StepTimeModel};
 use tokio::sync::watch;
+
+/// Engines do not report the speed of their own offload tiers. Loading a block from host memory is
+/// assumed to take this share of the time to compute it.
+const ENGINE_HOST_COST: f64 = 0.1;
+/// Like [`ENGINE_HOST_COST`], for a disk or a shared store.
+const ENGINE_DISK_COST: f64 = 0.5;
 
 #[derive(Debug)]
 pub(crate) struct LoadMetrics {
@@ -18,6 +25,9 @@ pub(crate) struct LoadMetrics {
     tiers: OffloadStats,
     /// Whether peers can pull this worker's offloaded blocks.
     pub(super) serves_offloaded: bool,
+    /// The cache groups of the worker's KV pool, if it has one.
+    pub(super) pool_groups: Option<CacheGroups>,
+    pub(super) remote_cache: Option<RemoteCacheInfo>,
 }
 
 impl LoadMetrics {
@@ -32,6 +42,8 @@ impl LoadMetrics {
             last: EngineLoad::default(),
             tiers: OffloadStats::default(),
             serves_offloaded: false,
+            pool_groups: None,
+            remote_cache: None,
         }
     }
 
@@ -146,7 +158,9 @@ impl LoadMetrics {
                 admitted,
                 rates: self.rates.rates(),
                 heartbeat_age_ms: 0,
-                tiers: tier_rates(&self.tiers, self.serves_offloaded),
+                tiers: tier_rates(&self.tiers, self.serves_offloaded)
+                    .or_else(|| self.engine_tier_rates()),
+                cache_groups: self.cache_groups().cloned(),
                 ..published.clone()
             };
 
@@ -162,6 +176,30 @@ impl LoadMetrics {
             }
             significant
         });
+    }
+
+    /// Returns the groups of a hybrid model. Only those of a pool tell the size of a checkpoint.
+    fn cache_groups(&self) -> Option<&CacheGroups> {
+        let from_events = self.remote_cache.as_ref().map(|cache| &cache.groups);
+        let mut candidates = self.pool_groups.iter().chain(from_events);
+        candidates.find(|groups| groups.is_hybrid())
+    }
+
+    /// Returns the assumed read times of a remote engine's own offload tiers, if it has any.
+    fn engine_tier_rates(&self) -> Option<TierRates> {
+        let cache = self.remote_cache.as_ref();
+        let cache = cache.filter(|cache| cache.has_offload_tiers)?;
+
+        // Without a measured prefill rate, the tiers count as free.
+        let rates = self.rates.rates();
+        let token_ms = rates.map_or(0.0, |rates| rates.prefill_ms_per_token);
+        let block_ms = token_ms * cache.groups.block_size as f64;
+        Some(TierRates {
+            host_ms: ENGINE_HOST_COST * block_ms,
+            disk_ms: ENGINE_DISK_COST * block_ms,
+            disk_wait_ms: 0.0,
+            serves_peers: false,
+        })
     }
 }
 

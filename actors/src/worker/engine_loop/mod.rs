@@ -167,6 +167,7 @@ impl<'a> EngineLoop<'a> {
             let tier_reader = kv.tier_reader();
             self.reported_kv_pool = true;
             self.load_metrics.serves_offloaded = true;
+            self.load_metrics.pool_groups = Some(groups.clone());
             (self.args.notify)(EngineLoopEvent::KvPool(Box::new(KvPoolInfo {
                 layout_digest,
                 kv_layout: self.args.model.layout(),
@@ -241,6 +242,9 @@ impl<'a> EngineLoop<'a> {
         let mut output = self.engine.step()?;
         if let Some(adapters) = output.adapters.take() {
             (self.args.notify)(EngineLoopEvent::Adapters(adapters));
+        }
+        if let Some(info) = output.remote_cache.take() {
+            self.load_metrics.remote_cache = Some(info);
         }
         self.report_kv_pool();
         self.report_availability();

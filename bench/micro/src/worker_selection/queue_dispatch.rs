@@ -37,7 +37,7 @@ impl Schedulable for BenchRequest {
 struct IndexLookup(PrefixIndex);
 
 impl CacheIndex for IndexLookup {
-    fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap> {
+    fn overlaps(&self, chain: &[BlockHash], _prompt_tokens: u32) -> Vec<Overlap> {
         let mut overlaps = Vec::new();
         self.0.overlaps(chain, &mut overlaps);
         overlaps

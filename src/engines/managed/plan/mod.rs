@@ -355,6 +355,12 @@ impl LaunchPlan {
                 "kv_connector_extra_config": {"socket": explicit(&self.settings, SOCKET)},
             });
             self.add_flag("--kv-transfer-config", config);
+        } else if command.protocol == EngineProtocol::Vllm
+            && !accepts_connector(command)
+            && explicit(&self.settings, Key::kv_connector).is_none()
+            && explicit(&self.settings, Key::native_disaggregation).is_none()
+        {
+            self.warnings.push("vLLM runs the KV connector in its command and not Starling's, so peer pulls, live migration and Starling's offloading are unavailable; remove --kv-transfer-config and --kv-offloading-size to use them, or pass --kv-connector off");
         }
     }
 

@@ -101,6 +101,19 @@ fn engine_config_file_is_not_overridden() {
 }
 
 #[test]
+fn users_connector_runs_alone_with_a_warning() {
+    for flag in [
+        "--kv-offloading-size 4",
+        r#"--kv-transfer-config {"kv_connector":"LMCacheConnectorV1"}"#,
+    ] {
+        let plan = plan(&format!("vllm serve a/b {flag}"));
+        assert!(!plan.added_args.contains(&"--kv-transfer-config".to_owned()));
+        assert!(plan.settings.contains_key(&Key::kv_events_endpoint));
+        assert!(plan.warnings[0].contains("not Starling's"));
+    }
+}
+
+#[test]
 fn node_settings_are_not_overridden() {
     let settings = [(Key::max_num_seqs, "4"), (Key::kv_events, "off")];
     let plan = try_plan("vllm serve a/b --max-num-seqs 8", "", &settings).unwrap();

@@ -78,11 +78,13 @@ pub(crate) struct ConnectorEngine {
 
 impl ConnectorEngine {
     pub(crate) fn new(
-        inner: RemoteEngine,
+        mut inner: RemoteEngine,
         worker: u16,
         socket: Arc<ConnectorSocket>,
         identity: IdentityOptions,
     ) -> Self {
+        inner.ignore_offload_events();
+
         let gauge = |metric: Metric| metrics::gauge!(metric.name(), "worker" => worker.to_string());
         Self {
             inner,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
-use starling_kv::groups::{CacheGroups, is_sparse};
+use starling_kv::groups::{CacheGroups, is_later_part, is_sparse};
 use starling_kv::index::Tier;
 use starling_kv::offload::{OffloadStats, OffloadStore, TierInventory, TierUsage};
 use starling_kv::pool::{BlockKey, BlockPool, BlockState, CommitOutcome};
@@ -196,7 +196,7 @@ impl HostCache {
         }
     }
 
-    /// Drains the events of both tiers.
+    /// Drains the events of both tiers. Like the inventory, they name a sparse block by its first part.
     pub(super) fn take_events(&mut self) -> Vec<KvEvent> {
         let tier = Tier::Host;
         // The pool reports its blocks as device blocks.
@@ -212,13 +212,25 @@ impl HostCache {
         };
         let host_events = self.pool.take_events().into_iter().map(to_host_event);
         let disk_events = self.disk.iter().flat_map(OffloadStore::take_events);
-        host_events.chain(disk_events).collect()
+
+        let mut events: Vec<_> = host_events.chain(disk_events).collect();
+        events.retain_mut(|event| {
+            event.blocks_mut().is_none_or(|blocks| {
+                blocks.retain(|hash| !is_later_part(*hash));
+                !blocks.is_empty()
+            })
+        });
+        events
     }
 
     pub(super) fn inventory(&self) -> Vec<TierInventory> {
         let mut tiers = vec![(Tier::Host, self.pool.inventory())];
         let store_tiers = self.disk.iter().flat_map(OffloadStore::inventory);
         tiers.extend(store_tiers.filter(|(tier, _)| *tier == Tier::Disk));
+
+        for (_, blocks) in &mut tiers {
+            blocks.retain(|(_, hash)| !is_later_part(*hash));
+        }
         tiers
     }
 

@@ -6,15 +6,27 @@ use std::collections::{HashMap, HashSet};
 
 use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
+use starling_kv::groups::{CacheGroups, is_sparse};
+use starling_kv::hash::tag::shared_hash;
 use starling_kv::index::Tier;
 use starling_kv::offload::TierInventory;
 
 type ParentMap = HashMap<BlockHash, Option<BlockHash>>;
 
+/// The lengths in tokens of the prefixes of a prompt that a server need not compute.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct PrefixHit {
+    pub(crate) device: usize,
+    /// With blocks from the server's offload tiers.
+    pub(crate) offloaded: usize,
+}
+
 /// Cached blocks per storage tier. Each maps to its parent, the preceding block of the prompt.
 #[derive(Debug, Default)]
 pub(crate) struct BlockInventory {
     device: ParentMap,
+    /// The sparse blocks on the device, which are not part of a chain.
+    device_sparse: HashSet<BlockHash>,
     host: ParentMap,
     disk: ParentMap,
 }
@@ -30,30 +42,63 @@ impl BlockInventory {
 
     pub(crate) fn apply(&mut self, event: &KvEvent) {
         match event {
+            KvEvent::Stored { blocks, .. } if blocks.iter().copied().all(is_sparse) => {
+                self.device_sparse.extend(blocks);
+            }
             KvEvent::Stored { parent, blocks } => store(&mut self.device, *parent, blocks),
             KvEvent::OffloadStored {
                 tier,
                 parent,
                 blocks,
             } => store(self.tier_mut(*tier), *parent, blocks),
-            KvEvent::Removed { blocks } => remove(&mut self.device, blocks),
+            KvEvent::Removed { blocks } => {
+                for block in blocks {
+                    self.device.remove(block);
+                    self.device_sparse.remove(block);
+                }
+            }
             KvEvent::OffloadRemoved { tier, blocks } => remove(self.tier_mut(*tier), blocks),
-            KvEvent::Cleared => self.device.clear(),
+            KvEvent::Cleared => {
+                self.device.clear();
+                self.device_sparse.clear();
+            }
             KvEvent::OffloadCleared { tier } => self.tier_mut(*tier).clear(),
         }
     }
 
-    /// Number of blocks in device memory, excluding the offload tiers.
+    /// Number of full-attention blocks in device memory, excluding the offload tiers.
     pub(crate) fn len(&self) -> usize {
         self.device.len()
     }
 
-    /// Counts the leading blocks of `hashes` that are on the device.
-    pub(crate) fn cached_prefix_len(&self, hashes: &[BlockHash]) -> usize {
-        hashes
-            .iter()
-            .take_while(|hash| self.device.contains_key(hash))
-            .count()
+    /// Looks up a prompt of `prompt_len` tokens whose full blocks are `hashes`.
+    pub(crate) fn hit(
+        &self,
+        groups: &CacheGroups,
+        hashes: &[BlockHash],
+        prompt_len: usize,
+    ) -> PrefixHit {
+        // Even on a full cache hit, the server recomputes the last prompt token to get logits.
+        let mut max_tokens = prompt_len.saturating_sub(1);
+        if groups.is_hybrid() {
+            max_tokens -= max_tokens % groups.block_size;
+        }
+
+        let is_offloaded = |hash| {
+            self.host.contains_key(&hash)
+                || self.disk.contains_key(&hash)
+                || self.disk.contains_key(&shared_hash(hash))
+        };
+        let on_device = |hash: &&BlockHash| self.device.contains_key(hash);
+        let on_any_tier = |hash: &&BlockHash| on_device(hash) || is_offloaded(**hash);
+        let num_tokens = |num_blocks: usize| max_tokens.min(num_blocks * groups.block_size);
+        let device = num_tokens(hashes.iter().take_while(on_device).count());
+        let total = num_tokens(hashes.iter().take_while(on_any_tier).count());
+
+        PrefixHit {
+            device: groups.longest_hit(hashes, device, |hash| self.device_sparse.contains(&hash)),
+            offloaded: groups.longest_hit(hashes, total, is_offloaded),
+        }
     }
 
     /// Returns `(parent, block)` pairs, with parents before their children.
@@ -72,6 +117,7 @@ impl BlockInventory {
             }
             list[chain_start..].reverse();
         }
+        list.extend(self.device_sparse.iter().map(|hash| (None, *hash)));
         list
     }
 
@@ -136,16 +182,45 @@ mod tests {
                     .is_none_or(|parent_index| parent_index < index)
             );
         }
-        assert_eq!(
-            (
-                inventory.cached_prefix_len(&chain),
-                inventory.cached_prefix_len(&[hash(7_777)])
-            ),
-            (20, 0)
-        );
+        let hit = |hashes: &[_]| inventory.hit(&CacheGroups::dense(1), hashes, 99).device;
+        assert_eq!((hit(&chain), hit(&[hash(7_777)])), (20, 0));
 
         inventory.apply(&KvEvent::Cleared);
         assert!(inventory.device_blocks().is_empty() && inventory.offloaded_blocks().is_empty());
+    }
+
+    #[test]
+    fn hybrid_hit_ends_at_a_checkpoint_of_its_tier() {
+        let state = r#"{"kind": "recurrent", "block_size": 4, "num_parts": 1}"#;
+        let groups = CacheGroups {
+            block_size: 4,
+            sparse: vec![serde_json::from_str(state).unwrap()],
+        };
+        let chain: Vec<_> = (1..=10).map(hash).collect();
+        let checkpoint = |at| {
+            groups
+                .checkpoint(&chain, at)
+                .map(|part| part.hash)
+                .collect()
+        };
+
+        let mut inventory = BlockInventory::default();
+        let parent = None;
+        for blocks in [chain.clone(), checkpoint(12), checkpoint(40)] {
+            inventory.apply(&KvEvent::Stored { parent, blocks });
+        }
+        inventory.apply(&KvEvent::OffloadStored {
+            tier: Tier::Host,
+            parent,
+            blocks: checkpoint(24),
+        });
+
+        let hit = |prompt_len| {
+            let hit = inventory.hit(&groups, &chain, prompt_len);
+            (hit.device, hit.offloaded)
+        };
+        assert_eq!([41, 40, 12].map(hit), [(40, 24), (12, 24), (0, 0)]);
+        assert_eq!((inventory.len(), inventory.device_blocks().len()), (10, 12));
     }
 
     #[test]

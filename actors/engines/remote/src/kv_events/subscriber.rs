@@ -13,6 +13,7 @@ use starling_kv::engine_events::{
     BlockSizeMismatch, EventSequencer, EventTranslator, MessageSource, SequencerOutput, decode,
 };
 use starling_kv::events::KvEvent;
+use starling_kv::groups::CacheGroups;
 use starling_kv::index::Tier;
 use starling_metrics::Metric;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -165,6 +166,8 @@ struct Subscriber<'a> {
     replay_deadline: Instant,
     /// First sequence number of the next replay request.
     pending_replay_from: Option<u64>,
+    /// The cache groups last sent to the engine.
+    groups: CacheGroups,
     gaps: u64,
     num_malformed: u64,
 }
@@ -185,6 +188,7 @@ impl<'a> Subscriber<'a> {
             replay: None,
             replay_deadline: Instant::now(),
             pending_replay_from,
+            groups: CacheGroups::dense(block_size),
             gaps: 0,
             num_malformed: 0,
         }
@@ -288,6 +292,12 @@ impl<'a> Subscriber<'a> {
         }
         if output.replay_from.is_some() {
             self.pending_replay_from = output.replay_from;
+        }
+
+        let groups = self.sequencer.translator().groups();
+        if *groups != self.groups {
+            self.groups = groups.clone();
+            self.sender.send(IoEvent::CacheGroups(groups.clone())).await;
         }
         if !output.events.is_empty() {
             self.sender.send(IoEvent::KvEvents(output.events)).await;

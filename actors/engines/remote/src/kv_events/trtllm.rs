@@ -175,6 +175,8 @@ impl CacheTracker {
                     medium: None,
                     group: None,
                     kind: None,
+                    sliding_window: None,
+                    is_remote: false,
                 })
             });
 

@@ -90,7 +90,7 @@ impl TestIndex {
 }
 
 impl CacheIndex for TestIndex {
-    fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap> {
+    fn overlaps(&self, chain: &[BlockHash], _prompt_tokens: u32) -> Vec<Overlap> {
         *self.lookups.borrow_mut() += 1;
         let mut overlaps = Vec::new();
         self.index.overlaps(chain, &mut overlaps);
@@ -169,7 +169,7 @@ impl Fixture {
     }
 
     fn enqueue(&mut self, request: TestRequest, now: Duration) {
-        let overlaps = self.caches.overlaps(&request.chain);
+        let overlaps = self.caches.overlaps(&request.chain, u32::MAX);
         let base = QueueAttributes {
             weight: 1,
             deadline: now + ms(60_000),

@@ -256,14 +256,16 @@ impl ModelRouter {
 
     /// Counts the prefixes that running requests are about to cache as hits.
     fn add_inflight_hits(&mut self, request: &SchedulingRequest<'_>) {
-        self.inflight.for_each_hit(request.hashes, |slot, depth| {
-            if let Some(hit) = self.hits.get_mut(slot)
-                && *hit < depth
-            {
-                self.indexed_hits.push((slot, *hit));
-                *hit = depth;
-            }
-        });
+        let needs_checkpoints = |slot: WorkerSlot| self.workers.reports[slot].needs_checkpoints();
+        self.inflight
+            .for_each_hit(request.hashes, needs_checkpoints, |slot, depth| {
+                if let Some(hit) = self.hits.get_mut(slot)
+                    && *hit < depth
+                {
+                    self.indexed_hits.push((slot, *hit));
+                    *hit = depth;
+                }
+            });
     }
 
     /// Runs `plan` on the hits of the prefix index. Blocks that running requests have yet to compute

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use starling_kv::events::KvEvent;
-use starling_kv::index::{IndexLimits, PrefixIndex, Tier};
+use starling_kv::index::{IndexLimits, Overlap, PrefixIndex, Tier};
 use starling_protocol::decision::CandidateScore;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::TierRates;
@@ -307,6 +307,64 @@ fn local_host_hit_beats_peer_pull() {
             (decision.worker, decision.source.is_some()),
             (worker(1), pulls)
         );
+    }
+}
+
+#[test]
+fn hybrid_pull_ends_at_a_checkpoint_that_the_peer_can_send() {
+    let chain = hashes(9, 64);
+    // The source's device has a checkpoint after 60 blocks.
+    for (host, checkpoint_blocks, serves_peers, expected) in [
+        (40, 4, true, Some(40)),
+        (0, 4, true, None),
+        (40, 4, false, None),
+        (40, 400, true, None),
+    ] {
+        let mut fixture = IndexedFixture::new(PolicyName::Starling, [None, None]);
+        for (worker_index, prefill_tokens) in [(0, 400_000), (1, 0)] {
+            let report = ReportedLoad {
+                received_at: fixture.base.now,
+                rates: Some(RATES),
+                prefill_tokens,
+                transfer_rate: Some(KvTransferRate {
+                    block_bytes: 1 << 20,
+                    bytes_per_ms: 1.0e6,
+                }),
+                tiers: Some(TierRates {
+                    serves_peers,
+                    ..TIERS
+                }),
+                checkpoint_blocks,
+                ..ReportedLoad::default()
+            };
+            let router = &mut fixture.base.router;
+            router.update_load(&worker(worker_index), Incarnation(1), report);
+        }
+
+        let overlaps = [(60, 0), (0, host)].map(|(device, host)| Overlap {
+            owner: fixture
+                .index
+                .owner(&worker(0), 0)
+                .expect("worker is registered"),
+            device,
+            total: device + host,
+            host,
+            disk: 0,
+        });
+        let request = SchedulingRequest {
+            prompt_tokens: 16 * 64,
+            hashes: &chain,
+            max_output_tokens: 64,
+            ..SchedulingRequest::default()
+        };
+        let decision = fixture
+            .base
+            .router
+            .select_from_overlaps(&request, &overlaps, |_| Some(worker(0)), fixture.base.now)
+            .expect("a worker is available");
+
+        let pulled = decision.source.map(|source| source.blocks);
+        assert_eq!((decision.worker, pulled), (worker(1), expected));
     }
 }
 

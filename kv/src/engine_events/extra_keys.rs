@@ -1,25 +1,6 @@
-//! Interprets the `medium` and `extra_keys` fields of engine events.
+//! Interprets the `extra_keys` field of engine events.
 
-use super::StoredBlocks;
-use crate::tier::Tier;
-
-/// Maps a storage medium to a tier. Returns `None` for external or unknown media.
-pub(super) fn tier_for_medium(medium: Option<&str>) -> Option<Tier> {
-    let Some(medium) = medium else {
-        return Some(Tier::Device);
-    };
-    let medium = medium.to_ascii_uppercase();
-    let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| medium.starts_with(prefix));
-    if has_prefix(&["GPU", "DEVICE"]) {
-        Some(Tier::Device)
-    } else if has_prefix(&["CPU", "HOST"]) {
-        Some(Tier::Host)
-    } else if has_prefix(&["DISK", "SSD", "FILE", "STORAGE"]) {
-        Some(Tier::Disk)
-    } else {
-        None
-    }
-}
+use super::decode::StoredBlocks;
 
 /// Returns a block's extra hash keys, excluding the adapter name.
 fn extra_keys(stored: &StoredBlocks, index: usize) -> impl Iterator<Item = Option<&str>> {

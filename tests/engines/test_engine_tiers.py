@@ -1,0 +1,83 @@
+"""Routing by the events of vLLM's own `OffloadingConnector`, which `cpu_offloading.py` emulates."""
+
+import json
+from typing import Any
+
+import pytest
+
+from harness import Cluster, wait_until
+from harness.hit_prediction import Request, check_predictions, run_mixed_requests, send
+from harness.kv_connector import random_prompt
+from harness.tiny_models import TinyGptOss, TinyLlama, TinyVllm
+
+pytestmark = pytest.mark.vllm
+
+
+def offloading_flags(spec: str, device_blocks: int, **extra_config: Any) -> list[object]:
+    extra_config |= {"spec_name": spec, "spec_module_path": "cpu_offloading"}
+    config = {
+        "kv_connector": "OffloadingConnector",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": {"cpu_bytes_to_use": 10 << 20, **extra_config},
+    }
+    flags = ["--max-model-len", 1024, "--num-gpu-blocks-override", device_blocks]
+    return [*flags, "--kv-transfer-config", json.dumps(config)]
+
+
+@pytest.mark.parametrize(
+    ("name", "model", "device_blocks", "extra_config"),
+    [
+        ("offloading_chunks", TinyLlama, 36, {"block_size": 96}),
+        ("offloading_self_describing", TinyGptOss, 70, {"self_describing_kv_events": True}),
+    ],
+)
+def test_host_tier_hits_are_predicted(
+    cluster: Cluster,
+    name: str,
+    model: type[TinyVllm],
+    device_blocks: int,
+    extra_config: dict[str, Any],
+    release: str,
+    pytestconfig: pytest.Config,
+) -> None:
+    # The device holds little more than the longest prompt.
+    flags = offloading_flags("HostSpec", device_blocks, **extra_config)
+    engine = cluster.start(model.on_release(release), *flags)
+    node = cluster.up(*engine.node_flags)
+
+    outcomes = run_mixed_requests(
+        node, engine, name if pytestconfig.getoption("--record") else None
+    )
+
+    # vLLM loads only whole chunks, and routers match single blocks.
+    chunk_size = extra_config.get("block_size", model.block_size)
+    check_predictions(outcomes, max_excess=chunk_size - model.block_size)
+    assert sum(outcome.offloaded_tokens > 0 for outcome in outcomes) >= 10
+
+
+def test_shared_store_is_a_hit_for_the_other_worker(cluster: Cluster, release: str) -> None:
+    store = {"type": "fs", "root_dir": str(cluster.dir / "store")}
+    store_events = {"enable_kv_events": True, "locality": "REMOTE"}
+    flags = offloading_flags("TieringSpec", 70, secondary_tiers=[store | store_events])
+    # Engines name their blocks alike only with the same hash seed.
+    kind, env = TinyLlama.on_release(release), {"PYTHONHASHSEED": "0"}
+    engines = [cluster.start(kind, *flags, env=env, wait=False) for _ in range(2)]
+    gateway = cluster.up("--role", "router,gateway")
+    nodes = [
+        cluster.join(gateway, "--role", "worker", *engine.node_flags, wait=False)
+        for engine in engines
+    ]
+    cluster.wait_ready()
+
+    def num_routable() -> int:
+        rows = gateway.cli_json("instances")
+        return sum(row["kind"] == "worker" and row["routable"] == "yes" for row in rows)
+
+    wait_until(lambda: num_routable() == len(nodes), "both workers")
+    requests = [Request(random_prompt(seed, 650), max_tokens=200) for seed in range(2)]
+    for request, node in zip(requests, nodes, strict=True):
+        send(gateway, request, kind.block_size, node.pin)
+
+    for request, node in zip(requests, reversed(nodes), strict=True):
+        outcome = send(gateway, request, kind.block_size, node.pin)
+        assert (outcome.offloaded_tokens, outcome.cached_tokens) == (640, 640)
