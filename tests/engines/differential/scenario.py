@@ -247,8 +247,9 @@ class Scenario:
             self._deployment.counts["required hand-offs"] += 1
             expected = len(exchange.plan.prompt) - 1
             # The connector does not load less than a block on top of a local hit.
-            prompts = (call.sequence.prompt for call in worker.engine.calls.values())
-            if next(each for each in prompts if each != PROBE.prompt) != exchange.plan.prompt:
+            prompts = [call.sequence.prompt for call in worker.engine.calls.values()]
+            first, *later = (each for each in prompts if each != PROBE.prompt)
+            if first != exchange.plan.prompt or first in later:
                 expected -= self._deployment.settings.model.alignment - 1
             self._check_cached_tokens(exchange, worker, expected)
 
