@@ -139,6 +139,22 @@ def test_load_leaves_room_to_recompute_the_prompt(fixture: Fixture) -> None:
     assert fixture.scheduler.count_loadable_tokens(fixture.request, 0) == BLOCK_SIZE
 
 
+def test_load_waits_while_loaded_requests_that_have_not_run_could_fill_the_pool(
+    fixture: Fixture,
+) -> None:
+    fixture.num_gpu_blocks = 12
+    load = fixture.start_load()
+    fixture.session.replies.append({"job": load["job"], "num_tokens": load["num_tokens"]})
+    assert fixture.scheduler.step({}) == LoadResults({"a"})
+
+    other: Any = SimpleNamespace(**{**vars(fixture.request), "request_id": "b"})
+    fixture.scheduler.add_request(other)
+    assert fixture.scheduler.count_loadable_tokens(other, 0) is None
+
+    fixture.admit(3 * BLOCK_SIZE)
+    assert fixture.scheduler.count_loadable_tokens(other, 0) == 3 * BLOCK_SIZE
+
+
 def test_timed_out_save_is_revoked_and_releases_its_blocks(fixture: Fixture) -> None:
     fixture.start_save(13)
     assert fixture.held == fixture.saved_blocks() == [10, 11, 12]

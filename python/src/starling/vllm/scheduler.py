@@ -69,6 +69,8 @@ class _RequestState:
     num_local_tokens: int = 0
     num_saved_tokens: int = 0
     num_failed_loads: int = 0
+    # From the start of a load until the request runs: the most pages that its prompt can occupy.
+    num_reserved_pages: int = 0
     # `num_computed_tokens` before the request's first step since it was last admitted.
     num_tokens_at_start: int | None = None
 
@@ -141,6 +143,7 @@ class ConnectorScheduler:
         if state is None or not self._can_submit(state):
             return 0
         state.num_local_tokens = num_local_tokens
+        state.num_reserved_pages = 0
 
         # Abandoned loads keep their blocks, so leave enough room to recompute the prompt elsewhere.
         # One block of the pool is vLLM's null block.
@@ -159,6 +162,12 @@ class ConnectorScheduler:
         loading = sum(len(job.pages) for job in self._jobs.values() if job.waiting_request)
         if loading and num_pages + loading > min(room, pool_size // 2):
             return None
+
+        # vLLM cannot preempt a request that has loaded but not run, and reserves too few blocks for
+        # its sparse groups. If such requests filled the pool, none of them could ever run.
+        reserved = sum(each.num_reserved_pages for each in self._requests.values())
+        if reserved and reserved + self._count_prompt_pages(request, end) > pool_size // 2:
+            return None
         return end - num_local_tokens
 
     def on_blocks_allocated(self, request: Request, num_external_tokens: int) -> None:
@@ -167,12 +176,14 @@ class ConnectorScheduler:
             return
 
         state.num_loadable_tokens = 0
+        state.num_reserved_pages = 0
         state.num_tokens_at_start = None
         state.checkpoints = self._new_selector(request)
         self._drop_pending_blocks(state)
 
         if num_external_tokens > 0:
             end = state.num_local_tokens + num_external_tokens
+            state.num_reserved_pages = self._count_prompt_pages(request, end)
             blocks = self._find_blocks(state, self._missing_blocks(state.num_local_tokens, end))
             self._submit(state, {"type": "load"}, blocks, end)
 
@@ -224,6 +235,14 @@ class ConnectorScheduler:
     def _count_pages(self, start: int, end: int) -> int:
         missing = zip(self._groups, self._missing_blocks(start, end), strict=True)
         return sum(len(group.tables) * len(indexes) for group, indexes in missing)
+
+    def _count_prompt_pages(self, request: Request, start: int) -> int:
+        """Returns the pages that a request needs to compute its tokens from `start` in one step."""
+        return sum(
+            len(group.tables)
+            * (group.needed_blocks(request.num_tokens + 1).stop - group.needed_blocks(start).start)
+            for group in self._groups
+        )
 
     def _find_blocks(self, state: _RequestState, indexes: Iterable[range]) -> list[GroupBlock]:
         tables = self._manager.get_blocks(state.request.request_id).blocks
