@@ -150,13 +150,14 @@ class EngineFactory:
 
     def _configure_cache(self, settings: EngineSettings) -> config.CacheConfig:
         sizes = self.model.block_sizes
+        has_checkpoints = self.model.has_prefill_checkpoints
+        recurrent = releases.recurrent_cache_options(has_checkpoints, settings.prefix_match_unit)
         return config.CacheConfig(
             block_size=sizes.get("full") or sizes["mla"],
             mamba_block_size=sizes.get("recurrent"),
             enable_prefix_caching=True,
             prefix_cache_retention_interval=settings.prefix_cache_retention_interval,
-            prefix_match_unit=settings.prefix_match_unit,
-            **releases.cache_options("recurrent" in sizes),
+            **(recurrent if "recurrent" in sizes else {}),
         )
 
     def _configure_drafts(self, model_config: Any, parallel_config: Any) -> Any:

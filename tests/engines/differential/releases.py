@@ -16,8 +16,12 @@ def can_overlap_steps(pipeline_parallel_size: int) -> bool:
     return MINOR > 32 or pipeline_parallel_size == 1
 
 
-def cache_options(is_recurrent: bool) -> dict[str, Any]:
-    return {"mamba_cache_mode": "align"} if is_recurrent and MINOR < 35 else {}
+def recurrent_cache_options(has_checkpoints: bool, prefix_match_unit: int | None) -> dict[str, Any]:
+    if MINOR >= 35:
+        return {"prefix_match_unit": prefix_match_unit}
+    # With both, vLLM itself caches wrong states, and the connector refuses the engine.
+    unit = None if has_checkpoints else prefix_match_unit
+    return {"mamba_cache_mode": "align", "prefix_match_unit": unit}
 
 
 def attention_layer(window: int | None, is_mla: bool, **page: Any) -> Any:

@@ -12,7 +12,7 @@ from .releases import Release
 
 if TYPE_CHECKING:
     from vllm.config import ModelConfig, VllmConfig
-    from vllm.v1.kv_cache_interface import KVCacheConfig
+    from vllm.v1.kv_cache_interface import KVCacheConfig, MambaSpec
 
 WEIGHT_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".gguf"}
 # Specs whose pages hold one entry per token and head. `groups.py` checks how they are managed.
@@ -58,7 +58,7 @@ def check_cache(release: Release, config: VllmConfig, cache: KVCacheConfig) -> N
     for spec in specs:
         name = type(spec).__name__
         if name == "MambaSpec":
-            _check_recurrent_state(config)
+            _check_recurrent_state(release, config, spec)
         elif name not in ATTENTION_SPECS or spec.tokens_per_state != 1:
             raise UnsupportedEngineError(f"this model's KV cache ({name}) is not supported")
 
@@ -66,7 +66,7 @@ def check_cache(release: Release, config: VllmConfig, cache: KVCacheConfig) -> N
         raise UnsupportedEngineError("vLLM does not cache a part of this model's KV cache")
 
 
-def _check_recurrent_state(config: VllmConfig) -> None:
+def _check_recurrent_state(release: Release, config: VllmConfig, spec: MambaSpec) -> None:
     cache = config.cache_config
     if not cache.enable_prefix_caching:
         raise UnsupportedEngineError(
@@ -75,6 +75,10 @@ def _check_recurrent_state(config: VllmConfig) -> None:
         )
     if cache.use_replayssm or cache.use_kda_recoverssm:
         raise UnsupportedEngineError("remove --use-replayssm, with which states lag their tokens")
+    if cache.prefix_match_unit is not None and release.caches_stale_states(spec):
+        raise UnsupportedEngineError(
+            "remove --prefix-match-unit, with which vLLM before 0.35 can cache a wrong state"
+        )
 
 
 def describe_numerics(config: VllmConfig, version: str) -> dict[str, Any]:

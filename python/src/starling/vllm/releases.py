@@ -45,6 +45,10 @@ class Release:
         """Returns the alignment in bytes of the states within a recurrent layer's page."""
         return int(spec.state_alignment) if self.minor >= 34 else 1
 
+    def caches_stale_states(self, spec: MambaSpec) -> bool:
+        """Returns whether the state of a hit within a block can be cached as that block's last."""
+        return self.minor < 35 and spec.num_prefill_checkpoint_blocks > 0
+
 
 def legacy_ipc_access() -> Any:
     """Keeps vLLM from allocating a CUDA cache that legacy IPC cannot export. Called from 0.34."""
