@@ -357,6 +357,7 @@ impl LaunchPlan {
             self.add_flag("--kv-transfer-config", config);
         } else if command.protocol == EngineProtocol::Vllm
             && !accepts_connector(command)
+            && self.group.is_none()
             && explicit(&self.settings, Key::kv_connector).is_none()
             && explicit(&self.settings, Key::native_disaggregation).is_none()
         {

@@ -31,6 +31,10 @@ use crate::engines::managed::plan::RankAssignment;
 /// How long an engine that has served may be unavailable before its group restarts. A collective
 /// operation that waits for a stuck rank does not fail by itself.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+/// A start hangs if it takes this many times as long as the last successful one, and at least
+/// [`MIN_START_TIMEOUT`]. The first start has no limit, because it may download the model.
+const START_TIMEOUT_FACTOR: u32 = 3;
+const MIN_START_TIMEOUT: Duration = Duration::from_secs(600);
 /// For this long after a start, the workers' state may still describe the previous generation.
 const STALE_WORKER_STATE: Duration = Duration::from_secs(10);
 
@@ -68,6 +72,8 @@ pub(super) enum StopReason {
     RankLost(u16),
     #[display("the engine was unavailable for {HANG_TIMEOUT:?}")]
     Hung,
+    #[display("the engine did not start within {_0:.0?}")]
+    StartTimedOut(Duration),
     #[display("a member is shutting down")]
     Drained,
 }
@@ -87,6 +93,8 @@ pub(super) struct Formation {
     local: Member,
     policy: RestartPolicy,
     run: Option<Run>,
+    /// Set once the engine has started.
+    start_timeout: Option<Duration>,
     consecutive_failures: u32,
     /// When the backoff ends, and its cause.
     backoff: Option<(Instant, StopReason)>,
@@ -99,6 +107,7 @@ impl Formation {
             local,
             policy,
             run: None,
+            start_timeout: None,
             consecutive_failures: 0,
             backoff: None,
         }
@@ -221,13 +230,22 @@ impl Formation {
             self.local.state.is_leaving || followers.iter().any(|member| member.state.is_leaving);
         self.local.state.is_serving = observation.is_engine_up && !run.is_draining;
 
-        if observation.is_engine_up && now - run.started >= STALE_WORKER_STATE {
-            run.engine_last_up = Some(now);
+        let age = now - run.started;
+        if observation.is_engine_up
+            && age >= STALE_WORKER_STATE
+            && run.engine_last_up.replace(now).is_none()
+        {
+            self.start_timeout = Some(MIN_START_TIMEOUT.max(age * START_TIMEOUT_FACTOR));
         }
-        if now - run.engine_last_up? >= HANG_TIMEOUT {
-            return self.stop(StopReason::Hung, now);
-        }
-        None
+
+        let reason = match run.engine_last_up {
+            Some(last_up) => (now - last_up >= HANG_TIMEOUT).then_some(StopReason::Hung),
+            None => self
+                .start_timeout
+                .filter(|limit| age >= *limit)
+                .map(StopReason::StartTimedOut),
+        };
+        self.stop(reason?, now)
     }
 
     fn follow(&mut self, leader: Option<&Member>, now: Instant) -> Option<Action> {

@@ -394,6 +394,23 @@ fn hung_engine_restarts_but_a_loading_one_does_not() {
 }
 
 #[test]
+fn start_times_out_only_after_an_earlier_one_has_succeeded() {
+    let mut group = Simulation::new(0, 2, &["a", "b"]);
+    group.is_hung = true;
+    group.run(700);
+    assert_eq!(group.started.len(), 2);
+
+    group.is_hung = false;
+    group.run(5);
+    group.is_hung = true;
+    group.crash_rank("b");
+    group.run(2_000);
+    assert_eq!(group.started.len(), 4);
+    group.run(200);
+    assert_eq!(group.started.len(), 6);
+}
+
+#[test]
 fn announcement_of_the_largest_group_fits_in_a_label() {
     let mut group = Simulation::new(0, 64, &[]);
     let announcement = group.add("a");
