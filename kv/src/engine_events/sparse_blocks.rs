@@ -99,7 +99,7 @@ impl SparseBlocks {
         }
     }
 
-    /// Stores blocks of engine group `index`, and returns the router hashes to publish.
+    /// Stores blocks of KV cache group `index`, and returns the router hashes to publish.
     /// `locate` returns the full-attention router block that ends where an engine block does.
     pub(super) fn store(
         &mut self,

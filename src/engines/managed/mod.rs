@@ -179,7 +179,7 @@ impl ManagedEngine {
         started.map_err(|error| self.startup_failure.try_recv().unwrap_or(error.into()))
     }
 
-    /// Returns a new membership in the engine's group, if the engine spans machines.
+    /// Creates this node's member of the engine group, if the engine spans machines.
     pub(crate) fn group(&self) -> Option<EngineGroup> {
         let plan = self.group.clone()?;
         Some(EngineGroup::new(plan, self.process.clone()))
