@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from harness import Cluster, wait_until
+from harness import Cluster
 from harness.hit_prediction import Request, check_predictions, run_mixed_requests, send
 from harness.kv_connector import random_prompt
 from harness.tiny_models import TinyGptOss, TinyLlama, TinyVllm
@@ -62,18 +62,8 @@ def test_shared_store_is_a_hit_for_the_other_worker(cluster: Cluster, release: s
     # Engines name their blocks alike only with the same hash seed.
     kind, env = TinyLlama.on_release(release), {"PYTHONHASHSEED": "0"}
     engines = [cluster.start(kind, *flags, env=env, wait=False) for _ in range(2)]
-    gateway = cluster.up("--role", "router,gateway")
-    nodes = [
-        cluster.join(gateway, "--role", "worker", *engine.node_flags, wait=False)
-        for engine in engines
-    ]
-    cluster.wait_ready()
+    gateway, nodes = cluster.serve(engines)
 
-    def num_routable() -> int:
-        rows = gateway.cli_json("instances")
-        return sum(row["kind"] == "worker" and row["routable"] == "yes" for row in rows)
-
-    wait_until(lambda: num_routable() == len(nodes), "both workers")
     requests = [Request(random_prompt(seed, 650), max_tokens=200) for seed in range(2)]
     for request, node in zip(requests, nodes, strict=True):
         send(gateway, request, kind.block_size, node.pin)

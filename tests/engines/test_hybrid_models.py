@@ -15,18 +15,9 @@ NUM_BLOCKS = 21
 
 
 @pytest.mark.vllm
-def test_repeated_prompt_is_routed_to_its_cache(cluster: Cluster) -> None:
-    gateway = cluster.up("--role", "router,gateway")
+def test_repeats_and_questions_about_a_document_are_routed_to_their_cache(cluster: Cluster) -> None:
     engines = [cluster.start(TinyGptOss, wait=False) for _ in range(2)]
-    nodes = [
-        cluster.join(gateway, "--role", "worker", *engine.node_flags, wait=False)
-        for engine in engines
-    ]
-    cluster.wait_ready()
-
-    def num_routable() -> int:
-        rows = gateway.cli_json("instances")
-        return sum(row["kind"] == "worker" and row["routable"] == "yes" for row in rows)
+    gateway, nodes = cluster.serve(engines)
 
     def num_lost_events() -> float:
         return sum(node.metric("starling_engine_events_lost_total") for node in nodes)
@@ -34,7 +25,6 @@ def test_repeated_prompt_is_routed_to_its_cache(cluster: Cluster) -> None:
     def is_indexed() -> bool:
         return gateway.metric("starling_index_blocks") >= NUM_PROMPTS * NUM_BLOCKS
 
-    wait_until(lambda: num_routable() == len(nodes), "both workers")
     num_cached = NUM_BLOCKS * TinyGptOss.block_size
     prompts = [random_prompt(seed, num_cached + 8) for seed in range(NUM_PROMPTS)]
     # An uneven split, which balancing the load would not reproduce.
@@ -44,6 +34,13 @@ def test_repeated_prompt_is_routed_to_its_cache(cluster: Cluster) -> None:
 
     hits = [gateway.complete(prompt, max_tokens=1).cached_tokens for prompt in prompts]
     assert hits == [num_cached] * NUM_PROMPTS
+
+    # The second question creates the checkpoint, but only on the worker that saw the first.
+    for seed in range(NUM_PROMPTS, 2 * NUM_PROMPTS):
+        document = random_prompt(seed, num_cached)
+        questions = [document + random_prompt(100 * seed + turn, 300) for turn in range(3)]
+        hits = [gateway.complete(prompt, max_tokens=8).cached_tokens for prompt in questions]
+        assert hits == [0, 0, num_cached]
     assert num_lost_events() == 0
 
 

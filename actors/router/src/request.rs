@@ -24,6 +24,9 @@ pub struct SchedulingRequest<'a> {
     pub expected_output_tokens: f64,
     /// The peer pulls that candidates would make, filled in by the model router for scoring.
     pub peer_pulls: &'a [PeerPull],
+    /// Each worker's [branch point](starling_kv::index::Overlap::branch_point) in blocks, or empty
+    /// if none has one. Filled in by the model router for scoring.
+    pub branch_points: &'a [u32],
     /// The client's session affinity key.
     pub session: Option<&'a str>,
     /// Workers that rejected or failed this request and must not be selected.
@@ -76,6 +79,7 @@ impl Default for SchedulingRequest<'_> {
             max_output_tokens: 1,
             expected_output_tokens: 0.0,
             peer_pulls: &[],
+            branch_points: &[],
             session: None,
             exclude: &[],
             failed: &[],

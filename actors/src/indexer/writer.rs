@@ -8,7 +8,7 @@
 //! recovered in the same ways.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use itertools::Itertools;
@@ -72,6 +72,7 @@ pub(crate) struct IndexWriter {
     handle: Arc<IndexHandle>,
     workers: HashMap<WorkerId, TrackedWorker>,
     last_token: SubscriptionToken,
+    overflow_warning: Once,
 }
 
 impl IndexWriter {
@@ -84,8 +85,9 @@ impl IndexWriter {
             handle,
             workers: HashMap::new(),
             last_token: SubscriptionToken(0),
+            overflow_warning: Once::new(),
         };
-        writer.update_gauge();
+        writer.update_metrics();
         writer
     }
 
@@ -136,7 +138,7 @@ impl IndexWriter {
         });
         self.handle.index.remove_worker(worker);
         self.handle.tagged.remove_worker(worker);
-        self.update_gauge();
+        self.update_metrics();
     }
 
     /// Marks the worker's stream as open.
@@ -247,7 +249,7 @@ impl IndexWriter {
 
         self.publish(worker, |status| status.synced = true);
         metrics::counter!(Metric::IndexResyncs.name()).increment(1);
-        self.update_gauge();
+        self.update_metrics();
         Ok(())
     }
 
@@ -274,7 +276,7 @@ impl IndexWriter {
             }
         }
         metrics::counter!(Metric::IndexEvents.name()).increment(ready.events.len() as u64);
-        self.update_gauge();
+        self.update_metrics();
         Ok(())
     }
 
@@ -303,7 +305,7 @@ impl IndexWriter {
         // would only evict others.
         let is_full = self.handle.index.num_entries()
             >= IndexLimits::default().max_entries / 100 * 99
-            || self.handle.tagged.is_full();
+            || self.handle.tagged.is_truncated(worker, reported.tier);
         if reported.incarnation != incarnation || reported.seq != next_seq || is_full {
             return Ok(None);
         }
@@ -359,7 +361,7 @@ impl IndexWriter {
             .repair(worker, part.incarnation, cache, contents)?;
 
         metrics::counter!(Metric::IndexRepairs.name()).increment(1);
-        self.update_gauge();
+        self.update_metrics();
         Ok(())
     }
 
@@ -392,7 +394,7 @@ impl IndexWriter {
         };
         self.apply_approximate(worker, incarnation, &stored);
         self.apply_approximate(worker, incarnation, &KvEvent::Removed { blocks: removed });
-        self.update_gauge();
+        self.update_metrics();
     }
 
     /// Removes a worker's approximate entries that have expired by `now`.
@@ -420,9 +422,17 @@ impl IndexWriter {
         }
     }
 
-    fn update_gauge(&self) {
+    fn update_metrics(&self) {
         // The count is below 2^53, so the cast is exact.
         metrics::gauge!(Metric::IndexBlocks.name()).set(self.handle.index.num_entries() as f64);
+
+        let num_ignored = self.handle.tagged.take_num_ignored();
+        if num_ignored > 0 {
+            metrics::counter!(Metric::IndexIgnoredBlocks.name()).increment(num_ignored);
+            self.overflow_warning.call_once(|| {
+                tracing::warn!("the index of checkpoints and shared stores is full; routing will miss some cache hits");
+            });
+        }
     }
 
     /// Publishes a load report and queues it for the router.

@@ -57,6 +57,20 @@ pub struct SkipCounts {
     pub unknown_events: u64,
 }
 
+impl SkipCounts {
+    /// Returns the name and count of each reason.
+    pub fn by_reason(self) -> [(&'static str, u64); 6] {
+        [
+            ("unhashable", self.unhashable),
+            ("unknown_parent", self.orphans),
+            ("ignored_group", self.ignored_group),
+            ("unknown_medium", self.unknown_medium),
+            ("over_limit", self.over_limit),
+            ("unknown_event", self.unknown_events),
+        ]
+    }
+}
+
 /// Neither the engine's nor the router's block size is a multiple of the other.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(

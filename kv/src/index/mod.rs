@@ -259,6 +259,7 @@ impl PrefixIndex {
                         total: overlap.total,
                         host: overlap.host,
                         disk: overlap.disk,
+                        branch_point: 0,
                     });
                 });
             }

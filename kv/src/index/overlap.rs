@@ -48,12 +48,15 @@ pub struct Overlap {
     pub owner: CacheOwner,
     /// Prefix length on the device.
     pub device: u32,
-    /// Prefix length across all tiers, at least 1.
+    /// Prefix length across all tiers.
     pub total: u32,
     /// Blocks of `total` that are in host memory but not on the device.
     pub host: u32,
     /// Blocks of `total` that are only on disk.
     pub disk: u32,
+    /// For a hybrid model, the prefix length on the device if no checkpoint ends it; otherwise 0.
+    /// The engine cannot resume there, but it saves a checkpoint if the prompt reaches it.
+    pub branch_point: u32,
 }
 
 /// An [`Overlap`] resolved to its worker and rank.

@@ -298,6 +298,10 @@ impl OffloadManager {
         true
     }
 
+    pub(super) fn record_dropped_writes(&mut self, num_blocks: u64) {
+        self.stats.disk.dropped += num_blocks;
+    }
+
     /// Stores a block in host memory. Blocks that the host tier evicts or rejects are queued for
     /// disk.
     pub(super) fn offload(&mut self, block: Arc<OffloadedBlock>, now: Duration) {

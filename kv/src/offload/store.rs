@@ -346,6 +346,11 @@ impl TierWriter {
         }
         true
     }
+
+    /// Counts blocks that were meant for the disk tier, but that it was too slow to accept.
+    pub fn record_dropped(&self, num_blocks: u64) {
+        self.0.lock().manager.record_dropped_writes(num_blocks);
+    }
 }
 
 /// Records a thread's exit, including by panic.

@@ -42,6 +42,7 @@ pub(super) fn add_shared_prefix(
         total: depth,
         host: 0,
         disk: depth,
+        branch_point: 0,
     }));
 }
 
@@ -53,7 +54,7 @@ pub(super) fn end_at_checkpoints(
     prompt_tokens: usize,
     overlaps: &mut Vec<Overlap>,
 ) {
-    let mut owners = Vec::new();
+    let mut matches = Vec::new();
     let mut searches = Vec::new();
     overlaps.retain(|overlap| {
         let worker = match index.resolve_owner(overlap.owner) {
@@ -73,7 +74,10 @@ pub(super) fn end_at_checkpoints(
             tiers,
             blocks: max_blocks.min(blocks as usize),
         };
-        owners.push(overlap.owner);
+        matches.push((
+            overlap.owner,
+            max_blocks.min(overlap.device as usize) as u32,
+        ));
         searches.extend([
             search(&[Tier::Device][..], overlap.device),
             search(&[Tier::Host], overlap.total - overlap.disk),
@@ -89,17 +93,27 @@ pub(super) fn end_at_checkpoints(
         walk_back(state, groups, chain, similar.collect());
     }
 
-    for (owner, searches) in owners.into_iter().zip(searches.chunks_exact(3)) {
+    for ((owner, matched), searches) in matches.into_iter().zip(searches.chunks_exact(3)) {
         let [device, host, total] = [0, 1, 2].map(|index| searches[index].blocks as u32);
-        let overlap = |device: u32, host: u32, total: u32| Overlap {
+        let on_device = Overlap {
             owner,
             device,
+            total: device,
+            host: 0,
+            disk: 0,
+            branch_point: if matched > device { matched } else { 0 },
+        };
+        let offloaded = Overlap {
+            owner,
+            device: 0,
             total,
             host,
-            disk: total - device - host,
+            disk: total - host,
+            branch_point: 0,
         };
-        let found = [overlap(device, 0, device), overlap(0, host, total)];
-        overlaps.extend(found.into_iter().filter(|overlap| overlap.total > 0));
+
+        overlaps.extend((matched > 0).then_some(on_device));
+        overlaps.extend((total > 0).then_some(offloaded));
     }
 }
 

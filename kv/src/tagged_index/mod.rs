@@ -24,12 +24,15 @@ use crate::hash::{BucketDigests, BuildFoldHasher};
 use crate::index::{Overlap, PrefixIndex};
 use crate::tier::Tier;
 
-/// Default limit on (worker, tier, block) entries, which take up to 130 bytes each.
-const MAX_ENTRIES: usize = 4_000_000;
+/// Default limit on (worker, tier, block) entries of each tag. An entry takes up to 130 bytes.
+const MAX_ENTRIES: usize = 3_000_000;
 /// Blocks written per lock acquisition, which bounds the time for which lookups wait.
 const WRITE_BATCH: usize = 256;
 
-/// Index of the workers' tagged blocks. When it is full, further blocks are ignored.
+/// Index of the workers' tagged blocks.
+///
+/// Blocks beyond the limit are ignored. Each tag has its own limit, because shared stores may never
+/// report evictions and would otherwise crowd out the checkpoints.
 #[derive(Debug)]
 pub struct TaggedIndex {
     state: RwLock<State>,
@@ -45,7 +48,7 @@ impl Default for TaggedIndex {
 }
 
 impl TaggedIndex {
-    /// Creates an index of at most `max_entries` (worker, tier, block) entries.
+    /// Creates an index of at most `max_entries` (worker, tier, block) entries of each tag.
     pub fn new(max_entries: usize) -> Self {
         Self {
             state: RwLock::default(),
@@ -54,9 +57,20 @@ impl TaggedIndex {
         }
     }
 
-    /// Returns whether blocks are being ignored, or are about to be.
-    pub fn is_full(&self) -> bool {
-        self.state.read().num_entries >= self.max_entries - self.max_entries / 100
+    /// Returns whether blocks of a worker's tier were ignored, and there is still no room for them.
+    pub fn is_truncated(&self, id: &WorkerId, tier: Tier) -> bool {
+        let state = self.state.read();
+        let worker = state.workers.get(id);
+        let is_full = state.num_sparse.max(state.num_shared) * 100 >= self.max_entries * 99;
+        is_full && worker.is_some_and(|worker| worker.tiers[tier as usize].is_truncated)
+    }
+
+    /// Returns the number of blocks that were ignored since the last call.
+    pub fn take_num_ignored(&self) -> u64 {
+        if self.state.read().num_ignored == 0 {
+            return 0;
+        }
+        std::mem::take(&mut self.state.write().num_ignored)
     }
 
     /// Sets the cache groups by which a worker's hits are judged. `None` stands for a dense model.
@@ -112,6 +126,11 @@ impl TaggedIndex {
         };
 
         self.remove(id, tier, &stale);
+        if bucket.is_none()
+            && let Some(worker) = self.state.write().workers.get_mut(id)
+        {
+            worker.tiers[tier as usize].is_truncated = false;
+        }
         self.insert(id, tier, blocks);
     }
 

@@ -14,6 +14,8 @@ use crate::tier::Tier;
 pub(super) struct TierBlocks {
     pub(super) hashes: HashSet<BlockHash, BuildFoldHasher>,
     pub(super) digests: BucketDigests,
+    /// Whether a block was ignored since the tier was last replaced.
+    pub(super) is_truncated: bool,
 }
 
 #[derive(Debug, Default)]
@@ -34,7 +36,10 @@ impl WorkerBlocks {
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) workers: HashMap<WorkerId, WorkerBlocks>,
-    pub(super) num_entries: usize,
+    pub(super) num_sparse: usize,
+    pub(super) num_shared: usize,
+    /// Blocks ignored for lack of room.
+    pub(super) num_ignored: u64,
     /// The number of entries for each block.
     ref_counts: HashMap<BlockHash, u32, BuildFoldHasher>,
 }
@@ -61,10 +66,20 @@ impl State {
         let blocks = &mut worker.tiers[tier as usize];
 
         for &hash in hashes {
-            if self.num_entries < max_entries && blocks.hashes.insert(hash) {
+            let is_shared = HashTag::of(hash) == Some(HashTag::Shared);
+            let num_entries = if is_shared {
+                &mut self.num_shared
+            } else {
+                &mut self.num_sparse
+            };
+
+            if *num_entries >= max_entries && !blocks.hashes.contains(&hash) {
+                blocks.is_truncated = true;
+                self.num_ignored += 1;
+            } else if blocks.hashes.insert(hash) {
                 blocks.digests.toggle(hash);
-                worker.num_shared += usize::from(HashTag::of(hash) == Some(HashTag::Shared));
-                self.num_entries += 1;
+                worker.num_shared += usize::from(is_shared);
+                *num_entries += 1;
                 *self.ref_counts.entry(hash).or_default() += 1;
             }
         }
@@ -81,8 +96,13 @@ impl State {
                 && let Entry::Occupied(mut ref_count) = self.ref_counts.entry(hash)
             {
                 blocks.digests.toggle(hash);
-                worker.num_shared -= usize::from(HashTag::of(hash) == Some(HashTag::Shared));
-                self.num_entries -= 1;
+                if HashTag::of(hash) == Some(HashTag::Shared) {
+                    worker.num_shared -= 1;
+                    self.num_shared -= 1;
+                } else {
+                    self.num_sparse -= 1;
+                }
+
                 *ref_count.get_mut() -= 1;
                 if *ref_count.get() == 0 {
                     ref_count.remove();

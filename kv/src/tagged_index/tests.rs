@@ -125,16 +125,40 @@ fn hybrid_hit_in_the_shared_store_needs_a_checkpoint_there() {
 }
 
 #[test]
-fn full_index_ignores_further_blocks() {
-    let mut fixture = Fixture::new(1, None);
-    fixture.tagged = TaggedIndex::new(5);
+fn full_shared_store_leaves_room_for_checkpoints() {
+    let mut fixture = Fixture::new(2, None);
+    fixture.tagged = TaggedIndex::new(10);
+    fixture.tagged.set_groups(&worker(1), Some(&groups()));
+    let is_truncated = |index, tier| fixture.tagged.is_truncated(&worker(index), tier);
+
     fixture.share(0, &fixture.chain);
-    assert!(fixture.tagged.is_full());
-    assert_eq!(fixture.hit(0, 999), [0, 0, 5]);
+    fixture.store(1, Tier::Device, &fixture.chain);
+    fixture.store(1, Tier::Device, &fixture.checkpoint(20));
+    assert_eq!(fixture.hit(0, 999), [0, 0, 10]);
+    assert_eq!(fixture.hit(1, 999), [20, 0, 0]);
+    assert_eq!(fixture.tagged.take_num_ignored(), NUM_BLOCKS as u64 - 10);
+    assert!(is_truncated(0, Tier::Disk));
+    assert!(!is_truncated(0, Tier::Device) && !is_truncated(1, Tier::Device));
 
     let mut cleared = KvEvent::OffloadCleared { tier: Tier::Disk };
     fixture.tagged.extract(&worker(0), &mut cleared);
-    assert!(!fixture.tagged.is_full());
+    assert!(!is_truncated(0, Tier::Disk));
+}
+
+#[test]
+fn match_beyond_the_last_checkpoint_is_a_branch_point() {
+    let fixture = Fixture::new(1, Some(&groups()));
+    let lookup = || {
+        let overlaps = fixture.tagged.overlaps(&fixture.index, &fixture.chain, 999);
+        (overlaps[0].device, overlaps[0].branch_point)
+    };
+
+    fixture.store(0, Tier::Device, &fixture.chain[..20]);
+    assert_eq!(lookup(), (0, 20));
+    fixture.store(0, Tier::Device, &fixture.checkpoint(9));
+    assert_eq!(lookup(), (9, 20));
+    fixture.store(0, Tier::Device, &fixture.checkpoint(20));
+    assert_eq!(lookup(), (20, 0));
 }
 
 proptest! {

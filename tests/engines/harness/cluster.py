@@ -3,7 +3,7 @@
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar, TypeVar
 
@@ -11,7 +11,7 @@ from .client import API_KEY
 from .engines import LlamaCpp, Sglang, Vllm
 from .node import Node
 from .paths import starling_binary
-from .process import Process
+from .process import Process, wait_until
 
 P = TypeVar("P", bound=Process)
 Env = Mapping[str, str] | None
@@ -69,6 +69,22 @@ class Cluster:
         if wait:
             process.wait_ready()
         return process
+
+    def serve(self, engines: Sequence[Vllm]) -> tuple[Node, list[Node]]:
+        """Starts a gateway and a worker node per engine, and waits until all are routable."""
+        gateway = self.up("--role", "router,gateway")
+        nodes = [
+            self.join(gateway, "--role", "worker", *engine.node_flags, wait=False)
+            for engine in engines
+        ]
+        self.wait_ready()
+
+        def num_routable() -> int:
+            rows = gateway.cli_json("instances")
+            return sum(row["kind"] == "worker" and row["routable"] == "yes" for row in rows)
+
+        wait_until(lambda: num_routable() == len(nodes), "all workers")
+        return gateway, nodes
 
     def wait_ready(self) -> None:
         for process in self.processes:

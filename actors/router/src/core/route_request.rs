@@ -67,6 +67,7 @@ impl Schedulable for PendingRoute {
             max_output_tokens: request.max_output_tokens,
             expected_output_tokens: 0.0,
             peer_pulls: &[],
+            branch_points: &[],
             session: request.session.as_deref(),
             exclude: &request.exclude,
             failed: &request.failed,

@@ -4,7 +4,7 @@
 //! directly comparable:
 //!
 //! ```text
-//! cost         = ttft + interference + recompute + decode
+//! cost         = ttft + interference + recompute + decode + checkpoint
 //! ttft         = queue + prefill + kv_load + slot_wait + kv_wait
 //!
 //! queue        = Q * r + ceil(Q / T) * s
@@ -14,21 +14,27 @@
 //! interference = w_interference * N * min(P, T, 4096) * r
 //! recompute    = w_recompute * N * (P - P_min) * r
 //! decode       = (1 - P_min / L) * O * max(0, N - 16) * d
+//! checkpoint   = 0.5 * (1 + w_recompute * N) * (C - C_min) * r
 //!
 //! P  tokens to prefill           r  prefill time (ms/token)
 //! Q  queued prefill tokens       s  step time at the current batch size (ms)
 //! O  expected output tokens      T  token budget per step
 //! N  the worker's batch size     P_min  the smallest P among all workers
 //! L  prompt tokens               d  step time per running sequence (ms)
+//! C  P_min or, if fewer, the tokens after the worker's branch point
 //! ```
 //!
-//! The last three terms grow with the worker's load. An idle worker is charged only its TTFT, so a
+//! `interference`, `recompute` and `decode` grow with the worker's load. An idle worker is charged only its TTFT, so a
 //! popular prefix spreads to spare capacity. Under load, recomputation costs more than any ordinary
 //! queue, so requests stay with their prefixes when throughput depends on it.
 //!
 //! `interference` is near zero for a cached prompt, so it cannot balance requests that share a
 //! prefix. `decode` balances them: it is the generation time that a large batch adds, scaled by the
 //! cached fraction of the prompt. The constants 4096 and 16 are empirical.
+//!
+//! `checkpoint` is zero unless a prompt diverges from a hybrid model's cached prompt where no worker
+//! has a checkpoint. The engine that sees both prompts saves one there, so sending the second to it
+//! saves the prefill of a third, which is assumed to follow half of the time.
 //!
 //! See [`crate::workers::offloaded_hits`] for `kv_load`.
 
@@ -47,6 +53,9 @@ const MAX_INTERFERENCE_TOKENS: f64 = 4_096.0;
 /// requests too, and evicts other prefixes.
 const DEFAULT_RECOMPUTE_WEIGHT: f64 = 1.0;
 
+/// The assumed probability that a prefix which two prompts share is used again.
+const BRANCH_REUSE_PROBABILITY: f64 = 0.5;
+
 /// `latency`: scores workers by predicted TTFT plus the delay to other requests, in milliseconds.
 #[derive(Debug, Clone)]
 pub struct LatencyScorer {
@@ -54,6 +63,8 @@ pub struct LatencyScorer {
     recompute_weight: f64,
     /// The fewest tokens that any worker would prefill for the current request.
     min_prefill_tokens: u32,
+    /// The longest branch point of the current request, in blocks.
+    max_branch_point: u32,
 }
 
 impl Default for LatencyScorer {
@@ -81,6 +92,8 @@ pub struct CostTerms {
     pub recompute: f64,
     /// Generation time added by a large batch, weighted by the prompt's cached share.
     pub decode: f64,
+    /// Weighted cost of forgoing the checkpoint that another worker would save.
+    pub checkpoint: f64,
 }
 
 impl CostTerms {
@@ -102,7 +115,7 @@ impl CostTerms {
 
     /// Returns the cost of running only the prefill on the worker.
     pub fn prefill_cost_ms(&self) -> f64 {
-        self.ttft_ms() + self.interference + self.recompute
+        self.ttft_ms() + self.interference + self.recompute + self.checkpoint
     }
 
     /// Total cost without onboarding.
@@ -198,6 +211,7 @@ impl RequestFactors {
                 * self.interference_weight,
             recompute: worker.batch_delay_ms_per_token * recomputed_tokens * self.recompute_weight,
             decode: worker.batch_decode_ms * self.output_tokens * self.cached_share,
+            checkpoint: 0.0,
         }
     }
 }
@@ -218,6 +232,7 @@ impl LatencyScorer {
             interference_weight,
             recompute_weight,
             min_prefill_tokens: u32::MAX,
+            max_branch_point: 0,
         }
     }
 
@@ -241,8 +256,27 @@ impl LatencyScorer {
         let terms = factors.cost_terms(worker, f64::from(prefill_tokens), f64::from(hits));
         CostTerms {
             kv_load: kv_load.duration_ms,
+            checkpoint: self.checkpoint_cost(ctx, slot),
             ..terms
         }
+    }
+
+    fn checkpoint_cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
+        let request = ctx.request;
+        let Some(&branch_point) = request.branch_points.get(slot) else {
+            return 0.0;
+        };
+        let tokens_after = |blocks: u32| {
+            let cached_tokens = blocks.saturating_mul(request.block_size);
+            let tokens = request.prompt_tokens.saturating_sub(cached_tokens);
+            tokens.min(self.min_prefill_tokens)
+        };
+
+        let tokens = tokens_after(branch_point).saturating_sub(tokens_after(self.max_branch_point));
+        let worker = ctx.workers.columns.worker(slot);
+        let ms_per_token =
+            worker.prefill_ms_per_token + worker.batch_delay_ms_per_token * self.recompute_weight;
+        BRANCH_REUSE_PROBABILITY * f64::from(tokens) * ms_per_token
     }
 }
 
@@ -263,6 +297,9 @@ impl Scorer for LatencyScorer {
         self.min_prefill_tokens = (0..ctx.offloaded.len())
             .map(|slot| ctx.prefill_tokens(slot))
             .fold(min_uncached_tokens, u32::min);
+
+        let branch_points = ctx.request.branch_points.iter().copied();
+        self.max_branch_point = branch_points.max().unwrap_or_default();
     }
 
     fn add_costs(&self, ctx: &ScoringContext<'_>, weight: f64, costs: &mut [f64]) {
@@ -283,6 +320,11 @@ impl Scorer for LatencyScorer {
             let terms = factors.cost_terms(worker, uncached_tokens(hits), hits);
             weight * terms.base_total()
         });
+        let num_branch_points = ctx.request.branch_points.len();
+        for (slot, cost) in costs.iter_mut().enumerate().take(num_branch_points) {
+            *cost += weight * self.checkpoint_cost(ctx, slot);
+        }
+
         // The vectorized loop ignores offloaded blocks, so recompute the cost of the few workers
         // that have some.
         for (slot, base_cost) in onboarding {
@@ -306,6 +348,9 @@ impl Scorer for LatencyScorer {
         emit("decode", terms.decode);
         if terms.kv_load > 0.0 {
             emit("kv-load", terms.kv_load);
+        }
+        if terms.checkpoint > 0.0 {
+            emit("checkpoint", terms.checkpoint);
         }
     }
 }

@@ -25,6 +25,16 @@ struct InflightPrompt {
     chain: Box<[BlockHash]>,
 }
 
+/// A prefix that a request shares with an in-flight prompt.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct InflightHit {
+    pub(crate) slot: WorkerSlot,
+    /// The prefix length in blocks.
+    pub(crate) depth: u32,
+    /// Whether the in-flight prompt ends there. A hybrid model has a checkpoint only then.
+    pub(crate) is_whole_prompt: bool,
+}
+
 /// In-flight prompts, indexed by the hashes of their [sampled prefixes](crate::prefix_lengths).
 #[derive(Debug, Default)]
 pub(crate) struct InflightPrefixes {
@@ -63,16 +73,9 @@ impl InflightPrefixes {
         }
     }
 
-    /// Calls `on_hit` with the worker slot and predicted hit blocks of in-flight prompts that share a
-    /// prefix with the block hashes in `chain`. A worker may appear more than once.
-    ///
-    /// A worker that `needs_checkpoints` will have one only at the end of an in-flight prompt.
-    pub(crate) fn for_each_hit(
-        &self,
-        chain: &[BlockHash],
-        needs_checkpoints: impl Fn(WorkerSlot) -> bool,
-        mut on_hit: impl FnMut(WorkerSlot, u32),
-    ) {
+    /// Calls `on_hit` for the in-flight prompts that share a prefix with the block hashes in `chain`.
+    /// A worker may appear more than once.
+    pub(crate) fn for_each_hit(&self, chain: &[BlockHash], mut on_hit: impl FnMut(InflightHit)) {
         let mut previous = None;
         for hash in geometric_prefix_hashes(chain) {
             if let Some(reservation) = self.latest_by_prefix.get(&hash)
@@ -80,9 +83,11 @@ impl InflightPrefixes {
                 && let Some(prompt) = self.prompts.get(reservation)
             {
                 let depth = common_prefix_len(&prompt.chain, chain);
-                if depth == prompt.chain.len() || !needs_checkpoints(prompt.slot) {
-                    on_hit(prompt.slot, u32::try_from(depth).unwrap_or(u32::MAX));
-                }
+                on_hit(InflightHit {
+                    slot: prompt.slot,
+                    depth: u32::try_from(depth).unwrap_or(u32::MAX),
+                    is_whole_prompt: depth == prompt.chain.len(),
+                });
             }
         }
     }
@@ -123,21 +128,8 @@ mod tests {
 
     fn find_hits(inflight: &InflightPrefixes, chain: &[BlockHash]) -> Vec<(WorkerSlot, u32)> {
         let mut hits = Vec::new();
-        inflight.for_each_hit(chain, |_| false, |slot, depth| hits.push((slot, depth)));
+        inflight.for_each_hit(chain, |hit| hits.push((hit.slot, hit.depth)));
         hits
-    }
-
-    #[test]
-    fn hybrid_prompt_predicts_hits_only_for_its_extensions() {
-        let chain: Vec<_> = (1..=8).map(BlockHash).collect();
-        let mut inflight = InflightPrefixes::default();
-        inflight.insert(ReservationId(1), 3, &chain[..6]);
-
-        let mut hits = Vec::new();
-        for len in [4, 8] {
-            inflight.for_each_hit(&chain[..len], |_| true, |_, depth| hits.push(depth));
-        }
-        assert_eq!(hits, [6]);
     }
 
     #[test]

@@ -25,6 +25,7 @@ pub(super) struct PendingWrite {
 
 pub(super) struct DiskWriter {
     writes: SyncSender<PendingWrite>,
+    tier: TierWriter,
     /// Disconnects when the thread exits.
     exited: Receiver<()>,
 }
@@ -33,6 +34,7 @@ impl DiskWriter {
     pub(super) fn start(host: KvMemory, tier: TierWriter, capacity: usize) -> io::Result<Self> {
         let (writes, queue) = sync_channel::<PendingWrite>(capacity);
         let (exit_guard, exited) = channel();
+        let thread_tier = tier.clone();
         let run = move || {
             let _exit_guard = exit_guard;
             for write in &queue {
@@ -45,19 +47,25 @@ impl DiskWriter {
                         tokens: write.tokens,
                     })
                 };
-                if !tier.offload(hash, WRITE_TIMEOUT, read_block) {
-                    queue.try_iter().for_each(drop);
+                if !thread_tier.offload(hash, WRITE_TIMEOUT, read_block) {
+                    thread_tier.record_dropped(1 + queue.try_iter().count() as u64);
                 }
             }
         };
         let builder = std::thread::Builder::new().name("kv-offload".to_owned());
         builder.spawn(run)?;
-        Ok(Self { writes, exited })
+        Ok(Self {
+            writes,
+            tier,
+            exited,
+        })
     }
 
     /// Skips the block if the queue is full.
     pub(super) fn queue(&self, write: PendingWrite) {
-        self.writes.try_send(write).ok();
+        if self.writes.try_send(write).is_err() {
+            self.tier.record_dropped(1);
+        }
     }
 
     /// Waits until the disk tier has accepted the queued blocks.

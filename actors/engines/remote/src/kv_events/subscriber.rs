@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_kv::engine_events::{
-    BlockSizeMismatch, EventSequencer, EventTranslator, MessageSource, SequencerOutput, decode,
+    BlockSizeMismatch, EventSequencer, EventTranslator, MessageSource, SequencerOutput, SkipCounts,
+    decode,
 };
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
@@ -169,6 +170,7 @@ struct Subscriber<'a> {
     /// The cache groups last sent to the engine.
     groups: CacheGroups,
     gaps: u64,
+    skipped: SkipCounts,
     num_malformed: u64,
 }
 
@@ -190,6 +192,7 @@ impl<'a> Subscriber<'a> {
             pending_replay_from,
             groups: CacheGroups::dense(block_size),
             gaps: 0,
+            skipped: SkipCounts::default(),
             num_malformed: 0,
         }
     }
@@ -283,7 +286,26 @@ impl<'a> Subscriber<'a> {
         metrics::counter!(Metric::EngineEventsLost.name(), "reason" => "unreadable").increment(1);
     }
 
+    fn record_skipped_blocks(&mut self) {
+        let skipped = self.sequencer.translator().skipped();
+        let previous = std::mem::replace(&mut self.skipped, skipped);
+
+        for ((reason, count), (_, before)) in
+            skipped.by_reason().into_iter().zip(previous.by_reason())
+        {
+            if count == before {
+                continue;
+            }
+            if before == 0 {
+                tracing::info!(reason, "skipping blocks in the engine's KV events");
+            }
+            metrics::counter!(Metric::EngineEventBlocksSkipped.name(), "reason" => reason)
+                .increment(count - before);
+        }
+    }
+
     async fn apply_sequencer_output(&mut self, output: SequencerOutput) {
+        self.record_skipped_blocks();
         let lost = self.sequencer.gaps().saturating_sub(self.gaps);
         if lost > 0 {
             self.gaps = self.sequencer.gaps();

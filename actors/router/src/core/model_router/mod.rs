@@ -32,7 +32,7 @@ use crate::tenant_concurrency::TenantSlots;
 use crate::workers::circuit_breaker::BreakerState;
 use crate::workers::cost_coefficients::OwnerSlotCache;
 use crate::workers::eligibility::Eligibility;
-use crate::workers::inflight_prefixes::InflightPrefixes;
+use crate::workers::inflight_prefixes::{InflightHit, InflightPrefixes};
 use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::rebalance::Rebalancer;
 use crate::workers::saturation_thresholds::AdmissionThresholds;
@@ -58,6 +58,8 @@ pub struct ModelRouter {
     slot_hits: Vec<(WorkerSlot, u32)>,
     /// Offload-tier hits of the current request, per slot; empty if there are none.
     offloaded: Vec<OffloadedHits>,
+    /// Branch points of the current request, per slot; empty if there are none.
+    branch_points: Vec<u32>,
     inflight: InflightPrefixes,
     /// The original values of the `hits` entries that `add_inflight_hits` raised, so that they can
     /// be restored.
@@ -95,6 +97,7 @@ impl ModelRouter {
             owner_slots: OwnerSlotCache::default(),
             slot_hits: Vec::new(),
             offloaded: Vec::new(),
+            branch_points: Vec::new(),
             inflight: InflightPrefixes::default(),
             indexed_hits: Vec::new(),
             eligible: Vec::new(),
@@ -196,6 +199,11 @@ impl ModelRouter {
         self.eligibility
             .record_exclusions(&request, &mut self.workers, now);
         self.set_hits(&request, hits);
+        let branch_points = std::mem::take(&mut self.branch_points);
+        let request = SchedulingRequest {
+            branch_points: &branch_points,
+            ..request
+        };
 
         let seed = mix(self.seed, self.num_decisions);
         // Only the latency cost includes the wait for KV blocks.
@@ -256,16 +264,21 @@ impl ModelRouter {
 
     /// Counts the prefixes that running requests are about to cache as hits.
     fn add_inflight_hits(&mut self, request: &SchedulingRequest<'_>) {
-        let needs_checkpoints = |slot: WorkerSlot| self.workers.reports[slot].needs_checkpoints();
-        self.inflight
-            .for_each_hit(request.hashes, needs_checkpoints, |slot, depth| {
-                if let Some(hit) = self.hits.get_mut(slot)
-                    && *hit < depth
-                {
-                    self.indexed_hits.push((slot, *hit));
-                    *hit = depth;
-                }
-            });
+        self.inflight.for_each_hit(request.hashes, |inflight| {
+            let InflightHit { slot, depth, .. } = inflight;
+            let num_slots = self.hits.len();
+            let Some(hit) = self.hits.get_mut(slot).filter(|hit| **hit < depth) else {
+                return;
+            };
+
+            if inflight.is_whole_prompt || !self.workers.reports[slot].needs_checkpoints() {
+                self.indexed_hits.push((slot, *hit));
+                *hit = depth;
+            } else {
+                self.branch_points.resize(num_slots, 0);
+                self.branch_points[slot] = self.branch_points[slot].max(depth);
+            }
+        });
     }
 
     /// Runs `plan` on the hits of the prefix index. Blocks that running requests have yet to compute
@@ -390,6 +403,16 @@ impl ModelRouter {
         resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
         now: Duration,
     ) -> Option<RoutingDecision> {
+        for overlap in overlaps.iter().filter(|overlap| overlap.branch_point > 0) {
+            let slot = self
+                .owner_slots
+                .slot(overlap.owner, &resolve_owner, &self.workers);
+            if let Some(slot) = slot {
+                self.branch_points.resize(self.workers.num_slots(), 0);
+                self.branch_points[slot] = overlap.branch_point;
+            }
+        }
+
         let slot_hits = self.resolve_overlaps(overlaps, resolve_owner);
         let decision = self.select_worker(request, &slot_hits, now);
         self.slot_hits = slot_hits;

@@ -350,6 +350,7 @@ fn hybrid_pull_ends_at_a_checkpoint_that_the_peer_can_send() {
             total: device + host,
             host,
             disk: 0,
+            branch_point: 0,
         });
         let request = SchedulingRequest {
             prompt_tokens: 16 * 64,
