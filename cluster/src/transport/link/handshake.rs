@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::limits;
 use crate::security::{ClusterTls, Connection, TlsError};
+use crate::supervision::SupervisorError;
 use crate::transport::wire::{
     CloseReason, Decoder, Frame, Hello, PeerKind, WireError, encode, negotiate_version,
 };
@@ -43,6 +44,8 @@ pub(crate) enum HandshakeError {
     Rejected(CloseReason),
     #[error("expected a hello frame")]
     UnexpectedFrame,
+    #[error("failed to start the link: {0}")]
+    Start(#[from] SupervisorError),
 }
 
 /// Sends the local `Hello`, then reads and validates the peer's.

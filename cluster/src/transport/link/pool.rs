@@ -131,10 +131,12 @@ impl Actor for LinkPool {
             LinkPoolMsg::Acquire(node, incarnation, waiter) => {
                 state.acquire(&myself, node, incarnation, waiter)
             }
-            LinkPoolMsg::Dialed(node, incarnation, result) => match *result {
-                Ok(established) => state.on_dialed(node, established).await,
-                Err(error) => state.on_dial_failed(&myself, node, incarnation, error),
-            },
+            LinkPoolMsg::Dialed(node, incarnation, result) => {
+                match state.on_dialed(*result).await {
+                    Ok(mux) => state.notify_waiters(&node, &Ok(mux)),
+                    Err(error) => state.on_dial_failed(&myself, node, incarnation, error),
+                }
+            }
             LinkPoolMsg::Accepted(established) => {
                 if let Err(error) = state.register(*established).await {
                     tracing::warn!(%error, "failed to start inbound link");
@@ -212,13 +214,12 @@ impl State {
         Some((record.address, record.incarnation))
     }
 
-    async fn on_dialed(&mut self, node: NodeId, established: EstablishedLink) {
-        let registered = self.register(established).await;
-        let result = registered.map_err(|error| StreamError::Connect {
-            node: node.clone(),
-            reason: error.to_string(),
-        });
-        self.notify_waiters(&node, &result);
+    /// Also fails if the actor of a link that has just broken still has the name.
+    async fn on_dialed(
+        &mut self,
+        result: Result<EstablishedLink, HandshakeError>,
+    ) -> Result<Arc<Mux>, HandshakeError> {
+        Ok(self.register(result?).await?)
     }
 
     fn on_dial_failed(

@@ -208,6 +208,25 @@ async fn slow_receiver_stalls_only_its_own_stream() {
 }
 
 #[tokio::test]
+async fn peer_is_redialed_if_its_link_cannot_start() {
+    let (a, b) = node_pair(LinkTimeouts::default()).await;
+    let links = &a.layer.supervisor;
+    let policy = crate::supervision::RestartPolicy::default();
+    links.child_supervisor("b", policy).await.unwrap();
+
+    let opened = a.open(&b, "t/t/yes", context(), Bytes::new()).await;
+    assert!(opened.is_err());
+    links.remove("b").await.unwrap();
+
+    wait_until("reconnected automatically", || {
+        a.reachability.lock().unwrap().last() == Some(&(id("b"), true))
+    })
+    .await;
+    a.stop().await;
+    b.stop().await;
+}
+
+#[tokio::test]
 async fn link_panic_breaks_streams_and_reconnects() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
     let (mut client, (tx, mut rx)) = a.stream(&mut b).await;
