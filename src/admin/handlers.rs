@@ -236,7 +236,17 @@ where
     if let Some((node, index)) = worker.rsplit_once('/')
         && let (Ok(node), Ok(index)) = (NodeId::new(node), index.parse())
     {
-        let node = group::leader_of(&mesh.snapshot(), &node).unwrap_or(node);
+        let snapshot = mesh.snapshot();
+        let node = group::leader_of(&snapshot, &node).unwrap_or(node);
+        if let Some(view) = snapshot.node(&node)
+            && view.record.instances.is_empty()
+            && let Some(reason) = group::unready_reason(&view.record)
+        {
+            return Err(RpcError::invalid(format!(
+                "{node} has no worker ({reason})"
+            )));
+        }
+
         let worker = WorkerId { node, index };
         return admin_endpoints::send(command, &worker, argument, CALL_TIMEOUT).await;
     }

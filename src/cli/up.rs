@@ -135,7 +135,10 @@ async fn run_once(
     };
     let node = tokio::select! {
         node = startup => node.map_err(CliError::failed)?,
-        () = signals.recv() => return Err(CliError::failed("startup interrupted by a signal")),
+        () = signals.recv() => {
+            tracing::info!("startup interrupted by a signal");
+            return Ok(ExitReason::Graceful);
+        }
         never = systemd::extend_start_timeout() => match never {},
     };
 

@@ -42,6 +42,10 @@ pub(crate) enum LaunchError {
         "Starling's KV connector cannot serve ranks on several machines; remove --kv-connector on"
     )]
     GroupConnector,
+    #[error(
+        "--kv-offloading-size would replace the NixlConnector that a prefill or decode group needs; remove it, or combine both in a MultiConnector with --kv-transfer-config"
+    )]
+    GroupOffloading,
     #[error("the engine must serve HTTP on a TCP port; remove --{0}")]
     NoTcpPort(&'static str),
     #[error("the engine's --port must be from 1 to 65535; omit it to use a free port")]

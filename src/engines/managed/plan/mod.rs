@@ -221,18 +221,22 @@ impl LaunchPlan {
             self.warnings.push("data-parallel ranks on other machines cannot publish KV events to this node, so routers will approximate the engine's cache; pass --kv-events off to accept this");
         }
         if command.protocol == EngineProtocol::Vllm {
-            self.configure_group_transfer(command);
+            self.configure_group_transfer(command)?;
         }
         Ok(())
     }
 
     /// Selects native disaggregation for a vLLM group that runs only one phase.
-    fn configure_group_transfer(&mut self, command: &EngineCommand) {
+    fn configure_group_transfer(&mut self, command: &EngineCommand) -> Result<(), LaunchError> {
         let role = explicit(&self.settings, Key::worker_role);
         let is_disaggregated = match explicit(&self.settings, Key::native_disaggregation) {
             Some(group) => group != "off",
             None => role.is_some_and(|role| role != "both"),
         };
+
+        if is_disaggregated && command.flags.contains("kv-offloading-size") {
+            return Err(LaunchError::GroupOffloading);
+        }
 
         if command.flags.contains("kv-transfer-config") {
             let config = command.flags.object("kv-transfer-config");
@@ -256,6 +260,7 @@ impl LaunchPlan {
         } else if explicit(&self.settings, Key::kv_connector) != Some("off") {
             self.warnings.push("KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines; pass --worker-role prefill or decode for native disaggregation, or --kv-connector off");
         }
+        Ok(())
     }
 
     fn configure_events(

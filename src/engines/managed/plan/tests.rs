@@ -303,6 +303,9 @@ fn disaggregated_group_uses_nixl_with_the_nodes_lease() {
     assert_eq!(plan.settings[&Key::native_disaggregation].text, "nixl");
     assert!(plan.warnings[0].contains("uses native disaggregation"));
 
+    let offloading = group_plan("vllm serve a/b --kv-offloading-size 4", &settings);
+    assert!(matches!(offloading, Err(LaunchError::GroupOffloading)));
+
     let aggregated = group_plan("vllm serve a/b", &[]).unwrap();
     assert!(
         !aggregated

@@ -334,7 +334,10 @@ impl Formation {
         );
 
         let Some(peer) = peers.iter().find(|peer| peer.state.spec != spec) else {
-            return waiting;
+            let num_staying = peers.iter().filter(|peer| !peer.state.is_leaving).count();
+            let is_complete = num_staying + 1 >= usize::from(spec.size);
+            let remedy = "; enough nodes are up, but none may take it: give each node its own --engine-group-rank, or restart a waiting node";
+            return waiting + if is_complete { remedy } else { "" };
         };
         let difference = if peer.state.spec.size != spec.size {
             "--engine-group-size"

@@ -334,6 +334,16 @@ fn thawed_leader_does_not_displace_its_successor() {
 }
 
 #[test]
+fn duplicate_rank_is_explained() {
+    let mut group = Simulation::new(0, 2, &[]);
+    group.add("a").rank = Some(0);
+    group.add("b").rank = Some(0);
+    group.run(5);
+
+    assert!(group.status("a").contains("its own --engine-group-rank"));
+}
+
+#[test]
 fn explicit_ranks_are_kept_and_missing_ones_named() {
     let mut group = Simulation::new(0, 4, &[]);
     group.add("a").rank = Some(2);
