@@ -61,7 +61,12 @@ impl TaggedIndex {
     pub fn is_truncated(&self, id: &WorkerId, tier: Tier) -> bool {
         let state = self.state.read();
         let worker = state.workers.get(id);
-        let is_full = state.num_sparse.max(state.num_shared) * 100 >= self.max_entries * 99;
+        let num_shared = if tier == Tier::Disk {
+            state.num_shared
+        } else {
+            0
+        };
+        let is_full = state.num_sparse.max(num_shared) * 100 >= self.max_entries * 99;
         is_full && worker.is_some_and(|worker| worker.tiers[tier as usize].is_truncated)
     }
 

@@ -22,11 +22,12 @@
 //! N  the worker's batch size     P_min  the smallest P among all workers
 //! L  prompt tokens               d  step time per running sequence (ms)
 //! C  P_min or, if fewer, the tokens after the worker's branch point
+//! C_min  the smallest C among all workers
 //! ```
 //!
-//! `interference`, `recompute` and `decode` grow with the worker's load. An idle worker is charged only its TTFT, so a
-//! popular prefix spreads to spare capacity. Under load, recomputation costs more than any ordinary
-//! queue, so requests stay with their prefixes when throughput depends on it.
+//! `interference`, `recompute` and `decode` grow with the worker's load and are zero for an idle
+//! one, so a popular prefix spreads to spare capacity. Under load, recomputation costs more than
+//! any ordinary queue, so requests stay with their prefixes when throughput depends on it.
 //!
 //! `interference` is near zero for a cached prompt, so it cannot balance requests that share a
 //! prefix. `decode` balances them: it is the generation time that a large batch adds, scaled by the

@@ -296,7 +296,12 @@ impl<'a> Subscriber<'a> {
             if count == before {
                 continue;
             }
-            if before == 0 {
+            if before == 0 && matches!(reason, "over_limit" | "unknown_medium") {
+                tracing::warn!(
+                    reason,
+                    "routers miss some of the engine's cached blocks; see docs/engines/cache-tiers.md"
+                );
+            } else if before == 0 {
                 tracing::info!(reason, "skipping blocks in the engine's KV events");
             }
             metrics::counter!(Metric::EngineEventBlocksSkipped.name(), "reason" => reason)

@@ -69,6 +69,7 @@ fn second_question_follows_one_that_is_still_decoding() {
     let mut fixture = hybrid_fixture();
     let first = ask(&mut fixture, 1, &[]);
     fixture.router.record_first_token(first.reservation);
+    (0..NUM_WORKERS).for_each(|index| set_backlog(&mut fixture, index, 0));
 
     let second = ask(&mut fixture, 2, &[]);
     assert_eq!((second.worker, second.hit_blocks), (first.worker, 0));
