@@ -36,6 +36,8 @@ for prerequisite in "$@"; do
     ip) need 'command -v ip' iproute2 'the ip command' ;;
     kill) need 'env kill -l' procps 'the kill command' ;;
     ucx) need '/sbin/ldconfig -p | grep -F libucp.so.0' libucx0 'UCX' ;;
+    qemu) need 'command -v qemu-system-x86_64' qemu-system-x86 'QEMU' ;;
+    busybox) need 'command -v busybox && ! ldd "$(command -v busybox)"' busybox-static 'a statically linked BusyBox' ;;
     valgrind) need 'command -v valgrind' valgrind 'Valgrind' ;;
     cmake) need 'command -v cmake' cmake 'cmake' ;;
     python3) need 'command -v python3' python3 'Python 3.9 or newer' ;;

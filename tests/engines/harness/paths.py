@@ -39,3 +39,11 @@ def gguf_file() -> Path:
             [python, "-m", "tools.to_gguf", model_dir(), path], cwd=ROOT / "bench", check=True
         )
     return path
+
+
+def gpu_tool(tool: str, file: str = "") -> Path:
+    """Returns the path of a file in the pinned installation of `ucx` or `nixl`."""
+    path = ENGINES.with_name("gpu") / tool / file
+    if not path.exists():
+        raise FileNotFoundError(f"{path} is missing; run scripts/install_gpu_tools.sh {tool}")
+    return path
