@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs the tests. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu chaos simulate valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
+.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -39,6 +39,12 @@ test-observability: ## run the Grafana dashboard's queries and the alert rules o
 
 test-gpu:       ## run the CUDA and KV connector tests on an NVIDIA GPU; see docs/gpu.md
 	@scripts/test_gpu.sh $(ARGS)
+
+test-gpu-emulated: ## install pinned UCX and NIXL, and test the GPU path on the driver emulator; ARGS is passed to pytest
+	@scripts/test_gpu_emulated.sh $(ARGS)
+
+test-rdma:      ## run the transfer tests over soft-RoCE in a QEMU guest; ARGS is passed to pytest
+	@scripts/test_rdma.sh $(ARGS)
 
 test-upgrade:   ## upgrade and roll back a cluster under load; ARGS="OLD NEW" uses two existing binaries
 	@scripts/test_upgrade.sh $(ARGS)

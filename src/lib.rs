@@ -340,6 +340,7 @@ mod doctor;
 mod engines;
 #[cfg(test)]
 mod golden_tests;
+mod gpu_check;
 pub mod node;
 pub mod routing;
 pub mod worker;

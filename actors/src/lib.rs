@@ -24,3 +24,5 @@ mod test_harness;
 mod tests;
 mod transfer;
 pub mod worker;
+
+pub use transfer::direct::check as path_check;

@@ -1,5 +1,6 @@
 """The connector's saves, timeouts and compatibility checks, which do not need vLLM."""
 
+import copy
 import json
 import os
 import socket
@@ -144,7 +145,9 @@ def test_load_waits_while_loaded_requests_that_have_not_run_could_fill_the_pool(
 ) -> None:
     fixture.num_gpu_blocks = 12
     load = fixture.start_load()
-    fixture.session.replies.append({"job": load["job"], "num_tokens": load["num_tokens"]})
+    fixture.session.replies.append(
+        {"type": "done", "job": load["job"], "num_tokens": load["num_tokens"]}
+    )
     assert fixture.scheduler.step({}) == LoadResults({"a"})
 
     other: Any = SimpleNamespace(**{**vars(fixture.request), "request_id": "b"})
@@ -153,6 +156,23 @@ def test_load_waits_while_loaded_requests_that_have_not_run_could_fill_the_pool(
 
     fixture.admit(3 * BLOCK_SIZE)
     assert fixture.scheduler.count_loadable_tokens(other, 0) == 3 * BLOCK_SIZE
+
+
+def test_small_load_does_not_overtake_a_deferred_one(fixture: Fixture) -> None:
+    fixture.num_gpu_blocks = 40
+    fixture.start_load()
+
+    def add_request(name: str, num_tokens: int) -> Any:
+        request: Any = copy.deepcopy(fixture.request)
+        request.request_id, request.num_tokens = name, num_tokens + 1
+        request.kv_transfer_params["starling"]["num_tokens"] = num_tokens
+        fixture.scheduler.add_request(request)
+        return request
+
+    large, small = add_request("large", 19 * BLOCK_SIZE), add_request("small", BLOCK_SIZE)
+    assert fixture.scheduler.count_loadable_tokens(small, 0) == BLOCK_SIZE
+    assert fixture.scheduler.count_loadable_tokens(large, 0) is None
+    assert fixture.scheduler.count_loadable_tokens(small, 0) is None
 
 
 def test_timed_out_save_is_revoked_and_releases_its_blocks(fixture: Fixture) -> None:
@@ -207,7 +227,7 @@ def test_prefix_hit_after_preemption_waits_for_another_step(
 
 def test_prefix_hit_after_a_failed_load_waits_for_a_step(fixture: Fixture) -> None:
     job = fixture.start_load()["job"]
-    fixture.session.replies.append({"job": job, "num_tokens": 0})
+    fixture.session.replies.append({"type": "done", "job": job, "num_tokens": 0})
     fixture.scheduler.step({})
 
     fixture.admit(2 * BLOCK_SIZE)
@@ -234,13 +254,13 @@ def test_request_aborted_during_a_load_saves_nothing(fixture: Fixture) -> None:
 
 def test_failed_load_is_retried_once_with_the_prefix_that_the_node_offers(fixture: Fixture) -> None:
     job = fixture.start_load()["job"]
-    fixture.session.replies.append({"job": job, "num_tokens": 2 * BLOCK_SIZE})
+    fixture.session.replies.append({"type": "done", "job": job, "num_tokens": 2 * BLOCK_SIZE})
     assert fixture.step_after(TIMEOUT) == LoadResults({"a"}, {"a"})
     assert not fixture.held
     assert fixture.scheduler.count_loadable_tokens(fixture.request, 0) == 2 * BLOCK_SIZE
 
     fixture.scheduler.on_blocks_allocated(fixture.request, 2 * BLOCK_SIZE)
-    fixture.session.replies.append({"job": job + 1, "num_tokens": BLOCK_SIZE})
+    fixture.session.replies.append({"type": "done", "job": job + 1, "num_tokens": BLOCK_SIZE})
     assert fixture.step_after(0) == LoadResults({"a"}, {"a"})
     assert fixture.scheduler.count_loadable_tokens(fixture.request, 0) == 0
 

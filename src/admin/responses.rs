@@ -15,6 +15,7 @@ use starling_cluster::transport::wire::{PROTOCOL, common_version};
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::constraints::REVISION_LABEL;
 use starling_protocol::decision::{DecisionRecord, RequestOutcome};
+use starling_protocol::disagg::DirectPath;
 use starling_protocol::endpoints;
 use starling_router::catalog::{Catalog, MODEL_VERSION_LABEL};
 
@@ -125,6 +126,9 @@ pub struct KvTransferRow {
     pub blocks: u32,
     /// Whether the producer prefills the prompt, rather than sending a cached prefix.
     pub remote_prefill: bool,
+    /// The path from engine to engine. `None` if the blocks are staged in host memory.
+    #[serde(default)]
+    pub path: Option<DirectPath>,
 }
 
 /// Recent routing decisions across routers.
@@ -163,6 +167,7 @@ pub(super) fn request_row(
                 to: decode.to_string(),
                 blocks: source.blocks,
                 remote_prefill: source.compute,
+                path: source.path,
             }),
     }
 }

@@ -11,6 +11,7 @@ mod actors;
 mod admin_args;
 mod bench_replay;
 mod chat;
+mod check_gpus;
 mod completions;
 mod config;
 mod debug_panic;
@@ -95,6 +96,7 @@ enum CliCommand {
     Completions(completions::CompletionsArgs),
     Config(config::ConfigArgs),
     Doctor(doctor::DoctorArgs),
+    CheckGpus(check_gpus::CheckGpusArgs),
     Keys(keys::KeysArgs),
     Kv(kv::KvArgs),
     Plan(plan::PlanArgs),
@@ -143,6 +145,7 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Completions(completions) => completions.run(Cli::command()),
         CliCommand::Config(config) => config.run(),
         CliCommand::Doctor(doctor) => doctor.run().await,
+        CliCommand::CheckGpus(check) => check.run().await,
         CliCommand::Keys(keys) => keys.run().await,
         CliCommand::Kv(kv) => kv.run().await,
         CliCommand::Plan(plan) => plan.run().await,

@@ -5,7 +5,7 @@ use itertools::Itertools;
 use starling_ids::RequestId;
 use starling_protocol::cache_miss::{CacheMiss, CacheMissReason};
 use starling_protocol::decision::{DecisionRecord, OffloadEstimate};
-use starling_protocol::disagg::KvSource;
+use starling_protocol::disagg::{DirectPath, KvSource};
 
 use super::admin_args::{AdminArgs, print_failures, print_json};
 use super::error::CliError;
@@ -166,7 +166,8 @@ fn format_cache_miss(miss: &CacheMiss) -> String {
 fn format_kv_source(source: &KvSource) -> String {
     let KvSource { worker, blocks, .. } = source;
     if source.compute {
-        return format!("remote prefill on {worker} ({blocks} blocks)");
+        let path = source.path.map_or("staged", DirectPath::label);
+        return format!("remote prefill on {worker} ({blocks} blocks, {path})");
     }
     let tiers = [(source.host, "host memory"), (source.disk, "disk")]
         .into_iter()
@@ -235,6 +236,7 @@ mod tests {
             host: 0,
             disk: 0,
             read_ms: 0,
+            path: None,
         };
 
         assert_eq!(
@@ -253,7 +255,7 @@ mod tests {
         source.compute = true;
         assert_eq!(
             format_kv_source(&source),
-            "remote prefill on a/0 (93 blocks)"
+            "remote prefill on a/0 (93 blocks, staged)"
         );
     }
 

@@ -295,7 +295,7 @@ fn sanitize_host_name(host: &str) -> String {
 
 /// Appends four random letters to the host name, so that nodes with the same host name get distinct
 /// names.
-fn random_node_name() -> String {
+pub(crate) fn random_node_name() -> String {
     let mut random = RandomState::new().hash_one(std::process::id());
     let mut name = host_name() + "-";
     for _ in 0..4 {

@@ -1,6 +1,7 @@
 """TTFT with loaded KV blocks against recomputation and NixlConnector, and the connector's overhead.
 
-Run through `bench/run.py vllm-connector ttft|throughput` after `scripts/install_engine.sh vllm`.
+Run through `bench/run.py vllm-connector ttft|paths|throughput`, after
+`scripts/install_engine.sh vllm`.
 """
 
 import argparse
@@ -107,6 +108,31 @@ def compare_ttft(cluster: Cluster, rounds: int) -> None:
         print(f"{name:28} {ms:7.0f} ms ", *ratios, sep="  ")
 
 
+def compare_paths(cluster: Cluster, rounds: int) -> None:
+    """Times a remote prefill of a prompt that the prefill engine has cached, over each path."""
+    deployment = Deployment(cluster, Vllm)
+    prefill, decode = deployment.workers
+    gateway = deployment.gateway
+
+    samples = defaultdict(list)
+    for index in range(rounds):
+        prompt = random_prompt(index, PROMPT_LENGTHS[index % len(PROMPT_LENGTHS)])
+        gateway.complete(prompt, prefill.node.pin, max_tokens=1)
+
+        for transport, path in [("auto", "direct-ipc"), ("shm", "shm")]:
+            decode.clear_engine_cache()
+            deployment.restart_nodes(("prefill", "decode"), kv_transport=transport)
+            # The first request opens the connection.
+            gateway.complete(random_prompt(rounds, 257), max_tokens=1, cache_salt=path)
+            before = decode.node.metric("starling_transfer_bytes_total", transport=path)
+
+            samples[path].append(ttft_ms(gateway, prompt))
+            assert decode.node.metric("starling_transfer_bytes_total", transport=path) > before
+
+    for path, values in samples.items():
+        print(f"{path:12} median {median(values):.0f} ms of", [round(ms) for ms in values])
+
+
 def batch_seconds(gateway: Client, pin: dict[str, str], salt: str) -> float:
     """Runs 8 concurrent requests with 48 uncached prompt tokens and 18 output tokens each."""
 
@@ -138,15 +164,17 @@ def compare_throughput(cluster: Cluster, rounds: int) -> None:
     print(f"throughput with / without: {mean(ratios[1:]):.3f}, standard error {error:.3f}")
 
 
+MEASUREMENTS = {"ttft": compare_ttft, "paths": compare_paths, "throughput": compare_throughput}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("measurement", choices=["ttft", "throughput"])
+    parser.add_argument("measurement", choices=list(MEASUREMENTS))
     parser.add_argument("--rounds", type=int, default=len(PROMPT_LENGTHS))
     arguments = parser.parse_args()
-    compare = compare_ttft if arguments.measurement == "ttft" else compare_throughput
-    print("starting four vLLM servers", flush=True)
+    print("starting the vLLM servers", flush=True)
     with Cluster() as cluster:
-        compare(cluster, arguments.rounds)
+        MEASUREMENTS[arguments.measurement](cluster, arguments.rounds)
 
 
 if __name__ == "__main__":

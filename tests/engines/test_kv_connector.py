@@ -28,6 +28,8 @@ from harness.kv_connector import (
 
 # Every prompt has this prefix in full blocks. The router transfers nothing shorter.
 PREFIX_TOKENS = 256
+# Follows each block in the host cache.
+TRAILER_BYTES = 64
 # Rounding depends on how a prompt is split into steps.
 LOGPROB_TOLERANCE = 2e-3
 
@@ -88,7 +90,10 @@ def expect_loads(worker: Worker, num_tokens: int) -> Iterator[None]:
     """Checks the engine's own count of loaded tokens."""
 
     def loaded_blocks() -> float:
-        return worker.node.metric("starling_kv_tier_fetched_blocks_total", tier="host")
+        name = "starling_transfer_bytes_total"
+        direct = sum(worker.node.metric(name, transport=f"direct-{way}") for way in ("ipc", "ucx"))
+        from_host = worker.node.metric("starling_kv_tier_fetched_blocks_total", tier="host")
+        return from_host + direct / (worker.block_bytes - TRAILER_BYTES)
 
     blocks_before = loaded_blocks()
     tokens_before = prompt_tokens(worker.engine, "external_kv_transfer")
@@ -99,16 +104,20 @@ def expect_loads(worker: Worker, num_tokens: int) -> Iterator[None]:
     assert (loaded_blocks() - blocks_before) * BLOCK_SIZE >= num_tokens
 
 
+@pytest.mark.parametrize(
+    ("transport", "path"), [("auto", "direct-ipc"), ("ucx", "direct-ucx"), ("tcp", "tcp")]
+)
 def test_disaggregated_output_equals_a_single_engine(
-    deployment: Deployment, seeds: range, salt: str
+    deployment: Deployment, seeds: range, salt: str, transport: str, path: str
 ) -> None:
-    transport = "ucx" if deployment.is_real else "tcp"
-    deployment.restart_nodes(("prefill", "decode"), kv_transport=transport)
+    if transport == "ucx" and not deployment.is_real:
+        pytest.skip("tests/gpu covers UCX with the simulated engine")
+    deployment.switch_roles(("prefill", "decode"), kv_transport=transport)
     prefill, decode = deployment.workers
     with expect_loads(decode, sum(len(prompt(seed)) - 1 for seed in seeds)):
         for seed in seeds:
             assert check_output(deployment, seed, salt).cached_tokens == 0
-    assert decode.node.metric("starling_transfer_bytes_total", transport=transport) > 0
+    assert decode.node.metric("starling_transfer_bytes_total", transport=path) > 0
     prefill.wait_idle()
 
 
@@ -116,7 +125,7 @@ def test_disaggregated_output_equals_a_single_engine(
 def test_next_turn_reuses_a_block_that_prefill_began_and_decode_completed(
     deployment: Deployment, salt: str, partial_tokens: int
 ) -> None:
-    deployment.restart_nodes(("prefill", "decode"))
+    deployment.switch_roles(("prefill", "decode"))
     prefill, decode = deployment.workers
     first_turn = random_prompt(0, PREFIX_TOKENS + partial_tokens)
     params = {**FORCED_OUTPUT, "max_tokens": BLOCK_SIZE - partial_tokens + 2}
@@ -136,7 +145,7 @@ def test_next_turn_reuses_a_block_that_prefill_began_and_decode_completed(
 def test_disaggregation_preserves_seeded_sampling_and_penalties(
     deployment: Deployment, salt: str
 ) -> None:
-    deployment.restart_nodes(("prefill", "decode"))
+    deployment.switch_roles(("prefill", "decode"))
     params = {**FORCED_OUTPUT, "logit_bias": None}
     params |= {"temperature": 1, "seed": 7, "presence_penalty": 1.5, "min_tokens": 4}
     expected = deployment.workers[0].engine.complete(prompt(0), cache_salt="reference", **params)

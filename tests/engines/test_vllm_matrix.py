@@ -111,6 +111,9 @@ def measure(worker: Worker) -> Iterator[Counter[str]]:
             host_blocks=worker.node.metric(fetched, tier="host"),
             disk_blocks=worker.node.metric(fetched, tier="disk"),
             received_bytes=worker.node.metric("starling_transfer_bytes_total"),
+            direct_bytes=worker.node.metric(
+                "starling_transfer_bytes_total", transport="direct-ipc"
+            ),
             remote_prefills=worker.node.metric(remote, kind="remote_prefill", outcome="complete"),
         )
 
@@ -130,8 +133,6 @@ def shared_prefix_prompts(prefix_tokens: int, lengths: list[int]) -> Prompts:
 
 def check_disaggregation(deployment: Deployment, prefill: Worker, label: str) -> None:
     [decode] = (worker for worker in deployment.workers if worker is not prefill)
-    roles = ("prefill", "decode") if prefill is deployment.workers[0] else ("decode", "prefill")
-    deployment.restart_nodes(roles)
     # The prefill stops one token early: before, at and after a block boundary, and far from one.
     lengths = [PREFIX_TOKENS + extra for extra in (0, 1, 2, 75)]
 
@@ -145,6 +146,7 @@ def check_disaggregation(deployment: Deployment, prefill: Worker, label: str) ->
             next(streams[-1])
         actual = [stream.finish() for stream in streams]
     assert counts["remote_prefills"] == counts["computed_tokens"] == len(prompts), counts
+    assert counts["direct_bytes"] == counts["received_bytes"] > 0, counts
     expected = cold_run(decode, prompts, max_tokens=24)
 
     # Of a burst, the router may leave some requests to the decode worker.
@@ -203,6 +205,7 @@ class TestFeatures:
         assert restore("disk restore", origin)["disk_blocks"] >= num_blocks
 
     def test_disaggregation(self, deployment: Deployment) -> None:
+        deployment.switch_roles(("prefill", "decode"))
         check_disaggregation(deployment, deployment.workers[0], "disaggregation")
 
     def test_drain(self, deployment: Deployment, model: type[TinyVllm]) -> None:
@@ -261,7 +264,9 @@ def test_prefill_and_decode_differ_in_tensor_parallel_size(
     deployment = Deployment(cluster, kind, flags_by_worker=flags, node_env=NODE_ENV)
     parallel, single = deployment.workers
 
+    deployment.switch_roles(("decode", "prefill"))
     check_disaggregation(deployment, single, f"TP 1 to TP {num_ranks}")
+    deployment.switch_roles(("prefill", "decode"))
     check_disaggregation(deployment, parallel, f"TP {num_ranks} to TP 1")
 
     assert parallel.block_bytes == single.block_bytes
@@ -275,7 +280,7 @@ def test_prefill_and_decode_differ_in_tensor_parallel_size(
 
 def bytes_to_disaggregate(deployment: Deployment, num_tokens: int) -> float:
     """Returns how many bytes the first worker sends to the second for one prompt."""
-    deployment.restart_nodes(("prefill", "decode"))
+    deployment.switch_roles(("prefill", "decode"))
     decode = deployment.workers[1]
     prompts = shared_prefix_prompts(0, [num_tokens])
     with measure(decode) as counts:

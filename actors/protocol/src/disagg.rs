@@ -48,7 +48,7 @@ impl FromStr for WorkerRole {
     }
 }
 
-/// A worker's reported rate for inbound KV transfers.
+/// A worker's reported rate for inbound KV transfers that have no [`DirectRate`].
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct KvTransferRate {
     /// Size of one KV block.
@@ -65,6 +65,39 @@ impl KvTransferRate {
         let bytes = self.block_bytes as f64 * f64::from(blocks);
         (self.bytes_per_ms > 0.0).then(|| bytes / self.bytes_per_ms)
     }
+}
+
+/// How KV blocks move from one engine's memory to another's, without a copy in host memory.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, Display,
+)]
+pub enum DirectPath {
+    /// A device copy from memory on the same machine.
+    #[serde(rename = "direct-ipc")]
+    #[strum(serialize = "direct-ipc")]
+    Ipc,
+    /// An RDMA read through UCX.
+    #[serde(rename = "direct-ucx")]
+    #[strum(serialize = "direct-ucx")]
+    Ucx,
+}
+
+impl DirectPath {
+    /// Returns the name in metrics, logs and CLI output.
+    pub fn label(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// The measured speed of a direct path that leads to the reporting worker.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DirectRate {
+    /// The prefill worker at which the path starts.
+    pub source: WorkerId,
+    /// The path in use.
+    pub path: DirectPath,
+    /// Bandwidth from engine to engine, over all ranks together. 0 while the path is being tested.
+    pub bytes_per_ms: f64,
 }
 
 /// A remote worker that prefills a prompt or supplies a cached prefix of it.
@@ -85,4 +118,8 @@ pub struct KvSource {
     pub disk: u32,
     /// Estimated onboarding time, excluding the transfer.
     pub read_ms: u32,
+    /// The direct path that the two workers had when the request was routed. Without one, an
+    /// external engine's blocks are staged in host memory.
+    #[serde(default)]
+    pub path: Option<DirectPath>,
 }

@@ -17,6 +17,16 @@ pub fn worker_kv(index: u16) -> EndpointName {
     endpoint_name(&format!("starling/worker-{index}/kv"))
 }
 
+/// Prefills for decode workers that fetch the KV blocks from the engine's own memory.
+pub fn worker_direct_kv(index: u16) -> EndpointName {
+    endpoint_name(&format!("starling/worker-{index}/direct-kv"))
+}
+
+/// Sends test patterns from the GPUs of `starling check-gpus`.
+pub fn direct_kv_check() -> EndpointName {
+    endpoint_name("starling/check/direct-kv")
+}
+
 /// Prefills for decode workers whose engines fetch the KV blocks themselves.
 pub fn worker_native_prefill(index: u16) -> EndpointName {
     endpoint_name(&format!("starling/worker-{index}/native-prefill"))

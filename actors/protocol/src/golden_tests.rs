@@ -185,6 +185,11 @@ fn worker_events() {
                 {"kind": "recurrent", "block_size": 9, "num_parts": 10},
             ]},
         }},
+        "direct_load": {"Load": {
+            "worker": worker(1), "incarnation": 2, "draining": false, "load": load, "rates": null,
+            "heartbeat_age_ms": 3, "admitted": 4, "transfer_rate": null, "tiers": null,
+            "direct_rates": [{"source": worker(5), "path": "direct-ipc", "bytes_per_ms": 6.5}],
+        }},
         "digests": {"Digests": {
             "worker": worker(1), "incarnation": 2, "seq": 3, "tier": "Host", "digests": [4],
         }},

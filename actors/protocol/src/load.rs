@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::groups::CacheGroups;
 
-use crate::disagg::KvTransferRate;
+use crate::disagg::{DirectRate, KvTransferRate};
 
 /// An engine's authoritative queue and KV cache counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +124,9 @@ pub struct LoadReport {
     /// The cache groups of a hybrid model; `None` for a dense one, or until the engine shows them.
     #[serde(default)]
     pub cache_groups: Option<CacheGroups>,
+    /// The direct paths from prefill workers to this one.
+    #[serde(default)]
+    pub direct_rates: Vec<DirectRate>,
 }
 
 impl LoadReport {
@@ -166,6 +169,7 @@ mod tests {
             transfer_rate: None,
             tiers: None,
             cache_groups: None,
+            direct_rates: Vec::new(),
         }
     }
 

@@ -314,6 +314,7 @@ impl ReplayWorker {
             transfer_rate: self.transfer_rate,
             tiers: self.tiers.as_ref().map(|tiers| tiers.rates(now)),
             cache_groups: None,
+            direct_rates: Vec::new(),
         };
         let due = self.last_report.as_ref().is_none_or(|(at, last_report)| {
             now >= *at + HEARTBEAT_INTERVAL || report.differs_significantly(last_report)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use starling_engine::StepMeasurement;
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::HashSeed;
 use starling_protocol::worker_events::{ResyncRequest, SubscribeRequest};
@@ -36,6 +37,8 @@ pub(crate) enum EngineCommand {
     MigrateOut(Box<OutboundMigration>),
     /// Resumes a request migrated from another worker.
     MigrateIn(Box<InboundMigration>),
+    /// Replaces the estimates of the engine's speed.
+    Calibrate(Vec<StepMeasurement>),
     /// Wakes the thread to check cancellations, released blocks and the stop flag.
     Wake,
 }

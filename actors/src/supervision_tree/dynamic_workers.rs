@@ -116,7 +116,8 @@ impl DynamicWorkers {
             RpcError::internal("failed to publish the tokenizer; see the node's log")
         })?;
         // No actor runs behind this handle: an engine without KV memory never uses the agent.
-        let agent = TransferAgentHandle::new(mesh, TransportPreference::default());
+        let agent =
+            TransferAgentHandle::new(mesh, mesh.supervisor(), TransportPreference::default());
         let tiers = OffloadOptions::default();
         let mut table = self.table.lock();
         let (index, epoch) = table.allocate(&config.model.card().id)?;

@@ -3,6 +3,7 @@
 //! ```text
 //! workers                 supervisor, on worker nodes
 //! ├─ workers/transfer     KV transfers between workers
+//! ├─ workers/transfer-0-R direct transfers on rank R of an external engine
 //! ├─ workers/0            one engine per worker
 //! └─ workers/N
 //! router                  supervisor, on router nodes
@@ -234,7 +235,7 @@ impl Node {
         let bundle = model_cards::publish_blob(&self.mesh, worker_config.model.bundle())
             .ok_or(NodeError::Bundle)?;
 
-        let agent = TransferAgentHandle::new(&self.mesh, options.transport.clone());
+        let agent = TransferAgentHandle::new(&self.mesh, &supervisor, options.transport.clone());
         let handle = agent.handle();
         let shared = agent.clone();
         let factory = move || (TransferAgent, shared.clone());

@@ -5,11 +5,16 @@
 //! lease, and the two exchange [`wire`] messages. The node's [`agent`] owns all lease state and
 //! drives the I/O-free state machines in [`lease`]. Engines are reached only through
 //! [`crate::engine_handle`].
+//!
+//! The pool of an external engine is a copy of its cache in host memory. A remote prefill bypasses
+//! that where a [`direct`] path works.
 
 mod agent;
 mod consumer;
+pub(crate) mod direct;
 mod inflight_pulls;
 pub(crate) mod lease;
+pub(crate) mod prefill;
 pub(crate) mod producer;
 #[cfg(test)]
 mod tests;

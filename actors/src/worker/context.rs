@@ -34,6 +34,7 @@ use crate::engine_handle::handle::EngineHandle;
 use crate::handle_slot::HandleSlot;
 use crate::kv_cache_stats;
 use crate::kv_cache_stats::CacheTierStats;
+use crate::transfer::direct::{DeviceActors, DirectTransfers};
 use crate::transfer::{KvPoolHandle, TransferAgentHandle};
 
 /// Maximum engines per worker: the current one plus hung ones that restarts have abandoned. Each
@@ -66,6 +67,9 @@ pub struct WorkerContext {
     pub(super) faults: Option<FaultSwitch>,
     pub(crate) engine_handle: Arc<HandleSlot<EngineHandle>>,
     pub(crate) kv_pool: Arc<HandleSlot<KvPoolHandle>>,
+    /// Set while an external engine is connected.
+    pub(crate) direct: Arc<HandleSlot<DirectTransfers>>,
+    pub(super) device_actors: Arc<DeviceActors>,
     pub(crate) draining: AtomicBool,
     /// See [`Self::set_suspended`]. The lock is held while publishing, to keep updates in order.
     suspended: RwLock<bool>,
@@ -133,6 +137,12 @@ impl WorkerContext {
             faults,
             engine_handle: Arc::default(),
             kv_pool: Arc::default(),
+            direct: Arc::default(),
+            device_actors: DeviceActors::new(
+                &agent.supervisor,
+                format!("transfer-{index}-"),
+                &agent.transports,
+            ),
             draining: AtomicBool::new(false),
             suspended: RwLock::new(false),
             should_migrate: watch::Sender::new(false),
@@ -297,6 +307,7 @@ impl WorkerContext {
         registry.remove(&endpoints::worker_generate(self.id.index));
         registry.remove(&endpoints::worker_events(self.id.index));
         registry.remove(&endpoints::worker_kv(self.id.index));
+        registry.remove(&endpoints::worker_direct_kv(self.id.index));
         registry.remove(&endpoints::worker_native_prefill(self.id.index));
         deregister_instance(&self.mesh, &endpoints::worker_generate(self.id.index));
         // An injected hang would prevent the engine from stopping.

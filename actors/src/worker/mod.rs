@@ -9,6 +9,7 @@
 
 pub(crate) mod admin;
 pub mod admin_endpoints;
+mod calibration;
 pub mod config;
 pub mod context;
 pub(crate) mod disagg;
@@ -32,6 +33,7 @@ use std::time::Duration;
 use context::WorkerContext;
 use engine_loop::thread::EngineThread;
 use engine_loop::{EngineArgs, EngineLoopEvent};
+use handlers::direct_transfer::DirectTransferHandler;
 use handlers::generate::GenerateHandler;
 use handlers::kv_events::KvEventsHandler;
 use handlers::kv_transfer::KvTransferHandler;
@@ -39,9 +41,10 @@ use handlers::native_prefill::NativePrefillHandler;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::supervision::TaskOwner;
+use starling_kv_transport::EngineCache;
 use starling_protocol::endpoints;
 use starling_protocol::load::{EngineLoad, LoadReport};
-use starling_protocol::model::ModelVersion;
+use starling_protocol::model::{Capabilities, ModelVersion};
 use tokio::sync::watch;
 
 use crate::engine_handle::block_guards::BlockReleaser;
@@ -49,6 +52,7 @@ use crate::engine_handle::command::MAX_QUEUED_COMMANDS;
 use crate::engine_handle::handle::{CancelQueue, EngineHandle};
 use crate::engine_handle::response_streams::ResponseStreams;
 use crate::handle_slot::SlotGuard;
+use crate::transfer::direct::{DirectTransfers, DirectTransfersGuard};
 use crate::transfer::{KvPoolHandle, TransferPeer};
 
 /// Limit on a worker's tasks, such as KV event subscriptions and KV transfers.
@@ -72,6 +76,10 @@ pub(crate) fn register_endpoints(worker: &Arc<WorkerContext>) {
         Arc::new(KvTransferHandler(worker.clone())),
     );
     registry.serve(
+        endpoints::worker_direct_kv(index),
+        Arc::new(DirectTransferHandler(worker.clone())),
+    );
+    registry.serve(
         endpoints::worker_native_prefill(index),
         Arc::new(NativePrefillHandler(worker.clone())),
     );
@@ -83,6 +91,8 @@ pub(crate) enum WorkerMsg {
     Engine(EngineLoopEvent),
     /// The engine thread has stopped making progress.
     Stalled,
+    /// The first measurement of the engine's speed has ended.
+    Calibrated,
 }
 
 impl ractor::Message for WorkerMsg {}
@@ -95,10 +105,83 @@ pub(crate) struct Worker;
 pub(crate) struct WorkerState {
     _handle_guard: SlotGuard<EngineHandle>,
     _kv_pool: Option<SlotGuard<KvPoolHandle>>,
+    direct: Option<DirectTransfersGuard>,
+    calibration: Calibration,
+    /// Set while the engine is ready, but the worker waits for its calibration.
+    unpublished: Option<Box<Capabilities>>,
     engine: Arc<EngineHandle>,
     _engine_thread: EngineThread,
     _tasks: TaskOwner,
     routing_guard: RoutingGuard,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Calibration {
+    /// Only an external engine with KV transfers is calibrated.
+    NotNeeded,
+    /// The engine has connected its cache, but cannot take prompts yet.
+    Pending,
+    Running,
+    Finished,
+}
+
+impl WorkerState {
+    fn set_engine_cache(&mut self, cache: Option<Arc<EngineCache>>) {
+        let worker = &self.routing_guard.0;
+        self.direct = None;
+        let Some(cache) = cache else {
+            return;
+        };
+
+        let actors = &worker.device_actors;
+        self.direct =
+            DirectTransfers::start(&worker.mesh, &worker.id, actors, cache, &worker.direct);
+        if self.calibration == Calibration::NotNeeded {
+            self.calibration = Calibration::Pending;
+        }
+    }
+
+    fn calibrate_if_ready(&mut self, myself: ActorRef<WorkerMsg>) {
+        let worker = self.routing_guard.0.clone();
+        let is_serving = *worker.lifecycle.borrow() == Lifecycle::Serving;
+        if self.calibration != Calibration::Pending || !(is_serving || self.unpublished.is_some()) {
+            return;
+        }
+
+        self.calibration = Calibration::Running;
+        let engine = self.engine.clone();
+        self.engine.tasks.spawn(async move {
+            if calibration::is_needed(&worker) {
+                calibration::calibrate(&worker, &engine).await;
+            }
+            myself.send_message(WorkerMsg::Calibrated).ok();
+            calibration::refresh_periodically(worker, engine).await;
+        });
+    }
+
+    /// Lists the worker as serving once its engine is ready and calibrated.
+    fn publish_if_ready(&mut self) {
+        let is_calibrating = self.calibration == Calibration::Running;
+        let Some(capabilities) = self.unpublished.take_if(|_| !is_calibrating) else {
+            return;
+        };
+
+        let worker = &self.routing_guard.0;
+        if !worker.draining.load(Ordering::SeqCst) {
+            worker.publish(Lifecycle::Serving, Some(&capabilities));
+        }
+
+        let card = &capabilities.card;
+        tracing::info!(
+            worker = %worker.id,
+            model = %card.id,
+            version = %ModelVersion::from_card(card),
+            checkpoint = card.checkpoint,
+            tokenizer = card.bundle_digest.get(..12),
+            context_length = card.context_length,
+            "worker is serving"
+        );
+    }
 }
 
 /// Marks a serving worker as warming on drop, which removes it from routing until its engine is
@@ -174,6 +257,9 @@ impl Actor for Worker {
         Ok(WorkerState {
             _handle_guard: worker.engine_handle.install(engine.clone()),
             _kv_pool: None,
+            direct: None,
+            calibration: Calibration::NotNeeded,
+            unpublished: None,
             engine,
             _engine_thread: engine_thread,
             _tasks: tasks,
@@ -183,7 +269,7 @@ impl Actor for Worker {
 
     async fn handle(
         &self,
-        _myself: ActorRef<WorkerMsg>,
+        myself: ActorRef<WorkerMsg>,
         message: WorkerMsg,
         state: &mut WorkerState,
     ) -> Result<(), ActorProcessingErr> {
@@ -200,24 +286,24 @@ impl Actor for Worker {
                 state._kv_pool = Some(worker.kv_pool.install(Arc::new(kv_pool)));
                 Ok(())
             }
+            WorkerMsg::Engine(EngineLoopEvent::EngineCache(cache)) => {
+                state.set_engine_cache(cache);
+                state.calibrate_if_ready(myself);
+                Ok(())
+            }
             WorkerMsg::Engine(EngineLoopEvent::Ready(capabilities)) => {
-                if !worker.draining.load(Ordering::SeqCst) {
-                    worker.publish(Lifecycle::Serving, Some(&capabilities));
-                }
-
-                let card = &capabilities.card;
-                tracing::info!(
-                    worker = %worker.id,
-                    model = %card.id,
-                    version = %ModelVersion::from_card(card),
-                    checkpoint = card.checkpoint,
-                    tokenizer = card.bundle_digest.get(..12),
-                    context_length = card.context_length,
-                    "worker is serving"
-                );
+                state.unpublished = Some(capabilities);
+                state.calibrate_if_ready(myself);
+                state.publish_if_ready();
+                Ok(())
+            }
+            WorkerMsg::Calibrated => {
+                state.calibration = Calibration::Finished;
+                state.publish_if_ready();
                 Ok(())
             }
             WorkerMsg::Engine(EngineLoopEvent::Unavailable(reason)) => {
+                state.unpublished = None;
                 // Stop routing to the worker until the engine recovers. Its requests have already
                 // failed.
                 if *worker.lifecycle.borrow() == Lifecycle::Serving {
@@ -266,5 +352,6 @@ fn initial_load_report(worker: &WorkerContext) -> LoadReport {
         transfer_rate: None,
         tiers: None,
         cache_groups: None,
+        direct_rates: Vec::new(),
     }
 }

@@ -1,10 +1,19 @@
-//! Finds a GPU by UUID. Device ordinals depend on each process's `CUDA_VISIBLE_DEVICES`.
+//! One GPU and its primary context.
 
+use std::ffi::CStr;
+use std::ops::Range;
 use std::sync::Arc;
 
 use cudarc::driver::{CudaContext, result, sys};
+use starling_kv_transport::{
+    Access, CudaAllocation, Device, DeviceError, DeviceEvent, Memory, MemoryHandle, Rank, Region,
+    Resource, Stream,
+};
 
 use crate::error::{CudaError, DriverResultExt};
+use crate::ipc::{self, IpcEvent};
+use crate::resources::ResourceGuard;
+use crate::stream::{BatchApi, CudaQueue};
 
 /// Loads the driver and returns the number of GPUs that this process can use.
 ///
@@ -16,19 +25,126 @@ pub fn device_count() -> Result<i32, CudaError> {
     if !unsafe { sys::is_culib_present() } {
         return Err(CudaError::DriverNotFound);
     }
-    CudaContext::device_count().operation("initialize the CUDA driver")
+    Ok(CudaContext::device_count().operation("initialize the CUDA driver")?)
 }
 
-/// Retains the primary context of the GPU with the hex-encoded `uuid`. Creates no context on other
-/// GPUs, because each context takes device memory.
-pub(crate) fn open_context(uuid: &str) -> Result<Arc<CudaContext>, CudaError> {
-    for ordinal in 0..device_count()? {
-        let candidate = result::device::get(ordinal)
-            .and_then(result::device::get_uuid)
-            .operation("query a GPU's UUID")?;
-        if hex::encode(candidate.bytes.map(|byte| byte.to_ne_bytes()[0])) == uuid {
-            return CudaContext::new(ordinal as usize).operation("create a CUDA context");
+/// An NVIDIA GPU. Its context takes a few hundred MiB of the GPU's memory.
+#[derive(derive_more::Debug)]
+#[debug("CudaDevice({name})")]
+pub struct CudaDevice {
+    context: Arc<CudaContext>,
+    name: String,
+    uuid: String,
+    pci_address: String,
+    batch_api: BatchApi,
+}
+
+impl CudaDevice {
+    /// Opens the GPU with an `ordinal` below [`device_count`].
+    pub fn open(ordinal: i32) -> Result<Self, CudaError> {
+        device_count()?;
+        let context = CudaContext::new(ordinal as usize).operation("create a CUDA context")?;
+
+        let mut pci_address = [0u8; 32];
+        // SAFETY: the buffer has 32 bytes.
+        unsafe {
+            sys::cuDeviceGetPCIBusId(pci_address.as_mut_ptr().cast(), 32, context.cu_device())
         }
+        .result()
+        .operation("query a GPU's PCI address")?;
+        let pci_address = CStr::from_bytes_until_nul(&pci_address).unwrap_or_default();
+
+        Ok(Self {
+            context,
+            name: format!("GPU {ordinal}"),
+            uuid: read_uuid(ordinal)?,
+            pci_address: pci_address.to_string_lossy().to_lowercase(),
+            batch_api: BatchApi::detect()?,
+        })
     }
-    Err(CudaError::DeviceNotFound(uuid.to_owned()))
+
+    /// Maps one rank of an engine: its memory, and the hex-encoded handles of its step events.
+    pub fn open_rank(allocation: &CudaAllocation, events: &[String]) -> Result<Rank, CudaError> {
+        // Ordinals depend on each process's `CUDA_VISIBLE_DEVICES`.
+        let uuid = &allocation.device_uuid;
+        let is_match = |ordinal: &i32| read_uuid(*ordinal).is_ok_and(|other| other == *uuid);
+        let ordinal = (0..device_count()?).find(is_match);
+        let device = Self::open(ordinal.ok_or_else(|| CudaError::DeviceNotFound(uuid.clone()))?)?;
+
+        let memory = device.import(&MemoryHandle::Cuda(allocation.clone()), Access::ReadWrite)?;
+        let open_event = |handle: &String| -> Result<Box<dyn DeviceEvent>, DeviceError> {
+            Ok(Box::new(IpcEvent::open(&device.context, handle)?))
+        };
+        let step_events = events.iter().map(open_event).collect::<Result<_, _>>()?;
+
+        Ok(Rank {
+            device: Arc::new(device),
+            memory,
+            step_events,
+        })
+    }
+}
+
+fn read_uuid(ordinal: i32) -> Result<String, DeviceError> {
+    let uuid = result::device::get(ordinal).and_then(result::device::get_uuid);
+    Ok(ipc::encode_hex(uuid.operation("query a GPU's UUID")?.bytes))
+}
+
+impl Device for CudaDevice {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn pci_address(&self) -> Option<&str> {
+        Some(&self.pci_address)
+    }
+
+    fn bind_to_thread(&self) -> Result<(), DeviceError> {
+        let bound = self.context.bind_to_thread();
+        bound.operation("bind the CUDA context")
+    }
+
+    fn allocate(&self, len: u64) -> Result<Memory, DeviceError> {
+        self.bind_to_thread()?;
+        ipc::allocate(&self.context, &self.uuid, len)
+    }
+
+    fn import(&self, handle: &MemoryHandle, access: Access) -> Result<Memory, DeviceError> {
+        let MemoryHandle::Cuda(allocation) = handle else {
+            return Err(DeviceError::InvalidHandle("it stands for host memory"));
+        };
+        self.bind_to_thread()?;
+        ipc::import_memory(&self.context, allocation, access)
+    }
+
+    fn pin(&self, region: &Region, range: Range<u64>) -> Result<Resource, DeviceError> {
+        let len = range.end.saturating_sub(range.start);
+        let start = region.ptr_at(range.start, len);
+        let start = start.ok_or(DeviceError::OutOfBounds)?;
+
+        self.bind_to_thread()?;
+        let flags = sys::CU_MEMHOSTREGISTER_PORTABLE;
+        // SAFETY: the returned value keeps the region mapped until the range is unregistered.
+        unsafe { sys::cuMemHostRegister_v2(start.cast(), len as usize, flags) }
+            .result()
+            .operation("page-lock the host cache")?;
+
+        let start = start as usize;
+        // SAFETY: the range was registered above, and is unregistered once.
+        let unregister = move || unsafe { sys::cuMemHostUnregister(start as *mut _) };
+        let guard = ResourceGuard::new(&self.context, "page lock", unregister);
+        Ok(Arc::new((guard, region.clone())))
+    }
+
+    fn synchronize(&self) -> Result<(), DeviceError> {
+        self.context.synchronize().operation("wait for the GPU")
+    }
+
+    fn create_stream(&self) -> Result<Stream, DeviceError> {
+        let stream = self.context.new_stream();
+        Ok(Stream::new(CudaQueue {
+            stream: stream.operation("create a CUDA stream")?,
+            batch_api: self.batch_api,
+        }))
+    }
 }

@@ -1,9 +1,10 @@
 //! CUDA error type.
 
 use cudarc::driver::result::DriverError;
+use starling_kv_transport::DeviceError;
 
-/// The reason an engine's GPU memory cannot be accessed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+/// The reason a GPU cannot be used.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CudaError {
     /// The driver library is not installed.
@@ -17,27 +18,19 @@ pub enum CudaError {
          container's GPUs"
     )]
     DeviceNotFound(String),
-    /// A [`CudaAllocation`](crate::CudaAllocation) is malformed.
-    #[error("invalid CUDA allocation: {0}")]
-    InvalidAllocation(&'static str),
     /// A driver call failed.
-    #[error("failed to {operation}: {code}; see docs/gpu.md#troubleshooting")]
-    Driver {
-        /// The operation that failed.
-        operation: &'static str,
-        /// The driver's error name, such as `CUDA_ERROR_OUT_OF_MEMORY`.
-        code: String,
-    },
+    #[error(transparent)]
+    Device(#[from] DeviceError),
 }
 
 /// Attaches the name of the failed operation to a driver error.
 pub(crate) trait DriverResultExt<T> {
-    fn operation(self, operation: &'static str) -> Result<T, CudaError>;
+    fn operation(self, operation: &'static str) -> Result<T, DeviceError>;
 }
 
 impl<T> DriverResultExt<T> for Result<T, DriverError> {
-    fn operation(self, operation: &'static str) -> Result<T, CudaError> {
-        self.map_err(|error| CudaError::Driver {
+    fn operation(self, operation: &'static str) -> Result<T, DeviceError> {
+        self.map_err(|error| DeviceError::Driver {
             operation,
             code: format!("{:?}", error.0),
         })

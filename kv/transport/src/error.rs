@@ -148,12 +148,6 @@ pub enum TransferError {
     /// A UCX call failed locally.
     #[error("UCX: {0}")]
     Ucx(#[from] UcxError),
-    /// The GPU driver failed a copy.
-    #[error("failed to copy KV pages: {code}; see docs/gpu.md#troubleshooting")]
-    Gpu {
-        /// The driver's error name, such as `CUDA_ERROR_ILLEGAL_ADDRESS`.
-        code: String,
-    },
 }
 
 impl From<std::io::Error> for TransferError {

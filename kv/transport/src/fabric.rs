@@ -73,7 +73,8 @@ pub struct Fabric {
     listener: Option<std::thread::JoinHandle<()>>,
 }
 
-fn read_boot_id() -> Option<String> {
+/// Returns the kernel's boot ID, which tells whether two processes are on one machine.
+pub fn read_boot_id() -> Option<String> {
     let contents = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(contents.trim().to_owned()).filter(|id| !id.is_empty())
 }
@@ -183,13 +184,17 @@ impl Fabric {
         self.ucx_version.clone()
     }
 
-    /// Registers a region with all transports. Peers need a grant to access it.
+    /// Registers a region with every transport that accepts it. Peers need a grant to access it.
     pub fn register(&self, region: &Region) -> Result<RegionId, TransferError> {
         let id = self.host.register(region)?;
-        self.transports
-            .iter()
-            .try_for_each(|transport| transport.register(id, region))
-            .inspect_err(|_| self.deregister(id))?;
+        for transport in &self.transports {
+            if let Err(error) = transport.register(id, region) {
+                tracing::warn!(
+                    transport = %transport.kind(), %error,
+                    "failed to register KV memory, so peers use another transport; raise `ulimit -l` or grant IPC_LOCK"
+                );
+            }
+        }
         Ok(id)
     }
 

@@ -16,6 +16,9 @@
 //! Each session runs on its own thread, so the crate needs no async runtime and copies never block
 //! a runtime worker.
 //!
+//! An engine in another process has its KV cache in a [`Device`]'s memory instead of a region; see
+//! [`EngineCache`].
+//!
 //! # Security
 //!
 //! Connect and grant tokens are 128 random bits, distributed over authenticated links. `tcp` and
@@ -28,7 +31,8 @@ mod checksum;
 mod copy;
 mod deadline_io;
 mod descriptor;
-mod engine_memory;
+mod device;
+mod engine_cache;
 mod error;
 mod fabric;
 mod grant;
@@ -58,9 +62,16 @@ use std::fmt;
 pub use batch::{Batch, MAX_PAGE_BYTES, MAX_PAGES, Page, RegionId};
 pub use checksum::page_checksum;
 pub use descriptor::{HostId, PROTOCOL_VERSION, RegionDescriptor, TransportOffer};
-pub use engine_memory::{CopyDirection, EngineMemory, SharedEngineMemory, lock_host_pages};
+pub use device::{
+    Access, CopyList, CopyQueue, CudaAllocation, Device, DeviceError, DeviceEvent, Extent,
+    HostDevice, Memory, MemoryHandle, RawCopy, Resource, Stream,
+};
+pub use engine_cache::{
+    BlockPosition, CacheLayout, CopyDirection, EngineBlock, EngineCache, HeldBlocks, HostCopier,
+    Rank, Segment,
+};
 pub use error::{ConnectError, PeerRejection, TransferError};
-pub use fabric::{Fabric, FabricConfig};
+pub use fabric::{Fabric, FabricConfig, read_boot_id};
 pub use grant::{Grant, GrantTable, GrantToken, MAX_GRANTS};
 pub use in_process::InProcessTransport;
 pub use kind::TransportKind;

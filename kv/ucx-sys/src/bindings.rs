@@ -22,6 +22,7 @@ pub(crate) const UCS_ERR_BUSY: ucs_status_t = -15;
 pub(crate) const UCS_ERR_LAST: ucs_status_t = -100;
 
 pub(crate) const UCS_MEMORY_TYPE_HOST: ucs_memory_type_t = 0;
+pub(crate) const UCS_MEMORY_TYPE_CUDA: ucs_memory_type_t = 1;
 pub(crate) const UCS_THREAD_MODE_SINGLE: ucs_thread_mode_t = 0;
 pub(crate) const UCS_THREAD_MODE_MULTI: ucs_thread_mode_t = 2;
 
@@ -39,6 +40,7 @@ pub(crate) const UCP_PARAM_FIELD_FEATURES: u64 = 1;
 pub(crate) const UCP_PARAM_FIELD_MT_WORKERS_SHARED: u64 = 32;
 
 pub(crate) const UCP_ATTR_FIELD_THREAD_MODE: u64 = 2;
+pub(crate) const UCP_ATTR_FIELD_MEMORY_TYPES: u64 = 4;
 
 pub(crate) const UCP_WORKER_PARAM_FIELD_THREAD_MODE: u64 = 1;
 
@@ -57,6 +59,7 @@ pub(crate) const UCP_MEM_MAP_PROT_LOCAL_WRITE: c_uint = 2;
 pub(crate) const UCP_MEM_MAP_PROT_REMOTE_READ: c_uint = 256;
 
 pub(crate) const UCP_OP_ATTR_FIELD_FLAGS: u32 = 16;
+pub(crate) const UCP_OP_ATTR_FIELD_MEMORY_TYPE: u32 = 64;
 pub(crate) const UCP_OP_ATTR_FIELD_MEMH: u32 = 256;
 
 macro_rules! opaque {

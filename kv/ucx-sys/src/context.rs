@@ -11,11 +11,23 @@ use crate::library::{Library, UcxError};
 
 pub(crate) const UCS_ERR_INVALID_PARAM: ucs_status_t = -5;
 
+/// Where registered memory is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+pub enum MemoryType {
+    /// The CPU's memory.
+    Host = UCS_MEMORY_TYPE_HOST,
+    /// An allocation of `cuMemAlloc`.
+    Cuda = UCS_MEMORY_TYPE_CUDA,
+}
+
 /// A UCP context, kept alive by every handle created from it.
 #[derive(Debug)]
 pub struct Context {
     pub(crate) library: Arc<Library>,
     pub(crate) raw: ucp_context_h,
+    /// One bit per supported [`MemoryType`].
+    memory_types: u64,
     _exit_guard: ExitGuard,
 }
 
@@ -83,15 +95,16 @@ impl Context {
         };
         library.check("ucp_init", status)?;
 
-        let context = Self {
+        let mut context = Self {
             library: Arc::clone(library),
             raw,
+            memory_types: 0,
             _exit_guard: ExitGuard::new(),
         };
 
         // SAFETY: all-zero is a valid value for this C struct.
         let mut attr: ucp_context_attr_t = unsafe { zeroed() };
-        attr.field_mask = UCP_ATTR_FIELD_THREAD_MODE;
+        attr.field_mask = UCP_ATTR_FIELD_THREAD_MODE | UCP_ATTR_FIELD_MEMORY_TYPES;
         // SAFETY: the context and out-pointer are valid.
         let status = unsafe { (library.api.ucp_context_query)(context.raw, &raw mut attr) };
         library.check("ucp_context_query", status)?;
@@ -99,7 +112,13 @@ impl Context {
             return Err(library.status_error("ucp_init with threads", UCS_ERR_INVALID_PARAM));
         }
 
+        context.memory_types = attr.memory_types;
         Ok(Arc::new(context))
+    }
+
+    /// Returns whether UCX has a module for `memory_type`, and its driver works.
+    pub fn supports(&self, memory_type: MemoryType) -> bool {
+        self.memory_types & (1 << memory_type as u32) != 0
     }
 
     /// The library that created this context.
@@ -107,7 +126,7 @@ impl Context {
         &self.library
     }
 
-    /// Registers host memory for local access and remote reads. UCX treats the protection as a
+    /// Registers memory for local access and remote reads. UCX treats the protection as a
     /// hint, and may allow remote writes too.
     ///
     /// # Safety
@@ -117,6 +136,7 @@ impl Context {
         self: &Arc<Self>,
         start: *mut u8,
         len: usize,
+        memory_type: MemoryType,
     ) -> Result<MemoryRegistration, UcxError> {
         // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_mem_map_params_t = unsafe { zeroed() };
@@ -129,7 +149,7 @@ impl Context {
         params.prot = UCP_MEM_MAP_PROT_LOCAL_READ
             | UCP_MEM_MAP_PROT_LOCAL_WRITE
             | UCP_MEM_MAP_PROT_REMOTE_READ;
-        params.memory_type = UCS_MEMORY_TYPE_HOST;
+        params.memory_type = memory_type as ucs_memory_type_t;
 
         let mut raw = ptr::null_mut();
         // SAFETY: the context and parameters are valid, and the caller keeps the memory mapped.
@@ -139,6 +159,7 @@ impl Context {
         Ok(MemoryRegistration {
             context: Arc::clone(self),
             raw,
+            memory_type,
         })
     }
 }
@@ -155,6 +176,7 @@ impl Drop for Context {
 pub struct MemoryRegistration {
     context: Arc<Context>,
     pub(crate) raw: ucp_mem_h,
+    pub(crate) memory_type: MemoryType,
 }
 
 // SAFETY: UCX accesses the handle under the context's locks, and it has no thread affinity.

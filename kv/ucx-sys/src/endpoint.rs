@@ -216,7 +216,8 @@ impl RemoteKey {
         let api = &self.endpoint.worker.library().api;
         let mut params = default_params();
         if let Some(memory) = registration {
-            params.op_attr_mask = UCP_OP_ATTR_FIELD_MEMH;
+            params.op_attr_mask = UCP_OP_ATTR_FIELD_MEMH | UCP_OP_ATTR_FIELD_MEMORY_TYPE;
+            params.memory_type = memory.memory_type as ucs_memory_type_t;
             params.memh = memory.raw;
         }
 

@@ -23,7 +23,7 @@ mod exit_barrier;
 mod library;
 mod worker;
 
-pub use context::{Context, MemoryRegistration};
+pub use context::{Context, MemoryRegistration, MemoryType};
 pub use endpoint::{Endpoint, RemoteKey, Request};
 pub use library::{Library, LoadError, MIN_VERSION, UcxError, Version};
 pub use worker::Worker;

@@ -172,11 +172,14 @@ fn open(path: Option<&Path>, quiet: bool) -> Result<Library, LoadError> {
             // A wheel's libraries search their build-time paths, so preload the dependencies by
             // full path. They depend on each other, which requires lazy binding.
             for dependency in &LIBRARIES[..3] {
-                // Never unloaded, because libucp depends on it.
-                std::mem::forget(dlopen(
-                    path.with_file_name(dependency),
-                    RTLD_LAZY | RTLD_GLOBAL,
-                )?);
+                let file = path.with_file_name(dependency);
+                match dlopen(&file, RTLD_LAZY | RTLD_GLOBAL) {
+                    // Never unloaded, because libucp depends on it.
+                    Ok(library) => std::mem::forget(library),
+                    // conda-forge's forbid lazy binding, but find each other.
+                    Err(_) if file.exists() => {}
+                    Err(error) => return Err(error),
+                }
             }
             dlopen(path, RTLD_NOW | RTLD_GLOBAL)?
         }
@@ -218,7 +221,8 @@ fn query_version(library: &libloading::Library) -> Result<Version, LoadError> {
     })
 }
 
-/// Removes UCX's fatal signal handlers and, if `quiet`, its logging. Missing symbols are ignored.
+/// Removes UCX's fatal signal handlers, its cache of memory types and, if `quiet`, its logging.
+/// Missing symbols are ignored.
 fn undo_global_hooks(library: &libloading::Library, quiet: bool) {
     type Disable = unsafe extern "C" fn();
     // SAFETY: `void ucs_debug_disable_signals(void)` since UCX 1.6. It restores the previous
@@ -229,10 +233,15 @@ fn undo_global_hooks(library: &libloading::Library, quiet: bool) {
     }
     type Set = unsafe extern "C" fn(name: *const c_char, value: *const c_char) -> ucs_status_t;
     // SAFETY: `ucs_status_t ucs_global_opts_set_value(const char *, const char *)` since UCX 1.4.
-    if let Ok(set) = unsafe { library.get::<Set>("ucs_global_opts_set_value\0") }
-        && quiet
-    {
+    let Ok(set) = (unsafe { library.get::<Set>("ucs_global_opts_set_value\0") }) else {
+        return;
+    };
+
+    // The cache learns of GPU allocations through the CUDA runtime, which this process does not use.
+    let no_cache = (c"MEMTYPE_CACHE", c"n");
+    let no_logs = quiet.then_some((c"LOG_LEVEL", c"fatal"));
+    for (name, value) in no_logs.into_iter().chain([no_cache]) {
         // SAFETY: both strings are NUL-terminated, and UCX rejects unknown option names.
-        let _status = unsafe { set(c"LOG_LEVEL".as_ptr(), c"fatal".as_ptr()) };
+        let _status = unsafe { set(name.as_ptr(), value.as_ptr()) };
     }
 }

@@ -7,7 +7,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ucx_sys::{
-    Context, Endpoint, Library, LoadError, MIN_VERSION, MemoryRegistration, Request, Worker,
+    Context, Endpoint, Library, LoadError, MIN_VERSION, MemoryRegistration, MemoryType, Request,
+    Worker,
 };
 
 const BYTES: usize = 1 << 20;
@@ -38,7 +39,8 @@ fn serve(
     let mut bytes: Vec<u8> = (0..BYTES).map(|offset| (offset % 251) as u8).collect();
     let base = bytes.as_mut_ptr();
     // SAFETY: `bytes` outlives the memory and the worker.
-    let memory = unsafe { context.register(base, BYTES) }.expect("register memory");
+    let memory =
+        unsafe { context.register(base, BYTES, MemoryType::Host) }.expect("register memory");
 
     let worker = Worker::new(&context).expect("create UCX worker");
     let sent = ready_tx.send((
@@ -105,7 +107,8 @@ fn wait_for(worker: &Worker, request: &Request) -> Result<(), ucx_sys::UcxError>
 fn registered_buffer(context: &Arc<Context>) -> (Vec<u8>, MemoryRegistration) {
     let mut bytes = vec![0_u8; BYTES];
     // SAFETY: the vector is never reallocated, and the tests drop it last.
-    let memory = unsafe { context.register(bytes.as_mut_ptr(), BYTES) }.expect("register memory");
+    let memory = unsafe { context.register(bytes.as_mut_ptr(), BYTES, MemoryType::Host) }
+        .expect("register memory");
     (bytes, memory)
 }
 

@@ -78,6 +78,8 @@ class Relay:
         self._node: _Peer | None = None
         self._held: deque[_HeldMessage] = deque()
         self._jobs: dict[int, Any] = {}
+        # Jobs that wait for the other worker, which must step meanwhile.
+        self._pending: set[int] = set()
 
         self.path.unlink(missing_ok=True)
         self._listener = socket.create_server(str(self.path), family=socket.AF_UNIX)
@@ -85,6 +87,10 @@ class Relay:
     @property
     def is_holding(self) -> bool:
         return bool(self._held) and not self.is_stalled
+
+    @property
+    def _is_copying(self) -> bool:
+        return bool(self._jobs.keys() - self._pending)
 
     def advance(self) -> None:
         """Passes on the messages that are due in this step, and waits until their jobs are done."""
@@ -113,6 +119,7 @@ class Relay:
         self.is_registered = self.is_stalled = False
         self._held.clear()
         self._jobs.clear()
+        self._pending.clear()
 
     def close(self) -> None:
         self.disconnect()
@@ -154,16 +161,18 @@ class Relay:
 
     def _pass_replies(self, node: _Peer, engine: _Peer) -> None:
         while True:
-            for line in node.receive(REPLY_TIMEOUT_S if self._jobs else 0):
+            for line in node.receive(REPLY_TIMEOUT_S if self._is_copying else 0):
                 self._record_reply(json.loads(line))
                 engine.send(line)
-            if node.is_closed or not self._jobs:
+            if node.is_closed or not self._is_copying:
                 return
 
     def _record_reply(self, reply: Any) -> None:
         assert reply["type"] != "rejected", f"the node rejected the engine: {reply['reason']}"
         self._history.add(f"from node {reply}")
         self.is_registered = True
-        if job := self._jobs.pop(reply.get("job"), None):
+        if reply["type"] == "pending":
+            self._pending.add(reply["job"])
+        elif job := self._jobs.pop(reply.get("job"), None):
             has_failed = job["type"] == "load" and reply["num_tokens"] != job["num_tokens"]
             self._history.counts["failed loads" if has_failed else f"{job['type']}s"] += 1

@@ -109,7 +109,8 @@ class EngineServer:
         except (ConnectionError, ValueError):
             return connection.close()
 
-        if path == "/v1/completions" and body:
+        # Only a node's calibration has no salt. Its prompts would not fit, so it gets an error.
+        if path == "/v1/completions" and body and "cache_salt" in body:
             return self._add_request(connection, body)
         with connection:
             _send(connection, self._describe(path))

@@ -103,7 +103,7 @@ class Client:
         self._model = self._model or self.get("/v1/models")["data"][0]["id"]
         return self._model
 
-    def request(self, path: str, body: Any = None, headers: Headers = None) -> HTTPResponse:
+    def send(self, path: str, body: Any = None, headers: Headers = None) -> HTTPConnection:
         """Sends a POST request if there is a body, and a GET request otherwise."""
         connection = HTTPConnection("127.0.0.1", self.port, timeout=READ_TIMEOUT_S)
         headers = {**DEFAULT_HEADERS, **(headers or {})}
@@ -111,7 +111,11 @@ class Client:
             connection.request("GET", path, headers=headers)
         else:
             connection.request("POST", path, json.dumps(body), headers)
-        response = connection.getresponse()
+        return connection
+
+    def request(self, path: str, body: Any = None, headers: Headers = None) -> HTTPResponse:
+        """Like `send`, and waits for the response's headers."""
+        response = self.send(path, body, headers).getresponse()
         if response.status >= 400:
             raise HttpError(response.status, response.read().decode())
         return response

@@ -147,6 +147,22 @@ class Deployment:
             worker.node.restart(wait=False)
         self.wait_ready()
 
+    def switch_roles(self, roles: tuple[str, str], **settings: str) -> None:
+        """Like `restart_nodes`, but without calibration, so both workers seem equally fast.
+
+        On shared cores, measured speeds can differ enough for the router not to disaggregate.
+        """
+        self.restart_nodes(**settings)
+        for worker, role in zip(self.workers, roles, strict=True):
+            self.gateway.cli("role", worker.node.worker, role)
+
+        def listed_roles() -> list[str]:
+            rows = self.gateway.cli_json("instances")
+            return sorted(row["labels"]["role"] for row in rows if row["kind"] == "worker")
+
+        wait_until(lambda: listed_roles() == sorted(roles), "the new roles")
+        self.wait_ready()
+
     def drain(self, prompts: list[list[int]], after_chunks: int, **params: Any) -> list[Completion]:
         """Starts a stream for each prompt on the first worker, and migrates all to the second."""
         source, target = self.workers

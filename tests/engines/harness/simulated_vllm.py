@@ -1,7 +1,8 @@
 """A server that runs the connector's scheduler and client without vLLM or a model.
 
-It has a paged KV cache with two ranks. Each output token is a hash of all the sequence's KV bytes,
-so a single wrong byte changes the output.
+It has a paged KV cache in host memory or on emulated GPUs. Before it samples a token, it compares
+the sequence's KV bytes on every rank with their true values, and a single wrong byte changes the
+output. The metrics named `simulated:` report what a real engine could not know.
 
 The scheduler follows vLLM's wherever the connector could be misled. Blocks enter the prefix cache
 and tokens count as computed when a step is scheduled, but the step writes them only after the next
@@ -11,12 +12,11 @@ when their client disconnects, and the newest request is preempted when blocks r
 
 import argparse
 import contextlib
-import fcntl
+import dataclasses
 import hashlib
 import itertools
 import json
 import math
-import mmap
 import os
 import queue
 import select
@@ -30,19 +30,30 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 from typing import Any
 
+from simulated_kv import SHAPES, CudaCache, HostCache, Layout, ReleasedBlocks, Span, token_values
+
 from starling.vllm.client import NodeClient
 from starling.vllm.groups import CacheGroup
-from starling.vllm.layout import Layer, PageFormat, describe_groups
+from starling.vllm.layout import describe_groups
 from starling.vllm.scheduler import ConnectorScheduler, LoadResults
 
-BLOCK_SIZE = 32
-NUM_RANKS = 2
-NUM_LAYERS = 2
-TOKEN_BYTES = 16
-PAGE_BYTES = BLOCK_SIZE * TOKEN_BYTES
 # A request decodes in every other step.
 STEP_SECONDS = 0.0025
-SECONDS_PER_TOKEN = 0.0005
+# A sequence of up to this size is checked whole for every token. In a larger one, each byte is
+# checked once.
+MAX_RECHECKED_BYTES = 1 << 20
+
+STATS = [
+    "loads_total",
+    "failed_loads_total",
+    # In loads that the node reported as successful.
+    "wrong_loaded_bytes_total",
+    "wrong_tokens_total",
+    # From the submission of the latest successful load until its reply.
+    "last_load_seconds",
+    "last_load_end_timestamp_seconds",
+    "last_prefill_end_timestamp_seconds",
+]
 
 
 @dataclass(eq=False)
@@ -68,6 +79,11 @@ class Request:
         self.num_cached_tokens: int | None = None
         self.blocks: list[Block] = []
         self.is_loading = False
+        self.load_started_at = 0.0
+        # The true KV bytes of each token, computed on demand.
+        self.values: list[bytes] = []
+        # The length of the prefix in `blocks` that is known to be correct.
+        self.num_checked_tokens = 0
         # None follows an abort.
         self.output: queue.Queue[int | None] = queue.Queue()
 
@@ -75,8 +91,8 @@ class Request:
     def num_tokens(self) -> int:
         return len(self.all_token_ids)
 
-    def prefix_hash(self, block_index: int) -> int:
-        return hash((self.cache_salt, *self.all_token_ids[: (block_index + 1) * BLOCK_SIZE]))
+    def prefix_hash(self, num_tokens: int) -> int:
+        return hash((self.cache_salt, *self.all_token_ids[:num_tokens]))
 
 
 @dataclass
@@ -89,8 +105,10 @@ class Chunk:
 
 
 class BlockPool:
-    def __init__(self, num_blocks: int) -> None:
+    def __init__(self, num_blocks: int, block_size: int, released: ReleasedBlocks | None) -> None:
         self.num_gpu_blocks = num_blocks
+        self.block_size = block_size
+        self.released = released
         # In eviction order. Block 0 is vLLM's null block.
         self.free = dict.fromkeys(map(Block, range(1, num_blocks)))
         self.cached: dict[int | None, Block] = {}
@@ -106,14 +124,18 @@ class BlockPool:
             block.ref_cnt -= 1
             if block.ref_cnt == 0:
                 self.free[block] = None
+                if self.released and self.cached.get(block.prefix_hash) is not block:
+                    self.released.poison(block.block_id)
 
     def find_prefix(self, request: Request) -> list[Block]:
-        hashes = map(request.prefix_hash, range((request.num_tokens - 1) // BLOCK_SIZE))
+        hashes = map(
+            request.prefix_hash, range(self.block_size, request.num_tokens, self.block_size)
+        )
         return [self.cached[key] for key in itertools.takewhile(self.cached.__contains__, hashes)]
 
     def allocate(self, request: Request, hits: list[Block]) -> bool:
         """Gives the request `hits`, and new blocks for the rest of its tokens, if they all fit."""
-        num_new = math.ceil(request.num_tokens / BLOCK_SIZE) - len(request.blocks) - len(hits)
+        num_new = math.ceil(request.num_tokens / self.block_size) - len(request.blocks) - len(hits)
         new = list(itertools.islice((block for block in self.free if block not in hits), num_new))
         if len(new) < num_new:
             return False
@@ -122,76 +144,107 @@ class BlockPool:
             if self.cached.get(block.prefix_hash) is block:
                 del self.cached[block.prefix_hash]
             block.prefix_hash = None
+            if self.released:
+                self.released.reuse(block.block_id)
         self.touch(hits + new)
         request.blocks += hits + new
         return True
 
     def cache_full_blocks(self, request: Request, num_tokens: int) -> None:
-        for index, block in enumerate(request.blocks[: num_tokens // BLOCK_SIZE]):
+        for index, block in enumerate(request.blocks[: num_tokens // self.block_size]):
             if block.prefix_hash is None:
-                block.prefix_hash = request.prefix_hash(index)
+                block.prefix_hash = request.prefix_hash((index + 1) * self.block_size)
                 self.cached.setdefault(block.prefix_hash, block)
 
     def release(self, request: Request) -> None:
         self.free_blocks(reversed(request.blocks))
         request.blocks = []
         request.num_computed_tokens = 0
+        request.num_checked_tokens = 0
 
 
-class KvMemory:
-    def __init__(self, num_blocks: int) -> None:
-        self.fds = [os.memfd_create("rank", os.MFD_ALLOW_SEALING) for _ in range(NUM_RANKS)]
-        for fd in self.fds:
-            os.ftruncate(fd, NUM_LAYERS * num_blocks * PAGE_BYTES)
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
-        self.ranks = [mmap.mmap(fd, 0) for fd in self.fds]
-        self.layer_offsets = [layer * num_blocks * PAGE_BYTES for layer in range(NUM_LAYERS)]
+class Model:
+    """Writes and checks the KV bytes of requests."""
 
-    def write(self, chunk: Chunk) -> None:
-        for position in chunk.positions:
-            start = position % BLOCK_SIZE * TOKEN_BYTES
-            for index, page in enumerate(self._pages(chunk.blocks[position // BLOCK_SIZE])):
-                key = f"{index} {position} {chunk.request.all_token_ids[position]}".encode()
-                page[start : start + TOKEN_BYTES] = hashlib.shake_128(key).digest(TOKEN_BYTES)
+    def __init__(self, layout: Layout, cache: HostCache | CudaCache) -> None:
+        self._shape = layout.shape
+        self._ranks = cache.ranks
+        self._token_bytes = layout.num_ranks * layout.rank_bytes // layout.num_blocks
+        self._token_bytes //= layout.shape.block_size
 
-    def sample(self, request: Request) -> int:
-        digest = hashlib.sha256()
-        for index, block in enumerate(request.blocks):
-            for page in self._pages(block):
-                digest.update(page[: (request.num_tokens - index * BLOCK_SIZE) * TOKEN_BYTES])
-        return 1000 + int(digest.hexdigest(), 16) % 20000
+    def spans(self, request: Request, blocks: list[Block], positions: range) -> Iterator[Span]:
+        values = request.values
+        for token in request.all_token_ids[len(values) : positions.stop]:
+            values.append(
+                token_values(values[-1] if values else b"", token, self._shape.head_bytes)
+            )
 
-    def _pages(self, block: Block) -> Iterator[memoryview]:
-        for rank, offset in itertools.product(self.ranks, self.layer_offsets):
-            yield memoryview(rank)[offset + block.block_id * PAGE_BYTES :][:PAGE_BYTES]
+        start = positions.start
+        while start < positions.stop:
+            index, slot = divmod(start, self._shape.block_size)
+            stop = min(positions.stop, (index + 1) * self._shape.block_size)
+            yield Span(blocks[index].block_id, slot, b"".join(values[start:stop]))
+            start = stop
+
+    def count_wrong_bytes(self, request: Request, positions: range) -> int:
+        spans = self.spans(request, request.blocks, positions)
+        num_wrong = sum(rank.count_wrong_bytes(span) for span in spans for rank in self._ranks)
+        if num_wrong == 0 and positions.start <= request.num_checked_tokens:
+            request.num_checked_tokens = positions.stop
+        return num_wrong
+
+    def sample(self, request: Request) -> tuple[int, int]:
+        """Returns the next token and the number of wrong bytes that it is based on."""
+        if request.num_tokens * self._token_bytes <= MAX_RECHECKED_BYTES:
+            request.num_checked_tokens = 0
+        unchecked = range(request.num_checked_tokens, request.num_tokens)
+        num_wrong = self.count_wrong_bytes(request, unchecked)
+
+        digest = hashlib.sha256(request.values[request.num_tokens - 1]).digest()
+        return 1000 + (int.from_bytes(digest, "little") + bool(num_wrong)) % 20000, num_wrong
 
 
 class Engine:
     """Also stands in for vLLM's `KVCacheManager`."""
 
-    def __init__(self, options: Any, num_blocks: int, token_budget: int) -> None:
-        self.block_pool = BlockPool(num_blocks)
-        self.memory = KvMemory(num_blocks)
-        self.token_budget = token_budget
+    def __init__(self, arguments: argparse.Namespace) -> None:
+        layout = layout_from(arguments)
+        self.block_size = layout.shape.block_size
+        self.cache = (
+            CudaCache(layout, arguments.first_gpu, arguments.late_write_seconds)
+            if arguments.device == "cuda"
+            else HostCache(layout)
+        )
+        self.model = Model(layout, self.cache)
+        self.released = ReleasedBlocks(self.cache, layout)
+        self.block_pool = BlockPool(
+            layout.num_blocks,
+            self.block_size,
+            self.released if arguments.poison_released_blocks else None,
+        )
+
+        self.max_model_len = arguments.max_model_len
+        self.token_budget = arguments.max_num_batched_tokens
+        self.seconds_per_token = arguments.prefill_seconds_per_token
         self.arrivals: queue.Queue[Request] = queue.Queue()
         self.requests: dict[str, Request] = {}
         self.running: list[Request] = []
         self.in_flight: list[Chunk] = []
         self.num_preemptions = 0
         self.prompt_tokens = {"local_compute": 0, "local_cache_hit": 0, "external_kv_transfer": 0}
+        self.stats: dict[str, float] = dict.fromkeys(STATS, 0)
 
-        groups = [CacheGroup("full", BLOCK_SIZE, reach=1 << 40, tables=[0])]
-        page = PageFormat([(0, PAGE_BYTES)], NUM_RANKS, [])
-        layers = [Layer(str(at), 0, at, PAGE_BYTES, page) for at in self.memory.layer_offsets]
+        options = arguments.kv_transfer_config["kv_connector_extra_config"]
+        groups = [CacheGroup("full", self.block_size, reach=1 << 40, tables=[0])]
         cache = {
-            "num_blocks": num_blocks,
+            "num_blocks": layout.num_blocks,
             "weights": {"hub_commit": "test/simulated@0"},
             "format": os.environ.get("NUMERICS"),
-            "ranks": ["memfd"] * NUM_RANKS,
-            "groups": describe_groups(groups, [layers] * NUM_RANKS)[0],
+            "ranks": self.cache.handles,
+            "groups": describe_groups(groups, [layout.layers] * layout.num_ranks)[0],
         }
         hello = {"engine": {"cache": cache}}
-        client = NodeClient(options["socket"], lambda: hello, self.memory.fds)
+        client = NodeClient(options["socket"], lambda: hello, self.cache.fds)
         self.connector = ConnectorScheduler(client, self, groups, options["timeout_seconds"])
 
     def get_blocks(self, request_id: str) -> SimpleNamespace:
@@ -209,12 +262,13 @@ class Engine:
 
         batch = self._schedule()
         scheduled = {chunk.request.request_id: len(chunk.positions) for chunk in batch}
+        step_in_flight = self.connector.step_number
         self._finish_loads(self.connector.step(scheduled))
         for chunk in batch:
             chunk.request.num_computed_tokens += len(chunk.positions)
             chunk.request.num_in_flight_tokens += len(chunk.positions)
 
-        self._execute(self.in_flight)
+        self._execute(self.in_flight, step_in_flight)
         self.in_flight = batch
 
     def _schedule(self) -> list[Chunk]:
@@ -246,7 +300,7 @@ class Engine:
         num_external = 0
         if not request.blocks:
             hits = self.block_pool.find_prefix(request)
-            request.num_local_tokens = len(hits) * BLOCK_SIZE
+            request.num_local_tokens = len(hits) * self.block_size
             num_external = self.connector.count_loadable_tokens(request, request.num_local_tokens)
             if num_external is None or not self.block_pool.allocate(request, hits):
                 return False
@@ -256,6 +310,7 @@ class Engine:
         )
         if num_external:
             request.is_loading = True
+            request.load_started_at = time.monotonic()
             return False
 
         self.running.append(request)
@@ -277,21 +332,48 @@ class Engine:
             request.is_loading = False
             if request.request_id in loads.failed_requests:
                 self.block_pool.release(request)
+                self.stats["failed_loads_total"] += 1
+            else:
+                self._check_load(request)
 
-    def _execute(self, batch: list[Chunk]) -> None:
+    def _check_load(self, request: Request) -> None:
+        self.stats["last_load_seconds"] = time.monotonic() - request.load_started_at
+        self.stats["last_load_end_timestamp_seconds"] = time.time()
+
+        loaded = range(request.num_local_tokens, request.num_computed_tokens)
+        self.stats["wrong_loaded_bytes_total"] += self.model.count_wrong_bytes(request, loaded)
+        self.stats["loads_total"] += 1
+
+    def _execute(self, batch: list[Chunk], step: int) -> None:
         num_prompt_tokens = sum(len(chunk.positions) - 1 for chunk in batch)
-        time.sleep(STEP_SECONDS + num_prompt_tokens * SECONDS_PER_TOKEN)
+        seconds = STEP_SECONDS + num_prompt_tokens * self.seconds_per_token
+        spans = [
+            span
+            for chunk in batch
+            for span in self.model.spans(chunk.request, chunk.blocks, chunk.positions)
+        ]
+        self.cache.run_step(step, spans, seconds, samples=any(map(self._is_sampled, batch)))
 
         for chunk in batch:
             request = chunk.request
-            self.memory.write(chunk)
             self.block_pool.free_blocks(reversed(chunk.blocks))
             request.num_in_flight_tokens -= len(chunk.positions)
-            if request in self.running and chunk.positions.stop == request.num_tokens:
-                request.all_token_ids.append(self.memory.sample(request))
+            if self._is_sampled(chunk):
+                self._sample(request)
                 if request.num_tokens == request.max_length:
                     self._finish(request)
                 request.output.put(request.all_token_ids[-1])
+
+    def _is_sampled(self, chunk: Chunk) -> bool:
+        return chunk.request in self.running and chunk.positions.stop == chunk.request.num_tokens
+
+    def _sample(self, request: Request) -> None:
+        if request.num_tokens == request.num_prompt_tokens:
+            self.stats["last_prefill_end_timestamp_seconds"] = time.time()
+
+        token, num_wrong_bytes = self.model.sample(request)
+        self.stats["wrong_tokens_total"] += num_wrong_bytes > 0
+        request.all_token_ids.append(token)
 
     def _finish(self, request: Request) -> None:
         self.connector.finish_request(request)
@@ -302,12 +384,16 @@ class Engine:
 
     def metrics(self) -> Iterator[str]:
         num_blocks = self.block_pool.num_gpu_blocks
-        yield f'vllm:cache_config_info{{block_size="{BLOCK_SIZE}",num_gpu_blocks="{num_blocks}"}} 1'
+        labels = f'block_size="{self.block_size}",num_gpu_blocks="{num_blocks}"'
+        yield f"vllm:cache_config_info{{{labels}}} 1"
         yield f"vllm:kv_cache_usage_perc {1 - len(self.block_pool.free) / (num_blocks - 1)}"
         yield f"vllm:num_requests_running {len(self.requests)}"
         yield f"vllm:num_preemptions_total {self.num_preemptions}"
         for source, count in self.prompt_tokens.items():
             yield f'vllm:prompt_tokens_by_source_total{{source="{source}"}} {count}'
+        for name, value in self.stats.items():
+            yield f"simulated:{name} {value}"
+        yield f"simulated:blocks_written_after_release_total {self.released.num_overwritten}"
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -317,7 +403,8 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
     def do_GET(self) -> None:
-        models = json.dumps({"data": [{"id": "smol", "owned_by": "vllm", "max_model_len": 2048}]})
+        model = {"id": "smol", "owned_by": "vllm", "max_model_len": self.engine.max_model_len}
+        models = json.dumps({"data": [model]})
         body = "\n".join(self.engine.metrics()) if self.path == "/metrics" else models
         self.send_response(200)
         self.end_headers()
@@ -329,6 +416,8 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         if self.path == "/reset_prefix_cache":
             self.engine.block_pool.cached = {}
+        if self.path == "/check_released_blocks":
+            self.engine.released.check_all()
         if self.path != "/v1/completions":
             return
 
@@ -354,20 +443,53 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(f"data: {data}\n\n".encode())
 
 
-def main() -> None:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--host")
-    parser.add_argument("--port", type=int)
-    parser.add_argument("--kv-transfer-config", type=json.loads)
-    parser.add_argument("--num-gpu-blocks-override", type=int, default=256)
-    parser.add_argument("--max-num-batched-tokens", type=int, default=512)
-    arguments = parser.parse_args()
+    add = parser.add_argument
+    add("--host")
+    add("--port", type=int)
+    add("--kv-transfer-config", type=json.loads)
+    add("--num-gpu-blocks-override", type=int, help="default: two longest sequences, at least 256")
+    add("--max-num-batched-tokens", type=int, default=512)
+    add("--max-model-len", type=int, default=2048)
+    add("--prefill-seconds-per-token", type=float, default=0.0005)
 
-    Handler.engine = Engine(
-        arguments.kv_transfer_config["kv_connector_extra_config"],
-        arguments.num_gpu_blocks_override,
-        arguments.max_num_batched_tokens,
+    add("--tensor-parallel-size", type=int, default=2)
+    add("--kv-layout", choices=["layer-major", "block-major"], default="layer-major")
+    add("--kv-shape", choices=SHAPES, default="tiny")
+    for flag in ("--num-layers", "--num-kv-heads", "--head-bytes", "--block-size"):
+        add(flag, type=int, help="overrides --kv-shape")
+
+    add("--device", choices=["cpu", "cuda"], default="cpu", help="cuda needs the driver emulator")
+    add("--first-gpu", type=int, default=0, help="the ordinal of rank 0's GPU")
+    add("--late-write-seconds", type=float, default=0, help="for GPU steps that sample no token")
+    add(
+        "--poison-released-blocks",
+        action="store_true",
+        help="detect writes to free uncached blocks, on reuse and on POST /check_released_blocks",
     )
+    return parser.parse_args()
+
+
+def layout_from(arguments: argparse.Namespace) -> Layout:
+    preset = SHAPES[arguments.kv_shape]
+    overrides = {name: value for name in vars(preset) if (value := getattr(arguments, name))}
+    shape = dataclasses.replace(preset, **overrides)
+
+    # The connector loads a prompt only if the pool also has room to recompute it.
+    default_blocks = max(256, 2 * math.ceil(arguments.max_model_len / shape.block_size) + 2)
+    return Layout(
+        shape,
+        num_ranks=arguments.tensor_parallel_size,
+        num_blocks=arguments.num_gpu_blocks_override or default_blocks,
+        is_block_major=arguments.kv_layout == "block-major",
+    )
+
+
+def main() -> None:
+    arguments = parse_arguments()
+    Handler.engine = Engine(arguments)
+
     ThreadingHTTPServer.request_queue_size = 128
     server = ThreadingHTTPServer((arguments.host, arguments.port), Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()

@@ -9,6 +9,7 @@ use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::TierInventory;
+use starling_kv_transport::HeldBlocks;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::{Capabilities, LoraAdapters};
 use starling_protocol::pass_through::{PassThroughOutput, PassThroughRequest};
@@ -141,8 +142,31 @@ pub type Waker = Arc<dyn Fn() + Send + Sync>;
 pub enum DisaggPhase {
     /// Compute the prompt. [`KvCache::migrate_out`] removes the sequence after its first token.
     Prefill,
+    /// Compute all but the last token of the prompt, and pass on the blocks of each chunk. Needs a
+    /// [`KvCache::engine_cache`].
+    DirectPrefill(BlockSink),
+    /// Pass on the blocks that lack the prompt's KV data, and generate once they are released. If
+    /// they were not [loaded](HeldBlocks::mark_loaded), compute the prompt.
+    DirectDecode(BlockSink),
     /// One side of a transfer that two remote servers perform themselves.
     Native(NativePhase),
+}
+
+/// Takes an engine's own blocks for a transfer. It is dropped when no more will follow.
+#[derive(derive_more::Debug)]
+#[debug("BlockSink")]
+pub struct BlockSink(Box<dyn FnMut(Arc<dyn HeldBlocks>) + Send>);
+
+impl BlockSink {
+    /// `receive` runs on the engine's thread and must not block.
+    pub fn new(receive: impl FnMut(Arc<dyn HeldBlocks>) + Send + 'static) -> Self {
+        Self(Box::new(receive))
+    }
+
+    /// Passes on `blocks`.
+    pub fn send(&mut self, blocks: Arc<dyn HeldBlocks>) {
+        (self.0)(blocks);
+    }
 }
 
 /// The blocks that an engine has cached.

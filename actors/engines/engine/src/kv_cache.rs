@@ -1,11 +1,13 @@
 //! The [`KvCache`] trait: block-level access for KV transfer, migration and offloading.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierReader};
+use starling_kv_transport::EngineCache;
 
 use crate::backend::{BlockId, KvMemory};
 use crate::error::SubmitError;
@@ -16,6 +18,9 @@ pub trait KvCache {
     /// Returns the memory from which transfers read pinned blocks, and to which they write reserved
     /// ones. `None` until a remote engine's KV connector registers; afterwards it does not change.
     fn memory(&self) -> Option<KvMemory>;
+    /// Returns the engine's own cache, if [`KvCache::memory`] is only a copy of it. `None` while the
+    /// engine is disconnected; each connection has a new one.
+    fn engine_cache(&self) -> Option<&Arc<EngineCache>>;
     /// Returns the model's cache groups. They do not change once there is a [`KvCache::memory`].
     fn groups(&self) -> CacheGroups;
     /// Returns the cached blocks of the prefix of `tokens` and pins them against eviction. A block

@@ -26,7 +26,7 @@ pub mod structured_output;
 pub use error::{EngineError, LoadError, SequenceError, SubmitError, UnavailableError};
 pub use identity::{IdentityOptions, KvIdentity};
 pub use interface::{
-    CacheInventory, DisaggPhase, Engine, RemoteCacheInfo, SequenceDelta, SequenceId,
+    BlockSink, CacheInventory, DisaggPhase, Engine, RemoteCacheInfo, SequenceDelta, SequenceId,
     SequenceRequest, StepMeasurement, StepOutput, Waker,
 };
 pub use kv_cache::{IncomingBlocks, KvCache, MigratedSequence};

@@ -158,6 +158,11 @@ impl RemoteEngine {
         self.ignores_offload_events = true;
     }
 
+    /// Tells the watchdog that the server's silence has a cause other than a stall.
+    pub(crate) fn record_activity(&mut self) {
+        self.watchdog.record_activity();
+    }
+
     pub(crate) fn set_layout_digest(&mut self, digest: u64) {
         self.capabilities.layout_digest = Some(digest);
     }
@@ -411,15 +416,32 @@ impl RemoteEngine {
             output.measurements.get_or_insert_default().extend(step);
         }
 
+        let prefill = self.take_prefill_time(id);
+        output.measurements.get_or_insert_default().extend(prefill);
+
         if delta.finish.is_some() {
             self.remove_sequence(id);
         }
         output.deltas.push(delta);
     }
 
-    /// Estimates the duration of a server step from token arrival times. A sequence's first token
-    /// gives a prefill time. The gap between tokens of the oldest sequence gives a decode time,
-    /// provided no sequence is still prefilling.
+    /// Returns a sequence's prefill time once it is known how many tokens were computed. Without KV
+    /// events, that is when the server reports its usage.
+    fn take_prefill_time(&mut self, id: SequenceId) -> Option<StepMeasurement> {
+        let sequence = &mut self.running.get_mut(&id)?.sequence;
+        let is_cache_hit_known = sequence.cached_reported
+            || (self.inventory.len() > 0 && sequence.request.pass_through.is_none());
+        let step = sequence.prefill_step.take_if(|_| is_cache_hit_known)?;
+
+        (!sequence.is_mostly_loaded()).then_some(StepMeasurement {
+            prefill_tokens: sequence.num_prefill_tokens().max(1),
+            ..step
+        })
+    }
+
+    /// Estimates the duration of a server step from token arrival times. The gap between tokens of
+    /// the oldest sequence gives a decode time, provided no sequence is still prefilling. A first
+    /// token gives a prefill time, which is left for [`Self::take_prefill_time`].
     fn estimate_step_time(
         &mut self,
         id: SequenceId,
@@ -435,19 +457,21 @@ impl RemoteEngine {
 
         let is_decoding = |inflight: &&InflightRequest| inflight.sequence.last_token_at.is_some();
         let num_decoding = self.running.values().filter(is_decoding).count();
-        let sequence = &self.running.get(&id)?.sequence;
+        let mut running = self.running.values();
+        let is_any_prefilling = running.any(|inflight| inflight.sequence.is_prefilling());
+        let sequence = &mut self.running.get_mut(&id)?.sequence;
 
         match previous_token_at {
             Some(last) => {
                 let elapsed = now.saturating_duration_since(last)
                     / u32::try_from(tokens).unwrap_or(u32::MAX).max(1);
-                (num_decoding == self.running.len()).then_some(StepMeasurement {
+                (!is_any_prefilling).then_some(StepMeasurement {
                     duration: elapsed,
                     prefill_tokens: 0,
                     sampled_tokens: num_decoding as u64,
                 })
             }
-            None if sequence.is_prefilled_remotely => None,
+            None if sequence.is_prefilled_remotely || sequence.is_mostly_loaded() => None,
             None => {
                 // Assume that the server prefills prompts sequentially.
                 let previous_end = self.last_prefill_end.replace(now);
@@ -455,16 +479,12 @@ impl RemoteEngine {
                     .unwrap_or(sequence.sent_at)
                     .max(sequence.sent_at);
 
-                let is_cache_hit_known = sequence.cached_reported
-                    || (self.inventory.len() > 0 && sequence.request.pass_through.is_none());
-                // Otherwise the time is mostly that of loading KV blocks.
-                let is_mostly_computed =
-                    sequence.num_prefill_tokens() >= sequence.num_loaded_tokens.into();
-                (is_cache_hit_known && is_mostly_computed).then_some(StepMeasurement {
+                sequence.prefill_step = Some(StepMeasurement {
                     duration: now.saturating_duration_since(prefill_start),
-                    prefill_tokens: sequence.num_prefill_tokens().max(1),
+                    prefill_tokens: sequence.num_prompt_tokens,
                     sampled_tokens: num_decoding as u64,
-                })
+                });
+                None
             }
         }
     }
@@ -547,7 +567,7 @@ impl RemoteEngine {
 /// Estimates the server's queueing delay as the longest current wait for a first token.
 fn estimate_queue_delay(running: &BTreeMap<SequenceId, InflightRequest>) -> Duration {
     let sequences = running.values().map(|entry| &entry.sequence);
-    let pending = sequences.filter(|sequence| sequence.last_token_at.is_none());
+    let pending = sequences.filter(|sequence| sequence.is_prefilling());
     let oldest = pending.map(|sequence| sequence.sent_at).min();
     oldest.map_or(Duration::ZERO, |sent_at| sent_at.elapsed())
 }

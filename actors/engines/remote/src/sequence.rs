@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use starling_engine::stall::StallTimer;
-use starling_engine::{SequenceDelta, SequenceError, SequenceRequest};
+use starling_engine::{SequenceDelta, SequenceError, SequenceRequest, StepMeasurement};
 use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::sampling::{FinishReason, SampledToken};
 
@@ -32,6 +32,8 @@ pub(crate) struct RemoteSequence {
     pub(crate) sent_at: Instant,
     /// `None` until the first token arrives.
     pub(crate) last_token_at: Option<Instant>,
+    /// The time to the first token, until it is known how many tokens were cached.
+    pub(crate) prefill_step: Option<StepMeasurement>,
     /// Time since the last chunk.
     pub(crate) stall_timer: StallTimer,
 }
@@ -49,6 +51,7 @@ impl RemoteSequence {
             is_prefilled_remotely: false,
             sent_at: now,
             last_token_at: None,
+            prefill_step: None,
             stall_timer: StallTimer::default(),
         }
     }
@@ -65,6 +68,17 @@ impl RemoteSequence {
         }
         self.num_prompt_tokens
             .saturating_sub(self.num_cached_tokens.into())
+    }
+
+    /// Returns whether most of the time to the first token is spent waiting for KV blocks, which
+    /// does not occupy the server.
+    pub(crate) fn is_mostly_loaded(&self) -> bool {
+        u64::from(self.num_loaded_tokens) > self.num_prefill_tokens()
+    }
+
+    /// Returns whether the server has yet to compute the prompt.
+    pub(crate) fn is_prefilling(&self) -> bool {
+        self.last_token_at.is_none() && !self.is_mostly_loaded()
     }
 
     /// Validates a response chunk and converts it to a delta. Returns `None` if the chunk has

@@ -119,6 +119,7 @@ impl RouterCore {
         };
         if let Some(router) = self.models.router_for_worker(worker) {
             router.update_load(worker, incarnation, load);
+            router.set_direct_rates(worker, &report.direct_rates);
         }
     }
 

@@ -13,7 +13,7 @@
 
 use peer_pull::{PeerCandidates, plan_pull};
 use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::disagg::WorkerRole;
+use starling_protocol::disagg::{DirectPath, KvTransferRate, WorkerRole};
 
 use super::policy::{LatencyScorer, Scorer, ScoringContext};
 use crate::workers::offloaded_hits::TierReads;
@@ -26,6 +26,9 @@ pub const MIN_TRANSFER_TOKENS: u32 = 256;
 const OVERHEAD_MS: f64 = 5.0;
 /// Disaggregation is preferred up to this multiple of the local cost.
 const DISAGG_COST_TOLERANCE: f64 = 1.5;
+/// Another decode worker replaces the policy's selection only if that costs this multiple. Measured
+/// bandwidths are never equal, and the fastest would otherwise get every request.
+const SELECTION_MARGIN: f64 = 1.25;
 /// The number of cheapest prefill workers considered for pairing with a decode worker.
 const MAX_PREFILL_CANDIDATES: usize = 8;
 
@@ -42,6 +45,8 @@ pub struct KvSourcePlan {
     pub cost_ms: f64,
     /// The blocks that the producer must read from its offload tiers.
     pub reads: TierReads,
+    /// The direct path of a remote prefill, if the two workers have one.
+    pub path: Option<DirectPath>,
 }
 
 /// Returns the decode worker and its KV source, if any.
@@ -105,55 +110,73 @@ fn plan_remote_prefill(
         .sort_by(|(a_ms, a), (b_ms, b)| a_ms.total_cmp(b_ms).then(rank(a).cmp(&rank(b))));
     prefill_workers.truncate(MAX_PREFILL_CANDIDATES);
 
-    let decode_cost_ms = |slot: WorkerSlot| {
-        let terms = scorer.cost_terms(ctx, slot);
-        let missing_blocks = blocks.saturating_sub(ctx.hits[slot]);
-        let transfer_ms = workers.reports[slot]
-            .transfer_rate?
-            .transfer_ms(missing_blocks)?;
-        Some(terms.slot_wait + terms.kv_wait + transfer_ms + OVERHEAD_MS)
-    };
     let decode_workers = eligible
         .iter()
         .copied()
         .filter(|slot| role(*slot).can_decode() && has_long_prefill(ctx, *slot));
 
-    let mut best: Option<(f64, WorkerSlot, WorkerSlot)> = None;
+    let mut best: Option<(WorkerSlot, KvSourcePlan)> = None;
     for decode in decode_workers {
-        let Some(decode_ms) = decode_cost_ms(decode) else {
-            continue;
+        let terms = scorer.cost_terms(ctx, decode);
+        let missing_blocks = blocks.saturating_sub(ctx.hits[decode]);
+        let plan = |&(prefill_ms, prefill): &(f64, WorkerSlot)| {
+            let (rate, path) = transfer_rate(ctx, prefill, decode)?;
+            let transfer_ms = rate.transfer_ms(missing_blocks)?;
+            Some(KvSourcePlan {
+                slot: prefill,
+                remote_prefill: true,
+                blocks,
+                cost_ms: prefill_ms + terms.slot_wait + terms.kv_wait + transfer_ms + OVERHEAD_MS,
+                reads: TierReads::default(),
+                path,
+            })
         };
-        let has_dedicated_role = |prefill: WorkerSlot| {
-            role(prefill) == WorkerRole::Prefill || role(decode) == WorkerRole::Decode
+
+        let is_partner = |(_, prefill): &&(f64, WorkerSlot)| {
+            *prefill != decode
+                && (role(*prefill) == WorkerRole::Prefill || role(decode) == WorkerRole::Decode)
         };
-        let partner = prefill_workers
-            .iter()
-            .find(|(_, prefill)| *prefill != decode && has_dedicated_role(*prefill));
-        let Some((prefill_ms, prefill)) = partner else {
+        let plans = prefill_workers.iter().filter(is_partner).filter_map(plan);
+        let Some(plan) = plans.min_by(|a, b| a.cost_ms.total_cmp(&b.cost_ms)) else {
             continue;
         };
 
-        let total = prefill_ms + decode_ms;
-        // The policy's selection wins ties, because the policy balances load.
-        let better = best.is_none_or(|(best_ms, _, best_decode)| {
-            total < best_ms - 1e-6
-                || (decode == selected && best_decode != selected && total <= best_ms + 1e-6)
-        });
-        if better {
-            best = Some((total, decode, *prefill));
+        // The policy's selection wins unless it is clearly worse, because the policy balances load.
+        let rank = |decode: WorkerSlot, plan: &KvSourcePlan| {
+            plan.cost_ms
+                * if decode == selected {
+                    1.0
+                } else {
+                    SELECTION_MARGIN
+                }
+        };
+        if best.is_none_or(|(other, best)| rank(decode, &plan) < rank(other, &best)) {
+            best = Some((decode, plan));
         }
     }
 
-    let (cost_ms, decode, slot) = best?;
-    let is_worthwhile = cost_ms <= prefill_cost_ms(selected) * DISAGG_COST_TOLERANCE + OVERHEAD_MS;
-    let plan = KvSourcePlan {
-        slot,
-        remote_prefill: true,
-        blocks,
-        cost_ms,
-        reads: TierReads::default(),
-    };
-    is_worthwhile.then_some((decode, plan))
+    let max_cost_ms = prefill_cost_ms(selected) * DISAGG_COST_TOLERANCE + OVERHEAD_MS;
+    best.filter(|(_, plan)| plan.cost_ms <= max_cost_ms)
+}
+
+/// Returns the speed of a remote prefill's transfer, and its direct path if it has one.
+fn transfer_rate(
+    ctx: &ScoringContext<'_>,
+    prefill: WorkerSlot,
+    decode: WorkerSlot,
+) -> Option<(KvTransferRate, Option<DirectPath>)> {
+    let staged = ctx.workers.reports[decode].transfer_rate?;
+    let mut paths = ctx.workers.inbound_paths[decode].iter();
+    let direct = paths.find(|path| path.source == prefill);
+
+    let bytes_per_ms = direct.map_or(staged.bytes_per_ms, |path| path.bytes_per_ms);
+    Some((
+        KvTransferRate {
+            bytes_per_ms,
+            ..staged
+        },
+        direct.map(|path| path.path),
+    ))
 }
 
 fn has_long_prefill(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {

@@ -79,6 +79,7 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
         blocks: ctx.request.prompt_tokens / ctx.request.block_size.max(1),
         cost_ms,
         reads: TierReads::default(),
+        path: None,
     };
     (is_required || cost_ms <= prefill_cost_ms(decode) * DISAGG_COST_TOLERANCE).then_some(plan)
 }

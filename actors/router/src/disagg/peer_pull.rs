@@ -186,6 +186,7 @@ fn pull_options<'a>(
                 blocks,
                 cost_ms,
                 reads,
+                path: None,
             })
         })
     })

@@ -102,6 +102,16 @@ pub struct StepTimeModel {
 }
 
 impl StepTimeModel {
+    /// Creates a model that reports rates at once, from steps that were chosen to measure them.
+    pub fn calibrated(steps: impl IntoIterator<Item = StepSample>) -> Self {
+        let mut model = Self {
+            steps: MIN_STEPS,
+            ..Self::default()
+        };
+        steps.into_iter().for_each(|step| model.observe(step));
+        model
+    }
+
     /// Returns the fitted rates, or `None` until enough steps have been observed.
     pub fn rates(&self) -> Option<StepRates> {
         (self.steps >= MIN_STEPS).then(|| self.fit_rates())

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use starling_ids::{Incarnation, WorkerId};
 use starling_protocol::constraints::{Labels, TAINT_LABEL_PREFIX};
-use starling_protocol::disagg::{KvTransferRate, WorkerRole};
+use starling_protocol::disagg::{DirectPath, DirectRate, KvTransferRate, WorkerRole};
 use starling_protocol::load::{StepRates, TierRates};
 use twox_hash::XxHash3_64;
 
@@ -85,6 +85,17 @@ impl ReportedLoad {
     }
 }
 
+/// A direct path that leads to a worker.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct InboundPath {
+    /// The prefill worker at which it starts.
+    pub source: WorkerSlot,
+    /// Its kind.
+    pub path: DirectPath,
+    /// Bandwidth from engine to engine.
+    pub bytes_per_ms: f64,
+}
+
 /// Per-worker columns, each indexed by [`WorkerSlot`] and [`Self::num_slots`] long.
 #[derive(Debug, Default)]
 pub struct WorkerTable {
@@ -94,6 +105,8 @@ pub struct WorkerTable {
     pub limits: Vec<WorkerLimits>,
     /// The latest load report; zeros until the first arrives.
     pub reports: Vec<ReportedLoad>,
+    /// The direct paths in the latest load report.
+    pub inbound_paths: Vec<Vec<InboundPath>>,
     /// Whether a load report has arrived.
     pub has_reported: Vec<bool>,
     /// The rates used for scoring. Missing rates and rates close to the mean are replaced by the
@@ -389,6 +402,20 @@ impl WorkerTable {
         Some(slot)
     }
 
+    pub(crate) fn set_direct_rates(&mut self, worker: &WorkerId, rates: &[DirectRate]) {
+        let resolve = |rate: &DirectRate| {
+            Some(InboundPath {
+                source: self.slot(&rate.source)?,
+                path: rate.path,
+                bytes_per_ms: rate.bytes_per_ms,
+            })
+        };
+        let paths = rates.iter().filter_map(resolve).collect();
+        if let Some(slot) = self.slot(worker) {
+            self.inbound_paths[slot] = paths;
+        }
+    }
+
     pub(crate) fn update_load(&mut self, slot: WorkerSlot, report: ReportedLoad) {
         let old_rates = self.reports[slot].rates;
         self.num_transfer_capable -= usize::from(self.reports[slot].transfer_rate.is_some());
@@ -417,6 +444,7 @@ impl WorkerTable {
         self.limits.push(WorkerLimits::default());
         self.reports.push(ReportedLoad::default());
         self.has_reported.push(false);
+        self.inbound_paths.push(Vec::new());
         self.rates.push(StepRates::default());
         self.requests.push(0);
         self.sequences.push(0);
@@ -440,6 +468,7 @@ impl WorkerTable {
         self.limits[slot] = WorkerLimits::default();
         self.num_transfer_capable -= usize::from(self.reports[slot].transfer_rate.is_some());
         self.reports[slot] = ReportedLoad::default();
+        self.inbound_paths[slot].clear();
         self.has_reported[slot] = false;
         self.requests[slot] = 0;
         self.sequences[slot] = 0;

@@ -234,6 +234,7 @@ fn disconnected_draining_or_stalled_worker_is_unhealthy() {
         transfer_rate: None,
         tiers: None,
         cache_groups: None,
+        direct_rates: Vec::new(),
     };
     writer
         .apply_load_report(&worker(), token, report.clone())

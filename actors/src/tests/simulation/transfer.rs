@@ -303,7 +303,7 @@ impl TransferAgent {
         tx: &Sender,
     ) -> usize {
         let pins = pins.into_block_ids();
-        let granted = checksum_blocks(&self.pool(&self.args.id.worker), first_block, &pins);
+        let granted = checksum_blocks(&self.pool(&self.args.id.worker), first_block, &pins, true);
         let granted = granted.expect("the blocks are in the pool");
         self.update_producer(|core| core.add_pins(lease_id, &pins));
         tx.send(encode(&ProducerMsg::Blocks(GrantToken([0; 16]), granted)));
@@ -541,7 +541,7 @@ impl TransferAgent {
 
             let offset = u64::from(copy.destination.0) * BLOCK_BYTES;
             destination.write(offset, &block).expect("in bounds");
-            if page_checksum(&block) != copy.granted.checksum {
+            if Some(page_checksum(&block)) != copy.granted.checksum {
                 return Err(LeaseOutcome::Corrupt);
             }
         }

@@ -100,6 +100,7 @@ impl Worker {
             transfer_rate: Some(TRANSFER_RATE),
             tiers: None,
             cache_groups: None,
+            direct_rates: Vec::new(),
         });
         let (tier_stats_tx, tier_stats) = watch::channel(None);
 

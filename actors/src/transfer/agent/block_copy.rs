@@ -159,10 +159,14 @@ fn build_batches(inflight: &Arc<InflightTransfer>, source: &TransferSource) -> V
         let timeout = BASE_TIMEOUT + Duration::from_millis(bytes.saturating_mul(1_000) >> 26);
         let local = &inflight.kv.pool.memory.region;
         let pages = copies.iter().map(page).collect();
-        Batch::new(local, source.route.region, pages, copies[0].grant)
-            .with_checksums(copies.iter().map(|copy| copy.granted.checksum).collect())
+        let batch = Batch::new(local, source.route.region, pages, copies[0].grant)
             .with_timeout(timeout)
-            .with_guard(inflight.clone())
+            .with_guard(inflight.clone());
+
+        match copies.iter().map(|copy| copy.granted.checksum).collect() {
+            Some(checksums) => batch.with_checksums(checksums),
+            None => batch,
+        }
     };
     inflight
         .copies

@@ -9,6 +9,7 @@ use itertools::Itertools;
 use ractor::ActorRef;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskSpawner;
+use starling_kv_direct::has_rdma_device;
 use starling_kv_transport::{
     Fabric, FabricConfig, GrantToken, HostId, RegionDescriptor, RegionId, TransferError,
     TransportPreference,
@@ -174,9 +175,10 @@ pub(super) async fn run_blocking<T: Send + 'static>(
 
 /// Starts the transports on the mesh address, or on all interfaces if that address cannot be bound.
 fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric, TransferError> {
+    let is_local = mesh.address().ip().is_loopback();
     let config = FabricConfig {
         advertise: Some(mesh.address().ip()),
-        transports: preference.kinds(mesh.address().ip().is_loopback()),
+        transports: preference.kinds(is_local),
         ucx: preference.ucx.clone(),
         ..FabricConfig::new(HostId(rand::random()), GrantToken(rand::random()))
     };
@@ -205,9 +207,19 @@ fn start_fabric(mesh: &Mesh, preference: &TransportPreference) -> Result<Fabric,
 
     match fabric.ucx_version() {
         Ok(version) => tracing::info!(%version, "UCX is available for KV transfer"),
+        Err(TransferError::Disabled(_))
+            if preference.forced.is_none() && !is_local && has_rdma_device() =>
+        {
+            tracing::warn!(
+                "this machine's RDMA devices are unused because UCX is not encrypted; on a trusted network, pass --allow-unencrypted-kv"
+            );
+        }
         Err(TransferError::Disabled(_)) => {}
         Err(reason) if preference.forced.is_some() => {
             tracing::warn!(%reason, "UCX is unavailable and no other KV transport is enabled");
+        }
+        Err(reason) if has_rdma_device() => {
+            tracing::warn!(%reason, "this machine's RDMA devices are unused; install UCX with verbs, or correct --ucx-lib and --ucx-tls");
         }
         Err(reason) => {
             tracing::info!(%reason, "UCX is unavailable; falling back to other KV transports");

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use ractor::RpcReplyPort;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::supervision::{ActorUnavailable, Handle};
+use starling_cluster::supervision::{ActorUnavailable, Handle, SupervisorHandle};
 use starling_cluster::transport::stream::RpcError;
 use starling_kv_transport::{RegionDescriptor, Session, TransferError, TransportPreference};
 use starling_protocol::disagg::KvTransferRate;
@@ -62,16 +62,23 @@ impl BandwidthSample {
 /// The agent's configuration and address.
 pub(crate) struct TransferAgentHandle {
     pub(super) mesh: Mesh,
-    pub(super) transports: TransportPreference,
+    pub(crate) transports: TransportPreference,
+    /// Supervises the agent, and the transfer actors of the workers' devices.
+    pub(crate) supervisor: SupervisorHandle,
     bandwidth: Mutex<BandwidthSample>,
     handle: Handle<AgentMsg>,
 }
 
 impl TransferAgentHandle {
-    pub(crate) fn new(mesh: &Mesh, transports: TransportPreference) -> Arc<Self> {
+    pub(crate) fn new(
+        mesh: &Mesh,
+        supervisor: &SupervisorHandle,
+        transports: TransportPreference,
+    ) -> Arc<Self> {
         Arc::new(Self {
             mesh: mesh.clone(),
             transports,
+            supervisor: supervisor.clone(),
             bandwidth: Mutex::new(BandwidthSample::new(DEFAULT_BANDWIDTH)),
             handle: Handle::new(),
         })
@@ -145,9 +152,20 @@ impl KvPoolHandle {
         }
     }
 
-    /// Returns the expected speed of transfers into this pool.
+    /// Returns the expected speed of transfers through this pool into the engine.
     pub(crate) fn link_estimate(&self) -> KvTransferRate {
-        let bandwidth = self.agent.bandwidth.lock().estimate(Instant::now());
+        let mut bandwidth = self.agent.bandwidth.lock().estimate(Instant::now());
+
+        // A block in a host cache is loaded only after the last has arrived.
+        let tiers = self
+            .engine
+            .tier_stats
+            .borrow()
+            .filter(|_| self.pool.is_host_cache);
+        if let Some(load_bandwidth) = tiers.and_then(|tiers| tiers.host.bytes_per_second) {
+            bandwidth = (bandwidth.recip() + load_bandwidth.recip()).recip();
+        }
+
         KvTransferRate {
             block_bytes: self.pool.memory.block_bytes,
             bytes_per_ms: bandwidth / 1e3,

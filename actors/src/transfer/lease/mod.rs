@@ -45,8 +45,8 @@ pub(crate) struct GrantedBlock {
     pub(crate) index: u32,
     /// Block ID in the producer's pool.
     pub(crate) block_id: BlockId,
-    /// xxh3-64 of the block's bytes.
-    pub(crate) checksum: u64,
+    /// xxh3-64 of the block's bytes. `None` for a block that contains its own checksum.
+    pub(crate) checksum: Option<u64>,
 }
 
 /// How a lease ended.
@@ -55,6 +55,8 @@ pub(crate) struct GrantedBlock {
 pub(crate) enum LeaseOutcome {
     /// All granted blocks were received.
     Complete,
+    /// The producer's engine did not provide all blocks.
+    Incomplete,
     /// One side canceled the lease.
     Aborted,
     /// The lease was not renewed in time.

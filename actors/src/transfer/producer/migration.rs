@@ -11,23 +11,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use starling_cluster::transport::stream::{StreamRx, StreamTx};
+use starling_cluster::transport::stream::{Context, StreamRx, StreamTx};
+use starling_engine::DisaggPhase;
 use tokio::sync::mpsc;
 
 use super::{
-    PrefillRequest, ProducerTask, checksum_and_grant, handle_consumer_message, heartbeat_interval,
-    send_to_consumer,
+    ProducerTask, checksum_and_grant, handle_consumer_message, heartbeat_interval, send_to_consumer,
 };
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::migration::{MigrationUpdate, OutboundMigration};
+use crate::transfer::agent::pool_handle::KvPoolHandle;
 use crate::transfer::lease::LeaseOutcome;
 use crate::transfer::lease::producer::LeaseOp;
+use crate::transfer::prefill::Prefill;
 use crate::transfer::wire::ProducerMsg;
 
 /// Migrates a running request, or runs a disaggregated prefill, until the lease ends.
 pub(super) async fn serve(
     task: &ProducerTask,
+    context: &Context,
     tx: &StreamTx,
     rx: &mut StreamRx,
 ) -> Result<Infallible, LeaseOutcome> {
@@ -41,7 +44,7 @@ pub(super) async fn serve(
             .active_requests
             .find(task.request.lease_request.request, attempt)
             .ok_or(LeaseOutcome::Aborted)?,
-        None => prefill.insert(PrefillRequest::submit(task)?).cancel.key,
+        None => prefill.insert(submit_prefill(task, context)?).key(),
     };
 
     let mut next_block = task.request.first_block as usize;
@@ -74,7 +77,7 @@ pub(super) async fn serve(
                 }
                 continue;
             }
-            message = PrefillRequest::next_message(&mut prefill) => vec![message?],
+            message = next_prefill_message(&mut prefill) => vec![message?],
             update = updates.recv(), if !done => {
                 let (pins, trailer) = split_update(task, update, attempt.is_some(), cutover_at)
                     .ok_or(LeaseOutcome::Aborted)?;
@@ -96,6 +99,37 @@ pub(super) async fn serve(
         };
         send_to_consumer(tx, messages).await?;
     }
+}
+
+fn submit_prefill(task: &ProducerTask, context: &Context) -> Result<Prefill, LeaseOutcome> {
+    let context = Context {
+        priority: task.request.priority,
+        ..context.clone()
+    };
+    let KvPoolHandle {
+        engine, peer_id, ..
+    } = &*task.kv;
+    let spec = &task.request.spec;
+    Prefill::submit(
+        engine,
+        &peer_id.worker,
+        spec,
+        task.seed,
+        context,
+        DisaggPhase::Prefill,
+    )
+    .ok_or(LeaseOutcome::Failed)
+}
+
+/// Returns the prefill's next output. Never resolves once the prefill has finished.
+async fn next_prefill_message(prefill: &mut Option<Prefill>) -> Result<ProducerMsg, LeaseOutcome> {
+    if let Some(running) = prefill
+        && let Some(frame) = running.next_frame().await?
+    {
+        return Ok(ProducerMsg::Frame(frame));
+    }
+    *prefill = None;
+    std::future::pending().await
 }
 
 /// Splits an update into blocks to grant and a message to send after them. Returns `None` if the

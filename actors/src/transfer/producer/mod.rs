@@ -13,16 +13,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use starling_cluster::transport::stream::{Context, RpcError, StreamError, StreamRx, StreamTx};
-use starling_engine::DisaggPhase;
 use starling_engine::backend::KvMemory;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_kv::pool::BlockId;
 use starling_protocol::model::ModelCard;
-use starling_telemetry::request_span;
-use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
-use tracing::Span;
 
 use super::agent::lease_guards::ProducerLease;
 use super::agent::message::ProducerOp;
@@ -32,8 +28,6 @@ use super::lease::{GrantedBlock, LeaseLimits, LeaseOutcome};
 use super::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMsg};
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::handle::CancelGuard;
-use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
 
 /// Heartbeats stop when the engine has made no progress for this long, so that the consumer's lease
 /// expires and it recomputes the blocks.
@@ -47,7 +41,6 @@ pub(crate) struct ProducerTask {
     lease: ProducerLease,
     seed: HashSeed,
     block_size: usize,
-    trace_parent: Option<String>,
 }
 
 impl ProducerTask {
@@ -75,7 +68,6 @@ impl ProducerTask {
             request,
             lease,
             block_size: card.block_size as usize,
-            trace_parent: None,
         };
         Ok((task, reply.into()))
     }
@@ -101,94 +93,6 @@ fn heartbeat_interval() -> Interval {
     ticks
 }
 
-/// A prefill that runs on behalf of the consumer.
-struct PrefillRequest {
-    outbox: mpsc::Receiver<RequestOutput>,
-    admission: Option<AdmissionReceiver>,
-    cancel: CancelGuard,
-    /// The `prefill` span, which ends at the first token.
-    span: Span,
-}
-
-impl PrefillRequest {
-    /// Submits the prompt to the local engine.
-    fn submit(task: &ProducerTask) -> Result<Self, LeaseOutcome> {
-        let spec = &task.request.spec;
-        let key = task.kv.engine.allocate_request_id();
-        let (sender, outbox) = mpsc::channel(4);
-        let (admission, admission_rx) = oneshot::channel();
-
-        let mut trace_parent = task.trace_parent.clone();
-        let span = request_span!(
-            trace_parent.as_deref(),
-            "prefill",
-            otel.kind = "server",
-            starling.worker = %task.kv.peer_id.worker,
-        );
-        starling_telemetry::inject_trace_parent(&span, &mut trace_parent);
-
-        let engine_request = EngineRequest {
-            key,
-            adapter: spec.adapter.clone(),
-            hash_seed: task.seed,
-            choices: vec![ChoiceInput {
-                choice: 0,
-                tokens: task.tokens.clone(),
-                num_output_tokens: 0,
-            }],
-            phases: vec![DisaggPhase::Prefill],
-            sampling: spec.sampling.clone(),
-            stop: spec.stop.clone(),
-            logprobs: spec.logprobs,
-            structured_output: spec.structured_output.clone(),
-            priority: task.request.priority,
-            outbox: sender,
-            admission,
-            pass_through: None,
-            trace_parent,
-        };
-        let cancel = CancelGuard::new(&task.kv.engine, key);
-        task.send_to_engine(EngineCommand::Submit(Box::new(engine_request)))?;
-
-        Ok(Self {
-            outbox,
-            admission: Some(admission_rx),
-            cancel,
-            span,
-        })
-    }
-
-    /// Returns the next output frame. Never resolves once the prefill has finished.
-    async fn next_message(prefill: &mut Option<Self>) -> Result<ProducerMsg, LeaseOutcome> {
-        loop {
-            let Some(running) = prefill else {
-                return std::future::pending().await;
-            };
-            if let Some(admission) = &mut running.admission {
-                let admitted = admission.await.is_ok_and(|admission| admission.is_ok());
-                running.admission = None;
-                if !admitted {
-                    return Err(LeaseOutcome::Failed);
-                }
-            }
-
-            match running.outbox.recv().await {
-                Some(RequestOutput::Frame(frame)) => {
-                    running.span = Span::none();
-                    return Ok(ProducerMsg::Frame(frame));
-                }
-                Some(RequestOutput::End | RequestOutput::MigratedOut) => {
-                    running.cancel.finished = true;
-                    *prefill = None;
-                }
-                Some(RequestOutput::Fail(_) | RequestOutput::MigratedIn(_)) | None => {
-                    return Err(LeaseOutcome::Failed);
-                }
-            }
-        }
-    }
-}
-
 /// Serves a lease until it ends.
 pub(crate) async fn serve_lease(
     mut task: ProducerTask,
@@ -196,10 +100,9 @@ pub(crate) async fn serve_lease(
     mut rx: StreamRx,
     context: Context,
 ) {
-    task.trace_parent = context.trace_parent;
     let serve = async {
         if task.request.run_prefill || task.request.migrating_attempt.is_some() {
-            migration::serve(&task, &tx, &mut rx).await
+            migration::serve(&task, &context, &tx, &mut rx).await
         } else {
             prefix::serve(&task, &tx, &mut rx).await
         }
@@ -271,9 +174,10 @@ async fn checksum_and_grant(
         return Some(Vec::new());
     }
     let memory = task.kv.pool.memory.clone();
+    let needs_checksums = !task.kv.pool.is_host_cache;
     let (granted, pins) = tokio::task::spawn_blocking(move || {
         (
-            checksum_blocks(&memory, first_block, pins.block_ids()),
+            checksum_blocks(&memory, first_block, pins.block_ids(), needs_checksums),
             pins,
         )
     })
@@ -292,20 +196,23 @@ async fn issue_grant(
     Some(ProducerMsg::Blocks(token.await.ok()?, granted))
 }
 
-/// Computes each block's checksum. Pinned blocks are not written to, so the checksums stay valid.
+/// Describes blocks for a grant. Pinned blocks are not written to, so the checksums stay valid.
 pub(crate) fn checksum_blocks(
     memory: &KvMemory,
     first_block: usize,
     block_ids: &[BlockId],
+    needs_checksums: bool,
 ) -> Option<Vec<GrantedBlock>> {
     let bytes = memory.block_bytes;
     let granted = |(index, block_id): (usize, &BlockId)| {
         Some(GrantedBlock {
             index: u32::try_from(index).ok()?,
             block_id: *block_id,
-            checksum: memory
-                .region
-                .checksum(u64::from(block_id.0) * bytes, bytes)?,
+            checksum: if needs_checksums {
+                Some(memory.region.checksum(memory.offset(*block_id), bytes)?)
+            } else {
+                None
+            },
         })
     };
     (first_block..).zip(block_ids).map(granted).collect()

@@ -101,7 +101,7 @@ impl OnboardJob {
         Some(GrantedBlock {
             index: u32::try_from(index).ok()?,
             block_id,
-            checksum: page_checksum(bytes),
+            checksum: Some(page_checksum(bytes)),
         })
     }
 }

@@ -158,6 +158,10 @@ impl Engine for ReorderedEngine {
 }
 
 impl KvCache for ReorderedEngine {
+    fn engine_cache(&self) -> Option<&Arc<starling_kv_transport::EngineCache>> {
+        None
+    }
+
     fn release_blocks(&mut self, block_ids: &[BlockId]) {
         self.inner_kv().release_blocks(block_ids);
     }

@@ -145,6 +145,7 @@ impl NodePair {
             host: BLOCKS,
             disk: 0,
             read_ms: 0,
+            path: None,
         };
         generate_on_worker(&self.consumer, spec, Some(source)).await
     }
@@ -381,6 +382,7 @@ async fn consumer_disconnect_during_onboarding_leaks_no_blocks() {
         host: 0,
         disk: BLOCKS,
         read_ms: 0,
+        path: None,
     };
 
     for _ in 0..12 {

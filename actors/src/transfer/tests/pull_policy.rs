@@ -45,6 +45,7 @@ async fn count_prefilled(
         host: 0,
         disk: 0,
         read_ms: 0,
+        path: None,
     };
 
     let worker = workers[usize::from(index)].id.clone();
@@ -223,6 +224,7 @@ async fn pull_deadline_covers_connection_setup() {
         host: 0,
         disk: 0,
         read_ms: 0,
+        path: None,
     };
     let spec = long_spec(8, 700, "way");
     let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));

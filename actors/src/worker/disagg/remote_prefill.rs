@@ -13,13 +13,14 @@ use starling_engine::LoadedModel;
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::block_hashes;
-use starling_metrics::Metric;
 use starling_protocol::disagg::{KvSource, KvTransferRate};
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::FinishReason;
 use starling_router::disagg::MIN_TRANSFER_TOKENS;
 use starling_router::workers::pull_cost_model::PullCostModel;
 
+use super::direct_prefill;
+use super::outcome::record_outcome;
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
@@ -87,27 +88,36 @@ pub(crate) fn is_eligible(model: &dyn LoadedModel, spec: &GenerateSpec, kv_block
         && tokens >= block_size.min(MIN_TRANSFER_TOKENS as usize)
 }
 
-/// Pulls the prefix, then submits the request to the local engine.
+/// Obtains the prefix from `source`, and has the local engine generate from it.
 pub(crate) async fn run(request: RemoteKvRequest, source: KvSource) {
-    let outbox = request.outbox.clone();
-    let prompt: Arc<[TokenId]> = request.spec.prompt.as_slice().into();
-    let pull = async {
-        let inflight = match pulled_prefix_hash(&request.engine_view(), &source) {
-            Some(prefix) => request.kv.inflight_pulls.register_or_wait(prefix).await,
-            None => None,
-        };
-        (pull_prefix(&request, &source, &prompt).await, inflight)
+    let serve = async {
+        match direct_prefill::find_route(&request, &source).await {
+            Some(route) => direct_prefill::run(&request, &source, &route).await,
+            None => pull_and_submit(&request, &source).await,
+        }
     };
-    // Waiting requests resume after the blocks are imported, and then find them cached.
-    let (pulled, _inflight) = tokio::select! {
+
+    let outbox = &request.outbox;
+    tokio::select! {
         biased;
         // The client disconnected; the guards release all blocks.
-        () = outbox.closed() => return,
-        pulled = pull => pulled,
-    };
-    if let Err(error) = submit_to_engine(&request.engine_view(), prompt, pulled).await {
-        outbox.try_send(RequestOutput::Fail(error)).ok();
+        () = outbox.closed() => {}
+        result = serve => if let Err(error) = result {
+            outbox.try_send(RequestOutput::Fail(error)).ok();
+        },
     }
+}
+
+async fn pull_and_submit(request: &RemoteKvRequest, source: &KvSource) -> Result<(), RpcError> {
+    let prompt: Arc<[TokenId]> = request.spec.prompt.as_slice().into();
+    // Waiting requests resume after the blocks are imported, and then find them cached.
+    let _inflight = match pulled_prefix_hash(&request.engine_view(), source) {
+        Some(prefix) => request.kv.inflight_pulls.register_or_wait(prefix).await,
+        None => None,
+    };
+
+    let pulled = pull_prefix(request, source, &prompt).await;
+    submit_to_engine(&request.engine_view(), prompt, pulled).await
 }
 
 /// Returns the hash of the last block to pull, or `None` for a remote prefill.
@@ -135,7 +145,18 @@ async fn pull_prefix(
     let mut pull = request.pull_from(source, plan.blocks);
     pull.deadline = plan.timeout.map(|timeout| Instant::now() + timeout);
     let on_event = |event| pulled.record_event(&local, event);
-    let (received, outcome) = pull_blocks(&pull, plan.reserved, on_event).await;
+    let (received, mut outcome) = pull_blocks(&pull, plan.reserved, on_event).await;
+
+    // The lease completes when all granted blocks have arrived, however few they are.
+    let is_empty = received
+        .as_ref()
+        .is_none_or(|blocks| blocks.block_ids().is_empty());
+    let cutover = pulled.cutover.as_ref();
+    let is_short = cutover.is_some_and(|(_, num_computed)| num_computed + 1 < prompt.len());
+    if outcome == LeaseOutcome::Complete && (is_empty || is_short) {
+        outcome = LeaseOutcome::Incomplete;
+    }
+
     record_outcome(source, outcome.label());
     if outcome != LeaseOutcome::Complete {
         tracing::info!(request = %request.context.request, source = %source.worker, outcome = outcome.label(), "KV pull incomplete; recomputing missing blocks");
@@ -309,14 +330,4 @@ pub(crate) async fn submit_to_engine(
         return Ok(());
     }
     wait_for_admission(admission).await
-}
-
-fn record_outcome(source: &KvSource, outcome: &'static str) {
-    let kind = if source.compute {
-        "remote_prefill"
-    } else {
-        "pull"
-    };
-    metrics::counter!(Metric::WorkerRemoteKvRequests.name(), "kind" => kind, "outcome" => outcome)
-        .increment(1);
 }

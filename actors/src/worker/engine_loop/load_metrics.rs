@@ -107,11 +107,20 @@ impl LoadMetrics {
 
     /// Updates the step time model with a step measured on a remote engine.
     pub(crate) fn observe_remote_step(&mut self, step: &StepMeasurement) {
-        self.rates.observe(StepSample {
-            duration: step.duration,
-            prefill_tokens: step.prefill_tokens,
-            sampled_tokens: step.sampled_tokens,
-        });
+        self.rates.observe(to_sample(step));
+    }
+
+    /// Starts the step time model over from `steps`, and publishes its rates.
+    pub(crate) fn calibrate(
+        &mut self,
+        report: &watch::Sender<LoadReport>,
+        steps: &[StepMeasurement],
+    ) {
+        self.rates = StepTimeModel::calibrated(steps.iter().map(to_sample));
+
+        let rates = self.rates.rates();
+        tracing::info!(?rates, "measured the engine's speed");
+        report.send_modify(|report| report.rates = rates);
     }
 
     /// Records the current load. `elapsed` is the step time, if a step ran. `admitted` is the total
@@ -200,6 +209,14 @@ impl LoadMetrics {
             disk_wait_ms: 0.0,
             serves_peers: false,
         })
+    }
+}
+
+fn to_sample(step: &StepMeasurement) -> StepSample {
+    StepSample {
+        duration: step.duration,
+        prefill_tokens: step.prefill_tokens,
+        sampled_tokens: step.sampled_tokens,
     }
 }
 

@@ -26,6 +26,7 @@ use starling_engine::{
 };
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::{OffloadOptions, OffloadStats};
+use starling_kv_transport::EngineCache;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::{Capabilities, EngineLimits, LoraAdapters};
 use tokio::sync::{mpsc, watch};
@@ -55,6 +56,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) enum EngineLoopEvent {
     /// The engine has a KV pool that transports can access. Sent at most once.
     KvPool(Box<KvPoolInfo>),
+    /// An external engine has connected with this cache, or has disconnected.
+    EngineCache(Option<Arc<EngineCache>>),
     /// The engine has started or recovered and accepts requests.
     Ready(Box<Capabilities>),
     /// The engine's current LoRA adapters.
@@ -118,6 +121,7 @@ pub(crate) struct EngineLoop<'a> {
     /// The availability last reported to the actor.
     reported_available: Option<bool>,
     reported_kv_pool: bool,
+    reported_cache: Option<Arc<EngineCache>>,
 }
 
 impl<'a> EngineLoop<'a> {
@@ -148,6 +152,7 @@ impl<'a> EngineLoop<'a> {
             admitted: 0,
             reported_available: None,
             reported_kv_pool: false,
+            reported_cache: None,
         }
     }
 
@@ -165,6 +170,7 @@ impl<'a> EngineLoop<'a> {
         {
             let groups = kv.groups();
             let tier_reader = kv.tier_reader();
+            let is_host_cache = kv.engine_cache().is_some();
             self.reported_kv_pool = true;
             self.load_metrics.serves_offloaded = true;
             self.load_metrics.pool_groups = Some(groups.clone());
@@ -173,9 +179,19 @@ impl<'a> EngineLoop<'a> {
                 kv_layout: self.args.model.layout(),
                 numerics_digest: self.args.model.numerics_digest(),
                 memory,
+                is_host_cache,
                 groups,
                 tier_reader,
             })));
+        }
+    }
+
+    /// Notifies the actor when an external engine connects or disconnects.
+    fn report_engine_cache(&mut self) {
+        let cache = self.engine.kv().and_then(|kv| kv.engine_cache());
+        if cache.map(Arc::as_ptr) != self.reported_cache.as_ref().map(Arc::as_ptr) {
+            self.reported_cache = cache.cloned();
+            (self.args.notify)(EngineLoopEvent::EngineCache(self.reported_cache.clone()));
         }
     }
 
@@ -247,6 +263,7 @@ impl<'a> EngineLoop<'a> {
             self.load_metrics.remote_cache = Some(info);
         }
         self.report_kv_pool();
+        self.report_engine_cache();
         self.report_availability();
         self.publisher.publish(std::mem::take(&mut output.events));
         if !output.idle {
@@ -422,6 +439,7 @@ impl<'a> EngineLoop<'a> {
             }
             EngineCommand::MigrateOut(migration) => self.outbound.add(*migration),
             EngineCommand::MigrateIn(migration) => self.migrate_in(*migration),
+            EngineCommand::Calibrate(steps) => self.load_metrics.calibrate(&self.args.load, &steps),
             EngineCommand::Wake => {}
         }
     }

@@ -144,6 +144,9 @@ fn encode_load_report(
     report.heartbeat_age_ms =
         u64::try_from(engine.watchdog.time_since_progress().as_millis()).unwrap_or(u64::MAX);
     report.transfer_rate = worker.kv_pool_of(engine).map(|kv| kv.link_estimate());
+    if let Some(direct) = worker.direct.get() {
+        report.direct_rates = direct.paths.rates();
+    }
     report.draining = worker.draining.load(Ordering::Relaxed);
     encode(&WorkerEvent::Load(report)).unwrap_or_default()
 }

@@ -124,6 +124,7 @@ fn kv_source(migration: &MigrationSource, blocks: usize) -> KvSource {
         host: 0,
         disk: 0,
         read_ms: 0,
+        path: None,
     }
 }
 

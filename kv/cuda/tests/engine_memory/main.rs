@@ -1,51 +1,53 @@
 //! Tests the GPU path from the Python export to the copies.
 //!
-//! The tests use `stub_driver.c` unless `STARLING_TEST_SYSTEM_CUDA` is set, as `make test-gpu`
-//! does. Tests named `stub_*` inject faults and need the stub.
+//! The tests use the driver emulator unless `STARLING_TEST_SYSTEM_CUDA` is set, as `make test-gpu`
+//! does. Tests named `emulated_*` need the emulator.
 #![cfg(test)]
 
 use std::env;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use starling_cuda::{CudaAllocation, CudaEngineMemory, CudaError};
+use starling_cuda::{CudaDevice, CudaError};
 use starling_kv_transport::{
-    Batch, CopyDirection, EngineMemory, Fabric, FabricConfig, Grant, GrantToken, HostId, Page,
-    Region, TransferError, TransportKind, page_checksum,
+    Access, Batch, CacheLayout, CopyDirection, CopyList, CudaAllocation, DeviceError, EngineCache,
+    Extent, Fabric, FabricConfig, Grant, GrantToken, HostCopier, HostId, MemoryHandle, Page, Rank,
+    Region, TransportKind, page_checksum,
 };
 
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/engine_memory");
 /// Selects whichever driver the dynamic loader finds.
 const SYSTEM_CUDA_ENV: &str = "STARLING_TEST_SYSTEM_CUDA";
 const PAGE_BYTES: usize = 16 << 10;
 const NUM_PAGES: usize = 128;
 const SIZE: usize = NUM_PAGES * PAGE_BYTES;
-/// Copy sizes at which the stub fails.
-const FAILS_TO_ENQUEUE: u32 = 13;
-const FAILS_TO_EXECUTE: u32 = 17;
 
-/// Runs the body of the test `name`. Using the stub takes a child process, because the loader reads
-/// `LD_LIBRARY_PATH` only at startup.
-fn with_driver(name: &str, body: impl FnOnce()) {
+/// Runs the body of the test `name`. Using the emulator takes a child process, because the loader
+/// reads `LD_LIBRARY_PATH` only at startup.
+fn with_driver(name: &str, emulator_settings: &[(&str, &str)], body: impl FnOnce()) {
     if env::var_os(SYSTEM_CUDA_ENV).is_some() {
-        return body();
+        // A test may call this for several settings, and the child has only one of them.
+        let is_set =
+            |(name, value): &(&str, &str)| env::var_os(name).is_some_and(|set| set == *value);
+        if emulator_settings.iter().all(is_set) {
+            body();
+        }
+        return;
     }
 
-    let dir = tempfile::tempdir().unwrap();
-    let library = dir.path().join("libcuda.so.1");
-    let compiled = Command::new("cc")
-        .args(["-shared", "-fPIC", &format!("{DIR}/stub_driver.c"), "-o"])
-        .arg(&library)
-        .status();
-    assert!(compiled.unwrap().success());
-    std::os::unix::fs::symlink(&library, dir.path().join("libcuda.so")).unwrap();
+    let emulator = format!("{ROOT}/target/cuda-emulator");
+    let mut build = Command::new(format!("{ROOT}/scripts/build_cuda_emulator.sh"));
+    assert!(build.arg(&emulator).status().unwrap().success());
 
     let inherited = env::var_os("LD_LIBRARY_PATH").unwrap_or_default();
-    let search_path = std::iter::once(dir.path().to_owned()).chain(env::split_paths(&inherited));
+    let search_path = std::iter::once(emulator.into()).chain(env::split_paths(&inherited));
     let output = Command::new(env::current_exe().unwrap())
         .args(["--exact", name])
         .env(SYSTEM_CUDA_ENV, "1")
+        .envs(emulator_settings.iter().copied())
         .env("LD_LIBRARY_PATH", env::join_paths(search_path).unwrap())
         .stderr(Stdio::inherit())
         .output()
@@ -93,8 +95,8 @@ impl Engine {
         }
     }
 
-    fn open(&self, host: &Region) -> CudaEngineMemory {
-        CudaEngineMemory::open(&self.allocation, host).unwrap()
+    fn open(&self) -> Rank {
+        CudaDevice::open_rank(&self.allocation, &[]).unwrap()
     }
 
     fn into_contents(mut self) -> Vec<u8> {
@@ -118,6 +120,18 @@ fn pattern() -> Vec<u8> {
 
 fn host_pool() -> Region {
     Region::shared("host-pool", SIZE).unwrap()
+}
+
+fn host_copier(engines: &[Engine], host: &Region) -> HostCopier {
+    let cache = EngineCache {
+        layout: CacheLayout {
+            num_blocks: 0,
+            groups: Vec::new(),
+        },
+        layout_digest: 0,
+        ranks: engines.iter().map(Engine::open).collect(),
+    };
+    HostCopier::new(&Arc::new(cache), host).unwrap()
 }
 
 fn page(local: usize, remote: usize, len: u32) -> Page {
@@ -169,74 +183,120 @@ fn pull_over_ucx(source: &Region, destination: &Region) {
     session.submit(batch).wait().unwrap();
 }
 
+/// Checks that `move_pages` takes the engine's pages of the first list to those of the second.
+fn check_moved_pages(move_pages: impl FnOnce(&[Engine; 2], &[Page], &[Page])) {
+    let contents = pattern();
+    let engines = [
+        Engine::start(0, &contents),
+        Engine::start(1, &vec![0; SIZE]),
+    ];
+    let gather = strided_pages(37);
+    let scatter = strided_pages(5);
+
+    move_pages(&engines, &gather, &scatter);
+
+    let [_, decode] = engines;
+    let received = decode.into_contents();
+    for (from, to) in gather.iter().zip(&scatter) {
+        let expected = &contents[from.remote as usize..][..PAGE_BYTES];
+        assert!(
+            received[to.remote as usize..].starts_with(expected),
+            "{to:?}"
+        );
+    }
+}
+
+fn check_device_to_device_copy() {
+    check_moved_pages(|[prefill, decode], gather, scatter| {
+        let target = decode.open();
+        let handle = MemoryHandle::Cuda(prefill.allocation.clone());
+        let source = target.device.import(&handle, Access::ReadOnly).unwrap();
+
+        let extent = |page: &Page| Extent {
+            offset: page.remote,
+            len: page.len,
+        };
+        let offsets = scatter.iter().map(|page| page.remote);
+        let pages = gather.iter().map(extent).zip(offsets);
+        let mut copies = CopyList::default();
+        copies.add(&source, &target.memory, pages).unwrap();
+
+        let mut stream = target.device.create_stream().unwrap();
+        stream.copy(&copies).unwrap();
+    });
+}
+
 #[test]
-fn pages_move_between_gpus_over_ucx() {
-    with_driver("pages_move_between_gpus_over_ucx", || {
-        let contents = pattern();
-        let prefill = Engine::start(0, &contents);
-        let decode = Engine::start(1, &vec![0; SIZE]);
-        let prefill_pool = host_pool();
-        let decode_pool = host_pool();
-        let gather = strided_pages(37);
-        let scatter = strided_pages(5);
+fn pages_move_from_gpu_to_gpu() {
+    with_driver(
+        "pages_move_from_gpu_to_gpu",
+        &[],
+        check_device_to_device_copy,
+    );
+}
 
-        prefill
-            .open(&prefill_pool)
-            .copy(CopyDirection::ToHost, &gather)
-            .unwrap();
-        pull_over_ucx(&prefill_pool, &decode_pool);
-        decode
-            .open(&decode_pool)
-            .copy(CopyDirection::ToEngine, &scatter)
-            .unwrap();
+#[test]
+fn emulated_older_drivers_move_pages_too() {
+    for version in ["12080", "12040"] {
+        let settings = [("CUDA_EMULATOR_DRIVER_VERSION", version)];
+        let name = "emulated_older_drivers_move_pages_too";
+        with_driver(name, &settings, check_device_to_device_copy);
+    }
+}
 
-        let received = decode.into_contents();
-        for (from, to) in gather.iter().zip(&scatter) {
-            let expected = &contents[from.remote as usize..][..PAGE_BYTES];
-            assert!(
-                received[to.remote as usize..].starts_with(expected),
-                "{to:?}"
-            );
-        }
+#[test]
+fn staged_pages_move_between_gpus_over_ucx() {
+    with_driver("staged_pages_move_between_gpus_over_ucx", &[], || {
+        check_moved_pages(|engines, gather, scatter| {
+            let [prefill_pool, decode_pool] = [host_pool(), host_pool()];
+
+            host_copier(&engines[..1], &prefill_pool)
+                .copy(CopyDirection::ToHost, 0, &[gather.to_vec()])
+                .unwrap();
+            pull_over_ucx(&prefill_pool, &decode_pool);
+            host_copier(&engines[1..], &decode_pool)
+                .copy(CopyDirection::ToEngine, 0, &[scatter.to_vec()])
+                .unwrap();
+        });
     });
 }
 
 #[test]
 fn ranks_share_the_host_pool_and_handles() {
-    with_driver("ranks_share_the_host_pool_and_handles", || {
+    with_driver("ranks_share_the_host_pool_and_handles", &[], || {
         let contents = pattern();
-        let ranks = [0, 1].map(|rank| Engine::start(rank, &contents));
+        let engines = [0, 1].map(|rank| Engine::start(rank, &contents));
         let host = host_pool();
+
         // The second round fails if the first left anything registered.
         for round in 0..2 {
-            let first = ranks[0].open(&host);
-            let memories = ranks.each_ref().map(|rank| rank.open(&host));
+            let first = engines[0].open();
+            let _pinned = first.device.pin(&host, 0..SIZE as u64).unwrap();
+            let copier = host_copier(&engines, &host);
             drop(first);
-            for (rank, memory) in memories.into_iter().enumerate() {
-                // Unaligned, adjacent pages, copied on a thread without a current context.
-                let start = 1 + 2 * round + rank;
-                let pages = [page(3, start, 7), page(10, start + 7, 1000)];
-                let copy = std::thread::spawn(move || memory.copy(CopyDirection::ToHost, &pages));
-                copy.join().unwrap().unwrap();
-                assert_eq!(
-                    host.checksum(3, 1007),
-                    Some(page_checksum(&contents[start..][..1007]))
-                );
-            }
+
+            // Unaligned, adjacent pages, copied on a thread without a current context.
+            let start = 1 + round;
+            let pages = [vec![page(3, start, 7)], vec![page(10, start + 7, 1000)]];
+            let copy = std::thread::spawn(move || copier.copy(CopyDirection::ToHost, 0, &pages));
+            copy.join().unwrap().unwrap();
+
+            let expected = page_checksum(&contents[start..][..1007]);
+            assert_eq!(host.checksum(3, 1007), Some(expected));
         }
     });
 }
 
 #[test]
 fn invalid_allocations_are_rejected() {
-    with_driver("invalid_allocations_are_rejected", || {
-        let engine = Engine::start(0, &pattern());
-        let host = host_pool();
+    with_driver("invalid_allocations_are_rejected", &[], || {
+        let engines = [Engine::start(0, &pattern())];
         let open_with = |edit: fn(&mut CudaAllocation)| {
-            let mut allocation = engine.allocation.clone();
+            let mut allocation = engines[0].allocation.clone();
             edit(&mut allocation);
-            CudaEngineMemory::open(&allocation, &host).unwrap_err()
+            CudaDevice::open_rank(&allocation, &[]).unwrap_err()
         };
+
         let error = open_with(|allocation| allocation.device_uuid = "0".repeat(32));
         assert!(matches!(error, CudaError::DeviceNotFound(_)), "{error}");
         for error in [
@@ -244,18 +304,19 @@ fn invalid_allocations_are_rejected() {
             open_with(|allocation| allocation.size = 1 << 40),
             open_with(|allocation| allocation.offset = u64::MAX),
         ] {
-            assert!(matches!(error, CudaError::InvalidAllocation(_)), "{error}");
+            let is_invalid = matches!(error, CudaError::Device(DeviceError::InvalidHandle(_)));
+            assert!(is_invalid, "{error}");
         }
-        let copied = engine
-            .open(&host)
-            .copy(CopyDirection::ToEngine, &[page(0, SIZE - 1, 2)]);
-        assert_eq!(copied, Err(TransferError::OutOfBounds { page: 0 }));
+
+        let pages = [vec![page(0, SIZE - 1, 2)]];
+        let copied = host_copier(&engines, &host_pool()).copy(CopyDirection::ToEngine, 0, &pages);
+        assert_eq!(copied, Err(DeviceError::OutOfBounds));
     });
 }
 
 #[test]
 fn unshareable_memory_names_the_remedy() {
-    with_driver("unshareable_memory_names_the_remedy", || {
+    with_driver("unshareable_memory_names_the_remedy", &[], || {
         let output = Engine::command(0)
             .arg("--async-allocator")
             .output()
@@ -266,26 +327,33 @@ fn unshareable_memory_names_the_remedy() {
 }
 
 #[test]
-fn stub_failure_leaves_no_copy_pending() {
-    with_driver("stub_failure_leaves_no_copy_pending", || {
-        let engine = Engine::start(0, &pattern());
+fn emulated_failure_leaves_no_copy_pending() {
+    // Both faults strike while the first rank's batch has not started.
+    check_failure_leaves_no_copy_pending("cuMemcpyBatchAsync_v2:999:1:1", 2);
+    check_failure_leaves_no_copy_pending("cuStreamSynchronize:999:0:1", 1);
+}
+
+fn check_failure_leaves_no_copy_pending(fault: &str, num_ranks: usize) {
+    let settings = [
+        ("CUDA_EMULATOR_FAULTS", fault),
+        ("CUDA_EMULATOR_STREAM_LATENCY_US", "50000"),
+    ];
+    with_driver("emulated_failure_leaves_no_copy_pending", &settings, || {
+        let engines = [0, 1].map(|rank| Engine::start(rank, &pattern()));
         let host = host_pool();
-        let memory = engine.open(&host);
-        for len in [FAILS_TO_ENQUEUE, FAILS_TO_EXECUTE] {
-            let copied = memory.copy(
-                CopyDirection::ToHost,
-                &[page(0, 0, 64), page(128, 128, len)],
-            );
-            assert!(
-                matches!(copied, Err(TransferError::Gpu { .. })),
-                "{copied:?}"
-            );
-            host.write(0, &[0; 64]).unwrap();
-            // Synchronizes the stream, which runs any copy that was left on it.
-            memory
-                .copy(CopyDirection::ToHost, &[page(256, 0, 1)])
-                .unwrap();
-            assert_eq!(host.checksum(0, 64), Some(page_checksum(&[0; 64])));
-        }
+        let copier = host_copier(&engines, &host);
+
+        let pages = [vec![page(0, 0, 64)], vec![page(128, 128, 64)]];
+        let copied = copier.copy(CopyDirection::ToHost, 0, &pages[..num_ranks]);
+        assert!(
+            matches!(copied, Err(DeviceError::Driver { .. })),
+            "{copied:?}"
+        );
+        host.write(0, &[0; 64]).unwrap();
+
+        // Runs after any copy that was left on the stream.
+        let pages = [vec![page(256, 0, 1)]];
+        copier.copy(CopyDirection::ToHost, 0, &pages).unwrap();
+        assert_eq!(host.checksum(0, 64), Some(page_checksum(&[0; 64])));
     });
 }

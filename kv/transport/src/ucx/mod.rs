@@ -36,7 +36,7 @@ use std::sync::Arc;
 use address::{RmaWindow, UcxAddress};
 use client::{UcxClient, UcxClientConfig};
 use parking_lot::Mutex;
-use ucx_sys::{Context, Library, MemoryRegistration, UcxError, Version};
+use ucx_sys::{Context, Library, MemoryRegistration, MemoryType, UcxError, Version};
 
 use crate::Transport;
 use crate::batch::RegionId;
@@ -82,13 +82,24 @@ impl UcxConfig {
     /// # Errors
     /// Fails if the library is missing or none of the transports is available.
     pub fn probe(&self) -> Result<Version, TransferError> {
-        Ok(self.open_context()?.library().version())
+        Ok(self.open_context(None)?.library().version())
     }
 
-    fn open_context(&self) -> Result<Arc<Context>, TransferError> {
-        let quiet = std::env::var_os("UCX_LOG_LEVEL").is_none();
-        let library = Library::load(self.library.as_deref(), quiet)?;
-        Ok(Context::open(&library, &options(self))?)
+    /// Returns whether UCX may send data over TCP, where one-sided reads are unsafe.
+    pub fn enables_tcp(&self) -> bool {
+        self.transports.as_deref().is_some_and(enables_tcp)
+    }
+
+    /// Loads UCX and creates a context. `net_device`, such as `mlx5_0:1`, restricts it to one NIC
+    /// unless `UCX_NET_DEVICES` is set.
+    pub fn open_context(&self, net_device: Option<&str>) -> Result<Arc<Context>, TransferError> {
+        let is_unset = |name| std::env::var_os(name).is_none();
+        let library = Library::load(self.library.as_deref(), is_unset("UCX_LOG_LEVEL"))?;
+
+        let mut options = options(self);
+        let net_device = net_device.filter(|_| is_unset("UCX_NET_DEVICES"));
+        options.extend(net_device.map(|name| ("NET_DEVICES", name)));
+        Ok(Context::open(&library, &options)?)
     }
 }
 
@@ -163,7 +174,7 @@ impl UcxTransport {
         control: SocketAddr,
         boot_id: Option<String>,
     ) -> Result<Self, TransferError> {
-        let context = config.open_context()?;
+        let context = config.open_context(None)?;
 
         let ucx = Self {
             backend: Arc::new(UcxBackend {
@@ -172,7 +183,7 @@ impl UcxTransport {
             }),
             control,
             boot_id: boot_id.filter(|_| !config.one_sided),
-            tcp_enabled: config.transports.as_deref().is_some_and(enables_tcp),
+            tcp_enabled: config.enables_tcp(),
         };
 
         if let Some(probe) = host.region(PROBE_REGION) {
@@ -219,7 +230,11 @@ impl Transport for UcxTransport {
     fn register(&self, id: RegionId, region: &Region) -> Result<(), TransferError> {
         // SAFETY: `RegisteredRegion` keeps the mapping alive until it is deregistered, and every
         // transfer holds the region until its operations complete or its worker is destroyed.
-        let memory = unsafe { self.backend.context.register(region.base(), region.len()) }?;
+        let memory = unsafe {
+            self.backend
+                .context
+                .register(region.base(), region.len(), MemoryType::Host)
+        }?;
         self.backend.regions.lock().push(RegisteredRegion {
             id,
             memory: Arc::new(memory),

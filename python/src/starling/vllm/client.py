@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
 RECONNECT_INTERVAL_SECONDS = 0.25
 REJECTED_RETRY_SECONDS = 5.0
 MAX_UNSENT_BYTES = 16 << 20

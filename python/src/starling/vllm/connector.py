@@ -38,8 +38,8 @@ DEFAULT_TIMEOUT_SECONDS = 5.0
 class RankExport(base.KVConnectorHandshakeMetadata):
     """One worker's KV cache, or the reason why it cannot be shared."""
 
-    # The JSON form of the node's `MemoryHandle`.
-    memory: object = None
+    # The JSON form of the node's `RankDescription`.
+    memory: dict[str, Any] = field(default_factory=dict)
     layers: list[layout.Layer] = field(default_factory=list)
     # The device and the attention backends, which determine the order of the bytes in a page.
     kernels: list[str] = field(default_factory=list)
@@ -54,6 +54,8 @@ class StepMetadata(base.KVConnectorMetadata):
     """vLLM accepts load results only from workers, so the scheduler relays them."""
 
     loads: LoadResults | None
+    # Selects the GPU event that marks the end of the step.
+    step: int = 0
 
 
 class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
@@ -83,7 +85,8 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         self._client: NodeClient | None = None
         self._scheduler: ConnectorScheduler | None = None
         self._export: RankExport | None = None
-        self._loads: LoadResults | None = None
+        self._metadata = StepMetadata(None)
+        self._step_events: cuda_ipc.StepEvents | None = None
         self._is_disabled = False
 
         try:
@@ -129,6 +132,11 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             config = self._vllm_config
             layers = layout.describe_layers(self._release, config, self._kv_cache_config, kv_caches)
             self._export = _export_cache(config, layers, kv_caches)
+            if "cuda" in self._export.memory:
+                data_ptr = next(iter(kv_caches.values())).data_ptr()
+                steps_in_flight = config.parallel_config.pipeline_parallel_size + 1
+                self._step_events = cuda_ipc.StepEvents(data_ptr, steps_in_flight)
+                self._export.memory["step_events"] = self._step_events.handles
         except Exception as error:  # An exception in a hook stops the engine.
             self._export = RankExport(error=_describe_error(error))
 
@@ -137,19 +145,24 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
 
     def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
         super().bind_connector_metadata(connector_metadata)
-        self._loads = connector_metadata.loads
+        self._metadata = connector_metadata
+
+    def wait_for_save(self) -> None:
+        """Called once the step's last kernel, including the draft model's, has been launched."""
+        if self._step_events is not None:
+            self._step_events.record(self._metadata.step, torch.cuda.current_stream().cuda_stream)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> base.KVConnectorTransferResults:
         results = base.KVConnectorTransferResults()
-        if self._loads is not None:
-            results.finished_recving = self._loads.finished_requests
-            results.failed_recving = self._loads.failed_requests
+        if (loads := self._metadata.loads) is not None:
+            results.finished_recving = loads.finished_requests
+            results.failed_recving = loads.failed_requests
         return results
 
     def _do_nothing(self, *args: Any, **kwargs: Any) -> None:
-        """The node copies whole blocks asynchronously, so the forward pass needs no hooks."""
+        """The node copies whole blocks asynchronously, so layers need no hooks."""
 
-    start_load_kv = wait_for_layer_load = save_kv_layer = wait_for_save = _do_nothing
+    start_load_kv = wait_for_layer_load = save_kv_layer = _do_nothing
 
     # Scheduler hooks
 
@@ -223,7 +236,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         if self._scheduler is None:
             return StepMetadata(None)
         loads = self._scheduler.step(scheduler_output.num_scheduled_tokens)
-        return StepMetadata(loads if loads.finished_requests else None)
+        return StepMetadata(loads if loads.finished_requests else None, self._scheduler.step_number)
 
     def request_finished_all_groups(self, request: Request, block_ids: object) -> tuple[bool, None]:
         if self._scheduler is not None:
@@ -260,7 +273,6 @@ def _export_cache(
     export = RankExport(layers=layers, boot_id=_boot_id())
     if storage.device.type == "cpu":
         export.memfd_path = f"/proc/{os.getpid()}/fd/{shared_memory.move_to_memfd(storage)}"
-        export.memory = "memfd"
         # The CPU attention kernel, and with it the order within a page, depends on these.
         capability = torch.backends.cpu.get_cpu_capability()
         device = [platform.machine(), capability, torch.cpu._is_amx_tile_supported()]

@@ -1,4 +1,4 @@
-"""Exports GPU memory to the local Starling node through CUDA IPC."""
+"""Exports GPU memory and events to the local Starling node through CUDA IPC."""
 
 import ctypes
 from collections.abc import Iterator
@@ -7,6 +7,11 @@ from contextlib import contextmanager
 # Values of CUpointer_attribute.
 _DEVICE_ORDINAL = 9
 _IS_LEGACY_CUDA_IPC_CAPABLE = 10
+
+# CU_EVENT_DISABLE_TIMING | CU_EVENT_INTERPROCESS
+_IPC_EVENT_FLAGS = 0x2 | 0x4
+# Reusing an event early only delays a copy.
+_EVENTS_PER_STEP_IN_FLIGHT = 8
 
 _IPC_HANDLE_BYTES = 64
 _UUID_BYTES = 16
@@ -37,6 +42,12 @@ class _Driver:
         self.call("cuPointerGetAttribute", ctypes.byref(value), attribute, pointer)
         return value.value
 
+    def device_of(self, pointer: ctypes.c_uint64) -> ctypes.c_int:
+        device = ctypes.c_int()
+        ordinal = self.pointer_attribute(_DEVICE_ORDINAL, pointer)
+        self.call("cuDeviceGet", ctypes.byref(device), ordinal)
+        return device
+
     @contextmanager
     def primary_context(self, device: ctypes.c_int) -> Iterator[None]:
         """Makes the context that PyTorch uses for `device` current on this thread."""
@@ -52,20 +63,47 @@ class _Driver:
             self.call("cuDevicePrimaryCtxRelease_v2", device)
 
 
+class StepEvents:
+    """Interprocess events that tell the node when the GPU has finished a step.
+
+    Step `n` uses event `n % len(handles)`. Until it is launched, its event stands for the latest
+    step that has been, so that the node can wait for a step that is only scheduled.
+    """
+
+    def __init__(self, data_ptr: int, max_steps_in_flight: int) -> None:
+        """Creates the events on the GPU that owns `data_ptr`."""
+        self._driver = driver = _Driver()
+        self._max_steps_in_flight = max_steps_in_flight
+        num_events = _EVENTS_PER_STEP_IN_FLIGHT * max_steps_in_flight
+        self._events = [ctypes.c_void_p() for _ in range(num_events)]
+        self.handles: list[str] = []
+
+        with driver.primary_context(driver.device_of(ctypes.c_uint64(data_ptr))):
+            for event in self._events:
+                handle = ctypes.create_string_buffer(_IPC_HANDLE_BYTES)
+                driver.call("cuEventCreate", ctypes.byref(event), _IPC_EVENT_FLAGS)
+                driver.call("cuIpcGetEventHandle", handle, event)
+                self.handles.append(handle.raw.hex())
+
+    def record(self, step: int, stream: int) -> None:
+        """Marks the end of `step` on a `CUstream`, whose context must be current."""
+        for number in range(step, step + self._max_steps_in_flight + 1):
+            event = self._events[number % len(self._events)]
+            self._driver.call("cuEventRecord", event, ctypes.c_void_p(stream))
+
+
 def export_allocation(data_ptr: int, size: int) -> dict[str, object]:
     """Describes `size` bytes of GPU memory at `data_ptr` so that the node can map them.
 
-    The result is the JSON form of `starling_cuda::CudaAllocation`. It grants read and write access
-    to the whole `cudaMalloc` allocation around the range, so it must not be logged.
+    The result is the JSON form of `starling_kv_transport::CudaAllocation`. It grants read and write
+    access to the whole `cudaMalloc` allocation around the range, so it must not be logged.
 
     Raises:
         RuntimeError: The memory cannot be shared through CUDA IPC.
     """
     driver = _Driver()
     pointer = ctypes.c_uint64(data_ptr)
-    device = ctypes.c_int()
-    ordinal = driver.pointer_attribute(_DEVICE_ORDINAL, pointer)
-    driver.call("cuDeviceGet", ctypes.byref(device), ordinal)
+    device = driver.device_of(pointer)
     uuid = ctypes.create_string_buffer(_UUID_BYTES)
     driver.call("cuDeviceGetUuid_v2", uuid, device)
 

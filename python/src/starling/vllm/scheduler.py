@@ -6,6 +6,11 @@ vLLM adds blocks to its prefix cache when it schedules them, so a request can be
 on blocks that are not written yet. Steps run in order, so a request saves nothing until one of its
 own steps has completed since it was last admitted.
 
+A step's output can reach the scheduler before the GPU has finished the step. Each job therefore
+names a step, and the node waits for the GPU event that the workers recorded after it. A load names
+the latest step, because an earlier one may still write to blocks that an aborted request has freed.
+vLLM frees those only once the step's output has arrived, and thus its event has been recorded.
+
 vLLM frees the blocks of sparse groups while a request runs. They are referenced from the step that
 fills them, and saved once that step has completed.
 
@@ -22,6 +27,7 @@ from __future__ import annotations
 import itertools
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -69,10 +75,14 @@ class _RequestState:
     num_local_tokens: int = 0
     num_saved_tokens: int = 0
     num_failed_loads: int = 0
+    # Whether the request waits for other loads to finish.
+    is_deferred: bool = False
     # From the start of a load until the request runs: the most pages that its prompt can occupy.
     num_reserved_pages: int = 0
     # `num_computed_tokens` before the request's first step since it was last admitted.
     num_tokens_at_start: int | None = None
+    # The number and the scheduled tokens of each step whose output has not arrived.
+    steps_in_flight: deque[tuple[int, int]] = field(default_factory=deque)
 
 
 @dataclass
@@ -108,6 +118,10 @@ class ConnectorScheduler:
         self._jobs: dict[int, _Job] = {}
         self._job_ids = itertools.count()
         self._abandoned_loads: list[_Job] = []
+        # The number of the last step that scheduled any token, from 1.
+        self.step_number = 0
+        # The last step whose output is known to have arrived.
+        self._completed_step = 0
 
     @property
     def needs_step(self) -> bool:
@@ -140,8 +154,15 @@ class ConnectorScheduler:
     def count_loadable_tokens(self, request: Request, num_local_tokens: int) -> int | None:
         """Returns None if the request should wait for other loads to finish."""
         state = self._requests.get(request.request_id)
-        if state is None or not self._can_submit(state):
+        if state is None:
             return 0
+
+        num_tokens = self._plan_load(state, num_local_tokens) if self._can_submit(state) else 0
+        state.is_deferred = num_tokens is None
+        return num_tokens
+
+    def _plan_load(self, state: _RequestState, num_local_tokens: int) -> int | None:
+        request = state.request
         state.num_local_tokens = num_local_tokens
         state.num_reserved_pages = 0
 
@@ -155,12 +176,23 @@ class ConnectorScheduler:
             max_blocks = room // len(self._groups[0].tables)
             end = min(end, num_local_tokens + max_blocks * self._block_size)
 
+        # vLLM pads a lone token with drafts, which would spoil the state for the decode worker.
+        is_padded = self._is_speculative and end == request.num_tokens - 1
+        has_state = any(group.kind == "recurrent" for group in self._groups)
+        if state.is_prefill_only and is_padded and has_state:
+            return 0
+
         num_pages = self._count_pages(num_local_tokens, end)
         if end - num_local_tokens < min(self._block_size, MIN_LOAD_TOKENS) or num_pages > room:
             return 0
 
         loading = sum(len(job.pages) for job in self._jobs.values() if job.waiting_request)
         if loading and num_pages + loading > min(room, pool_size // 2):
+            return None
+
+        # Remote prefills overlap, so small loads could keep a large one waiting forever.
+        earlier = itertools.takewhile(lambda each: each is not state, self._requests.values())
+        if loading and any(each.is_deferred for each in earlier):
             return None
 
         # vLLM cannot preempt a request that has loaded but not run, and reserves too few blocks for
@@ -201,10 +233,11 @@ class ConnectorScheduler:
         """
         results = LoadResults()
         now = self._clock()
+        self.step_number += bool(num_scheduled_tokens)
         if (session := self._client.session) is not None:
             session.flush()
             while session.replies:
-                self._complete_job(session.replies.popleft(), results)
+                self._handle_reply(session.replies.popleft(), results)
         self._abandon_failed_jobs(now, results)
         self._release_abandoned_loads(now)
 
@@ -213,6 +246,7 @@ class ConnectorScheduler:
             self._save_new_blocks(state, is_finished=False)
 
             if request_id in num_scheduled_tokens:
+                state.steps_in_flight.append((self.step_number, num_scheduled_tokens[request_id]))
                 if state.num_tokens_at_start is None:
                     state.num_tokens_at_start = num_computed
                 self._hold_sparse_blocks(state, num_computed + num_scheduled_tokens[request_id])
@@ -261,8 +295,15 @@ class ConnectorScheduler:
             self._release(_pages(state.pending_blocks))
             state.pending_blocks = []
 
+    def _note_completed_steps(self, state: _RequestState) -> None:
+        steps = state.steps_in_flight
+        while sum(num_tokens for _, num_tokens in steps) > state.request.num_in_flight_tokens:
+            self._completed_step = max(self._completed_step, steps.popleft()[0])
+
     def _save_new_blocks(self, state: _RequestState, is_finished: bool) -> None:
         request = state.request
+        self._note_completed_steps(state)
+
         # vLLM counts tokens as computed when it schedules them, including speculative ones.
         num_written = request.num_computed_tokens - request.num_in_flight_tokens
         if state.num_tokens_at_start is None or num_written <= state.num_tokens_at_start:
@@ -321,10 +362,18 @@ class ConnectorScheduler:
         self._jobs[job_id] = _Job(state.session, pages, num_tokens, waiting_request, deadline)
 
         message.update(job=job_id, sequence=state.sequence, num_tokens=num_tokens)
+        message["step"] = self.step_number if waiting_request else self._completed_step
         message["blocks"] = [
             [block.group, block.index, [page.block_id for page in block.pages]] for block in blocks
         ]
         state.session.send(message)
+
+    def _handle_reply(self, reply: Message, results: LoadResults) -> None:
+        if reply["type"] == "done":
+            self._complete_job(reply, results)
+        elif job := self._jobs.get(reply["job"]):
+            # The job waits for another worker, and the node is alive.
+            job.deadline = max(job.deadline, self._clock() + self._timeout_seconds)
 
     def _complete_job(self, reply: Message, results: LoadResults) -> None:
         job = self._jobs.pop(reply["job"], None)

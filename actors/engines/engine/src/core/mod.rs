@@ -11,6 +11,7 @@ use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierReader};
 use starling_kv::pool::BlockId;
+use starling_kv_transport::EngineCache;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
@@ -247,6 +248,9 @@ impl<B: Backend> Engine for CoreEngine<B> {
     ) -> Result<(), SubmitError> {
         match phase {
             DisaggPhase::Prefill => self.submit(request),
+            DisaggPhase::DirectPrefill(_) | DisaggPhase::DirectDecode(_) => {
+                Err(SubmitError::UnsupportedTransfer("direct transfer"))
+            }
             DisaggPhase::Native(_) => {
                 Err(SubmitError::UnsupportedTransfer("native disaggregation"))
             }
@@ -340,6 +344,10 @@ impl<B: Backend> Engine for CoreEngine<B> {
 impl<B: Backend> KvCache for CoreEngine<B> {
     fn memory(&self) -> Option<KvMemory> {
         self.memory.clone()
+    }
+
+    fn engine_cache(&self) -> Option<&Arc<EngineCache>> {
+        None
     }
 
     fn groups(&self) -> CacheGroups {

@@ -4,12 +4,14 @@
 //! [`BlockLabel`] and the XXH3 checksum of the bytes before the trailer. Transports and the disk
 //! tier treat the trailer as data, so a load verifies the bytes end to end.
 
+use std::sync::Arc;
+
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::BlockHash;
 use starling_kv::groups::CacheGroups;
-use starling_kv_transport::{CopyDirection, EngineMemory, Page, TransferError, page_checksum};
-
-use super::messages::Segment;
+use starling_kv_transport::{
+    CopyDirection, DeviceError, EngineCache, HostCopier, Page, Segment, page_checksum,
+};
 
 /// The trailer is padded so that blocks stay aligned to cache lines.
 pub(super) const TRAILER_BYTES: u64 = 64;
@@ -29,7 +31,7 @@ pub(super) struct BlockLabel {
 pub(super) struct EnginePart {
     pub(super) group: usize,
     pub(super) part: usize,
-    /// See [`super::messages::EngineBlock::ids`].
+    /// See [`super::messages::BlockEntry::ids`].
     pub(super) ids: Vec<u32>,
 }
 
@@ -40,29 +42,50 @@ pub(super) struct BlockMapping {
     pub(super) engine: EnginePart,
 }
 
+/// Copies of different purposes run concurrently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CopyPurpose {
+    /// A save for a decode worker that is waiting.
+    HandOff,
+    /// Any other save.
+    Background,
+    Load,
+}
+
 pub(super) struct BlockCopier {
     pub(super) host: KvMemory,
-    pub(super) ranks: Vec<Box<dyn EngineMemory>>,
+    pub(super) cache: Arc<EngineCache>,
     pub(super) groups: CacheGroups,
     /// The segments of each part of each group. Group 0 is full attention.
-    pub(super) parts: Vec<Vec<Vec<Segment>>>,
-    pub(super) num_engine_blocks: u32,
+    parts: Vec<Vec<Vec<Segment>>>,
+    /// Indexed by [`CopyPurpose`].
+    copiers: [HostCopier; 3],
 }
 
 impl BlockCopier {
-    /// Copies blocks to the host cache and writes their trailers.
-    pub(super) fn save(&self, blocks: &[BlockMapping]) -> Result<(), TransferError> {
-        self.copy(CopyDirection::ToHost, blocks)?;
+    pub(super) fn new(
+        host: KvMemory,
+        cache: Arc<EngineCache>,
+        groups: CacheGroups,
+    ) -> Result<Self, DeviceError> {
+        let payload_bytes = (host.block_bytes - TRAILER_BYTES) as u32;
+        let parts = cache.layout.groups.iter();
+        let copier = || HostCopier::new(&cache, &host.region);
 
-        for (page, block) in blocks.iter().enumerate() {
-            self.seal(block)
-                .ok_or(TransferError::OutOfBounds { page })?;
-        }
-        Ok(())
+        Ok(Self {
+            parts: parts
+                .map(|segments| split_into_parts(segments, payload_bytes))
+                .collect(),
+            copiers: [copier()?, copier()?, copier()?],
+            host,
+            cache,
+            groups,
+        })
     }
 
-    /// Overwrites what the block's previous contents left after the segments, then the trailer.
-    fn seal(&self, block: &BlockMapping) -> Option<()> {
+    /// Completes a saved block: overwrites what its previous contents left after the segments, then
+    /// the trailer.
+    pub(super) fn seal(&self, block: &BlockMapping) -> Option<()> {
         let sizes = self.segments(block).iter().map(|segment| segment.size);
         let used_bytes = u64::from(sizes.sum::<u32>());
         let zeros = vec![0; (self.host.block_bytes - TRAILER_BYTES - used_bytes) as usize];
@@ -84,23 +107,29 @@ impl BlockCopier {
         })
     }
 
-    /// Copies blocks to the engine.
-    pub(super) fn load(&self, blocks: &[BlockMapping]) -> Result<(), TransferError> {
-        self.copy(CopyDirection::ToEngine, blocks)
-    }
-
     fn segments(&self, block: &BlockMapping) -> &[Segment] {
         &self.parts[block.engine.group][block.engine.part]
     }
 
-    fn copy(&self, direction: CopyDirection, blocks: &[BlockMapping]) -> Result<(), TransferError> {
-        let mut pages_by_rank = vec![Vec::new(); self.ranks.len()];
-        for (index, block) in blocks.iter().enumerate() {
+    /// Copies the segments of `blocks` once the engine has finished `step`.
+    pub(super) fn copy(
+        &self,
+        purpose: CopyPurpose,
+        step: u64,
+        blocks: &[BlockMapping],
+    ) -> Result<(), DeviceError> {
+        let direction = match purpose {
+            CopyPurpose::Load => CopyDirection::ToEngine,
+            CopyPurpose::HandOff | CopyPurpose::Background => CopyDirection::ToHost,
+        };
+
+        let mut pages_by_rank = vec![Vec::new(); self.cache.ranks.len()];
+        for block in blocks {
             let mut local = self.host.offset(block.host_block);
             for segment in self.segments(block) {
                 let id = block.engine.ids.get(segment.table).copied();
-                let id = id.filter(|id| *id < self.num_engine_blocks);
-                let id = id.ok_or(TransferError::OutOfBounds { page: index })?;
+                let id = id.filter(|id| *id < self.cache.layout.num_blocks);
+                let id = id.ok_or(DeviceError::OutOfBounds)?;
                 let page = Page {
                     local,
                     remote: segment.offset + u64::from(id) * segment.stride,
@@ -121,8 +150,7 @@ impl BlockCopier {
             }
         }
 
-        let mut ranks = self.ranks.iter().zip(&pages_by_rank);
-        ranks.try_for_each(|(memory, pages)| memory.copy(direction, pages))
+        self.copiers[purpose as usize].copy(direction, step, &pages_by_rank)
     }
 }
 

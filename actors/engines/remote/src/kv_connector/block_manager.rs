@@ -1,22 +1,26 @@
 //! Tracks each sequence's blocks in the host cache and runs the engine's save and load jobs.
 //!
-//! A sequence runs one copy at a time, so its block table only changes between copies. Saves, loads
-//! and disk reads have a thread each: a load is on the path to the first token and must not wait
-//! behind the others.
+//! A sequence runs one copy at a time, so its block table only changes between copies. Loads,
+//! disk reads and saves for a decode worker are on the path to the first token. They have a thread
+//! each, and do not wait behind background saves.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_engine::backend::BlockId;
-use starling_engine::{EngineError, SequenceId, SequenceRequest, Waker};
+use starling_engine::{BlockSink, DisaggPhase, EngineError, SequenceId, SequenceRequest, Waker};
 use starling_kv::offload::OffloadStore;
+use starling_kv_transport::HeldBlocks;
 
-use super::block_copier::{BlockMapping, EnginePart};
+use super::block_copier::{BlockMapping, CopyPurpose, EnginePart};
 use super::block_table::{BlockTable, SequenceBlock};
 use super::connection::{Job, JobKind};
 use super::copy_thread::CopyThread;
 use super::host_cache::HostCache;
+use super::save_pacer::SavePacer;
 
 /// Time limit for reading a load's blocks: a base and an allowance per block. Both are less than the
 /// connector's, so that a slow disk does not end the session.
@@ -27,12 +31,27 @@ const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct SequenceState {
     table: BlockTable,
-    jobs: VecDeque<Job>,
+    jobs: VecDeque<Arc<Job>>,
     is_copying: bool,
+    save_purpose: CopyPurpose,
+    direct: Option<DirectTransfer>,
     /// Cleared when the engine finishes the sequence or disconnects, or a save is incomplete.
     expects_saves: bool,
     /// When the worker stopped serving the sequence.
     ended_at: Option<Instant>,
+}
+
+/// A sequence's part in a transfer from engine to engine.
+enum DirectTransfer {
+    /// Gets the blocks of every save.
+    Export(BlockSink),
+    /// Gets the blocks of the first load. Should it fail, the host cache has `num_cached_tokens`.
+    Import {
+        sink: BlockSink,
+        num_cached_tokens: usize,
+    },
+    /// The load that the transfer is filling.
+    Importing(Weak<Job>),
 }
 
 /// A block that a job copies, and its place in the engine.
@@ -43,11 +62,13 @@ enum CopyResult {
         blocks: Vec<(SequenceBlock, BlockId)>,
         is_valid: bool,
     },
+    /// Background saves were too far behind.
+    SaveSkipped(Vec<BlockId>),
     /// The first `num_read` of `blocks` were read from disk for `load`.
     ReadFromDisk {
         blocks: Vec<(SequenceBlock, BlockId)>,
         num_read: usize,
-        load: Job,
+        load: Arc<Job>,
         load_blocks: Vec<JobBlock>,
     },
     Loaded {
@@ -58,7 +79,7 @@ enum CopyResult {
     /// `block` failed verification, so nothing was loaded.
     Corrupt {
         block: SequenceBlock,
-        load: Job,
+        load: Arc<Job>,
     },
     LoadFailed,
 }
@@ -66,24 +87,33 @@ enum CopyResult {
 pub(super) struct BlockManager {
     pub(super) cache: HostCache,
     sequences: HashMap<SequenceId, SequenceState>,
-    saves: CopyThread<(SequenceId, CopyResult)>,
+    hand_offs: CopyThread<(SequenceId, CopyResult)>,
+    background_saves: CopyThread<(SequenceId, CopyResult)>,
+    /// Used only by the thread of `background_saves`.
+    pacer: Arc<Mutex<SavePacer>>,
     loads: CopyThread<(SequenceId, CopyResult)>,
     disk_reads: CopyThread<(SequenceId, CopyResult)>,
 }
 
 impl BlockManager {
-    pub(super) fn start(cache: HostCache, waker: &Waker) -> io::Result<Self> {
+    pub(super) fn start(cache: HostCache, num_ranks: usize, waker: &Waker) -> io::Result<Self> {
         Ok(Self {
             cache,
             sequences: HashMap::new(),
-            saves: CopyThread::start("kv-save", waker.clone())?,
+            hand_offs: CopyThread::start("kv-hand-off", waker.clone())?,
+            background_saves: CopyThread::start("kv-save", waker.clone())?,
+            pacer: Arc::new(Mutex::new(SavePacer::new(num_ranks, Instant::now()))),
             loads: CopyThread::start("kv-load", waker.clone())?,
             disk_reads: CopyThread::start("kv-onboard", waker.clone())?,
         })
     }
 
     /// Pins the request's cached prefix. Returns how many leading tokens the engine can load.
-    pub(super) fn add_sequence(&mut self, request: &SequenceRequest) -> usize {
+    pub(super) fn add_sequence(
+        &mut self,
+        request: &SequenceRequest,
+        phase: Option<DisaggPhase>,
+    ) -> usize {
         let block_size = self.cache.groups.block_size;
         let mut table = BlockTable::new(request.hash_seed, block_size, &request.prompt);
         // The last token is always computed, to produce logits.
@@ -105,15 +135,34 @@ impl BlockManager {
         let num_tokens = max_tokens.min(num_blocks * block_size);
         let hit = self.pin_hit(&mut table, num_tokens);
 
-        let sequence = SequenceState {
+        let mut sequence = SequenceState {
             table,
             jobs: VecDeque::new(),
             is_copying: false,
+            save_purpose: CopyPurpose::Background,
+            direct: None,
             expects_saves: true,
             ended_at: None,
         };
+        let mut num_loadable_tokens = hit;
+        match phase {
+            Some(DisaggPhase::Prefill) => sequence.save_purpose = CopyPurpose::HandOff,
+            Some(DisaggPhase::DirectPrefill(sink)) => {
+                sequence.direct = Some(DirectTransfer::Export(sink))
+            }
+            // With all full blocks in the host cache, a remote prefill would save nothing.
+            Some(DisaggPhase::DirectDecode(sink)) if hit == 0 || hit + block_size <= max_tokens => {
+                num_loadable_tokens = max_tokens;
+                sequence.direct = Some(DirectTransfer::Import {
+                    sink,
+                    num_cached_tokens: hit,
+                });
+            }
+            _ => {}
+        }
+
         self.sequences.insert(request.id, sequence);
-        hit
+        num_loadable_tokens
     }
 
     /// Returns the position of the last checkpoint within `max_tokens`, and pins what the host cache
@@ -144,16 +193,39 @@ impl BlockManager {
         }
     }
 
+    /// Ends the wait for a load, because the engine has computed the prompt itself.
+    pub(super) fn cancel_import(&mut self, id: SequenceId) {
+        if let Some(sequence) = self.sequences.get_mut(&id) {
+            sequence
+                .direct
+                .take_if(|direct| matches!(direct, DirectTransfer::Import { .. }));
+        }
+    }
+
+    /// Returns whether the engine is waiting for a direct transfer.
+    pub(super) fn is_importing(&self) -> bool {
+        self.sequences
+            .values()
+            .any(|sequence| match &sequence.direct {
+                Some(DirectTransfer::Importing(load)) => {
+                    load.upgrade().is_some_and(|job| job.is_kept_alive())
+                }
+                _ => false,
+            })
+    }
+
     /// Records that the engine sends no further saves for the sequence.
     pub(super) fn finish_saves(&mut self, id: SequenceId) {
         if let Some(sequence) = self.sequences.get_mut(&id) {
             sequence.expects_saves = false;
+            sequence.direct = None;
         }
     }
 
     pub(super) fn cancel_all_jobs(&mut self) {
         for sequence in self.sequences.values_mut() {
             sequence.expects_saves = false;
+            sequence.direct = None;
             sequence.jobs.clear();
         }
     }
@@ -175,6 +247,12 @@ impl BlockManager {
         sequence.is_some_and(|sequence| sequence.expects_saves || sequence.is_copying)
     }
 
+    pub(super) fn is_copying(&self, id: SequenceId) -> bool {
+        self.sequences
+            .get(&id)
+            .is_some_and(|sequence| sequence.is_copying)
+    }
+
     /// Returns the blocks of the last checkpoint within `max_tokens` that the host cache has.
     pub(super) fn last_checkpoint(&self, id: SequenceId, max_tokens: usize) -> Vec<BlockId> {
         let Some(SequenceState { table, .. }) = self.sequences.get(&id) else {
@@ -194,7 +272,8 @@ impl BlockManager {
     pub(super) fn add_job(&mut self, job: Job) {
         let id = SequenceId(job.request.sequence);
         if let Some(mut sequence) = self.sequences.remove(&id) {
-            sequence.jobs.push_back(job);
+            let job = offer_to_transfer(&mut sequence.direct, Arc::new(job));
+            sequence.jobs.extend(job);
             self.start_next_job(id, &mut sequence);
             self.sequences.insert(id, sequence);
         }
@@ -202,7 +281,12 @@ impl BlockManager {
 
     /// Applies finished copies and releases ended sequences. Returns whether a copy finished.
     pub(super) fn poll(&mut self, now: Instant) -> Result<bool, EngineError> {
-        let threads = [&self.saves, &self.loads, &self.disk_reads];
+        let threads = [
+            &self.hand_offs,
+            &self.background_saves,
+            &self.loads,
+            &self.disk_reads,
+        ];
         let disk = self.cache.disk.as_ref();
         if threads.into_iter().any(CopyThread::has_panicked)
             || disk.is_some_and(OffloadStore::has_failed)
@@ -221,7 +305,9 @@ impl BlockManager {
         }
 
         let is_done = |_: &SequenceId, sequence: &mut SequenceState| {
-            let has_all_saves = |end| !sequence.expects_saves || now >= end + FINAL_SAVE_TIMEOUT;
+            let expects_saves = sequence.expects_saves
+                || matches!(sequence.direct, Some(DirectTransfer::Export(_)));
+            let has_all_saves = |end| !expects_saves || now >= end + FINAL_SAVE_TIMEOUT;
             !sequence.is_copying && sequence.ended_at.is_some_and(has_all_saves)
         };
         for (_, sequence) in self.sequences.extract_if(is_done) {
@@ -253,7 +339,7 @@ impl BlockManager {
         &mut self,
         id: SequenceId,
         sequence: &mut SequenceState,
-        job: Job,
+        job: Arc<Job>,
         mut blocks: Vec<JobBlock>,
     ) {
         let table = &mut sequence.table;
@@ -268,17 +354,21 @@ impl BlockManager {
         sequence.expects_saves &= block_ids.len() == blocks.len();
         sequence.is_copying = true;
 
-        self.saves.submit(move || {
-            let copied = job.connection.copier.save(&map_blocks(&blocks, &block_ids));
-            if let Err(error) = &copied {
-                tracing::warn!(%error, "failed to copy KV blocks from the engine");
-            }
-            let is_valid = copied.is_ok() && job.connection.is_open();
-            drop(job);
+        if sequence.save_purpose == CopyPurpose::HandOff {
+            let run = move || (id, save(job, CopyPurpose::HandOff, blocks, block_ids));
+            return self.hand_offs.submit(run);
+        }
 
-            let blocks = blocks.into_iter().map(|(block, _)| block);
-            let blocks = blocks.zip(block_ids).collect();
-            (id, CopyResult::Saved { blocks, is_valid })
+        let pacer = self.pacer.clone();
+        let num_bytes = block_ids.len() as u64 * self.cache.memory.block_bytes;
+        self.background_saves.submit(move || {
+            let now = Instant::now();
+            let Some(start) = pacer.lock().schedule(num_bytes, job.received_at, now) else {
+                return (id, CopyResult::SaveSkipped(block_ids));
+            };
+            #[allow(clippy::disallowed_methods, reason = "this is not a runtime thread")]
+            std::thread::sleep(start - now);
+            (id, save(job, CopyPurpose::Background, blocks, block_ids))
         });
     }
 
@@ -287,7 +377,7 @@ impl BlockManager {
         &mut self,
         id: SequenceId,
         sequence: &mut SequenceState,
-        load: Job,
+        load: Arc<Job>,
         load_blocks: Vec<JobBlock>,
     ) {
         // The host cache also needs the part of the prefix that the engine already has.
@@ -329,7 +419,7 @@ impl BlockManager {
         &mut self,
         id: SequenceId,
         sequence: &mut SequenceState,
-        mut load: Job,
+        load: Arc<Job>,
         mut blocks: Vec<JobBlock>,
     ) {
         let table = &mut sequence.table;
@@ -338,7 +428,7 @@ impl BlockManager {
             .map_while(|(block, _)| table.pin(&mut self.cache, block));
         let block_ids: Vec<_> = pinned.collect();
         if let Some((missing, _)) = blocks.get(block_ids.len()) {
-            return self.fail_load(table, load, missing);
+            return self.fail_load(table, &load, missing);
         }
 
         sequence.is_copying = true;
@@ -351,11 +441,11 @@ impl BlockManager {
                 return (id, CopyResult::Corrupt { block, load });
             }
 
-            if let Err(error) = copier.load(&mappings) {
+            if let Err(error) = copier.copy(CopyPurpose::Load, load.step(), &mappings) {
                 tracing::warn!(%error, "failed to copy KV blocks to the engine");
                 return (id, CopyResult::LoadFailed);
             }
-            load.num_loadable_tokens = load.request.num_tokens;
+            load.mark_loaded();
             drop(load);
 
             let full_attention = blocks.iter().filter(|(_, engine)| engine.group == 0);
@@ -370,10 +460,10 @@ impl BlockManager {
 
     /// Offers the engine the longest prefix in host memory that has a checkpoint before `block`. The
     /// offer is sent when `load` is dropped.
-    fn fail_load(&mut self, table: &mut BlockTable, mut load: Job, block: &SequenceBlock) {
+    fn fail_load(&mut self, table: &mut BlockTable, load: &Job, block: &SequenceBlock) {
         let block_size = self.cache.groups.block_size;
         let num_blocks = table.pinned_blocks(block.index * block_size).count();
-        load.num_loadable_tokens = self.pin_hit(table, num_blocks * block_size);
+        load.offer_instead(self.pin_hit(table, num_blocks * block_size));
     }
 
     fn finish_copy(&mut self, id: SequenceId, sequence: &mut SequenceState, result: CopyResult) {
@@ -385,6 +475,11 @@ impl BlockManager {
                 sequence.expects_saves &= is_valid;
                 self.commit(table, &blocks, if is_valid { blocks.len() } else { 0 });
                 table.release_superseded(&mut self.cache);
+            }
+            CopyResult::SaveSkipped(block_ids) => {
+                sequence.expects_saves = false;
+                self.cache.record_skipped(block_ids.len());
+                self.cache.release(&block_ids);
             }
             CopyResult::ReadFromDisk {
                 blocks,
@@ -406,7 +501,7 @@ impl BlockManager {
                 tracing::warn!("a KV block failed verification; the engine recomputes it");
                 table.truncate(&mut self.cache, block.index);
                 self.cache.evict_corrupt(block.label.hash);
-                self.fail_load(table, load, &block);
+                self.fail_load(table, &load, &block);
             }
             CopyResult::LoadFailed => {}
         }
@@ -427,6 +522,60 @@ impl BlockManager {
             self.cache.release(&[*block_id]);
         }
     }
+}
+
+/// Hands a job's blocks to the sequence's direct transfer, if that wants them. Returns the job if
+/// the host cache is to run it.
+fn offer_to_transfer(direct: &mut Option<DirectTransfer>, job: Arc<Job>) -> Option<Arc<Job>> {
+    match (&mut *direct, job.kind) {
+        (Some(DirectTransfer::Export(sink)), JobKind::Save) => {
+            job.keep_alive();
+            sink.send(job.clone());
+        }
+        (
+            Some(DirectTransfer::Import {
+                sink,
+                num_cached_tokens,
+            }),
+            JobKind::Load,
+        ) => {
+            // An engine that is short of blocks loads only part of the prompt.
+            if job.request.num_tokens > *num_cached_tokens {
+                job.offer_instead(*num_cached_tokens);
+                job.keep_alive();
+                sink.send(job.clone());
+                *direct = Some(DirectTransfer::Importing(Arc::downgrade(&job)));
+                return None;
+            }
+            *direct = None;
+        }
+        _ => {}
+    }
+    Some(job)
+}
+
+/// Copies the leading `blocks` to `block_ids`, and hashes them after the engine has its own back.
+fn save(
+    job: Arc<Job>,
+    purpose: CopyPurpose,
+    blocks: Vec<JobBlock>,
+    block_ids: Vec<BlockId>,
+) -> CopyResult {
+    let connection = job.connection.clone();
+    let copier = &connection.copier;
+    let mappings = map_blocks(&blocks, &block_ids);
+
+    let copied = copier.copy(purpose, job.step(), &mappings);
+    if let Err(error) = &copied {
+        tracing::warn!(%error, "failed to copy KV blocks from the engine");
+    }
+    let is_copied = copied.is_ok() && job.is_held();
+    drop(job);
+
+    let is_valid = is_copied && mappings.iter().all(|block| copier.seal(block).is_some());
+    let blocks = blocks.into_iter().map(|(block, _)| block);
+    let blocks = blocks.zip(block_ids).collect();
+    CopyResult::Saved { blocks, is_valid }
 }
 
 /// Names the host blocks that correspond to a job's engine blocks. Returns `None` if one lies

@@ -11,35 +11,32 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use starling_kv_transport::{BlockPosition, EngineBlock, EngineCache, HeldBlocks};
 
 use super::block_copier::BlockCopier;
-use super::messages::{JobRequest, NodeMessage};
+use super::messages::{BlockEntry, JobRequest, NodeMessage};
 use super::rejection::Rejection;
 
 /// Limit on unfinished jobs, which bounds all queues of the connector. The Python side's
 /// `MAX_JOBS` is lower.
 const MAX_JOBS: usize = 4_096;
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Connection {
     pub(super) session: String,
-    pub(super) layout_digest: u64,
     pub(super) copier: BlockCopier,
     stream: Arc<UnixStream>,
     num_jobs: AtomicUsize,
 }
 
 impl Connection {
-    pub(super) fn new(
-        session: String,
-        layout_digest: u64,
-        copier: BlockCopier,
-        stream: Arc<UnixStream>,
-    ) -> Self {
+    pub(super) fn new(session: String, copier: BlockCopier, stream: Arc<UnixStream>) -> Self {
         Self {
             session,
-            layout_digest,
             copier,
             stream,
             num_jobs: AtomicUsize::new(0),
@@ -70,12 +67,17 @@ pub(super) enum JobKind {
 }
 
 /// A save or load of engine blocks. Dropping the job sends `Done`, so the engine releases them.
+#[derive(derive_more::Debug)]
+#[debug("Job({})", request.job)]
 pub(super) struct Job {
     pub(super) kind: JobKind,
     pub(super) request: JobRequest,
     pub(super) connection: Arc<Connection>,
+    pub(super) received_at: Instant,
+    /// When a transfer last said that it needs the blocks.
+    kept_alive_at: Mutex<Instant>,
     /// Reported in [`NodeMessage::Done`].
-    pub(super) num_loadable_tokens: usize,
+    num_loadable_tokens: AtomicUsize,
 }
 
 impl Job {
@@ -92,8 +94,73 @@ impl Job {
             kind,
             request,
             connection: connection.clone(),
-            num_loadable_tokens: 0,
+            received_at: Instant::now(),
+            kept_alive_at: Mutex::new(Instant::now()),
+            num_loadable_tokens: AtomicUsize::new(0),
         })
+    }
+
+    /// Returns false once only a stuck copy holds the job.
+    pub(super) fn is_kept_alive(&self) -> bool {
+        self.kept_alive_at.lock().elapsed() < KEEP_ALIVE_TIMEOUT
+    }
+
+    /// Offers the engine a shorter prefix, for the case that this load fails.
+    pub(super) fn offer_instead(&self, num_tokens: usize) {
+        // The job's own length would report success.
+        if num_tokens < self.request.num_tokens {
+            self.num_loadable_tokens
+                .store(num_tokens, Ordering::Relaxed);
+        }
+    }
+}
+
+impl HeldBlocks for Job {
+    fn cache(&self) -> &Arc<EngineCache> {
+        &self.connection.copier.cache
+    }
+
+    fn blocks(&self) -> Vec<EngineBlock> {
+        let groups = &self.connection.copier.groups;
+        let locate = |entry: &BlockEntry| {
+            let sparse = entry
+                .group
+                .checked_sub(1)
+                .and_then(|index| groups.sparse.get(index));
+            let block_size =
+                sparse.map_or(groups.block_size, |group| group.block_size.get() as usize);
+            let end = entry.index.saturating_add(1).saturating_mul(block_size);
+
+            let position = BlockPosition {
+                group: entry.group,
+                end: end.min(self.request.num_tokens),
+            };
+            let ids = entry.ids.clone();
+            EngineBlock { position, ids }
+        };
+        self.request.blocks.iter().map(locate).collect()
+    }
+
+    fn step(&self) -> u64 {
+        self.request.step
+    }
+
+    fn keep_alive(&self) {
+        *self.kept_alive_at.lock() = Instant::now();
+
+        let job = self.request.job;
+        if self.is_held() {
+            send(&self.connection.stream, &NodeMessage::Pending { job });
+        }
+    }
+
+    fn is_held(&self) -> bool {
+        self.connection.is_open()
+    }
+
+    fn mark_loaded(&self) {
+        self.num_loadable_tokens
+            .store(self.request.num_tokens, Ordering::Relaxed);
     }
 }
 
@@ -103,7 +170,7 @@ impl Drop for Job {
         if self.connection.is_open() {
             let done = NodeMessage::Done {
                 job: self.request.job,
-                num_tokens: self.num_loadable_tokens,
+                num_tokens: *self.num_loadable_tokens.get_mut(),
             };
             send(&self.connection.stream, &done);
         }

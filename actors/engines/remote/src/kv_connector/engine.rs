@@ -18,6 +18,7 @@ use starling_kv::hash::HashSeed;
 use starling_kv::offload::{
     DiskError, OffloadBlockSpec, OffloadOptions, OffloadStats, OffloadStore, TierReader,
 };
+use starling_kv_transport::EngineCache;
 use starling_metrics::Metric;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
@@ -34,16 +35,20 @@ use crate::engine::{ConnectorParams, RemoteEngine};
 
 /// How long a new worker waits for the connector before it serves without one.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a cutover waits for the sequence's latest blocks to be saved.
-const CUTOVER_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a cutover waits for the engine to ask for a save of the sequence's latest blocks.
+const CUTOVER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long it waits while they are being saved.
+const CUTOVER_SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What migration needs to know about a submitted sequence.
 struct SequenceProgress {
     /// The prompt and, unless prefill only, the output that has been returned from [`Engine::step`].
     tokens: Vec<TokenId>,
     has_output: bool,
+    /// Whether this is a prefill whose blocks go through the host cache.
     is_prefill_only: bool,
-    cutover_deadline: Option<Instant>,
+    /// Since when a cutover has been waiting for saves.
+    cutover_waiting_since: Option<Instant>,
 }
 
 impl SequenceProgress {
@@ -156,18 +161,21 @@ impl ConnectorEngine {
     fn attach(&mut self, connection: Arc<Connection>) -> Result<(), EngineError> {
         let host = &connection.copier.host;
         let groups = &connection.copier.groups;
+        let engine_cache = &connection.copier.cache;
         tracing::info!(
-            ranks = connection.copier.ranks.len(),
+            ranks = engine_cache.ranks.len(),
             sparse_groups = ?groups.sparse,
             block_bytes = host.block_bytes,
             host_cache_mib = host.region.len() >> 20,
-            layout = format_args!("{:016x}", connection.layout_digest),
+            layout = format_args!("{:016x}", engine_cache.layout_digest),
             "KV connector registered"
         );
         if self.blocks.is_none() {
-            self.inner.set_layout_digest(connection.layout_digest);
+            self.inner.set_layout_digest(engine_cache.layout_digest);
             let cache = HostCache::new(host.clone(), groups.clone(), self.open_disk_tier(host));
-            let blocks = cache.and_then(|cache| BlockManager::start(cache, &self.waker));
+            let blocks = cache.and_then(|cache| {
+                BlockManager::start(cache, engine_cache.ranks.len(), &self.waker)
+            });
             self.blocks = Some(blocks.map_err(thread_error)?);
         }
         self.connection = Some(connection);
@@ -196,7 +204,12 @@ impl ConnectorEngine {
             let Some(sequence) = self.sequences.get_mut(&delta.id) else {
                 continue;
             };
-            sequence.has_output |= !delta.tokens.is_empty();
+            if !sequence.has_output && !delta.tokens.is_empty() {
+                sequence.has_output = true;
+                if let Some(blocks) = &mut self.blocks {
+                    blocks.cancel_import(delta.id);
+                }
+            }
             if !sequence.is_prefill_only {
                 let tokens = delta.tokens.iter().map(|token| token.id);
                 sequence.tokens.extend(tokens);
@@ -222,11 +235,14 @@ impl ConnectorEngine {
     fn add_sequence(
         &mut self,
         mut request: SequenceRequest,
-        is_prefill_only: bool,
+        phase: Option<DisaggPhase>,
     ) -> Result<(), SubmitError> {
+        let is_staged_prefill = matches!(phase, Some(DisaggPhase::Prefill));
+        let is_prefill = is_staged_prefill || matches!(phase, Some(DisaggPhase::DirectPrefill(_)));
+
         let tokens = request.prompt.to_vec();
         // The decode worker computes the last token, and cannot rewind a recurrent state to do so.
-        if is_prefill_only && let Some((_, prefix)) = tokens.split_last() {
+        if is_prefill && let Some((_, prefix)) = tokens.split_last() {
             request.prompt = prefix.into();
         }
         self.inner.submit(request.clone())?;
@@ -236,12 +252,12 @@ impl ConnectorEngine {
             // Prompt logprobs need logits, which loading KV blocks does not produce.
             && request.sampling.prompt_logprobs.is_none()
         {
-            let num_tokens = blocks.add_sequence(&request);
+            let num_tokens = blocks.add_sequence(&request, phase);
             let request_params = RequestParams {
                 session: &connection.session,
                 sequence: request.id.0,
                 num_tokens,
-                prefill_only: is_prefill_only,
+                prefill_only: is_prefill,
             };
 
             let params = ConnectorParams {
@@ -254,8 +270,8 @@ impl ConnectorEngine {
         let progress = SequenceProgress {
             tokens,
             has_output: false,
-            is_prefill_only,
-            cutover_deadline: None,
+            is_prefill_only: is_staged_prefill,
+            cutover_waiting_since: None,
         };
         self.sequences.insert(request.id, progress);
         Ok(())
@@ -283,7 +299,7 @@ impl Engine for ConnectorEngine {
             // The tokens are unknown and the blocks may depend on media, so none are saved or loaded.
             return self.inner.submit(request);
         }
-        self.add_sequence(request, false)
+        self.add_sequence(request, None)
     }
 
     fn submit_phase(
@@ -291,8 +307,12 @@ impl Engine for ConnectorEngine {
         mut request: SequenceRequest,
         phase: DisaggPhase,
     ) -> Result<(), SubmitError> {
-        if let DisaggPhase::Native(_) = phase {
-            return Err(SubmitError::UnsupportedTransfer("native disaggregation"));
+        match phase {
+            DisaggPhase::Native(_) => {
+                return Err(SubmitError::UnsupportedTransfer("native disaggregation"));
+            }
+            DisaggPhase::DirectDecode(_) => return self.add_sequence(request, Some(phase)),
+            DisaggPhase::Prefill | DisaggPhase::DirectPrefill(_) => {}
         }
         if self.connection.is_none() {
             let reason = "the KV connector is disconnected";
@@ -304,7 +324,7 @@ impl Engine for ConnectorEngine {
         request.stop.min_tokens = 0;
         request.logprobs = None;
         request.structured_output = None;
-        self.add_sequence(request, true)
+        self.add_sequence(request, Some(phase))
     }
 
     fn cancel(&mut self, id: SequenceId) -> bool {
@@ -313,6 +333,11 @@ impl Engine for ConnectorEngine {
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
+        // A server that waits for a prefill worker has nothing to show, but has not stalled.
+        if self.blocks.as_ref().is_some_and(BlockManager::is_importing) {
+            self.inner.record_activity();
+        }
+
         let now = Instant::now();
         let mut output = self.inner.step()?;
         self.record_output(&mut output);
@@ -376,6 +401,10 @@ impl KvCache for ConnectorEngine {
         Some(self.cache()?.memory.clone())
     }
 
+    fn engine_cache(&self) -> Option<&Arc<EngineCache>> {
+        Some(&self.connection.as_ref()?.copier.cache)
+    }
+
     fn groups(&self) -> CacheGroups {
         match self.cache() {
             Some(cache) => cache.groups.clone(),
@@ -436,12 +465,17 @@ impl KvCache for ConnectorEngine {
             && blocks.is_saving(id)
             && blocks.saved_blocks(id, num_tokens).count() < num_tokens.div_ceil(block_size);
 
-        let deadline = &mut sequence.cutover_deadline;
         if !is_behind {
-            *deadline = None;
+            sequence.cutover_waiting_since = None;
             return true;
         }
-        now >= *deadline.get_or_insert(now + CUTOVER_SAVE_TIMEOUT)
+
+        let timeout = if blocks.is_copying(id) {
+            CUTOVER_SAVE_TIMEOUT
+        } else {
+            CUTOVER_IDLE_TIMEOUT
+        };
+        now >= *sequence.cutover_waiting_since.get_or_insert(now) + timeout
     }
 
     /// A running sequence takes only its full blocks along; the target recomputes the rest.

@@ -166,6 +166,11 @@ impl HostCache {
         }
     }
 
+    /// Counts blocks that were not saved, because saves were too far behind.
+    pub(super) fn record_skipped(&mut self, num_blocks: usize) {
+        self.usage.dropped += num_blocks as u64;
+    }
+
     /// Records a load of `num_blocks`, of which `num_hits` are full-attention blocks.
     pub(super) fn record_load(&mut self, num_blocks: usize, num_hits: usize, elapsed: Duration) {
         self.usage.fetched += num_hits as u64;

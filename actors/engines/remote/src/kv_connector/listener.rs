@@ -182,16 +182,12 @@ impl ListenerThread {
             EngineStatus::Cache(cache) => self.registrar.register(cache, fds)?,
             EngineStatus::Disabled(reason) => return Err(Rejection::Disabled(reason).into()),
         };
-        let Registration::Accepted {
-            copier,
-            layout_digest,
-        } = registration
-        else {
+        let Registration::Accepted(copier) = registration else {
             self.emit(ConnectorEvent::LayoutChanged);
             return Ok(());
         };
 
-        let connection = Connection::new(hello.session, layout_digest, copier, stream.clone());
+        let connection = Connection::new(hello.session, *copier, stream.clone());
         let connection = Arc::new(connection);
         self.emit(ConnectorEvent::Connected(connection.clone()));
         send(stream, &NodeMessage::Registered);

@@ -8,12 +8,12 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use starling_cuda::CudaAllocation;
 use starling_ids::TokenId;
 use starling_kv::groups::SparseKind;
+use starling_kv_transport::{CudaAllocation, Segment};
 
 /// Part of the layout digest, so blocks saved under another version are never loaded.
-pub(super) const PROTOCOL_VERSION: u8 = 3;
+pub(super) const PROTOCOL_VERSION: u8 = 4;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Hello {
@@ -39,7 +39,7 @@ pub(super) struct CacheDescription {
     /// Opaque description of what else determines a block's bytes, apart from its tokens.
     pub(super) format: Value,
     /// The KV cache of each tensor-parallel and pipeline-parallel rank.
-    pub(super) ranks: Vec<MemoryHandle>,
+    pub(super) ranks: Vec<RankDescription>,
     /// The full-attention group, followed by the sparse groups.
     pub(super) groups: Vec<GroupDescription>,
 }
@@ -63,22 +63,13 @@ pub(super) struct GroupDescription {
 }
 
 #[derive(Debug, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum MemoryHandle {
-    /// The next of the attached file descriptors.
-    Memfd,
-    Cuda(CudaAllocation),
-}
-
-/// `size` bytes at `offset + id * stride`, where `id` is entry `table` of [`EngineBlock::ids`].
-#[derive(Debug, Clone, Deserialize)]
-pub(super) struct Segment {
-    /// The ranks that have these bytes, all at the same offset.
-    pub(super) ranks: Vec<usize>,
-    pub(super) table: usize,
-    pub(super) offset: u64,
-    pub(super) stride: u64,
-    pub(super) size: u32,
+#[serde(deny_unknown_fields)]
+pub(super) struct RankDescription {
+    /// `None` for a cache in host memory, which is the next of the attached file descriptors.
+    pub(super) cuda: Option<CudaAllocation>,
+    /// `CUipcEventHandle`s in hex; see [`starling_kv_transport::Rank::step_events`].
+    #[serde(default)]
+    pub(super) step_events: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -99,8 +90,10 @@ pub(super) struct JobRequest {
     /// Length of the prefix to which the blocks belong. If it ends within a block, that block is
     /// partial.
     pub(super) num_tokens: usize,
+    /// The engine step that the GPUs must finish before the blocks are accessed.
+    pub(super) step: u64,
     /// Full-attention blocks come first.
-    pub(super) blocks: Vec<EngineBlock>,
+    pub(super) blocks: Vec<BlockEntry>,
     /// The output tokens of the prefix that no earlier job has carried.
     #[serde(default)]
     pub(super) output_tokens: Vec<TokenId>,
@@ -108,7 +101,7 @@ pub(super) struct JobRequest {
 
 /// Where the engine keeps one block of a sequence. Sent as an array.
 #[derive(Debug, Deserialize)]
-pub(super) struct EngineBlock {
+pub(super) struct BlockEntry {
     /// Index into [`CacheDescription::groups`].
     pub(super) group: usize,
     /// Position in the sequence, in blocks of that group.
@@ -123,6 +116,10 @@ pub(super) enum NodeMessage<'a> {
     Registered,
     Rejected {
         reason: &'a str,
+    },
+    /// The job waits for another worker. Restarts the engine's timeout for it.
+    Pending {
+        job: u64,
     },
     /// The node no longer accesses the job's blocks.
     Done {

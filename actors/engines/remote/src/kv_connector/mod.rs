@@ -4,9 +4,12 @@
 //! it gathers their segments from the ranks into a write-through cache in host memory. When a request
 //! has a prefix in that cache or on disk, the node *loads* it into blocks that the engine allocated.
 //!
-//! The host cache is what [`starling_engine::KvCache::memory`] exposes, so disaggregation, peer
-//! pulls and migration use the same leases and transports as with an in-process engine. Peers never
-//! hold the engine's own blocks, and the cache outlives the engine.
+//! In a *direct transfer*, the blocks of a prefill worker's saves and of a decode worker's load are
+//! handed to the transfer instead, which moves them from engine to engine.
+//!
+//! The host cache is what [`starling_engine::KvCache::memory`] exposes. Peer pulls, migration and,
+//! without a direct path, disaggregation read it with the same leases and transports as an
+//! in-process engine's pool. It outlives the engine.
 //!
 //! "KV blocks" in `ARCHITECTURE.md` defines segments, sparse blocks and checkpoints.
 
@@ -22,6 +25,7 @@ mod listener;
 mod messages;
 mod registration;
 mod rejection;
+mod save_pacer;
 #[cfg(test)]
 mod tests;
 

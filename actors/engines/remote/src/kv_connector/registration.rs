@@ -1,23 +1,28 @@
 //! Validates the KV cache that an engine registers, maps it and allocates the host cache's memory.
 
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 use serde_json::json;
-use starling_cuda::CudaEngineMemory;
+use starling_cuda::CudaDevice;
 use starling_engine::IdentityOptions;
 use starling_engine::backend::KvMemory;
 use starling_kv::groups::{CacheGroups, SparseGroup};
-use starling_kv_transport::{EngineMemory, MAX_PAGE_BYTES, Region, SharedEngineMemory};
+use starling_kv_transport::{
+    CacheLayout, Device, EngineCache, HostDevice, MAX_PAGE_BYTES, Rank, Region, Resource, Segment,
+};
 use starling_protocol::model::hash_fields;
 
-use super::block_copier::{BlockCopier, TRAILER_BYTES, split_into_parts};
+use super::block_copier::{BlockCopier, TRAILER_BYTES};
 use super::messages::{
-    CacheDescription, GroupDescription, MemoryHandle, PROTOCOL_VERSION, Segment, WeightSource,
+    CacheDescription, GroupDescription, PROTOCOL_VERSION, RankDescription, WeightSource,
 };
 use super::rejection::Rejection;
 use crate::checkpoint_identity::identify_weights;
 
 const MIN_HOST_BLOCKS: u64 = 8;
+/// Drivers from R580 refuse to page-lock 512 GiB or more at once.
+const PIN_CHUNK_BYTES: u64 = 16 << 30;
 
 pub(super) struct Registrar {
     block_size: u32,
@@ -26,13 +31,12 @@ pub(super) struct Registrar {
     identity: IdentityOptions,
     /// The host cache's memory and layout digest, fixed by the first registration.
     host: Option<(KvMemory, u64)>,
+    /// Kept when the engine reconnects, because page-locking takes about 0.1 s per GB.
+    page_locks: Vec<Resource>,
 }
 
 pub(super) enum Registration {
-    Accepted {
-        copier: BlockCopier,
-        layout_digest: u64,
-    },
+    Accepted(Box<BlockCopier>),
     /// The engine's blocks are incompatible with those in the host cache.
     LayoutChanged,
 }
@@ -44,6 +48,7 @@ impl Registrar {
             host_bytes,
             identity,
             host: None,
+            page_locks: Vec::new(),
         }
     }
 
@@ -62,9 +67,8 @@ impl Registrar {
         };
 
         let mut fds = fds.into_iter();
-        let map_rank = |(index, handle)| {
-            map_memory(handle, &mut fds, &host.region).map_err(|error| Rejection::Map(index, error))
-        };
+        let map_rank =
+            |(index, rank)| map_rank(rank, &mut fds).map_err(|error| Rejection::Map(index, error));
         let ranks = cache.ranks.iter().enumerate().map(map_rank);
         let ranks = ranks.collect::<Result<Vec<_>, _>>()?;
         let mut segments = cache.groups.iter().flat_map(|group| &group.segments);
@@ -75,21 +79,22 @@ impl Registrar {
         if self.host.is_none() {
             // Only an optimization: otherwise the first copies fault the pages in.
             host.region.populate().ok();
+            self.page_locks = page_lock(&*ranks[0].device, &host, PIN_CHUNK_BYTES);
             self.host = Some((host.clone(), layout_digest));
         }
 
-        let parts = |group: &GroupDescription| split_into_parts(&group.segments, payload_bytes);
-        let copier = BlockCopier {
-            host,
-            ranks,
-            groups,
-            parts: cache.groups.iter().map(parts).collect(),
-            num_engine_blocks: cache.num_blocks,
+        let segments = cache.groups.into_iter().map(|group| group.segments);
+        let layout = CacheLayout {
+            num_blocks: cache.num_blocks,
+            groups: segments.collect(),
         };
-        Ok(Registration::Accepted {
-            copier,
+        let cache = Arc::new(EngineCache {
+            layout,
             layout_digest,
-        })
+            ranks,
+        });
+        let copier = BlockCopier::new(host, cache, groups)?;
+        Ok(Registration::Accepted(Box::new(copier)))
     }
 
     /// Returns the groups and the size of a full-attention block in bytes.
@@ -200,15 +205,15 @@ fn block_bytes(group: &GroupDescription) -> u64 {
 }
 
 /// Returns whether `segment` names at least one rank, and lies in their memory for every block.
-fn is_within(segment: &Segment, num_blocks: u32, ranks: &[Box<dyn EngineMemory>]) -> bool {
+fn is_within(segment: &Segment, num_blocks: u32, ranks: &[Rank]) -> bool {
     let last_start = u128::from(num_blocks.saturating_sub(1)) * u128::from(segment.stride);
     let end = last_start + u128::from(segment.offset) + u128::from(segment.size);
     let fits = |rank: &usize| {
         ranks
             .get(*rank)
-            .is_some_and(|rank| end <= rank.size().into())
+            .is_some_and(|rank| end <= rank.memory.size().into())
     };
-    !segment.ranks.is_empty() && segment.ranks.iter().all(fits)
+    segment.size > 0 && !segment.ranks.is_empty() && segment.ranks.iter().all(fits)
 }
 
 /// Returns twice the engine's cache size, limited so that the ranks of an 8-GPU machine together use
@@ -231,16 +236,39 @@ pub fn memory_limit() -> Option<u64> {
     limits.into_iter().flatten().min()
 }
 
-fn map_memory(
-    handle: &MemoryHandle,
+fn map_rank(
+    rank: &RankDescription,
     fds: &mut impl Iterator<Item = OwnedFd>,
-    host: &Region,
-) -> Result<Box<dyn EngineMemory>, Box<dyn std::error::Error>> {
-    Ok(match handle {
-        MemoryHandle::Memfd => {
-            let fd = fds.next().ok_or("no file descriptor was received")?;
-            Box::new(SharedEngineMemory::open(fd, host)?)
-        }
-        MemoryHandle::Cuda(allocation) => Box::new(CudaEngineMemory::open(allocation, host)?),
+) -> Result<Rank, Box<dyn std::error::Error>> {
+    if let Some(allocation) = &rank.cuda {
+        return Ok(CudaDevice::open_rank(allocation, &rank.step_events)?);
+    }
+
+    let fd = fds.next().ok_or("no file descriptor was received")?;
+    Ok(Rank {
+        device: Arc::new(HostDevice),
+        memory: HostDevice::map(fd)?,
+        step_events: Vec::new(),
     })
+}
+
+/// Page-locks as much of the host cache as the driver allows, in chunks of about `chunk_bytes`.
+fn page_lock(device: &dyn Device, host: &KvMemory, chunk_bytes: u64) -> Vec<Resource> {
+    // A chunk must end where both a block and a memory page do.
+    let unit = host.block_bytes << 12u32.saturating_sub(host.block_bytes.trailing_zeros());
+    let chunk_bytes = (chunk_bytes / unit).max(1) * unit;
+    let len = host.region.len() as u64;
+
+    let mut locks = Vec::new();
+    for start in (0..len).step_by(chunk_bytes as usize) {
+        match device.pin(&host.region, start..len.min(start + chunk_bytes)) {
+            Ok(lock) => locks.push(lock),
+            Err(error) => {
+                let pageable_mib = (len - start) >> 20;
+                tracing::warn!(%error, pageable_mib, "part of the host cache is not page-locked, which slows its copies; lower --kv-host-size");
+                break;
+            }
+        }
+    }
+    locks
 }

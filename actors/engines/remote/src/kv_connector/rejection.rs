@@ -1,6 +1,6 @@
 //! Why the node refuses a KV connector. The message is logged and sent to the engine.
 
-use starling_kv_transport::MAX_PAGE_BYTES;
+use starling_kv_transport::{DeviceError, MAX_PAGE_BYTES};
 
 use super::messages::PROTOCOL_VERSION;
 
@@ -29,6 +29,8 @@ pub(super) enum Rejection {
     UnknownWeights,
     #[error("cannot map the KV cache of rank {0}: {1}")]
     Map(usize, Box<dyn std::error::Error>),
+    #[error(transparent)]
+    Device(#[from] DeviceError),
     #[error("invalid description of the KV cache: {0}")]
     InvalidCache(&'static str),
     #[error(

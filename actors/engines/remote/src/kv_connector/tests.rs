@@ -52,7 +52,7 @@ fn description() -> Value {
         "num_blocks": NUM_BLOCKS,
         "weights": {"hub_commit": "org/name@abc"},
         "format": "float32",
-        "ranks": ["memfd", "memfd"],
+        "ranks": [{}, {}],
         "groups": [group(&Value::Null, &sharded(0))],
     })
 }
@@ -130,7 +130,7 @@ impl Fixture {
         cache["groups"] = groups;
         let cache = serde_json::from_value(cache).unwrap();
         let registration = registrar(None).register(cache, fds.collect());
-        let Ok(Registration::Accepted { copier, .. }) = registration else {
+        let Ok(Registration::Accepted(copier)) = registration else {
             panic!("registration failed");
         };
 
@@ -140,13 +140,8 @@ impl Fixture {
         let cache = HostCache::new(copier.host.clone(), copier.groups.clone(), None).unwrap();
 
         Self {
-            manager: BlockManager::start(cache, &waker).unwrap(),
-            connection: Arc::new(Connection::new(
-                String::new(),
-                0,
-                copier,
-                node_socket.into(),
-            )),
+            manager: BlockManager::start(cache, 2, &waker).unwrap(),
+            connection: Arc::new(Connection::new(String::new(), *copier, node_socket.into())),
             engine_socket,
             ranks,
             wakeups,
@@ -156,12 +151,11 @@ impl Fixture {
     /// Adds a sequence and returns how many of its tokens can be loaded.
     fn add_sequence(&mut self, id: u64, prompt: &[u32]) -> usize {
         self.manager
-            .add_sequence(&crate::tests::request(id, prompt))
+            .add_sequence(&crate::tests::request(id, prompt), None)
     }
 
     fn job(&self, kind: JobKind, sequence: u64, num_tokens: usize, blocks: &[Value]) -> Job {
-        let request =
-            json!({"job": 0, "sequence": sequence, "num_tokens": num_tokens, "blocks": blocks});
+        let request = json!({"job": 0, "step": 0, "sequence": sequence, "num_tokens": num_tokens, "blocks": blocks});
         let request = serde_json::from_value(request).unwrap();
         Job::new(kind, request, &self.connection).unwrap()
     }
@@ -435,7 +429,7 @@ fn inconsistent_description_is_rejected() {
             "block size",
         ),
         ("num_blocks", json!(NUM_BLOCKS + 1), "exceed"),
-        ("ranks", json!(["memfd"]), "exceed"),
+        ("ranks", json!([{}]), "exceed"),
         ("groups", json!([group(&Value::Null, &[])]), "0 bytes"),
         (
             "groups",

@@ -19,6 +19,7 @@ use starling_protocol::constraints::Labels;
 use starling_protocol::decision::{
     CandidateScore, DecisionRecord, MAX_RECORDED_CANDIDATES, OffloadEstimate, RequestOutcome,
 };
+use starling_protocol::disagg::DirectRate;
 
 use super::decision::RoutingDecision;
 use crate::disagg;
@@ -175,6 +176,11 @@ impl ModelRouter {
         if let Some(slot) = self.workers.slot(worker) {
             self.workers.set_labels(slot, labels);
         }
+    }
+
+    /// Replaces the direct paths that lead to a worker.
+    pub fn set_direct_rates(&mut self, worker: &WorkerId, rates: &[DirectRate]) {
+        self.workers.set_direct_rates(worker, rates);
     }
 
     /// Sets a worker's health. Unknown workers are ignored.

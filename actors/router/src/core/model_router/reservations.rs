@@ -368,6 +368,7 @@ impl ModelRouter {
                 disk: source.reads.disk,
                 // The cast saturates and maps NaN to 0.
                 read_ms: (source.reads.wait_ms + source.reads.duration_ms).ceil() as u32,
+                path: source.path,
             })
         });
 

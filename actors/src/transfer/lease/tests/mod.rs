@@ -68,7 +68,7 @@ fn granted_blocks(indices: std::ops::Range<u32>) -> Vec<GrantedBlock> {
         .map(|index| GrantedBlock {
             index,
             block_id: BlockId(100 + index),
-            checksum: 0,
+            checksum: None,
         })
         .collect()
 }

@@ -17,7 +17,7 @@ const LANES = { prefill: "Prefill workers", decode: "Decode workers", aggregated
 function sumTransfers(requests) {
   const recent = requests.filter((request) => request.kv_transfer && request.ago_ms < TRANSFER_WINDOW_SECS * 1000);
   const transfers = recent.map((request) => request.kv_transfer);
-  const groups = Map.groupBy(transfers, ({ from, to, remote_prefill }) => `${from} ${to} ${remote_prefill}`);
+  const groups = Map.groupBy(transfers, ({ from, to, remote_prefill, path }) => `${from} ${to} ${remote_prefill} ${path}`);
   return [...groups.values()]
     .map((group) => ({ ...group[0], blocks: group.reduce((sum, { blocks }) => sum + blocks, 0) }))
     .sort((a, b) => b.blocks - a.blocks);
@@ -30,6 +30,7 @@ const transferLabel = (transfer) =>
 
 const TRANSFER_COLUMNS = [
   { title: "Workers", cell: ({ from, to }) => [from, h("small", {}, `to ${to}`)] },
+  { title: "Path", cell: ({ path }) => path ?? "staged" },
   { title: "Blocks", class: "number", cell: (transfer) => [formatInteger(transfer.blocks), transferLabel(transfer)] },
 ];
 

@@ -1,0 +1,214 @@
+//! Tests the direct paths between devices without an engine, for `starling check-gpus`.
+//!
+//! It runs the actors, messages and copies of a real transfer on the test pattern.
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use serde::Serialize;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::supervision::TaskOwner;
+use starling_cluster::transport::stream::{IncomingStream, RpcError, StreamHandler};
+use starling_ids::{Incarnation, NodeId};
+use starling_kv_direct::{DirectError, RankPair};
+use starling_kv_transport::{
+    CacheLayout, Device, DeviceError, EngineCache, Rank, TransportPreference,
+};
+use starling_protocol::disagg::DirectPath;
+use starling_protocol::endpoints;
+
+use super::device_actor::{DeviceActors, DeviceAssignment};
+use super::path::{Connection, SenderAddress};
+use super::sender::DirectSender;
+use super::wire::DirectRequest;
+
+/// One layer of one block of a 70B model at TP 4, in vLLM's default layout.
+const PAGE_BYTES: u32 = 16 << 10;
+/// The smallest allocation that has an IPC handle of its own.
+const CACHE_BYTES: u64 = 2 << 20;
+
+/// The result for one pair of devices.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct PairReport {
+    /// The peer's device.
+    pub source: String,
+    /// The local device.
+    pub target: String,
+    /// The first path over which the pattern arrived intact. Without one, blocks would be staged.
+    pub path: Option<DirectPath>,
+    /// From pages to pages.
+    pub bytes_per_second: Option<f64>,
+    /// The paths that were tried before, or were ruled out.
+    pub failures: Vec<PathFailure>,
+}
+
+/// Why a path was not chosen.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct PathFailure {
+    /// The path.
+    pub path: DirectPath,
+    /// Whether it delivered wrong bytes.
+    pub is_corrupt: bool,
+    /// The cause and its remedy.
+    pub reason: String,
+}
+
+/// The check could not run at all.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot test transfers from {node}: {reason}")]
+pub struct CheckError {
+    node: NodeId,
+    reason: String,
+}
+
+/// Transfer actors on some devices, which answer other checkers until this is dropped.
+pub struct PathChecker {
+    mesh: Mesh,
+    actors: Arc<DeviceActors>,
+    assignment: DeviceAssignment,
+    _tasks: TaskOwner,
+}
+
+impl std::fmt::Debug for PathChecker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "PathChecker({})", self.mesh.node())
+    }
+}
+
+impl PathChecker {
+    /// Starts an actor on each of `devices`, which must not be empty.
+    pub fn start(
+        mesh: &Mesh,
+        devices: Vec<Arc<dyn Device>>,
+        transports: &TransportPreference,
+    ) -> Result<Self, DeviceError> {
+        let rank = |device: Arc<dyn Device>| {
+            Ok(Rank {
+                memory: device.allocate(CACHE_BYTES)?,
+                device,
+                step_events: Vec::new(),
+            })
+        };
+        let cache = EngineCache {
+            layout: CacheLayout {
+                num_blocks: 0,
+                groups: Vec::new(),
+            },
+            layout_digest: 0,
+            ranks: devices
+                .into_iter()
+                .map(rank)
+                .collect::<Result<_, DeviceError>>()?,
+        };
+
+        let tasks = TaskOwner::isolated(1);
+        let actors = DeviceActors::new(mesh.supervisor(), "transfer-".to_owned(), transports);
+        let assignment = actors.assign(Arc::new(cache), &tasks.spawner());
+
+        let handler = CheckHandler(Arc::new(DirectSender::new(assignment.devices.clone())));
+        mesh.endpoints()
+            .serve(endpoints::direct_kv_check(), Arc::new(handler));
+        Ok(Self {
+            mesh: mesh.clone(),
+            actors,
+            assignment,
+            _tasks: tasks,
+        })
+    }
+
+    /// Reads from each device of another process's checker into each local one.
+    pub async fn check(
+        &self,
+        node: &NodeId,
+        incarnation: Incarnation,
+        mut on_report: impl FnMut(PairReport),
+    ) -> Result<(), CheckError> {
+        let sender = SenderAddress {
+            mesh: self.mesh.clone(),
+            node: node.clone(),
+            incarnation,
+            endpoint: endpoints::direct_kv_check(),
+        };
+        let connect =
+            async { Connection::open(sender, self.assignment.devices.running().await?).await };
+        let (connection, _closed) = connect.await.map_err(|error| CheckError {
+            node: node.clone(),
+            reason: error.to_string(),
+        })?;
+
+        for source in 0..connection.offer.ranks.len() {
+            for target in 0..connection.devices.handles.len() {
+                on_report(
+                    self.check_pair(&connection, RankPair { source, target })
+                        .await,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_pair(&self, connection: &Connection, pair: RankPair) -> PairReport {
+        let mut report = PairReport {
+            source: connection.offer.ranks[pair.source].device.clone(),
+            target: connection.devices.handles[pair.target].offer.device.clone(),
+            path: None,
+            bytes_per_second: None,
+            failures: Vec::new(),
+        };
+
+        let mut candidates = connection.candidates(&self.actors.allowed_paths);
+        if candidates.is_empty() {
+            // Its error tells how to allow it.
+            candidates.push(DirectPath::Ucx);
+        }
+
+        for path in candidates {
+            let measure = async {
+                connection
+                    .open_path(path, vec![pair], PAGE_BYTES)
+                    .await?
+                    .measure()
+                    .await
+            };
+            match measure.await {
+                Ok(bytes_per_second) => {
+                    report.path = Some(path);
+                    report.bytes_per_second = Some(bytes_per_second);
+                    break;
+                }
+                Err(error) => report.failures.push(PathFailure {
+                    path,
+                    is_corrupt: error == DirectError::Corrupt.into(),
+                    reason: error.to_string(),
+                }),
+            }
+        }
+        report
+    }
+}
+
+impl Drop for PathChecker {
+    fn drop(&mut self) {
+        self.mesh.endpoints().remove(&endpoints::direct_kv_check());
+    }
+}
+
+struct CheckHandler(Arc<DirectSender>);
+
+impl StreamHandler for CheckHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
+        let sender = self.0.clone();
+        async move {
+            let acceptor = incoming.acceptor;
+            match starling_codec::decode(&incoming.body) {
+                Ok(DirectRequest::Connect { layout_digest }) => {
+                    sender.serve_connection(layout_digest, acceptor).await
+                }
+                Ok(DirectRequest::Probe(request)) => sender.serve_probe(request, acceptor).await,
+                _ => acceptor.reject(RpcError::invalid("this endpoint serves only test patterns")),
+            }
+        }
+        .boxed()
+    }
+}

@@ -1,0 +1,237 @@
+//! The device transfer actor: owns the thread, buffer and UCX worker of one rank's GPU.
+//!
+//! Transfers submit their copies to the thread directly; the mailbox carries only lifecycle events.
+//! The actor outlives its engine, and starts a new thread for each connection to it. A restart ends
+//! the paths through this GPU, which are then tested and opened again.
+
+use std::sync::Arc;
+
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_cluster::supervision::{
+    Handle, Restart, SupervisorError, SupervisorHandle, TaskOwner, TaskSpawner, child,
+};
+use starling_kv_direct::DeviceThread;
+use starling_kv_transport::{EngineCache, TransportKind, TransportPreference, UcxConfig};
+use starling_protocol::disagg::DirectPath;
+use tokio::sync::{oneshot, watch};
+
+use super::devices::{DeviceHandle, DeviceStatus, EngineDevices};
+
+/// The device actors of one worker, which are added as its engines need them.
+pub(crate) struct DeviceActors {
+    supervisor: SupervisorHandle,
+    /// Followed by the rank in an actor's name.
+    name_prefix: String,
+    /// In order of preference.
+    pub(super) allowed_paths: Vec<DirectPath>,
+    ucx: Option<UcxConfig>,
+    current: watch::Sender<Option<Arc<EngineDevices>>>,
+}
+
+impl DeviceActors {
+    pub(crate) fn new(
+        supervisor: &SupervisorHandle,
+        name_prefix: String,
+        transports: &TransportPreference,
+    ) -> Arc<Self> {
+        // UCX is useful on one machine too, between nodes that cannot see each other's GPUs.
+        let has_ucx = transports.kinds(false).contains(&TransportKind::Ucx);
+        let allowed_paths = [
+            transports.forced.is_none().then_some(DirectPath::Ipc),
+            has_ucx.then_some(DirectPath::Ucx),
+        ];
+
+        Arc::new(Self {
+            supervisor: supervisor.clone(),
+            name_prefix,
+            allowed_paths: allowed_paths.into_iter().flatten().collect(),
+            ucx: has_ucx.then(|| transports.ucx.clone()),
+            current: watch::Sender::new(None),
+        })
+    }
+
+    /// Has the actors serve `cache` until the result is dropped.
+    pub(super) fn assign(
+        self: &Arc<Self>,
+        cache: Arc<EngineCache>,
+        tasks: &TaskSpawner,
+    ) -> DeviceAssignment {
+        // In a task, because the supervisor may be waiting for the calling actor.
+        tasks.spawn(self.clone().add_actors(cache.ranks.len()));
+
+        let devices = Arc::new(EngineDevices::new(cache));
+        self.current.send_replace(Some(devices.clone()));
+        DeviceAssignment {
+            actors: self.clone(),
+            devices,
+        }
+    }
+
+    async fn add_actors(self: Arc<Self>, num_ranks: usize) {
+        for rank in 0..num_ranks {
+            let args = DeviceArgs {
+                rank,
+                ucx: self.ucx.clone(),
+                current: self.current.subscribe(),
+            };
+            let name = format!("{}{rank}", self.name_prefix);
+            let factory = move || (DeviceActor, args.clone());
+            let spec = child(
+                name,
+                "device-transfer",
+                Restart::Permanent,
+                &Handle::new(),
+                factory,
+            );
+
+            match self.supervisor.add(spec).await {
+                Ok(()) | Err(SupervisorError::Duplicate(_)) => {}
+                Err(error) => tracing::warn!(%error, "failed to start a device transfer actor"),
+            }
+        }
+    }
+}
+
+/// Stops the device threads on drop.
+pub(super) struct DeviceAssignment {
+    actors: Arc<DeviceActors>,
+    pub(super) devices: Arc<EngineDevices>,
+}
+
+impl Drop for DeviceAssignment {
+    fn drop(&mut self) {
+        self.actors.current.send_if_modified(|current| {
+            current
+                .take_if(|current| Arc::ptr_eq(current, &self.devices))
+                .is_some()
+        });
+    }
+}
+
+struct DeviceActor;
+
+#[derive(Clone)]
+struct DeviceArgs {
+    rank: usize,
+    ucx: Option<UcxConfig>,
+    current: watch::Receiver<Option<Arc<EngineDevices>>>,
+}
+
+enum DeviceMsg {
+    /// An engine has connected or disconnected.
+    EngineChanged,
+    ThreadExited(Arc<DeviceHandle>),
+}
+
+impl ractor::Message for DeviceMsg {}
+
+struct DeviceState {
+    args: DeviceArgs,
+    thread: Option<RunningThread>,
+    tasks: TaskOwner,
+}
+
+/// Stops the thread on drop.
+struct RunningThread {
+    handle: Arc<DeviceHandle>,
+    status: watch::Sender<DeviceStatus>,
+}
+
+impl Drop for RunningThread {
+    fn drop(&mut self) {
+        self.status.send_replace(DeviceStatus::Starting);
+        self.handle.thread.stop();
+    }
+}
+
+impl DeviceState {
+    /// Starts the thread for the current engine, if that has this actor's rank.
+    async fn start_thread(&self) -> Result<Option<RunningThread>, ActorProcessingErr> {
+        let DeviceArgs { rank, ucx, current } = self.args.clone();
+        let devices = current.borrow().clone();
+        let Some(devices) = devices.filter(|devices| rank < devices.statuses.len()) else {
+            return Ok(None);
+        };
+        let status = devices.statuses[rank].clone();
+
+        let (started, offer) = oneshot::channel();
+        let (exit_guard, alive) = watch::channel(());
+        let thread = DeviceThread::spawn(devices.cache.clone(), rank, ucx, move |offer| {
+            started.send(offer).ok();
+            exit_guard
+        })?;
+
+        match offer.await? {
+            Ok(offer) => {
+                let handle = Arc::new(DeviceHandle::new(thread, offer, alive));
+                status.send_replace(DeviceStatus::Running(handle.clone()));
+                Ok(Some(RunningThread { handle, status }))
+            }
+            // A restart would not free the GPU memory that is lacking.
+            Err(error) => {
+                let device = devices.cache.ranks[rank].device.name();
+                tracing::warn!(device, %error, "direct KV transfers are off until the engine restarts; staging blocks in host memory");
+                status.send_replace(DeviceStatus::Failed);
+                Ok(None)
+            }
+        }
+    }
+}
+
+impl Actor for DeviceActor {
+    type Msg = DeviceMsg;
+    type State = DeviceState;
+    type Arguments = DeviceArgs;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<DeviceMsg>,
+        args: DeviceArgs,
+    ) -> Result<DeviceState, ActorProcessingErr> {
+        // One task watches the engine, and one each thread until it has exited.
+        let tasks = TaskOwner::new(64, &myself);
+
+        let mut current = args.current.clone();
+        current.mark_changed();
+        tasks.spawner().spawn(async move {
+            while current.changed().await.is_ok() {
+                myself.send_message(DeviceMsg::EngineChanged).ok();
+            }
+        });
+
+        Ok(DeviceState {
+            args,
+            thread: None,
+            tasks,
+        })
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<DeviceMsg>,
+        message: DeviceMsg,
+        state: &mut DeviceState,
+    ) -> Result<(), ActorProcessingErr> {
+        match message {
+            DeviceMsg::EngineChanged => {
+                state.thread = None;
+                state.thread = state.start_thread().await?;
+
+                if let Some(thread) = &state.thread {
+                    let handle = thread.handle.clone();
+                    state.tasks.spawner().spawn(async move {
+                        handle.stopped().await;
+                        myself.send_message(DeviceMsg::ThreadExited(handle)).ok();
+                    });
+                }
+                Ok(())
+            }
+            DeviceMsg::ThreadExited(handle) => match &state.thread {
+                Some(thread) if Arc::ptr_eq(&thread.handle, &handle) => {
+                    Err("the device thread panicked".into())
+                }
+                _ => Ok(()),
+            },
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! A prefill that runs on the local engine on behalf of a decode worker.
+
+use std::sync::Arc;
+
+use starling_cluster::transport::stream::Context;
+use starling_engine::DisaggPhase;
+use starling_ids::WorkerId;
+use starling_kv::hash::HashSeed;
+use starling_protocol::generate::{GenerateFrame, GenerateSpec};
+use starling_telemetry::request_span;
+use tokio::sync::mpsc;
+use tracing::Span;
+
+use super::lease::LeaseOutcome;
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::handle::{CancelGuard, EngineHandle};
+use crate::engine_handle::request::{
+    AdmissionReceiver, ChoiceInput, EngineRequest, EngineRequestId, RequestOutput,
+};
+
+/// Dropping it cancels the prefill.
+pub(crate) struct Prefill {
+    outbox: mpsc::Receiver<RequestOutput>,
+    admission: Option<AdmissionReceiver>,
+    cancel: CancelGuard,
+    /// The `prefill` span, which ends at the first token.
+    span: Span,
+}
+
+impl Prefill {
+    /// Submits the prompt of `spec`. Returns `None` if the engine's command queue is full or closed.
+    pub(crate) fn submit(
+        engine: &Arc<EngineHandle>,
+        worker: &WorkerId,
+        spec: &GenerateSpec,
+        seed: HashSeed,
+        mut context: Context,
+        phase: DisaggPhase,
+    ) -> Option<Self> {
+        let span = request_span!(
+            context.trace_parent.as_deref(),
+            "prefill",
+            otel.kind = "server",
+            starling.worker = %worker,
+        );
+        starling_telemetry::inject_trace_parent(&span, &mut context.trace_parent);
+
+        let key = engine.allocate_request_id();
+        let (sender, outbox) = mpsc::channel(4);
+        let choice = ChoiceInput {
+            choice: 0,
+            tokens: spec.prompt.as_slice().into(),
+            num_output_tokens: 0,
+        };
+        let (mut request, admission) =
+            EngineRequest::new(key, seed, vec![choice], spec.clone(), &context, sender);
+        request.phases = vec![phase];
+        request.pass_through = None;
+
+        let cancel = CancelGuard::new(engine, key);
+        engine
+            .commands
+            .try_send(EngineCommand::Submit(Box::new(request)))
+            .ok()?;
+        Some(Self {
+            outbox,
+            admission: Some(admission),
+            cancel,
+            span,
+        })
+    }
+
+    pub(super) fn key(&self) -> EngineRequestId {
+        self.cancel.key
+    }
+
+    /// Returns the next output frame, or `None` at the end of the prefill. Cancel safe.
+    pub(super) async fn next_frame(&mut self) -> Result<Option<GenerateFrame>, LeaseOutcome> {
+        if let Some(admission) = &mut self.admission {
+            let is_admitted = admission.await.is_ok_and(|admission| admission.is_ok());
+            self.admission = None;
+            if !is_admitted {
+                return Err(LeaseOutcome::Failed);
+            }
+        }
+
+        match self.outbox.recv().await {
+            Some(RequestOutput::Frame(frame)) => {
+                self.span = Span::none();
+                Ok(Some(frame))
+            }
+            Some(RequestOutput::End | RequestOutput::MigratedOut) => {
+                self.cancel.finished = true;
+                Ok(None)
+            }
+            Some(RequestOutput::Fail(_) | RequestOutput::MigratedIn(_)) | None => {
+                Err(LeaseOutcome::Failed)
+            }
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! A [`Device`] is a GPU or the CPU, with the memory that it can address and its copy engines.
+//!
+//! [`HostDevice`] implements it with memfds and `memcpy`, so CPU engines run the same transfer code
+//! as GPU engines. `starling-cuda` has the implementation for NVIDIA GPUs.
+
+mod copy_list;
+mod host;
+
+use std::any::Any;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+pub use copy_list::{CopyList, Extent, RawCopy, Stream};
+pub use host::HostDevice;
+use serde::{Deserialize, Serialize};
+
+use crate::error::TransferError;
+use crate::region::Region;
+
+/// Keeps a resource alive until it is dropped.
+pub type Resource = Arc<dyn Any + Send + Sync>;
+
+/// A processor with its own view of memory.
+pub trait Device: fmt::Debug + Send + Sync {
+    /// Returns a name for logs, such as `GPU 3`.
+    fn name(&self) -> &str;
+
+    /// Returns a GPU's PCI address, such as `0000:1b:00.0`, or `None` for the CPU.
+    fn pci_address(&self) -> Option<&str>;
+
+    /// Makes this the device that libraries such as UCX use on the calling thread.
+    fn bind_to_thread(&self) -> Result<(), DeviceError>;
+
+    /// Allocates `len` bytes that other processes on this machine can import.
+    fn allocate(&self, len: u64) -> Result<Memory, DeviceError>;
+
+    /// Maps memory of another process on this machine. It may belong to another GPU.
+    fn import(&self, handle: &MemoryHandle, access: Access) -> Result<Memory, DeviceError>;
+
+    /// Page-locks a range of `region`, which makes copies faster. No copy may cross its ends.
+    fn pin(&self, region: &Region, range: Range<u64>) -> Result<Resource, DeviceError>;
+
+    /// Creates a queue of copies that runs independently of other queues.
+    fn create_stream(&self) -> Result<Stream, DeviceError>;
+
+    /// Waits for all copies of this process on the device, including those of libraries.
+    fn synchronize(&self) -> Result<(), DeviceError>;
+}
+
+/// The driver's side of a [`Stream`].
+pub trait CopyQueue: Send {
+    /// Starts `copies`, which run in any order.
+    ///
+    /// # Safety
+    /// The device must be able to access all ranges until [`CopyQueue::synchronize`] has returned,
+    /// even if this call fails.
+    unsafe fn enqueue(&mut self, copies: &[RawCopy]) -> Result<(), DeviceError>;
+
+    /// Waits until no copy is running. Copies cannot be canceled, so there is no deadline.
+    fn synchronize(&mut self) -> Result<(), DeviceError>;
+}
+
+/// A point in another process's GPU work.
+pub trait DeviceEvent: fmt::Debug + Send + Sync {
+    /// Returns whether the work before the event's latest recording has finished.
+    fn is_complete(&self) -> Result<bool, DeviceError>;
+}
+
+/// Whether imported memory may be written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// Only as the source of copies.
+    ReadOnly,
+    /// As the source or destination of copies.
+    ReadWrite,
+}
+
+/// Identifies memory to other processes on its machine. It grants access, so it must be sent only
+/// over encrypted, authenticated connections.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MemoryHandle {
+    /// A memfd, opened through `/proc`.
+    Memfd {
+        /// The process that has it open.
+        pid: u32,
+        /// Its descriptor in that process.
+        fd: i32,
+        /// Tells it from a later file with the same descriptor.
+        inode: u64,
+    },
+    /// GPU memory.
+    Cuda(CudaAllocation),
+}
+
+/// A range of GPU memory exported through CUDA IPC. PyTorch places several tensors in one
+/// `cudaMalloc` allocation, so ranges may share a handle.
+#[derive(derive_more::Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CudaAllocation {
+    /// The GPU's UUID, as 32 lowercase hex digits.
+    pub device_uuid: String,
+    /// The `CUipcMemHandle` in hex. It grants access to the memory, so `Debug` omits it.
+    #[debug(skip)]
+    pub ipc_handle: String,
+    /// Start of the range within the `cudaMalloc` allocation, in bytes.
+    pub offset: u64,
+    /// Size of the range in bytes.
+    pub size: u64,
+}
+
+/// Memory that one [`Device`] can address. It is accessed only through a [`Stream`].
+#[derive(derive_more::Debug, Clone)]
+#[debug("Memory({len} bytes)")]
+pub struct Memory {
+    address: u64,
+    len: u64,
+    access: Access,
+    handle: MemoryHandle,
+    _mapping: Resource,
+}
+
+impl Memory {
+    /// # Safety
+    /// While `mapping` lives, the device must have `access` to the `len` bytes at `address`, and no
+    /// Rust reference may point to them.
+    pub unsafe fn new(
+        address: u64,
+        len: u64,
+        access: Access,
+        handle: MemoryHandle,
+        mapping: Resource,
+    ) -> Self {
+        Self {
+            address,
+            len,
+            access,
+            handle,
+            _mapping: mapping,
+        }
+    }
+
+    /// Returns the start address. The CPU cannot dereference that of GPU memory.
+    pub fn address(&self) -> u64 {
+        self.address
+    }
+
+    /// Returns the size in bytes.
+    pub fn size(&self) -> u64 {
+        self.len
+    }
+
+    /// Returns the handle by which another device or process imports this memory.
+    pub fn handle(&self) -> &MemoryHandle {
+        &self.handle
+    }
+
+    /// Returns whether this is GPU memory.
+    pub fn is_on_gpu(&self) -> bool {
+        matches!(self.handle, MemoryHandle::Cuda(_))
+    }
+
+    /// Returns the address of `extent`, if it is in bounds and allows `access`.
+    pub fn locate(&self, extent: Extent, access: Access) -> Result<u64, DeviceError> {
+        let end = extent.offset.checked_add(extent.len.into());
+        let is_allowed = access == Access::ReadOnly || self.access == Access::ReadWrite;
+        if !is_allowed || end.is_none_or(|end| end > self.len) {
+            return Err(DeviceError::OutOfBounds);
+        }
+        Ok(self.address + extent.offset)
+    }
+}
+
+/// The reason a device operation failed.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+pub enum DeviceError {
+    /// A call to the GPU driver failed.
+    #[error("failed to {operation}: {code}; see docs/gpu.md#troubleshooting")]
+    Driver {
+        /// What the call was to do.
+        operation: &'static str,
+        /// The driver's error name, such as `CUDA_ERROR_OUT_OF_MEMORY`.
+        code: String,
+    },
+    /// A [`MemoryHandle`] is malformed, or stands for memory that is gone or of another kind.
+    #[error("invalid memory handle: {0}")]
+    InvalidHandle(&'static str),
+    /// A copy names a block or bytes that do not exist or must not be written.
+    #[error("a copy is out of bounds")]
+    OutOfBounds,
+    /// The GPU event of the step that wrote the blocks did not complete.
+    #[error("timed out waiting for the engine's GPU to finish a step")]
+    StepTimeout,
+    /// Host memory could not be mapped or locked.
+    #[error(transparent)]
+    Host(#[from] TransferError),
+}

@@ -1,0 +1,133 @@
+//! The paged KV cache of an engine that runs in other processes on this machine.
+//!
+//! "KV blocks" in `ARCHITECTURE.md` defines groups and segments.
+
+mod host_copier;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+pub use host_copier::{CopyDirection, HostCopier};
+use serde::{Deserialize, Serialize};
+
+use crate::device::{Device, DeviceError, DeviceEvent, Memory};
+
+/// The scheduler has seen the output of a step before a copy waits for it, so little of it is left.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+const MIN_STEP_POLL_INTERVAL: Duration = Duration::from_micros(50);
+const MAX_STEP_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// An engine's KV cache, mapped into this process.
+///
+/// The driver cannot free an engine's GPU memory while it is mapped, so drop this when the engine
+/// exits.
+#[derive(Debug)]
+pub struct EngineCache {
+    /// Where the bytes of each block are.
+    pub layout: CacheLayout,
+    /// Caches exchange blocks only if these are equal.
+    pub layout_digest: u64,
+    /// One per tensor-parallel and pipeline-parallel rank.
+    pub ranks: Vec<Rank>,
+}
+
+/// The part of an [`EngineCache`] that is on one device.
+#[derive(Debug)]
+pub struct Rank {
+    /// The GPU, or the CPU.
+    pub device: Arc<dyn Device>,
+    /// The rank's pages.
+    pub memory: Memory,
+    /// The engine records event `n % len` after step `n`. Empty if its steps are synchronous.
+    pub step_events: Vec<Box<dyn DeviceEvent>>,
+}
+
+impl Rank {
+    /// Blocks until the device has finished the engine's `step`.
+    ///
+    /// Polls, because a stream that waits for the event of a dead process could wait forever.
+    pub fn wait_for_step(&self, step: u64) -> Result<(), DeviceError> {
+        let Some(index) = step.checked_rem(self.step_events.len() as u64) else {
+            return Ok(());
+        };
+
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        let mut interval = MIN_STEP_POLL_INTERVAL;
+        while !self.step_events[index as usize].is_complete()? {
+            if Instant::now() >= deadline {
+                return Err(DeviceError::StepTimeout);
+            }
+            #[allow(clippy::disallowed_methods, reason = "this is not a runtime thread")]
+            std::thread::sleep(interval);
+            interval = MAX_STEP_POLL_INTERVAL.min(2 * interval);
+        }
+        Ok(())
+    }
+}
+
+/// Locates the bytes of an engine's blocks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CacheLayout {
+    /// Size of the engine's block pool, which all groups share.
+    pub num_blocks: u32,
+    /// A block of a group is the concatenation of its segments. Group 0 is full attention.
+    pub groups: Vec<Vec<Segment>>,
+}
+
+/// `size` bytes at `offset + id * stride`, where `id` is entry `table` of [`EngineBlock::ids`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Segment {
+    /// The ranks that have these bytes, all at the same offset.
+    pub ranks: Vec<usize>,
+    /// Selects one of the group's block tables.
+    pub table: usize,
+    /// Position in block 0, in bytes.
+    pub offset: u64,
+    /// Distance between blocks in bytes.
+    pub stride: u64,
+    /// Length in bytes.
+    pub size: u32,
+}
+
+/// Identifies a block of a given sequence, in any engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct BlockPosition {
+    /// Index into [`CacheLayout::groups`].
+    pub group: usize,
+    /// The number of the sequence's tokens up to the end of the block's data.
+    pub end: usize,
+}
+
+/// Where an engine keeps one block of a sequence.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EngineBlock {
+    /// Which block it is.
+    pub position: BlockPosition,
+    /// One block number for each of the engine's block tables that the group combines.
+    pub ids: Vec<u32>,
+}
+
+/// Blocks that an engine does not reuse until this is dropped.
+pub trait HeldBlocks: fmt::Debug + Send + Sync {
+    /// Returns the cache that has the blocks.
+    fn cache(&self) -> &Arc<EngineCache>;
+
+    /// Lists the blocks.
+    fn blocks(&self) -> Vec<EngineBlock>;
+
+    /// Returns the engine step that must finish before the blocks are accessed; see
+    /// [`Rank::wait_for_step`].
+    fn step(&self) -> u64;
+
+    /// Tells the engine that the node is alive and still needs the blocks. The engine gives up on
+    /// a node that is silent for a few seconds.
+    fn keep_alive(&self);
+
+    /// Returns false once the engine has given up. It then reuses blocks that were to be read, so a
+    /// copy is valid only if this is true afterwards.
+    fn is_held(&self) -> bool;
+
+    /// Records that all blocks have been written and verified. Otherwise the engine discards them.
+    fn mark_loaded(&self);
+}

@@ -1,0 +1,15 @@
+#!/bin/sh
+# Usage: test_rdma.sh [PYTEST ARGUMENTS...]
+# Runs the tests of tests/gpu that boot a guest with soft-RoCE; see rdma_guest.sh.
+set -eu
+cd "$(dirname "$0")/.."
+
+scripts/need.sh cc ip qemu
+scripts/install_gpu_tools.sh ucx guest
+if [ -z "${STARLING_TEST_BINARY:-}" ]; then
+    scripts/need.sh cargo
+    cargo build --locked --bin starling
+    export STARLING_TEST_BINARY="${CARGO_TARGET_DIR:-target}/debug/starling"
+fi
+python=$(scripts/venv.sh)
+exec "$python" -m pytest tests/gpu -m rdma "$@"

@@ -1,0 +1,162 @@
+//! `starling check-gpus`: tests the paths that KV blocks take from GPU to GPU.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+use indicatif::{ProgressBar, ProgressStyle};
+use itertools::Itertools;
+use starling_kv_transport::{TransportKind, TransportPreference, UcxConfig};
+
+use super::admin_args::print_json;
+use super::error::CliError;
+use super::table;
+use crate::config::env_var;
+use crate::gpu_check::{self, CheckOptions, CheckedPair, PARENT_ENV};
+use crate::node::shutdown_signals::ShutdownSignals;
+
+const EXAMPLES: &str = "\
+Examples:
+  starling check-gpus
+      check every pair of GPUs on this machine
+  starling check-gpus --nodes 2 --key-file KEY --allow-unencrypted-kv --bind 10.0.0.5:7450
+  starling check-gpus --nodes 2 --key-file KEY --allow-unencrypted-kv 10.0.0.5:7450
+      run on two machines to check RDMA between them as well
+
+The command needs no engine, model or running node, and about 1.2 GiB on each GPU.
+Each machine prints the reads into its own GPUs.
+
+Exit codes: 0 every pair has a correct direct path, 1 failure, 2 usage error.";
+
+/// Test the path, bandwidth and correctness of KV transfers between all pairs of GPUs.
+#[derive(Debug, Args)]
+#[command(after_long_help = EXAMPLES)]
+pub(super) struct CheckGpusArgs {
+    /// The --bind address of this command on another machine
+    #[arg(value_name = "SEED", requires = "nodes")]
+    seeds: Vec<String>,
+    /// Number of machines that run this command together [default: 1]
+    #[arg(long, value_name = "N", requires = "key_file", value_parser = clap::value_parser!(u8).range(1..))]
+    nodes: Option<u8>,
+    /// Address for the other machines' commands to join [default: a free port]
+    #[arg(long, value_name = "ADDR")]
+    bind: Option<SocketAddr>,
+    /// Key that all machines share, such as the cluster's
+    #[arg(long, value_name = "FILE", env = "STARLING_KEY_FILE")]
+    key_file: Option<PathBuf>,
+    /// Allow UCX, which has no encryption. It is the only direct path between machines
+    #[arg(long)]
+    allow_unencrypted_kv: bool,
+    /// Use UCX on one machine too, in place of CUDA IPC
+    #[arg(long, requires = "allow_unencrypted_kv")]
+    force_ucx: bool,
+    /// Path to libucp.so.0, as for `starling up`
+    #[arg(long, value_name = "FILE", env = "STARLING_UCX_LIB")]
+    ucx_lib: Option<PathBuf>,
+    /// Transports that UCX may use, as for `starling up`
+    #[arg(long, value_name = "LIST", env = "STARLING_UCX_TLS")]
+    ucx_tls: Option<String>,
+    /// Check host memory, as used by engines that run on the CPU
+    #[arg(long)]
+    cpu: bool,
+    /// Print JSON instead of a table
+    #[arg(long)]
+    json: bool,
+}
+
+impl CheckGpusArgs {
+    pub(super) async fn run(self) -> Result<(), CliError> {
+        let options = self.options();
+        if let Some(parent) = env_var(PARENT_ENV) {
+            let served = gpu_check::serve_parent(options, &parent).await;
+            return served.map_err(CliError::failed);
+        }
+        if options.num_machines > 1 && self.seeds.is_empty() && self.bind.is_none() {
+            return Err(CliError::usage(
+                "--nodes needs --bind on the first machine, and that address as a seed on the others",
+            ));
+        }
+
+        let mut signals = ShutdownSignals::listen().map_err(CliError::failed)?;
+        let style = ProgressStyle::with_template("{spinner} checked {pos} pairs");
+        let progress = ProgressBar::no_length().with_style(style.map_err(CliError::failed)?);
+        let mut pairs = Vec::new();
+        let checking = Box::pin(gpu_check::check(&options, |pair| {
+            progress.inc(1);
+            pairs.push(pair);
+        }));
+        let checked = tokio::select! {
+            checked = checking => checked.map_err(CliError::failed),
+            () = signals.recv() => Err(CliError::failed("interrupted by a signal")),
+        };
+        progress.finish_and_clear();
+
+        if self.json {
+            print_json(&pairs)?;
+        } else if !pairs.is_empty() {
+            print_pairs(&pairs);
+        }
+
+        checked?;
+        match pairs.iter().filter(|pair| verdict(pair) != "ok").count() {
+            0 => Ok(()),
+            count => Err(CliError::Failed(format!(
+                "{count} of {} pairs failed; see docs/gpu.md#troubleshooting",
+                pairs.len()
+            ))),
+        }
+    }
+
+    fn options(&self) -> CheckOptions {
+        CheckOptions {
+            seeds: self.seeds.clone(),
+            num_machines: self.nodes.map_or(1, usize::from),
+            bind: self.bind,
+            key_file: self.key_file.clone(),
+            uses_cpu: self.cpu,
+            transports: TransportPreference {
+                forced: self.force_ucx.then_some(TransportKind::Ucx),
+                allow_unencrypted: self.allow_unencrypted_kv,
+                port: 0,
+                ucx: UcxConfig {
+                    library: self.ucx_lib.clone(),
+                    transports: self.ucx_tls.clone(),
+                    ..UcxConfig::default()
+                },
+            },
+        }
+    }
+}
+
+fn verdict(pair: &CheckedPair) -> &'static str {
+    let report = &pair.report;
+    if report.failures.iter().any(|failure| failure.is_corrupt) {
+        "WRONG BYTES"
+    } else if report.path.is_none() {
+        "no direct path"
+    } else {
+        "ok"
+    }
+}
+
+fn print_pairs(pairs: &[CheckedPair]) {
+    let mut out = table::with_columns(&["from", "to", "path", "GB/s", "verdict"]);
+    for pair in pairs {
+        let report = &pair.report;
+        let gb_per_second = report.bytes_per_second.map(|rate| rate / 1e9);
+        out.add_row([
+            format!("{} {}", pair.source_node, report.source),
+            format!("{} {}", pair.target_node, report.target),
+            report.path.map_or("staged", |path| path.label()).to_owned(),
+            table::or_dash(gb_per_second.map(|rate| format!("{rate:.2}"))),
+            verdict(pair).to_owned(),
+        ]);
+    }
+    table::print(out);
+
+    let failures = pairs.iter().flat_map(|pair| &pair.report.failures);
+    let reasons = failures.map(|failure| format!("{} failed: {}", failure.path, failure.reason));
+    for (count, reason) in reasons.sorted().dedup_with_count() {
+        table::print_line(&format!("for {count} of the pairs, {reason}"));
+    }
+}
