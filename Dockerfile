@@ -11,15 +11,21 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
 FROM scratch AS dist
 COPY --from=build /src/dist /
 
+# conda-forge's is the only packaged UCX with both CUDA and verbs. It works only at this prefix.
+FROM mambaorg/micromamba:2 AS ucx
+USER root
+RUN micromamba create --yes --prefix /opt/starling/ucx --override-channels -c conda-forge ucx=1.22.0=h0b9aa6c_1 rdma-core=65.0
+
 FROM debian:bookworm-slim
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 10001 --user-group --no-create-home --home-dir /var/cache/starling starling \
     && install -d -o starling -g starling /var/lib/starling /var/cache/starling
-# The Helm chart copies both directories into engine containers.
+# The Helm chart copies these directories into engine containers.
 COPY --from=build /src/dist/starling /opt/starling/bin/
 COPY python/src/starling /opt/starling/python/starling
+COPY --from=ucx /opt/starling/ucx /opt/starling/ucx
 COPY LICENSE /opt/starling/
 ENV PATH=/opt/starling/bin:$PATH STARLING_DATA_DIR=/var/lib/starling
 USER 10001:10001

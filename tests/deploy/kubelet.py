@@ -212,6 +212,8 @@ class Pod(Client):
         if container["image"].startswith("starling:"):
             mounts["/opt/starling/bin/starling"] = starling_binary()
             mounts["/opt/starling/python"] = ROOT / "python/src"
+            # No test uses the image's UCX, so any directory stands in for it.
+            mounts["/opt/starling/ucx"] = ROOT / "kv/ucx-sys"
         writable = set()
         for mount in container["volumeMounts"]:
             mounts[mount["mountPath"]] = self.volume(mount["name"])

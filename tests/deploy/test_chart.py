@@ -69,6 +69,21 @@ def test_example_pods_are_admitted_and_have_one_disruption_budget(
     assert sorted(covered) == sorted(pod["metadata"]["name"] for pod in pods)
 
 
+def test_rdma_example_may_lock_memory_and_uses_the_images_ucx(namespace: Namespace) -> None:
+    run(TOOLS / "helm", "lint", "--strict", CHART, f"--values={CHART}/examples/rdma.yaml")
+    namespace.install(example="rdma")
+
+    templates = [item["spec"]["template"] for item in namespace.get("deployments")["items"]]
+    pools = [each["spec"] for each in templates if "initContainers" in each["spec"]]
+    assert len(pools) == 2
+    for pool in pools:
+        [container] = pool["containers"]
+        assert "/opt/starling/ucx" in pool["initContainers"][0]["command"]
+        assert any("/opt/starling/ucx/lib" in argument for argument in container["args"])
+        assert container["securityContext"]["capabilities"]["add"] == ["IPC_LOCK"]
+        assert container["resources"]["limits"]["rdma/ib"] == "1"
+
+
 def test_multi_node_example_gives_each_pod_its_group_and_rank(namespace: Namespace) -> None:
     run(TOOLS / "helm", "lint", "--strict", CHART, f"--values={CHART}/examples/multi-node.yaml")
     leader_worker_set.install_definition(namespace)

@@ -81,7 +81,7 @@ initContainers:
   - name: install
     image: {{ include "starling.image" .root | quote }}
     imagePullPolicy: {{ $chart.image.pullPolicy }}
-    command: [cp, -R, /opt/starling/bin, /opt/starling/python, /mnt/starling]
+    command: [cp, -R, /opt/starling/bin, /opt/starling/python, /opt/starling/ucx, /mnt/starling]
     securityContext: {{- toYaml $values.securityContext | nindent 6 }}
     resources:
       requests: {cpu: 100m, memory: 128Mi}
