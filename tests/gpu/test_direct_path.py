@@ -4,6 +4,7 @@ The oracle is the simulated engine, which compares every loaded byte with its tr
 """
 
 import contextlib
+import itertools
 import json
 import subprocess
 import time
@@ -111,15 +112,20 @@ def test_load_waits_for_the_last_chunk_of_an_aborted_request(
     deployment = GpuDeployment(cluster, emulator, specs)
     deployment.wait_for_paths()
     engine = deployment.decode[0].engine
+    seeds = itertools.count()
 
-    body = {"prompt": random_prompt(0, 1100), "max_tokens": 1}
-    with contextlib.closing(engine.send("/v1/completions", body)):
-        wait_until(lambda: engine.metric("vllm:num_requests_running"))
-    wait_until(lambda: engine.metric("vllm:kv_cache_usage_perc") == 0)
-    deployment.complete(random_prompt(1, 513))
+    def is_loaded_after_an_abort() -> bool:
+        body = {"prompt": random_prompt(next(seeds), 1100), "max_tokens": 1}
+        with contextlib.closing(engine.send("/v1/completions", body)):
+            wait_until(lambda: engine.metric("vllm:kv_cache_usage_perc") > 0)
+        wait_until(lambda: engine.metric("vllm:kv_cache_usage_perc") == 0)
+        deployment.complete(random_prompt(next(seeds), 513))
 
-    deployment.assert_no_wrong_bytes()
-    assert deployment.transferred_bytes("direct-ipc") > 0
+        deployment.assert_no_wrong_bytes()
+        return deployment.transferred_bytes("direct-ipc") > 0
+
+    # The router is free to keep a prompt local.
+    wait_until(is_loaded_after_an_abort, "a remote prefill")
 
 
 @pytest.mark.parametrize(("prefill_ranks", "decode_ranks"), [(4, 2), (1, 4), (2, 8)])
