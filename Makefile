@@ -43,7 +43,7 @@ test-gpu:       ## run the CUDA and KV connector tests on an NVIDIA GPU; see doc
 test-gpu-emulated: ## install pinned UCX and NIXL, and test the GPU path on the driver emulator; ARGS is passed to pytest
 	@scripts/test_gpu_emulated.sh $(ARGS)
 
-test-rdma:      ## run the transfer tests over soft-RoCE in a QEMU guest; ARGS is passed to pytest
+test-rdma:      ## run the transfer tests over soft-RoCE in a QEMU VM; ARGS is passed to pytest
 	@scripts/test_rdma.sh $(ARGS)
 
 test-upgrade:   ## upgrade and roll back a cluster under load; ARGS="OLD NEW" uses two existing binaries

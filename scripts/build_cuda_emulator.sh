@@ -8,7 +8,7 @@ out=$(cd "$1" && pwd)
 script=$(realpath "$0")
 cd "$(dirname "$script")/../kv/cuda/emulator"
 
-# The RDMA guest cannot write to the directory, so the lock is on the directory itself.
+# The RDMA VM cannot write to the directory, so the lock is on the directory itself.
 exec 9<"$out"
 flock 9
 digest=$(cat "$script" ./*.[ch] shims/*.c | sha256sum)

@@ -264,7 +264,7 @@ def pytest_sessions(missing):
             sessions["llama.cpp"] = ["tests/engines", "-m", "llama_cpp"]
         serverless = ["-m", "not vllm and not sglang and not llama_cpp"]
         sessions["KV connector"] = ["tests/engines", *serverless, "-k", "kv_connector"]
-        sessions["emulated GPUs"] = ["tests/gpu", "-m", "not (full_size or ucx or rdma or in_guest)"]
+        sessions["emulated GPUs"] = ["tests/gpu", "-m", "not (full_size or ucx or rdma or in_vm)"]
         sessions["engines"] = ["tests/engines", *serverless, "-k", "not kv_connector"]
 
     deselect = ["-k", "not real_model"] if "model" in missing else []

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Usage: test_gpu_emulated.sh [PYTEST ARGUMENTS...]
-# Installs pinned UCX and NIXL, and runs tests/gpu on the CUDA driver emulator, apart from the tests that need the RDMA guest.
+# Installs pinned UCX and NIXL, and runs tests/gpu on the CUDA driver emulator, apart from the tests that need the RDMA VM.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -12,4 +12,4 @@ if [ -z "${STARLING_TEST_BINARY:-}" ]; then
     export STARLING_TEST_BINARY="${CARGO_TARGET_DIR:-target}/debug/starling"
 fi
 python=$(scripts/venv.sh)
-exec "$python" -m pytest tests/gpu -m "not rdma and not in_guest" "$@"
+exec "$python" -m pytest tests/gpu -m "not rdma and not in_vm" "$@"

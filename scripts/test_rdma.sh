@@ -1,11 +1,11 @@
 #!/bin/sh
 # Usage: test_rdma.sh [PYTEST ARGUMENTS...]
-# Runs the tests of tests/gpu that boot a guest with soft-RoCE; see rdma_guest.sh.
+# Runs the tests of tests/gpu that boot a VM with soft-RoCE; see rdma_vm.sh.
 set -eu
 cd "$(dirname "$0")/.."
 
 scripts/need.sh cc ip qemu
-scripts/install_gpu_tools.sh ucx guest
+scripts/install_gpu_tools.sh ucx vm
 if [ -z "${STARLING_TEST_BINARY:-}" ]; then
     scripts/need.sh cargo
     cargo build --locked --bin starling

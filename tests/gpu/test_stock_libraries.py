@@ -19,7 +19,7 @@ UCX_SETTINGS = {"UCX_MEMTYPE_CACHE": "n", "UCX_PROTO_INFO": "y"}
 
 @pytest.fixture(scope="module")
 def ucx_read() -> Path:
-    # The guest cannot see the host's /tmp.
+    # The VM cannot see the host's /tmp.
     program = build() / "ucx_read"
     ucx = gpu_tool("ucx")
     flags = [f"-I{ucx}/include", f"-L{ucx}/lib", f"-Wl,-rpath,{ucx}/lib", f"-L{build()}"]
@@ -84,7 +84,7 @@ def test_ucx_reads_device_memory_over_verbs(ucx_read: Path) -> None:
     # UCX cannot stage the bytes, because the driver refuses its copies.
     faults = "cuMemcpyAsync,cuMemcpyDtoDAsync_v2"
     env = {"UCX_TLS": "rc_verbs,ud_verbs,cuda_copy", "CUDA_EMULATOR_FAULTS": faults}
-    output = run([ROOT / "scripts/rdma_guest.sh", ucx_read, SIZE], env)
+    output = run([ROOT / "scripts/rdma_vm.sh", ucx_read, SIZE], env)
 
     assert reader_pid(output)
     assert re.search(r"zero-copy.*\| rc_verbs/rxe0", read_protocol(output))

@@ -147,12 +147,12 @@ def test_check_gpus_covers_all_machines(cluster: Cluster, emulator: CudaEmulator
 
 @pytest.mark.rdma
 def test_transfers_over_soft_roce() -> None:
-    tests = [sys.executable, "-m", "pytest", __file__, "-m", "in_guest", "-s", "--assert=plain"]
+    tests = [sys.executable, "-m", "pytest", __file__, "-m", "in_vm", "-s", "--assert=plain"]
     env = {**os.environ, "STARLING_TEST_BINARY": str(starling_binary())}
-    assert subprocess.call([ROOT / "scripts/rdma_guest.sh", *tests], env=env) == 0
+    assert subprocess.call([ROOT / "scripts/rdma_vm.sh", *tests], env=env) == 0
 
 
-@pytest.mark.in_guest
+@pytest.mark.in_vm
 def test_refused_ipc_handle_falls_back_to_verbs(cluster: Cluster, emulator: CudaEmulator) -> None:
     node_flags = ["--allow-unencrypted-kv", "--ucx-tls", "rc_verbs,ud_verbs,cuda_copy"]
     specs = [

@@ -1,9 +1,9 @@
-# Runs in the guest, with the host's programs. Sets up soft-RoCE and peer memory, then runs the job's command.
+# Runs in the VM, with the host's programs. Sets up soft-RoCE and peer memory, then runs the job's command.
 set -eu
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin
 
-# Both ends of the link are in the guest, which has no network card.
-hostname rdma-guest
+# Both ends of the link are in the VM, which has no network card.
+hostname rdma-vm
 ip link set lo up
 ip link add veth0 type veth peer name veth1
 ip address add 192.0.2.1/24 dev veth0
