@@ -1,4 +1,4 @@
-//! Counts how requests with a remote KV source fared.
+//! Records the outcome of requests with a remote KV source.
 
 use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
