@@ -1,5 +1,5 @@
-//! Migrates running requests between nodes with the real model. The output must be identical, with
-//! no KV blocks recomputed.
+//! Moves KV blocks between nodes with the real model. The output must be identical, with no blocks
+//! recomputed.
 
 use futures::future::join_all;
 use serde_json::Value;
@@ -80,6 +80,53 @@ fn story_request(node: &Node, index: usize, salt: &str) -> Value {
     );
     body["cache_salt"] = salt.into();
     body
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn direct_prefill_of_shared_prefixes_matches_local_prefill() {
+    let cluster = Cluster::new().await;
+    let [frontend, one, two] = start_nodes(&cluster, &["--max-num-batched-tokens", "64"]).await;
+
+    // The prompts share their first blocks, and each ends at another place in its last one.
+    let generate = async |salt: u64| {
+        let texts = (0..3).map(async |index| {
+            let shared = "It was old, and it was known to all. ".repeat(2);
+            let own = format!(" {index} and").repeat(90 + 2 * index);
+            let mut body = fixed_length_request(&one.model, &format!("{shared}{own}"), 6);
+            body["cache_salt"] = salt.to_string().into();
+            body["logprobs"] = true.into();
+
+            let (status, mut response) = frontend.chat(&body).await;
+            assert_eq!(status, 200, "{response}");
+            response["choices"].take()
+        });
+        join_all(texts).await
+    };
+    let expected = generate(0).await;
+
+    run_cli(&cluster, &frontend, &["role", "one/0", "decode"]).await;
+    run_cli(&cluster, &frontend, &["role", "two/0", "prefill"]).await;
+    let outcomes = async |labels| {
+        one.metric("starling_worker_remote_kv_requests_total", labels)
+            .await
+    };
+    let complete = "kind=\"remote_prefill\",outcome=\"complete\"";
+    wait_until(
+        "prompts are prefilled remotely",
+        4 * WAIT_TIMEOUT,
+        async || {
+            assert_eq!(generate(rand::random()).await, expected);
+            outcomes(complete).await >= 1.0
+        },
+    )
+    .await;
+
+    let bytes = async |labels| one.metric("starling_transfer_bytes_total", labels).await;
+    assert!(bytes("transport=\"direct-ipc\"").await > 0.0);
+    for node in [&one, &two] {
+        let is_released = async || node.metric("starling_worker_kv_blocks_pinned", "").await == 0.0;
+        wait_until("all blocks are unpinned", WAIT_TIMEOUT, is_released).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

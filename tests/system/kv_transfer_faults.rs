@@ -208,6 +208,12 @@ impl Fixture {
         }
     }
 
+    async fn assert_transport(&self, transport: &str) {
+        let label = format!("transport=\"{transport}\"");
+        let received = self.workers[1].metric("starling_transfer_bytes_total", &label);
+        assert!(received.await > 0.0, "{}", self.workers[1].log_tail());
+    }
+
     async fn inject(&self, fault: Fault, worker_index: usize) {
         match (fault, &self.topology) {
             (Fault::Kill, _) => self.workers[worker_index].signal("KILL").await,
@@ -357,9 +363,18 @@ async fn run_fault_schedule(mut fixture: Fixture, kinds: &[Fault], default_runs:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kill_or_freeze_during_transfer_leaks_nothing() {
+async fn kill_or_freeze_during_direct_transfer_leaks_nothing() {
     let topology = Topology::Loopback(Cluster::new().await);
     let fixture = Fixture::new(topology, &[]).await;
+    fixture.assert_transport("direct-ipc").await;
+    run_fault_schedule(fixture, &[Fault::Kill, Fault::Freeze], 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kill_or_freeze_during_transfer_leaks_nothing() {
+    let topology = Topology::Loopback(Cluster::new().await);
+    let fixture = Fixture::new(topology, &["--kv-transport", "shm"]).await;
+    fixture.assert_transport("shm").await;
     run_fault_schedule(fixture, &[Fault::Kill, Fault::Freeze], 4).await;
 }
 
@@ -385,5 +400,6 @@ async fn ucx_between_hosts_survives_killed_peers() {
         "tcp",
     ];
     let fixture = Fixture::new(topology, args).await;
+    fixture.assert_transport("ucx").await;
     run_fault_schedule(fixture, &[Fault::Kill], 2).await;
 }

@@ -8,6 +8,9 @@ use starling_engine::stall::{CHECK_INTERVAL, Heartbeat, StallTimer};
 
 use super::command::EngineCommand;
 
+/// After this long without progress, a peer is better off computing the blocks that it waits for.
+const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Progress of one engine thread.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
@@ -20,6 +23,10 @@ impl Watchdog {
     /// Returns the time since the engine last made progress.
     pub(crate) fn time_since_progress(&self) -> Duration {
         Duration::from_millis(self.ms_since_progress.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn should_abandon_transfers(&self) -> bool {
+        self.time_since_progress() >= TRANSFER_STALL_TIMEOUT
     }
 
     pub(crate) fn is_stalled(&self) -> bool {

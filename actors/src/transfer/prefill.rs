@@ -70,7 +70,7 @@ impl Prefill {
         })
     }
 
-    pub(super) fn key(&self) -> EngineRequestId {
+    pub(crate) fn key(&self) -> EngineRequestId {
         self.cancel.key
     }
 

@@ -128,17 +128,13 @@ enum Calibration {
 impl WorkerState {
     fn set_engine_cache(&mut self, cache: Option<Arc<EngineCache>>) {
         let worker = &self.routing_guard.0;
-        self.direct = None;
-        let Some(cache) = cache else {
-            return;
-        };
-
         let actors = &worker.device_actors;
-        self.direct =
-            DirectTransfers::start(&worker.mesh, &worker.id, actors, cache, &worker.direct);
-        if self.calibration == Calibration::NotNeeded {
-            self.calibration = Calibration::Pending;
-        }
+
+        // The previous cache's transfers end first.
+        self.direct = None;
+        self.direct = cache.and_then(|cache| {
+            DirectTransfers::start(&worker.mesh, &worker.id, actors, cache, &worker.direct)
+        });
     }
 
     fn calibrate_if_ready(&mut self, myself: ActorRef<WorkerMsg>) {
@@ -281,12 +277,20 @@ impl Actor for Worker {
                     worker: worker.id.clone(),
                     incarnation: worker.incarnation,
                 };
+                let cache = pool.engine_cache();
                 let kv_pool =
                     KvPoolHandle::new(peer_id, *pool, state.engine.clone(), worker.agent.clone());
                 state._kv_pool = Some(worker.kv_pool.install(Arc::new(kv_pool)));
+
+                if cache.is_some() {
+                    state.set_engine_cache(cache);
+                }
                 Ok(())
             }
             WorkerMsg::Engine(EngineLoopEvent::EngineCache(cache)) => {
+                if cache.is_some() && state.calibration == Calibration::NotNeeded {
+                    state.calibration = Calibration::Pending;
+                }
                 state.set_engine_cache(cache);
                 state.calibrate_if_ready(myself);
                 Ok(())

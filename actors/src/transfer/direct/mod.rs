@@ -3,7 +3,8 @@
 //! The decode engine allocates its blocks first. The [`receiver`] then asks the [`sender`] to
 //! prefill, and fetches each chunk's blocks while the next is computed. The copies run in one
 //! [`device_actor`] per GPU, over a [`path`] that has passed a pattern test. [`path_table`] keeps
-//! a path to each peer; without one, the blocks are staged through the host caches.
+//! a path to each peer; without one, the blocks are staged through the host caches. [`pool`] adapts
+//! the engines that run in this process.
 //!
 //! A transfer counts only if the sender confirms at the end that it held every block until it had
 //! been fetched. Otherwise the decode engine discards all of them and computes the prompt.
@@ -13,6 +14,7 @@ mod device_actor;
 mod devices;
 mod path;
 mod path_table;
+pub(crate) mod pool;
 mod receiver;
 mod sender;
 mod wire;
@@ -36,6 +38,7 @@ const MAX_TASKS: usize = 4_096;
 
 /// The direct transfers of one connection to an engine.
 pub(crate) struct DirectTransfers {
+    pub(crate) cache: Arc<EngineCache>,
     pub(crate) sender: DirectSender,
     pub(crate) paths: Arc<PathTable>,
     /// Its tasks are aborted when the engine disconnects.
@@ -70,6 +73,7 @@ impl DirectTransfers {
             .spawn(paths.clone().connect_eagerly(worker.clone()));
 
         let transfers = Self {
+            cache: devices.cache.clone(),
             sender: DirectSender::new(devices),
             paths,
             tasks: tasks.spawner(),

@@ -8,7 +8,7 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{Context, OpenedStream};
 use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 use starling_kv_direct::{ConnectionId, DirectError, Plan, RankPair};
-use starling_kv_transport::{HeldBlocks, read_boot_id};
+use starling_kv_transport::{EngineCache, HeldBlocks, read_boot_id};
 use starling_protocol::disagg::DirectPath;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use tokio::time::timeout;
@@ -195,6 +195,10 @@ impl Path {
         self.choice.path
     }
 
+    pub(super) fn cache(&self) -> &Arc<EngineCache> {
+        &self.devices.cache
+    }
+
     /// Returns the bandwidth from pages to pages, over all ranks together, in bytes per second. A
     /// device must be the target of only one probe at a time.
     pub(super) async fn measure(&self) -> Result<f64, ReceiveError> {
@@ -233,7 +237,7 @@ impl Path {
         on_frame: impl FnMut(GenerateFrame),
     ) -> Result<TransferStats, ReceiveError> {
         // The engine has reconnected since the path was chosen.
-        if !Arc::ptr_eq(held.cache(), &self.devices.cache) {
+        if !Arc::ptr_eq(held.cache(), self.cache()) {
             return Err(DirectError::Stopped.into());
         }
 
@@ -241,7 +245,7 @@ impl Path {
         let request = DirectRequest::Prefill(Box::new(DirectPrefillRequest {
             choice: self.choice,
             spec: spec.clone(),
-            layout: self.devices.cache.layout.clone(),
+            layout: self.cache().layout.clone(),
             wanted: blocks.iter().map(|block| block.position).collect(),
         }));
         let stream = self.sender.open(context, &request, OPEN_TIMEOUT).await?;

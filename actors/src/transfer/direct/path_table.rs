@@ -16,7 +16,7 @@ use starling_cluster::supervision::TaskSpawner;
 use starling_cluster::transport::stream::Context;
 use starling_ids::WorkerId;
 use starling_kv_direct::Plan;
-use starling_kv_transport::HeldBlocks;
+use starling_kv_transport::{EngineCache, HeldBlocks};
 use starling_metrics::Metric;
 use starling_protocol::disagg::{DirectPath, DirectRate, WorkerRole};
 use starling_protocol::endpoints;
@@ -57,6 +57,11 @@ pub(crate) struct DirectRoute {
 }
 
 impl DirectRoute {
+    /// Returns the cache that the path leads to.
+    pub(crate) fn cache(&self) -> &Arc<EngineCache> {
+        self.path.cache()
+    }
+
     /// Has the peer compute the prompt of `spec` and fills `held`. Returns the bytes received.
     pub(crate) async fn prefill(
         &self,

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
 use starling_cluster::transport::stream::{Acceptor, RpcError, StreamRx, StreamTx};
-use starling_engine::{BlockSink, DisaggPhase};
+use starling_engine::BlockSink;
 use starling_kv_direct::{DirectError, Plan, ReadySlice, Sample, Slice};
 use starling_kv_transport::{BlockPosition, HeldBlocks, read_boot_id};
 use starling_metrics::Metric;
@@ -105,10 +105,10 @@ impl DirectSender {
     pub(crate) async fn serve_prefill(
         &self,
         request: &DirectPrefillRequest,
-        submit: impl FnOnce(DisaggPhase) -> Result<Prefill, RpcError>,
+        submit: impl FnOnce(BlockSink) -> Result<Prefill, RpcError>,
         acceptor: Acceptor,
     ) {
-        // Bounded by the connector's limit on jobs.
+        // Bounded by the blocks of one prompt.
         let (sink, mut blocks) = mpsc::unbounded_channel();
         let sink = BlockSink::new(move |blocks| drop(sink.send(blocks)));
 
@@ -116,7 +116,7 @@ impl DirectSender {
             let plan = Plan::new(&devices.cache.layout, &request.layout);
             let plan = plan.map_err(|error| RpcError::invalid(error.to_string()))?;
             let transfer = OutboundTransfer::new(devices, request.choice, plan);
-            Ok((transfer, submit(DisaggPhase::DirectPrefill(sink))?))
+            Ok((transfer, submit(sink)?))
         });
         let (mut transfer, prefill) = match started {
             Ok(started) => started,

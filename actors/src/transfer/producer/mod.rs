@@ -9,7 +9,6 @@ mod onboard;
 mod prefix;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use starling_cluster::transport::stream::{Context, RpcError, StreamError, StreamRx, StreamTx};
@@ -28,10 +27,6 @@ use super::lease::{GrantedBlock, LeaseLimits, LeaseOutcome};
 use super::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMsg};
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::EngineCommand;
-
-/// Heartbeats stop when the engine has made no progress for this long, so that the consumer's lease
-/// expires and it recomputes the blocks.
-const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// An open producer lease and the request that it serves.
 pub(crate) struct ProducerTask {
@@ -81,7 +76,7 @@ impl ProducerTask {
     /// Resolves at the next tick at which the engine is not stalled. Cancel safe.
     async fn heartbeat_due(&self, ticks: &mut Interval) {
         ticks.tick().await;
-        while self.kv.engine.watchdog.time_since_progress() >= STALL_THRESHOLD {
+        while self.kv.engine.watchdog.should_abandon_transfers() {
             ticks.tick().await;
         }
     }

@@ -375,12 +375,14 @@ async fn open_consumer(kv: &Arc<KvPoolHandle>) -> impl Future<Output = impl Size
 async fn cancelled_open_closes_the_lease_without_waiting_for_expiry() {
     let harness = TestNode::with_model("lease-cancel", simulated_model(), 1).await;
     let peer = TestConsumer::new(&harness, "cancel").await;
-    for attempt in 1..50 {
-        drop(
-            peer.kv
-                .open_producer_lease(peer.lease_request(attempt))
-                .now_or_never(),
-        );
+
+    // Opens wait for the pool's registration outside the mailbox, where the barrier below would miss them.
+    let open = |attempt| peer.kv.open_producer_lease(peer.lease_request(attempt));
+    drop(open(1).now_or_never());
+    drop(open(2).await.unwrap());
+
+    for attempt in 3..50 {
+        drop(open(attempt).now_or_never());
         drop(open_consumer(&peer.kv).await.now_or_never());
         // The first query is a barrier: when it returns, the transfer agent has handled the opens
         // and queued the resulting closes.

@@ -1,7 +1,7 @@
 //! Serves a request whose prompt another worker computes directly into the local engine's blocks.
 //!
-//! The request goes to the engine first. Once that has allocated blocks for the uncached part of
-//! the prompt, the prefill starts. If it fails, the engine computes the prompt itself.
+//! The prefill starts once the engine has allocated blocks for the uncached part of the prompt. If it
+//! fails, the engine computes the prompt itself.
 
 use std::sync::Arc;
 
@@ -15,10 +15,12 @@ use tokio::sync::mpsc;
 use tracing::field::Empty;
 
 use super::outcome::record_outcome;
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
-use crate::transfer::TransferPeer;
+use crate::engine_handle::command::{BlockReservation, EngineCommand};
+use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
+use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
 use crate::transfer::direct::DirectRoute;
+use crate::transfer::direct::pool::PromptBlocks;
+use crate::transfer::{LeaseOutcome, TransferPeer};
 use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
 
 /// Returns the direct path from `source`, if it is to prefill and there is one.
@@ -26,7 +28,12 @@ pub(super) async fn find_route(
     request: &RemoteKvRequest,
     source: &KvSource,
 ) -> Option<Arc<DirectRoute>> {
-    let direct = request.worker.direct.get().filter(|_| source.compute)?;
+    // Only a lease carries the output of the source, which has the prompt's logits.
+    if !source.compute || request.spec.sampling.prompt_logprobs.is_some() {
+        return None;
+    }
+
+    let direct = request.worker.direct.get()?;
     let peer = TransferPeer {
         worker: source.worker.clone(),
         incarnation: source.incarnation,
@@ -40,12 +47,99 @@ pub(super) async fn run(
     source: &KvSource,
     route: &DirectRoute,
 ) -> Result<(), RpcError> {
-    let Some(blocks) = submit(request).await? else {
+    if request.kv.pool.is_host_cache {
+        run_external(request, source, route).await
+    } else {
+        run_in_process(request, source, route).await
+    }
+}
+
+/// Submits the request first, because the engine allocates its own blocks.
+async fn run_external(
+    request: &RemoteKvRequest,
+    source: &KvSource,
+    route: &DirectRoute,
+) -> Result<(), RpcError> {
+    let (sink, mut allocated) = mpsc::channel(1);
+    let sink = BlockSink::new(move |blocks| drop(sink.try_send(blocks)));
+
+    let (mut engine_request, admission) = engine_request(request);
+    engine_request.phases = vec![DisaggPhase::DirectDecode(sink)];
+    let command = EngineCommand::Submit(Box::new(engine_request));
+    send_command(&request.kv.engine, command)?;
+    wait_for_admission(admission).await?;
+
+    match allocated.recv().await {
+        Some(blocks) => drop(receive(request, source, route, blocks).await),
         // The engine had the prompt cached, or too little room to load it.
-        record_outcome(source, "not_loaded");
-        return Ok(());
+        None => record_outcome(source, "not_loaded"),
+    }
+    Ok(())
+}
+
+/// Submits the request last, together with the blocks that have been filled for it.
+async fn run_in_process(
+    request: &RemoteKvRequest,
+    source: &KvSource,
+    route: &DirectRoute,
+) -> Result<(), RpcError> {
+    let blocks = fill_pool_blocks(request, source, route).await;
+
+    let (engine_request, admission) = engine_request(request);
+    let command = match blocks {
+        Some(blocks) => EngineCommand::MigrateIn(Box::new(InboundMigration {
+            engine_request,
+            migrated_blocks: vec![blocks],
+            paused_at: None,
+            pending: Vec::new(),
+        })),
+        None => EngineCommand::Submit(Box::new(engine_request)),
+    };
+    send_command(&request.kv.engine, command)?;
+    wait_for_admission(admission).await
+}
+
+async fn fill_pool_blocks(
+    request: &RemoteKvRequest,
+    source: &KvSource,
+    route: &DirectRoute,
+) -> Option<MigratedBlocks> {
+    let RemoteKvRequest { kv, spec, .. } = request;
+    let block_size = request.worker.model.card().block_size;
+    let prompt = PromptBlocks::new(route.cache().clone(), block_size, spec);
+
+    let hashes = request.block_hashes(&spec.prompt[..prompt.num_tokens]);
+    let num_partial = prompt.len() - hashes.len();
+    let tokens = spec.prompt.as_slice().into();
+    let reservation = kv.engine.reserve_blocks(hashes, tokens, num_partial).await;
+    let Ok(Some(BlockReservation { cached, reserved })) = reservation else {
+        record_outcome(source, "no_capacity");
+        return None;
     };
 
+    // Less than a block is not worth a round trip.
+    let is_cached = reserved.block_ids().len() == num_partial;
+    let blocks = prompt.destination(&kv.pool.memory, cached.block_ids().len(), reserved);
+    let Some(blocks) = blocks.filter(|_| !is_cached).map(Arc::new) else {
+        record_outcome(source, "not_loaded");
+        return None;
+    };
+
+    receive(request, source, route, blocks.clone()).await.ok()?;
+    Some(MigratedBlocks {
+        cached,
+        received: Some(Arc::into_inner(blocks)?.into_guard()),
+        num_computed_tokens: prompt.num_tokens,
+    })
+}
+
+/// Has `source` compute the prompt into `blocks`, and records the outcome.
+async fn receive(
+    request: &RemoteKvRequest,
+    source: &KvSource,
+    route: &DirectRoute,
+    blocks: Arc<dyn HeldBlocks>,
+) -> Result<u64, LeaseOutcome> {
     let mut context = request.context.clone();
     let span = request_span!(
         context.trace_parent.as_deref(),
@@ -63,10 +157,10 @@ pub(super) async fn run(
         frame.finish = None;
         request.outbox.try_send(RequestOutput::Frame(frame)).ok();
     };
-    match route
+    let result = route
         .prefill(&request.spec, context, blocks, forward_cached_tokens)
-        .await
-    {
+        .await;
+    match result {
         Ok(num_bytes) => {
             span.record("starling.kv.bytes", i64::try_from(num_bytes).ok());
             record_outcome(source, "complete");
@@ -78,33 +172,21 @@ pub(super) async fn run(
             record_outcome(source, outcome);
         }
     }
-    Ok(())
+    result
 }
 
-/// Submits the request. Returns the blocks that the engine wants filled, if any.
-async fn submit(request: &RemoteKvRequest) -> Result<Option<Arc<dyn HeldBlocks>>, RpcError> {
+fn engine_request(request: &RemoteKvRequest) -> (EngineRequest, AdmissionReceiver) {
     let choice = ChoiceInput {
         choice: 0,
         tokens: request.spec.prompt.as_slice().into(),
         num_output_tokens: 0,
     };
-    let (mut engine_request, admission) = EngineRequest::new(
+    EngineRequest::new(
         request.key,
         request.seed,
         vec![choice],
         request.spec.clone(),
         &request.context,
         request.outbox.clone(),
-    );
-
-    let (sink, mut blocks) = mpsc::channel(1);
-    let sink = BlockSink::new(move |blocks| drop(sink.try_send(blocks)));
-    engine_request.phases = vec![DisaggPhase::DirectDecode(sink)];
-    send_command(
-        &request.kv.engine,
-        EngineCommand::Submit(Box::new(engine_request)),
-    )?;
-    wait_for_admission(admission).await?;
-
-    Ok(blocks.recv().await)
+    )
 }

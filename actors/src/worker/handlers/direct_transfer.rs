@@ -4,9 +4,13 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::transport::stream::{IncomingStream, RpcError, StreamHandler};
+use starling_cluster::transport::stream::{Context, IncomingStream, RpcError, StreamHandler};
+use starling_engine::stall::CHECK_INTERVAL;
+use starling_engine::{BlockSink, DisaggPhase};
 use starling_protocol::generate::GenerateSpec;
 
+use crate::engine_handle::handle::EngineHandle;
+use crate::transfer::direct::pool::{self, PromptBlocks};
 use crate::transfer::direct::{DirectRequest, DirectTransfers};
 use crate::transfer::prefill::Prefill;
 use crate::worker::context::{InFlightGuard, WorkerContext};
@@ -49,22 +53,52 @@ async fn serve(worker: Arc<WorkerContext>, direct: Arc<DirectTransfers>, incomin
             // A drain waits until the decode worker has the blocks.
             let _in_flight = InFlightGuard::new(&worker);
             let time_left = context.time_left;
-            let spec = &request.spec;
+            let submit = |sink| submit_prefill(&worker, &direct, &request.spec, context, sink);
 
-            let submit = |phase| {
-                check_prefill(&worker, spec)?;
-                let engine = worker.engine_handle.get().ok_or_else(restarting)?;
-                let seed = spec.hash_seed(worker.model.card().hash_seed);
-                let prefill = Prefill::submit(&engine, &worker.id, spec, seed, context, phase);
-                prefill.ok_or_else(|| overloaded("engine command queue is full"))
-            };
-            tokio::time::timeout(time_left, sender.serve_prefill(&request, submit, acceptor))
-                .await
-                .ok();
+            // Dropping the transfer makes the decode worker compute the prompt.
+            tokio::select! {
+                () = sender.serve_prefill(&request, submit, acceptor) => {}
+                () = engine_stalled(&worker) => {}
+                () = tokio::time::sleep(time_left) => {}
+            }
         }
         Err(error) => acceptor.reject(RpcError::invalid(format!(
             "failed to decode direct KV transfer request: {error}"
         ))),
+    }
+}
+
+fn submit_prefill(
+    worker: &WorkerContext,
+    direct: &DirectTransfers,
+    spec: &GenerateSpec,
+    context: Context,
+    sink: BlockSink,
+) -> Result<Prefill, RpcError> {
+    check_prefill(worker, spec)?;
+    let kv = worker.kv_pool.get().ok_or_else(restarting)?;
+    let card = worker.model.card();
+    let seed = spec.hash_seed(card.hash_seed);
+    let submit = |spec, phase| {
+        let prefill = Prefill::submit(&kv.engine, &worker.id, spec, seed, context, phase);
+        prefill.ok_or_else(|| overloaded("engine command queue is full"))
+    };
+
+    if kv.pool.is_host_cache {
+        return submit(spec, DisaggPhase::DirectPrefill(sink));
+    }
+    let prefill_spec = pool::prefill_spec(spec);
+    let prefill = submit(&prefill_spec, DisaggPhase::Prefill)?;
+    let blocks = PromptBlocks::new(direct.cache.clone(), card.block_size, spec);
+    blocks.export(&kv.engine, prefill.key(), sink);
+    Ok(prefill)
+}
+
+async fn engine_stalled(worker: &WorkerContext) {
+    let engine = worker.engine_handle.get();
+    let is_stalled = |engine: &EngineHandle| engine.watchdog.should_abandon_transfers();
+    while !engine.as_deref().is_some_and(is_stalled) {
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 

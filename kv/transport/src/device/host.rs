@@ -25,9 +25,15 @@ impl HostDevice {
             Access::ReadWrite,
         )?)
     }
+
+    /// Lets copies access the pool of an engine in this process. They do not take the region's
+    /// lock, so whoever starts one must hold it for the destination.
+    pub(crate) fn share(region: &Region) -> Result<Memory, DeviceError> {
+        Ok(into_memory(region.clone(), Access::ReadWrite)?)
+    }
 }
 
-/// `region` must have no other handle, and must be mapped with `access`.
+/// `region` must be mapped with `access`.
 fn into_memory(region: Region, access: Access) -> Result<Memory, TransferError> {
     let fd = region.fd().ok_or(TransferError::Unsealed)?;
     let handle = MemoryHandle::Memfd {
@@ -38,7 +44,8 @@ fn into_memory(region: Region, access: Access) -> Result<Memory, TransferError> 
 
     let address = region.base() as u64;
     let len = region.len() as u64;
-    // SAFETY: the region owns the mapping, and nothing can borrow from it once it is moved here.
+    // SAFETY: the region owns the mapping. It has no other handle to borrow through, except in
+    // `HostDevice::share`, where the lock excludes borrows.
     Ok(unsafe { Memory::new(address, len, access, handle, Arc::new(region)) })
 }
 

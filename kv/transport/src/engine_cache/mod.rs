@@ -1,17 +1,19 @@
-//! The paged KV cache of an engine that runs in other processes on this machine.
+//! The paged KV cache of an engine on this machine.
 //!
 //! "KV blocks" in `ARCHITECTURE.md` defines groups and segments.
 
 mod host_copier;
 
 use std::fmt;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use host_copier::{CopyDirection, HostCopier};
 use serde::{Deserialize, Serialize};
 
-use crate::device::{Device, DeviceError, DeviceEvent, Memory};
+use crate::device::{Device, DeviceError, DeviceEvent, HostDevice, Memory};
+use crate::region::Region;
 
 /// The scheduler has seen the output of a step before a copy waits for it, so little of it is left.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,6 +32,43 @@ pub struct EngineCache {
     pub layout_digest: u64,
     /// One per tensor-parallel and pipeline-parallel rank.
     pub ranks: Vec<Rank>,
+}
+
+impl EngineCache {
+    /// Describes the pool of an engine in this process, whose blocks lie back to back in `region`.
+    /// Blocks must be [locked](Region::lock) for writing while they are a copy's destination.
+    ///
+    /// # Errors
+    /// Fails unless `region` is [shared](Region::shared).
+    pub fn from_pool(
+        region: &Region,
+        block_bytes: NonZeroU32,
+        layout_digest: u64,
+    ) -> Result<Self, DeviceError> {
+        let size = block_bytes.get();
+        let segment = Segment {
+            ranks: vec![0],
+            table: 0,
+            offset: 0,
+            stride: size.into(),
+            size,
+        };
+        let layout = CacheLayout {
+            num_blocks: u32::try_from(region.len() / size as usize).unwrap_or(u32::MAX),
+            groups: vec![vec![segment]],
+        };
+
+        let rank = Rank {
+            device: Arc::new(HostDevice),
+            memory: HostDevice::share(region)?,
+            step_events: Vec::new(),
+        };
+        Ok(Self {
+            layout,
+            layout_digest,
+            ranks: vec![rank],
+        })
+    }
 }
 
 /// The part of an [`EngineCache`] that is on one device.
