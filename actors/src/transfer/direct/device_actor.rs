@@ -50,6 +50,15 @@ impl DeviceActors {
         })
     }
 
+    /// Returns the allowed paths, except one that the settings are certain to make fail.
+    pub(super) fn usable_paths(&self) -> Vec<DirectPath> {
+        let mut paths = self.allowed_paths.clone();
+        if self.ucx.as_ref().is_some_and(UcxConfig::enables_tcp) {
+            paths.retain(|path| *path != DirectPath::Ucx);
+        }
+        paths
+    }
+
     /// Has the actors serve `cache` until the result is dropped.
     pub(super) fn assign(
         self: &Arc<Self>,

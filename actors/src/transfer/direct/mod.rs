@@ -53,8 +53,8 @@ pub(crate) struct DirectTransfersGuard {
 }
 
 impl DirectTransfers {
-    /// Starts transfers for `cache` and installs them in `slot`. Returns `None` if `--kv-transport`
-    /// rules out every direct path.
+    /// Starts transfers for `cache` and installs them in `slot`. Returns `None` if the settings
+    /// rule out every direct path.
     pub(crate) fn start(
         mesh: &Mesh,
         worker: &WorkerId,
@@ -62,12 +62,13 @@ impl DirectTransfers {
         cache: Arc<EngineCache>,
         slot: &Arc<HandleSlot<Self>>,
     ) -> Option<DirectTransfersGuard> {
-        actors.allowed_paths.first()?;
+        let allowed = actors.usable_paths();
+        allowed.first()?;
 
         let tasks = TaskOwner::isolated(MAX_TASKS);
         let assignment = actors.assign(cache, &tasks.spawner());
         let devices = assignment.devices.clone();
-        let paths = PathTable::new(mesh, &devices, &actors.allowed_paths, tasks.spawner());
+        let paths = PathTable::new(mesh, &devices, &allowed, tasks.spawner());
         tasks
             .spawner()
             .spawn(paths.clone().connect_eagerly(worker.clone()));

@@ -16,6 +16,9 @@ use crate::engine_handle::handle::EngineHandle;
 use crate::engine_handle::migration::{MigrationUpdate, OutboundMigration};
 use crate::engine_handle::request::EngineRequestId;
 
+/// The engine may take a few steps before it learns that a prefill is exported.
+const MAX_OUTPUT_TOKENS: u32 = 4;
+
 /// The blocks of the part of a prompt that is transferred: all but its last token.
 #[derive(Debug, Clone)]
 pub(crate) struct PromptBlocks {
@@ -59,20 +62,30 @@ impl PromptBlocks {
     }
 
     /// Passes the blocks of the prefill `key` to `sink` as they fill, and removes the sequence after
-    /// its first token. On failure, `sink` is dropped early.
-    pub(crate) fn export(self, engine: &EngineHandle, key: EngineRequestId, mut sink: BlockSink) {
-        let (sender, mut updates) = mpsc::channel(self.len() + 3);
+    /// its first token. Returns false if the worker is too busy.
+    #[must_use]
+    pub(crate) fn export(
+        self,
+        engine: &EngineHandle,
+        key: EngineRequestId,
+        mut sink: BlockSink,
+    ) -> bool {
+        // The output may begin a further block.
+        let max_blocks = self.len() + 1;
+        let (sender, mut updates) = mpsc::channel(max_blocks + 2);
         let migration = OutboundMigration {
             key,
             choice: 0,
             next_block: 0,
-            max_blocks: self.len() + 1,
+            max_blocks,
             cutover: None,
             updates: sender,
             started: false,
         };
         let command = EngineCommand::MigrateOut(Box::new(migration));
-        engine.commands.try_send(command).ok();
+        if engine.commands.try_send(command).is_err() {
+            return false;
+        }
 
         engine.tasks.spawn(async move {
             let mut next_block = 0;
@@ -89,7 +102,7 @@ impl PromptBlocks {
                     guard: pins,
                 }));
             }
-        });
+        })
     }
 }
 
@@ -102,7 +115,7 @@ pub(crate) fn prefill_spec(spec: &GenerateSpec) -> GenerateSpec {
     GenerateSpec {
         sampling: SamplingParams::greedy(),
         stop: StopParams {
-            max_tokens: u32::MAX,
+            max_tokens: MAX_OUTPUT_TOKENS,
             min_tokens: 0,
             token_ids: Vec::new(),
             ignore_eos: true,

@@ -70,7 +70,7 @@ async fn run_external(
     wait_for_admission(admission).await?;
 
     match allocated.recv().await {
-        Some(blocks) => drop(receive(request, source, route, blocks).await),
+        Some(blocks) => _ = receive(request, source, route, blocks).await,
         // The engine had the prompt cached, or too little room to load it.
         None => record_outcome(source, "not_loaded"),
     }
@@ -118,14 +118,20 @@ async fn fill_pool_blocks(
     };
 
     // Less than a block is not worth a round trip.
-    let is_cached = reserved.block_ids().len() == num_partial;
-    let blocks = prompt.destination(&kv.pool.memory, cached.block_ids().len(), reserved);
-    let Some(blocks) = blocks.filter(|_| !is_cached).map(Arc::new) else {
+    if reserved.block_ids().len() == num_partial {
         record_outcome(source, "not_loaded");
         return None;
-    };
+    }
 
-    receive(request, source, route, blocks.clone()).await.ok()?;
+    let blocks = prompt.destination(&kv.pool.memory, cached.block_ids().len(), reserved);
+    let Some(blocks) = blocks.map(Arc::new) else {
+        record_outcome(source, LeaseOutcome::Failed.label());
+        return None;
+    };
+    if !receive(request, source, route, blocks.clone()).await {
+        return None;
+    }
+
     Some(MigratedBlocks {
         cached,
         received: Some(Arc::into_inner(blocks)?.into_guard()),
@@ -133,13 +139,13 @@ async fn fill_pool_blocks(
     })
 }
 
-/// Has `source` compute the prompt into `blocks`, and records the outcome.
+/// Has `source` compute the prompt into `blocks`, and records the outcome. Returns whether all arrived.
 async fn receive(
     request: &RemoteKvRequest,
     source: &KvSource,
     route: &DirectRoute,
     blocks: Arc<dyn HeldBlocks>,
-) -> Result<u64, LeaseOutcome> {
+) -> bool {
     let mut context = request.context.clone();
     let span = request_span!(
         context.trace_parent.as_deref(),
@@ -172,7 +178,7 @@ async fn receive(
             record_outcome(source, outcome);
         }
     }
-    result
+    result.is_ok()
 }
 
 fn engine_request(request: &RemoteKvRequest) -> (EngineRequest, AdmissionReceiver) {

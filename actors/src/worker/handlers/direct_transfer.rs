@@ -90,7 +90,9 @@ fn submit_prefill(
     let prefill_spec = pool::prefill_spec(spec);
     let prefill = submit(&prefill_spec, DisaggPhase::Prefill)?;
     let blocks = PromptBlocks::new(direct.cache.clone(), card.block_size, spec);
-    blocks.export(&kv.engine, prefill.key(), sink);
+    if !blocks.export(&kv.engine, prefill.key(), sink) {
+        return Err(overloaded("too many pending commands or transfers"));
+    }
     Ok(prefill)
 }
 
