@@ -22,7 +22,7 @@ from harness.kv_connector import random_prompt
 NUM_TOKENS = 8192
 # The engines' caches hold two prompts.
 NUM_WARMUPS = 2
-NUM_REPEATS = 3
+NUM_REPEATS = 7
 # Ranks, layers, blocks, and the bytes of a layer's page on one rank.
 MODELS = {"llama-70b": (4, 80, 512, 16 << 10), "deepseek-v3": (8, 61, 128, 72 << 10)}
 
@@ -46,7 +46,7 @@ def time_starling(model: str, layout: str) -> float:
             totals.append(node.metric("starling_transfer_duration_seconds_sum"))
 
         deployment.assert_no_wrong_bytes()
-        assert deployment.simulated("loads_total") == len(totals)
+        assert deployment.num_loads() == len(totals)
         return statistics.median(totals[i] - totals[i - 1] for i in range(NUM_WARMUPS, len(totals)))
 
 

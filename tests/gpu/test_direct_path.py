@@ -4,7 +4,6 @@ The oracle is the simulated engine, which compares every loaded byte with its tr
 """
 
 import contextlib
-import itertools
 import json
 import subprocess
 import time
@@ -15,7 +14,7 @@ import pytest
 from harness import Cluster, starling_binary, wait_until
 from harness.cuda_emulator import INVALID_HANDLE, OUT_OF_MEMORY, CudaEmulator, Fault
 from harness.gpu_deployment import TRANSFER_THREADS, GpuDeployment, WorkerSpec
-from harness.kv_connector import prompt_tokens, random_prompt
+from harness.kv_connector import random_prompt
 
 PAIR = [WorkerSpec("prefill"), WorkerSpec("decode")]
 # 8 KiB per token.
@@ -51,24 +50,31 @@ def test_large_model_needs_few_driver_calls_and_no_host_memory(
     deployment = GpuDeployment(cluster, emulator, specs, *flags)
     deployment.wait_for_paths()
     before = [deployment.counters(worker, TRANSFER_THREADS) for worker in deployment.workers]
+    h2d_before = deployment.counters(deployment.decode[0])["h2d_bytes"]
 
     deployment.complete(random_prompt(0, num_tokens + 1))
 
     deployment.assert_no_wrong_bytes()
-    assert prompt_tokens(deployment.decode[0].engine, "external_kv_transfer") == num_tokens
+    assert deployment.loaded_tokens() == num_tokens
     num_replicas = num_ranks if model == "deepseek-v3" else 1
     payload = num_tokens * token_bytes
     assert deployment.transferred_bytes("direct-ipc") == payload // num_replicas
-    assert deployment.counters(deployment.decode[0], "kv-load")["h2d_bytes"] == 0
 
-    for worker, earlier in zip(deployment.workers, before, strict=True):
-        used = deployment.counters(worker, TRANSFER_THREADS) - earlier
+    sent, received = (
+        deployment.counters(worker, TRANSFER_THREADS) - earlier
+        for worker, earlier in zip(deployment.workers, before, strict=True)
+    )
+    for used in (sent, received):
         print({name: used[name] for name in ("calls", "batch_entries", "d2d_bytes", "d2h_bytes")})
         assert used["calls"] <= 2100 * num_tokens / 8192 + 200
         assert used["calls"] <= 2100
         # Only samples reach the CPU.
         assert 0 < used["h2d_bytes"] + used["d2h_bytes"] < payload / 500
-    assert used["d2d_bytes"] == payload
+        assert used["d2d_bytes_without_peer_access"] == 0
+
+    assert received["d2d_bytes"] == payload
+    # No other thread loads blocks from the host either.
+    assert deployment.counters(deployment.decode[0])["h2d_bytes"] - h2d_before < payload / 500
 
 
 def test_chunks_arrive_while_the_next_is_computed(cluster: Cluster, emulator: CudaEmulator) -> None:
@@ -112,20 +118,16 @@ def test_load_waits_for_the_last_chunk_of_an_aborted_request(
     deployment = GpuDeployment(cluster, emulator, specs)
     deployment.wait_for_paths()
     engine = deployment.decode[0].engine
-    seeds = itertools.count()
 
-    def is_loaded_after_an_abort() -> bool:
-        body = {"prompt": random_prompt(next(seeds), 1100), "max_tokens": 1}
-        with contextlib.closing(engine.send("/v1/completions", body)):
-            wait_until(lambda: engine.metric("vllm:kv_cache_usage_perc") > 0)
-        wait_until(lambda: engine.metric("vllm:kv_cache_usage_perc") == 0)
-        deployment.complete(random_prompt(next(seeds), 513))
+    body = {"prompt": random_prompt(0, 1100), "max_tokens": 1}
+    with contextlib.closing(engine.send("/v1/completions", body)):
+        wait_until(lambda: engine.metric("vllm:kv_cache_usage_perc") > 0)
+    wait_until(lambda: engine.metric("vllm:kv_cache_usage_perc") == 0)
+    deployment.complete(random_prompt(1, 513))
 
-        deployment.assert_no_wrong_bytes()
-        return deployment.transferred_bytes("direct-ipc") > 0
-
-    # The router is free to keep a prompt local.
-    wait_until(is_loaded_after_an_abort, "a remote prefill")
+    deployment.assert_no_wrong_bytes()
+    assert deployment.loaded_tokens() == 512
+    assert deployment.simulated("failed_loads_total") == 0
 
 
 @pytest.mark.parametrize(("prefill_ranks", "decode_ranks"), [(4, 2), (1, 4), (2, 8)])
@@ -142,7 +144,7 @@ def test_ranks_and_layouts_may_differ(
     deployment.complete(random_prompt(0, 700))
 
     deployment.assert_no_wrong_bytes()
-    assert prompt_tokens(deployment.decode[0].engine, "external_kv_transfer") == 699
+    assert deployment.loaded_tokens() == 699
     assert deployment.transferred_bytes("direct-ipc") > 0
 
 
@@ -160,14 +162,17 @@ def test_router_disaggregates_at_h100_speed_only_over_a_fast_link(
     flags += ["--head-bytes", head_bytes, "--max-num-batched-tokens", 8192]
     flags += ["--prefill-seconds-per-token", H100_PREFILL_SECONDS_PER_TOKEN]
     deployment = GpuDeployment(cluster, emulator, specs, *flags)
-    deployment.wait_for_paths()
+    deployment.wait_until_open()
+    if expected == [0]:
+        # Until the path is reported, the router assumes 1 GB/s, which is fast for so small a model.
+        deployment.wait_for_router(None, 8192)
 
     for seed in range(12):
         deployment.complete(random_prompt(seed, 8192))
 
     deployment.assert_no_wrong_bytes()
-    print(f"{deployment.simulated('loads_total'):.0f} of 12 prompts were disaggregated")
-    assert deployment.simulated("loads_total") in expected
+    print(f"{deployment.num_loads():.0f} of 12 prompts were disaggregated")
+    assert deployment.num_loads() in expected
 
 
 @pytest.mark.parametrize(
@@ -192,11 +197,12 @@ def test_path_that_fails_its_test_is_reported_once_and_blocks_are_staged(
         return [line for line in lines if "WARN" in line and "direct KV" in line]
 
     wait_until(warnings, "a warning")
+    deployment.wait_for_router("staged")
     for seed in range(3):
         deployment.complete(random_prompt(seed, 513))
 
     deployment.assert_no_wrong_bytes()
-    assert prompt_tokens(decode.engine, "external_kv_transfer") == 3 * 512
+    assert deployment.loaded_tokens() == 3 * 512
     assert deployment.transferred_bytes("direct-ipc") == 0
     assert all(remedy in line for line in warnings())
     # A failed allocation is reported for each GPU.
@@ -217,6 +223,7 @@ def test_copy_that_moved_nothing_is_not_loaded(cluster: Cluster, emulator: CudaE
 
     # The path passes its next test.
     wait_until(lambda: decode.node.log().count("opened direct KV path") == 2)
+    deployment.wait_for_router("direct-ipc")
     deployment.complete(random_prompt(1, 513))
     assert deployment.transferred_bytes("direct-ipc") == 512 * 8192
 
@@ -239,11 +246,9 @@ def test_why_names_the_path(cluster: Cluster, emulator: CudaEmulator) -> None:
     deployment = GpuDeployment(cluster, emulator, PAIR, *SMALL_MODEL)
     deployment.wait_for_paths()
 
-    def explains_direct_path() -> bool:
-        completion = deployment.complete(random_prompt(time.monotonic_ns(), 513))
-        return "direct-ipc" in deployment.gateway.cli("why", completion.headers["x-request-id"])
+    completion = deployment.complete(random_prompt(0, 513))
 
-    wait_until(explains_direct_path)
+    assert "direct-ipc" in deployment.gateway.cli("why", completion.headers["x-request-id"])
 
 
 def check_gpus(env: dict[str, str], *flags: object) -> subprocess.CompletedProcess[str]:

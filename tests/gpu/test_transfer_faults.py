@@ -5,7 +5,8 @@ import os
 import random
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
@@ -14,10 +15,10 @@ from harness.cuda_emulator import CudaEmulator
 from harness.gpu_deployment import GpuDeployment, WorkerSpec
 from harness.kv_connector import FORCED_OUTPUT, Worker, logprobs, random_prompt
 
+COPY_FAULTS = ["inject fail_d2d", "inject drop_d2d", "inject stall", "inject cuMemcpyBatchAsync_v2"]
 FAULTS = [
     *("kill engine", "kill node", "freeze engine", "freeze node", "cancel requests"),
-    *("inject fail_d2d", "inject drop_d2d", "inject stall", "inject cuEventQuery"),
-    *("inject cuMemcpyBatchAsync_v2", "inject cuStreamSynchronize"),
+    *(*COPY_FAULTS, "inject cuEventQuery", "inject cuStreamSynchronize"),
 ]
 RESOURCES = [
     *("live_allocations", "live_allocated_bytes", "live_ipc_mappings", "live_host_registrations"),
@@ -44,26 +45,42 @@ def prompts(rng: random.Random) -> list[list[int]]:
     return [shared + random_prompt(rng.getrandbits(32), size) for size in sizes]
 
 
-def inject(deployment: GpuDeployment, fault: str, victim: Worker, rng: random.Random) -> None:
+def inject(
+    deployment: GpuDeployment,
+    fault: str,
+    victim: Worker,
+    rng: random.Random,
+    is_done: Callable[[], bool],
+) -> bool:
+    """Returns false if the requests ended before a driver fault could take effect."""
     action, target = fault.split()
     process = victim.engine if target == "engine" else victim.node
     # The longer pause exceeds the timeouts of the connector and of a transfer.
     pause = rng.choice([0.2, 0.2, 3.5])
 
     if action == "kill":
-        check_engine(victim)
+        check_worker(deployment, victim)
         process.restart(wait=False)
     elif action == "freeze":
         process.freeze()
         time.sleep(pause)
         process.resume()
     elif action == "inject":
+        before = deployment.counters(victim)["injected_faults"]
+
+        def has_fired() -> bool:
+            return deployment.counters(victim)["injected_faults"] > before
+
         deployment.emulator.inject(process.child.pid, target, times=-1 if target == "stall" else 1)
-        time.sleep(pause if target == "stall" else 0.2)
+        wait_until(lambda: has_fired() or is_done())
+        time.sleep(pause if target == "stall" else 0)
         deployment.emulator.clear(process.child.pid)
+        return has_fired()
+    return True
 
 
-def check_engine(worker: Worker) -> None:
+def check_worker(deployment: GpuDeployment, worker: Worker) -> None:
+    assert deployment.counters(worker)["uses_after_release"] == 0
     worker.engine.request("/check_released_blocks", {}).read()
     for name in ("wrong_loaded_bytes", "wrong_tokens", "blocks_written_after_release"):
         assert worker.engine.metric(f"simulated:{name}_total") == 0, name
@@ -98,8 +115,8 @@ def test_faults_cause_no_wrong_byte_late_write_or_leak(
     baseline = resources(deployment)
     outcomes: Counter[str] = Counter()
 
-    def copied_bytes() -> int:
-        return sum(deployment.counters(worker)["d2d_bytes"] for worker in deployment.decode)
+    def copied_bytes() -> list[int]:
+        return [deployment.counters(worker)["d2d_bytes"] for worker in deployment.decode]
 
     def request(prompt: list[int], cancel_after: float | None) -> list[float] | None:
         if cancel_after is None:
@@ -116,17 +133,24 @@ def test_faults_cause_no_wrong_byte_late_write_or_leak(
         batch = prompts(rng)
         is_cancelled = fault == "cancel requests"
         delays = [rng.uniform(0.05, 0.3) if is_cancelled else None for _ in batch]
-        print(f"{index + 1}/{num_faults}: {fault} of {victim.node.name}")
 
         with ThreadPoolExecutor(NUM_REQUESTS) as pool:
             before = copied_bytes()
             responses = list(map(pool.submit, [request] * NUM_REQUESTS, batch, delays))
-            while copied_bytes() == before and not all(each.done() for each in responses):
+
+            def is_done(responses: list[Future] = responses) -> bool:
+                return all(response.done() for response in responses)
+
+            while (after := copied_bytes()) == before and not is_done():
                 time.sleep(0.002)
-            outcomes["during a transfer"] += copied_bytes() != before
+            # Only a receiver's driver copies.
+            if fault in COPY_FAULTS:
+                victim = deployment.decode[after[0] == before[0]]
+            print(f"{index + 1}/{num_faults}: {fault} of {victim.node.name}")
 
             time.sleep(rng.uniform(0, 0.05))
-            inject(deployment, fault, victim, rng)
+            outcomes["during a transfer"] += after != before
+            outcomes["took effect"] += inject(deployment, fault, victim, rng, is_done)
             outputs = [response.result() for response in responses]
 
         deployment.wait_routable()
@@ -138,9 +162,10 @@ def test_faults_cause_no_wrong_byte_late_write_or_leak(
 
         for worker in deployment.workers:
             worker.wait_idle()
-            check_engine(worker)
+            check_worker(deployment, worker)
         wait_until(lambda: resources(deployment) == baseline, "all GPU resources", timeout=400)
+        deployment.wait_for_router("direct-ipc")
 
     print(outcomes)
     assert outcomes["during a transfer"] >= 0.9 * num_faults
-    assert not any(deployment.counters(each)["uses_after_release"] for each in deployment.workers)
+    assert outcomes["took effect"] >= 0.6 * num_faults

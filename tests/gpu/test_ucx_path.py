@@ -11,7 +11,7 @@ import pytest
 from harness import ROOT, Cluster, free_port, starling_binary, wait_until
 from harness.cuda_emulator import CudaEmulator
 from harness.gpu_deployment import TRANSFER_THREADS, GpuDeployment, WorkerSpec
-from harness.kv_connector import prompt_tokens, random_prompt
+from harness.kv_connector import random_prompt
 from harness.paths import gpu_tool
 
 SMALL_MODEL = ["--kv-shape", "llama-70b", "--num-layers", 2]
@@ -42,7 +42,7 @@ def check_transfer(
     deployment.complete(random_prompt(0, num_tokens + 1))
 
     deployment.assert_no_wrong_bytes()
-    assert prompt_tokens(decode.engine, "external_kv_transfer") == num_tokens
+    assert deployment.loaded_tokens() == num_tokens
     assert deployment.transferred_bytes("direct-ucx") == payload
 
     for worker, earlier in zip(deployment.workers, before, strict=True):
@@ -96,11 +96,12 @@ def test_ucx_without_cuda_is_reported_and_blocks_are_staged(
     deployment = GpuDeployment(cluster, emulator, specs, *SMALL_MODEL)
     decode = deployment.decode[0]
     wait_until(lambda: "this UCX cannot access GPU memory" in decode.node.log(), "a warning")
+    deployment.wait_for_router("staged")
 
     deployment.complete(random_prompt(0, 513))
 
     deployment.assert_no_wrong_bytes()
-    assert prompt_tokens(decode.engine, "external_kv_transfer") == 512
+    assert deployment.loaded_tokens() == 512
     assert deployment.transferred_bytes("ucx") > 0
 
 
@@ -118,7 +119,7 @@ def test_failed_ipc_path_is_replaced_by_ucx_until_it_works_again(
     emulator.inject(node.child.pid, "drop_d2d", times=1)
 
     deployment.complete(random_prompt(0, 513))
-    deployment.wait_for_paths("direct-ucx")
+    deployment.wait_until_open("direct-ucx")
     wait_until(lambda: node.log().count("path=direct-ipc gb_per_second") == 2, "the IPC path")
     deployment.complete(random_prompt(1, 513))
 

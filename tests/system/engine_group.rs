@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::time::Instant;
 
 use futures::future::join_all;
 use itertools::Itertools;
@@ -84,24 +85,23 @@ impl Groups {
         .await;
     }
 
-    /// Opens streams that pause after their first token, and checks that each of `leaders` runs some.
+    /// Opens streams that pause after their first token, until each of `leaders` runs some.
     async fn hold_streams(&self, leaders: &[&Node]) -> Vec<SseStream> {
         wait_for_running(leaders, 0.0).await;
         fs::write(self.cluster.path().join("hold"), "").unwrap();
 
         let mut streams = Vec::new();
-        for prompt in ["a", "b", "c", "d"] {
-            let request = fixed_length_request(MODEL, prompt, NUM_TOKENS);
+        // The router may still avoid a worker that discovery lists as routable.
+        let started = Instant::now();
+        while streams.len() < 4 || running(leaders).await.contains(&0.0) {
+            assert!(started.elapsed() < WAIT_TIMEOUT, "a group gets no requests");
+
+            let request = fixed_length_request(MODEL, &streams.len().to_string(), NUM_TOKENS);
             let mut stream = self.gateway.stream(&request).await;
             assert_eq!(stream.first_text().await.len(), 1);
             streams.push(stream);
+            wait_for_running(leaders, streams.len() as f64).await;
         }
-
-        wait_for_running(leaders, 4.0).await;
-        assert!(
-            !running(leaders).await.contains(&0.0),
-            "a group gets no requests"
-        );
         streams
     }
 

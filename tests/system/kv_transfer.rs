@@ -106,23 +106,17 @@ async fn direct_prefill_of_shared_prefixes_matches_local_prefill() {
 
     run_cli(&cluster, &frontend, &["role", "one/0", "decode"]).await;
     run_cli(&cluster, &frontend, &["role", "two/0", "prefill"]).await;
-    let outcomes = async |labels| {
-        one.metric("starling_worker_remote_kv_requests_total", labels)
-            .await
-    };
-    let complete = "kind=\"remote_prefill\",outcome=\"complete\"";
     wait_until(
-        "prompts are prefilled remotely",
+        "a prompt takes the direct path",
         4 * WAIT_TIMEOUT,
         async || {
             assert_eq!(generate(rand::random()).await, expected);
-            outcomes(complete).await >= 1.0
+            let path = "transport=\"direct-ipc\"";
+            one.metric("starling_transfer_bytes_total", path).await > 0.0
         },
     )
     .await;
 
-    let bytes = async |labels| one.metric("starling_transfer_bytes_total", labels).await;
-    assert!(bytes("transport=\"direct-ipc\"").await > 0.0);
     for node in [&one, &two] {
         let is_released = async || node.metric("starling_worker_kv_blocks_pinned", "").await == 0.0;
         wait_until("all blocks are unpinned", WAIT_TIMEOUT, is_released).await;

@@ -208,10 +208,20 @@ impl Fixture {
         }
     }
 
-    async fn assert_transport(&self, transport: &str) {
+    /// Sends requests until one uses `transport`. Blocks are staged while a direct path is tested.
+    async fn wait_for_transport(&mut self, transport: &str) {
         let label = format!("transport=\"{transport}\"");
-        let received = self.workers[1].metric("starling_transfer_bytes_total", &label);
-        assert!(received.await > 0.0, "{}", self.workers[1].log_tail());
+        let name = "starling_transfer_bytes_total";
+        let started = Instant::now();
+
+        while self.workers[1].metric(name, &label).await == 0.0 {
+            assert!(
+                started.elapsed() < WAIT_TIMEOUT,
+                "{}",
+                self.workers[1].log_tail()
+            );
+            self.wait_for_disaggregation().await;
+        }
     }
 
     async fn inject(&self, fault: Fault, worker_index: usize) {
@@ -365,16 +375,16 @@ async fn run_fault_schedule(mut fixture: Fixture, kinds: &[Fault], default_runs:
 #[tokio::test(flavor = "multi_thread")]
 async fn kill_or_freeze_during_direct_transfer_leaks_nothing() {
     let topology = Topology::Loopback(Cluster::new().await);
-    let fixture = Fixture::new(topology, &[]).await;
-    fixture.assert_transport("direct-ipc").await;
+    let mut fixture = Fixture::new(topology, &[]).await;
+    fixture.wait_for_transport("direct-ipc").await;
     run_fault_schedule(fixture, &[Fault::Kill, Fault::Freeze], 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kill_or_freeze_during_transfer_leaks_nothing() {
     let topology = Topology::Loopback(Cluster::new().await);
-    let fixture = Fixture::new(topology, &["--kv-transport", "shm"]).await;
-    fixture.assert_transport("shm").await;
+    let mut fixture = Fixture::new(topology, &["--kv-transport", "shm"]).await;
+    fixture.wait_for_transport("shm").await;
     run_fault_schedule(fixture, &[Fault::Kill, Fault::Freeze], 4).await;
 }
 
@@ -399,7 +409,7 @@ async fn ucx_between_hosts_survives_killed_peers() {
         "--ucx-tls",
         "tcp",
     ];
-    let fixture = Fixture::new(topology, args).await;
-    fixture.assert_transport("ucx").await;
+    let mut fixture = Fixture::new(topology, args).await;
+    fixture.wait_for_transport("ucx").await;
     run_fault_schedule(fixture, &[Fault::Kill], 2).await;
 }

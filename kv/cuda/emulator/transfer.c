@@ -148,10 +148,11 @@ static void run_transfer(struct operation *operation, CUstream stream) {
                       uses_released_memory(transfer);
     pthread_mutex_unlock(&driver_lock);
 
-    if (!is_skipped)
-        move_bytes(transfer);
+    // The bytes land last, so that a caller that does not wait for a slow copy sees none of them.
     if (deadline_ns)
         sleep_until(deadline_ns);
+    if (!is_skipped)
+        move_bytes(transfer);
 
     LOCK();
     finish_transfer(transfer, stream);

@@ -1,5 +1,6 @@
 """Prefill and decode workers whose simulated engines keep their caches on emulated GPUs."""
 
+import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -7,11 +8,20 @@ from dataclasses import dataclass, field
 from .client import Completion
 from .cluster import Cluster
 from .cuda_emulator import CudaEmulator
-from .kv_connector import FORCED_OUTPUT, SimulatedVllm, Worker, connector_flags
+from .kv_connector import (
+    FORCED_OUTPUT,
+    SimulatedVllm,
+    Worker,
+    connector_flags,
+    prompt_tokens,
+    random_prompt,
+)
 from .process import wait_until
 
 TRANSFER_THREADS = "kv-direct"
 NUM_GPUS = 16
+# Long enough for the router to consider a remote prefill.
+MIN_REMOTE_PREFILL_TOKENS = 257
 
 
 @dataclass
@@ -36,7 +46,9 @@ class GpuDeployment:
         *engine_flags: object,
     ) -> None:
         self.emulator = emulator
-        self.gateway = cluster.up("--role", "router,gateway")
+        # Nodes scrape KV usage once a second, so the router could take an idle worker for full.
+        self.gateway = cluster.up("--role", "router,gateway", "--queue-kv-percent", 0)
+        self._warm_up: Mapping[str, float] = Counter()
         self.workers: list[Worker] = []
 
         first_gpu = 0
@@ -74,6 +86,11 @@ class GpuDeployment:
         wait_until(lambda: num_routable() == len(self.workers), "all workers")
 
     def wait_for_paths(self, path: str = "direct-ipc") -> None:
+        """Waits until `path` is open, and the router uses it."""
+        self.wait_until_open(path)
+        self.wait_for_router(path)
+
+    def wait_until_open(self, path: str = "direct-ipc") -> None:
         """Waits until each decode worker has opened `path` from each prefill worker."""
 
         def is_open(source: Worker, target: Worker) -> bool:
@@ -82,6 +99,24 @@ class GpuDeployment:
 
         pairs = [(source, target) for source in self.prefill for target in self.decode]
         wait_until(lambda: all(is_open(*pair) for pair in pairs), f"{path} paths")
+
+    def wait_for_router(
+        self, path: str | None, num_tokens: int = MIN_REMOTE_PREFILL_TOKENS
+    ) -> None:
+        """Sends prompts until one is routed over `path`: a direct one, `staged`, or none at all.
+
+        `transferred_bytes`, `loaded_tokens` and `num_loads` start again from zero.
+        """
+
+        def planned_path() -> str | None:
+            self.complete(random_prompt(time.monotonic_ns(), num_tokens))
+            [row] = self.gateway.cli_json("requests", "--last", "1")["requests"]
+            return row["kv_transfer"] and (row["kv_transfer"]["path"] or "staged")
+
+        wait_until(lambda: planned_path() == path, f"the router to choose {path}")
+        for worker in self.workers:
+            worker.wait_idle()
+        self._warm_up = self._totals()
 
     def complete(self, prompt: list[int], max_tokens: int = 2, **params: object) -> Completion:
         return self.gateway.complete(prompt, max_tokens=max_tokens, **FORCED_OUTPUT, **params)
@@ -99,5 +134,20 @@ class GpuDeployment:
         assert self.simulated("wrong_tokens_total") == 0
 
     def transferred_bytes(self, path: str) -> float:
-        name = "starling_transfer_bytes_total"
-        return sum(worker.node.metric(name, transport=path) for worker in self.decode)
+        return self._totals()[path] - self._warm_up[path]
+
+    def loaded_tokens(self) -> float:
+        return self._totals()["tokens"] - self._warm_up["tokens"]
+
+    def num_loads(self) -> float:
+        return self._totals()["loads"] - self._warm_up["loads"]
+
+    def _totals(self) -> dict[str, float]:
+        totals = {"loads": self.simulated("loads_total")}
+        totals["tokens"] = sum(
+            prompt_tokens(worker.engine, "external_kv_transfer") for worker in self.decode
+        )
+        for path in ("direct-ipc", "direct-ucx", "ucx"):
+            name = "starling_transfer_bytes_total"
+            totals[path] = sum(worker.node.metric(name, transport=path) for worker in self.decode)
+        return totals
