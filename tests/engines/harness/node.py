@@ -1,7 +1,6 @@
 """A Starling node and its command-line interface."""
 
 import json
-import re
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -44,7 +43,8 @@ class Node(Process, Client):
         return {"x-starling-worker": self.worker}
 
     def is_ready(self) -> bool:
-        return re.search("^ready name=", self.log(), re.MULTILINE) is not None
+        # A library's buffered output can end in the middle of a line.
+        return "ready name=" in self.log()
 
     def cli(self, *arguments: str) -> str:
         """Runs a subcommand such as `drain` against this node and returns its output."""
