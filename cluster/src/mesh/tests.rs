@@ -222,9 +222,14 @@ async fn node_recovers_from_actor_panics() {
         }
     }
 
-    echo(&a, &b).await.unwrap();
-    echo(&b, &a).await.unwrap();
-    echo(&a, &a).await.unwrap();
+    // The peer may still be closing the links that the panics broke.
+    for (from, to) in [(&a, &b), (&b, &a), (&a, &a)] {
+        let started = std::time::Instant::now();
+        while let Err(error) = echo(from, to).await {
+            assert!(started.elapsed() < Duration::from_secs(20), "{error}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
 
     for mesh in [a, b] {
         mesh.leave().await;
