@@ -508,6 +508,7 @@ impl TestNode {
             request: RequestId(rand::random()),
             spec,
             time_left,
+            timeouts: Default::default(),
             part: Default::default(),
             trace_parent: None,
             baggage: Default::default(),

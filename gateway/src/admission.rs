@@ -7,12 +7,16 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
+use starling_ids::ModelId;
+use starling_protocol::routing::ClientTimeouts;
 use tokio::sync::watch;
 
 use crate::Limits;
 use crate::error::HttpError;
-use crate::metrics::{GatewayMetrics, Route, StatusClass};
+use crate::metrics::{GatewayMetrics, ModelMetrics, Route, StatusClass};
 use crate::tenant_capacity::{Quota, QuotaError, Reservation, Resource, Tenant};
+use crate::timeout_estimator::{Client, TimeoutEstimator};
 
 /// Memory use is rounded down to a multiple of this size before it is charged. Smaller requests
 /// therefore cost nothing and are served even when large ones exhaust the budget.
@@ -26,6 +30,7 @@ pub(crate) struct AdmissionController {
     cold_starts: Arc<Quota>,
     in_flight: watch::Sender<usize>,
     draining: watch::Sender<bool>,
+    estimator: Mutex<TimeoutEstimator>,
     pub(crate) metrics: GatewayMetrics,
 }
 
@@ -41,6 +46,10 @@ pub(crate) struct AdmissionPermit {
     body_bytes: usize,
     /// Memory accounted in addition to `memory_bytes` and `body_bytes` until the permit is dropped.
     retained_bytes: usize,
+    /// Set once the request names a served model.
+    model_metrics: Option<Arc<ModelMetrics>>,
+    /// Set once the request is sent to a router.
+    client: Option<Client>,
     outcome: Option<StatusClass>,
     arrived_at: Instant,
 }
@@ -65,6 +74,7 @@ impl AdmissionController {
             }),
             in_flight: watch::Sender::new(0),
             draining: watch::Sender::new(false),
+            estimator: Mutex::default(),
             metrics: GatewayMetrics::new(),
         })
     }
@@ -81,6 +91,8 @@ impl AdmissionController {
             memory_bytes: 0,
             body_bytes: 0,
             retained_bytes: 0,
+            model_metrics: None,
+            client: None,
             outcome: None,
             arrived_at: Instant::now(),
         }
@@ -214,18 +226,65 @@ impl AdmissionPermit {
         self.arrived_at
     }
 
-    pub(crate) fn metrics(&self) -> &GatewayMetrics {
-        &self.admission.metrics
+    /// Attributes an admitted request to a served model.
+    pub(crate) fn set_model(&mut self, model: &ModelId) {
+        let metrics = &self.admission.metrics;
+        self.model_metrics = self
+            .tenant()
+            .map(|tenant| metrics.for_model(model, &tenant.name));
+    }
+
+    pub(crate) fn model_metrics(&self) -> Option<&ModelMetrics> {
+        self.model_metrics.as_deref()
+    }
+
+    /// Adds to a client's `declared` timeouts what is known from similar clients.
+    pub(crate) fn client_timeouts(&mut self, declared: ClientTimeouts) -> ClientTimeouts {
+        self.client = self.tenant().map(|tenant| Client {
+            tenant: tenant.name.clone(),
+            declared_timeout: declared.total.or(declared.first_token),
+        });
+        let estimate = |client| {
+            self.admission
+                .estimator
+                .lock()
+                .estimate(client, self.arrived_at)
+        };
+        ClientTimeouts {
+            learned: self.client.as_ref().and_then(estimate),
+            elapsed: self.arrived_at.elapsed(),
+            ..declared
+        }
+    }
+
+    fn record_inference(&self, outcome: StatusClass) {
+        if let Some(metrics) = &self.model_metrics {
+            metrics.record_request(outcome);
+        }
+        let Some(client) = &self.client else {
+            return;
+        };
+
+        let now = Instant::now();
+        let age = now - self.arrived_at;
+        let mut estimator = self.admission.estimator.lock();
+        match outcome {
+            StatusClass::Cancelled => estimator.record_disconnect(client, age, now),
+            StatusClass::Ok => estimator.record_response(client, age),
+            StatusClass::ClientError | StatusClass::ServerError => {}
+        }
     }
 }
 
 impl Drop for AdmissionPermit {
     fn drop(&mut self) {
+        let outcome = self.outcome.unwrap_or(StatusClass::Cancelled);
+        self.record_inference(outcome);
+
         let metrics = &self.admission.metrics;
         if self.concurrency_reservation.take().is_some() {
             metrics.permits.decrement(1.0);
         }
-        let outcome = self.outcome.unwrap_or(StatusClass::Cancelled);
         if outcome == StatusClass::Cancelled {
             metrics.cancelled.increment(1);
         }

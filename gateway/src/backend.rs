@@ -13,6 +13,7 @@ use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateFrame, GenerateSpec};
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::rate_limit::RateLimitStatus;
+use starling_protocol::routing::ClientTimeouts;
 use starling_protocol::tokenizer::TokenizerBundle;
 
 use crate::auth::identity::RequestIdentity;
@@ -36,6 +37,8 @@ pub struct BackendRequest {
     pub part: BatchPart,
     /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
     pub deadline: Duration,
+    /// How long the client will wait.
+    pub timeouts: ClientTimeouts,
     /// The W3C `traceparent` of the gateway's span, or the client's if tracing is off.
     pub trace_parent: Option<String>,
     /// The client's W3C `baggage` header, truncated if it is too large.
@@ -66,6 +69,8 @@ pub enum InspectionQuery {
     Nodes,
     /// Instances registered in service discovery (`starling instances`).
     Instances,
+    /// The latency, errors and ejection state of each worker (`starling workers`).
+    Workers,
     /// Running actors (`starling actors`).
     Actors,
     /// KV cache state (`starling kv`).

@@ -47,6 +47,8 @@ pub struct GatewayConfig {
     /// Accepted `Host` names, in addition to `localhost` and IP addresses. If empty, only a
     /// loopback listener without API keys checks `Host`.
     pub allowed_hosts: Vec<AllowedHost>,
+    /// Hosts that media URLs may name although they are loopback, link-local or private.
+    pub allowed_media_hosts: Vec<AllowedHost>,
     /// Lowercase name of the session affinity header.
     pub session_header: String,
     /// Tool call parser for models whose workers select none.
@@ -80,6 +82,7 @@ impl Default for GatewayConfig {
             api_keys: ApiKeys::default(),
             allowed_origins: Vec::new(),
             allowed_hosts: Vec::new(),
+            allowed_media_hosts: Vec::new(),
             session_header: "x-session-id".to_owned(),
             tool_parser: ParserChoice::Auto,
             reasoning_parser: ParserChoice::Auto,

@@ -78,8 +78,8 @@ pub(crate) enum HttpError {
          lost with its gateway; to continue the conversation, send all of it in `input`"
     )]
     NotStored(String),
-    #[error("the gateway that stores the response is unreachable ({0}); retry later")]
-    StoreUnreachable(String),
+    #[error("the gateway that stores the response is unreachable; retry later")]
+    StoreUnreachable,
 }
 
 /// Any error that fails a request.
@@ -223,7 +223,7 @@ fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
             (StatusCode::BAD_REQUEST, "previous_response_not_found")
         }
         HttpError::NotStored(_) => (StatusCode::NOT_FOUND, "not_found"),
-        HttpError::StoreUnreachable(_) => (StatusCode::SERVICE_UNAVAILABLE, "store_unreachable"),
+        HttpError::StoreUnreachable => (StatusCode::SERVICE_UNAVAILABLE, "store_unreachable"),
         HttpError::Draining => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
     }
 }
@@ -256,6 +256,7 @@ fn map_generate_error(error: &GenerateError) -> (StatusCode, &'static str) {
         GenerateError::TenantLimit { .. } => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
         GenerateError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "no_worker"),
         GenerateError::WorkerLost { .. } => (StatusCode::BAD_GATEWAY, "worker_lost"),
+        GenerateError::Quarantined(_) => (StatusCode::UNPROCESSABLE_ENTITY, "request_quarantined"),
         GenerateError::Deadline => (StatusCode::GATEWAY_TIMEOUT, "deadline_exceeded"),
         GenerateError::Internal(_) => (StatusCode::INTERNAL_SERVER_ERROR, "internal_error"),
     }

@@ -37,6 +37,7 @@ mod state;
 mod tenant_capacity;
 #[cfg(test)]
 mod tests;
+mod timeout_estimator;
 mod ui;
 
 pub use auth::allowlist::{AllowedHost, AllowedOrigin};

@@ -21,12 +21,16 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::decision::DecisionRecord;
-use starling_protocol::endpoints::{OP_CACHES, OP_EXPLAIN, OP_PLAN, OP_RECENT_DECISIONS};
+use starling_protocol::endpoints::{
+    OP_CACHES, OP_CLEAR_QUARANTINE, OP_EXPLAIN, OP_PLAN, OP_QUARANTINE, OP_RECENT_DECISIONS,
+    OP_WORKER_STATS,
+};
 
 use super::op;
 use super::responses::{
     ActorRow, ActorsResponse, CachesResponse, ExplainResponse, NodeFailure, NodeRow, PlansResponse,
-    RequestRow, RequestsResponse, actor_rows, instance_rows, node_rows, request_row,
+    QuarantineResponse, RequestRow, RequestsResponse, WorkersResponse, actor_rows, instance_rows,
+    merge_worker_stats, node_rows, request_row,
 };
 use crate::engines::managed::group;
 
@@ -53,6 +57,16 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
         encode(&collect_plans(&mesh).await)
     });
 
+    register(mesh, op::WORKERS, async |mesh, _| {
+        encode(&collect_workers(&mesh).await)
+    });
+    register(mesh, op::QUARANTINE, async |mesh, body| {
+        encode(&collect_quarantine(&mesh, OP_QUARANTINE, body).await)
+    });
+    register(mesh, op::CLEAR_QUARANTINE, async |mesh, body| {
+        encode(&collect_quarantine(&mesh, OP_CLEAR_QUARANTINE, body).await)
+    });
+
     register(mesh, op::WHY, async |mesh, body| {
         encode(&explain_request(&mesh, body).await)
     });
@@ -67,6 +81,10 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
     });
     register(mesh, op::DRAIN, async |mesh, body| {
         encode(&forward_to_worker(&mesh, admin_endpoints::drain(&mesh), &body).await?)
+    });
+    register(mesh, op::UNDRAIN, async |mesh, body| {
+        forward_to_worker(&mesh, admin_endpoints::undrain(&mesh), &body).await?;
+        encode(&())
     });
     register(mesh, op::FAULT, async |mesh, body| {
         encode(&forward_to_worker(&mesh, admin_endpoints::inject_fault(&mesh), &body).await?)
@@ -148,6 +166,20 @@ pub(super) async fn collect_plans(mesh: &Mesh) -> PlansResponse {
     let mut plans: Vec<ModelScalingStatus> = rows.into_iter().map(|(_, row)| row).collect();
     plans.sort_by(|a, b| (&a.model, &a.leader).cmp(&(&b.model, &b.leader)));
     PlansResponse { plans, missing }
+}
+
+pub(super) async fn collect_workers(mesh: &Mesh) -> WorkersResponse {
+    let nodes = nodes_hosting(mesh, InstanceKind::Router);
+    let (rows, missing) = fan_out(mesh, nodes, OP_WORKER_STATS, Bytes::new()).await;
+    let workers = merge_worker_stats(rows.into_iter().map(|(_, row)| row).collect());
+    WorkersResponse { workers, missing }
+}
+
+async fn collect_quarantine(mesh: &Mesh, op: &str, body: Bytes) -> QuarantineResponse {
+    let nodes = nodes_hosting(mesh, InstanceKind::Router);
+    let (rows, missing) = fan_out(mesh, nodes, op, body).await;
+    let requests = rows.into_iter().map(|(_, row)| row).collect();
+    QuarantineResponse { requests, missing }
 }
 
 /// Queries every router for the routing decisions it recorded for the request with this ID.

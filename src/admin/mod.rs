@@ -13,7 +13,8 @@ pub(crate) use handlers::serve_debug_commands;
 pub use key_rotation::{KeyRow, KeysRequest, KeysResponse};
 pub use responses::{
     ActorRow, ActorsResponse, CachesResponse, ExplainResponse, InstanceRow, KvTransferRow,
-    NodeFailure, NodeRow, PlansResponse, RequestRow, RequestsResponse,
+    NodeFailure, NodeRow, PlansResponse, QuarantineResponse, RequestRow, RequestsResponse,
+    WorkersResponse,
 };
 pub(crate) use traffic::TrafficRecorder;
 pub(crate) use ui_data::dashboard_json;
@@ -42,6 +43,15 @@ pub mod op {
     pub const ROLE: &str = "node/role";
     /// Drains a worker. Takes `("NODE/INDEX", ())` and returns its in-flight request count.
     pub const DRAIN: &str = "node/drain";
+    /// Ends the drain of a worker. Takes `("NODE/INDEX", ())`.
+    pub const UNDRAIN: &str = "node/undrain";
+    /// Returns the routers' view of every worker as [`super::WorkersResponse`].
+    pub const WORKERS: &str = "node/workers";
+    /// Lists the requests in quarantine as [`super::QuarantineResponse`].
+    pub const QUARANTINE: &str = "node/quarantine";
+    /// Takes an `Option<Fingerprint>` and ends its quarantine, or that of all requests. Returns them
+    /// as [`super::QuarantineResponse`].
+    pub const CLEAR_QUARANTINE: &str = "node/clear-quarantine";
     /// Injects a fault into a simulated engine. Takes `("NODE/INDEX", fault)` and returns the
     /// previous fault.
     pub const FAULT: &str = "node/fault";

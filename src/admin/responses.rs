@@ -14,9 +14,10 @@ use starling_cluster::supervision;
 use starling_cluster::transport::wire::{PROTOCOL, common_version};
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::constraints::REVISION_LABEL;
-use starling_protocol::decision::{DecisionRecord, RequestOutcome};
+use starling_protocol::decision::{AttemptStatus, DecisionRecord, RequestOutcome};
 use starling_protocol::disagg::DirectPath;
 use starling_protocol::endpoints;
+use starling_protocol::health::{QuarantinedRequest, WorkerStats};
 use starling_router::catalog::{Catalog, MODEL_VERSION_LABEL};
 
 /// A cluster member.
@@ -76,6 +77,45 @@ pub struct InstanceRow {
     pub excluded: Option<String>,
     /// The processing mode of a routable model version: `gateway`, `auto`, `engine` or `pooling`.
     pub processing: Option<String>,
+    /// The name of a worker, as `NODE/INDEX`.
+    #[serde(default)]
+    pub worker: Option<String>,
+}
+
+/// The routers' view of the routable workers.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct WorkersResponse {
+    /// One row per worker, sorted by name.
+    pub workers: Vec<WorkerStats>,
+    /// Routers that failed to respond.
+    pub missing: Vec<NodeFailure>,
+}
+
+/// Combines the routers' views of each worker. Latencies are those of the router that sent it the
+/// most requests.
+pub(super) fn merge_worker_stats(mut rows: Vec<WorkerStats>) -> Vec<WorkerStats> {
+    rows.sort_by(|a, b| a.worker.cmp(&b.worker).then(b.requests.cmp(&a.requests)));
+    rows.dedup_by(|other, first| {
+        let is_same = other.worker == first.worker;
+        if is_same {
+            first.requests += other.requests;
+            first.errors += other.errors;
+            first.ttft_ms = first.ttft_ms.or(other.ttft_ms);
+            first.itl_ms = first.itl_ms.or(other.itl_ms);
+            first.ejection = first.ejection.or(other.ejection);
+        }
+        is_same
+    });
+    rows
+}
+
+/// Quarantined requests across routers.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct QuarantineResponse {
+    /// The requests, by router.
+    pub requests: Vec<QuarantinedRequest>,
+    /// Routers that failed to respond.
+    pub missing: Vec<NodeFailure>,
 }
 
 /// All retained routing decisions for one request.
@@ -113,6 +153,12 @@ pub struct RequestRow {
     /// The KV transfer that the router planned for the request, if any.
     #[serde(default)]
     pub kv_transfer: Option<KvTransferRow>,
+    /// The request's tenant; empty if anonymous.
+    #[serde(default)]
+    pub tenant: String,
+    /// What became of the request on `worker`.
+    #[serde(default)]
+    pub status: AttemptStatus,
 }
 
 /// A planned transfer of a prompt's KV blocks between two workers.
@@ -159,6 +205,8 @@ pub(super) fn request_row(
         waited_ms: record.waited_ms,
         predicted_ttft_ms: chosen.map_or(0.0, |worker| worker.ttft_ms),
         outcome: record.outcome,
+        tenant: record.tenant.clone(),
+        status: record.status,
         kv_transfer: record
             .source
             .as_ref()
@@ -306,7 +354,11 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
             let version = labels.remove(MODEL_VERSION_LABEL);
             let mode = version.as_ref().and_then(|version| modes.get(version));
 
+            let index = endpoints::worker_index(&instance.endpoint);
+            let index = index.filter(|_| instance.kind == InstanceKind::Worker);
+
             rows.push(InstanceRow {
+                worker: index.map(|index| format!("{}/{index}", view.record.node)),
                 endpoint: instance.endpoint.to_string(),
                 node: view.record.node.to_string(),
                 incarnation: view.record.incarnation.0,

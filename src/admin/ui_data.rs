@@ -8,7 +8,8 @@ use starling_gateway::InspectionQuery;
 use starling_router::catalog::Catalog;
 
 use super::handlers::{
-    collect_actors, collect_caches, collect_plans, explain_request, list_nodes, recent_requests,
+    collect_actors, collect_caches, collect_plans, collect_workers, explain_request, list_nodes,
+    recent_requests,
 };
 use super::responses::instance_rows;
 use super::traffic::collect_traffic;
@@ -27,6 +28,7 @@ pub(crate) async fn dashboard_json(
     match query {
         InspectionQuery::Nodes => to_json(&list_nodes(mesh)),
         InspectionQuery::Instances => to_json(&instance_rows(&mesh.snapshot(), catalog)),
+        InspectionQuery::Workers => to_json(&collect_workers(mesh).await),
         InspectionQuery::Actors => to_json(&collect_actors(mesh).await),
         InspectionQuery::Caches => to_json(&collect_caches(mesh).await),
         InspectionQuery::Plan => to_json(&collect_plans(mesh).await),

@@ -1,4 +1,5 @@
-//! `starling doctor`: checks a node's settings and machine without starting the node.
+//! `starling doctor`: checks a node's settings and machine without starting the node, or examines
+//! it while it runs.
 
 use clap::Args;
 
@@ -17,12 +18,12 @@ Examples:
       check `starling join` with the same arguments
   starling doctor --join --config node.toml --json
 
-Run it as the node's user, with the node's environment and limits. While the node
-is running, its ports, data directory and name are reported as in use.
+Run it as the node's user, with the node's environment and limits. If a node is
+running in the data directory, `doctor` examines it and its cluster instead.
 
 Exit codes: 0 no errors (there may be warnings), 1 errors found, 2 usage error.";
 
-/// Check the settings, ports, keys, seeds, limits and engine of a node without starting it.
+/// Check the settings, ports, keys, seeds, limits and engine of a node, or examine a running one.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct DoctorArgs {

@@ -15,8 +15,8 @@ Examples:
 
 `starling instances` lists workers and their states. Running requests migrate to
 another worker of the same model, or finish in place if none accepts them.
-A worker stays drained until its process restarts. Naming any node of an engine
-group drains the group's worker.
+A worker stays drained until `starling undrain` or until its process restarts.
+Naming any node of an engine group drains the group's worker.
 
 Exit codes: 0 success, 1 timeout or unknown worker, 2 usage error, 3 no node reachable.";
 

@@ -47,7 +47,7 @@ impl FetchArgs {
             (Key::engine, engine.to_owned()),
         ];
         let config = Config::load(false, None, &flags)?;
-        crate::node::logging::init(&config).map_err(CliError::failed)?;
+        let _log = crate::node::logging::init(&config).map_err(CliError::failed)?;
         let mut progress = LoadProgress::start(&model_loader::display_name(&config));
         let path = model_loader::resolve_path(&config, &mut progress)
             .await

@@ -39,7 +39,7 @@ impl InstancesArgs {
         }
 
         let columns = [
-            "endpoint",
+            "name",
             "node",
             "kind",
             "lifecycle",
@@ -54,7 +54,7 @@ impl InstancesArgs {
         let mut out = table::with_columns(&columns);
         for row in rows {
             out.add_row([
-                row.endpoint,
+                row.worker.unwrap_or(row.endpoint),
                 row.node,
                 row.kind,
                 row.lifecycle,

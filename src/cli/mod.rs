@@ -28,11 +28,14 @@ mod kv;
 mod node_flags;
 mod nodes;
 mod plan;
+mod quarantine;
 mod requests;
 mod role;
 mod table;
+mod undrain;
 mod up;
 mod why;
+mod workers;
 
 use std::process::ExitCode;
 
@@ -84,10 +87,13 @@ enum CliCommand {
     Join(join::JoinArgs),
     Nodes(nodes::NodesArgs),
     Instances(instances::InstancesArgs),
+    Workers(workers::WorkersArgs),
     Actors(actors::ActorsArgs),
     Role(role::RoleArgs),
     Fault(fault::FaultArgs),
     Drain(drain::DrainArgs),
+    Undrain(undrain::UndrainArgs),
+    Quarantine(quarantine::QuarantineArgs),
     Requests(requests::RequestsArgs),
     Why(why::WhyArgs),
     Chat(chat::ChatArgs),
@@ -133,10 +139,13 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Join(join) => Box::pin(join.run()).await,
         CliCommand::Nodes(nodes) => nodes.run().await,
         CliCommand::Instances(instances) => instances.run().await,
+        CliCommand::Workers(workers) => workers.run().await,
         CliCommand::Actors(actors) => actors.run().await,
         CliCommand::Role(role) => role.run().await,
         CliCommand::Fault(fault) => fault.run().await,
         CliCommand::Drain(drain) => drain.run().await,
+        CliCommand::Undrain(undrain) => undrain.run().await,
+        CliCommand::Quarantine(quarantine) => quarantine.run().await,
         CliCommand::Requests(requests) => requests.run().await,
         CliCommand::Why(why) => why.run().await,
         CliCommand::Bench(bench) => bench.run(),

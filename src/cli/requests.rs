@@ -15,7 +15,8 @@ Examples:
 
 Lists the decisions of all routers, newest first, with the selected worker, the
 predicted cache hit, and the predicted and actual TTFT. QUEUED is the time in the
-router queue. A request that migrated or failed over has one row per worker.
+router queue. A request that migrated, failed over or was preempted has one row
+per attempt.
 
 Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
@@ -42,6 +43,8 @@ impl RequestsArgs {
             "request",
             "age",
             "worker",
+            "tenant",
+            "status",
             "prompt",
             "hit blocks",
             "queued",
@@ -57,13 +60,15 @@ impl RequestsArgs {
     }
 }
 
-fn format_row(row: &RequestRow) -> [String; 10] {
+fn format_row(row: &RequestRow) -> [String; 12] {
     let ms = |value: f64| format!("{value:.0} ms");
     let outcome = row.outcome;
     [
         row.request.clone(),
         format!("{:.0} s", row.ago_ms / 1e3),
         row.worker.clone(),
+        table::or_dash(Some(&row.tenant).filter(|tenant| !tenant.is_empty())),
+        row.status.to_string(),
         row.prompt_tokens.to_string(),
         row.hit_blocks.to_string(),
         table::or_dash((row.waited_ms > 0.0).then(|| ms(row.waited_ms))),

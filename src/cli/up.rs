@@ -6,6 +6,7 @@ use super::error::CliError;
 use super::node_flags::NodeFlags;
 use crate::config::{Config, GroupSettings, MergedSettings};
 use crate::engines::managed::{EngineLaunch, LaunchError, ManagedEngine};
+use crate::node::logging::{self, LogGuard};
 use crate::node::shutdown_signals::ShutdownSignals;
 use crate::node::{ExitReason, Node, StartError, systemd};
 
@@ -72,7 +73,7 @@ pub(super) async fn run(
         if GroupSettings::parse(&settings)?.is_some() {
             return Err(CliError::usage(LaunchError::GroupUnsupported));
         }
-        let mut signals = init_process(&config)?;
+        let (_log, mut signals) = init_process(&config)?;
         return exit_result(run_node(&config, None, &mut signals).await?);
     }
 
@@ -82,7 +83,7 @@ pub(super) async fn run(
     let config = Config::from_layers(join, launch.settings())?.validate()?;
     EngineLaunch::check_role(&config).map_err(CliError::usage)?;
 
-    let mut signals = init_process(&config)?;
+    let (_log, mut signals) = init_process(&config)?;
 
     let mut engine = launch.start().await.map_err(CliError::failed)?;
     let result = run_node(&config, Some(&mut engine), &mut signals).await;
@@ -97,9 +98,9 @@ pub(super) async fn run(
 }
 
 /// Installs the logger and the signal handlers.
-fn init_process(config: &Config) -> Result<ShutdownSignals, CliError> {
-    crate::node::logging::init(config).map_err(CliError::failed)?;
-    ShutdownSignals::listen().map_err(CliError::failed)
+fn init_process(config: &Config) -> Result<(LogGuard, ShutdownSignals), CliError> {
+    let log = logging::init(config).map_err(CliError::failed)?;
+    Ok((log, ShutdownSignals::listen().map_err(CliError::failed)?))
 }
 
 async fn run_node(
@@ -120,7 +121,7 @@ async fn run_node(
 
 async fn run_once(
     config: &Config,
-    engine: Option<&mut ManagedEngine>,
+    mut engine: Option<&mut ManagedEngine>,
     signals: &mut ShutdownSignals,
 ) -> Result<ExitReason, CliError> {
     let show_banner = !config.join;
@@ -128,7 +129,7 @@ async fn run_once(
     let startup = async {
         let group = engine.as_ref().and_then(|engine| engine.group());
         let node = Box::pin(Node::start_with_group(config.clone(), group));
-        match engine {
+        match &mut engine {
             Some(engine) => engine.monitor_startup(node).await,
             None => Ok(node.await),
         }
@@ -147,6 +148,10 @@ async fn run_once(
         node => node.map_err(CliError::failed)?,
     };
 
+    if let Some(engine) = &engine {
+        engine.restart_when_hung(node.workers(), config.engine_stall_timeout);
+    }
+
     let summary = node.summary();
     if show_banner {
         println!("{}", summary.banner());
@@ -155,6 +160,9 @@ async fn run_once(
     systemd::notify_ready(&summary.ready_line());
 
     let reason = Box::pin(node.run_until(signals)).await;
+    if let Some(engine) = &engine {
+        engine.restart_when_hung(&[], config.engine_stall_timeout);
+    }
     if !matches!(reason, ExitReason::Forced) {
         crate::node::trace_export::flush().await;
     }

@@ -61,6 +61,12 @@ fn print_decision(router: &str, record: &DecisionRecord) {
     );
 
     let terms = term_names(record);
+    // Only the latency cost is a time.
+    let unit = if terms.contains(&"batch-slot") {
+        " ms"
+    } else {
+        ""
+    };
     let mut columns = vec![
         "",
         "worker",
@@ -79,11 +85,11 @@ fn print_decision(router: &str, record: &DecisionRecord) {
             candidate.hit_blocks.to_string(),
             candidate.in_flight.to_string(),
             candidate.queued_tokens.to_string(),
-            format!("{:.1}", candidate.cost),
+            format!("{:.1}{unit}", candidate.cost),
         ];
         row.extend(terms.iter().map(|term| {
             let value = candidate.terms.iter().find(|(name, _)| name == term);
-            table::or_dash(value.map(|(_, value)| format!("{value:.1}")))
+            table::or_dash(value.map(|(_, value)| format!("{value:.1}{unit}")))
         }));
         out.add_row(row);
     }
@@ -108,8 +114,8 @@ fn print_decision(router: &str, record: &DecisionRecord) {
         );
     }
 
-    for (worker, breaker) in &record.open_breakers {
-        println!("{worker} skipped after repeated failures: circuit breaker {breaker}");
+    for (worker, ejection) in &record.ejections {
+        println!("{worker} was {ejection}");
     }
     if let Some((decode, source)) = &record.source {
         println!("{}, decode on {decode}", format_kv_source(source));
@@ -133,7 +139,7 @@ fn print_decision(router: &str, record: &DecisionRecord) {
             outcome.total_ms,
             outcome.resumed
         ),
-        None => println!("outcome: not reported (still running, rejected or lost)"),
+        None => println!("outcome: {}", record.status),
     }
 }
 

@@ -487,6 +487,9 @@ settings! {
         /// loopback listener without API keys checks Host
         allowed_hosts: Vec<AllowedHost> = "allowed-hosts" "LIST",
             Custom("comma-separated host names without ports, or *", list), Unset("none");
+        /// Loopback, link-local or private hosts that image, audio and video URLs may name
+        allowed_media_hosts: Vec<AllowedHost> = "allowed-media-hosts" "LIST",
+            Custom("comma-separated host names or addresses without ports, or *", list), Unset("none");
         /// File of API keys, one per line with its tenant, scopes and rate limit; reloaded on
         /// change and on SIGHUP
         api_keys_file: Option<PathBuf> = "api-keys-file" "FILE", Optional(API_KEYS_FILE),

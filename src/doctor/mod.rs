@@ -1,7 +1,8 @@
 //! Checks whether a node could start and serve on this machine with the given settings.
 //!
 //! The checks call the functions that startup calls, but continue after a failure. They create
-//! nothing in the data directory, start no engine and do not join the cluster.
+//! nothing in the data directory, start no engine and do not join the cluster. If the node is
+//! running already, it is examined instead.
 
 mod devices;
 mod engine;
@@ -9,11 +10,13 @@ mod files;
 mod finding;
 mod limits;
 mod network;
+mod running;
 
 pub(crate) use finding::{Finding, Status};
 
 use crate::config::{Config, ConfigError, MergedSettings};
 use crate::engines::managed::EngineLaunch;
+use crate::node::data_dir;
 
 /// Runs every check that applies. `join` and `engine_command` are those of `up` and `join`.
 pub(crate) async fn diagnose(
@@ -43,6 +46,11 @@ pub(crate) async fn diagnose(
         Err(error) => return vec![Finding::error("config", error)],
     };
     let launch = launch.and_then(Result::ok);
+
+    let dir = data_dir::locate(&config).ok();
+    if let Some(node) = dir.and_then(|dir| data_dir::read_running_node(&dir)) {
+        return running::examine(&node).await;
+    }
 
     let mut findings = vec![match config.clone().validate() {
         Ok(_) => Finding::ok("config", "the settings are valid"),

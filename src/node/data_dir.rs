@@ -171,7 +171,7 @@ pub fn find_running_nodes(dir: Option<&Path>) -> Result<Vec<(PathBuf, NodeFile)>
 
 /// Reads `node.json` if a process holds the directory's lock. Otherwise the file is left over from
 /// a crash.
-fn read_running_node(dir: &Path) -> Option<NodeFile> {
+pub(crate) fn read_running_node(dir: &Path) -> Option<NodeFile> {
     let text = std::fs::read_to_string(dir.join(NODE_FILE)).ok()?;
     let file = serde_json::from_str(&text).ok()?;
     is_locked(dir).then_some(file)

@@ -100,6 +100,7 @@ impl Backend for ClusterBackend {
             spec: call.spec,
             part: call.part,
             time_left: call.deadline,
+            timeouts: call.timeouts,
             trace_parent: call.trace_parent,
             baggage: call.baggage,
             tenant: call.identity.tenant,

@@ -43,6 +43,7 @@ use shutdown_signals::ShutdownSignals;
 use starling_actors::supervision_tree;
 use starling_actors::supervision_tree::NodeOptions;
 use starling_actors::worker::config::WorkerConfig;
+use starling_actors::worker::context::WorkerContext;
 use starling_cluster::config::{ClusterConfig, LinkTimeouts};
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::membership;
@@ -252,6 +253,10 @@ impl Node {
     /// Returns the node's addresses, roles and model.
     pub fn summary(&self) -> &StartupSummary {
         &self.summary
+    }
+
+    pub(crate) fn workers(&self) -> &[Arc<WorkerContext>] {
+        self.actors.workers()
     }
 
     /// Returns the node's handle to the cluster, through which applications can spawn their own
@@ -543,6 +548,7 @@ fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, St
         api_keys: api_keys.into(),
         allowed_origins: config.allowed_origins.clone(),
         allowed_hosts: config.allowed_hosts.clone(),
+        allowed_media_hosts: config.allowed_media_hosts.clone(),
         session_header: config.session_header.clone(),
         // A worker's parsers are published with its model and must not affect other models.
         tool_parser: if config.roles.worker {

@@ -135,6 +135,29 @@ def test_views_follow_load_and_a_worker_failure(
         expect_status(page, "Live")
 
 
+def test_slow_and_failing_workers_stand_out(cluster: Cluster, page: Page) -> None:
+    front = start_frontend(cluster)
+    flags = ("--name", "gpu", "--role", "worker", "--workers", 8, "--enable-debug-commands")
+    cluster.join(front, *SIMULATED, *flags)
+    open_signed_in(page, front, "map")
+    expect(page.locator(".cell.good")).to_have_count(8)
+    front.cli("fault", "gpu/2", "slow=10")
+    front.cli("fault", "gpu/5", "fail")
+
+    with load(front, clients=12):
+        show(page, "Workers")
+        rows = page.locator("table").first.locator("tbody tr")
+        expect(rows.filter(has=page.locator("strong.warning"))).to_have_text([re.compile("gpu/2")])
+        expect(rows.filter(has=page.locator("strong.bad"))).to_have_text([re.compile("gpu/5")])
+        expect(rows.nth(5)).to_contain_text(re.compile("ejected|recovering"))
+        check_every_view(page, "sick")
+
+        show(page, "Requests")
+        page.get_by_label("Status").select_option("failed")
+        expect(page.locator("tbody tr").first).to_contain_text("gpu/5")
+        expect(page.locator("tbody tr").filter(has_not_text="gpu/5")).to_have_count(0)
+
+
 def test_timeline_shows_both_workers_of_a_failover(cluster: Cluster, page: Page) -> None:
     front = start_frontend(cluster)
     nodes = {f"{name}/0": join_workers(cluster, front, name, "both", 1) for name in "ab"}

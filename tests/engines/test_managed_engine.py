@@ -19,6 +19,7 @@ from harness import (
     Vllm,
     wait_until,
 )
+from harness.process import START_TIMEOUT_S
 
 ENGINE_KEY = "engine-secret"
 PROMPT = ", ".join(map(str, range(25)))
@@ -85,3 +86,30 @@ def test_killed_engine_restarts(cluster: Cluster) -> None:
             return None
 
     assert wait_until(try_complete, "the new engine") == expected
+
+
+@pytest.mark.vllm
+def test_frozen_engine_core_is_replaced_while_its_streams_finish_elsewhere(
+    cluster: Cluster,
+) -> None:
+    gateway = cluster.up("--role", "router,gateway")
+    flags = ("--role", "worker", "--", *Vllm.base_command())
+    nodes = [cluster.join(gateway, *flags, env=Vllm.base_env(), wait=False) for _ in range(2)]
+    cluster.wait_ready()
+    wait_until(lambda: len(gateway.cli_json("workers")["workers"]) == 2, "both workers")
+
+    streams = [gateway.stream(f"{i}, {PROMPT}", max_tokens=96, ignore_eos=True) for i in range(6)]
+    for stream in streams:
+        next(stream)
+    victim = max(nodes, key=lambda node: node.metric("starling_worker_sequences_running"))
+    [core] = [int(name.split()[0]) for name in session_members(victim) if "EngineCor" in name]
+    os.kill(core, signal.SIGSTOP)
+
+    assert [stream.finish().usage["completion_tokens"] for stream in streams] == [96] * 6
+    assert gateway.metric("starling_gateway_failovers_total", outcome="resumed") > 0
+    wait_until(lambda: len(engine_pids(victim)) == 2, "the restart", START_TIMEOUT_S)
+    assert not Path(f"/proc/{core}/exe").exists()
+    wait_until(
+        lambda: len(gateway.cli_json("workers")["workers"]) == 2, "the new engine", START_TIMEOUT_S
+    )
+    assert gateway.complete(PROMPT, headers=victim.pin, max_tokens=2).text

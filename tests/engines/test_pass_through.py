@@ -10,6 +10,8 @@ from harness import Cluster, HttpError, Node, free_port, model_dir, wait_until
 from harness.scripted_server import ROLE, Reply, ScriptedServer, chunk, usage
 
 HI = [{"role": "user", "content": "Hi"}]
+# A request that one engine calls invalid is tried on a second, in case the first is at fault.
+OPINIONS = 2
 TOOLS = [{"type": "function", "function": {"name": "f", "parameters": {"type": "object"}}}]
 
 
@@ -45,7 +47,7 @@ def gateway(module_cluster: Cluster, shared_server: ScriptedServer) -> Node:
     with (module_cluster.dir / "api.keys").open("a") as keys:
         keys.write("secret-key-of-a tenant=a\nsecret-key-of-b tenant=b\n")
         keys.write("secret-key-of-limited tenant=limited budget=6000\n")
-    gateway = module_cluster.up("--role", "gateway,router")
+    gateway = module_cluster.up("--role", "gateway,router", "--allowed-media-hosts", "example.com")
     flags = ["--engine-url", shared_server.url, "--served-model-name", "ours"]
     # With an event source, routers keep an exact index for the workers.
     flags += ["--kv-events-endpoint", f"tcp://127.0.0.1:{free_port()}"]
@@ -125,10 +127,10 @@ def test_output_limit_is_omitted_only_if_the_engine_rejects_it(
     body = {"model": "ours", "messages": messages, "max_tokens": 9}
     gateway.post("/v1/messages", body)
     overflow = Reply({"error": {"message": "This model's maximum context length is 9"}}, 400)
-    server.script.append(overflow)
+    server.script += [overflow] * OPINIONS
     gateway.post("/v1/messages", body)
-    assert [request["max_tokens"] for request in server.requests] == [9, 9, None]
-    server.script.append(overflow)
+    assert [request["max_tokens"] for request in server.requests] == [9, 9, 9, None]
+    server.script += [overflow] * OPINIONS
     with pytest.raises(HttpError, match="context_length_exceeded"):
         gateway.post("/v1/chat/completions", body)
 
@@ -141,18 +143,18 @@ def test_engine_tokenizes(gateway: Node, server: ScriptedServer) -> None:
     assert gateway.post("/detokenize", {"model": "ours", "tokens": [4]}) == {"prompt": "Hi"}
 
 
-def test_engine_errors_reach_the_client_and_open_no_breaker(
+def test_engine_errors_reach_the_client_and_eject_no_worker(
     gateway: Node, server: ScriptedServer
 ) -> None:
     for status in [400, 404, 415, 422] * 4:
-        server.script.append(Reply({"error": {"message": "too many images"}}, status))
+        server.script += [Reply({"error": {"message": "too many images"}}, status)] * OPINIONS
         with pytest.raises(HttpError, match=r"HTTP 400.*too many images"):
             gateway.chat("Hi", stream=True)
     for _ in range(6):
         server.script += [Reply({"error": {"message": "cannot fetch"}}, 500)] * 3
         with pytest.raises(HttpError, match="cannot fetch"):
             gateway.chat("", messages=with_image())
-    assert gateway.metric("starling_router_breaker_transitions_total") == 0
+    assert gateway.metric("starling_router_ejections_total") == 0
 
 
 def test_failure_before_the_first_token_is_retried(gateway: Node, server: ScriptedServer) -> None:
@@ -229,7 +231,7 @@ def test_large_bodies_cross_the_link(gateway: Node, server: ScriptedServer) -> N
 
 
 def test_embeddings_on_a_chat_model_name_the_model(gateway: Node, server: ScriptedServer) -> None:
-    server.script.append(Reply({"detail": "Not Found"}, 404))
+    server.script += [Reply({"detail": "Not Found"}, 404)] * OPINIONS
     with pytest.raises(HttpError, match=r"HTTP 400.*`ours`.*/v1/embeddings"):
         gateway.post("/v1/embeddings", {"model": "ours", "input": "a"})
 

@@ -150,6 +150,19 @@ async fn settings_files_and_limits_are_checked() {
 }
 
 #[tokio::test]
+async fn running_node_is_examined_instead_of_reported_as_in_use() {
+    let cluster = Cluster::new().await;
+    let _node = cluster.up("one", &["--role", "gateway,router"]).await;
+    assert_finds(
+        &cluster,
+        "--data-dir one",
+        "warning workers",
+        "starling join",
+    )
+    .await;
+}
+
+#[tokio::test]
 async fn ports_and_seeds_are_checked() {
     let cluster = Cluster::new().await;
     let seed = cluster.up("seed", &[]).await;
@@ -184,7 +197,6 @@ async fn ports_and_seeds_are_checked() {
             "error tls",
             "PEM",
         ),
-        ("--data-dir seed".into(), "error data-dir", "locked"),
         (free.to_string(), "error seeds", "--bind address"),
         (
             format!("{free} {address}"),

@@ -48,6 +48,7 @@ mod multi_tenancy;
 mod native_disagg;
 mod node_churn;
 mod observability;
+mod partial_failures;
 mod rate_limit;
 mod remote_engine;
 mod request_validation;

@@ -144,6 +144,26 @@ async fn crashed_engine_restarts_without_orphans() {
 }
 
 #[tokio::test]
+async fn hung_engine_is_killed_and_restarted() {
+    let cluster = Cluster::new().await;
+    let flags = ["--engine-stall-timeout-secs", "1"];
+    let node = launch(&cluster, &flags, &[]).ready().await;
+    let engine = EngineRun::read(&cluster);
+    let hold = cluster.path().join("hold");
+    let request = fixed_length_request(&node.model, "Hi", 2);
+
+    fs::write(&hold, "").unwrap();
+    let _stream = node.stream(&request).await;
+    engine.wait_for_exit().await;
+    fs::remove_file(hold).unwrap();
+
+    wait_until("the new engine serves", WAIT_TIMEOUT, async || {
+        node.chat(&request).await.0 == 200
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn killed_node_leaves_no_processes_or_files() {
     let cluster = Cluster::new().await;
     let node = launch(&cluster, &[], &["--subprocess-ignores-sigterm"])

@@ -8,6 +8,7 @@ use starling_ids::{Incarnation, RequestId, WorkerId};
 
 use crate::cache_miss::CacheMiss;
 use crate::disagg::KvSource;
+use crate::health::Ejection;
 use crate::load::TierRates;
 
 /// Maximum number of candidates in a record, including the selected one.
@@ -62,6 +63,49 @@ pub struct RequestOutcome {
     pub total_ms: f64,
     /// Number of failovers after losing a worker.
     pub resumed: u32,
+    /// Whether the output ended before the engine finished: the client disconnected, or a stop
+    /// string matched.
+    pub is_stopped_early: bool,
+}
+
+impl RequestOutcome {
+    /// Returns the status of the attempt that had this outcome.
+    pub fn status(&self) -> AttemptStatus {
+        if self.is_stopped_early {
+            AttemptStatus::Stopped
+        } else {
+            AttemptStatus::Completed
+        }
+    }
+}
+
+/// What became of a request on the worker that was selected for it.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    strum::Display,
+    strum::EnumString,
+)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum AttemptStatus {
+    /// The request is still on the worker.
+    #[default]
+    Running,
+    /// The engine finished the request.
+    Completed,
+    /// The client disconnected, a stop string matched, or the request migrated.
+    Stopped,
+    /// The request failed. Another worker may have continued it.
+    Failed,
+    /// The request made room for another one and returned to the queue.
+    Preempted,
 }
 
 /// Explains one routing decision. Field names are part of the public JSON output.
@@ -85,8 +129,8 @@ pub struct DecisionRecord {
     pub num_ties: usize,
     /// `None` while the request runs, or if it was rejected or failed.
     pub outcome: Option<RequestOutcome>,
-    /// Workers skipped by their circuit breaker, with its state: `open` or `half-open`.
-    pub open_breakers: Vec<(WorkerId, String)>,
+    /// Workers that were ejected or recovering.
+    pub ejections: Vec<(WorkerId, Ejection)>,
     /// Time spent in the router queue.
     pub waited_ms: f64,
     /// Set if prefix KV blocks come from another worker: the worker that decodes, and the source of
@@ -103,6 +147,10 @@ pub struct DecisionRecord {
     /// The parts of the prompt that were not reused from a cache, in prompt order.
     #[serde(default)]
     pub cache_misses: Vec<CacheMiss>,
+    /// The request's tenant; empty if anonymous.
+    pub tenant: String,
+    /// What became of the request on the selected worker.
+    pub status: AttemptStatus,
 }
 
 impl DecisionRecord {

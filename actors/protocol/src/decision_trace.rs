@@ -26,6 +26,7 @@ impl DecisionTrace {
     pub fn set_outcome(&self, outcome: RequestOutcome) {
         if let Some(last) = self.0.lock().last_mut() {
             last.outcome = Some(outcome);
+            last.status = outcome.status();
         }
     }
 }

@@ -266,16 +266,20 @@ pub enum GenerateError {
     /// Every candidate worker was unreachable or failed.
     #[error("no worker could take the request: {0}")]
     Unavailable(String),
-    /// The worker died or the connection to it broke after the first token.
-    #[error("the worker {worker} was lost: {reason}")]
+    /// The worker died or the connection to it broke after the first token. The message is shown to
+    /// clients, so it omits the fields.
+    #[error("the worker was lost, and no other could continue the request; retry")]
     WorkerLost {
         /// The failed worker.
         worker: WorkerId,
         /// The underlying stream error.
         reason: String,
     },
+    /// The request has crashed engines and must not be retried.
+    #[error("{0}")]
+    Quarantined(String),
     /// The request's deadline passed.
-    #[error("the request exceeded its deadline (--request-timeout-secs)")]
+    #[error("the request exceeded its deadline (--request-timeout-secs or x-starling-timeout-ms)")]
     Deadline,
     /// An unexpected server-side error.
     #[error("{0}")]

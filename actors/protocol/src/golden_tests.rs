@@ -23,8 +23,12 @@ fn source() -> Json {
     })
 }
 
+fn duration(secs: u64) -> Json {
+    json!({"secs": secs, "nanos": 0})
+}
+
 fn outcome() -> Json {
-    json!({"cached_tokens": 1, "output_tokens": 2, "ttft_ms": 3.5, "total_ms": 4.5, "resumed": 5})
+    json!({"cached_tokens": 1, "output_tokens": 2, "ttft_ms": 3.5, "total_ms": 4.5, "resumed": 5, "is_stopped_early": true})
 }
 
 fn tier_rates() -> Json {
@@ -121,6 +125,12 @@ fn route_messages() {
         "max_output_tokens": 5, "exclude": [worker(1)], "failed": [worker(2)], "choices": 6,
         "session": "s", "allow_queueing": true, "is_resumed": false, "weight": 7,
         "constraints": constraints, "migrate_from": worker(4), "best_effort": true,
+        "fingerprint": 8, "blamed": [{"worker": worker(5), "had_output": true}],
+        "timeouts": {
+            "first_token": duration(1), "total": duration(2), "elapsed": duration(3),
+            "learned": {"min": duration(4), "max": duration(5)},
+        },
+        "is_preemptible": true, "is_preempted": false,
     });
 
     let candidate = json!({
@@ -131,7 +141,8 @@ fn route_messages() {
     let record = json!({
         "request": 1, "policy": "starling", "at": {"secs": 2, "nanos": 3}, "workers": 4,
         "prompt_tokens": 5, "candidates": [candidate], "chosen": 0, "num_ties": 6,
-        "outcome": outcome(), "open_breakers": [[worker(2), "open"]], "waited_ms": 7.5,
+        "outcome": outcome(), "tenant": "t", "status": "preempted",
+        "ejections": [[worker(2), {"reason": "errors", "is_recovering": true}]], "waited_ms": 7.5,
         "source": [worker(3), source()], "regret_ms": 8.5, "migration": [worker(4), 9.5, 10.5],
         "queue_reason": "busy",
     });
@@ -144,7 +155,8 @@ fn route_messages() {
     Fixtures::check("route", |fixtures| {
         fixtures.positional::<RouteRequest>("request", request);
         fixtures.positional::<RouteReply>("reply", reply);
-        let progress = json!([{"Admitted": 1}, "Prefilled", {"Completed": outcome()}, "Failed"]);
+        let failed = json!({"Failed": {"kind": "EngineLost", "is_retryable": true}});
+        let progress = json!([{"Admitted": 1}, "Prefilled", {"Completed": outcome()}, failed]);
         fixtures.positional::<Vec<RequestProgress>>("progress", progress);
         fixtures.positional::<Vec<WorkerRole>>("roles", json!(["both", "prefill", "decode"]));
     });

@@ -26,6 +26,7 @@ pub mod extra_params;
 pub mod generate;
 #[cfg(test)]
 mod golden_tests;
+pub mod health;
 pub mod load;
 pub mod model;
 pub mod pass_through;

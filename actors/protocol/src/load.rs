@@ -75,11 +75,14 @@ impl StepRates {
 
     /// Replaces each rate within a factor of two of `baseline` with the baseline value, so that
     /// measurement noise does not favor one of several identical machines. An unmeasured prefill
-    /// rate is replaced too.
+    /// rate is replaced too, and so is one whose difference is negligible next to the step time.
     #[must_use]
     pub fn snap_to(self, baseline: Self) -> Self {
+        // Less than one step over 512 tokens or sequences.
+        let tolerance = baseline.step_ms / 512.0;
         let snap = |rate: f64, baseline: f64| {
-            if rate * 2.0 >= baseline && rate <= baseline * 2.0 {
+            let is_similar = rate * 2.0 >= baseline && rate <= baseline * 2.0;
+            if is_similar || (rate - baseline).abs() <= tolerance {
                 baseline
             } else {
                 rate

@@ -40,6 +40,9 @@ pub struct ModelCard {
     pub processing: ProcessingMode,
 }
 
+/// The [`ModelCard::architecture`] of a model that a Python generator serves.
+pub const PYTHON_ARCHITECTURE: &str = "python";
+
 /// Capacity limits of one engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineLimits {

@@ -89,6 +89,13 @@ pub struct PassThroughRequest {
     pub has_media: bool,
 }
 
+impl PassThroughRequest {
+    /// Returns whether the engine may have to fetch a URL, whose content can change between attempts.
+    pub fn may_fetch_media(&self) -> bool {
+        self.has_media && self.body.windows(3).any(|bytes| bytes == b"://")
+    }
+}
+
 /// Maximum size of a response that is one JSON document.
 pub const MAX_DOCUMENT_BYTES: usize = 256 << 20;
 /// Maximum size of [`PassThroughOutput::document`].

@@ -4,12 +4,15 @@
 //! [`RequestProgress`] messages. The open stream reserves capacity on the selected worker; closing
 //! it releases the reservation.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use starling_ids::{BlockHash, Incarnation, RequestId, WorkerId};
 
 use crate::constraints::RoutingConstraints;
 use crate::decision::{DecisionRecord, RequestOutcome};
 use crate::disagg::KvSource;
+use crate::health::Fingerprint;
 use crate::model::VersionedModel;
 
 /// A request to select and reserve a worker.
@@ -47,7 +50,59 @@ pub struct RouteRequest {
     pub migrate_from: Option<WorkerId>,
     /// See [`crate::generate::BatchPart::best_effort`].
     pub best_effort: bool,
+    /// Identifies the request and its retries, should it crash engines.
+    pub fingerprint: Fingerprint,
+    /// The workers on which earlier attempts failed, which are at fault if this attempt succeeds.
+    pub blamed: Vec<BlamedWorker>,
+    /// How long the client will wait.
+    pub timeouts: ClientTimeouts,
+    /// Whether the request can be stopped and resumed with the same output distribution.
+    pub is_preemptible: bool,
+    /// Whether the request is returning to the queue after preemption.
+    pub is_preempted: bool,
 }
+
+/// A worker on which an attempt failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlamedWorker {
+    /// The worker.
+    pub worker: WorkerId,
+    /// Whether the attempt had produced output. A later attempt must then complete to show that the
+    /// request is valid; otherwise its first token does.
+    pub had_output: bool,
+}
+
+/// How long a client waits, counted from the arrival of its request at the gateway. Routers use
+/// this to avoid starting work in vain, but never cancel a running request for it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientTimeouts {
+    /// The client's limit on the time to the first token.
+    pub first_token: Option<Duration>,
+    /// The client's limit on the time to the last token.
+    pub total: Option<Duration>,
+    /// When the tenant's other clients have been disconnecting.
+    pub learned: Option<TimeoutRange>,
+    /// The time since the request arrived.
+    pub elapsed: Duration,
+}
+
+/// The request ages between which clients disconnect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimeoutRange {
+    /// Few clients leave earlier.
+    pub min: Duration,
+    /// Few clients leave later.
+    pub max: Duration,
+}
+
+/// Error `param` marking the rejection of a quarantined request.
+pub const QUARANTINE_PARAM: &str = "quarantine";
+
+/// Error `param` marking the failure of a request that the engine never began to run.
+pub const NOT_STARTED_PARAM: &str = "not_started";
+
+/// Error `param` marking an invalid request according to the engine, rather than to the worker.
+pub const ENGINE_PARAM: &str = "engine";
 
 /// Error `param` marking an overload rejection that applies only to the request's tenant.
 pub const TENANT_PARAM: &str = "tenant";
@@ -69,8 +124,40 @@ pub enum RequestProgress {
     Prefilled,
     /// The request completed successfully.
     Completed(RequestOutcome),
-    /// A worker-side error occurred before the first token.
-    Failed,
+    /// The request failed on the worker.
+    Failed(AttemptFailure),
+}
+
+/// How an attempt failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttemptFailure {
+    /// The step at which the attempt failed.
+    pub kind: FailureKind,
+    /// Whether the client tries another worker, with a result that shows whether the request was at
+    /// fault.
+    pub is_retryable: bool,
+}
+
+/// The step at which an attempt failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FailureKind {
+    /// The engine called the request invalid.
+    Invalid,
+    /// The worker or engine reported an error that involved no crash.
+    Error,
+    /// The engine was running the request and may have died.
+    EngineLost,
+    /// The engine of the request's prefill worker may have died.
+    PrefillLost,
+    /// The engine claimed to be overloaded.
+    Busy,
+}
+
+impl FailureKind {
+    /// Returns whether the request may have crashed an engine.
+    pub fn is_loss(self) -> bool {
+        matches!(self, Self::EngineLost | Self::PrefillLost)
+    }
 }
 
 /// The routing decision. Capacity on the worker stays reserved until the route stream closes.

@@ -1,7 +1,10 @@
 //! The request attributes used for worker selection, and reservation IDs.
 
+use std::sync::Arc;
+
 use starling_ids::{BlockHash, RequestId, WorkerId};
 use starling_protocol::constraints::{Labels, RoutingConstraints};
+use starling_protocol::routing::BlamedWorker;
 
 use crate::tenant_concurrency::TenantCap;
 
@@ -47,9 +50,47 @@ pub struct SchedulingRequest<'a> {
     pub overdue: bool,
     /// Caps the concurrent sequences of the request's tenant.
     pub tenant_cap: Option<TenantCap<'a>>,
+    /// On whose behalf the request runs. Without it, the request takes no part in preemption.
+    pub owner: Option<RequestOwner<'a>>,
+    /// Whether the request continues the output of an earlier attempt.
+    pub is_resumed: bool,
+    /// See [`starling_protocol::routing::RouteRequest::blamed`].
+    pub blamed: &'a [BlamedWorker],
+    /// Overrides of the admission thresholds.
+    pub placement: Placement<'a>,
+}
+
+/// A request's standing in the competition for workers.
+#[derive(Debug, Clone, Copy)]
+pub struct RequestOwner<'a> {
+    /// The tenant; empty if anonymous.
+    pub tenant: &'a Arc<str>,
+    /// The tenant's fair-share weight.
+    pub weight: u32,
+    /// Lower values are more urgent.
+    pub priority: i32,
+    /// Whether the request can be stopped and resumed.
+    pub is_preemptible: bool,
+}
+
+/// Which of the eligible workers may get a request.
+#[derive(Debug, Clone, Copy, Default)]
+pub enum Placement<'a> {
+    /// Those with capacity.
+    #[default]
+    WithCapacity,
+    /// The worker in this slot, on which room is being made.
+    On(usize),
+    /// All but these, with or without capacity. Isolates a request that may crash its engine.
+    AwayFrom(&'a [WorkerId]),
 }
 
 impl SchedulingRequest<'_> {
+    /// Returns whether the request is suspected of crashing engines.
+    pub(crate) fn is_isolated(&self) -> bool {
+        matches!(self.placement, Placement::AwayFrom(_))
+    }
+
     /// See [`RoutingConstraints::pass_through`].
     pub fn is_pass_through(&self) -> bool {
         self.constraints
@@ -89,6 +130,10 @@ impl Default for SchedulingRequest<'_> {
             origin: None,
             overdue: false,
             tenant_cap: None,
+            owner: None,
+            is_resumed: false,
+            blamed: &[],
+            placement: Placement::default(),
         }
     }
 }

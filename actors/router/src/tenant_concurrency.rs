@@ -1,8 +1,8 @@
 //! Caps one tenant's share of a model's sequence slots (`max_num_seqs` summed over its decoding
 //! workers).
 //!
-//! Fair queueing decides only who gets the next free slot. Running requests are never preempted, so
-//! without a cap one tenant's long generations could occupy every slot for minutes.
+//! Fair queueing decides only who gets the next free slot. The cap keeps slots free for other
+//! tenants, which spares them a preemption, and helps where running requests cannot be preempted.
 
 use std::collections::HashMap;
 use std::sync::Arc;

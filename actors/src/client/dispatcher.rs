@@ -3,7 +3,7 @@
 //! A rejected or undeliverable request is retried immediately on another worker, subject to the
 //! client's retry budget. If a worker fails mid-stream, another resumes from the prompt and the
 //! tokens received so far. Sampling depends only on the seed and position, so the output is
-//! unchanged.
+//! unchanged. A preempted request resumes in the same way.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,12 +21,17 @@ use starling_protocol::generate::{
     Admission, AdmissionAck, GenerateError, GenerateFrame, GenerateSpec, MigrationSource,
     PartialOutput,
 };
-use starling_protocol::routing::{RequestProgress, RouteReply, RouteRequest};
+use starling_protocol::routing::{
+    AttemptFailure, BlamedWorker, ClientTimeouts, FailureKind, RequestProgress, RouteReply,
+    RouteRequest,
+};
 use tokio::time::Instant;
 
 use super::attempt::Attempt;
 use super::environment::{ClientStream, Environment, FrameSender, timeout_at};
-use super::error_classification::{AttemptHistory, is_worker_failure};
+use super::error_classification::{
+    AttemptHistory, failure_kind, is_prefill_failure, is_worker_failure, to_generate_error,
+};
 use super::route_request::RouteRequestBuilder;
 use super::routing::{ReservationGuard, WorkerAssignment, route};
 use super::state::ClientState;
@@ -42,8 +47,13 @@ const MAX_REQUEUES: u32 = 16;
 /// Workers accept or reject between engine steps, so a longer delay indicates a hung worker.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limits consecutive failovers without a new token, in case the request itself crashes workers.
+/// Limits consecutive failovers without a new token. Lost engines and other errors count separately,
+/// so that hitting a worker that has just died does not use up the retries of a crash's bystander.
 const MAX_FAILOVERS_WITHOUT_PROGRESS: u32 = 2;
+/// Limits the engines lost in total while no router shard keeps count of them.
+const MAX_UNTRACKED_LOSSES: u32 = 2;
+/// Limits all failovers, in case a request fails on every engine after some output.
+const MAX_FAILOVERS: u32 = 16;
 
 /// How long a failover waits for a worker. Covers an actor restart, which takes seconds.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -64,7 +74,11 @@ pub(super) struct RequestDispatcher<E> {
     pub(super) started_at: Instant,
     pub(super) num_failovers: u32,
     pub(super) trace: Option<DecisionTrace>,
-    failovers_without_progress: u32,
+    errors_without_progress: u32,
+    losses_without_progress: u32,
+    num_untracked_losses: u32,
+    /// Whether an engine has called the request invalid.
+    was_rejected: bool,
     /// The worker to migrate from. Set only by [`Self::fork_for_migration`].
     migrate_from: Option<MigrationSource>,
 }
@@ -99,7 +113,10 @@ impl<E: Environment> RequestDispatcher<E> {
             started_at: E::now(),
             num_failovers: 0,
             trace: None,
-            failovers_without_progress: 0,
+            errors_without_progress: 0,
+            losses_without_progress: 0,
+            num_untracked_losses: 0,
+            was_rejected: false,
             migrate_from: None,
         }
     }
@@ -112,6 +129,7 @@ impl<E: Environment> RequestDispatcher<E> {
         // Best-effort requests are rejected instead of queued. Once accepted, a request must be
         // able to queue for failover or migration.
         self.route_request.best_effort = false;
+        self.route_request.timeouts = ClientTimeouts::default();
         Ok(dispatched)
     }
 
@@ -149,51 +167,160 @@ impl<E: Environment> RequestDispatcher<E> {
             let token_ids = frame.tokens.iter().map(|token| token.id);
             output.tokens.extend(token_ids);
             output.finished |= frame.finish.is_some();
-            self.failovers_without_progress = 0;
+            self.errors_without_progress = 0;
+            self.losses_without_progress = 0;
+        }
+        // The router has now counted these failures.
+        self.route_request.blamed.retain(|blamed| blamed.had_output);
+    }
+
+    /// Reports a failed attempt to the router and releases its reservation.
+    pub(super) async fn record_failure(&mut self, attempt: &mut Attempt<E>, error: &StreamError) {
+        let kind = failure_kind(error).filter(|_| E::now() < self.deadline);
+        // A client's media server could fail one attempt and not the next, to have a worker blamed.
+        let pass_through = self.spec.pass_through.as_ref();
+        let is_retryable = self.can_resume(error)
+            && !pass_through.is_some_and(|request| request.may_fetch_media());
+        let reservation = attempt.reservation.take();
+
+        if let Some(kind) = kind {
+            if is_worker_failure(error) && !attempt.has_first_token {
+                let failures = &self.client.failures;
+                failures.record_failure(&attempt.worker, attempt.incarnation);
+            }
+            if let Some(reservation) = &reservation {
+                let failure = AttemptFailure { kind, is_retryable };
+                reservation.report_progress(RequestProgress::Failed(failure));
+            }
+            let is_tracked = reservation
+                .as_ref()
+                .is_some_and(ReservationGuard::is_from_shard);
+            self.num_untracked_losses += u32::from(kind.is_loss() && !is_tracked);
+        }
+        if is_retryable && (kind.is_some() || is_prefill_failure(error)) {
+            self.blame(failed_worker(attempt, error), attempt.has_first_token);
+        }
+
+        if let Some(reservation) = reservation {
+            reservation.release().await;
         }
     }
 
-    /// Resumes the request after `worker` failed. Returns `None` if the error is not retryable or
-    /// no worker accepts in time.
-    pub(super) async fn fail_over(
-        &mut self,
-        worker: &WorkerId,
-        error: &StreamError,
-    ) -> Option<Attempt<E>> {
+    fn blame(&mut self, worker: &WorkerId, had_output: bool) {
+        let blamed = &mut self.route_request.blamed;
+        if blamed.iter().all(|blamed| blamed.worker != *worker) {
+            let worker = worker.clone();
+            blamed.push(BlamedWorker { worker, had_output });
+        }
+    }
+
+    /// Returns whether another worker could continue the request after `error`.
+    fn can_resume(&self, error: &StreamError) -> bool {
         // Pass-through output has no token IDs to resume from.
         let would_restart =
             self.spec.pass_through.is_some() && !self.spec.partial_outputs.is_empty();
-        if would_restart || !can_fail_over(error) {
-            return None;
-        }
+        !would_restart
+            && (can_fail_over(error) || failure_kind(error) == Some(FailureKind::Invalid))
+    }
 
-        self.failovers_without_progress += 1;
+    /// Resumes the request after `attempt` failed, or returns the error to report to the caller.
+    pub(super) async fn fail_over(
+        &mut self,
+        attempt: &Attempt<E>,
+        error: StreamError,
+    ) -> Result<Attempt<E>, GenerateError> {
+        let worker = failed_worker(attempt, &error);
+        let request = self.route_request.request;
+        let resumed = match failure_kind(&error) {
+            _ if !self.can_resume(&error) => None,
+            Some(FailureKind::Invalid) => self.retry_rejected(worker).await.map(Ok),
+            kind if self.try_count_failover(kind) => {
+                tracing::info!(%request, %worker, %error, "worker lost; failing over request");
+                self.route_request.is_resumed = true;
+                let resumed = self.resume(Some(worker)).await;
+                count_failover(resumed.as_ref().map_or("failed", |_| "resumed"));
+                Some(resumed)
+            }
+            _ => {
+                count_failover("exhausted");
+                None
+            }
+        };
+
+        match resumed {
+            Some(resumed @ (Ok(_) | Err(GenerateError::Quarantined(_)))) => resumed,
+            _ => {
+                if is_worker_failure(&error) {
+                    tracing::warn!(%request, %worker, %error, "request failed on its worker");
+                }
+                Err(to_generate_error(worker, error))
+            }
+        }
+    }
+
+    /// Counts a failover and returns whether it is within the limits.
+    fn try_count_failover(&mut self, kind: Option<FailureKind>) -> bool {
+        let without_progress = if kind.is_some_and(FailureKind::is_loss) {
+            &mut self.losses_without_progress
+        } else {
+            &mut self.errors_without_progress
+        };
+        *without_progress += 1;
         self.num_failovers += 1;
-        if self.failovers_without_progress > MAX_FAILOVERS_WITHOUT_PROGRESS {
-            count_failover("exhausted");
+        *without_progress <= MAX_FAILOVERS_WITHOUT_PROGRESS
+            && self.num_untracked_losses <= MAX_UNTRACKED_LOSSES
+            && self.num_failovers <= MAX_FAILOVERS
+    }
+
+    /// Sends a request that an engine has called invalid to one other worker. Only that tells a bad
+    /// request from a misconfigured engine.
+    async fn retry_rejected(&mut self, worker: &WorkerId) -> Option<Attempt<E>> {
+        if std::mem::replace(&mut self.was_rejected, true)
+            || !self.client.failures.try_acquire_rejection_retry()
+        {
             return None;
         }
 
-        tracing::info!(request = %self.route_request.request, %worker, %error, "worker lost; failing over request");
-        self.route_request.is_resumed = true;
-        let wait_deadline = self.deadline.min(E::now() + FAILOVER_TIMEOUT);
+        self.route_request.allow_queueing = false;
+        let history = AttemptHistory::excluding(Some(worker));
+        let deadline = self.deadline;
+        let dispatched =
+            timeout_at::<E, _>(deadline, pin!(self.dispatch_with_retries(history))).await;
+        self.route_request.allow_queueing = true;
+        dispatched?.ok()
+    }
+
+    /// Queues a preempted request again.
+    pub(super) async fn requeue(&mut self) -> Result<Attempt<E>, GenerateError> {
+        self.route_request.is_resumed = false;
+        self.route_request.is_preempted = true;
+        let resumed = self.resume(None).await;
+        self.route_request.is_preempted = false;
+        resumed
+    }
+
+    /// Dispatches the request until a worker accepts it. [`FAILOVER_TIMEOUT`] limits the retries, but
+    /// not a wait in the router's queue, nor a preempted request's wait for capacity.
+    async fn resume(&mut self, failed: Option<&WorkerId>) -> Result<Attempt<E>, GenerateError> {
+        let deadline = self.deadline;
+        let mut retry_until = E::now() + FAILOVER_TIMEOUT;
         let resume = pin!(async {
             loop {
                 let mut history = AttemptHistory::default();
-                history.failed.push(worker.clone());
+                history.failed.extend(failed.cloned());
                 match self.dispatch_with_retries(history).await {
-                    Ok(dispatched) => return Some(dispatched),
-                    Err(GenerateError::Unavailable(_) | GenerateError::Overloaded { .. }) => {
-                        E::sleep(FAILOVER_RETRY_INTERVAL).await;
+                    Err(GenerateError::Overloaded { .. }) if self.route_request.is_preempted => {
+                        retry_until = E::now() + FAILOVER_TIMEOUT;
                     }
-                    Err(_) => return None,
+                    Err(GenerateError::Unavailable(_) | GenerateError::Overloaded { .. })
+                        if E::now() < retry_until => {}
+                    dispatched => return dispatched,
                 }
+                E::sleep(FAILOVER_RETRY_INTERVAL).await;
             }
         });
-        let outcome = timeout_at::<E, _>(wait_deadline, resume).await.flatten();
-
-        count_failover(outcome.as_ref().map_or("failed", |_| "resumed"));
-        outcome
+        let resumed = timeout_at::<E, _>(deadline, resume).await;
+        resumed.unwrap_or(Err(GenerateError::Deadline))
     }
 
     /// Creates a dispatcher for the migration target and reserves a range of attempt IDs for it.
@@ -203,6 +330,7 @@ impl<E: Environment> RequestDispatcher<E> {
             route_request: RouteRequest {
                 is_resumed: true,
                 migrate_from: Some(migrate_from.worker.clone()),
+                blamed: Vec::new(),
                 ..self.route_request.clone()
             },
             spec: self.spec.clone(),
@@ -284,7 +412,14 @@ impl<E: Environment> RequestDispatcher<E> {
             };
 
             if is_worker_failure(&error) && E::now() < self.deadline {
-                self.record_worker_failure(worker, reply.incarnation, Some(&reservation));
+                reservation.report_progress(RequestProgress::Failed(AttemptFailure {
+                    kind: FailureKind::Error,
+                    is_retryable: true,
+                }));
+                self.client
+                    .failures
+                    .record_failure(worker, reply.incarnation);
+                self.blame(worker, false);
             }
             // If a router shard picked an overloaded worker, its view of the load was stale. Queue
             // at the router again without using up an attempt.
@@ -330,7 +465,7 @@ impl<E: Environment> RequestDispatcher<E> {
         // The whole request was sent when the stream was opened, so close the sending half.
         opened.tx.end();
         Attempt {
-            rx: opened.rx,
+            rx: Some(opened.rx),
             worker: routed.worker,
             incarnation: routed.incarnation,
             id,
@@ -374,20 +509,6 @@ impl<E: Environment> RequestDispatcher<E> {
         }
     }
 
-    /// Reports a worker that failed before its first token to the circuit breakers of the router
-    /// shard and of this client.
-    pub(super) fn record_worker_failure(
-        &self,
-        worker: &WorkerId,
-        incarnation: Incarnation,
-        reservation: Option<&ReservationGuard<E>>,
-    ) {
-        if let Some(reservation) = reservation {
-            reservation.report_progress(RequestProgress::Failed);
-        }
-        self.client.failures.record_failure(worker, incarnation);
-    }
-
     async fn open(&self, routed: &RouteReply) -> Result<ClientStream<E>, StreamError> {
         let is_migration = self.migrate_from.is_some();
         let request = WorkerRequestRef {
@@ -413,7 +534,16 @@ impl<E: Environment> RequestDispatcher<E> {
     }
 }
 
-/// Returns whether another worker could continue the request after `error`.
+/// Returns the worker that caused `error`, which may be the attempt's prefill worker.
+fn failed_worker<'a, E: Environment>(attempt: &'a Attempt<E>, error: &StreamError) -> &'a WorkerId {
+    let source = attempt
+        .source
+        .as_ref()
+        .filter(|_| is_prefill_failure(error));
+    source.unwrap_or(&attempt.worker)
+}
+
+/// Returns whether `error` means that the worker is lost or unavailable.
 fn can_fail_over(error: &StreamError) -> bool {
     match error {
         StreamError::Broken(_) | StreamError::Inactive(_) | StreamError::Connect { .. } => true,

@@ -3,7 +3,10 @@
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamError};
 use starling_ids::WorkerId;
 use starling_protocol::generate::GenerateError;
-use starling_protocol::routing::{PREFILL_WORKER_PARAM, TENANT_PARAM};
+use starling_protocol::routing::{
+    ENGINE_PARAM, FailureKind, NOT_STARTED_PARAM, PREFILL_WORKER_PARAM, QUARANTINE_PARAM,
+    TENANT_PARAM,
+};
 
 const DEFAULT_RETRY_AFTER_MS: u64 = 1_000;
 
@@ -35,7 +38,6 @@ impl AttemptHistory {
         worker: &WorkerId,
         error: StreamError,
     ) -> Result<(), GenerateError> {
-        let reason = format!("{worker}: {error}");
         match error {
             StreamError::Rejected(rpc_error) => self.record_worker_rejection(worker, rpc_error)?,
             StreamError::TooLarge { len, limit } => {
@@ -48,7 +50,8 @@ impl AttemptHistory {
             _ => self.failed.push(worker.clone()),
         }
         self.exclude.push(worker.clone());
-        self.reason = Some(reason);
+        // Clients see the reason, so it must not name a worker or an address.
+        self.reason = Some("every worker that was tried failed; retry".to_owned());
         Ok(())
     }
 
@@ -61,6 +64,9 @@ impl AttemptHistory {
                     reason: rpc_error.message.clone(),
                     retry_after_ms,
                 })
+            }
+            RpcErrorKind::Invalid if rpc_error.param.as_deref() == Some(QUARANTINE_PARAM) => {
+                Some(GenerateError::Quarantined(rpc_error.message.clone()))
             }
             _ => None,
         };
@@ -113,13 +119,45 @@ impl AttemptHistory {
     }
 }
 
-/// Returns whether a decode worker relayed `error` from its prefill worker.
-pub(super) fn is_prefill_failure(error: &StreamError) -> bool {
-    matches!(error, StreamError::Failed(error) if error.param.as_deref() == Some(PREFILL_WORKER_PARAM))
+fn has_param(error: &StreamError, param: &str) -> bool {
+    matches!(error, StreamError::Failed(error) if error.param.as_deref() == Some(param))
 }
 
-/// Returns whether `error` counts toward the worker's circuit breaker. Stale discovery, overload,
-/// draining, client errors and failures of another worker do not.
+fn is_engine_busy(error: &StreamError) -> bool {
+    matches!(error, StreamError::Failed(error) if error.kind == RpcErrorKind::Overloaded && error.param.is_none())
+}
+
+/// Returns whether a decode worker relayed `error` from its prefill worker.
+pub(super) fn is_prefill_failure(error: &StreamError) -> bool {
+    has_param(error, PREFILL_WORKER_PARAM)
+}
+
+/// Classifies the error of an accepted stream. Returns `None` if it says nothing about a worker.
+pub(super) fn failure_kind(error: &StreamError) -> Option<FailureKind> {
+    if has_param(error, ENGINE_PARAM) {
+        return Some(FailureKind::Invalid);
+    }
+    if is_engine_busy(error) {
+        return Some(FailureKind::Busy);
+    }
+    let is_lost = match error {
+        StreamError::Failed(RpcError { kind, .. }) => {
+            *kind == RpcErrorKind::Unavailable && !has_param(error, NOT_STARTED_PARAM)
+        }
+        _ => matches!(error, StreamError::Broken(_) | StreamError::Inactive(_)),
+    };
+    if is_prefill_failure(error) {
+        return is_lost.then_some(FailureKind::PrefillLost);
+    }
+    is_worker_failure(error).then_some(if is_lost {
+        FailureKind::EngineLost
+    } else {
+        FailureKind::Error
+    })
+}
+
+/// Returns whether `error` may be the worker's fault. Stale discovery, overload, draining, client
+/// errors and failures of another worker are not.
 pub(super) fn is_worker_failure(error: &StreamError) -> bool {
     match error {
         StreamError::Connect { .. }
@@ -143,8 +181,18 @@ pub(super) fn to_generate_error(worker: &WorkerId, error: StreamError) -> Genera
         StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::DeadlineExceeded => {
             GenerateError::Deadline
         }
+        StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::Invalid => {
+            GenerateError::Invalid {
+                message: rpc_error.message,
+                param: rpc_error.param.filter(|param| param != ENGINE_PARAM),
+            }
+        }
         StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::Internal => {
-            GenerateError::Internal(format!("worker {worker}: {}", rpc_error.message))
+            GenerateError::Internal(rpc_error.message)
+        }
+        // The engine's reason may concern the request, such as media that cannot be fetched.
+        StreamError::Failed(ref rpc_error) if is_engine_busy(&error) => {
+            GenerateError::Unavailable(rpc_error.message.clone())
         }
         other => GenerateError::WorkerLost {
             worker: worker.clone(),
@@ -267,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn final_error_reports_retry_delay_or_failed_worker() {
+    fn final_error_reports_retry_delay_and_names_no_worker() {
         let mut history = AttemptHistory::default();
         history
             .record_worker_error(
@@ -292,7 +340,7 @@ mod tests {
         history.record_router_rejection(RpcError::overloaded("every worker rejected the request"));
         assert_eq!(
             history.into_error(),
-            GenerateError::Unavailable("n/0: stream broken: gone".to_owned())
+            GenerateError::Unavailable("every worker that was tried failed; retry".to_owned())
         );
     }
 
@@ -302,6 +350,8 @@ mod tests {
             param: Some(PREFILL_WORKER_PARAM.to_owned()),
             ..RpcError::unavailable("down")
         };
-        assert!(!is_worker_failure(&StreamError::Failed(error)));
+        let error = StreamError::Failed(error);
+        assert!(!is_worker_failure(&error));
+        assert_eq!(failure_kind(&error), Some(FailureKind::PrefillLost));
     }
 }

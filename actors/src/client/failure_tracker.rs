@@ -1,7 +1,7 @@
-//! The client's retry budget and per-worker circuit breakers.
+//! The client's retry budget, and the workers that have failed its requests.
 //!
-//! Router shards keep their own breakers. The client's breakers apply only when no shard responds
-//! and the client selects a worker itself.
+//! Router shards detect outliers. The client's own record applies only when no shard responds and
+//! the client selects a worker itself.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,16 +9,22 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use starling_balance::{RetryBudget, RetryBudgetConfig};
 use starling_ids::{Incarnation, WorkerId};
-use starling_router::workers::circuit_breaker::CircuitBreaker;
 use tokio::time::Instant;
 
-/// All breakers are reset when this many workers are tracked.
+/// A worker is avoided after this many consecutive failures, for a second per failure.
+const FAILURE_THRESHOLD: u32 = 3;
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// All failures are forgotten when this many workers are tracked.
 const MAX_TRACKED_WORKERS: usize = 1_024;
 
 #[derive(Debug)]
 struct TrackerState {
-    breakers: HashMap<(WorkerId, Incarnation), CircuitBreaker>,
+    /// The number of consecutive failures, and the time of the last one.
+    failures: HashMap<(WorkerId, Incarnation), (u32, Duration)>,
     retry_budget: RetryBudget,
+    /// For requests that an engine has called invalid, of which a client can send any number.
+    rejection_retry_budget: RetryBudget,
 }
 
 #[derive(Debug)]
@@ -31,8 +37,9 @@ pub(super) struct FailureTracker {
 impl FailureTracker {
     pub(super) fn new(clock: fn() -> Instant) -> Self {
         let state = TrackerState {
-            breakers: HashMap::new(),
+            failures: HashMap::new(),
             retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE),
+            rejection_retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE),
         };
         Self {
             clock,
@@ -41,41 +48,54 @@ impl FailureTracker {
         }
     }
 
-    /// Returns whether the worker's circuit breaker admits a request.
+    /// Returns whether the worker may be tried.
     pub(super) fn allows(&self, worker: &WorkerId, incarnation: Incarnation) -> bool {
         let now = self.now();
         let state = self.state.lock();
-        let breaker = state.breakers.get(&(worker.clone(), incarnation));
-        breaker.is_none_or(|breaker| breaker.allows(now))
+        let failures = state.failures.get(&(worker.clone(), incarnation));
+        failures.is_none_or(|&(count, last)| {
+            count < FAILURE_THRESHOLD
+                || now >= last + MAX_BACKOFF.min(Duration::from_secs(count.into()))
+        })
     }
 
     /// Records a failure before the first token.
     pub(super) fn record_failure(&self, worker: &WorkerId, incarnation: Incarnation) {
         let now = self.now();
         let mut state = self.state.lock();
-        if state.breakers.len() >= MAX_TRACKED_WORKERS {
-            state.breakers.clear();
+        if state.failures.len() >= MAX_TRACKED_WORKERS {
+            state.failures.clear();
         }
         let key = (worker.clone(), incarnation);
-        state.breakers.entry(key).or_default().record_failure(now);
+        let (count, last) = state.failures.entry(key).or_default();
+        *count = count.saturating_add(1);
+        *last = now;
     }
 
-    /// Resets the worker's breaker after it produced a first token.
+    /// Forgets the worker's failures after it produced a first token.
     pub(super) fn record_success(&self, worker: &WorkerId, incarnation: Incarnation) {
         let key = (worker.clone(), incarnation);
-        self.state.lock().breakers.remove(&key);
+        self.state.lock().failures.remove(&key);
     }
 
-    /// Credits the retry budget for a new request.
+    /// Credits the retry budgets for a new request.
     pub(super) fn record_request(&self) {
         let now = self.now();
-        self.state.lock().retry_budget.deposit(now);
+        let mut state = self.state.lock();
+        state.retry_budget.deposit(now);
+        state.rejection_retry_budget.deposit(now);
     }
 
     /// Withdraws one retry from the budget. Returns `false` if it is exhausted.
     pub(super) fn try_acquire_retry(&self) -> bool {
         let now = self.now();
         self.state.lock().retry_budget.try_withdraw(now)
+    }
+
+    /// Like [`Self::try_acquire_retry`], for a request that an engine has called invalid.
+    pub(super) fn try_acquire_rejection_retry(&self) -> bool {
+        let now = self.now();
+        self.state.lock().rejection_retry_budget.try_withdraw(now)
     }
 
     fn now(&self) -> Duration {
@@ -86,12 +106,11 @@ impl FailureTracker {
 #[cfg(test)]
 mod tests {
     use starling_ids::NodeId;
-    use starling_router::workers::circuit_breaker::FAILURE_THRESHOLD;
 
     use super::*;
 
     #[test]
-    fn new_incarnation_starts_with_a_closed_breaker() {
+    fn new_incarnation_starts_without_failures() {
         let tracker = FailureTracker::new(Instant::now);
         let worker = WorkerId {
             node: NodeId::new("n").expect("name"),
@@ -103,7 +122,7 @@ mod tests {
         );
         tracker.record_success(&worker, Incarnation(1));
         assert!(
-            tracker.allows(&worker, Incarnation(1)) && tracker.state.lock().breakers.is_empty()
+            tracker.allows(&worker, Incarnation(1)) && tracker.state.lock().failures.is_empty()
         );
     }
 }

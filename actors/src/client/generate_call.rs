@@ -7,6 +7,7 @@ use starling_ids::baggage::Baggage;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::{BatchPart, GenerateSpec};
+use starling_protocol::routing::ClientTimeouts;
 
 /// One prompt to complete.
 #[derive(Debug, Clone)]
@@ -20,6 +21,8 @@ pub struct GenerateCall {
     pub part: BatchPart,
     /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
     pub time_left: Duration,
+    /// How long the client will wait, which decides whether the request is worth queueing.
+    pub timeouts: ClientTimeouts,
     /// W3C `traceparent`, when the client sent one.
     pub trace_parent: Option<String>,
     /// Key-value context propagated to routers and workers.

@@ -13,9 +13,9 @@ use starling_ids::WorkerId;
 use starling_metrics::Metric;
 use starling_protocol::generate::{MigrationEvent, MigrationSource, WorkerMessage};
 
-use super::attempt::Attempt;
+use super::attempt::{Attempt, recv};
 use super::dispatcher::RequestDispatcher;
-use super::environment::{Environment, FrameReceiver, timeout_at};
+use super::environment::{Environment, timeout_at};
 
 const TARGET_SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -63,7 +63,7 @@ impl<E: Environment> MigrationState<E> {
                     *self = Self::Idle;
                 }
             },
-            Self::AwaitingCutover(attempt) => match attempt.rx.recv().await {
+            Self::AwaitingCutover(attempt) => match recv(&mut attempt.rx).await {
                 Some(Ok(bytes)) if bytes.is_empty() => {}
                 Some(Ok(bytes)) => {
                     let position = match WorkerMessage::decode(&bytes) {

@@ -11,6 +11,7 @@ mod dispatcher;
 pub(crate) mod environment;
 mod error_classification;
 mod failure_tracker;
+mod fingerprint;
 pub(crate) mod generate;
 mod generate_call;
 mod migration;

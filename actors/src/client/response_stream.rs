@@ -1,4 +1,5 @@
-//! A request's output stream, which continues transparently across failover and migration.
+//! A request's output stream, which continues transparently across failover, migration and
+//! preemption.
 //!
 //! Dropping the stream cancels the worker's sequences and releases the router reservation. A stream
 //! that ends early always yields an error.
@@ -8,7 +9,7 @@ use std::task::{Context, Poll};
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, stream};
-use starling_cluster::transport::stream::{RpcErrorKind, StreamError};
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamError};
 use starling_ids::{Incarnation, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::decision::RequestOutcome;
@@ -16,13 +17,12 @@ use starling_protocol::generate::{GenerateError, GenerateFrame, MigrationEvent, 
 use starling_protocol::routing::RequestProgress;
 use tokio::time::Instant;
 
-use super::attempt::Attempt;
+use super::attempt::{Attempt, recv};
 use super::cached_tokens::CachedTokens;
 use super::dispatcher::RequestDispatcher;
-use super::environment::{Environment, FrameReceiver};
-use super::error_classification::{is_prefill_failure, is_worker_failure, to_generate_error};
+use super::environment::Environment;
 use super::migration::{MigrationState, count_migration};
-use super::routing::ReservationGuard;
+use super::routing::{ReservationGuard, ShardCommand};
 use crate::rate_limit::limiter::QuotaCharge;
 
 /// Ordered output frames. Ends after the last choice finishes or after the first error.
@@ -132,13 +132,14 @@ impl<E: Environment> ResponseReader<E> {
         while !self.failed {
             let received = tokio::select! {
                 biased;
-                received = self.attempt.rx.recv() => received,
+                received = recv(&mut self.attempt.rx) => received,
                 () = self.migration.advance() => continue,
-                () = migration_requested(&mut self.attempt.reservation) => {
-                    if self.num_unfinished > 0 && self.attempt.has_first_token {
-                        self.migration.start(&mut self.dispatcher, &self.attempt);
-                    }
-                    continue;
+                command = next_command(&mut self.attempt.reservation) => {
+                    let Err(error) = Box::pin(self.handle_command(command)).await else {
+                        continue;
+                    };
+                    self.failed = true;
+                    return Some(Err(error));
                 }
             };
 
@@ -167,6 +168,25 @@ impl<E: Environment> ResponseReader<E> {
             return Some(item);
         }
         None
+    }
+
+    async fn handle_command(&mut self, command: ShardCommand) -> Result<(), GenerateError> {
+        match command {
+            ShardCommand::Migrate if self.attempt.has_first_token => {
+                self.migration.start(&mut self.dispatcher, &self.attempt);
+            }
+            // A migration makes room too.
+            ShardCommand::Preempt if matches!(self.migration, MigrationState::Idle) => {
+                self.attempt.rx = None;
+                if let Some(reservation) = self.attempt.reservation.take() {
+                    reservation.release().await;
+                }
+                let attempt = self.dispatcher.requeue().await?;
+                self.switch_to(attempt);
+            }
+            ShardCommand::Migrate | ShardCommand::Preempt => {}
+        }
+        Ok(())
     }
 
     /// Handles one worker message and returns the item to yield, if any.
@@ -199,7 +219,9 @@ impl<E: Environment> ResponseReader<E> {
         let Some(target) = self.migration.take_resumed_target(num_output_tokens) else {
             count_migration("lost");
             let reason = "the migration target failed to resume the request";
-            return self.fail_over(StreamError::Broken(reason.to_owned())).await;
+            // The source has done nothing wrong.
+            let error = RpcError::new(RpcErrorKind::Draining, reason);
+            return self.fail_over(StreamError::Failed(error)).await;
         };
         count_migration("migrated");
         tracing::debug!(from = %self.attempt.worker, to = %target.worker, num_output_tokens, "request migrated");
@@ -210,30 +232,10 @@ impl<E: Environment> ResponseReader<E> {
 
     /// Resumes on another worker, or returns the error to report to the caller.
     async fn fail_over(&mut self, error: StreamError) -> Result<(), GenerateError> {
-        // A remote engine (such as a vLLM server) may find the request invalid after its worker has
-        // accepted it. Failing over would not help.
-        if let StreamError::Failed(rpc_error) = &error
-            && rpc_error.kind == RpcErrorKind::Invalid
-        {
-            return Err(GenerateError::Invalid {
-                message: rpc_error.message.clone(),
-                param: rpc_error.param.clone(),
-            });
-        }
+        self.dispatcher
+            .record_failure(&mut self.attempt, &error)
+            .await;
 
-        if !self.attempt.has_first_token
-            && is_worker_failure(&error)
-            && E::now() < self.dispatcher.deadline
-        {
-            self.dispatcher.record_worker_failure(
-                &self.attempt.worker,
-                self.attempt.incarnation,
-                self.attempt.reservation.as_ref(),
-            );
-        }
-
-        // Release the failed worker's reservation before routing again.
-        self.attempt.reservation = None;
         let num_output_tokens = self.dispatcher.num_unfinished_output_tokens();
         if let Some(attempt) = self.migration.take_resumed_target(num_output_tokens) {
             count_migration("migrated");
@@ -241,12 +243,8 @@ impl<E: Environment> ResponseReader<E> {
             return Ok(());
         }
 
-        let worker = match &self.attempt.source {
-            Some(source) if is_prefill_failure(&error) => source,
-            _ => &self.attempt.worker,
-        };
-        let attempt = self.dispatcher.fail_over(worker, &error).await;
-        self.switch_to(attempt.ok_or_else(|| to_generate_error(worker, error))?);
+        let attempt = self.dispatcher.fail_over(&self.attempt, error).await?;
+        self.switch_to(attempt);
         Ok(())
     }
 
@@ -321,6 +319,7 @@ impl<E: Environment> ResponseReader<E> {
                 total_ms: elapsed_ms::<E>(self.dispatcher.started_at),
                 resumed: self.dispatcher.num_failovers,
                 cached_tokens: self.cached_tokens.iter().map(CachedTokens::count).sum(),
+                is_stopped_early: self.num_unfinished > 0,
                 ..self.outcome
             };
             reservation.report_progress(RequestProgress::Completed(outcome));
@@ -331,6 +330,7 @@ impl<E: Environment> ResponseReader<E> {
     }
 
     fn worker_lost(&self, reason: &str) -> GenerateError {
+        tracing::warn!(worker = %self.attempt.worker, reason, "request failed on its worker");
         GenerateError::WorkerLost {
             worker: self.attempt.worker.clone(),
             reason: reason.to_owned(),
@@ -338,10 +338,12 @@ impl<E: Environment> ResponseReader<E> {
     }
 }
 
-/// Resolves when the router requests a migration.
-async fn migration_requested<E: Environment>(reservation: &mut Option<ReservationGuard<E>>) {
+/// Resolves when the router sends a command.
+async fn next_command<E: Environment>(
+    reservation: &mut Option<ReservationGuard<E>>,
+) -> ShardCommand {
     match reservation {
-        Some(reservation) => reservation.migration_requested().await,
+        Some(reservation) => reservation.next_command().await,
         None => std::future::pending().await,
     }
 }

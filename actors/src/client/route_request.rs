@@ -6,9 +6,10 @@
 use starling_kv::hash::{HashSeed, block_hash, block_hashes};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateSpec;
-use starling_protocol::model::{ModelCard, ModelVersion, VersionedModel};
+use starling_protocol::model::{ModelCard, ModelVersion, PYTHON_ARCHITECTURE, VersionedModel};
 use starling_protocol::routing::RouteRequest;
 
+use super::fingerprint::fingerprint;
 use super::generate_call::GenerateCall;
 
 /// The model version and block hashing parameters of one request.
@@ -17,6 +18,8 @@ pub(super) struct RouteRequestBuilder {
     version: ModelVersion,
     seed: HashSeed,
     block_size: usize,
+    /// Whether the model's engines can continue an output.
+    can_resume: bool,
 }
 
 impl RouteRequestBuilder {
@@ -25,11 +28,14 @@ impl RouteRequestBuilder {
             version: ModelVersion::from_card(card),
             seed: spec.hash_seed(card.hash_seed),
             block_size: (card.block_size as usize).max(1),
+            can_resume: card.architecture != PYTHON_ARCHITECTURE,
         }
     }
 
     pub(super) fn build(self, call: &GenerateCall) -> RouteRequest {
         let spec = &call.spec;
+        let hashes = block_hashes(self.seed, &spec.prompt, self.block_size);
+        let tail = &spec.prompt[hashes.len() * self.block_size..];
 
         RouteRequest {
             request: call.request,
@@ -37,7 +43,8 @@ impl RouteRequestBuilder {
                 name: spec.model.clone(),
                 version: self.version,
             },
-            hashes: block_hashes(self.seed, &spec.prompt, self.block_size),
+            fingerprint: fingerprint(spec, hashes.last().copied(), tail),
+            hashes,
             prompt_tokens: saturating_u32(spec.prompt.len()),
             max_output_tokens: spec.choices.saturating_mul(spec.stop.max_tokens),
             exclude: Vec::new(),
@@ -48,6 +55,10 @@ impl RouteRequestBuilder {
             allow_queueing: true,
             best_effort: call.part.best_effort,
             is_resumed: false,
+            blamed: Vec::new(),
+            timeouts: call.timeouts,
+            is_preemptible: self.can_resume && is_preemptible(spec),
+            is_preempted: false,
             weight: call.weight,
             constraints: RoutingConstraints {
                 explain: call.trace.is_some(),
@@ -84,6 +95,15 @@ impl RouteRequestBuilder {
     }
 }
 
+/// A remote engine resumes a request by treating its output as part of the prompt. That restarts a
+/// grammar and resets the penalties that count only the output.
+fn is_preemptible(spec: &GenerateSpec) -> bool {
+    spec.pass_through.is_none()
+        && spec.structured_output.is_none()
+        && spec.sampling.presence_penalty == 0.0
+        && spec.sampling.frequency_penalty == 0.0
+}
+
 fn saturating_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
@@ -102,6 +122,7 @@ mod tests {
             request: RequestId(1),
             spec: spec.clone(),
             time_left: std::time::Duration::from_secs(1),
+            timeouts: Default::default(),
             part: Default::default(),
             trace_parent: None,
             baggage: Default::default(),
@@ -133,8 +154,31 @@ mod tests {
                 builder.update_for_resume(&mut request, &resumed);
             }
             let expected = build_request(&spec([prompt, output.clone()].concat(), 1_000 - output.len() as u32), builder);
-            prop_assert_eq!(request, expected);
+            prop_assert_eq!(&request, &RouteRequest { fingerprint: request.fingerprint, ..expected });
         }
+    }
+
+    #[test]
+    fn request_is_preemptible_only_if_it_resumes_unchanged() {
+        let is_preemptible = |spec: &GenerateSpec, card: &ModelCard| {
+            build_request(spec, RouteRequestBuilder::new(spec, card)).is_preemptible
+        };
+        let card = TestModel::new().card;
+        let plain = spec(vec![7], 1);
+        assert!(is_preemptible(&plain, &card));
+
+        let mut penalized = plain.clone();
+        penalized.sampling.presence_penalty = 0.5;
+        assert!(!is_preemptible(&penalized, &card));
+
+        let architecture = PYTHON_ARCHITECTURE.to_owned();
+        assert!(!is_preemptible(
+            &plain,
+            &ModelCard {
+                architecture,
+                ..card
+            }
+        ));
     }
 
     #[test]

@@ -13,7 +13,9 @@ use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind, Strea
 use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::endpoints;
-use starling_protocol::routing::{CONSTRAINTS_PARAM, RequestProgress, RouteReply, RouteRequest};
+use starling_protocol::routing::{
+    CONSTRAINTS_PARAM, QUARANTINE_PARAM, RequestProgress, RouteReply, RouteRequest,
+};
 use starling_router::catalog::{Catalog, CatalogWorker};
 use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 use starling_router::workers::saturation_thresholds::best_effort_limit;
@@ -21,7 +23,7 @@ use starling_router::workers::saturation_thresholds::best_effort_limit;
 use super::environment::{ClientStream, Environment, FrameReceiver, FrameSender, timeout_at};
 use super::state::ClientState;
 use crate::indexer::handle::WorkerStatus;
-use crate::router::MIGRATE_FRAME;
+use crate::router::{MIGRATE_FRAME, PREEMPT_FRAME};
 
 /// Routing takes microseconds, so exceeding this timeout indicates a dead or hung node.
 const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -36,6 +38,16 @@ const MAX_SHARDS_TRIED: usize = 2;
 const MAX_RESUBMITS: u32 = 20;
 /// Slightly longer than a shard restart, which takes about 100 ms.
 const RESUBMIT_DELAY: Duration = Duration::from_millis(150);
+
+/// How long a failed attempt waits for the shard to take note before the request is routed again.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// What a shard can ask of a running request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ShardCommand {
+    Migrate,
+    Preempt,
+}
 
 /// The selected worker and the capacity reserved on it.
 #[derive(Debug)]
@@ -86,19 +98,34 @@ impl<E: Environment> Drop for RouteStream<E> {
 }
 
 impl<E: Environment> ReservationGuard<E> {
-    /// Resolves when the shard requests a migration. Cancel safe.
-    pub(super) async fn migration_requested(&mut self) {
+    /// Resolves when the shard sends a command. Cancel safe.
+    pub(super) async fn next_command(&mut self) -> ShardCommand {
         if let Some(stream) = &mut self.stream {
             // The shard sends no keepalives while the request runs.
             stream.rx.set_inactivity_timeout(None);
             while let Some(Ok(frame)) = stream.rx.recv().await {
-                if frame == MIGRATE_FRAME {
-                    return;
+                match &*frame {
+                    MIGRATE_FRAME => return ShardCommand::Migrate,
+                    PREEMPT_FRAME => return ShardCommand::Preempt,
+                    _ => {}
                 }
             }
             // Losing the shard does not affect a running request.
         }
         std::future::pending().await
+    }
+
+    /// Releases the reservation and waits until the shard has handled all that was reported, which
+    /// the next routing decision depends on.
+    pub(super) async fn release(mut self) {
+        let Some(stream) = &mut self.stream else {
+            return;
+        };
+        if let Some(tx) = stream.tx.take() {
+            tx.end();
+        }
+        let closed = pin!(async { while let Some(Ok(_)) = stream.rx.recv().await {} });
+        timeout_at::<E, _>(E::now() + RELEASE_TIMEOUT, closed).await;
     }
 
     /// Returns whether a shard routed the request, in which case it can be queued again.
@@ -187,7 +214,10 @@ async fn query_shards<E: Environment>(
 
     let is_terminal = |rejection: &RpcError| match rejection.kind {
         RpcErrorKind::Overloaded | RpcErrorKind::DeadlineExceeded => true,
-        RpcErrorKind::Invalid => rejection.param.as_deref() == Some(CONSTRAINTS_PARAM),
+        RpcErrorKind::Invalid => matches!(
+            rejection.param.as_deref(),
+            Some(CONSTRAINTS_PARAM | QUARANTINE_PARAM)
+        ),
         _ => false,
     };
 
@@ -248,7 +278,7 @@ async fn query_shard<E: Environment>(
 }
 
 /// Fallback routing by power of two choices. Workers whose node is suspected to have failed or
-/// whose circuit breaker is open are a last resort.
+/// that keep failing requests are a last resort.
 fn route_locally<E: Environment>(
     client: &ClientState<E>,
     catalog: &Catalog,
@@ -265,10 +295,10 @@ fn route_locally<E: Environment>(
         workers = eligible().collect();
     }
 
-    let breaker_allows =
+    let is_allowed =
         |worker: &&CatalogWorker| client.failures.allows(&worker.id, worker.incarnation);
-    if workers.iter().any(breaker_allows) {
-        workers.retain(breaker_allows);
+    if workers.iter().any(is_allowed) {
+        workers.retain(is_allowed);
     }
 
     let in_flight = |worker: &CatalogWorker| {

@@ -13,20 +13,18 @@ use starling_metrics::Metric;
 use starling_protocol::routing::{RequestProgress, RouteReply};
 use starling_router::core::decision::RoutingDecision;
 use starling_router::core::dispatch::CacheIndex;
-use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouterCore};
+use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouterCore, TICK_INTERVAL};
 use starling_router::explain::regret::RegretStats;
 use starling_router::request::SchedulingRequest;
 use starling_router::sharding::partitioning::WINDOW;
 
-use super::MIGRATE_FRAME;
 use super::handle::ShardHandle;
 use super::message::{ShardMsg, ShardQuery};
 use super::rejection::to_rpc_error;
 use super::route_stream::RouteStreams;
 use super::shard_ownership::{WARMUP_POLL_INTERVAL, WARMUP_TIMEOUT, is_ready};
+use super::{MIGRATE_FRAME, PREEMPT_FRAME};
 use crate::indexer::handle::IndexHandle;
-
-const REBALANCE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Minimum time between scans of worker health.
 const HEALTH_SCAN_INTERVAL: Duration = Duration::from_millis(100);
@@ -90,7 +88,7 @@ impl Actor for RouterShard {
     ) -> Result<(), ActorProcessingErr> {
         state.shared.publish();
         state.update_ownership(state.shared.index.now());
-        state.schedule(REBALANCE_INTERVAL, ShardMsg::Rebalance);
+        state.schedule(TICK_INTERVAL, ShardMsg::Tick);
         Ok(())
     }
 
@@ -123,11 +121,7 @@ impl Actor for RouterShard {
                 state.release(id, now);
             }
             ShardMsg::TickQueues => state.tick_queues(now),
-            ShardMsg::Rebalance => {
-                state.refresh_workers(now);
-                state.core.rebalance(now);
-                state.schedule(REBALANCE_INTERVAL, ShardMsg::Rebalance);
-            }
+            ShardMsg::Tick => state.tick(now),
             ShardMsg::UpdateOwnership => state.update_ownership(now),
             ShardMsg::Query(query, _permit) => state.handle_query(query, now),
             #[cfg(test)]
@@ -147,7 +141,7 @@ impl ShardState {
     fn refresh_workers(&mut self, now: Duration) {
         let index = &self.shared.index;
         self.core
-            .update_catalog(self.shared.catalog_cache.catalog());
+            .update_catalog(self.shared.catalog_cache.catalog(), now);
         for (worker, incarnation, received_at, report) in index.take_reports() {
             self.core
                 .update_load(&worker, incarnation, received_at, &report);
@@ -158,8 +152,18 @@ impl ShardState {
             for (worker, is_healthy) in index.worker_health() {
                 self.core.update_health(&worker, is_healthy);
             }
-            self.publish_open_breakers(now);
         }
+    }
+
+    fn tick(&mut self, now: Duration) {
+        self.refresh_workers(now);
+        self.core.tick(&*self.shared.index, now);
+        self.core.rebalance(now);
+
+        metrics::gauge!(Metric::RouterWorkersEjected.name()).set(self.core.num_ejected(now) as f64);
+        metrics::gauge!(Metric::RouterQuarantinedRequests.name())
+            .set(self.core.quarantined(now).count() as f64);
+        self.schedule(TICK_INTERVAL, ShardMsg::Tick);
     }
 
     fn release(&mut self, id: RouteId, now: Duration) {
@@ -200,7 +204,8 @@ impl ShardState {
             shared.ownership.mark_warm();
             shared.publish();
         }
-        self.core.update_catalog(shared.catalog_cache.catalog());
+        self.core
+            .update_catalog(shared.catalog_cache.catalog(), now);
         let desired = self.core.update_partitions(shared.config.partitioning, now);
         if shared.ownership.update_partitions(desired) {
             shared.publish();
@@ -208,7 +213,7 @@ impl ShardState {
         self.schedule(WINDOW, ShardMsg::UpdateOwnership);
     }
 
-    fn handle_query(&self, query: ShardQuery, now: Duration) {
+    fn handle_query(&mut self, query: ShardQuery, now: Duration) {
         // Sending fails only if the caller has stopped waiting.
         match query {
             ShardQuery::Explain(request, reply) => reply.send(self.core.explain(request)).ok(),
@@ -216,6 +221,11 @@ impl ShardState {
                 reply.send(self.core.recent_decisions(count, now)).ok()
             }
             ShardQuery::Traffic(reply) => reply.send(self.core.traffic()).ok(),
+            ShardQuery::WorkerStats(reply) => reply.send(self.core.worker_stats(now)).ok(),
+            ShardQuery::Quarantine(reply) => reply.send(self.core.quarantined(now).collect()).ok(),
+            ShardQuery::ClearQuarantine(fingerprint, reply) => reply
+                .send(self.core.clear_quarantine(fingerprint, now))
+                .ok(),
         };
     }
 
@@ -263,8 +273,27 @@ impl ShardState {
                 );
                 self.streams.send(id, Bytes::from_static(MIGRATE_FRAME));
             }
-            Effect::BreakerOpened => self.record_breaker_transition("open", now),
-            Effect::BreakerClosed => self.record_breaker_transition("closed", now),
+            Effect::Preempt(id) => {
+                metrics::counter!(Metric::RouterPreemptions.name()).increment(1);
+                self.streams.send(id, Bytes::from_static(PREEMPT_FRAME));
+            }
+            Effect::Ejected(worker, reason) => {
+                metrics::counter!(Metric::RouterEjections.name(), "reason" => reason.to_string())
+                    .increment(1);
+                tracing::warn!(%worker, %reason, "ejected a worker whose responses differ from those of its peers");
+            }
+            Effect::Diverted(worker, reason) => {
+                metrics::counter!(Metric::RouterDiversions.name(), "reason" => reason.to_string())
+                    .increment(1);
+                tracing::info!(%worker, %reason, "diverting a prefix, session or adapter from a worker");
+            }
+            Effect::Quarantined(entry) => tracing::warn!(
+                request = %entry.request,
+                fingerprint = entry.fingerprint,
+                tenant = entry.tenant,
+                engines = entry.workers.len(),
+                "quarantined a request that crashes engines; see `starling quarantine`"
+            ),
             Effect::RegretUpdated(model, regret) => publish_regret(&model, regret),
         }
         Ok(())
@@ -285,16 +314,6 @@ impl ShardState {
             self.core.num_running(),
             self.core.num_queued(),
         );
-    }
-
-    fn record_breaker_transition(&self, to: &'static str, now: Duration) {
-        metrics::counter!(Metric::RouterBreakerTransitions.name(), "to" => to).increment(1);
-        self.publish_open_breakers(now);
-    }
-
-    fn publish_open_breakers(&self, now: Duration) {
-        metrics::gauge!(Metric::RouterBreakersOpen.name())
-            .set(self.core.num_open_breakers(now) as f64);
     }
 }
 

@@ -165,7 +165,7 @@ impl ShardHandle {
         self.query(ShardQuery::Traffic).await
     }
 
-    async fn query<T: Send + 'static>(
+    pub(super) async fn query<T: Send + 'static>(
         &self,
         build: impl FnOnce(RpcReplyPort<T>) -> ShardQuery,
     ) -> Option<T> {

@@ -12,6 +12,7 @@ use starling_cluster::transport::stream::Acceptor;
 use starling_ids::{ModelId, RequestId};
 use starling_kv::index::Overlap;
 use starling_protocol::decision::{DecisionRecord, RequestOutcome};
+use starling_protocol::health::{Fingerprint, QuarantinedRequest, WorkerStats};
 use starling_protocol::routing::RequestProgress;
 use starling_router::core::{RouteId, RouteInput};
 use starling_router::stats::traffic::TrafficSnapshot;
@@ -39,12 +40,12 @@ pub(crate) enum ShardMsg {
     /// Timer, armed only while requests are queued: expires and dispatches them, and sends
     /// keepalives.
     TickQueues,
-    /// Timer: migrates running requests off overloaded workers.
-    Rebalance,
+    /// Timer: ejects outliers, preempts requests and migrates them off overloaded workers.
+    Tick,
     /// Timer: advertises whether the shard is ready to route, and into how many partitions it wants
     /// each model's traffic split.
     UpdateOwnership,
-    /// Reads routing state.
+    /// Reads routing state, or clears the quarantine.
     Query(ShardQuery, OwnedSemaphorePermit),
     /// Requests migration of every running request.
     #[cfg(test)]
@@ -63,6 +64,12 @@ pub(crate) enum ShardQuery {
     ),
     /// Returns the traffic counters used for autoscaling.
     Traffic(RpcReplyPort<TrafficSnapshot>),
+    /// Returns the shard's view of each worker.
+    WorkerStats(RpcReplyPort<Vec<WorkerStats>>),
+    /// Returns the requests in quarantine.
+    Quarantine(RpcReplyPort<Vec<QuarantinedRequest>>),
+    /// Ends the quarantine of one fingerprint or of all, and returns the requests.
+    ClearQuarantine(Option<Fingerprint>, RpcReplyPort<Vec<QuarantinedRequest>>),
 }
 
 /// A route stream that has not been accepted yet. Dropping it rejects the stream.

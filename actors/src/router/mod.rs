@@ -10,6 +10,7 @@
 //! load reports.
 
 mod actor;
+mod admin_ops;
 mod handle;
 mod message;
 pub(crate) mod rejection;
@@ -20,7 +21,10 @@ mod shard_ownership;
 mod tests;
 
 pub(crate) use actor::RouterShard;
+pub(crate) use admin_ops::register_admin_ops;
 pub(crate) use handle::{ShardConfig, ShardHandle};
 
 /// Frame sent on a route stream to make the client migrate its request.
 pub(crate) const MIGRATE_FRAME: &[u8] = b"migrate";
+/// Frame sent on a route stream to make the client cancel its request and queue it again.
+pub(crate) const PREEMPT_FRAME: &[u8] = b"preempt";

@@ -2,7 +2,7 @@
 
 use starling_cluster::transport::stream::RpcError;
 use starling_metrics::Metric;
-use starling_protocol::routing::{CONSTRAINTS_PARAM, TENANT_PARAM};
+use starling_protocol::routing::{CONSTRAINTS_PARAM, QUARANTINE_PARAM, TENANT_PARAM};
 use starling_router::core::RouteRejection;
 use starling_router::queue::{QueueRejection, ShedReason};
 
@@ -31,6 +31,23 @@ pub(crate) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
         RouteRejection::NoWorkerAvailable => {
             RpcError::overloaded("every worker rejected this request").retry_after_ms(1_000)
         }
+        RouteRejection::AwaitingIsolation => {
+            RpcError::overloaded("the request is waiting for a worker of its own")
+                .retry_after_ms(1_000)
+        }
+        RouteRejection::Quarantined {
+            fingerprint,
+            time_left,
+        } => {
+            let message = format!(
+                "this request was running each time that several engines crashed, and is refused for another {} s; change the request, or ask the operator to clear {fingerprint} from the quarantine",
+                time_left.as_secs()
+            );
+            RpcError {
+                param: Some(QUARANTINE_PARAM.to_owned()),
+                ..RpcError::invalid(message)
+            }
+        }
         RouteRejection::Queue(rejection) => queue_rejection_error(rejection),
     }
 }
@@ -54,6 +71,9 @@ fn queue_rejection_error(rejection: QueueRejection) -> RpcError {
             "the request was evicted from the queue for a higher-priority request or another tenant's fair share",
         ),
         ShedReason::Timeout => overloaded("the request exceeded the maximum queue time"),
+        ShedReason::ClientTimeout => {
+            overloaded("the request can no longer finish within its client's timeout")
+        }
         ShedReason::Deadline => {
             RpcError::deadline_exceeded("the request's deadline expired in the queue")
         }

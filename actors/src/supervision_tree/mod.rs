@@ -23,16 +23,13 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 pub use dynamic_workers::{DynamicWorker, DynamicWorkers};
-use futures::FutureExt;
 use starling_cluster::discovery::{Lifecycle, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Restart::Permanent;
 use starling_cluster::supervision::{
     Handle, RestartPolicy, SupervisorError, SupervisorHandle, child,
 };
-use starling_cluster::transport::stream::RpcError;
 use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::TransportPreference;
 use starling_protocol::endpoints;
@@ -284,7 +281,7 @@ impl Node {
         supervisor.add(spec).await?;
 
         let shared = ShardHandle::new(catalog_cache, index, config)?;
-        serve_decision_log(&self.mesh, &shared);
+        crate::router::register_admin_ops(&self.mesh, &shared);
         self.shard = Some(shared.clone());
         let shard = shared.clone();
         let factory = move || (RouterShard, shard.clone());
@@ -318,32 +315,4 @@ impl Node {
         supervisor.add(spec).await?;
         Ok(())
     }
-}
-
-/// Registers the admin RPCs that return the shard's recorded routing decisions.
-fn serve_decision_log(mesh: &Mesh, shard: &Arc<ShardHandle>) {
-    let handle = shard.clone();
-    let handler = move |_from, body| explain(handle.clone(), body).boxed();
-    mesh.serve_op(endpoints::OP_EXPLAIN, Arc::new(handler));
-    let handle = shard.clone();
-    let handler = move |_from, body| recent_decisions(handle.clone(), body).boxed();
-    mesh.serve_op(endpoints::OP_RECENT_DECISIONS, Arc::new(handler));
-}
-
-async fn explain(shard: Arc<ShardHandle>, body: Bytes) -> Result<Bytes, RpcError> {
-    let text = std::str::from_utf8(&body).ok();
-    let request = text.and_then(|text| text.parse().ok());
-    let invalid = || RpcError::invalid("the body must be a request id: 32 hex digits");
-    encode(&shard.explain(request.ok_or_else(invalid)?).await)
-}
-
-async fn recent_decisions(shard: Arc<ShardHandle>, body: Bytes) -> Result<Bytes, RpcError> {
-    let count: u32 =
-        starling_codec::decode(&body).map_err(|error| RpcError::invalid(error.to_string()))?;
-    encode(&shard.recent_decisions(count as usize).await)
-}
-
-fn encode(value: &impl serde::Serialize) -> Result<Bytes, RpcError> {
-    let bytes = rmp_serde::to_vec(value).map_err(|error| RpcError::internal(error.to_string()))?;
-    Ok(bytes.into())
 }

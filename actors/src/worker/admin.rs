@@ -39,8 +39,17 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     });
 
     serve(&admin_endpoints::drain(mesh), workers, |worker, ()| {
-        worker.drain();
+        worker.drain_reversibly();
         Ok(worker.num_in_flight())
+    });
+
+    serve(&admin_endpoints::undrain(mesh), workers, |worker, ()| {
+        let message =
+            "the worker is draining because its node is stopping or the planner is removing it";
+        worker
+            .undrain()
+            .then_some(())
+            .ok_or_else(|| RpcError::invalid(message))
     });
 
     let drain_for_removal = admin_endpoints::drain_for_removal(mesh);

@@ -25,6 +25,11 @@ pub fn drain(mesh: &Mesh) -> WorkerCommand<(), u64> {
     Endpoint::new(mesh, endpoints::worker_command("drain"))
 }
 
+/// Ends a [`drain`].
+pub fn undrain(mesh: &Mesh) -> WorkerCommand<(), ()> {
+    Endpoint::new(mesh, endpoints::worker_command("undrain"))
+}
+
 /// The worker label that [`drain_for_removal`] sets.
 pub const SCALE_DOWN_LABEL: &str = "scale-down";
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use starling_cluster::blobs::BlobDigest;
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
@@ -71,6 +71,11 @@ pub struct WorkerContext {
     pub(crate) direct: Arc<HandleSlot<DirectTransfers>>,
     pub(super) device_actors: Arc<DeviceActors>,
     pub(crate) draining: AtomicBool,
+    /// Whether an operator began the drain. The lock is held while publishing, to keep updates in
+    /// order.
+    can_undrain: Mutex<bool>,
+    /// The capabilities of the engine while it is ready, even during a drain.
+    pub(super) ready_engine: Mutex<Option<Box<Capabilities>>>,
     /// See [`Self::set_suspended`]. The lock is held while publishing, to keep updates in order.
     suspended: RwLock<bool>,
     /// Whether running requests should migrate to other workers.
@@ -144,6 +149,8 @@ impl WorkerContext {
                 &agent.transports,
             ),
             draining: AtomicBool::new(false),
+            can_undrain: Mutex::new(false),
+            ready_engine: Mutex::default(),
             suspended: RwLock::new(false),
             should_migrate: watch::Sender::new(false),
             agent: agent.clone(),
@@ -248,13 +255,47 @@ impl WorkerContext {
 
     /// Stops admitting requests. Running requests migrate if possible and otherwise finish locally.
     pub(crate) fn drain(&self) {
-        if !self.draining.swap(true, Ordering::SeqCst) {
+        let mut can_undrain = self.can_undrain.lock();
+        *can_undrain = false;
+        self.start_draining();
+    }
+
+    /// Like [`Self::drain`], until [`Self::undrain`].
+    pub(super) fn drain_reversibly(&self) {
+        let mut can_undrain = self.can_undrain.lock();
+        *can_undrain |= self.start_draining();
+    }
+
+    /// Returns `false` if the worker was draining already.
+    fn start_draining(&self) -> bool {
+        let was_draining = self.draining.swap(true, Ordering::SeqCst);
+        if !was_draining {
             self.publish(Lifecycle::Draining, None);
             self.update_should_migrate();
         }
+        !was_draining
     }
 
-    /// Starts or ends a reversible drain, during which service discovery lists the worker as
+    /// Admits requests again. Returns `false` if the worker is draining in order to stop.
+    pub(super) fn undrain(&self) -> bool {
+        let mut can_undrain = self.can_undrain.lock();
+        if !std::mem::take(&mut *can_undrain) {
+            return !self.draining.load(Ordering::SeqCst);
+        }
+
+        // An instance cannot leave the draining state, so a new one takes its place.
+        let ready_engine = self.ready_engine.lock();
+        deregister_instance(&self.mesh, &endpoints::worker_generate(self.id.index));
+        self.draining.store(false, Ordering::SeqCst);
+        match ready_engine.as_deref() {
+            Some(capabilities) => self.publish(Lifecycle::Serving, Some(capabilities)),
+            None => self.publish(Lifecycle::Warming, None),
+        }
+        self.update_should_migrate();
+        true
+    }
+
+    /// Starts or ends a suspension: a drain during which service discovery lists the worker as
     /// warming.
     pub fn set_suspended(&self, suspended: bool) {
         let mut current = self.suspended.write();

@@ -163,6 +163,7 @@ impl WorkerState {
         };
 
         let worker = &self.routing_guard.0;
+        *worker.ready_engine.lock() = Some(capabilities.clone());
         if !worker.draining.load(Ordering::SeqCst) {
             worker.publish(Lifecycle::Serving, Some(&capabilities));
         }
@@ -186,6 +187,7 @@ struct RoutingGuard(Arc<WorkerContext>);
 
 impl Drop for RoutingGuard {
     fn drop(&mut self) {
+        *self.0.ready_engine.lock() = None;
         if *self.0.lifecycle.borrow() == Lifecycle::Serving {
             self.0.publish(Lifecycle::Warming, None);
         }
@@ -308,6 +310,7 @@ impl Actor for Worker {
             }
             WorkerMsg::Engine(EngineLoopEvent::Unavailable(reason)) => {
                 state.unpublished = None;
+                *worker.ready_engine.lock() = None;
                 // Stop routing to the worker until the engine recovers. Its requests have already
                 // failed.
                 if *worker.lifecycle.borrow() == Lifecycle::Serving {

@@ -242,6 +242,10 @@ impl BatchDispatcher {
         };
         call.spec.choices = end - start;
         call.spec.sampling.seed = call.spec.sampling.seed.wrapping_add(start.into());
+        if self.admitted {
+            // The client's timeouts decided whether to start the request. Now it is seen through.
+            call.timeouts = Default::default();
+        }
         call.deadline = self.deadline.map_or(NO_DEADLINE, |deadline| {
             deadline.saturating_duration_since(Instant::now())
         });

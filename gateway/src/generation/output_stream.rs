@@ -113,14 +113,23 @@ impl OutputStream {
     /// Starts sending the prompts to the backend. The request may be split into several backend
     /// requests; resolves once a worker has admitted the first.
     pub(crate) async fn start(
-        permit: AdmissionPermit,
+        mut permit: AdmissionPermit,
         params: OutputStreamParams<'_>,
         specs: Vec<GenerateSpec>,
     ) -> Result<Self, FailedRequest> {
         let OutputStreamParams { app, meta, .. } = params;
         let choices_per_prompt = specs.first().map_or(1, |spec| spec.choices);
-        let timeout = app.config.request_timeout();
-        let deadline = timeout.map(|timeout| (permit.arrived_at() + timeout).into());
+        let headers = meta.routing.timeouts;
+        let timeouts = permit.client_timeouts(headers.to_client_timeouts(params.streaming));
+        let to_deadline = |timeout| Instant::from(permit.arrived_at() + timeout);
+        // Routers order requests by `deadline`, so a client's own would let it jump the queue.
+        let deadline = app.config.request_timeout().map(to_deadline);
+        let expiry = headers
+            .deadline
+            .map(to_deadline)
+            .into_iter()
+            .chain(deadline)
+            .min();
         let idle_timeout = Duration::from_millis(app.config.stream_idle_timeout_ms);
 
         let mut prompt_outputs = params.prompt_outputs.into_iter();
@@ -146,6 +155,7 @@ impl OutputStream {
                 spec,
                 part: BatchPart::default(),
                 deadline: NO_DEADLINE,
+                timeouts,
                 trace_parent: meta.context.trace_parent.clone(),
                 baggage: meta.context.baggage.clone(),
                 identity: meta.identity.clone(),
@@ -165,7 +175,7 @@ impl OutputStream {
             prompts,
             choices_per_prompt,
             batch: BatchDispatcher::new(backend, calls, deadline, buffer, meta.capacity),
-            timeouts: Timeouts::new(deadline, idle_timeout),
+            timeouts: Timeouts::new(expiry, idle_timeout),
             prompt_field: params.prompt_field,
             record: meta.context.record.clone(),
             permit,
@@ -321,8 +331,12 @@ impl OutputStream {
     /// code of the error that cut a streaming response short.
     pub(crate) fn record_end(&self, stream_error: Option<&'static str>) {
         let usage = self.usage();
-        if self.last_token_at.is_some() {
-            let metrics = self.permit.metrics();
+        if let Some(metrics) = self
+            .permit
+            .model_metrics()
+            .filter(|_| self.last_token_at.is_some())
+        {
+            metrics.output_tokens.increment(usage.completion_tokens);
             metrics.prompt_tokens.increment(usage.prompt_tokens);
             metrics.cached_tokens.increment(usage.cached_tokens);
         }
@@ -399,13 +413,17 @@ fn record_token_latency(
     record: &RequestRecord,
 ) {
     let now = std::time::Instant::now();
-    match last_token_at.replace(now) {
+    let previous = last_token_at.replace(now);
+    let Some(metrics) = permit.model_metrics() else {
+        return;
+    };
+    match previous {
         None => {
             let ttft = now - permit.arrived_at();
-            permit.metrics().ttft_s.record(ttft);
+            metrics.ttft_s.record(ttft);
             record.update(|summary| summary.ttft = Some(ttft));
         }
-        Some(previous) => permit.metrics().itl_s.record(now - previous),
+        Some(previous) => metrics.itl_s.record(now - previous),
     }
 }
 

@@ -5,4 +5,5 @@ pub(crate) mod json_response;
 pub(crate) mod origin_policy;
 pub(crate) mod rate_limit_headers;
 pub(crate) mod routing_headers;
+pub(crate) mod timeout_headers;
 pub(crate) mod tls;

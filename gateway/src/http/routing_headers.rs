@@ -1,4 +1,4 @@
-//! Parses the session, adapter and routing constraint headers.
+//! Parses the session, adapter, timeout and routing constraint headers.
 //!
 //! A header that the API key does not permit is rejected, so a constraint is never silently
 //! ignored.
@@ -7,6 +7,7 @@ use hyper::HeaderMap;
 use starling_ids::{NodeId, WorkerId};
 use starling_protocol::constraints::{LabelSelector, RoutingConstraints};
 
+use super::timeout_headers::TimeoutHeaders;
 use crate::auth::identity::{Caller, Scope};
 use crate::error::{ADAPTER_HEADER, HttpError};
 
@@ -32,6 +33,7 @@ pub(crate) struct RoutingHeaders {
     pub(crate) session: Option<String>,
     pub(crate) constraints: RoutingConstraints,
     pub(crate) adapter: Option<String>,
+    pub(crate) timeouts: TimeoutHeaders,
 }
 
 impl RoutingHeaders {
@@ -81,6 +83,7 @@ impl RoutingHeaders {
             session: session.map(|bytes| String::from_utf8_lossy(bytes).into_owned()),
             constraints,
             adapter,
+            timeouts: TimeoutHeaders::parse(headers)?,
         })
     }
 }

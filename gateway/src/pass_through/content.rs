@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::media_hosts::MediaHost;
 use crate::openai::messages::{MEDIA_PART_TYPES, PART_TYPE_RULE};
 use crate::openai::validate::{ValidationError, invalid_value};
 
@@ -21,7 +22,11 @@ const MESSAGE_FIELDS: [&str; 8] = [
 ];
 
 /// Removes unknown message fields, validates the content parts and returns whether any is media.
-pub(super) fn sanitize_messages(messages: &mut [Value]) -> Result<bool, ValidationError> {
+/// Adds the hosts of media URLs to `hosts`.
+pub(super) fn sanitize_messages(
+    messages: &mut [Value],
+    hosts: &mut Vec<MediaHost>,
+) -> Result<bool, ValidationError> {
     let mut has_media = false;
     for (index, message) in messages.iter_mut().enumerate() {
         let param = || format!("messages[{index}].content");
@@ -33,7 +38,7 @@ pub(super) fn sanitize_messages(messages: &mut [Value]) -> Result<bool, Validati
         match message.get_mut("content") {
             Some(Value::Array(parts)) => {
                 for (index, part) in parts.iter_mut().enumerate() {
-                    has_media |= sanitize_part(&format!("{}[{index}]", param()), part)?;
+                    has_media |= sanitize_part(&format!("{}[{index}]", param()), part, hosts)?;
                 }
             }
             None | Some(Value::Null | Value::String(_)) if is_object => {}
@@ -51,7 +56,11 @@ pub(super) fn sanitize_messages(messages: &mut [Value]) -> Result<bool, Validati
 
 /// Keeps only a part's type and payload, and returns whether it is media. In particular, vLLM uses
 /// `uuid` as the key of a media cache that all tenants share.
-fn sanitize_part(param: &str, part: &mut Value) -> Result<bool, ValidationError> {
+fn sanitize_part(
+    param: &str,
+    part: &mut Value,
+    hosts: &mut Vec<MediaHost>,
+) -> Result<bool, ValidationError> {
     if part.is_string() {
         return Ok(false);
     }
@@ -83,6 +92,9 @@ fn sanitize_part(param: &str, part: &mut Value) -> Result<bool, ValidationError>
             let rule =
                 "must start with https://, http:// or data:; send a local file as a data: URL";
             return Err(invalid_value(format!("{param}.{kind}.url"), rule));
+        }
+        if !url.starts_with("data:") {
+            hosts.push(MediaHost::parse(format!("{param}.{kind}.url"), url)?);
         }
     }
 

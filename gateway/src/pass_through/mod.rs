@@ -3,6 +3,7 @@
 mod content;
 pub(crate) mod decoder;
 mod fields;
+pub(crate) mod media_hosts;
 mod preprocess;
 pub(crate) mod request;
 mod routing_key;

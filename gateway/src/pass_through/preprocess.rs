@@ -5,6 +5,7 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::{EngineApi, ProcessingMode};
 
+use super::media_hosts::check_media_hosts;
 use super::request::{body_bytes, build_generation_specs};
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
@@ -66,9 +67,10 @@ pub(crate) async fn preprocess(
     let cost = body.len();
     let job = move || {
         build_generation_specs(api, &body, &params, &card, &limits, rand::random())
-            .map(|specs| (specs, params))
+            .map(|built| (built, params))
     };
-    let (specs, params) = app.pool.run(permit.tenant(), cost, job).await??;
+    let ((specs, media_hosts), params) = app.pool.run(permit.tenant(), cost, job).await??;
+    check_media_hosts(&media_hosts, &app.config.allowed_media_hosts).await?;
 
     let sizes = specs
         .iter()

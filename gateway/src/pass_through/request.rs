@@ -8,6 +8,7 @@ use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
 use starling_protocol::sampling::{SamplingParams, StopParams};
 
 use super::fields::ForwardedFields;
+use super::media_hosts::MediaHost;
 use super::routing_key::RoutingKey;
 use crate::Limits;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
@@ -17,7 +18,8 @@ use crate::openai::request::{CommonParams, PromptInput, parse_model, parse_promp
 use crate::openai::validate::{ValidationError, invalid_value};
 
 /// Builds the specs of a chat or text completion. `body` is already validated, and `params` were
-/// parsed from it. `seed` is used if the client sent none.
+/// parsed from it. `seed` is used if the client sent none. Also returns the media hosts, which the
+/// caller must check.
 pub(crate) fn build_generation_specs(
     api: EngineApi,
     body: &[u8],
@@ -25,7 +27,7 @@ pub(crate) fn build_generation_specs(
     card: &ModelCard,
     limits: &Limits,
     seed: u64,
-) -> Result<Vec<GenerateSpec>, ValidationError> {
+) -> Result<(Vec<GenerateSpec>, Vec<MediaHost>), ValidationError> {
     let mut reader = FieldReader::parse(body, &ValueBudget::new(limits.request.max_json_values))?;
     let mut fields = ForwardedFields::take(api, &mut reader)?;
 
@@ -61,7 +63,7 @@ pub(crate) fn build_generation_specs(
         spec.sampling.is_seed_generated = params.seed.is_none();
     }
 
-    Ok(specs)
+    Ok((specs, fields.media_hosts))
 }
 
 fn split_by_prompt(
@@ -132,6 +134,10 @@ impl UnaryRequest {
             reader.finish_request()?;
         }
         Ok(request)
+    }
+
+    pub(crate) fn media_hosts(&self) -> &[MediaHost] {
+        &self.fields.media_hosts
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {

@@ -128,7 +128,10 @@ async fn execute(
     let Some(call_remote) = &storage.remote else {
         return Ok(None);
     };
-    let unreachable = |error: std::io::Error| HttpError::StoreUnreachable(error.to_string());
+    let unreachable = |error: std::io::Error| {
+        tracing::warn!(%error, "failed to reach the gateway that stores a response");
+        HttpError::StoreUnreachable
+    };
     let reply = call_remote(request).await;
     let Some(mut chunks) = reply.map_err(unreachable)? else {
         return Ok(None);

@@ -16,6 +16,7 @@ pub(super) async fn wait_for_model(
     app: &AppState,
     permit: &AdmissionPermit,
     model: &ModelId,
+    deadline: Option<Duration>,
 ) -> Result<(), RequestError> {
     let arrived_at = permit.arrived_at();
     let activation = async { Ok(app.backend.activate_model(model).await) };
@@ -25,7 +26,11 @@ pub(super) async fn wait_for_model(
 
     let _reservation = permit.reserve_cold_start()?;
     let timeout = app.config.limits.cold_start_timeout;
-    let total = app.config.request_timeout().unwrap_or(Duration::MAX);
+    let total = deadline
+        .into_iter()
+        .chain(app.config.request_timeout())
+        .min();
+    let total = total.unwrap_or(Duration::MAX);
     tokio::select! {
         () = cold_start => Ok(()),
         // The client can retry on another gateway without losing any work.

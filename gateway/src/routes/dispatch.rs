@@ -257,6 +257,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         context
             .record
             .update(|summary| summary.model = Some(served_model.card.id.clone()));
+        permit.set_model(&served_model.card.id);
 
         loop {
             let span = request_span!(context.trace_parent.as_deref(), "preprocess");
@@ -350,7 +351,8 @@ pub(super) async fn resolve_model(
     routing: &mut RoutingHeaders,
 ) -> Result<ModelId, RequestError> {
     let model = ModelId::new(name).map_err(|_| app.unserved_model_error(name))?;
-    cold_start::wait_for_model(app, permit, &model).await?;
+    let deadline = routing.timeouts.deadline;
+    cold_start::wait_for_model(app, permit, &model, deadline).await?;
     let Some(parent) = app.adapter_parent(name)? else {
         return Ok(model);
     };
@@ -358,7 +360,7 @@ pub(super) async fn resolve_model(
         let rule = format!("names a different adapter than {ADAPTER_HEADER}; omit the header");
         return Err(invalid_value("model", rule).into());
     }
-    cold_start::wait_for_model(app, permit, &parent).await?;
+    cold_start::wait_for_model(app, permit, &parent, deadline).await?;
     Ok(parent)
 }
 

@@ -19,6 +19,7 @@ use crate::error::RequestError;
 use crate::generation::respond::SERIALIZE_SPEEDUP;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::openai::validate::invalid_value;
+use crate::pass_through::media_hosts::check_media_hosts;
 use crate::pass_through::request::{UnaryRequest, body_bytes};
 use crate::state::{AppState, RequestContext};
 
@@ -55,7 +56,9 @@ pub(super) async fn call_engine(
     let name = std::mem::take(&mut request.model);
     let model = resolve_model(app, permit, &name, &mut routing).await?;
     let card = select_version(app, &model, &routing, api)?;
+    permit.set_model(&model);
     context.record.update(|summary| summary.model = Some(model));
+    check_media_hosts(request.media_hosts(), &app.config.allowed_media_hosts).await?;
 
     let job = move || request.into_spec(&card);
     let converting = app.pool.run(permit.tenant(), cost, job);
@@ -68,6 +71,7 @@ pub(super) async fn call_engine(
         spec,
         part: BatchPart::default(),
         deadline: NO_DEADLINE,
+        timeouts: permit.client_timeouts(routing.timeouts.to_client_timeouts(false)),
         trace_parent: context.trace_parent.clone(),
         baggage: context.baggage.clone(),
         identity,
@@ -76,8 +80,10 @@ pub(super) async fn call_engine(
         decision_trace: None,
     };
 
-    app.with_timeout(arrived_at, fetch_document(app, permit, call, name))
-        .await
+    let fetching = app.with_timeout(arrived_at, fetch_document(app, permit, call, name));
+    let expiry = arrived_at + routing.timeouts.deadline.unwrap_or(NO_DEADLINE);
+    let document = tokio::time::timeout_at(expiry.into(), fetching).await;
+    document.unwrap_or(Err(GenerateError::Deadline.into()))
 }
 
 /// Runs `call` and returns the engine's response, with the model's name replaced by `name`.

@@ -116,6 +116,14 @@ async fn held_requests_outlast_the_stream_idle_timeout() {
 }
 
 #[tokio::test]
+async fn client_deadline_applies_to_held_requests() {
+    let gateway = TestGateway::with_config(&cold_cluster(), GatewayConfig::default());
+    let request = Request::post("/v1/chat/completions").header("x-starling-timeout-ms", "50");
+    let request = request.body(Body::from(chat_body(json!({})))).unwrap();
+    assert_eq!(gateway.send(request).await.status, 504);
+}
+
+#[tokio::test]
 async fn total_timeout_applies_to_held_requests() {
     let config = GatewayConfig {
         request_timeout_ms: 200,

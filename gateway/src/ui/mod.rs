@@ -65,6 +65,7 @@ fn parse_query(resource: &str) -> Option<InspectionQuery> {
     Some(match resource {
         "nodes" => InspectionQuery::Nodes,
         "instances" => InspectionQuery::Instances,
+        "workers" => InspectionQuery::Workers,
         "actors" => InspectionQuery::Actors,
         "kv" => InspectionQuery::Caches,
         "plan" => InspectionQuery::Plan,

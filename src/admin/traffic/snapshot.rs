@@ -17,8 +17,10 @@ const COUNTERS: &[(Metric, &str)] = &[
     (Metric::WorkerTokensPrefilled, "prefilled_tokens"),
     (Metric::GatewayPromptTokens, "prompt_tokens"),
     (Metric::GatewayCachedTokens, "cached_tokens"),
+    (Metric::GatewayOutputTokens, "output_tokens"),
     (Metric::TransferBytes, "transfer_bytes"),
 ];
+const PER_MODEL_ONLY: &[Metric] = &[Metric::GatewayOutputTokens, Metric::GatewayModelRequests];
 const GAUGES: &[(Metric, &str)] = &[
     (Metric::RouterQueueDepth, "router_queued"),
     (Metric::WorkerSequencesWaiting, "waiting"),
@@ -40,6 +42,9 @@ const INFERENCE_ROUTES: &[&str] = &[
     "rerank",
     "responses",
 ];
+
+/// Separates a model's name from that of its own series.
+const MODEL_SEPARATOR: char = '|';
 
 /// Counters and gauges at one instant.
 #[derive(Debug, Default)]
@@ -81,7 +86,18 @@ impl MetricValues {
         } else {
             return false;
         };
-        *series.entry(name).or_default() += line.value;
+        if let Some(model) = line.label("model") {
+            *series
+                .entry(format!("{model}{MODEL_SEPARATOR}{name}"))
+                .or_default() += line.value;
+        }
+        // The totals of these come from metrics that also count what no model served.
+        if !PER_MODEL_ONLY
+            .iter()
+            .any(|metric| metric.name() == line.name)
+        {
+            *series.entry(name).or_default() += line.value;
+        }
         true
     }
 }
@@ -93,6 +109,9 @@ fn counter_name(line: &MetricLine<'_>) -> Option<String> {
     }
     if let Some(histogram) = line.name.strip_suffix("_sum") {
         return Some(format!("{}_sum", series_name(HISTOGRAMS, histogram)?));
+    }
+    if line.name == Metric::GatewayModelRequests.name() {
+        return Some(format!("requests:{}", line.label("class")?));
     }
     if line.name == Metric::GatewayRequests.name() {
         let is_inference = INFERENCE_ROUTES.contains(&line.label("route")?);
@@ -128,7 +147,7 @@ impl<'a> MetricLine<'a> {
         })
     }
 
-    /// The labels read here are enum values and numbers, which need no unescaping.
+    /// The labels read here need no unescaping. A model whose name has a comma is not found.
     fn label(&self, name: &str) -> Option<&'a str> {
         let mut pairs = self.labels.split(',');
         pairs.find_map(|pair| {

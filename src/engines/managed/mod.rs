@@ -8,6 +8,7 @@ mod actor;
 mod connector_probe;
 mod error;
 pub(crate) mod group;
+mod hang;
 mod log;
 mod plan;
 mod process;
@@ -16,15 +17,19 @@ mod resources;
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
 
 use actor::EngineProcess;
 pub(crate) use error::LaunchError;
 use group::EngineGroup;
+use hang::EngineUsers;
 use plan::{API_KEY_FILE, EngineCommand, GroupPlan, LaunchPlan, LaunchResources};
 use process::{ACTOR_KIND, ProcessSpec, restart_policy};
 use resources::{PortReservation, RuntimeDir};
+use starling_actors::worker::context::WorkerContext;
 use starling_cluster::supervision::{ActorRegistry, Handle, Restart, SupervisorHandle, child};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::config::{Config, ConnectorMode, Key, MergedSettings, connector_mode, env_var};
 
@@ -139,6 +144,7 @@ impl EngineLaunch {
             supervisor: SupervisorHandle::root(ActorRegistry::default(), restart_policy()).await?,
             startup_failure,
             process,
+            users: watch::Sender::default(),
             group: plan.group,
             _runtime_dir: self.runtime_dir,
             _port: self.port,
@@ -160,6 +166,7 @@ pub(crate) struct ManagedEngine {
     supervisor: SupervisorHandle,
     startup_failure: mpsc::Receiver<LaunchError>,
     process: ProcessSpec,
+    users: watch::Sender<EngineUsers>,
     group: Option<GroupPlan>,
     _runtime_dir: RuntimeDir,
     _port: PortReservation,
@@ -170,6 +177,7 @@ impl ManagedEngine {
         let actor = EngineProcess {
             spec: self.process.clone(),
             startup_failure: failures,
+            users: self.users.subscribe(),
         };
         let factory = move || (actor.clone(), ());
         let handle = Handle::new();
@@ -177,6 +185,18 @@ impl ManagedEngine {
 
         let started = self.supervisor.add(spec).await;
         started.map_err(|error| self.startup_failure.try_recv().unwrap_or(error.into()))
+    }
+
+    /// Has the engine killed and restarted if `workers` cannot use it for several stall timeouts.
+    pub(crate) fn restart_when_hung(
+        &self,
+        workers: &[Arc<WorkerContext>],
+        stall_timeout: Duration,
+    ) {
+        self.users.send_replace(EngineUsers {
+            workers: workers.to_vec(),
+            stall_timeout,
+        });
     }
 
     /// Creates this node's member of the engine group, if the engine spans machines.

@@ -11,7 +11,7 @@ use starling_engine::{Engine, KvIdentity, LoadedModel};
 use starling_gateway::preprocess::chat_template::ChatTemplate;
 use starling_hub::{DownloadScope, Hub, HubError};
 use starling_ids::ModelId;
-use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
+use starling_protocol::model::{Capabilities, EngineLimits, ModelCard, PYTHON_ARCHITECTURE};
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::runtime::Handle;
 
@@ -147,7 +147,7 @@ fn build_capabilities(
         card: ModelCard {
             hash_seed: identity.hash_seed(),
             id,
-            architecture: ENGINE_NAME.to_owned(),
+            architecture: PYTHON_ARCHITECTURE.to_owned(),
             checkpoint: String::new(),
             context_length,
             vocab_size: metadata.vocab_size,

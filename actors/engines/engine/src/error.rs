@@ -108,6 +108,9 @@ pub enum SequenceError {
     /// The engine process exited, timed out or sent a malformed response.
     #[error("{0}")]
     Unavailable(String),
+    /// Like [`Self::Unavailable`], before the engine began to run the sequence.
+    #[error("{0}")]
+    NotStarted(String),
     /// The engine is at capacity.
     #[error("{0}")]
     Busy(String),

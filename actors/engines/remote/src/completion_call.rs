@@ -5,6 +5,7 @@
 
 mod structural_tag;
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use reqwest::Response;
@@ -59,7 +60,9 @@ pub(crate) async fn run(
     };
 
     let outcome = match &final_chunk.end {
-        Some(StreamEnd::Error(SequenceError::Unavailable(_))) => "gone",
+        Some(StreamEnd::Error(SequenceError::Unavailable(_) | SequenceError::NotStarted(_))) => {
+            "gone"
+        }
         Some(StreamEnd::Error(SequenceError::Busy(_))) => "busy",
         Some(StreamEnd::Error(SequenceError::Rejected(_))) => "rejected",
         _ => "ok",
@@ -95,7 +98,11 @@ async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSend
     };
     let final_chunk = result.unwrap_or_else(|error| {
         context.health_check_trigger.notify_one();
-        unavailable(context.describe_error(error))
+        let reason = context.describe_error(&error);
+        match error {
+            HttpError::Connect(_) => ResponseChunk::error(SequenceError::NotStarted(reason)),
+            _ => unavailable(reason),
+        }
     });
     Attempt {
         final_chunk,
@@ -106,6 +113,15 @@ async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSend
 
 fn unavailable(reason: impl ToString) -> ResponseChunk {
     ResponseChunk::error(SequenceError::Unavailable(reason.to_string()))
+}
+
+/// Converts the error of a stream that never began. Servers send the status of a stream before they
+/// run its request.
+fn not_started(error: SequenceError) -> ResponseChunk {
+    ResponseChunk::error(match error {
+        SequenceError::Unavailable(reason) => SequenceError::NotStarted(reason),
+        other => other,
+    })
 }
 
 /// Forwards intermediate chunks to the engine and returns the final chunk.
@@ -127,15 +143,20 @@ async fn stream_response(
         if status != 200 {
             let reason = parse_error_response(response).await.to_string();
             let error = classify_response(context.protocol, pass_through, status, reason);
-            return Ok(ResponseChunk::error(error));
+            return Ok(if pass_through.api.is_generation() {
+                not_started(error)
+            } else {
+                ResponseChunk::error(error)
+            });
         }
         if !pass_through.api.is_generation() {
+            context.has_new_tokens.store(true, Ordering::Relaxed);
             return document::relay(response, request.id, sender).await;
         }
     }
 
     if response.status() != 200 {
-        return Ok(ResponseChunk::error(parse_error_response(response).await));
+        return Ok(not_started(parse_error_response(response).await));
     }
 
     let logprob_bytes = request.parser.num_prompt_logprobs() * LOGPROB_JSON_BYTES;
@@ -165,6 +186,9 @@ async fn stream_response(
             }
 
             *has_output |= !chunk.tokens.is_empty();
+            if chunk.has_new_tokens() {
+                context.has_new_tokens.store(true, Ordering::Relaxed);
+            }
             if is_decoding {
                 sender.send_batched(IoEvent::Chunk(request.id, chunk)).await;
             } else {

@@ -30,6 +30,7 @@ use crate::native_disagg::NativeDisagg;
 use crate::pass_through::stream_parser::StreamParser;
 use crate::protocol::EngineProtocol;
 use crate::protocol::types::{RequestContext, RequestError, ResponseChunk};
+use crate::sent_prefixes::SentPrefixes;
 use crate::sequence::RemoteSequence;
 use crate::server_metrics::ServerLoad;
 use crate::task_context::{IoEvent, IoRequest, ServerInfo, TaskContext};
@@ -74,6 +75,8 @@ pub(crate) struct RemoteEngine {
     server_info: ServerInfo,
     server_load: ServerLoad,
     inventory: BlockInventory,
+    /// `None` once the server has reported a cache hit count.
+    sent_prefixes: Option<SentPrefixes>,
     cache_info: RemoteCacheInfo,
     /// Whether to drop the events of the server's own offload tiers.
     ignores_offload_events: bool,
@@ -115,6 +118,7 @@ impl RemoteEngine {
             expected: model.expected.clone(),
             checkpoint: model.source.clone(),
             health_check_trigger: Notify::new(),
+            has_new_tokens: AtomicBool::new(false),
             defers_grammar: None.into(),
         };
 
@@ -126,6 +130,7 @@ impl RemoteEngine {
             server_info: ServerInfo::default(),
             server_load: ServerLoad::default(),
             inventory: BlockInventory::default(),
+            sent_prefixes: Some(SentPrefixes::default()),
             cache_info: RemoteCacheInfo {
                 groups: CacheGroups::dense(card.block_size as usize),
                 has_offload_tiers: false,
@@ -240,7 +245,7 @@ impl RemoteEngine {
             .collect();
         for id in stale {
             self.cancel(id);
-            // `Busy` fails over without counting toward the worker's circuit breaker.
+            // `Busy` fails over without counting as a failure of the worker.
             let reason = "the LoRA adapter was replaced or unloaded";
             self.fail(id, SequenceError::Busy(reason.to_owned()), output);
         }
@@ -359,12 +364,15 @@ impl RemoteEngine {
 
     /// Fails all running and waiting requests.
     fn fail_all(&mut self, reason: &str, output: &mut StepOutput) {
-        let waiting = std::mem::take(&mut self.waiting)
-            .into_values()
-            .map(|request| request.id);
-        let running = std::mem::take(&mut self.running).into_keys();
-        for id in running.chain(waiting) {
+        for id in std::mem::take(&mut self.running).into_keys() {
             self.fail(id, SequenceError::Unavailable(reason.to_owned()), output);
+        }
+        for request in std::mem::take(&mut self.waiting).into_values() {
+            self.fail(
+                request.id,
+                SequenceError::NotStarted(reason.to_owned()),
+                output,
+            );
         }
     }
 
@@ -426,10 +434,14 @@ impl RemoteEngine {
     }
 
     /// Returns a sequence's prefill time once it is known how many tokens were computed. Without KV
-    /// events, that is when the server reports its usage.
+    /// events, that is when the server reports its usage, or at once for a prompt that is new.
     fn take_prefill_time(&mut self, id: SequenceId) -> Option<StepMeasurement> {
         let sequence = &mut self.running.get_mut(&id)?.sequence;
+        if sequence.cached_reported {
+            self.sent_prefixes = None;
+        }
         let is_cache_hit_known = sequence.cached_reported
+            || sequence.has_new_prompt
             || (self.inventory.len() > 0 && sequence.request.pass_through.is_none());
         let step = sequence.prefill_step.take_if(|_| is_cache_hit_known)?;
 
@@ -539,6 +551,11 @@ impl RemoteEngine {
                     let mut sequence = RemoteSequence::new(request, cached.max(loadable), now);
                     sequence.num_loaded_tokens = loadable.saturating_sub(cached);
                     sequence.is_prefilled_remotely = has_ticket;
+                    if self.inventory.len() == 0
+                        && let Some(sent) = &mut self.sent_prefixes
+                    {
+                        sequence.has_new_prompt = sent.insert(&sequence.request.prompt);
+                    }
                     self.running
                         .insert(id, InflightRequest { sequence, _cancel });
                 }

@@ -1,17 +1,21 @@
 //! Polls the server's health and load every second, and immediately after a transport error.
 //!
 //! A connection or authentication failure marks the server unavailable at once. Other errors do so
-//! after [`MAX_CONSECUTIVE_FAILURES`] checks. When the server comes up, its model metadata is
+//! after [`MAX_CONSECUTIVE_FAILURES`] checks or one timeout, but never while tokens arrive: a
+//! saturated API server answers probes slowly, on every replica at once.
+//!
+//! When the server comes up, its model metadata is
 //! fetched, and it is used only if its tokenizer and configuration still match the worker's.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde_json::Value;
 use starling_engine::LoadError;
 use starling_ids::TokenId;
 use starling_metrics::Metric;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::adapters::AdapterTracker;
 use crate::discovery::{DiscoveryError, ServerMetadata};
@@ -24,6 +28,7 @@ use crate::tokenizer::{CodecError, TOKENIZER_PROBE};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 /// SGLang's `/health` generates a token and waits up to 20 s for it.
 const SGLANG_HEALTH_TIMEOUT: Duration = Duration::from_secs(25);
 /// Number of transient failures that marks the server unavailable.
@@ -64,6 +69,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
     let mut adapters = AdapterTracker::default();
 
     loop {
+        let started_at = Instant::now();
         let result = match check_health(&context, is_up).await {
             Ok(()) if !is_up => fetch_server_info(&context)
                 .await
@@ -73,6 +79,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
             Err(error) => Err(error),
         };
 
+        let is_generating = context.has_new_tokens.swap(false, Ordering::Relaxed);
         let gauge = metrics::gauge!(Metric::EngineUp.name(), "engine" => context.protocol.label());
         match result {
             Ok(server_info) => {
@@ -95,7 +102,12 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                     sender.send(IoEvent::Available(server_info)).await;
                 }
             }
-            Err(HealthError::Transient(_)) if is_up && failures + 1 < MAX_CONSECUTIVE_FAILURES => {
+            Err(HealthError::Transient(_)) if is_up && is_generating => failures = 0,
+            Err(HealthError::Transient(_))
+                if is_up
+                    && failures + 1 < MAX_CONSECUTIVE_FAILURES
+                    && started_at.elapsed() < HEALTH_TIMEOUT =>
+            {
                 failures += 1
             }
             Err(HealthError::Unavailable(reason) | HealthError::Transient(reason)) => {
@@ -133,11 +145,11 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
 
 async fn check_health(context: &TaskContext, is_up: bool) -> Result<(), HealthError> {
     let (path, limit) = match context.protocol {
-        EngineProtocol::OpenAi => ("/v1/models", REQUEST_TIMEOUT),
+        EngineProtocol::OpenAi => ("/v1/models", HEALTH_TIMEOUT),
         // SGLang's `/health` fails during a long prefill. The watchdog detects a real stall.
-        EngineProtocol::Sglang if is_up => ("/ready", REQUEST_TIMEOUT),
+        EngineProtocol::Sglang if is_up => ("/ready", HEALTH_TIMEOUT),
         EngineProtocol::Sglang => ("/health", SGLANG_HEALTH_TIMEOUT),
-        _ => ("/health", REQUEST_TIMEOUT),
+        _ => ("/health", HEALTH_TIMEOUT),
     };
     match context.client.get(path, limit).await {
         Ok((200, _)) => Ok(()),

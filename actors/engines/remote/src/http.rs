@@ -259,15 +259,21 @@ impl HttpClient {
     /// gets no response on one is repeated on a new connection. If the server did receive the first
     /// request, it has aborted it.
     async fn send(&self, build: impl Fn(&Client) -> RequestBuilder) -> Result<Response, HttpError> {
-        if let Some(pooled) = &self.pooled {
-            match build(pooled).send().await.map_err(HttpError::from) {
-                Err(HttpError::Broken(reason)) => {
-                    tracing::debug!(reason, "retrying on a new connection")
-                }
-                result => return result,
-            }
+        let send_with = async |client| build(client).send().await.map_err(HttpError::from);
+        let Some(pooled) = &self.pooled else {
+            return send_with(&self.unpooled).await;
+        };
+        let reason = match send_with(pooled).await {
+            Err(HttpError::Broken(reason)) => reason,
+            result => return result,
+        };
+
+        tracing::debug!(reason, "retrying on a new connection");
+        match send_with(&self.unpooled).await {
+            // The first attempt may be what crashed the server.
+            Err(HttpError::Connect(_)) => Err(HttpError::Broken(reason)),
+            result => result,
         }
-        Ok(build(&self.unpooled).send().await?)
     }
 }
 

@@ -25,6 +25,7 @@ mod native_disagg;
 mod options;
 mod pass_through;
 mod protocol;
+mod sent_prefixes;
 mod sequence;
 mod server_metrics;
 pub mod sse;

@@ -25,6 +25,8 @@ pub(crate) struct RemoteSequence {
     pub(crate) num_loaded_tokens: u32,
     /// Whether the server reported `num_cached_tokens`.
     pub(crate) cached_reported: bool,
+    /// Whether the server cannot have much of the prompt cached.
+    pub(crate) has_new_prompt: bool,
     /// Cached token count that the server has reported but that no `SequenceDelta` has carried yet.
     pending_cached_tokens: Option<u32>,
     /// Whether another server computed the prompt.
@@ -47,6 +49,7 @@ impl RemoteSequence {
             num_cached_tokens,
             num_loaded_tokens: 0,
             cached_reported: false,
+            has_new_prompt: false,
             pending_cached_tokens: None,
             is_prefilled_remotely: false,
             sent_at: now,

@@ -96,6 +96,8 @@ pub(crate) struct TaskContext {
     pub(crate) checkpoint: CheckpointSource,
     /// Requests an immediate health check after a transport error.
     pub(crate) health_check_trigger: Notify,
+    /// Set when a token arrives, and cleared by the health check.
+    pub(crate) has_new_tokens: AtomicBool,
     /// Whether the server applies grammars only after the reasoning; `None` until probed.
     pub(crate) defers_grammar: Mutex<Option<bool>>,
 }

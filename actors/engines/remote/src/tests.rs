@@ -455,7 +455,7 @@ fn server_failures_map_to_typed_errors() {
         let found = match error {
             SequenceError::Rejected(_) => 0,
             SequenceError::Busy(_) => 1,
-            SequenceError::Unavailable(_) => 2,
+            SequenceError::Unavailable(_) | SequenceError::NotStarted(_) => 2,
             SequenceError::Failed(_) => 3,
         };
         assert!(

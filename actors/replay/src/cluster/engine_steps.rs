@@ -173,6 +173,7 @@ impl ReplayCluster<'_> {
         self.result.completion_times.push(self.now);
         let state = &self.requests[request];
         let outcome = RequestOutcome {
+            is_stopped_early: false,
             output_tokens: state.stats.output_tokens,
             ..RequestOutcome::default()
         };

@@ -45,7 +45,7 @@ impl ReplayCluster<'_> {
         let seed = self.config.seed.wrapping_add(shard as u64);
         let mut core =
             RouterCore::new(self.config.policy.clone(), self.config.queue.clone(), seed)?;
-        core.update_catalog(self.catalog.clone());
+        core.update_catalog(self.catalog.clone(), self.now);
         for (worker, latest) in self.workers.iter().zip(&self.load_reports) {
             if let Some((received_at, report)) = latest {
                 core.update_load(&worker.id, WORKER_INCARNATION, *received_at, report);
@@ -95,6 +95,11 @@ impl ReplayCluster<'_> {
                 constraints: RoutingConstraints::default(),
                 migrate_from: None,
                 best_effort: false,
+                fingerprint: Default::default(),
+                blamed: Vec::new(),
+                timeouts: Default::default(),
+                is_preemptible: false,
+                is_preempted: false,
             },
             tenant: Arc::default(),
             priority: 0,

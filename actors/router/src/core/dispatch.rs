@@ -198,10 +198,15 @@ pub fn dispatch_queued<T: Schedulable>(
             continue;
         };
 
+        let is_aged = queue.peek_by_priority(now) != Some(entry_id);
         let Some(entry) = queue.dequeue_with_cost(entry_id, decision.prefill_tokens, now) else {
             break;
         };
         router.record_queue_time(decision.reservation, queue_time, entry.queue_reason);
+        // Aging would be pointless if the requests that it passed over could preempt this one.
+        if is_aged && queue.has_more_urgent(entry.attrs.priority) {
+            router.exempt_from_preemption(decision.reservation);
+        }
         dispatched.push((entry, decision));
         needs_rescore = true;
     }

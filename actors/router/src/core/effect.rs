@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use starling_ids::ModelId;
+use starling_ids::{ModelId, WorkerId};
 use starling_protocol::decision::DecisionRecord;
+use starling_protocol::health::{Fingerprint, QuarantinedRequest, Symptom};
 use starling_protocol::model::VersionedModel;
 
 use super::decision::RoutingDecision;
@@ -24,10 +25,14 @@ pub enum Effect {
     Rejected(RouteId, RouteRejection),
     /// The running request should migrate off its overloaded worker.
     Migrate(RouteId, RebalancePlan),
-    /// A worker's circuit breaker opened.
-    BreakerOpened,
-    /// A worker's circuit breaker closed.
-    BreakerClosed,
+    /// The running request must stop and return to the queue.
+    Preempt(RouteId),
+    /// A worker was ejected.
+    Ejected(WorkerId, Symptom),
+    /// The requests with one prefix, session or adapter now avoid a worker.
+    Diverted(WorkerId, Symptom),
+    /// A request was found to crash engines.
+    Quarantined(QuarantinedRequest),
     /// A completed request updated the model's regret estimate: how much faster the best worker
     /// would have been than the selected one.
     RegretUpdated(ModelId, RegretStats),
@@ -60,6 +65,15 @@ pub enum RouteRejection {
     },
     /// Every worker is excluded, or all are saturated and the request cannot be queued.
     NoWorkerAvailable,
+    /// The request was running on engines that failed, and cannot be retried safely yet.
+    AwaitingIsolation,
+    /// The request has crashed engines.
+    Quarantined {
+        /// Identifies the request in the quarantine.
+        fingerprint: Fingerprint,
+        /// Time until the quarantine ends.
+        time_left: Duration,
+    },
     /// The queue shed the request or timed it out.
     Queue(QueueRejection),
 }

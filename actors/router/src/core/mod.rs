@@ -10,6 +10,7 @@ pub mod dispatch;
 mod effect;
 mod model_registry;
 pub mod model_router;
+mod preemption;
 mod route_request;
 mod route_table;
 
@@ -18,23 +19,29 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use decision::RoutingDecision;
 use dispatch::{CacheIndex, Schedulable, estimate_attributes, select_worker};
 pub use effect::{Assignment, Effect, RouteRejection};
 use model_registry::ModelRegistry;
 use model_router::ModelRouter;
+use preemption::PreemptionPass;
 use route_request::PendingRoute;
 pub use route_request::{RouteId, RouteInput};
 use route_table::{RouteState, RouteTable};
 use starling_ids::{Incarnation, ModelId, RequestId, WorkerId};
 use starling_kv::index::Overlap;
 use starling_protocol::decision::DecisionRecord;
+use starling_protocol::health::{Fingerprint, QuarantinedRequest, WorkerStats};
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::RequestProgress;
 
 use crate::catalog::Catalog;
+use crate::poison::{RequestKey, Verdict};
 use crate::policy::{PolicyConfig, PolicyError};
-use crate::queue::{FairQueue, QueueConfig, ShedReason};
+use crate::queue::timeouts::max_queue_time;
+use crate::queue::{FairQueue, QueueConfig, QueueEntry, ShedReason};
+use crate::request::{Placement, SchedulingRequest};
 use crate::sharding::partitioning::{PartitionConfig, PartitionScaler};
 use crate::stats::traffic::{TrafficCounters, TrafficSnapshot};
 use crate::workers::saturation_thresholds::QueueReason;
@@ -42,6 +49,9 @@ use crate::workers::table::ReportedLoad;
 
 /// The interval at which to call [`RouterCore::tick_queues`] while requests are queued.
 pub const QUEUE_TICK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The interval at which to call [`RouterCore::tick`].
+pub const TICK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Worker selection, reservations and queueing for all models of one shard.
 #[derive(Debug)]
@@ -88,10 +98,11 @@ impl RouterCore {
     }
 
     /// Adds and removes workers to match `catalog`.
-    pub fn update_catalog(&mut self, catalog: Arc<Catalog>) {
+    pub fn update_catalog(&mut self, catalog: Arc<Catalog>, now: Duration) {
         if !Arc::ptr_eq(&self.catalog, &catalog) {
             self.models.sync(&catalog);
             self.catalog = catalog;
+            self.review_poison(now);
         }
     }
 
@@ -130,8 +141,8 @@ impl RouterCore {
 
     /// Routes, queues or rejects a request. `overlaps` is the prefix index's result for its prompt.
     ///
-    /// A new request never bypasses a non-empty queue. Retries and failovers do, because they were
-    /// dispatched before.
+    /// A new or preempted request never bypasses a non-empty queue. Retries and failovers do, because
+    /// they were dispatched before.
     pub fn route(
         &mut self,
         id: RouteId,
@@ -140,6 +151,30 @@ impl RouterCore {
         caches: &impl CacheIndex,
         now: Duration,
     ) {
+        let key = RequestKey {
+            tenant: input.tenant.clone(),
+            fingerprint: input.request.fingerprint,
+        };
+        let isolation = match self.routes.poison.verdict(&key, now) {
+            Verdict::Allow => None,
+            Verdict::Isolate {
+                occupied,
+                may_share,
+            } => Some((occupied, may_share)),
+            Verdict::Join(worker) => {
+                let all = self.catalog.workers().map(|(_, other)| &other.id);
+                Some((all.filter(|id| **id != worker).cloned().collect(), false))
+            }
+            Verdict::Wait => return self.routes.reject(id, RouteRejection::AwaitingIsolation),
+            Verdict::Quarantined(time_left) => {
+                let rejection = RouteRejection::Quarantined {
+                    fingerprint: key.fingerprint,
+                    time_left,
+                };
+                return self.routes.reject(id, rejection);
+            }
+        };
+
         let model = input.request.model.clone();
         let catalog_model = self.catalog.models.get(&model);
         let Some((catalog_model, router)) = catalog_model.zip(self.models.router_mut(&model))
@@ -161,9 +196,22 @@ impl RouterCore {
         scaler.record_request();
         let traffic = self.traffic.entry(model.name.clone()).or_default();
         let is_retry = request.is_resumed || !request.exclude.is_empty();
-        let is_new = !is_retry && request.migrate_from.is_none();
+        let is_new = !is_retry && !request.is_preempted && request.migrate_from.is_none();
         if is_new && !request.best_effort {
             traffic.record_arrival(request.prompt_tokens);
+        }
+
+        // A suspect does not queue, where it would hold up its tenant's other requests.
+        if let Some((occupied, may_share)) = &isolation {
+            let isolated = SchedulingRequest {
+                placement: Placement::AwayFrom(occupied),
+                ..scheduling_request
+            };
+            match select_worker(router, caches, isolated, Duration::ZERO, overlaps, now) {
+                Some(decision) => return self.routes.assign(route, router, decision, None, now),
+                None if *may_share => {}
+                None => return self.routes.reject(id, RouteRejection::AwaitingIsolation),
+            }
         }
 
         let bypasses_queue = is_retry || self.queues.get(&model).is_none_or(FairQueue::is_empty);
@@ -182,7 +230,7 @@ impl RouterCore {
                 traffic.record_arrival(request.prompt_tokens);
             }
             traffic.record_dispatch(request.hashes.len(), decision.hit_blocks);
-            return self.routes.assign(route, router, decision, None);
+            return self.routes.assign(route, router, decision, None, now);
         }
 
         if request.best_effort {
@@ -233,6 +281,11 @@ impl RouterCore {
         let scheduling_request = route.scheduling_request();
         let base = route.base_attributes();
         let mut attrs = estimate_attributes(router, caches, &scheduling_request, overlaps, base);
+        let request = &route.input.request;
+        let tokens_per_choice = request.max_output_tokens / request.choices.max(1);
+        let service = router.service_time(attrs.prefill_time, tokens_per_choice);
+        attrs.service_time = service.total;
+        attrs.max_queue_time = max_queue_time(&request.timeouts, service);
         attrs.has_capacity =
             router.has_capacity(now) && router.has_capacity_for(&scheduling_request, now);
 
@@ -262,32 +315,67 @@ impl RouterCore {
 
     /// Records a request's progress. Ignored unless the request currently has a worker reserved.
     pub fn record_progress(&mut self, id: RouteId, progress: RequestProgress, now: Duration) {
-        let Some(&RouteState::Reserved(ref model, reservation)) = self.routes.states.get(&id)
+        let Some(RouteState::Reserved(model, reservation, attempt)) =
+            self.routes.states.get_mut(&id)
         else {
             return;
         };
-        if let RequestProgress::Completed(outcome) = &progress {
-            let traffic = self.traffic.entry(model.name.clone()).or_default();
-            traffic.record_completion(outcome);
+
+        let mut suspect = None;
+        match progress {
+            RequestProgress::Prefilled => attempt.first_token_at = Some(now),
+            RequestProgress::Completed(outcome) => {
+                let traffic = self.traffic.entry(model.name.clone()).or_default();
+                traffic.record_completion(&outcome);
+                if !outcome.is_stopped_early {
+                    self.routes.poison.record_completion(attempt);
+                }
+            }
+            RequestProgress::Failed(failure) if failure.kind.is_loss() => {
+                let poison = &mut self.routes.poison;
+                let is_suspect = poison.record_loss(attempt, failure.kind, &model.name, now);
+                suspect = is_suspect.then(|| attempt.key.clone());
+            }
+            _ => {}
         }
 
-        let Some(router) = self.models.router_mut(model) else {
-            return;
-        };
-        let effects = &mut self.routes.effects;
-        match progress {
-            RequestProgress::Admitted(admission_seq) => router.confirm(reservation, admission_seq),
-            RequestProgress::Prefilled => {
-                let closed = router.record_first_token(reservation);
-                effects.extend(closed.then_some(Effect::BreakerClosed));
+        if let Some(router) = self.models.router_mut(model) {
+            match progress {
+                RequestProgress::Admitted(position) => router.confirm(*reservation, position),
+                RequestProgress::Prefilled => router.record_first_token(*reservation, now),
+                RequestProgress::Failed(failure) => {
+                    router.record_failure(*reservation, failure, now)
+                }
+                RequestProgress::Completed(outcome) => {
+                    if let Some(queue) = self.queues.get_mut(model) {
+                        let expected = router.expected_output_tokens(u32::MAX) as u64;
+                        let overrun = u64::from(outcome.output_tokens).saturating_sub(expected);
+                        queue.charge_overrun(&attempt.key.tenant, overrun);
+                    }
+                    router.record_outcome(*reservation, outcome, now);
+                    let effect = Effect::RegretUpdated(model.name.clone(), router.regret());
+                    self.routes.effects.push_back(effect);
+                }
             }
-            RequestProgress::Failed => {
-                let opened = router.record_failure(reservation, now);
-                effects.extend(opened.then_some(Effect::BreakerOpened));
-            }
-            RequestProgress::Completed(outcome) => {
-                router.record_outcome(reservation, outcome);
-                effects.push_back(Effect::RegretUpdated(model.name.clone(), router.regret()));
+        }
+
+        if let Some(key) = suspect {
+            self.reject_queued_copies(&key, now);
+        }
+    }
+
+    /// Rejects the queued requests that are identical to a suspect, so that they are retried in
+    /// isolation.
+    fn reject_queued_copies(&mut self, key: &RequestKey, now: Duration) {
+        for queue in self.queues.values_mut() {
+            let copies = queue
+                .iter()
+                .filter(|(_, entry)| entry.payload.key() == *key);
+            let mut copies: Vec<_> = copies.map(|(entry_id, _)| entry_id).collect();
+            copies.sort_unstable();
+            for entry in copies.into_iter().filter_map(|id| queue.remove(id, now)) {
+                self.routes
+                    .reject(entry.payload.id, RouteRejection::AwaitingIsolation);
             }
         }
     }
@@ -301,8 +389,10 @@ impl RouterCore {
                     queue.remove(entry_id, now);
                 }
             }
-            Some(RouteState::Reserved(model, reservation)) => {
+            Some(RouteState::Reserved(model, reservation, attempt)) => {
+                self.routes.poison.release(&attempt);
                 if let Some(router) = self.models.router_mut(&model) {
+                    router.check_delay(reservation, now);
                     router.release(reservation);
                 }
                 self.dispatch_queued(&model, caches, now);
@@ -348,28 +438,89 @@ impl RouterCore {
         let Some(router) = self.models.router_mut(model) else {
             return;
         };
+        let dispatched = dispatch::dispatch_queued(queue, router, caches, now);
+        self.assign_dequeued(model, dispatched, now);
+    }
+
+    fn assign_dequeued(
+        &mut self,
+        model: &VersionedModel,
+        dispatched: Vec<(QueueEntry<PendingRoute>, RoutingDecision)>,
+        now: Duration,
+    ) {
+        let Some(router) = self.models.router_mut(model) else {
+            return;
+        };
         let traffic = self.traffic.entry(model.name.clone()).or_default();
-        for (entry, decision) in dispatch::dispatch_queued(queue, router, caches, now) {
+        for (entry, decision) in dispatched {
             let queue_time = now.saturating_sub(entry.enqueued_at);
             traffic.queue_time.record(queue_time.as_secs_f64() * 1e3);
             let blocks = entry.payload.input.request.hashes.len();
             traffic.record_dispatch(blocks, decision.hit_blocks);
             self.routes
-                .assign(entry.payload, router, decision, Some(queue_time));
+                .assign(entry.payload, router, decision, Some(queue_time), now);
         }
+    }
+
+    /// Ejects outliers, quarantines poison requests and preempts requests.
+    pub fn tick(&mut self, caches: &impl CacheIndex, now: Duration) {
+        self.review_poison(now);
+
+        let models: Vec<_> = self.catalog.models.keys().cloned().collect();
+        for model in models {
+            let Some(router) = self.models.router_mut(&model) else {
+                continue;
+            };
+            router.check_workers(now);
+            let effects = &mut self.routes.effects;
+            for (worker, reason) in router.take_new_ejections() {
+                effects.push_back(Effect::Ejected(worker, reason));
+            }
+            for (worker, reason) in router.take_new_diversions() {
+                effects.push_back(Effect::Diverted(worker, reason));
+            }
+
+            self.preempt(&model, caches, now);
+        }
+    }
+
+    fn review_poison(&mut self, now: Duration) {
+        let found = self.routes.poison.review(&self.catalog, now).into_iter();
+        self.routes.effects.extend(found.map(Effect::Quarantined));
+    }
+
+    fn preempt(&mut self, model: &VersionedModel, caches: &impl CacheIndex, now: Duration) {
+        let Some(router) = self.models.router_mut(model) else {
+            return;
+        };
+        let queue = self.queues.get_mut(model).filter(|queue| !queue.is_empty());
+        let mut reports = router.workers().reports.iter();
+        if queue.is_none() && !reports.any(|report| report.waiting > 0) {
+            return;
+        }
+
+        let mut pass = PreemptionPass::new(router, now);
+        pass.serve_dispatched(router.workers(), now);
+        let dispatched = queue.map(|queue| pass.serve_queued(queue, router, caches, now));
+        for victim in &pass.victims {
+            router.record_preemption(*victim, now);
+        }
+
+        if !pass.victims.is_empty() {
+            let victims = self.routes.holders(model, &pass.victims).into_iter();
+            self.routes.effects.extend(victims.map(Effect::Preempt));
+        }
+        self.assign_dequeued(model, dispatched.unwrap_or_default(), now);
     }
 
     /// Selects at most one request per model to migrate off a worker that is much slower than its
     /// peers.
     pub fn rebalance(&mut self, now: Duration) {
         for (model, router) in &mut self.models.routers {
-            let Some((reservation, plan)) = router.rebalance(now) else {
-                continue;
-            };
-            let selected = RouteState::Reserved(model.clone(), reservation);
-            let mut states = self.routes.states.iter();
-            if let Some((id, _)) = states.find(|(_, state)| **state == selected) {
-                self.routes.effects.push_back(Effect::Migrate(*id, plan));
+            if let Some((reservation, plan)) = router.rebalance(now) {
+                let holders = self.routes.holders(model, &[reservation]).into_iter();
+                let effects = holders.map(|id| Effect::Migrate(id, plan));
+                self.routes.effects.extend(effects);
             }
         }
     }
@@ -460,9 +611,30 @@ impl RouterCore {
         routers.map(ModelRouter::num_reservations).sum()
     }
 
-    /// Returns the number of workers whose circuit breaker is open or half-open.
-    pub fn num_open_breakers(&self, now: Duration) -> usize {
+    /// Returns the number of workers that are ejected or recovering.
+    pub fn num_ejected(&self, now: Duration) -> usize {
         let routers = self.models.routers.values();
-        routers.flat_map(|router| router.open_breakers(now)).count()
+        routers.flat_map(|router| router.ejections(now)).count()
+    }
+
+    /// Describes every worker, in arbitrary order.
+    pub fn worker_stats(&self, now: Duration) -> Vec<WorkerStats> {
+        let routers = self.models.routers.iter();
+        let stats = routers.flat_map(|(model, router)| router.worker_stats(&model.name, now));
+        stats.collect()
+    }
+
+    /// Iterates over the requests in quarantine.
+    pub fn quarantined(&self, now: Duration) -> impl Iterator<Item = QuarantinedRequest> {
+        self.routes.poison.quarantined(now)
+    }
+
+    /// Ends the quarantine of one fingerprint or of all, and returns the requests.
+    pub fn clear_quarantine(
+        &mut self,
+        fingerprint: Option<Fingerprint>,
+        now: Duration,
+    ) -> Vec<QuarantinedRequest> {
+        self.routes.poison.clear(fingerprint, now)
     }
 }

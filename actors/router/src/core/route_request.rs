@@ -7,8 +7,9 @@ use starling_protocol::constraints::Labels;
 use starling_protocol::routing::RouteRequest;
 
 use super::dispatch::Schedulable;
+use crate::poison::RequestKey;
 use crate::queue::QueueAttributes;
-use crate::request::SchedulingRequest;
+use crate::request::{Placement, RequestOwner, SchedulingRequest};
 use crate::tenant_concurrency::TenantCap;
 
 /// Identifies one routing attempt from submission to release. The caller assigns it and keeps it
@@ -40,6 +41,13 @@ pub(super) struct PendingRoute {
 }
 
 impl PendingRoute {
+    pub(super) fn key(&self) -> RequestKey {
+        RequestKey {
+            tenant: self.input.tenant.clone(),
+            fingerprint: self.input.request.fingerprint,
+        }
+    }
+
     /// Returns the request's queueing attributes, without cost estimates.
     pub(super) fn base_attributes(&self) -> QueueAttributes {
         QueueAttributes {
@@ -48,6 +56,8 @@ impl PendingRoute {
             priority: self.input.priority,
             deadline: self.input.deadline,
             is_failover: self.input.request.is_resumed,
+            is_preempted: self.input.request.is_preempted,
+            learned_timeouts: self.input.request.timeouts.learned,
             ..QueueAttributes::default()
         }
     }
@@ -77,6 +87,15 @@ impl Schedulable for PendingRoute {
             origin: self.input.origin.as_ref(),
             overdue: false,
             tenant_cap: slots_percent.map(|percent| TenantCap { tenant, percent }),
+            owner: Some(RequestOwner {
+                tenant,
+                weight: request.weight,
+                priority: self.input.priority,
+                is_preemptible: request.is_preemptible,
+            }),
+            is_resumed: request.is_resumed || request.is_preempted,
+            blamed: &request.blamed,
+            placement: Placement::WithCapacity,
         }
     }
 }

@@ -1,4 +1,5 @@
 //! Plans disaggregated prefill and peer KV pulls after the policy has selected a worker.
+//! That worker always decodes, so the policy alone balances the load.
 //!
 //! Remote prefill requires at least one of the two workers to have a dedicated prefill or decode
 //! role. It is used if the following holds, with all costs in milliseconds:
@@ -26,11 +27,6 @@ pub const MIN_TRANSFER_TOKENS: u32 = 256;
 const OVERHEAD_MS: f64 = 5.0;
 /// Disaggregation is preferred up to this multiple of the local cost.
 const DISAGG_COST_TOLERANCE: f64 = 1.5;
-/// Another decode worker replaces the policy's selection only if that costs this multiple. Measured
-/// bandwidths are never equal, and the fastest would otherwise get every request.
-const SELECTION_MARGIN: f64 = 1.25;
-/// The number of cheapest prefill workers considered for pairing with a decode worker.
-const MAX_PREFILL_CANDIDATES: usize = 8;
 
 /// The peer that supplies a prompt's KV blocks.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -49,114 +45,95 @@ pub struct KvSourcePlan {
     pub path: Option<DirectPath>,
 }
 
-/// Returns the decode worker and its KV source, if any.
+/// Returns the KV source of a request on `selected`, if any. `probed` is a prefill worker whose speed
+/// needs measuring.
 pub fn plan_kv_source(
     ctx: &ScoringContext<'_>,
-    eligible: &[WorkerSlot],
     selected: WorkerSlot,
-) -> (WorkerSlot, Option<KvSourcePlan>) {
+    probed: Option<WorkerSlot>,
+) -> Option<KvSourcePlan> {
     if ctx.request.is_pass_through() {
-        return (selected, None);
+        return None;
     }
     if ctx.workers.has_dedicated_roles() && native::group(ctx.workers, selected).is_some() {
-        return (selected, native::plan_prefill(ctx, selected));
+        return native::plan_prefill(ctx, selected);
     }
 
     // Multi-choice requests never use a KV source, and a migrating request gets its blocks from the
-    // worker it is leaving.
-    if ctx.request.num_choices > 1 || ctx.request.migration_source.is_some() {
-        return (selected, None);
+    // worker it is leaving. A prompt that has failed may crash engines, so it is kept to one.
+    let has_failed = ctx.request.blamed.iter().any(|blamed| !blamed.had_output);
+    if ctx.request.num_choices > 1
+        || ctx.request.migration_source.is_some()
+        || ctx.request.is_isolated()
+        || has_failed
+    {
+        return None;
     }
 
     // Workers that do both prefill and decode never prefill for each other.
     if ctx.workers.has_dedicated_roles()
-        && let Some((decode, source)) = plan_remote_prefill(ctx, eligible, selected)
+        && probed != Some(selected)
+        && let Some(source) = plan_remote_prefill(ctx, selected, probed)
     {
-        return (decode, Some(source));
+        return Some(source);
     }
 
-    // Common case: no peer caches enough of the prompt.
-    let Some(peers) = PeerCandidates::find(ctx) else {
-        return (selected, None);
-    };
-    (selected, plan_pull(ctx, &peers, selected))
+    plan_pull(ctx, &PeerCandidates::find(ctx)?, selected)
 }
 
-/// Returns the cheapest decode and prefill pair, if disaggregation is worthwhile.
+/// Returns the cheapest prefill worker for `decode`, if disaggregation is worthwhile.
 fn plan_remote_prefill(
     ctx: &ScoringContext<'_>,
-    eligible: &[WorkerSlot],
-    selected: WorkerSlot,
-) -> Option<(WorkerSlot, KvSourcePlan)> {
-    let workers = ctx.workers;
-    let role = |slot: WorkerSlot| workers.limits[slot].role;
-    let blocks = ctx.request.prompt_tokens / ctx.request.block_size.max(1);
-    if !has_long_prefill(ctx, selected) {
+    decode: WorkerSlot,
+    probed: Option<WorkerSlot>,
+) -> Option<KvSourcePlan> {
+    let role = |slot: WorkerSlot| ctx.workers.limits[slot].role;
+    if !role(decode).can_decode() || !has_long_prefill(ctx, decode) {
         return None;
     }
 
     let mut scorer = LatencyScorer::default();
     scorer.prepare(ctx);
-    let prefill_cost_ms = |slot: WorkerSlot| scorer.cost_terms(ctx, slot).prefill_cost_ms();
-    let can_prefill = |slot: &WorkerSlot| can_transfer(ctx, *slot) && role(*slot).can_prefill();
+    let local = scorer.cost_terms(ctx, decode);
+    let blocks = ctx.request.prompt_tokens / ctx.request.block_size.max(1);
+    let missing_blocks = blocks.saturating_sub(ctx.hits[decode]);
 
-    // Sort by cost; dedicated prefill workers win ties.
-    let mut prefill_workers: Vec<(f64, WorkerSlot)> = (0..workers.num_slots())
-        .filter(can_prefill)
-        .map(|slot| (prefill_cost_ms(slot), slot))
-        .collect();
-    let rank = |slot: &WorkerSlot| role(*slot) != WorkerRole::Prefill;
-    prefill_workers
-        .sort_by(|(a_ms, a), (b_ms, b)| a_ms.total_cmp(b_ms).then(rank(a).cmp(&rank(b))));
-    prefill_workers.truncate(MAX_PREFILL_CANDIDATES);
-
-    let decode_workers = eligible
-        .iter()
-        .copied()
-        .filter(|slot| role(*slot).can_decode() && has_long_prefill(ctx, *slot));
-
-    let mut best: Option<(WorkerSlot, KvSourcePlan)> = None;
-    for decode in decode_workers {
-        let terms = scorer.cost_terms(ctx, decode);
-        let missing_blocks = blocks.saturating_sub(ctx.hits[decode]);
-        let plan = |&(prefill_ms, prefill): &(f64, WorkerSlot)| {
-            let (rate, path) = transfer_rate(ctx, prefill, decode)?;
-            let transfer_ms = rate.transfer_ms(missing_blocks)?;
-            Some(KvSourcePlan {
-                slot: prefill,
-                remote_prefill: true,
-                blocks,
-                cost_ms: prefill_ms + terms.slot_wait + terms.kv_wait + transfer_ms + OVERHEAD_MS,
-                reads: TierReads::default(),
-                path,
-            })
-        };
-
-        let is_partner = |(_, prefill): &&(f64, WorkerSlot)| {
-            *prefill != decode
-                && (role(*prefill) == WorkerRole::Prefill || role(decode) == WorkerRole::Decode)
-        };
-        let plans = prefill_workers.iter().filter(is_partner).filter_map(plan);
-        let Some(plan) = plans.min_by(|a, b| a.cost_ms.total_cmp(&b.cost_ms)) else {
-            continue;
-        };
-
-        // The policy's selection wins unless it is clearly worse, because the policy balances load.
-        let rank = |decode: WorkerSlot, plan: &KvSourcePlan| {
-            plan.cost_ms
-                * if decode == selected {
-                    1.0
-                } else {
-                    SELECTION_MARGIN
-                }
-        };
-        if best.is_none_or(|(other, best)| rank(decode, &plan) < rank(other, &best)) {
-            best = Some((decode, plan));
+    let is_partner = |&slot: &WorkerSlot| {
+        slot != decode
+            && role(slot).can_prefill()
+            && (role(slot) == WorkerRole::Prefill || role(decode) == WorkerRole::Decode)
+            && can_transfer(ctx, slot)
+    };
+    let plan = |prefill: WorkerSlot| {
+        let (rate, path) = transfer_rate(ctx, prefill, decode)?;
+        let mut prefill_ms = scorer.cost_terms(ctx, prefill).prefill_cost_ms();
+        if probed == Some(prefill) {
+            prefill_ms = prefill_ms.min(local.prefill);
         }
-    }
+        let transfer_ms = rate.transfer_ms(missing_blocks)?;
+        Some(KvSourcePlan {
+            slot: prefill,
+            remote_prefill: true,
+            blocks,
+            cost_ms: prefill_ms + local.slot_wait + local.kv_wait + transfer_ms + OVERHEAD_MS,
+            reads: TierReads::default(),
+            path,
+        })
+    };
 
-    let max_cost_ms = prefill_cost_ms(selected) * DISAGG_COST_TOLERANCE + OVERHEAD_MS;
-    best.filter(|(_, plan)| plan.cost_ms <= max_cost_ms)
+    // Dedicated prefill workers win ties.
+    let max_cost_ms = local.prefill_cost_ms() * DISAGG_COST_TOLERANCE + OVERHEAD_MS;
+    let is_unprobed = |plan: &KvSourcePlan| probed != Some(plan.slot);
+    let is_aggregated = |plan: &KvSourcePlan| role(plan.slot) != WorkerRole::Prefill;
+    (0..ctx.workers.num_slots())
+        .filter(is_partner)
+        .filter_map(plan)
+        .filter(|plan| plan.cost_ms <= max_cost_ms)
+        .min_by(|a, b| {
+            (is_unprobed(a).cmp(&is_unprobed(b)))
+                .then(a.cost_ms.total_cmp(&b.cost_ms))
+                .then(is_aggregated(a).cmp(&is_aggregated(b)))
+        })
 }
 
 /// Returns the speed of a remote prefill's transfer, and its direct path if it has one.
@@ -187,6 +164,7 @@ fn has_long_prefill(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
 /// Returns whether a worker may take part in a KV transfer for this request.
 fn can_transfer(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
     ctx.workers.health[slot] == WorkerHealth::Healthy
+        && !ctx.workers.is_ejected[slot]
         && ctx.workers.reports[slot].transfer_rate.is_some()
         && !ctx.is_excluded(slot)
         && tolerates_taints(ctx, slot)

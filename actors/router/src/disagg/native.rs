@@ -36,8 +36,10 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
     let workers = ctx.workers;
     let role = |slot: WorkerSlot| workers.limits[slot].role;
     let is_required = is_single_phase(workers, decode);
-    let is_useful =
-        ctx.request.num_choices <= 1 && role(decode).can_decode() && has_long_prefill(ctx, decode);
+    let is_useful = ctx.request.num_choices <= 1
+        && !ctx.request.is_isolated()
+        && role(decode).can_decode()
+        && has_long_prefill(ctx, decode);
     if !is_required && !is_useful {
         return None;
     }
@@ -46,10 +48,10 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
         let constraints = ctx.request.constraints.zip(workers.labels(slot));
         constraints.is_none_or(|(constraints, labels)| constraints.matches_adapter(labels))
     };
-    // A worker that has failed this request is the last resort.
-    let has_failed = |slot| {
+    // A worker that is ejected or has failed this request is the last resort.
+    let has_failed = |slot: WorkerSlot| {
         let mut failed = ctx.request.failed.iter();
-        failed.any(|worker| workers.slot(worker) == Some(slot))
+        workers.is_ejected[slot] || failed.any(|worker| workers.slot(worker) == Some(slot))
     };
     let is_partner = |&slot: &WorkerSlot| {
         role(slot).can_prefill()

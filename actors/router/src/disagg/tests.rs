@@ -83,7 +83,7 @@ fn long_prompt_is_disaggregated() {
         2,
         "the prefill worker also holds a reservation"
     );
-    router.record_first_token(decision.reservation);
+    router.record_first_token(decision.reservation, Duration::ZERO);
     assert_eq!(router.num_reservations(), 1);
     router.release(decision.reservation);
     assert_eq!(router.num_reservations(), 0);
@@ -355,7 +355,7 @@ fn rebalance_selects_each_request_once_and_records_it() {
 
     // The last request has no first token, so it cannot migrate.
     for decision in &decisions[..2] {
-        router.record_first_token(decision.reservation);
+        router.record_first_token(decision.reservation, Duration::ZERO);
     }
 
     let limits = WorkerLimits {

@@ -107,7 +107,7 @@ impl CacheState<'_> {
     pub(crate) fn explain_misses(
         &self,
         request: &SchedulingRequest<'_>,
-        is_breaker_open: impl Fn(WorkerSlot) -> bool,
+        is_ejected: impl Fn(WorkerSlot) -> bool,
     ) -> Vec<CacheMiss> {
         let block_size = request.block_size.max(1);
         let total = u32::try_from(request.hashes.len()).unwrap_or(u32::MAX);
@@ -143,7 +143,7 @@ impl CacheState<'_> {
         if cached > reused {
             let reason = if holder == self.selected {
                 CacheMissReason::Offloaded
-            } else if self.is_eligible(request, holder) && !is_breaker_open(holder) {
+            } else if self.is_eligible(request, holder) && !is_ejected(holder) {
                 CacheMissReason::WorkerBusy
             } else {
                 CacheMissReason::WorkerIneligible

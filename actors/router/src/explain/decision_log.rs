@@ -4,12 +4,14 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::{RequestId, WorkerId};
 use starling_protocol::cache_miss::CacheMiss;
-use starling_protocol::decision::{CandidateScore, DecisionRecord, RequestOutcome};
+use starling_protocol::decision::{AttemptStatus, CandidateScore, DecisionRecord, RequestOutcome};
 use starling_protocol::disagg::KvSource;
+use starling_protocol::health::Ejection;
 
 use crate::request::ReservationId;
 
@@ -27,6 +29,8 @@ struct CandidateRow {
 /// The parts of a [`DecisionRecord`] that become known after worker selection.
 #[derive(Debug, Default)]
 pub(crate) struct Annotations {
+    pub(crate) tenant: Option<Arc<str>>,
+    pub(crate) status: AttemptStatus,
     pub(crate) outcome: Option<RequestOutcome>,
     pub(crate) regret_ms: Option<f64>,
     pub(crate) queue_ms: f64,
@@ -54,13 +58,13 @@ pub(crate) struct LogEntry {
     header: DecisionHeader,
     rows: Vec<CandidateRow>,
     terms: Vec<(&'static str, f64)>,
-    open_breakers: Vec<(WorkerId, &'static str)>,
+    ejections: Vec<(WorkerId, Ejection)>,
     annotations: Annotations,
 }
 
 impl LogEntry {
-    pub(crate) fn add_open_breaker(&mut self, worker: &WorkerId, state: &'static str) {
-        self.open_breakers.push((worker.clone(), state));
+    pub(crate) fn add_ejection(&mut self, worker: &WorkerId, ejection: Ejection) {
+        self.ejections.push((worker.clone(), ejection));
     }
 
     /// Adds a candidate. `terms` emits each cost term through the callback.
@@ -95,11 +99,9 @@ impl LogEntry {
             num_ties: self.header.num_ties,
             outcome: self.annotations.outcome,
             regret_ms: self.annotations.regret_ms,
-            open_breakers: self
-                .open_breakers
-                .iter()
-                .map(|(worker, state)| (worker.clone(), (*state).to_owned()))
-                .collect(),
+            ejections: self.ejections.clone(),
+            tenant: self.annotations.tenant.as_deref().unwrap_or("").to_owned(),
+            status: self.annotations.status,
             waited_ms: self.annotations.queue_ms,
             queue_reason: self.annotations.queue_reason.to_owned(),
             source: self.annotations.source.clone(),
@@ -149,18 +151,18 @@ impl DecisionLog {
         } else {
             None
         };
-        let buffers = oldest.map(|entry| (entry.rows, entry.terms, entry.open_breakers));
-        let (mut rows, mut terms, mut open_breakers) = buffers.unwrap_or_default();
+        let buffers = oldest.map(|entry| (entry.rows, entry.terms, entry.ejections));
+        let (mut rows, mut terms, mut ejections) = buffers.unwrap_or_default();
         rows.clear();
         terms.clear();
-        open_breakers.clear();
+        ejections.clear();
 
         self.ring.push_back(LogEntry {
             reservation,
             header,
             rows,
             terms,
-            open_breakers,
+            ejections,
             annotations: Annotations::default(),
         });
 

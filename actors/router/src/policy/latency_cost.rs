@@ -9,8 +9,8 @@
 //!
 //! queue        = Q * r + ceil(Q / T) * s
 //! prefill      = P * r + ceil(P / T) * s
-//! slot_wait    = max(0, in_flight + 1 - max_num_seqs) / max_num_seqs * O * s
-//! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * O * s
+//! slot_wait    = max(0, in_flight + 1 - max_num_seqs) * max(G, R * s / max_num_seqs)
+//! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * R * s
 //! interference = w_interference * N * min(P, T, 4096) * r
 //! recompute    = w_recompute * N * (P - P_min) * r
 //! decode       = (1 - P_min / L) * O * max(0, N - 16) * d
@@ -21,6 +21,8 @@
 //! O  expected output tokens      T  token budget per step
 //! N  the worker's batch size     P_min  the smallest P among all workers
 //! L  prompt tokens               d  step time per running sequence (ms)
+//! R  expected output tokens of the running requests
+//! G  how long the batch has been full without a request ending
 //! C  P_min or, if fewer, the tokens after the worker's branch point
 //! C_min  the smallest C among all workers
 //! ```
@@ -39,9 +41,11 @@
 //!
 //! See [`crate::workers::offloaded_hits`] for `kv_load`.
 
+use std::time::Duration;
+
 use super::{Params, PolicyError, Scorer, ScoringContext};
 use crate::request::SchedulingRequest;
-use crate::workers::cost_coefficients::{CostColumns, WorkerCosts, fast_max, fast_min};
+use crate::workers::cost_coefficients::{CostColumns, WorkerCosts, WorkerLoad, fast_max, fast_min};
 use crate::workers::table::{WorkerSlot, WorkerTable};
 
 /// A prefill stalls every sequence in the batch, for at most one chunk at a time. A higher weight
@@ -134,18 +138,17 @@ pub(crate) fn ttft_from_report(
     output_tokens: f64,
 ) -> f64 {
     let report = &workers.reports[slot];
-    let in_flight = report.running + report.waiting;
+    let load = WorkerLoad {
+        in_flight: report.running + report.waiting,
+        queued_tokens: report.prefill_tokens,
+        used_blocks: report.blocks_pinned.into(),
+        output_tokens,
+        since_turnover: Duration::ZERO,
+    };
 
     let mut columns = CostColumns::default();
     columns.push_slot();
-    columns.refresh(
-        0,
-        workers.rates[slot],
-        workers.limits[slot],
-        in_flight,
-        report.prefill_tokens,
-        u64::from(report.blocks_pinned),
-    );
+    columns.refresh(0, workers.rates[slot], workers.limits[slot], load);
 
     let factors = RequestFactors {
         output_tokens: output_tokens.max(1.0),
@@ -205,8 +208,8 @@ impl RequestFactors {
             queue: worker.queue_ms,
             prefill: compute_ms + fast_ceil(prefill_tokens / worker.step_tokens) * worker.step_ms,
             kv_load: 0.0,
-            slot_wait: worker.slot_wait_ms * self.output_tokens,
-            kv_wait: fast_max(block_shortfall, 0.0) * worker.block_wait_ms * self.output_tokens,
+            slot_wait: worker.slot_wait_ms,
+            kv_wait: fast_max(block_shortfall, 0.0) * worker.block_wait_ms,
             interference: worker.batch_delay_ms_per_token
                 * interference_tokens
                 * self.interference_weight,

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_protocol::routing::TimeoutRange;
+
 use crate::workers::prefix_hits::PrefixHits;
 use crate::workers::saturation_thresholds::QueueReason;
 
@@ -29,6 +31,14 @@ pub struct QueueAttributes {
     /// Whether an eligible worker has capacity on arrival. If so, the request is never rejected for
     /// its predicted wait.
     pub has_capacity: bool,
+    /// Whether the request was running and had to make room. It is always admitted.
+    pub is_preempted: bool,
+    /// The wait after which the request could not finish within its client's declared timeout.
+    pub max_queue_time: Option<Duration>,
+    /// When the tenant's clients have been disconnecting.
+    pub learned_timeouts: Option<TimeoutRange>,
+    /// The estimated time from dispatch to completion.
+    pub service_time: Duration,
 }
 
 /// Identifies a queued request. A queue never reuses an ID.
@@ -66,6 +76,8 @@ pub enum ShedReason {
     Displaced,
     /// The maximum queue time elapsed.
     Timeout,
+    /// The request could no longer finish within its client's timeout.
+    ClientTimeout,
     /// The request's deadline passed.
     Deadline,
 }

@@ -3,7 +3,8 @@
 //!
 //! Priority classes are served in ascending order. Within a class, tenants share tokens by weight;
 //! within a tenant, [`QueueOrder`] applies. Aging prevents starvation of low priorities. Requests
-//! that would time out at the measured drain rate are rejected on arrival.
+//! that would time out at the measured drain rate are rejected on arrival, and so are those that
+//! cannot meet their client's timeout.
 //!
 //! Enqueue and dequeue are O(log n). Failover requests are exempt from the capacity limits.
 
@@ -14,6 +15,7 @@ mod priority_class;
 mod shedding;
 #[cfg(test)]
 mod tests;
+pub(crate) mod timeouts;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -31,6 +33,8 @@ use crate::workers::saturation_thresholds::{AdmissionThresholds, QueueReason};
 /// Aging: one in this many dispatches goes to the oldest request, regardless of priority, if it has
 /// waited at least `aging_threshold_ms`.
 pub const AGING_INTERVAL: u32 = 8;
+
+const FAILOVER_PRIORITY: i32 = i32::MIN;
 
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
@@ -151,10 +155,11 @@ impl<T> FairQueue<T> {
         payload: T,
         now: Duration,
     ) -> EnqueueResult<T> {
-        if !attrs.is_failover && !attrs.has_capacity {
+        self.update_learned_timeouts(&attrs);
+        if !attrs.is_failover && !attrs.is_preempted && !attrs.has_capacity {
             let wait = self.estimate_wait(&attrs);
             let max_wait = self.config.max_wait(&attrs, now);
-            if wait > max_wait {
+            if wait > max_wait || attrs.max_queue_time == Some(Duration::ZERO) {
                 let rejection = QueueRejection {
                     reason: ShedReason::PredictedTimeout,
                     retry_after: clamp_retry_after(wait - max_wait),
@@ -173,11 +178,28 @@ impl<T> FairQueue<T> {
 
     /// Returns the next request to dispatch, skipping those set aside by `park`.
     pub fn peek(&self, now: Duration) -> Option<EntryId> {
-        let next_by_priority = self.classes.values().find_map(PriorityClass::peek)?;
+        let next_by_priority = self.peek_by_priority(now)?;
         if self.dispatches_since_aging + 1 < AGING_INTERVAL {
             return Some(next_by_priority);
         }
         Some(self.oldest_overdue(now).unwrap_or(next_by_priority))
+    }
+
+    /// Like [`Self::peek`], without aging.
+    pub(crate) fn peek_by_priority(&self, now: Duration) -> Option<EntryId> {
+        let head = self.classes.values().find_map(PriorityClass::peek)?;
+        Some(self.first_likely_to_finish(head, now))
+    }
+
+    /// Returns whether a request of higher priority than `priority` is queued.
+    pub(crate) fn has_more_urgent(&self, priority: i32) -> bool {
+        let mut more_urgent = self.classes.range(..priority);
+        more_urgent.any(|(class, _)| *class != FAILOVER_PRIORITY)
+    }
+
+    /// Iterates over the queued requests in arbitrary order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (EntryId, &QueueEntry<T>)> {
+        self.entries.iter().map(|(id, entry)| (*id, entry))
     }
 
     /// Dequeues a request and charges its tenant the cost estimated on arrival.
@@ -201,12 +223,23 @@ impl<T> FairQueue<T> {
         let attrs = &self.entries.get(&entry_id)?.attrs;
         if let Some(class) = self.classes.get_mut(&effective_priority(attrs)) {
             let output_tokens = attrs.cost_tokens.saturating_sub(attrs.uncached_tokens);
-            class.charge(attrs, output_tokens + prefill_tokens);
+            class.charge(&attrs.tenant, output_tokens + prefill_tokens);
         }
         // Wait estimates divide the queued tokens, as estimated on arrival, by the drain rate. So
         // record the arrival estimate here too, not the updated cost.
         self.drain_rate.record(attrs.cost_tokens, now);
         self.remove(entry_id, now)
+    }
+
+    /// Charges a tenant that has queued requests for output beyond the estimate.
+    pub(crate) fn charge_overrun(&mut self, tenant: &Arc<str>, tokens: u64) {
+        let priority = self
+            .tenants
+            .get(tenant)
+            .and_then(TenantUsage::highest_priority);
+        if let Some(class) = priority.and_then(|priority| self.classes.get_mut(&priority)) {
+            class.charge(tenant, tokens);
+        }
     }
 
     /// Removes a request without charging its tenant.
@@ -291,6 +324,8 @@ impl<T> FairQueue<T> {
             };
             let reason = if entry.attrs.deadline <= now {
                 ShedReason::Deadline
+            } else if entry.attrs.max_queue_time == Some(expires_at - entry.enqueued_at) {
+                ShedReason::ClientTimeout
             } else {
                 ShedReason::Timeout
             };
@@ -321,8 +356,11 @@ impl<T> FairQueue<T> {
 
     fn oldest_overdue(&self, now: Duration) -> Option<EntryId> {
         let threshold = Duration::from_millis(self.config.aging_threshold_ms);
-        let &(enqueued_at, entry_id) = self.by_arrival.first()?;
-        (now.saturating_sub(enqueued_at) >= threshold).then_some(entry_id)
+        let oldest = self.by_arrival.iter().take(timeouts::MAX_SKIPPED);
+        oldest
+            .take_while(|(enqueued_at, _)| now.saturating_sub(*enqueued_at) >= threshold)
+            .map(|(_, entry_id)| *entry_id)
+            .find(|entry_id| !self.is_likely_abandoned(*entry_id, now))
     }
 
     fn insert(
@@ -360,7 +398,7 @@ impl<T> FairQueue<T> {
 
 fn effective_priority(attrs: &QueueAttributes) -> i32 {
     if attrs.is_failover {
-        i32::MIN
+        FAILOVER_PRIORITY
     } else {
         attrs.priority
     }

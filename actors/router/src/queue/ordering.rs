@@ -44,12 +44,14 @@ impl QueueConfig {
     pub(crate) fn sort_key(&self, attrs: &QueueAttributes, enqueued_at: Duration) -> u64 {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         match self.order {
+            _ if attrs.is_preempted => 0,
             QueueOrder::Deadline => micros(attrs.deadline),
             QueueOrder::ShortestMiss => attrs.uncached_tokens,
             QueueOrder::Cached => {
                 // Cap the penalty, so that moving the request back does not make it time out in the
-                // queue.
-                let max_penalty = self.max_wait(attrs, enqueued_at) / 4;
+                // queue. A client's own timeout has no part in this, or it would move it forward.
+                let time_left = attrs.deadline.saturating_sub(enqueued_at);
+                let max_penalty = time_left.min(Duration::from_millis(self.max_wait_ms)) / 4;
                 let penalty = attrs.prefill_time.saturating_mul(self.prefill_penalty);
                 let penalty = penalty.min(self.reorder_window()).min(max_penalty);
                 micros(attrs.deadline.saturating_add(penalty))
@@ -58,9 +60,9 @@ impl QueueConfig {
     }
 
     pub(crate) fn expires_at(&self, attrs: &QueueAttributes, enqueued_at: Duration) -> Duration {
-        attrs
-            .deadline
-            .min(enqueued_at + Duration::from_millis(self.max_wait_ms))
+        let max_wait = Duration::from_millis(self.max_wait_ms);
+        let max_wait = max_wait.min(attrs.max_queue_time.unwrap_or(Duration::MAX));
+        attrs.deadline.min(enqueued_at + max_wait)
     }
 
     pub(super) fn max_wait(&self, attrs: &QueueAttributes, arrival: Duration) -> Duration {

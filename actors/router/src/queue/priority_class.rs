@@ -134,6 +134,12 @@ impl PriorityClass {
         self.last_of_tenant(tenant)
     }
 
+    /// Iterates over a tenant's requests in dispatch order.
+    pub(super) fn entries_of_tenant(&self, tenant: &Arc<str>) -> impl Iterator<Item = EntryId> {
+        let entries = self.tenants.get(tenant).map(|tenant| &tenant.entries);
+        entries.into_iter().flatten().map(|(_, entry_id)| *entry_id)
+    }
+
     pub(super) fn last_of_tenant(&self, tenant: &Arc<str>) -> Option<EntryId> {
         let (_, entry_id) = self.tenants.get(tenant)?.entries.last()?;
         Some(*entry_id)
@@ -160,8 +166,8 @@ impl PriorityClass {
     }
 
     /// Advances the tenant's virtual time by `tokens / weight`.
-    pub(super) fn charge(&mut self, attrs: &QueueAttributes, tokens: u64) {
-        let Some(tenant) = self.tenants.get_mut(&attrs.tenant) else {
+    pub(super) fn charge(&mut self, name: &Arc<str>, tokens: u64) {
+        let Some(tenant) = self.tenants.get_mut(name) else {
             return;
         };
 
@@ -173,14 +179,11 @@ impl PriorityClass {
             .map_or(tenant.virtual_time, |(virtual_time, _)| *virtual_time);
         self.virtual_time = self.virtual_time.max(min_time);
 
-        let was_ready = self
-            .ready
-            .remove(&(tenant.virtual_time, attrs.tenant.clone()));
+        let was_ready = self.ready.remove(&(tenant.virtual_time, name.clone()));
         tenant.virtual_time +=
             tokens.max(1).saturating_mul(VIRTUAL_TIME_SCALE) / u64::from(tenant.weight.max(1));
         if was_ready {
-            self.ready
-                .insert((tenant.virtual_time, attrs.tenant.clone()));
+            self.ready.insert((tenant.virtual_time, name.clone()));
         }
 
         while let Some((idle_time, _)) = self.idle.first()

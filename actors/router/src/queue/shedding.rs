@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use starling_protocol::routing::TimeoutRange;
+
 use super::{EntryId, FairQueue, QueueAttributes, ShedReason};
 
 /// One tenant's queue occupancy across all classes.
@@ -16,9 +18,14 @@ pub(super) struct TenantUsage {
     classes: BTreeMap<i32, usize>,
     pub(super) num_queued: usize,
     weight: u32,
+    pub(super) learned_timeouts: Option<TimeoutRange>,
 }
 
 impl TenantUsage {
+    pub(super) fn highest_priority(&self) -> Option<i32> {
+        self.classes.keys().next().copied()
+    }
+
     /// Entries per unit of weight, in thousandths.
     fn weighted_usage(&self) -> u64 {
         self.num_queued as u64 * 1_000 / u64::from(self.weight.max(1))
@@ -31,7 +38,7 @@ impl<T> FairQueue<T> {
         &self,
         attrs: &QueueAttributes,
     ) -> Result<Option<EntryId>, ShedReason> {
-        if attrs.is_failover {
+        if attrs.is_failover || attrs.is_preempted {
             return Ok(None);
         }
 

@@ -3,6 +3,8 @@
 //! A worker's entries are recomputed when its state changes, about ten times per second, whereas
 //! every decision reads all workers.
 
+use std::time::Duration;
+
 use starling_ids::WorkerId;
 use starling_kv::index::CacheOwner;
 use starling_protocol::load::StepRates;
@@ -71,6 +73,18 @@ pub(crate) fn fast_min(a: f64, b: f64) -> f64 {
 /// Differences in decode time between batches up to this size are not worth a cache miss.
 const SMALL_BATCH_SEQS: f64 = 16.0;
 
+/// The work on a worker, reported or reserved.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WorkerLoad {
+    pub(crate) in_flight: u32,
+    pub(crate) queued_tokens: u64,
+    pub(crate) used_blocks: u64,
+    /// The mean expected output of the worker's requests.
+    pub(crate) output_tokens: f64,
+    /// How long the batch has been full without a request ending.
+    pub(crate) since_turnover: Duration,
+}
+
 /// Cost and capacity columns, indexed by worker slot.
 #[derive(Debug, Default)]
 pub(crate) struct CostColumns {
@@ -81,7 +95,7 @@ pub(crate) struct CostColumns {
     step_ms: Vec<f64>,
     /// The token budget per step; at least 1.
     step_tokens: Vec<f64>,
-    /// Wait for a batch slot, per expected output token.
+    /// Wait for a batch slot.
     slot_wait_ms: Vec<f64>,
     /// Total delay to running decodes, per prefill token.
     batch_delay_ms_per_token: Vec<f64>,
@@ -89,7 +103,7 @@ pub(crate) struct CostColumns {
     batch_decode_ms: Vec<f64>,
     /// Negative if overcommitted; `f64::MAX` if the pool size is unknown.
     free_blocks: Vec<f64>,
-    /// Wait per missing KV block and expected output token.
+    /// Wait per missing KV block.
     block_wait_ms: Vec<f64>,
     /// Blocks reservable under the admission thresholds; unlimited if the worker is idle or no
     /// limit applies.
@@ -274,10 +288,9 @@ impl CostColumns {
         slot: WorkerSlot,
         rates: StepRates,
         limits: WorkerLimits,
-        in_flight: u32,
-        queued_tokens: u64,
-        used_blocks: u64,
+        load: WorkerLoad,
     ) {
+        let in_flight = load.in_flight;
         self.in_flight_total =
             self.in_flight_total - u64::from(self.in_flight[slot]) + u64::from(in_flight);
         self.in_flight[slot] = in_flight;
@@ -292,14 +305,15 @@ impl CostColumns {
 
         // Counts stay far below 2^52, where these conversions would start to round.
         let in_flight = f64::from(in_flight);
-        let queued_tokens = queued_tokens as f64;
-        let used_blocks = used_blocks as f64;
+        let queued_tokens = load.queued_tokens as f64;
+        let used_blocks = load.used_blocks as f64;
         let max_num_seqs = f64::from(limits.max_num_seqs);
         let decoding = in_flight.min(max_num_seqs.max(1.0));
         let step_ms = rates.step_ms + decoding * rates.decode_ms_per_sequence;
         let step_tokens = f64::from(limits.max_num_batched_tokens.max(1));
         let excess_seqs = in_flight + 1.0 - max_num_seqs;
         let total_blocks = f64::from(limits.kv_blocks);
+        let generation_ms = load.output_tokens * step_ms;
         let has_kv_usage = total_blocks > 0.0 && used_blocks > 0.0;
 
         self.queue_ms[slot] = queued_tokens * rates.prefill_ms_per_token
@@ -308,7 +322,9 @@ impl CostColumns {
         self.step_ms[slot] = step_ms;
         self.step_tokens[slot] = step_tokens;
         self.slot_wait_ms[slot] = if max_num_seqs > 0.0 && excess_seqs > 0.0 {
-            excess_seqs / max_num_seqs * step_ms
+            // Requests that started together end together, so the mean gap can be far too short.
+            let gap_ms = load.since_turnover.as_secs_f64() * 1e3;
+            excess_seqs * gap_ms.max(generation_ms / max_num_seqs)
         } else {
             0.0
         };
@@ -322,7 +338,7 @@ impl CostColumns {
         };
         // Assume that all used blocks are freed evenly over the duration of one generation.
         self.block_wait_ms[slot] = if has_kv_usage {
-            step_ms / used_blocks
+            generation_ms / used_blocks
         } else {
             0.0
         };

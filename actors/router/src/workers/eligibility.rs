@@ -1,4 +1,4 @@
-//! Determines which workers can accept a request, from health, capacity, circuit breakers and
+//! Determines which workers can accept a request, from health, capacity, outlier detection and
 //! recent rejections.
 //!
 //! Capacity is checked only if admission thresholds are set.
@@ -6,12 +6,13 @@
 use std::time::Duration;
 
 use starling_ids::WorkerId;
+use starling_protocol::routing::{AttemptFailure, FailureKind};
 
-use super::circuit_breaker::{BreakerState, CircuitBreaker};
 use super::cost_coefficients::fast_max;
+use super::outliers::{OutlierDetector, Sample};
 use super::saturation_thresholds::QueueReason;
 use super::table::{WorkerHealth, WorkerSlot, WorkerTable};
-use crate::request::{ReservationId, SchedulingRequest};
+use crate::request::SchedulingRequest;
 
 /// How long a worker that failed a request is used only as a last resort.
 const FAILURE_COOLDOWN: Duration = Duration::from_millis(500);
@@ -19,29 +20,22 @@ const FAILURE_COOLDOWN: Duration = Duration::from_millis(500);
 /// How long a worker that rejected a request counts as saturated, unless it reports its load first.
 const REJECTION_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Circuit breakers and rejection backoffs, indexed by worker slot (row in the worker table).
+/// Ejections and rejection backoffs, indexed by worker slot (row in the worker table).
 #[derive(Debug, Default)]
 pub(crate) struct Eligibility {
-    breakers: Vec<CircuitBreaker>,
-    /// Sorted slots whose breaker is not closed. Usually empty, which skips all breaker checks.
-    tripped: Vec<WorkerSlot>,
-    /// For each half-open breaker, the reservation of the trial request that is testing the worker.
-    probes: Vec<Option<ReservationId>>,
+    pub(crate) outliers: OutlierDetector,
     backoff_until: Vec<Duration>,
     latest_backoff_end: Duration,
 }
 
 impl Eligibility {
     pub(crate) fn resize(&mut self, num_slots: usize) {
-        self.breakers.resize(num_slots, CircuitBreaker::default());
-        self.probes.resize(num_slots, None);
+        self.outliers.resize(num_slots);
         self.backoff_until.resize(num_slots, Duration::ZERO);
     }
 
     pub(crate) fn reset_slot(&mut self, slot: WorkerSlot) {
-        self.breakers[slot] = CircuitBreaker::default();
-        self.update_tripped(slot);
-        self.probes[slot] = None;
+        self.outliers.reset_slot(slot);
         self.backoff_until[slot] = Duration::ZERO;
     }
 
@@ -67,7 +61,12 @@ impl Eligibility {
         }
 
         let has_rejected = |worker: &&WorkerId| {
-            !request.failed.contains(worker) && request.migration_source != Some(*worker)
+            !request.failed.contains(worker)
+                && request.migration_source != Some(*worker)
+                && request
+                    .blamed
+                    .iter()
+                    .all(|blamed| blamed.worker != **worker)
         };
         for worker in request.exclude.iter().filter(has_rejected) {
             if let Some(slot) = workers.slot(worker) {
@@ -81,7 +80,7 @@ impl Eligibility {
         self.backoff_until[slot] = Duration::ZERO;
     }
 
-    /// Fills `eligible` with the healthy workers not in cooldown or blocked by a breaker,
+    /// Fills `eligible` with the healthy workers that are neither in cooldown nor ejected,
     /// regardless of capacity. With `last_resort`, includes all serving workers.
     pub(crate) fn collect_candidates(
         &self,
@@ -93,17 +92,15 @@ impl Eligibility {
         eligible.clear();
 
         // Fast path: all workers are healthy.
-        if !last_resort && self.tripped.is_empty() && workers.all_healthy(now) {
+        if !last_resort && !self.outliers.restricts_any() && workers.all_healthy(now) {
             eligible.extend(0..workers.num_slots());
             return;
         }
 
-        let is_blocked =
-            |slot: WorkerSlot| !self.tripped.is_empty() && !self.breakers[slot].allows(now);
         let is_healthy = |slot: WorkerSlot| {
             workers.health[slot] == WorkerHealth::Healthy
                 && !workers.is_in_cooldown(slot, now)
-                && !is_blocked(slot)
+                && self.outliers.allows(slot, workers.requests[slot], now)
         };
         eligible.extend((0..workers.num_slots()).filter(|slot| {
             if last_resort {
@@ -224,59 +221,22 @@ impl Eligibility {
         reason
     }
 
-    pub(crate) fn record_dispatch(&mut self, slot: WorkerSlot, id: ReservationId, now: Duration) {
-        if self.breakers[slot].record_dispatch(now) {
-            self.probes[slot] = Some(id);
-        }
-    }
-
-    /// Returns whether the worker's breaker closed.
-    pub(crate) fn record_success(&mut self, slot: WorkerSlot) -> bool {
-        self.probes[slot] = None;
-        let closed = self.breakers[slot].record_success();
-        if closed {
-            self.update_tripped(slot);
-        }
-        closed
-    }
-
-    /// Returns whether the worker's breaker opened.
-    pub(crate) fn record_failure(&mut self, slot: WorkerSlot, now: Duration) -> bool {
-        let opened = self.breakers[slot].record_failure(now);
-        if opened {
-            self.probes[slot] = None;
-            self.update_tripped(slot);
-        }
-        opened
-    }
-
-    /// Allows a new probe if the released reservation was the probe.
-    pub(crate) fn on_release(&mut self, slot: WorkerSlot, reservation: ReservationId) {
-        if self.probes[slot] == Some(reservation) {
-            self.probes[slot] = None;
-            self.breakers[slot].cancel_probe();
-        }
-    }
-
-    /// Iterates over open and half-open breakers.
-    pub(crate) fn open_breakers(
-        &self,
+    pub(crate) fn record_failure(
+        &mut self,
+        sample: Sample,
+        failure: AttemptFailure,
+        workers: &mut WorkerTable,
         now: Duration,
-    ) -> impl Iterator<Item = (WorkerSlot, BreakerState)> + '_ {
-        self.tripped
-            .iter()
-            .map(move |slot| (*slot, self.breakers[*slot].state(now)))
-    }
-
-    fn update_tripped(&mut self, slot: WorkerSlot) {
-        let is_closed = self.breakers[slot].is_closed();
-        match self.tripped.binary_search(&slot) {
-            Ok(index) if is_closed => {
-                self.tripped.remove(index);
-            }
-            Err(index) if !is_closed => self.tripped.insert(index, slot),
-            _ => {}
+    ) {
+        match failure.kind {
+            // A saturated engine is not sick.
+            FailureKind::Busy if workers.reports[sample.slot].running > 1 => return,
+            // Clients cause these all the time, which must not move traffic around.
+            FailureKind::Invalid | FailureKind::Busy => {}
+            _ => workers.start_cooldown(sample.slot, now + FAILURE_COOLDOWN),
         }
+        self.outliers
+            .record_failure(sample, failure.is_retryable, now);
     }
 
     fn is_backing_off(&self, slot: WorkerSlot, now: Duration) -> bool {

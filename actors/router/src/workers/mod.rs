@@ -1,15 +1,16 @@
 //! The router's view of a model's workers: load, speed, cached prefixes, health and admission
 //! thresholds.
 
-pub mod circuit_breaker;
 pub(crate) mod cost_coefficients;
 pub(crate) mod decayed_load;
 pub(crate) mod eligibility;
 pub(crate) mod inflight_prefixes;
-mod mean_step_rates;
+mod median_rates;
 pub mod offloaded_hits;
+pub(crate) mod outliers;
 pub mod prefix_hits;
 pub mod pull_cost_model;
+pub(crate) mod rate_probes;
 pub mod rebalance;
 pub mod saturation_thresholds;
 pub mod step_time_model;

@@ -15,6 +15,9 @@
 //! Short prefills measure only the overhead, so the fitted per-token rate of a worker that mostly
 //! gets cache hits would be noise. The rate is therefore bounded by the time per token of the
 //! longer prefills, and is reported as 0 until there has been one.
+//!
+//! A change of speed would take hundreds of samples to show, which a worker that looks slow never
+//! gets. A fit therefore starts over after a run of samples that all deviate in one direction.
 
 use std::time::Duration;
 
@@ -42,6 +45,67 @@ const MAX_OVERHEAD_SHARE: f64 = 0.5;
 
 /// Steps required before rates are reported.
 const MIN_STEPS: u32 = 50;
+/// Fewer steps suffice if they take this long. Until then the router assumes default rates, which
+/// may be wrong a hundredfold.
+const MIN_SLOW_STEPS: u32 = 16;
+const MIN_MEASURED_TIME: Duration = Duration::from_secs(1);
+
+/// A sample deviates if it differs from the fit by this factor, and by [`MIN_DEVIATION_MS`].
+const DEVIATION_RATIO: f64 = 1.7;
+const MIN_DEVIATION_MS: f64 = 2.0;
+/// The lengths of the runs that restart a fit. Contention can only slow a prefill down, so few fast
+/// ones are needed.
+const DECODE_RUN: usize = 16;
+const SLOW_PREFILL_RUN: usize = 4;
+const FAST_PREFILL_RUN: usize = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Deviation {
+    Slower,
+    Faster,
+}
+
+fn exceeds(ms: f64, reference_ms: f64) -> bool {
+    ms > (reference_ms * DEVIATION_RATIO).max(reference_ms + MIN_DEVIATION_MS)
+}
+
+/// Holds deviating samples back until it is clear whether the speed has changed.
+#[derive(Debug, Default)]
+struct ChangeDetector {
+    direction: Option<Deviation>,
+    run: Vec<(f64, f64)>,
+}
+
+impl ChangeDetector {
+    /// Passes the samples that are no longer held back to `fits`, which start over first if `sample`
+    /// completes a run of `run_length`.
+    fn observe(
+        &mut self,
+        sample: (f64, f64),
+        deviation: Option<Deviation>,
+        run_length: usize,
+        fits: &mut [&mut LinearRegression],
+    ) {
+        let release = |run: &mut Vec<(f64, f64)>, fits: &mut [&mut LinearRegression]| {
+            for (x, y) in run.drain(..) {
+                fits.iter_mut().for_each(|fit| fit.observe(x, y));
+            }
+        };
+        if std::mem::replace(&mut self.direction, deviation) != deviation {
+            release(&mut self.run, fits);
+        }
+
+        self.run.push(sample);
+        if deviation.is_some() {
+            if self.run.len() < run_length {
+                return;
+            }
+            fits.iter_mut()
+                .for_each(|fit| **fit = LinearRegression::default());
+        }
+        release(&mut self.run, fits);
+    }
+}
 
 /// Exponentially decayed sums for a least-squares fit.
 #[derive(Debug, Default)]
@@ -86,6 +150,10 @@ impl LinearRegression {
         }
     }
 
+    fn mean_x(&self) -> Option<f64> {
+        (self.weight > 0.0).then(|| self.x / self.weight)
+    }
+
     /// Returns the slope of the fit with no intercept, or 0 without samples.
     fn slope_through_origin(&self) -> f64 {
         (self.xy / self.xx.max(1e-9)).max(0.0)
@@ -98,23 +166,29 @@ pub struct StepTimeModel {
     decode: LinearRegression,
     prefill: LinearRegression,
     long_prefill: LinearRegression,
+    decode_changes: ChangeDetector,
+    prefill_changes: ChangeDetector,
     steps: u32,
+    measured_time: Duration,
 }
 
 impl StepTimeModel {
     /// Creates a model that reports rates at once, from steps that were chosen to measure them.
     pub fn calibrated(steps: impl IntoIterator<Item = StepSample>) -> Self {
-        let mut model = Self {
-            steps: MIN_STEPS,
-            ..Self::default()
-        };
+        let mut model = Self::default();
         steps.into_iter().for_each(|step| model.observe(step));
+        model.steps = MIN_STEPS;
         model
     }
 
     /// Returns the fitted rates, or `None` until enough steps have been observed.
     pub fn rates(&self) -> Option<StepRates> {
-        (self.steps >= MIN_STEPS).then(|| self.fit_rates())
+        let min_steps = if self.measured_time >= MIN_MEASURED_TIME {
+            MIN_SLOW_STEPS
+        } else {
+            MIN_STEPS
+        };
+        (self.steps >= min_steps).then(|| self.fit_rates())
     }
 
     /// Adds a sample. Empty steps are ignored.
@@ -123,20 +197,62 @@ impl StepTimeModel {
             return;
         }
         self.steps = self.steps.saturating_add(1);
+        self.measured_time = self.measured_time.saturating_add(step.duration);
         // Token counts of a step are small; the conversions are exact.
         let prefill_tokens = step.prefill_tokens as f64;
         let sampled_tokens = step.sampled_tokens as f64;
         let duration_ms = step.duration.as_secs_f64() * 1_000.0;
         if step.prefill_tokens == 0 {
-            self.decode.observe(sampled_tokens, duration_ms);
-        } else {
-            let (intercept, slope) = self.decode_line();
-            let residual_ms = (duration_ms - intercept - slope * sampled_tokens).max(0.0);
-            self.prefill.observe(prefill_tokens, residual_ms);
-            if step.prefill_tokens >= MIN_LONG_PREFILL_TOKENS {
-                self.long_prefill.observe(prefill_tokens, residual_ms);
-            }
+            let sample = (sampled_tokens, duration_ms);
+            let deviation = self.decode_deviation(sample);
+            let fits = &mut [&mut self.decode];
+            return self
+                .decode_changes
+                .observe(sample, deviation, DECODE_RUN, fits);
         }
+
+        let (intercept, slope) = self.decode_line();
+        let residual_ms = (duration_ms - intercept - slope * sampled_tokens).max(0.0);
+        if step.prefill_tokens < MIN_LONG_PREFILL_TOKENS {
+            return self.prefill.observe(prefill_tokens, residual_ms);
+        }
+
+        let sample = (prefill_tokens, residual_ms);
+        let deviation = self.prefill_deviation(sample, step.sampled_tokens <= 1);
+        let run_length = match deviation {
+            Some(Deviation::Faster) => FAST_PREFILL_RUN,
+            _ => SLOW_PREFILL_RUN,
+        };
+        let fits = &mut [&mut self.prefill, &mut self.long_prefill];
+        self.prefill_changes
+            .observe(sample, deviation, run_length, fits);
+    }
+
+    fn decode_deviation(&self, (batch_size, ms): (f64, f64)) -> Option<Deviation> {
+        let usual_size = self.decode.mean_x().filter(|_| self.steps > MIN_STEPS)?;
+        let (intercept, slope) = self.decode_line();
+        let predicted_ms = intercept + slope * batch_size;
+        if exceeds(predicted_ms, ms) {
+            return Some(Deviation::Faster);
+        }
+        // The slope may be unknown, in which case a much larger batch is slower than predicted.
+        (exceeds(ms, predicted_ms) && batch_size <= 2.0 * usual_size + 2.0)
+            .then_some(Deviation::Slower)
+    }
+
+    /// Only a prefill that ran alone counts as fast: in a batch, a remote engine's first tokens
+    /// arrive together, and all but one seem to take no time.
+    fn prefill_deviation(&self, (tokens, ms): (f64, f64), is_alone: bool) -> Option<Deviation> {
+        let usual_tokens = self
+            .long_prefill
+            .mean_x()
+            .filter(|_| self.steps > MIN_STEPS)?;
+        if is_alone && exceeds(tokens * self.fit_rates().prefill_ms_per_token, ms) {
+            return Some(Deviation::Faster);
+        }
+        // The overhead may be unknown, in which case a much shorter prompt is slower than predicted.
+        let predicted_ms = tokens * self.long_prefill.slope_through_origin();
+        (exceeds(ms, predicted_ms) && 2.0 * tokens >= usual_tokens).then_some(Deviation::Slower)
     }
 
     fn decode_line(&self) -> (f64, f64) {
@@ -296,6 +412,35 @@ mod tests {
         let rates = model.rates().expect("enough steps");
         assert!(
             (rates.step_ms + rates.decode_ms_per_sequence - 30.0).abs() < 0.1,
+            "{rates:?}"
+        );
+    }
+
+    #[test]
+    fn change_of_decode_speed_shows_within_one_response() {
+        let mut model = StepTimeModel::default();
+        (0..1_000).for_each(|_| model.observe(step(20.0, 0, 1)));
+
+        for step_ms in [60.0, 20.0] {
+            (0..DECODE_RUN).for_each(|_| model.observe(step(step_ms, 0, 1)));
+            let rates = model.rates().expect("enough steps");
+            assert!((rates.step_ms - step_ms).abs() < 0.1, "{rates:?}");
+        }
+    }
+
+    #[test]
+    fn two_fast_prefills_undo_a_slow_one() {
+        let mut model = StepTimeModel::default();
+        (0..100).for_each(|_| model.observe(step(20.0, 0, 1)));
+        let mut prefill = |ms| {
+            model.observe(step(20.0 + ms, 1_000, 1));
+            model.rates().expect("enough steps").prefill_ms_per_token
+        };
+
+        let rates = [50.0, 3_000.0, 50.0, 50.0, 50.0].map(&mut prefill);
+
+        assert!(
+            rates[2] > 0.5 && (rates[4] - 0.05).abs() < 0.001,
             "{rates:?}"
         );
     }

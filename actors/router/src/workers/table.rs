@@ -13,14 +13,17 @@ use starling_protocol::disagg::{DirectPath, DirectRate, KvTransferRate, WorkerRo
 use starling_protocol::load::{StepRates, TierRates};
 use twox_hash::XxHash3_64;
 
-use super::cost_coefficients::CostColumns;
+use super::cost_coefficients::{CostColumns, WorkerLoad};
 use super::decayed_load::{DecayedLoad, work_tokens};
-use super::mean_step_rates::MeanRates;
+use super::median_rates::median_rates;
 use super::saturation_thresholds::AdmissionThresholds;
 use crate::integer_hash::mix;
 
 /// A worker's index in the columns of a [`WorkerTable`].
 pub type WorkerSlot = usize;
+
+/// The assumed output length of requests that the router knows nothing about.
+pub(crate) const DEFAULT_OUTPUT_TOKENS: f64 = 128.0;
 
 /// Whether a worker may be chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -109,14 +112,20 @@ pub struct WorkerTable {
     pub inbound_paths: Vec<Vec<InboundPath>>,
     /// Whether a load report has arrived.
     pub has_reported: Vec<bool>,
-    /// The rates used for scoring. Missing rates and rates close to the mean are replaced by the
-    /// mean.
+    /// The rates used for scoring. Missing rates and rates close to the median are replaced by the
+    /// median.
     pub rates: Vec<StepRates>,
     /// Active reservations: requests that this router has sent to the worker and that have not
     /// ended.
     pub requests: Vec<u32>,
     /// Sequences of the active reservations.
     pub sequences: Vec<u32>,
+    /// The expected output tokens of the active reservations.
+    pub(crate) output_tokens: Vec<u64>,
+    /// When a request last got a sequence slot, and how long ago that was at the last update.
+    turnover: Vec<(Duration, Duration)>,
+    /// Whether the worker is ejected, as of the last check.
+    pub(crate) is_ejected: Vec<bool>,
     /// Reserved sequences not yet included in a load report.
     pub unreported_seqs: Vec<u32>,
     /// Reserved prefill tokens not yet included in a load report.
@@ -139,7 +148,10 @@ pub struct WorkerTable {
     num_dedicated: usize,
     num_transfer_capable: usize,
     updates_since_smoothing: usize,
-    mean_rates: MeanRates,
+    median_rates: StepRates,
+    /// The workers that had reported rates, and a prefill rate, when the median was computed.
+    num_with_rates: usize,
+    has_prefill_rate: bool,
     /// Each worker's index into `label_sets`; 0 is the empty set.
     label_set_ids: Vec<u32>,
     label_sets: Vec<Arc<Labels>>,
@@ -248,20 +260,54 @@ impl WorkerTable {
         // it restarted, and a load report may be out of date.
         let in_flight = (report.running + report.waiting + self.unreported_seqs[slot])
             .max(self.sequences[slot]);
-        self.columns.refresh(
-            slot,
-            self.rates[slot],
-            self.limits[slot],
+        let load = WorkerLoad {
             in_flight,
-            self.queued_tokens(slot),
-            self.used_blocks(slot),
-        );
+            queued_tokens: self.queued_tokens(slot),
+            used_blocks: self.used_blocks(slot),
+            output_tokens: match self.requests[slot] {
+                0 => DEFAULT_OUTPUT_TOKENS,
+                requests => self.output_tokens[slot] as f64 / f64::from(requests),
+            },
+            since_turnover: self.turnover[slot].1,
+        };
+        self.columns
+            .refresh(slot, self.rates[slot], self.limits[slot], load);
         let Some((thresholds, block_size)) = self.thresholds else {
             return self.columns.set_capacity(slot, u64::MAX, true);
         };
         let available = thresholds.available_blocks(self, slot, block_size);
         let has_capacity = thresholds.has_capacity(self, slot, block_size);
         self.columns.set_capacity(slot, available, has_capacity);
+    }
+
+    /// Records that a request got a sequence slot on the worker.
+    pub(crate) fn record_turnover(&mut self, slot: WorkerSlot, now: Duration) {
+        self.turnover[slot] = (now, Duration::ZERO);
+    }
+
+    /// Updates how long each full worker has had no slot for a new request.
+    pub(crate) fn update_slot_waits(&mut self, now: Duration) {
+        for slot in 0..self.num_slots() {
+            // Turnover is visible only in this router's own requests.
+            if self.requests[slot] == 0 || self.in_flight(slot) < self.limits[slot].max_num_seqs {
+                self.record_turnover(slot, now);
+            }
+            let (last, elapsed) = &mut self.turnover[slot];
+            *elapsed = now.saturating_sub(*last);
+            self.refresh(slot);
+        }
+    }
+
+    /// Returns whether a worker takes over twice as long as the median for the work of its role.
+    pub(crate) fn is_slow(&self, slot: WorkerSlot) -> bool {
+        let time = |rates: StepRates| {
+            if self.limits[slot].role.can_decode() {
+                rates.step_ms + rates.decode_ms_per_sequence
+            } else {
+                rates.prefill_ms_per_token
+            }
+        };
+        time(self.rates[slot]) > 2.0 * time(self.median_rates)
     }
 
     /// Returns the thresholds and block size, or `None` if admission control is off.
@@ -381,7 +427,7 @@ impl WorkerTable {
             .is_some_and(|(id, current)| id == worker && *current == incarnation);
         if !is_registered {
             self.reset_slot(slot);
-            self.rates[slot] = self.mean_rates.mean();
+            self.rates[slot] = self.median_rates;
             self.columns.keys[slot] = worker_key(worker);
             self.identities[slot] = Some((worker.clone(), incarnation));
             self.slots.insert(worker.clone(), slot);
@@ -423,15 +469,15 @@ impl WorkerTable {
         self.reports[slot] = report;
         self.has_reported[slot] = true;
         if report.rates != old_rates {
-            let had_prefill_rate = self.mean_rates.prefill_count() > 0;
-            self.mean_rates.replace(old_rates, report.rates);
-            let is_first_prefill_rate = !had_prefill_rate && self.mean_rates.prefill_count() > 0;
+            let has_prefill_rate = report.rates.is_some_and(|rates| rates.has_prefill_rate());
             self.updates_since_smoothing += 1;
-            // One report barely moves the mean, so rescan all workers only once per `n` updates,
+            // One report barely moves the median, so rescan all workers only once per `n` updates,
             // where `n` workers have reported rates. The very first report therefore triggers a
             // rescan; otherwise its worker would look far faster than peers still on the default
             // rates.
-            if is_first_prefill_rate || self.updates_since_smoothing >= self.mean_rates.count() {
+            if (has_prefill_rate && !self.has_prefill_rate)
+                || self.updates_since_smoothing >= self.num_with_rates
+            {
                 self.smooth_all_rates();
             }
             self.smooth_rates(slot);
@@ -448,6 +494,9 @@ impl WorkerTable {
         self.rates.push(StepRates::default());
         self.requests.push(0);
         self.sequences.push(0);
+        self.output_tokens.push(0);
+        self.turnover.push(Default::default());
+        self.is_ejected.push(false);
         self.unreported_seqs.push(0);
         self.unreported_tokens.push(0);
         self.unreported_blocks.push(0);
@@ -462,7 +511,6 @@ impl WorkerTable {
     }
 
     fn reset_slot(&mut self, slot: WorkerSlot) {
-        self.mean_rates.replace(self.reports[slot].rates, None);
         self.health[slot] = WorkerHealth::Vacant;
         self.num_dedicated -= usize::from(self.limits[slot].role != WorkerRole::Both);
         self.limits[slot] = WorkerLimits::default();
@@ -472,6 +520,8 @@ impl WorkerTable {
         self.has_reported[slot] = false;
         self.requests[slot] = 0;
         self.sequences[slot] = 0;
+        self.output_tokens[slot] = 0;
+        self.is_ejected[slot] = false;
         self.unreported_seqs[slot] = 0;
         self.unreported_tokens[slot] = 0;
         self.unreported_blocks[slot] = 0;
@@ -483,14 +533,15 @@ impl WorkerTable {
         self.refresh(slot);
     }
 
-    /// Snaps similar rates to the mean, because identical machines learn slightly different ones.
+    /// Snaps similar rates to the median, because identical machines learn slightly different ones.
     fn smooth_all_rates(&mut self) {
         self.updates_since_smoothing = 0;
-        // Rebuild the sum to discard floating-point drift.
-        self.mean_rates = MeanRates::default();
-        for slot in 0..self.num_slots() {
-            self.mean_rates.replace(None, self.reports[slot].rates);
-        }
+        let reported = self.reports.iter().filter_map(|report| report.rates);
+        let reported: Vec<_> = reported.collect();
+        self.median_rates = median_rates(&reported);
+        self.num_with_rates = reported.len();
+        self.has_prefill_rate = reported.iter().any(StepRates::has_prefill_rate);
+
         for slot in 0..self.num_slots() {
             self.smooth_rates(slot);
             self.refresh(slot);
@@ -498,10 +549,10 @@ impl WorkerTable {
     }
 
     fn smooth_rates(&mut self, slot: WorkerSlot) {
-        let mean = self.mean_rates.mean();
+        let median = self.median_rates;
         self.rates[slot] = self.reports[slot]
             .rates
-            .map_or(mean, |rates| rates.snap_to(mean));
+            .map_or(median, |rates| rates.snap_to(median));
     }
 }
 

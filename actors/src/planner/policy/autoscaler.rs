@@ -613,6 +613,13 @@ impl Autoscaler {
             return ScalingDecision::hold("current replicas match desired replicas");
         };
 
+        // Even if more replicas would not help: the cause may be a sick worker.
+        let traffic = &observation.traffic;
+        if replica_estimate::exceeds_target(&traffic.ttft, self.config.ttft_ms)
+            || replica_estimate::exceeds_target(&traffic.itl, self.config.itl_ms)
+        {
+            return ScalingDecision::hold("scale-down blocked: a latency target is being missed");
+        }
         if let Some((count, rate)) = self.underprovisioned_at
             && after.total() <= count
             && self.predictor.predict() > rate * UNDERPROVISIONED_RATE_FACTOR

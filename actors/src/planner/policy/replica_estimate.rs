@@ -191,12 +191,6 @@ impl ReplicaEstimate {
         unloaded_ttft_ms: f64,
         config: &AutoscalerConfig,
     ) {
-        let exceeds_target = |histogram: &LatencyHistogram, target: f64| {
-            let count = histogram.count();
-            let quantile = if count >= MIN_P99_SAMPLES { 0.99 } else { 0.5 };
-            let latency = histogram.quantile(quantile);
-            count >= MIN_SAMPLES && latency.is_some_and(|ms| ms > target * 1.1)
-        };
         let traffic = &observation.traffic;
         // Scaling cannot help if TTFT exceeds the target even on an idle worker.
         self.ttft_missed = exceeds_target(&traffic.ttft, config.ttft_ms)
@@ -223,6 +217,14 @@ impl ReplicaEstimate {
             self.demand.decode = self.demand.decode.max(available * VIOLATION_LOAD_RATIO);
         }
     }
+}
+
+/// Compares the p99 with `target`, or the median if there are few samples.
+pub(super) fn exceeds_target(histogram: &LatencyHistogram, target: f64) -> bool {
+    let count = histogram.count();
+    let quantile = if count >= MIN_P99_SAMPLES { 0.99 } else { 0.5 };
+    let latency = histogram.quantile(quantile);
+    count >= MIN_SAMPLES && latency.is_some_and(|ms| ms > target * 1.1)
 }
 
 struct PrefillModel {

@@ -1,6 +1,6 @@
 //! Tests of the router shard actor.
 
-mod circuit_breaker;
+mod ejection;
 mod load_balance;
 mod multi_gateway;
 mod queue;
@@ -261,6 +261,7 @@ async fn every_decision_can_be_explained() {
     let request = starling_ids::RequestId(42);
     let trace = starling_protocol::decision_trace::DecisionTrace::default();
     let call = crate::client::GenerateCall {
+        timeouts: Default::default(),
         request,
         spec: spec(prompt(1, 60), 1),
         part: Default::default(),

@@ -180,6 +180,7 @@ impl Cluster {
             FaultKind::EventFrameFaults => node.faults.event_frames.extend(duration),
             FaultKind::EngineEventLoss => node.faults.engine_event_loss.extend(duration),
             FaultKind::BlockCorruption => node.faults.block_corruption.extend(duration),
+            FaultKind::EngineErrors => node.faults.engine_errors.extend(duration),
         }
 
         end.await;
@@ -233,6 +234,8 @@ impl Cluster {
                 at: now(),
                 gateway: gateway.index,
                 spec: generate_spec(&[]),
+                tenant: "light",
+                priority: 0,
                 timeout: Duration::from_secs(10),
                 cancel_after: None,
             };

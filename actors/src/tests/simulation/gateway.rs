@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use starling_ids::{RequestId, TokenId};
 use starling_protocol::generate::GenerateError;
+use starling_protocol::routing::ClientTimeouts;
 
 use super::engine::expected_output;
 use super::executor::{Process, now, timeout};
@@ -46,9 +47,9 @@ pub(super) async fn run_request(client: &Client, process: &Process, request: &Re
             let kind = match error {
                 GenerateError::Overloaded { .. } => "request shed",
                 GenerateError::Deadline => "request timed out",
-                GenerateError::Unavailable(_) | GenerateError::WorkerLost { .. } => {
-                    "request failed"
-                }
+                GenerateError::Unavailable(_)
+                | GenerateError::WorkerLost { .. }
+                | GenerateError::Quarantined(_) => "request failed",
                 _ => {
                     let detail = format!("no fault explains the error of request {id}: {error}");
                     record_violation(Invariant::RequestsEnd, detail);
@@ -69,10 +70,14 @@ async fn read_response(client: &Client, request: &Request) -> Result<(), Generat
         spec: request.spec.clone(),
         part: Default::default(),
         time_left: request.timeout,
+        timeouts: ClientTimeouts {
+            total: request.cancel_after,
+            ..ClientTimeouts::default()
+        },
         trace_parent: None,
         baggage: Default::default(),
-        tenant: String::new(),
-        priority: 0,
+        tenant: request.tenant.to_owned(),
+        priority: request.priority,
         weight: 1,
         tokens_per_minute: None,
         session: None,

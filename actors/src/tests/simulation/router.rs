@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use itertools::Itertools;
 use starling_protocol::routing::{RouteReply, RouteRequest};
-use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouteInput, RouterCore};
+use starling_router::core::{
+    Effect, QUEUE_TICK_INTERVAL, RouteId, RouteInput, RouterCore, TICK_INTERVAL,
+};
 
 use super::executor::{Process, TaskSet, random, sleep};
 use super::history::{InjectedBug, is_injected, record};
@@ -18,6 +20,7 @@ use super::network::{Incoming, Sender, decode, encode};
 use super::scenario::RouterConfig;
 use crate::client::environment::{Environment, FrameReceiver, FrameSender};
 use crate::indexer::handle::IndexHandle;
+use crate::router::PREEMPT_FRAME;
 use crate::router::rejection::to_rpc_error;
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +45,7 @@ impl Shard {
         index.mark_reports_unread();
         let queue = Some(config.queue.clone());
         let core = RouterCore::new(config.policy.clone(), queue, random(0..u64::MAX));
-        Rc::new(Self {
+        let shard = Rc::new(Self {
             core: RefCell::new(core.expect("the policy is valid")),
             tasks: TaskSet::new(process),
             mesh: mesh.clone(),
@@ -50,7 +53,9 @@ impl Shard {
             streams: RefCell::default(),
             next_id: Cell::new(0),
             is_queue_timer_armed: Cell::new(false),
-        })
+        });
+        shard.tasks.spawn(shard.clone().tick());
+        shard
     }
 
     /// Holds a queue entry or a reservation for as long as the stream is open. Unlike the actor,
@@ -96,6 +101,14 @@ impl Shard {
         self.update(|core, now| core.release(id, &*self.index, now));
     }
 
+    async fn tick(self: Rc<Self>) {
+        loop {
+            sleep(TICK_INTERVAL).await;
+            self.refresh_workers();
+            self.update(|core, now| core.tick(&*self.index, now));
+        }
+    }
+
     async fn tick_queues(self: Rc<Self>) {
         let mut next_keepalive = Duration::ZERO;
         while self.core.borrow().num_queued() > 0 {
@@ -114,7 +127,7 @@ impl Shard {
 
     fn refresh_workers(&self) {
         let mut core = self.core.borrow_mut();
-        core.update_catalog(self.mesh.catalog());
+        core.update_catalog(self.mesh.catalog(), self.index.now());
         // Sorted, because hash order differs between runs.
         let mut reports = self.index.take_reports();
         reports.sort_by(|a, b| a.0.cmp(&b.0));
@@ -157,7 +170,11 @@ impl Shard {
                     let tx = self.streams.borrow_mut().remove(&id);
                     tx.expect("an open route").fail(to_rpc_error(rejection));
                 }
-                Effect::BreakerOpened => record("circuit breaker opened", ""),
+                Effect::Preempt(id) => {
+                    record("preempted", id.0);
+                    self.send(id, Bytes::from_static(PREEMPT_FRAME));
+                }
+                Effect::Ejected(worker, _) => record("worker ejected", worker),
                 _ => {}
             }
         }

@@ -43,6 +43,8 @@ pub(super) struct Request {
     pub(super) at: Duration,
     pub(super) gateway: NodeIndex,
     pub(super) spec: GenerateSpec,
+    pub(super) tenant: &'static str,
+    pub(super) priority: i32,
     pub(super) timeout: Duration,
     /// When the caller disconnects, counted from the start of the request.
     pub(super) cancel_after: Option<Duration>,
@@ -72,6 +74,8 @@ pub(super) enum FaultKind {
     EngineEventLoss,
     /// KV blocks are corrupted on their way to the worker.
     BlockCorruption,
+    /// The worker stays healthy by every probe, but fails its requests after a token or two.
+    EngineErrors,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -172,6 +176,8 @@ fn generate_requests(num_gateways: usize) -> Vec<Request> {
             at,
             gateway: random_index(num_gateways),
             spec: generate_spec(&prefixes[random_index(prefixes.len())]),
+            tenant: if chance(80) { "heavy" } else { "light" },
+            priority: if chance(15) { -1 } else { 0 },
             timeout: random_ms(if chance(15) {
                 200..3_000
             } else {
@@ -187,7 +193,10 @@ fn generate_fault(nodes: &[Role], requests: &[Request]) -> Fault {
     let kinds = <FaultKind as strum::VariantArray>::VARIANTS;
     let kind = kinds[random_index(kinds.len())];
     let applies_to = |node: &NodeIndex| match kind {
-        FaultKind::EventFrameFaults | FaultKind::EngineEventLoss | FaultKind::BlockCorruption => {
+        FaultKind::EventFrameFaults
+        | FaultKind::EngineEventLoss
+        | FaultKind::BlockCorruption
+        | FaultKind::EngineErrors => {
             matches!(nodes[*node], Role::Worker { .. })
         }
         FaultKind::ActorRestart => nodes[*node] != Role::Gateway,
@@ -205,7 +214,7 @@ fn generate_fault(nodes: &[Role], requests: &[Request]) -> Fault {
         peer: (node + 1 + random_index(num_nodes - 1)) % num_nodes,
         // Faults are most likely to expose a bug while a request is in progress.
         at: match kind {
-            FaultKind::BlockCorruption => request_start,
+            FaultKind::BlockCorruption | FaultKind::EngineErrors => request_start,
             _ => request_start + random_ms(0..400),
         },
         duration: random_ms(if chance(10) { 6_000..13_000 } else { 50..4_000 }),

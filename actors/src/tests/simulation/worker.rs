@@ -19,7 +19,7 @@ use starling_protocol::worker_events::WorkerEvent;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::engine::{EngineType, LossyModel, model_card};
-use super::executor::{FaultWindow, Interval, Process, TaskSet, instant, random, sleep};
+use super::executor::{FaultWindow, Interval, Process, TaskSet, chance, instant, random, sleep};
 use super::history::{InjectedBug, Invariant, is_injected, record, record_violation};
 use super::mesh::SimulatedMesh;
 use super::network::{Incoming, Sender, decode, encode};
@@ -53,6 +53,7 @@ pub(super) struct DataFaults {
     pub(super) engine_event_loss: Arc<FaultWindow>,
     pub(super) event_frames: FaultWindow,
     pub(super) block_corruption: Rc<FaultWindow>,
+    pub(super) engine_errors: FaultWindow,
 }
 
 pub(super) struct WorkerArgs {
@@ -265,6 +266,11 @@ impl Worker {
             };
             cancel.finished = matches!(output, Some(RequestOutput::End | RequestOutput::Fail(_)));
             match output {
+                Some(RequestOutput::Frame(_))
+                    if self.args.faults.engine_errors.is_active() && chance(70) =>
+                {
+                    break Some(RpcError::unavailable("the engine reported an error"));
+                }
                 Some(RequestOutput::Frame(frame)) => tx.send(encode(&frame)),
                 Some(RequestOutput::End) => break None,
                 Some(RequestOutput::Fail(error)) => break Some(error),

@@ -69,7 +69,7 @@ async fn invalid_schema_is_a_client_error() {
         );
     }
 
-    // Counting these as worker failures would have opened the circuit breaker.
+    // Counting these as worker failures would have ejected a worker.
     let frames = harness
         .complete(request(0, "right", SCHEMA))
         .await

@@ -29,6 +29,7 @@ use starling_kv::offload::{OffloadOptions, OffloadStats};
 use starling_kv_transport::EngineCache;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::{Capabilities, EngineLimits, LoraAdapters};
+use starling_protocol::routing::{ENGINE_PARAM, NOT_STARTED_PARAM};
 use tokio::sync::{mpsc, watch};
 
 use super::kv_event_publisher::KvEventPublisher;
@@ -584,13 +585,17 @@ impl<'a> EngineLoop<'a> {
 }
 
 fn to_rpc_error(error: &SequenceError) -> RpcError {
-    let kind = match error {
-        SequenceError::Unavailable(_) => RpcErrorKind::Unavailable,
-        SequenceError::Failed(_) => RpcErrorKind::Internal,
-        SequenceError::Busy(_) => RpcErrorKind::Overloaded,
-        SequenceError::Rejected(_) => RpcErrorKind::Invalid,
+    let (kind, param) = match error {
+        SequenceError::Unavailable(_) => (RpcErrorKind::Unavailable, None),
+        SequenceError::NotStarted(_) => (RpcErrorKind::Unavailable, Some(NOT_STARTED_PARAM)),
+        SequenceError::Failed(_) => (RpcErrorKind::Internal, None),
+        SequenceError::Busy(_) => (RpcErrorKind::Overloaded, None),
+        SequenceError::Rejected(_) => (RpcErrorKind::Invalid, Some(ENGINE_PARAM)),
     };
-    RpcError::new(kind, error.to_string())
+    RpcError {
+        param: param.map(str::to_owned),
+        ..RpcError::new(kind, error.to_string())
+    }
 }
 
 /// Builds the sequence for one choice, with its own seed and its remaining token budget.

@@ -17,17 +17,19 @@ export class Cluster {
 
   /** Returns the traffic response, whose `missing` field lists the nodes that did not respond. */
   async refresh() {
-    const [nodes, instances, traffic] = await Promise.all([
+    const [nodes, instances, routed, traffic] = await Promise.all([
       fetchData("nodes"),
       fetchData("instances"),
+      fetchData("workers"),
       this.traffic.refresh(),
     ]);
     this.#recordDepartures(new Set(nodes.map(({ name }) => name)));
     this.nodes = nodes.sort((a, b) => compareNames(a.name, b.name));
     this.instances = instances;
+    const stats = new Map(routed.workers.map((row) => [row.worker, row]));
     this.workers = instances
       .filter(({ kind }) => kind === "worker")
-      .map((instance) => toWorker(instance, traffic.workers))
+      .map((instance) => toWorker(instance, traffic.workers, stats))
       .sort((a, b) => compareNames(a.id, b.id));
     return traffic;
   }
@@ -42,7 +44,7 @@ export class Cluster {
   }
 }
 
-function toWorker(instance, trafficByWorker) {
+function toWorker(instance, trafficByWorker, statsByWorker) {
   const index = instance.endpoint.match(/worker-(\d+)\//)?.[1] ?? instance.endpoint;
   const id = `${instance.node}/${index}`;
   const { role, engine, epoch: _epoch, ...labels } = instance.labels;
@@ -55,12 +57,16 @@ function toWorker(instance, trafficByWorker) {
     engine,
     labels,
     load,
+    stats: statsByWorker.get(id),
     role: role === "prefill" || role === "decode" ? role : "aggregated",
-    state: workerState(instance),
+    state: workerState(instance, statsByWorker.get(id)),
   };
 }
 
-function workerState({ node_state, lifecycle, excluded }) {
+function workerState({ node_state, lifecycle, excluded }, stats) {
   if (node_state !== "alive") return node_state;
-  return excluded ? "excluded" : lifecycle;
+  if (excluded) return "excluded";
+  if (lifecycle !== "serving") return lifecycle;
+  if (stats?.ejection) return stats.ejection.is_recovering ? "recovering" : "ejected";
+  return stats?.is_slow ? "slow" : lifecycle;
 }

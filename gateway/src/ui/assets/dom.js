@@ -93,13 +93,24 @@ export const facts = (entries) =>
   );
 
 const TONES = {
-  good: ["alive", "serving", "running"],
-  warning: ["suspect", "draining", "drained", "warming", "joining", "starting", "restarting", "stopping"],
+  good: ["alive", "serving", "running", "completed"],
+  warning: [
+    ...["suspect", "draining", "drained", "warming", "joining", "starting", "restarting", "stopping"],
+    ...["slow", "recovering", "preempted"],
+  ],
 };
 
 export const toneOf = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "bad";
 
 export const badge = (state) => h("span", { class: `badge ${toneOf(state)}` }, state);
+
+/** Makes `select` offer `all` and the `values`. A selected value stays on offer. */
+export function patchOptions(select, all, values) {
+  const selected = select.value;
+  const offered = [...new Set([...values, selected])].filter(Boolean).sort();
+  patch(select, h("option", { value: "" }, all), offered.map((value) => h("option", { value }, value)));
+  select.value = selected;
+}
 
 export const meter = (ratio, text) =>
   h(

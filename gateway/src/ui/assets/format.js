@@ -30,6 +30,8 @@ export const formatClock = orDash((unixSeconds) => new Date(unixSeconds * 1000).
 
 export const plural = (count, noun) => `${formatInteger(count)} ${noun}${count === 1 ? "" : "s"}`;
 
+export const formatSymptom = (symptom) => symptom.replace("_", " ");
+
 export const formatLabels = (labels) =>
   Object.entries(labels)
     .map((pair) => pair.join("="))

@@ -38,12 +38,13 @@ export class TrafficHistory {
   }
 
   /** Returns a point for each sampling interval of the last `seconds`, or fewer in a new cluster. */
-  points(seconds) {
+  points(seconds, model = "") {
     const recordedSecs = this.#newest - Math.min(...this.#samples.keys());
     const start = this.#newest - Math.min(seconds, Math.max(recordedSecs, MIN_RANGE_SECS));
     const points = [];
     for (let time = start; time <= this.#newest; time += this.#intervalSecs) {
-      points.push({ time, values: this.#samples.get(time)?.values, smoothed: this.#average(time) });
+      const values = this.#samples.get(time)?.values;
+      points.push({ time, values: values && ofModel(values, model), smoothed: ofModel(this.#average(time), model) });
     }
     return points;
   }
@@ -59,6 +60,13 @@ export class TrafficHistory {
     }
     return average;
   }
+}
+
+/** Returns the series of one model, which are named `MODEL|SERIES`, or the totals. */
+function ofModel(values, model) {
+  if (!model) return values;
+  const own = Object.entries(values).filter(([name]) => name.startsWith(`${model}|`));
+  return Object.fromEntries(own.map(([name, value]) => [name.slice(model.length + 1), value]));
 }
 
 /** Estimates a quantile by linear interpolation within a bucket, as Prometheus does. */

@@ -18,8 +18,8 @@ use starling_protocol::sampling::FinishReason;
 use thiserror::Error;
 
 use crate::{
-    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, SequenceDelta, SequenceId,
-    SequenceRequest, StepOutput, SubmitError, UnavailableError, Waker,
+    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, SequenceDelta, SequenceError,
+    SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError, Waker,
 };
 
 /// Maximum factor of [`InjectedFault::Slow`].
@@ -54,6 +54,9 @@ pub enum InjectedFault {
     /// split a character or stop string across tokens.
     #[display("output={}", _0.iter().format(","))]
     FixedOutput(Vec<TokenId>),
+    /// Fails every sequence at its next token, as a server that is up but broken does.
+    #[display("fail")]
+    Fail,
 }
 
 /// An invalid fault specification.
@@ -77,6 +80,7 @@ impl FromStr for InjectedFault {
                 "none" => Self::None,
                 "hang" => Self::Hang,
                 "crash" => Self::Crash,
+                "fail" => Self::Fail,
                 "reject" => Self::Reject,
                 "wrong-events" => Self::WrongEvents,
                 _ => return Err(invalid()),
@@ -90,7 +94,7 @@ impl InjectedFault {
     /// Describes the text that parses to a fault.
     pub fn syntax() -> String {
         format!(
-            "none, hang, crash, slow=FACTOR (above 1, at most {MAX_SLOWDOWN}), reject, wrong-events or output=ID,ID (1 to {MAX_FIXED_OUTPUT_TOKENS} token IDs)"
+            "none, hang, crash, fail, slow=FACTOR (above 1, at most {MAX_SLOWDOWN}), reject, wrong-events or output=ID,ID (1 to {MAX_FIXED_OUTPUT_TOKENS} token IDs)"
         )
     }
 
@@ -183,6 +187,16 @@ impl FaultyEngine {
         }
     }
 
+    fn fail_sequences(&mut self, output: &mut StepOutput) {
+        for delta in &mut output.deltas {
+            self.inner.cancel(delta.id);
+            delta.tokens.clear();
+            delta.finish = Some(FinishReason::Error);
+            let error = SequenceError::Unavailable("injected failure".to_owned());
+            output.errors.insert(delta.id, error);
+        }
+    }
+
     fn apply_submit_fault(
         &self,
         mut request: SequenceRequest,
@@ -248,6 +262,9 @@ impl Engine for FaultyEngine {
         assert!(fault != InjectedFault::Crash, "injected crash");
         let mut output = self.inner.step()?;
         output.events = self.apply_event_fault(output.events);
+        if fault == InjectedFault::Fail {
+            self.fail_sequences(&mut output);
+        }
         if let InjectedFault::Slow(factor) = fault {
             output.simulated_time = output.simulated_time.mul_f64(factor);
         }

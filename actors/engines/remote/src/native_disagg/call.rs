@@ -259,7 +259,10 @@ impl NativeCall {
             Some(Some(StreamEnd::Error(_))) if deadline.is_none() => return first,
             Some(Some(StreamEnd::Error(error))) => {
                 // After a broken connection the server may still read, unlike after a rejection.
-                if !matches!(error, SequenceError::Unavailable(_)) {
+                if !matches!(
+                    error,
+                    SequenceError::Unavailable(_) | SequenceError::NotStarted(_)
+                ) {
                     self.confirm_request(epoch, deadline);
                 }
                 "decode_failed"

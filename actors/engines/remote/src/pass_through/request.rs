@@ -91,7 +91,7 @@ fn find_unsupported(protocol: EngineProtocol, request: &PassThroughRequest) -> O
     fields.find(|field| !is_supported(field))
 }
 
-/// Classifies an error response such that no client can open a worker's circuit breaker.
+/// Classifies an error response such that no client can make a worker look sick.
 pub(crate) fn classify_response(
     protocol: EngineProtocol,
     request: &PassThroughRequest,

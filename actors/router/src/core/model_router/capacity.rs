@@ -180,6 +180,9 @@ impl ModelRouter {
             annotations.queue_ms = time.as_secs_f64() * 1e3;
             annotations.queue_reason = reason.label();
         }
+        if let Some(preemption) = self.preemption_state_mut(id) {
+            preemption.arrived_at = preemption.arrived_at.saturating_sub(time);
+        }
     }
 }
 

@@ -5,6 +5,8 @@
 //! later events for it are ignored.
 
 mod capacity;
+mod monitoring;
+mod occupancy;
 mod reservations;
 
 use std::collections::{HashMap, VecDeque};
@@ -12,12 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use capacity::AvailableBlocks;
+use monitoring::{MedianLatency, WorkerLatency};
 use reservations::{Reservation, UnreportedReservation};
 use starling_ids::{Incarnation, RequestId, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap};
 use starling_protocol::constraints::Labels;
 use starling_protocol::decision::{
-    CandidateScore, DecisionRecord, MAX_RECORDED_CANDIDATES, OffloadEstimate, RequestOutcome,
+    CandidateScore, DecisionRecord, MAX_RECORDED_CANDIDATES, OffloadEstimate,
 };
 use starling_protocol::disagg::DirectRate;
 
@@ -28,20 +31,22 @@ use crate::explain::decision_log::{DecisionHeader, DecisionLog};
 use crate::explain::regret::{PrefillWork, RegretEstimator, RegretStats, SAMPLE_INTERVAL};
 use crate::integer_hash::mix;
 use crate::policy::{LatencyScorer, Policy, ScoringBuffers, ScoringContext, Selection};
-use crate::request::{PeerPull, ReservationId, SchedulingRequest};
+use crate::request::{PeerPull, Placement, ReservationId, SchedulingRequest};
+use crate::stats::service_time::ServiceTimeModel;
 use crate::tenant_concurrency::TenantSlots;
-use crate::workers::circuit_breaker::BreakerState;
 use crate::workers::cost_coefficients::OwnerSlotCache;
 use crate::workers::eligibility::Eligibility;
 use crate::workers::inflight_prefixes::{InflightHit, InflightPrefixes};
 use crate::workers::offloaded_hits::OffloadedHits;
+use crate::workers::rate_probes::RateProbes;
 use crate::workers::rebalance::Rebalancer;
 use crate::workers::saturation_thresholds::AdmissionThresholds;
-use crate::workers::table::{WorkerHealth, WorkerLimits, WorkerSlot, WorkerTable};
+use crate::workers::table::{
+    DEFAULT_OUTPUT_TOKENS, WorkerHealth, WorkerLimits, WorkerSlot, WorkerTable,
+};
 
-/// The assumed output length until a request completes.
-const INITIAL_OUTPUT_TOKENS: f64 = 128.0;
-const OUTPUT_EWMA_ALPHA: f64 = 0.02;
+/// A request that measures a worker's speed may prefill this many more tokens than it has to.
+const MAX_PROBE_RECOMPUTE_TOKENS: u32 = 1_024;
 
 /// Selects workers for one model version and tracks the load reserved on them.
 #[derive(Debug)]
@@ -75,6 +80,11 @@ pub struct ModelRouter {
     tenant_slots: TenantSlots,
     regret_estimator: RegretEstimator,
     rebalancer: Rebalancer,
+    rate_probes: RateProbes,
+    service_times: ServiceTimeModel,
+    /// Indexed by worker slot.
+    latencies: Vec<WorkerLatency>,
+    median_latency: MedianLatency,
     num_decisions: u64,
     seed: u64,
     mean_output_tokens: f64,
@@ -110,9 +120,13 @@ impl ModelRouter {
             tenant_slots: TenantSlots::default(),
             regret_estimator: RegretEstimator::default(),
             rebalancer: Rebalancer::default(),
+            rate_probes: RateProbes::default(),
+            service_times: ServiceTimeModel::default(),
+            latencies: Vec::new(),
+            median_latency: MedianLatency::default(),
             num_decisions: 0,
             seed,
-            mean_output_tokens: INITIAL_OUTPUT_TOKENS,
+            mean_output_tokens: DEFAULT_OUTPUT_TOKENS,
         }
     }
 
@@ -165,6 +179,8 @@ impl ModelRouter {
             self.unreported
                 .resize_with(self.workers.num_slots(), VecDeque::new);
             self.hits.resize(self.workers.num_slots(), 0);
+            self.latencies
+                .resize(self.workers.num_slots(), WorkerLatency::default());
             self.eligibility.resize(self.workers.num_slots());
         }
 
@@ -215,6 +231,7 @@ impl ModelRouter {
         // Only the latency cost includes the wait for KV blocks.
         let allow_kv_overcommit = self.uses_latency_cost && request.migration_source.is_none();
         self.collect_available(&request, allow_kv_overcommit, seed, now);
+        let probed = self.apply_rate_probe(&request, now);
 
         let peer_pulls = self.plan_peer_pulls(&request);
         let scored = SchedulingRequest {
@@ -224,9 +241,10 @@ impl ModelRouter {
         let ctx = ScoringContext::new(&scored, &self.workers, &self.hits, &self.offloaded, seed);
         let selection = self.policy.select(&ctx, &self.eligible, &mut self.scratch);
         let decision = selection.and_then(|selection| {
-            let (slot, source) = self.plan_kv_source(&request, selection, seed);
-            self.log_decision(&scored, selection, source.is_some(), now, seed);
-            self.reserve(&request, Selection { slot, ..selection }, source, now)
+            let source = self.plan_kv_source(&request, selection.slot, probed, seed);
+            let ttft_ms = self.log_decision(&scored, selection, source.is_some(), now, seed);
+            let ttft_ms = source.map_or(ttft_ms, |source| source.cost_ms.max(ttft_ms));
+            self.reserve(&request, selection, source, ttft_ms, now)
         });
 
         if let Some(decision) = &decision
@@ -234,6 +252,7 @@ impl ModelRouter {
         {
             let source = decision.source.clone();
             annotations.source = source.map(|source| (decision.worker.clone(), source));
+            annotations.tenant = request.owner.map(|owner| owner.tenant.clone());
             annotations.cache_misses.clone_from(&decision.cache_misses);
         }
 
@@ -319,14 +338,42 @@ impl ModelRouter {
         })
     }
 
-    /// Returns the decode worker and its KV source.
+    /// Returns a worker whose speed this request should measure. If that worker decodes, it becomes
+    /// the only eligible one.
+    fn apply_rate_probe(
+        &mut self,
+        request: &SchedulingRequest<'_>,
+        now: Duration,
+    ) -> Option<WorkerSlot> {
+        if !self.uses_latency_cost || request.is_resumed || !request.exclude.is_empty() {
+            return None;
+        }
+
+        let can_decode = |slot: WorkerSlot| self.workers.limits[slot].role.can_decode();
+        let is_affordable = |slot: &WorkerSlot| {
+            let max_hit = self.hits.iter().copied().max().unwrap_or(0);
+            let recomputed = (max_hit - self.hits[*slot]).saturating_mul(request.block_size);
+            recomputed <= MAX_PROBE_RECOMPUTE_TOKENS
+                && (!can_decode(*slot) || self.eligible.contains(slot))
+        };
+        let due = self.rate_probes.due(&self.workers, self.num_decisions, now);
+        let due = due.filter(is_affordable);
+        let slot = due.min_by_key(|slot| !can_decode(*slot))?;
+
+        if can_decode(slot) {
+            self.eligible.retain(|other| *other == slot);
+        }
+        Some(slot)
+    }
+
     fn plan_kv_source(
         &mut self,
         request: &SchedulingRequest<'_>,
-        selection: Selection,
+        selected: WorkerSlot,
+        probed: Option<WorkerSlot>,
         seed: u64,
-    ) -> (WorkerSlot, Option<disagg::KvSourcePlan>) {
-        self.with_indexed_hits(Some(selection.slot), |router| {
+    ) -> Option<disagg::KvSourcePlan> {
+        self.with_indexed_hits(Some(selected), |router| {
             let ctx = ScoringContext::new(
                 request,
                 &router.workers,
@@ -334,7 +381,7 @@ impl ModelRouter {
                 &router.offloaded,
                 seed,
             );
-            disagg::plan_kv_source(&ctx, &router.eligible, selection.slot)
+            disagg::plan_kv_source(&ctx, selected, probed)
         })
     }
 
@@ -352,17 +399,27 @@ impl ModelRouter {
 
         self.collect_eligible(request, seed, now);
         let workers = &self.workers;
-        self.eligibility.retain_with_capacity(
-            request,
-            workers,
-            &self.hits,
-            allow_kv_overcommit,
-            now,
-            &mut self.eligible,
-        );
+        match request.placement {
+            Placement::WithCapacity => self.eligibility.retain_with_capacity(
+                request,
+                workers,
+                &self.hits,
+                allow_kv_overcommit,
+                now,
+                &mut self.eligible,
+            ),
+            Placement::On(slot) => self.eligible.retain(|other| *other == slot),
+            Placement::AwayFrom(occupied) => self.eligible.retain(|slot| {
+                let worker = workers.worker_id(*slot);
+                worker.is_some_and(|worker| !occupied.contains(worker))
+            }),
+        }
+        self.prefer_decoding_workers();
+    }
 
-        let can_decode = |slot: &WorkerSlot| workers.limits[*slot].role.can_decode();
-        if workers.has_dedicated_roles() && self.eligible.iter().any(can_decode) {
+    fn prefer_decoding_workers(&mut self) {
+        let can_decode = |slot: &WorkerSlot| self.workers.limits[*slot].role.can_decode();
+        if self.workers.has_dedicated_roles() && self.eligible.iter().any(can_decode) {
             self.eligible.retain(can_decode);
         }
     }
@@ -382,7 +439,7 @@ impl ModelRouter {
     }
 
     /// Fills `self.eligible` regardless of capacity. Workers that are suspected to have failed, are
-    /// in cooldown or have an open circuit breaker are included only if no other worker qualifies.
+    /// in cooldown or are ejected are included only if no other worker qualifies.
     fn collect_eligible(&mut self, request: &SchedulingRequest<'_>, seed: u64, now: Duration) {
         let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, seed);
         for last_resort in [false, true] {
@@ -394,6 +451,11 @@ impl ModelRouter {
             );
             self.policy.apply_hard_filters(&ctx, &mut self.eligible);
             disagg::native::retain_decode_capable(&self.workers, &mut self.eligible);
+            if !last_resort
+                && let Some(diversion) = self.eligibility.outliers.diversions.find(request)
+            {
+                self.eligible.retain(|slot| Some(*slot) != diversion.from);
+            }
             if !self.eligible.is_empty() {
                 break;
             }
@@ -463,26 +525,6 @@ impl ModelRouter {
         slot_hits
     }
 
-    /// Iterates over the workers whose circuit breaker is open or half-open.
-    pub fn open_breakers(&self, now: Duration) -> impl Iterator<Item = (&WorkerId, BreakerState)> {
-        let with_worker = |(slot, state)| Some((self.workers.worker_id(slot)?, state));
-        self.eligibility.open_breakers(now).filter_map(with_worker)
-    }
-
-    /// Updates the output length estimate, the regret estimate and the decision record of a
-    /// completed request.
-    pub fn record_outcome(&mut self, reservation: ReservationId, outcome: RequestOutcome) {
-        self.mean_output_tokens +=
-            (f64::from(outcome.output_tokens) - self.mean_output_tokens) * OUTPUT_EWMA_ALPHA;
-        let regret_ms = self
-            .regret_estimator
-            .record_outcome(reservation, outcome.ttft_ms);
-        if let Some(annotations) = self.decision_log.annotations_mut(reservation) {
-            annotations.outcome = Some(outcome);
-            annotations.regret_ms = regret_ms;
-        }
-    }
-
     /// Returns a reservation's decision record, if still retained.
     pub fn decision_record(&self, reservation: ReservationId) -> Option<DecisionRecord> {
         self.decision_log.get(reservation)
@@ -505,7 +547,7 @@ impl ModelRouter {
     }
 
     /// Logs the cost terms of the selected and cheapest candidates. Must run before the reservation
-    /// changes their load.
+    /// changes their load. Returns the predicted TTFT on the selected worker, in milliseconds.
     fn log_decision(
         &mut self,
         request: &SchedulingRequest<'_>,
@@ -513,7 +555,7 @@ impl ModelRouter {
         has_kv_source: bool,
         now: Duration,
         seed: u64,
-    ) {
+    ) -> f64 {
         let workers = &self.workers;
         let ctx = ScoringContext::new(request, workers, &self.hits, &self.offloaded, seed);
         let candidates = &mut self.top_candidates;
@@ -540,9 +582,9 @@ impl ModelRouter {
             |slot: WorkerSlot| LatencyScorer::default().cost_terms(&ctx, slot).ttft_ms();
 
         let entry = self.decision_log.push(reservation, header);
-        for (slot, state) in self.eligibility.open_breakers(now) {
+        for (slot, ejection) in self.eligibility.outliers.ejections(now) {
             if let Some(worker) = workers.worker_id(slot) {
-                entry.add_open_breaker(worker, state.label());
+                entry.add_ejection(worker, ejection);
             }
         }
 
@@ -580,6 +622,7 @@ impl ModelRouter {
                 others,
             );
         }
+        predicted_ttft_ms(selection.slot)
     }
 }
 

@@ -9,9 +9,12 @@ use std::time::Duration;
 
 use starling_ids::{Incarnation, RequestId, WorkerId};
 use starling_protocol::cache_miss::CacheMiss;
+use starling_protocol::decision::AttemptStatus;
 use starling_protocol::disagg::KvSource;
 
 use super::ModelRouter;
+use super::monitoring::{Observation, WorkerLatency};
+use super::occupancy::PreemptionState;
 use crate::core::decision::RoutingDecision;
 use crate::disagg::KvSourcePlan;
 use crate::explain::cache_miss::{CacheState, Checkpoint};
@@ -31,8 +34,9 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Reservation {
     request_id: RequestId,
-    slot: WorkerSlot,
+    pub(super) slot: WorkerSlot,
     sequences: u32,
+    output_tokens: u64,
     /// Prompt tokens and KV blocks not yet included in a load report.
     unreported: Option<(u64, u64)>,
     /// The reservation on the remote prefill worker, held until the first token.
@@ -44,6 +48,9 @@ pub(super) struct Reservation {
     tenant: Option<Arc<str>>,
     /// Prefixes that enter the prompt history at the first token, once they are cached.
     new_prefixes: Vec<Checkpoint>,
+    /// `None` for the reservation on a remote prefill worker.
+    pub(super) observation: Option<Observation>,
+    pub(super) preemption: Option<PreemptionState>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -79,6 +86,7 @@ impl ModelRouter {
 
         self.unreported[slot].clear();
         self.eligibility.reset_slot(slot);
+        self.latencies[slot] = WorkerLatency::default();
         self.owner_slots.clear();
         for scorer in self.policy.scorers_mut() {
             scorer.on_worker_removed(slot);
@@ -143,10 +151,10 @@ impl ModelRouter {
         }
     }
 
-    /// Records a request's first token. Returns whether this closed the worker's circuit breaker.
-    pub fn record_first_token(&mut self, id: ReservationId) -> bool {
+    /// Records a request's first token.
+    pub fn record_first_token(&mut self, id: ReservationId, now: Duration) {
         let Some(reservation) = self.reservations.get_mut(&id) else {
-            return false;
+            return;
         };
 
         reservation.can_migrate = true;
@@ -168,14 +176,7 @@ impl ModelRouter {
         if let Some(remote_prefill) = remote_prefill {
             self.release(remote_prefill);
         }
-
-        let breaker_closed = self.eligibility.record_success(slot);
-        if breaker_closed {
-            // The worker received no work while its breaker was open, so it would otherwise look
-            // underused and attract a burst.
-            self.workers.mark_recovered(slot);
-        }
-        breaker_closed
+        self.observe_first_token(id, now);
     }
 
     /// Selects a running request to migrate off a slow worker. Each reservation is selected at most
@@ -224,8 +225,9 @@ impl ModelRouter {
         let base_ms = rates.step_ms + prefill_tokens as f64 * rates.prefill_ms_per_token;
         let step = |running: u32| base_ms + f64::from(running) * rates.decode_ms_per_sequence;
 
-        let can_receive =
-            workers.health[slot] == WorkerHealth::Healthy && report.transfer_rate.is_some();
+        let can_receive = workers.health[slot] == WorkerHealth::Healthy
+            && !workers.is_ejected[slot]
+            && report.transfer_rate.is_some();
         Some(StepEstimate {
             slot,
             step_ms: step(report.running),
@@ -238,24 +240,20 @@ impl ModelRouter {
         })
     }
 
-    /// Records a failure before the first token. Returns whether this opened the worker's circuit
-    /// breaker.
-    pub fn record_failure(&mut self, id: ReservationId, now: Duration) -> bool {
-        self.reservations
-            .get(&id)
-            .is_some_and(|reservation| self.eligibility.record_failure(reservation.slot, now))
-    }
-
     /// Releases a reservation. Returns `false` if it was already released or its worker left or
     /// restarted.
     pub fn release(&mut self, id: ReservationId) -> bool {
+        if let Some(annotations) = self.decision_log.annotations_mut(id)
+            && annotations.status == AttemptStatus::Running
+        {
+            annotations.status = AttemptStatus::Stopped;
+        }
         let Some(&Reservation { slot, .. }) = self.reservations.get(&id) else {
             return false;
         };
 
         self.clear_unreported(slot, id);
         self.unreported[slot].retain(|pending| pending.id != id);
-        self.eligibility.on_release(slot, id);
         self.inflight.remove(id);
 
         let Some(reservation) = self.reservations.remove(&id) else {
@@ -266,6 +264,7 @@ impl ModelRouter {
         }
         self.workers.requests[slot] -= 1;
         self.workers.sequences[slot] -= reservation.sequences;
+        self.workers.output_tokens[slot] -= reservation.output_tokens;
         self.workers.refresh(slot);
 
         for scorer in self.policy.scorers_mut() {
@@ -297,6 +296,7 @@ impl ModelRouter {
         request: &SchedulingRequest<'_>,
         selection: Selection,
         source: Option<KvSourcePlan>,
+        predicted_ttft_ms: f64,
         now: Duration,
     ) -> Option<RoutingDecision> {
         let slot = selection.slot;
@@ -327,18 +327,33 @@ impl ModelRouter {
         } else {
             prefill_tokens
         };
-        let id = self.add_reservation(request.id, slot, sequences, tokens, blocks, now);
+        if self.workers.in_flight(slot) < self.workers.limits[slot].max_num_seqs {
+            self.workers.record_turnover(slot, now);
+        }
+        let id = self.add_reservation(request, slot, sequences, tokens, blocks, now);
         let output_tokens = request.expected_output_tokens * f64::from(sequences);
         self.workers.record_work(slot, tokens, output_tokens, now);
 
+        let prefill_slot = remote_prefill.map(|source| source.slot);
         let remote_prefill = remote_prefill.map(|source| {
             let (tokens, blocks) = uncached_demand(request, self.hits[source.slot]);
             self.workers.record_work(source.slot, tokens, 0.0, now);
-            self.add_reservation(request.id, source.slot, 1, tokens, blocks, now)
+            self.add_reservation(request, source.slot, 1, tokens, blocks, now)
         });
 
         let (cache_misses, new_prefixes) = self.explain_misses(request, slot, prefill_tokens, now);
+        let observation = self.observe(
+            request,
+            slot,
+            prefill_slot,
+            prefill_tokens,
+            predicted_ttft_ms,
+            now,
+        );
+        let preemption = self.preemption_state(request, now);
         if let Some(reservation) = self.reservations.get_mut(&id) {
+            reservation.observation = Some(observation);
+            reservation.preemption = preemption;
             reservation.remote_prefill = remote_prefill;
             reservation.new_prefixes = new_prefixes;
             if let Some(cap) = request.tenant_cap {
@@ -347,7 +362,6 @@ impl ModelRouter {
             }
         }
 
-        self.eligibility.record_dispatch(slot, id, now);
         if self.uses_latency_cost && source.is_none() {
             self.inflight.insert(id, slot, request.hashes);
         }
@@ -407,19 +421,13 @@ impl ModelRouter {
             seen_blocks,
         };
 
-        let is_breaker_open = |slot| {
-            let mut open_breakers = self.eligibility.open_breakers(now);
-            open_breakers.any(|(open, _)| open == slot)
-        };
-        (
-            caches.explain_misses(request, is_breaker_open),
-            new_prefixes,
-        )
+        let is_ejected = |slot| self.eligibility.outliers.ejection(slot, now).is_some();
+        (caches.explain_misses(request, is_ejected), new_prefixes)
     }
 
     fn add_reservation(
         &mut self,
-        request_id: RequestId,
+        request: &SchedulingRequest<'_>,
         slot: WorkerSlot,
         sequences: u32,
         tokens: u64,
@@ -430,6 +438,13 @@ impl ModelRouter {
         self.workers.last_selected[slot] = self.num_decisions;
         let id = ReservationId(self.num_decisions);
 
+        // A prefill worker produces one token.
+        let output_tokens = if self.workers.limits[slot].role.can_decode() {
+            request.expected_output_tokens as u64
+        } else {
+            1
+        };
+        self.workers.output_tokens[slot] += output_tokens;
         self.workers.requests[slot] += 1;
         self.workers.sequences[slot] += sequences;
         self.workers.unreported_seqs[slot] += sequences;
@@ -444,15 +459,18 @@ impl ModelRouter {
         });
 
         let reservation = Reservation {
-            request_id,
+            request_id: request.id,
             slot,
             sequences,
+            output_tokens,
             unreported: Some((tokens, blocks)),
             remote_prefill: None,
             created_at: now,
             can_migrate: false,
             tenant: None,
             new_prefixes: Vec::new(),
+            observation: None,
+            preemption: None,
         };
         self.reservations.insert(id, reservation);
         id

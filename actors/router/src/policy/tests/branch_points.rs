@@ -68,7 +68,9 @@ fn second_question_goes_to_the_branch_point_without_a_predicted_hit() {
 fn second_question_follows_one_that_is_still_decoding() {
     let mut fixture = hybrid_fixture();
     let first = ask(&mut fixture, 1, &[]);
-    fixture.router.record_first_token(first.reservation);
+    fixture
+        .router
+        .record_first_token(first.reservation, fixture.now);
     (0..NUM_WORKERS).for_each(|index| set_backlog(&mut fixture, index, 0));
 
     let second = ask(&mut fixture, 2, &[]);

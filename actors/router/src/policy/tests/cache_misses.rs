@@ -14,7 +14,9 @@ fn ranges(decision: &RoutingDecision) -> Vec<(CacheMissReason, u32, u32)> {
 /// Routes a prompt and completes its request.
 fn serve(fixture: &mut Fixture, hashes: &[BlockHash], hits: &[(usize, u32)]) -> RoutingDecision {
     let decision = fixture.route(hashes, hits, None);
-    fixture.router.record_first_token(decision.reservation);
+    fixture
+        .router
+        .record_first_token(decision.reservation, fixture.now);
     fixture.router.release(decision.reservation);
     decision
 }
@@ -93,7 +95,9 @@ fn record_omits_predicted_misses_that_the_worker_served_from_cache() {
             cached_tokens,
             ..RequestOutcome::default()
         };
-        fixture.router.record_outcome(reservation, outcome);
+        fixture
+            .router
+            .record_outcome(reservation, outcome, fixture.now);
         let record = fixture.router.decision_record(reservation).unwrap();
         let misses = record.cache_misses.iter();
         misses.map(|miss| miss.start_token).collect::<Vec<_>>()

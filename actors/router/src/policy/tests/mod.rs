@@ -208,7 +208,9 @@ fn dynamo_cost_matches_published_formula() {
     // blocks. The other worker also costs 20.
     let second = fixture.route(&hashes(1, 10), &[((other == worker(0)) as usize, 10)], None);
     assert!((second.selection.cost - 20.0).abs() < 1e-9, "{second:?}");
-    fixture.router.record_first_token(first.reservation);
+    fixture
+        .router
+        .record_first_token(first.reservation, fixture.now);
     let third = fixture.route(&hashes(1, 10), &[((other == worker(0)) as usize, 10)], None);
     assert_eq!(third.worker, first.worker);
 }

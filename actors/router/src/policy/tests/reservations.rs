@@ -33,9 +33,11 @@ fn reservations_are_released_once_across_worker_restart() {
     for decision in &decisions {
         let was_dropped = decision.worker == worker(0);
         fixture.router.confirm(decision.reservation, 1);
-        fixture
-            .router
-            .record_outcome(decision.reservation, RequestOutcome::default());
+        fixture.router.record_outcome(
+            decision.reservation,
+            RequestOutcome::default(),
+            Duration::ZERO,
+        );
         assert_eq!(fixture.router.release(decision.reservation), !was_dropped);
         assert!(
             !fixture.router.release(decision.reservation),

@@ -260,7 +260,7 @@ fn migrations_do_not_count_as_prefill_backlog() {
 
     // Workers do not confirm the admission of a migrated request, so the router assumes that the
     // load report after its first token includes it.
-    router.record_first_token(migrated[0].reservation);
+    router.record_first_token(migrated[0].reservation, Duration::ZERO);
     let blocks_pinned = 30;
     let now = Duration::from_millis(5);
     router.update_load(

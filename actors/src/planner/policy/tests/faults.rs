@@ -83,6 +83,26 @@ fn scales_to_minimum_when_idle_and_ignores_missing_metrics_and_outliers() {
 }
 
 #[test]
+fn does_not_scale_down_while_a_latency_target_is_missed() {
+    let light = Workload { rate: 2.0, ..BUSY };
+    for has_sick_worker in [false, true] {
+        let config = FluidCluster::act_config();
+        let slow_itl_ms = 10.0 * config.itl_ms;
+        let mut cluster = FluidCluster::new(replicas(4, 0, 0), config);
+
+        for _ in 0..100 {
+            let mut observation = cluster.simulate_interval(light);
+            for _ in 0..if has_sick_worker { 100 } else { 0 } {
+                observation.traffic.itl.record(slow_itl_ms);
+            }
+            cluster.evaluate(&observation);
+        }
+
+        assert_eq!(cluster.replicas().total() >= 4, has_sick_worker);
+    }
+}
+
+#[test]
 fn respects_max_replicas_and_backs_off_when_hook_fails() {
     let config = AutoscalerConfig {
         max_replicas: 4,

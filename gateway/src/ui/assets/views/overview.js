@@ -2,7 +2,7 @@
 
 import { fetchData } from "../api.js";
 import { Chart } from "../chart.js";
-import { card, empty, h, heading, meter, patch, stat, table } from "../dom.js";
+import { card, empty, h, heading, meter, patch, patchOptions, stat, table } from "../dom.js";
 import { formatAge, formatByteRate, formatInteger, formatMs, formatNumber, formatPercent, plural } from "../format.js";
 import { HISTORY_SECS, MIN_RANGE_SECS, SMOOTHING_SECS, hitRate, meanMs, quantileMs } from "../traffic.js";
 
@@ -11,6 +11,10 @@ const ROLE_NAMES = { both: "aggregated", prefill: "prefill", decode: "decode" };
 
 const rate = (name) => (point) => point.smoothed[name] ?? 0;
 const gauge = (name) => (point) => point.values[name] ?? 0;
+
+/** Workers count prefilled tokens for all models together. For one model, gateways count the uncached ones. */
+const prefillRate = ({ smoothed: { prefilled_tokens, prompt_tokens = 0, cached_tokens = 0 } }) =>
+  prefilled_tokens ?? prompt_tokens - cached_tokens;
 
 const latencySeries = (histogram) => [
   { label: "mean", color: "--accent", value: ({ smoothed }) => meanMs(smoothed, histogram) },
@@ -27,7 +31,7 @@ const CHARTS = [
     format: formatNumber,
     series: [
       { label: "output", color: "--accent", value: rate("output_tokens") },
-      { label: "prefill", color: "--teal", value: rate("prefilled_tokens") },
+      { label: "prefill", color: "--teal", value: prefillRate },
     ],
   },
   {
@@ -40,7 +44,8 @@ const CHARTS = [
   },
   {
     title: "Queue depth",
-    unit: "requests",
+    unit: "requests, all models",
+    isClusterWide: true,
     format: formatNumber,
     series: [
       { label: "running", color: "--accent", value: gauge("running") },
@@ -56,6 +61,7 @@ const CHARTS = [
       { label: "2xx", color: "--accent", value: rate("requests:2xx") },
       { label: "4xx", color: "--orange", value: rate("requests:4xx") },
       { label: "5xx", color: "--bad", value: rate("requests:5xx") },
+      { label: "cancelled", color: "--muted", value: rate("requests:cancelled") },
     ],
   },
 ];
@@ -101,7 +107,7 @@ const PLAN_COLUMNS = [
 
 function totals({ nodes, workers }, latest) {
   const unhealthy = nodes.filter(({ state }) => state !== "alive").length;
-  const routable = workers.filter((worker) => worker.routable === "yes").length;
+  const routable = workers.filter((worker) => worker.routable === "yes" && worker.state !== "ejected").length;
   const models = new Set(workers.map(({ model }) => model).filter(Boolean));
   const roles = Object.values(ROLE_NAMES)
     .map((role) => ({ role, count: workers.filter((worker) => worker.role === role).length }))
@@ -124,10 +130,13 @@ export function createOverview(cluster) {
   const charts = CHARTS.map((spec) => new Chart(spec));
   const stats = h("div", { class: "card stats" });
   const plans = h("div");
+  const model = h("select", { "aria-label": "Model", onchange: renderTraffic });
 
   function renderTraffic() {
     const points = cluster.traffic.points(rangeSecs);
-    charts.forEach((chart) => chart.update(points));
+    patchOptions(model, "All models", cluster.workers.map((worker) => worker.model));
+    const modelPoints = cluster.traffic.points(rangeSecs, model.value);
+    charts.forEach((chart, index) => chart.update(CHARTS[index].isClusterWide ? points : modelPoints));
     patch(stats, totals(cluster, points.at(-1)));
   }
 
@@ -147,6 +156,7 @@ export function createOverview(cluster) {
       heading(
         "Overview",
         `All nodes. Rates and latencies cover the last ${plural(SMOOTHING_SECS, "second")}.`,
+        model,
         h("div", { class: "segments", role: "radiogroup", "aria-label": "Time range" }, RANGES_SECS.map(rangeOption)),
       ),
       stats,

@@ -1,14 +1,15 @@
 // The latest routing decisions, each linked to its request's timeline.
 
 import { fetchData } from "../api.js";
-import { empty, h, heading, meter, patch, table } from "../dom.js";
+import { badge, empty, h, heading, meter, patch, patchOptions, table } from "../dom.js";
 import { formatAge, formatInteger, formatMs, formatPercent } from "../format.js";
 
 const MAX_ROWS = 50;
+const STATUSES = ["running", "completed", "stopped", "failed", "preempted"];
 
 function workerCell({ worker, kv_transfer: transfer, outcome }) {
   return [
-    transfer?.to ?? worker,
+    worker,
     transfer && h("small", {}, `${transfer.remote_prefill ? "prefill on" : "prefix from"} ${transfer.from}`),
     outcome?.resumed > 0 && h("small", { class: "warning" }, "after failover"),
   ];
@@ -24,7 +25,9 @@ const COLUMNS = [
   { title: "Request", cell: ({ request }) => h("a", { class: "id", href: `#why/${request}` }, request.slice(0, 8)) },
   { title: "Age", class: "number medium", cell: ({ ago_ms }) => formatAge(ago_ms / 1000) },
   { title: "Model", class: "wide", cell: ({ model }) => model },
+  { title: "Tenant", class: "wide", cell: ({ tenant }) => tenant || null },
   { title: "Worker", cell: workerCell },
+  { title: "Status", class: "medium", cell: ({ status }) => (status === "stopped" ? status : badge(status)) },
   { title: "Prompt", class: "number medium", cell: ({ prompt_tokens }) => formatInteger(prompt_tokens) },
   { title: "Cached", class: "medium", cell: cachedCell },
   { title: "Output", class: "number wide", cell: ({ outcome }) => formatInteger(outcome?.output_tokens) },
@@ -34,7 +37,10 @@ const COLUMNS = [
 ];
 
 export function createRequestsView() {
+  let rows = [];
   const list = h("div", { class: "card" });
+  const status = h("select", { "aria-label": "Status", onchange: render });
+  const tenant = h("select", { "aria-label": "Tenant", onchange: render });
   const input = h("input", {
     type: "search",
     placeholder: "Request ID (x-request-id)",
@@ -48,19 +54,32 @@ export function createRequestsView() {
     location.hash = `why/${input.value.trim().toLowerCase()}`;
   };
   const search = h("form", { onsubmit }, input, h("button", {}, "Open"));
+
+  function render() {
+    patchOptions(status, "All statuses", STATUSES);
+    patchOptions(tenant, "All tenants", rows.map((row) => row.tenant));
+    const matches = (select, value) => select.value === "" || select.value === value;
+    const matching = rows.filter((row) => matches(status, row.status) && matches(tenant, row.tenant));
+    const placeholder =
+      rows.length > 0
+        ? empty("Nothing matches the filter")
+        : empty("No requests yet", "Send one from the ", h("a", { href: "#chat" }, "chat"), ".");
+    patch(list, matching.length > 0 ? table(COLUMNS, matching.slice(0, MAX_ROWS)) : placeholder);
+  }
+
   return {
     element: h(
       "div",
       { class: "stack" },
-      heading("Requests", "The latest routing decisions of all routers.", search),
+      heading("Requests", "The latest routing decisions of all routers.", status, tenant, search),
       list,
     ),
     load: () => fetchData("requests"),
     render({ requests }) {
       // A link must not change while the user is about to follow it.
       if (list.querySelector("a:hover, a:focus-visible")) return;
-      const placeholder = empty("No requests yet", "Send one from the ", h("a", { href: "#chat" }, "chat"), ".");
-      patch(list, requests.length > 0 ? table(COLUMNS, requests.slice(0, MAX_ROWS)) : placeholder);
+      rows = requests;
+      render();
     },
   };
 }

@@ -2,7 +2,7 @@
 
 import { fetchData } from "../api.js";
 import { card, empty, facts, h, heading, patch, stat, table } from "../dom.js";
-import { formatInteger, formatMs, formatPercent, plural } from "../format.js";
+import { formatInteger, formatMs, formatPercent, plural, formatSymptom } from "../format.js";
 
 const AXIS_TICKS = [0, 0.5, 1];
 
@@ -120,7 +120,7 @@ function decisionCard([router, record], index, decisions) {
     Queued: record.waited_ms > 0 && `${formatMs(record.waited_ms)}, waiting for ${record.queue_reason || "capacity"}`,
     "KV transfer": record.source && `${describeSource(record)}; decode on ${servingWorker(record)}`,
     "Cache miss": record.cache_misses?.length > 0 && record.cache_misses.map(describeMiss),
-    Skipped: record.open_breakers.map(([id, state]) => `${workerName(id)} (circuit breaker ${state})`).join(", "),
+    Ejected: record.ejections.map(([id, { reason }]) => `${workerName(id)} (${formatSymptom(reason)})`).join(", "),
     Migration: record.migration && `requested to ${workerName(record.migration[0])}`,
   });
   return card(title, details, candidateTable(record));

@@ -2,9 +2,19 @@
 
 import { fetchData } from "../api.js";
 import { badge, card, empty, h, heading, meter, patch, table } from "../dom.js";
-import { compareNames, formatInteger, formatLabels, formatNumber, formatPercent, plural } from "../format.js";
+import {
+  compareNames,
+  formatInteger,
+  formatLabels,
+  formatMs,
+  formatNumber,
+  formatPercent,
+  formatSymptom,
+  plural,
+} from "../format.js";
 
-const usage = ({ device }) => (device?.max_blocks ? device.blocks / device.max_blocks : null);
+const usage = ({ stats }) => stats?.kv_usage;
+const errorRate = ({ stats }) => (stats?.requests ? Math.min(stats.errors / stats.requests, 1) : null);
 const hitRate = ({ device }) => (device?.lookups ? device.hits / device.lookups : null);
 
 const formatTier = ({ tier, blocks, max_blocks, errors }) =>
@@ -17,6 +27,26 @@ function cacheCell(worker) {
   ];
 }
 
+function stateCell({ state, excluded, stats }) {
+  const reason = excluded ?? (stats?.ejection && formatSymptom(stats.ejection.reason));
+  return [badge(state), reason && h("small", {}, reason)];
+}
+
+const modelCell = ({ model, version }) => [model, version && h("small", { class: "id" }, version)];
+
+function errorCell(worker) {
+  const { errors, requests } = worker.stats ?? {};
+  if (!errors) return formatPercent(errorRate(worker));
+  return [h("strong", { class: "bad" }, formatPercent(errorRate(worker))), h("small", {}, `${errors} of ${requests}`)];
+}
+
+function latencyColumn(title, visibility, field) {
+  const value = ({ stats }) => stats?.[field];
+  const cell = (worker) =>
+    worker.stats?.is_slow ? h("strong", { class: "warning" }, formatMs(value(worker))) : formatMs(value(worker));
+  return { title, class: `number ${visibility}`, value, cell };
+}
+
 function numberColumn(title, visibility, value, format) {
   return { title, class: `number ${visibility}`, value, cell: (worker) => format(value(worker)) };
 }
@@ -24,19 +54,17 @@ function numberColumn(title, visibility, value, format) {
 /** `value` is the sort key. */
 const WORKER_COLUMNS = [
   { title: "Worker", value: ({ id }) => id, cell: ({ id, labels }) => [id, h("small", {}, formatLabels(labels))] },
-  {
-    title: "State",
-    value: ({ state }) => state,
-    cell: ({ state, excluded }) => [badge(state), excluded && h("small", {}, excluded)],
-  },
-  { title: "Role", class: "medium", value: ({ role }) => role, cell: ({ role }) => role },
-  { title: "Model", class: "medium", value: ({ model }) => model ?? "", cell: ({ model }) => model },
-  { title: "Version", class: "wide id", value: ({ version }) => version ?? "", cell: ({ version }) => version },
+  { title: "State", value: ({ state }) => state, cell: stateCell },
+  { title: "Errors", class: "number", value: errorRate, cell: errorCell },
+  latencyColumn("TTFT", "medium", "ttft_ms"),
+  latencyColumn("ITL", "medium", "itl_ms"),
+  { title: "Role", class: "wide", value: ({ role }) => role, cell: ({ role }) => role },
+  { title: "Model", class: "medium", value: ({ model }) => model ?? "", cell: modelCell },
   numberColumn("Running", "", ({ load }) => load?.running, formatInteger),
   numberColumn("Waiting", "medium", ({ load }) => load?.waiting, formatInteger),
   numberColumn("Tokens/s", "wide", ({ load }) => load?.output_tokens, formatNumber),
-  numberColumn("Hit rate", "", hitRate, formatPercent),
-  { title: "KV cache", class: "wide", value: usage, cell: cacheCell },
+  numberColumn("Hit rate", "medium", hitRate, formatPercent),
+  { title: "KV in use", class: "wide", value: usage, cell: cacheCell },
 ];
 
 const NODE_COLUMNS = [
@@ -120,7 +148,7 @@ export function createWorkersView(cluster) {
     element: h(
       "div",
       { class: "stack" },
-      heading("Workers and nodes", "Hit rates are since engine start and include blocks from other workers.", filter),
+      heading("Workers and nodes", "Errors cover the last minute, and hit rates the time since engine start.", filter),
       tables,
     ),
     load: () => fetchData("kv"),

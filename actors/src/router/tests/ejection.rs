@@ -1,4 +1,4 @@
-//! Tests of circuit breaking and retries with failing workers.
+//! Tests of ejection and retries with failing workers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,8 +57,8 @@ fn inject_failures(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn breaker_opens_on_failures_and_closes_after_recovery() {
-    let harness = TestNode::start_ready("breaker", TestModel::new(), 2).await;
+async fn failing_worker_is_ejected_and_returns_after_recovery() {
+    let harness = TestNode::start_ready("ejection", TestModel::new(), 2).await;
     let (switch, num_failures) = inject_failures(&harness, RpcErrorKind::Internal);
 
     for seed in 0..60 {
@@ -78,19 +78,16 @@ async fn breaker_opens_on_failures_and_closes_after_recovery() {
         *num_failures.borrow()
     );
 
-    // Three consecutive failures, each after the previous cooldown, open the breaker.
-    wait_for_open_breakers(&harness, 1).await;
+    // Three consecutive failures, each after the previous cooldown, eject the worker.
+    wait_for_ejections(&harness, 1).await;
     let record = route_once(&harness).await;
     assert!(
-        record
-            .open_breakers
-            .iter()
-            .any(|(worker, _)| worker.index == 0),
+        record.ejections.iter().any(|(worker, _)| worker.index == 0),
         "{record:?}"
     );
 
     switch.send(false).expect("the handler is alive");
-    wait_for_open_breakers(&harness, 0).await;
+    wait_for_ejections(&harness, 0).await;
     let mut used_workers = std::collections::BTreeSet::new();
     for seed in 0..20 {
         let stream = harness
@@ -105,11 +102,11 @@ async fn breaker_opens_on_failures_and_closes_after_recovery() {
     harness.shutdown().await;
 }
 
-/// Sends requests until the shard reports `count` open or half-open breakers.
-async fn wait_for_open_breakers(harness: &TestNode, count: usize) {
+/// Sends requests until the shard reports `count` ejected or recovering workers.
+async fn wait_for_ejections(harness: &TestNode, count: usize) {
     let poll = async {
         let mut seed = 1_000;
-        while route_once(harness).await.open_breakers.len() != count {
+        while route_once(harness).await.ejections.len() != count {
             seed += 1;
             harness
                 .complete(spec(prompt(seed, 40), 1))
@@ -118,7 +115,7 @@ async fn wait_for_open_breakers(harness: &TestNode, count: usize) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    crate::test_harness::with_timeout("the breaker changes state", poll).await;
+    crate::test_harness::with_timeout("the ejections change", poll).await;
 }
 
 async fn route_once(harness: &TestNode) -> starling_protocol::decision::DecisionRecord {
@@ -139,8 +136,8 @@ async fn route_once(harness: &TestNode) -> starling_protocol::decision::Decision
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn client_errors_do_not_open_the_breaker() {
-    let harness = TestNode::start_ready("breaker-client", TestModel::new(), 1).await;
+async fn client_errors_eject_no_worker() {
+    let harness = TestNode::start_ready("ejection-client", TestModel::new(), 1).await;
     let (_switch, num_failures) = inject_failures(&harness, RpcErrorKind::Invalid);
     for seed in 0..10 {
         harness
@@ -156,7 +153,7 @@ async fn client_errors_do_not_open_the_breaker() {
     );
     drop(harness.generate(spec(Vec::new(), 2)).await);
     _switch.send(false).expect("the handler is alive");
-    assert!(route_once(&harness).await.open_breakers.is_empty());
+    assert!(route_once(&harness).await.ejections.is_empty());
     eventually("all reservations are released", || {
         harness.node.num_reservations() == 0
     })
@@ -166,7 +163,7 @@ async fn client_errors_do_not_open_the_breaker() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_do_not_amplify_an_outage() {
-    let harness = TestNode::start_ready("breaker-outage", TestModel::new(), 1).await;
+    let harness = TestNode::start_ready("ejection-outage", TestModel::new(), 1).await;
     let (_switch, num_failures) = inject_failures(&harness, RpcErrorKind::Internal);
     // The only worker fails, so there is no retry target.
     for seed in 0..20 {

@@ -1,0 +1,58 @@
+//! Tells which prompts a server cannot have cached, for servers that do not report cache hits.
+//!
+//! Only such a prompt measures the prefill speed. Prefixes are remembered at lengths that are powers
+//! of two, which bounds a hit to within a factor of two.
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+
+use starling_ids::TokenId;
+
+const MIN_PREFIX_TOKENS: usize = 16;
+/// All prefixes are forgotten at this count. By then the server has evicted most of them.
+const MAX_PREFIXES: usize = 65_536;
+
+#[derive(Debug, Default)]
+pub(crate) struct SentPrefixes {
+    hashes: HashSet<u64>,
+    hasher: RandomState,
+}
+
+impl SentPrefixes {
+    /// Remembers `prompt`. Returns whether less than a quarter of it can have been sent before.
+    pub(crate) fn insert(&mut self, prompt: &[TokenId]) -> bool {
+        if self.hashes.len() >= MAX_PREFIXES {
+            self.hashes.clear();
+        }
+
+        let mut is_new = false;
+        let mut hash = 0;
+        let mut start = 0;
+        let mut end = MIN_PREFIX_TOKENS;
+        while end <= prompt.len() / 4 {
+            hash = self.hasher.hash_one((hash, &prompt[start..end]));
+            is_new |= self.hashes.insert(hash);
+            (start, end) = (end, 2 * end);
+        }
+        is_new
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prompt_is_new_unless_a_long_prefix_was_sent() {
+        let prompt = |shared: u32, rest: u32| -> Vec<_> {
+            let token = |index| if index < shared { 0 } else { rest };
+            (0..1_024).map(token).collect()
+        };
+        let mut sent = SentPrefixes::default();
+
+        assert!(sent.insert(&prompt(1_024, 0)));
+        assert!(sent.insert(&prompt(100, 1)));
+        assert!(!sent.insert(&prompt(300, 2)));
+        assert!(!sent.insert(&[7; 20]), "too short to measure anything");
+    }
+}

@@ -1,0 +1,400 @@
+//! Finds poison requests, which crash the engines that run them, and quarantines them.
+//!
+//! Every request that an engine was running when it failed gets a *strike*, recorded by tenant and
+//! fingerprint so that it outlives the request and applies to retries through any gateway. One
+//! strike changes nothing: failover must stay fast. A request with two is a *suspect*. It is retried
+//! on a worker that runs no other suspect, so that the next crash identifies it. It is quarantined
+//! if that engine dies too, or after a fourth death if it could not be isolated.
+//!
+//! A broken stream is not yet a death. A strike is dropped unless service discovery shows that the
+//! worker went down. Engines that are killed one after another also strike the long streams that
+//! fail over along the way, so a strike that ends a long run of output counts for less.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_ids::{Incarnation, ModelId, RequestId, WorkerId};
+use starling_protocol::health::{Fingerprint, QuarantinedRequest};
+use starling_protocol::routing::FailureKind;
+
+use crate::catalog::{Catalog, CatalogWorker};
+
+/// How long a request stays in quarantine, and how long strikes are remembered.
+pub const QUARANTINE_DURATION: Duration = Duration::from_secs(600);
+
+const SUSPECT_STRIKES: usize = 2;
+/// Strikes that identify a poison request if it was isolated for the last one.
+const ISOLATED_STRIKES: usize = 3;
+const MAX_STRIKES: usize = 4;
+
+/// An attempt that produced output for this long probably did not cause the crash. A request that
+/// crashes engines at some length does so right away when it is resumed.
+const HARMLESS_OUTPUT_TIME: Duration = Duration::from_secs(3);
+/// Such attempts raise the number of strikes that are required, by at most this many.
+const MAX_FORGIVEN_STRIKES: usize = 3;
+
+/// How long service discovery may take to show that an engine has died.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a suspect waits for a worker of its own before it shares one.
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// A suspect has its worker to itself for this long, plus twice as long as its last attempt took to
+/// fail.
+const MIN_ISOLATION: Duration = Duration::from_millis(500);
+/// Further requests get no strikes until older ones expire. Clients still limit their failovers.
+const MAX_TRACKED_REQUESTS: usize = 16_384;
+
+/// Identifies a request and its retries.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct RequestKey {
+    pub(crate) tenant: Arc<str>,
+    pub(crate) fingerprint: Fingerprint,
+}
+
+/// A worker's engine, in one run of its node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct EngineRun {
+    pub(crate) worker: WorkerId,
+    pub(crate) incarnation: Incarnation,
+}
+
+impl EngineRun {
+    fn is_running(&self, worker: &CatalogWorker) -> bool {
+        !worker.suspect && worker.incarnation == self.incarnation
+    }
+}
+
+/// A dispatched request.
+#[derive(Debug, Clone)]
+pub(crate) struct Attempt {
+    pub(crate) key: RequestKey,
+    pub(crate) request: RequestId,
+    pub(crate) engine: EngineRun,
+    /// The engine that supplies the prompt's KV blocks.
+    pub(crate) source: Option<EngineRun>,
+    pub(crate) is_failover: bool,
+    pub(crate) dispatched_at: Duration,
+    pub(crate) first_token_at: Option<Duration>,
+}
+
+/// How a request may be routed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Allow,
+    /// The request is a suspect, and should run on none of the `occupied` workers.
+    Isolate {
+        occupied: Vec<WorkerId>,
+        /// Whether it may run there if no other worker is free.
+        may_share: bool,
+    },
+    /// An identical suspect is isolated on this worker, and the request must run there too.
+    Join(WorkerId),
+    /// The request must be retried later, when more is known.
+    Wait,
+    /// The request is in quarantine for this much longer.
+    Quarantined(Duration),
+}
+
+#[derive(Debug, Clone)]
+struct Strike {
+    engine: EngineRun,
+    at: Duration,
+    /// The time from dispatch to failure.
+    survived: Duration,
+    was_isolated: bool,
+    /// Whether a resumed attempt produced output for [`HARMLESS_OUTPUT_TIME`].
+    seemed_harmless: bool,
+    is_confirmed: bool,
+}
+
+#[derive(Debug)]
+struct Record {
+    model: ModelId,
+    request: RequestId,
+    /// Oldest first, and never empty.
+    strikes: Vec<Strike>,
+}
+
+impl Record {
+    fn last_strike_at(&self) -> Duration {
+        self.strikes.last().map_or(Duration::ZERO, |last| last.at)
+    }
+
+    fn has_enough_strikes(&self) -> bool {
+        let was_isolated = self.strikes.last().is_some_and(|last| last.was_isolated);
+        let required = if was_isolated {
+            ISOLATED_STRIKES
+        } else {
+            MAX_STRIKES
+        };
+        let harmless = self.strikes.iter().filter(|strike| strike.seemed_harmless);
+        self.strikes.len() >= required + harmless.count().min(MAX_FORGIVEN_STRIKES)
+    }
+}
+
+/// A suspect's exclusive use of a worker.
+#[derive(Debug)]
+struct Isolation {
+    key: RequestKey,
+    request: RequestId,
+    worker: WorkerId,
+    dispatched_at: Duration,
+    until: Duration,
+    is_shared: bool,
+}
+
+impl Isolation {
+    fn is_of(&self, attempt: &Attempt) -> bool {
+        self.request == attempt.request
+            && self.key == attempt.key
+            && self.dispatched_at == attempt.dispatched_at
+    }
+}
+
+/// The strikes and the quarantine of one router shard.
+#[derive(Debug, Default)]
+pub(crate) struct PoisonTracker {
+    records: BTreeMap<RequestKey, Record>,
+    quarantine: BTreeMap<RequestKey, Record>,
+    isolations: Vec<Isolation>,
+}
+
+impl PoisonTracker {
+    pub(crate) fn verdict(&self, key: &RequestKey, now: Duration) -> Verdict {
+        if let Some(record) = self.quarantine.get(key) {
+            return Verdict::Quarantined(time_in_quarantine(record, now));
+        }
+        let Some(record) = self.suspect(key) else {
+            return Verdict::Allow;
+        };
+
+        let active = self.isolations.iter().filter(|other| now < other.until);
+        if record.has_enough_strikes() {
+            return Verdict::Wait;
+        }
+        if let Some(copy) = active.clone().find(|other| other.key == *key) {
+            return Verdict::Join(copy.worker.clone());
+        }
+        Verdict::Isolate {
+            occupied: active.map(|other| other.worker.clone()).collect(),
+            may_share: now >= record.last_strike_at() + ISOLATION_TIMEOUT,
+        }
+    }
+
+    pub(crate) fn record_dispatch(&mut self, attempt: &Attempt) {
+        let record = self.suspect(&attempt.key);
+        let Some(last) = record.and_then(|record| record.strikes.last()) else {
+            return;
+        };
+        let now = attempt.dispatched_at;
+        let until = now + MIN_ISOLATION + 2 * last.survived;
+
+        let worker = &attempt.engine.worker;
+        let mut is_shared = false;
+        for other in &mut self.isolations {
+            if other.worker == *worker && other.key != attempt.key {
+                other.is_shared = true;
+                is_shared |= now < other.until;
+            }
+        }
+        self.isolations.push(Isolation {
+            key: attempt.key.clone(),
+            request: attempt.request,
+            worker: worker.clone(),
+            dispatched_at: now,
+            until,
+            is_shared,
+        });
+    }
+
+    /// Records that an engine failed while it ran a request. Returns whether the request is a suspect.
+    pub(crate) fn record_loss(
+        &mut self,
+        attempt: &Attempt,
+        kind: FailureKind,
+        model: &ModelId,
+        now: Duration,
+    ) -> bool {
+        let is_full = self.records.len() + self.quarantine.len() >= MAX_TRACKED_REQUESTS;
+        if is_full && !self.records.contains_key(&attempt.key) {
+            return false;
+        }
+        let record = self.records.entry(attempt.key.clone()).or_insert(Record {
+            model: model.clone(),
+            request: attempt.request,
+            strikes: Vec::new(),
+        });
+
+        // Copies of a request that ran at the same time are one strike: engines that die together
+        // have another cause.
+        if record.strikes.is_empty() || attempt.dispatched_at >= record.last_strike_at() {
+            // Suspects may share a prefill worker.
+            let source = attempt
+                .source
+                .as_ref()
+                .filter(|_| kind == FailureKind::PrefillLost);
+            let is_alone = |other: &Isolation| other.is_of(attempt) && !other.is_shared;
+            let output_time = now.saturating_sub(attempt.first_token_at.unwrap_or(now));
+            record.request = attempt.request;
+            record.strikes.push(Strike {
+                engine: source.unwrap_or(&attempt.engine).clone(),
+                at: now,
+                survived: now.saturating_sub(attempt.dispatched_at),
+                was_isolated: source.is_none() && self.isolations.iter().any(is_alone),
+                seemed_harmless: attempt.is_failover && output_time >= HARMLESS_OUTPUT_TIME,
+                is_confirmed: false,
+            });
+        }
+        record.strikes.len() >= SUSPECT_STRIKES
+    }
+
+    /// Clears a request that an engine has completed. A suspect must have run from its start, because
+    /// a failover may have skipped the part that crashes engines.
+    pub(crate) fn record_completion(&mut self, attempt: &Attempt) {
+        if !attempt.is_failover || self.suspect(&attempt.key).is_none() {
+            self.records.remove(&attempt.key);
+        }
+    }
+
+    pub(crate) fn release(&mut self, attempt: &Attempt) {
+        self.isolations.retain(|other| !other.is_of(attempt));
+    }
+
+    /// Confirms or drops strikes, and returns the requests that have now entered quarantine.
+    pub(crate) fn review(&mut self, catalog: &Catalog, now: Duration) -> Vec<QuarantinedRequest> {
+        let is_current = |record: &Record| now < record.last_strike_at() + QUARANTINE_DURATION;
+        self.quarantine.retain(|_, record| is_current(record));
+        if self.records.is_empty() {
+            return Vec::new();
+        }
+
+        let workers = catalog.workers().map(|(_, worker)| (&worker.id, worker));
+        let workers: HashMap<_, _> = workers.collect();
+        for record in self.records.values_mut() {
+            record.strikes.retain_mut(|strike| {
+                let worker = workers.get(&strike.engine.worker);
+                strike.is_confirmed |=
+                    !worker.is_some_and(|worker| strike.engine.is_running(worker));
+                strike.is_confirmed || now < strike.at + CONFIRMATION_TIMEOUT
+            });
+        }
+
+        let is_poison = |record: &Record| {
+            record.has_enough_strikes() && record.strikes.iter().all(|strike| strike.is_confirmed)
+        };
+        let found = extract_if(&mut self.records, |_, record| is_poison(record));
+
+        // The deaths that a poison request explains say nothing about the other requests.
+        let explained = found.iter().flat_map(|(_, record)| &record.strikes);
+        let explained: Vec<_> = explained.map(|strike| &strike.engine).collect();
+        self.records.retain(|_, record| {
+            let strikes = &mut record.strikes;
+            strikes.retain(|strike| !explained.contains(&&strike.engine));
+            !strikes.is_empty() && is_current(record)
+        });
+
+        let described = found.iter().map(|(key, record)| describe(key, record, now));
+        let described = described.collect();
+        self.quarantine.extend(found);
+        described
+    }
+
+    pub(crate) fn quarantined(&self, now: Duration) -> impl Iterator<Item = QuarantinedRequest> {
+        let entries = self.quarantine.iter();
+        entries.map(move |(key, record)| describe(key, record, now))
+    }
+
+    /// Ends the quarantine of one fingerprint or of all, and returns the requests.
+    pub(crate) fn clear(
+        &mut self,
+        fingerprint: Option<Fingerprint>,
+        now: Duration,
+    ) -> Vec<QuarantinedRequest> {
+        let matches = |key: &RequestKey| fingerprint.is_none_or(|other| other == key.fingerprint);
+        let cleared = extract_if(&mut self.quarantine, |key, _| matches(key));
+        cleared
+            .into_iter()
+            .map(|(key, record)| describe(&key, &record, now))
+            .collect()
+    }
+
+    fn suspect(&self, key: &RequestKey) -> Option<&Record> {
+        let record = self.records.get(key);
+        record.filter(|record| record.strikes.len() >= SUSPECT_STRIKES)
+    }
+}
+
+fn extract_if(
+    records: &mut BTreeMap<RequestKey, Record>,
+    matches: impl Fn(&RequestKey, &Record) -> bool,
+) -> Vec<(RequestKey, Record)> {
+    let found = records.iter().filter(|(key, record)| matches(key, record));
+    let keys: Vec<_> = found.map(|(key, _)| key.clone()).collect();
+    keys.iter()
+        .filter_map(|key| records.remove_entry(key))
+        .collect()
+}
+
+fn time_in_quarantine(record: &Record, now: Duration) -> Duration {
+    (record.last_strike_at() + QUARANTINE_DURATION).saturating_sub(now)
+}
+
+fn describe(key: &RequestKey, record: &Record, now: Duration) -> QuarantinedRequest {
+    let strikes = record.strikes.iter();
+    QuarantinedRequest {
+        fingerprint: key.fingerprint.to_string(),
+        tenant: key.tenant.to_string(),
+        model: record.model.clone(),
+        request: record.request,
+        workers: strikes.map(|strike| strike.engine.worker.clone()).collect(),
+        expires_in_secs: time_in_quarantine(record, now).as_secs(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_ids::NodeId;
+
+    use super::*;
+
+    fn engine(index: u16) -> EngineRun {
+        let node = NodeId::new("n").unwrap();
+        EngineRun {
+            worker: WorkerId { node, index },
+            incarnation: Incarnation(1),
+        }
+    }
+
+    #[test]
+    fn request_that_crashes_prefill_workers_is_quarantined() {
+        let mut tracker = PoisonTracker::default();
+        let mut found = Vec::new();
+
+        for index in 1..=4 {
+            assert_eq!(found, []);
+            let now = Duration::from_secs(index.into());
+            let attempt = Attempt {
+                key: RequestKey {
+                    tenant: "".into(),
+                    fingerprint: Fingerprint(7),
+                },
+                request: RequestId(1),
+                engine: engine(0),
+                source: Some(engine(index)),
+                is_failover: index > 1,
+                dispatched_at: now,
+                first_token_at: None,
+            };
+            let model = ModelId::new("m").unwrap();
+            tracker.record_dispatch(&attempt);
+            tracker.record_loss(&attempt, FailureKind::PrefillLost, &model, now);
+            tracker.release(&attempt);
+            found = tracker.review(&Catalog::default(), now);
+        }
+
+        assert_eq!(
+            found[0].workers,
+            [1, 2, 3, 4].map(|index| engine(index).worker)
+        );
+    }
+}

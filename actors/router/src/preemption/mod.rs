@@ -1,0 +1,7 @@
+//! Decides which requests give up their place on a worker for a more deserving one.
+
+mod occupancy;
+mod victims;
+
+pub(crate) use occupancy::{Occupant, WorkerOccupancy};
+pub(crate) use victims::{Candidate, Claim, Resources, TenantShares, VictimRanks};

@@ -1,0 +1,579 @@
+//! Scripted engines and clients around a [`RouterCore`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_ids::{BlockHash, Incarnation, ModelId, NodeId, RequestId, WorkerId};
+use starling_kv::hash::HashSeed;
+use starling_kv::index::{CacheOwner, Overlap};
+use starling_protocol::decision::RequestOutcome;
+use starling_protocol::disagg::WorkerRole;
+use starling_protocol::health::{Fingerprint, Symptom};
+use starling_protocol::load::{EngineLoad, LoadReport, StepRates};
+use starling_protocol::model::{EngineLimits, ModelCard, ModelVersion, VersionedModel};
+use starling_protocol::routing::{
+    AttemptFailure, BlamedWorker, ClientTimeouts, FailureKind, RequestProgress, RouteRequest,
+};
+
+use crate::catalog::{Catalog, CatalogModel, CatalogWorker};
+use crate::core::decision::RoutingDecision;
+use crate::core::dispatch::CacheIndex;
+use crate::core::{Effect, RouteId, RouteInput, RouteRejection, RouterCore, TICK_INTERVAL};
+use crate::integer_hash::mix;
+use crate::policy::PolicyConfig;
+use crate::queue::QueueConfig;
+use crate::request::SchedulingRequest;
+
+/// Every running request gets one token per step.
+const STEP: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const BLOCK_SIZE: u32 = 16;
+pub(super) const KV_BLOCKS: u32 = 4_096;
+
+pub(super) const fn secs(secs: u64) -> Duration {
+    Duration::from_secs(secs)
+}
+
+/// What is wrong with an engine.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Sickness {
+    RejectsAll,
+    /// Fails this percentage of its requests after one token.
+    FailsAfterOneToken(u64),
+    StopsAtOnce,
+    NeverStops,
+    NeverAnswers,
+    /// Starts each response this late, although its steps are as fast as ever.
+    Late(Duration),
+    HangsAfterOneToken,
+    /// Takes this many steps per token.
+    Slow(u32),
+}
+
+/// What is wrong with a request.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Defect {
+    Invalid,
+    FailsAfterOneToken,
+    /// Crashes its engine this many tokens into each attempt.
+    Poison(u32),
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Request {
+    pub(super) tenant: &'static str,
+    pub(super) priority: i32,
+    pub(super) prompt_tokens: u32,
+    /// Where a healthy engine stops.
+    pub(super) output_tokens: u32,
+    pub(super) max_tokens: u32,
+    pub(super) defect: Option<Defect>,
+    /// Whether it can continue on another worker once it has output.
+    pub(super) is_resumable: bool,
+    pub(super) session: Option<&'static str>,
+    /// When its client leaves.
+    pub(super) patience: Duration,
+    pub(super) timeouts: ClientTimeouts,
+    /// Unique if unset.
+    pub(super) fingerprint: Option<u64>,
+}
+
+impl Request {
+    pub(super) fn new(output_tokens: u32) -> Self {
+        Self {
+            tenant: "",
+            priority: 0,
+            prompt_tokens: 64,
+            output_tokens,
+            max_tokens: output_tokens,
+            defect: None,
+            is_resumable: true,
+            session: None,
+            patience: secs(3_600),
+            timeouts: ClientTimeouts::default(),
+            fingerprint: None,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Outcome {
+    Completed,
+    WrongLength,
+    Failed,
+    Abandoned,
+    Refused(RouteRejection),
+}
+
+#[derive(Debug)]
+pub(super) struct Client {
+    pub(super) request: Request,
+    pub(super) arrived_at: Duration,
+    pub(super) outcome: Option<(Outcome, Duration)>,
+    /// The engine of each attempt.
+    pub(super) engines: Vec<usize>,
+    route: Option<RouteId>,
+    retry_at: Duration,
+    num_tokens: u32,
+    num_attempt_tokens: u32,
+    blamed: Vec<BlamedWorker>,
+    is_preempted: bool,
+}
+
+impl Client {
+    pub(super) fn has_completed(&self) -> bool {
+        matches!(self.outcome, Some((Outcome::Completed, _)))
+    }
+
+    fn num_blocks(&self) -> u32 {
+        (self.request.prompt_tokens + self.request.output_tokens).div_ceil(BLOCK_SIZE)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Engine {
+    pub(super) sickness: Option<Sickness>,
+    pub(super) is_dead: bool,
+    /// The steps per token that the engine measured on its last request.
+    measured_steps: u32,
+    /// Client indexes, running ones first.
+    requests: Vec<usize>,
+    num_admitted: u64,
+}
+
+struct NoCaches;
+
+impl CacheIndex for NoCaches {
+    fn overlaps(&self, _: &[BlockHash], _: u32) -> Vec<Overlap> {
+        Vec::new()
+    }
+
+    fn resolve_owner(&self, _: CacheOwner) -> Option<WorkerId> {
+        None
+    }
+
+    fn record_dispatch(&self, _: &RoutingDecision, _: &SchedulingRequest<'_>, _: u32) {}
+}
+
+pub(super) struct Fleet {
+    pub(super) core: RouterCore,
+    pub(super) engines: Vec<Engine>,
+    pub(super) clients: Vec<Client>,
+    pub(super) now: Duration,
+    pub(super) ejections: Vec<(usize, Symptom)>,
+    pub(super) num_preemptions: usize,
+    max_num_seqs: u32,
+    routes: BTreeMap<RouteId, usize>,
+    /// The clients that have no outcome yet.
+    active: Vec<usize>,
+    next_route: u64,
+    random_state: u64,
+}
+
+fn worker(index: usize) -> WorkerId {
+    WorkerId {
+        node: NodeId::new("n").unwrap(),
+        index: index as u16,
+    }
+}
+
+fn model() -> VersionedModel {
+    VersionedModel {
+        name: ModelId::new("m").unwrap(),
+        version: ModelVersion(1),
+    }
+}
+
+impl Fleet {
+    pub(super) fn new(num_engines: usize, max_num_seqs: u32, seed: u64) -> Self {
+        let queue = Some(QueueConfig::default());
+        let mut fleet = Self {
+            core: RouterCore::new(PolicyConfig::default(), queue, seed).unwrap(),
+            engines: (0..num_engines).map(|_| Engine::default()).collect(),
+            clients: Vec::new(),
+            now: secs(1),
+            ejections: Vec::new(),
+            num_preemptions: 0,
+            max_num_seqs,
+            routes: BTreeMap::new(),
+            active: Vec::new(),
+            next_route: 0,
+            random_state: seed,
+        };
+        fleet.publish_catalog();
+        fleet.run(STEP);
+        fleet
+    }
+
+    pub(super) fn random(&mut self, bound: u64) -> u64 {
+        self.random_state = mix(self.random_state, 1);
+        self.random_state % bound
+    }
+
+    /// Starts a client and returns its index.
+    pub(super) fn submit(&mut self, request: Request) -> usize {
+        self.active.push(self.clients.len());
+        self.clients.push(Client {
+            request,
+            arrived_at: self.now,
+            outcome: None,
+            engines: Vec::new(),
+            route: None,
+            retry_at: self.now,
+            num_tokens: 0,
+            num_attempt_tokens: 0,
+            blamed: Vec::new(),
+            is_preempted: false,
+        });
+        self.clients.len() - 1
+    }
+
+    pub(super) fn run(&mut self, duration: Duration) {
+        self.run_with_load(duration, 0, |_| Request::new(1));
+    }
+
+    /// Submits `rate` requests per second at random times, and returns their clients' indexes.
+    pub(super) fn run_with_load(
+        &mut self,
+        duration: Duration,
+        rate: u64,
+        mut request: impl FnMut(&mut Self) -> Request,
+    ) -> std::ops::Range<usize> {
+        let first = self.clients.len();
+        let end = self.now + duration;
+        while self.now < end {
+            for _ in 0..STEP.as_millis() {
+                if self.random(1_000) < rate {
+                    let request = request(self);
+                    self.submit(request);
+                }
+            }
+            self.step();
+        }
+        first..self.clients.len()
+    }
+
+    /// Kills an engine. Service discovery notices within a tick.
+    pub(super) fn crash(&mut self, engine: usize) {
+        self.engines[engine].is_dead = true;
+        for client in self.engines[engine].requests.clone() {
+            self.fail(client, FailureKind::EngineLost);
+        }
+    }
+
+    fn step(&mut self) {
+        self.now += STEP;
+        self.active
+            .retain(|client| self.clients[*client].outcome.is_none());
+        for index in self.active.clone() {
+            let client = &self.clients[index];
+            if self.now >= client.arrived_at + client.request.patience {
+                self.finish(index, Outcome::Abandoned);
+            } else if client.route.is_none() && self.now >= client.retry_at {
+                self.route(index);
+            }
+            self.apply_effects();
+        }
+
+        (0..self.engines.len()).for_each(|engine| self.step_engine(engine));
+        self.core.tick_queues(&NoCaches, self.now);
+        if self
+            .now
+            .as_millis()
+            .is_multiple_of(TICK_INTERVAL.as_millis())
+        {
+            self.publish_catalog();
+            self.core.tick(&NoCaches, self.now);
+        }
+        self.apply_effects();
+    }
+
+    fn num_running(&self, engine: usize) -> (usize, u32) {
+        let mut blocks = 0;
+        let requests = self.engines[engine]
+            .requests
+            .iter()
+            .take(self.max_num_seqs as usize);
+        let fitting = requests.take_while(|client| {
+            let total = blocks + self.clients[**client].num_blocks();
+            blocks = if total <= KV_BLOCKS { total } else { blocks };
+            total <= KV_BLOCKS
+        });
+        (fitting.count(), blocks)
+    }
+
+    fn step_engine(&mut self, index: usize) {
+        let steps_per_token = match self.engines[index].sickness {
+            Some(Sickness::Slow(steps)) => steps,
+            _ => 1,
+        };
+        let num_running = self.num_running(index).0;
+        let step = self.now.as_millis() / STEP.as_millis();
+        if num_running > 0 && step.is_multiple_of(steps_per_token.into()) {
+            self.engines[index].measured_steps = steps_per_token;
+            let running = self.engines[index].requests[..num_running].to_vec();
+            for client in running {
+                if self.engines[index].requests.contains(&client) {
+                    self.generate(index, client);
+                }
+            }
+        }
+
+        let (num_running, blocks_pinned) = self.num_running(index);
+        let engine = &self.engines[index];
+        let report = LoadReport {
+            worker: worker(index),
+            incarnation: Incarnation(1),
+            draining: false,
+            load: EngineLoad {
+                running: num_running as u32,
+                waiting: (engine.requests.len() - num_running) as u32,
+                blocks_pinned,
+                ..EngineLoad::default()
+            },
+            rates: Some(StepRates {
+                prefill_ms_per_token: 0.001,
+                decode_ms_per_sequence: 0.0,
+                step_ms: (STEP * engine.measured_steps.max(1)).as_secs_f64() * 1e3,
+            }),
+            heartbeat_age_ms: 0,
+            admitted: engine.num_admitted,
+            transfer_rate: None,
+            tiers: None,
+            cache_groups: None,
+            direct_rates: Vec::new(),
+        };
+        self.core
+            .update_load(&report.worker, report.incarnation, self.now, &report);
+    }
+
+    fn generate(&mut self, engine: usize, index: usize) {
+        let sickness = self.engines[engine].sickness;
+        let roll = self.random(100);
+        let client = &self.clients[index];
+        let Request {
+            defect,
+            output_tokens,
+            max_tokens,
+            ..
+        } = client.request;
+        let position = client.num_attempt_tokens;
+
+        let breaks_off = defect == Some(Defect::FailsAfterOneToken)
+            || matches!(sickness, Some(Sickness::FailsAfterOneToken(percent)) if roll < percent);
+        if self.engines[engine].is_dead {
+            return self.fail(index, FailureKind::Error);
+        } else if sickness == Some(Sickness::NeverAnswers)
+            || matches!(sickness, Some(Sickness::Late(delay)) if self.now < client.arrived_at + delay)
+            || (sickness == Some(Sickness::HangsAfterOneToken) && position == 1)
+        {
+            return;
+        } else if sickness == Some(Sickness::RejectsAll) || defect == Some(Defect::Invalid) {
+            return self.fail(index, FailureKind::Invalid);
+        } else if defect == Some(Defect::Poison(position)) {
+            return self.crash(engine);
+        } else if breaks_off && position == 1 {
+            return self.fail(index, FailureKind::EngineLost);
+        }
+
+        if position == 0 {
+            self.report(index, RequestProgress::Prefilled);
+        }
+        let client = &mut self.clients[index];
+        client.blamed.retain(|blamed| blamed.had_output);
+        client.num_attempt_tokens += 1;
+        client.num_tokens += 1;
+        let num_tokens = client.num_tokens;
+        let length = match sickness {
+            Some(Sickness::StopsAtOnce) => 1,
+            Some(Sickness::NeverStops) => max_tokens,
+            _ => output_tokens,
+        };
+        if num_tokens >= length {
+            let outcome = RequestOutcome {
+                output_tokens: num_tokens,
+                ..RequestOutcome::default()
+            };
+            self.report(index, RequestProgress::Completed(outcome));
+            let is_right = num_tokens == output_tokens;
+            self.finish(
+                index,
+                if is_right {
+                    Outcome::Completed
+                } else {
+                    Outcome::WrongLength
+                },
+            );
+        }
+    }
+
+    fn fail(&mut self, index: usize, kind: FailureKind) {
+        let client = &mut self.clients[index];
+        let is_retryable = client.request.is_resumable || client.num_tokens == 0;
+        let max_attempts = if kind == FailureKind::Invalid { 2 } else { 8 };
+        let is_last = !is_retryable || client.engines.len() >= max_attempts;
+        client.blamed.push(BlamedWorker {
+            worker: worker(*client.engines.last().unwrap()),
+            had_output: client.num_attempt_tokens > 0,
+        });
+
+        self.report(
+            index,
+            RequestProgress::Failed(AttemptFailure { kind, is_retryable }),
+        );
+        self.release(index);
+        if is_last {
+            self.finish(index, Outcome::Failed);
+        }
+    }
+
+    fn report(&mut self, index: usize, progress: RequestProgress) {
+        let route = self.clients[index].route.unwrap();
+        self.core.record_progress(route, progress, self.now);
+    }
+
+    fn release(&mut self, index: usize) {
+        for engine in &mut self.engines {
+            engine.requests.retain(|client| *client != index);
+        }
+        if let Some(route) = self.clients[index].route.take() {
+            self.routes.remove(&route);
+            self.core.release(route, &NoCaches, self.now);
+        }
+    }
+
+    fn finish(&mut self, index: usize, outcome: Outcome) {
+        self.release(index);
+        self.clients[index].outcome = Some((outcome, self.now));
+    }
+
+    fn route(&mut self, index: usize) {
+        self.next_route += 1;
+        let id = RouteId(self.next_route);
+        self.routes.insert(id, index);
+        let client = &mut self.clients[index];
+        client.route = Some(id);
+
+        let request = &client.request;
+        let is_new = client.engines.is_empty();
+        let failed = client.blamed.last().filter(|_| !client.is_preempted);
+        let failed: Vec<_> = failed.map(|last| last.worker.clone()).into_iter().collect();
+        let input = RouteInput {
+            request: RouteRequest {
+                request: RequestId(index as u128),
+                model: model(),
+                hashes: Vec::new(),
+                prompt_tokens: request.prompt_tokens + client.num_tokens,
+                max_output_tokens: request.max_tokens - client.num_tokens,
+                exclude: failed.clone(),
+                failed,
+                choices: 1,
+                session: request.session.map(str::to_owned),
+                allow_queueing: true,
+                is_resumed: !is_new && !client.is_preempted,
+                weight: 1,
+                constraints: Default::default(),
+                migrate_from: None,
+                best_effort: false,
+                fingerprint: Fingerprint(request.fingerprint.unwrap_or(u64::MAX - index as u64)),
+                blamed: client.blamed.clone(),
+                timeouts: if is_new {
+                    request.timeouts
+                } else {
+                    ClientTimeouts::default()
+                },
+                is_preemptible: request.is_resumable,
+                is_preempted: client.is_preempted,
+            },
+            tenant: request.tenant.into(),
+            priority: request.priority,
+            deadline: client.arrived_at + secs(3_600),
+            origin: None,
+        };
+        self.core.route(id, input, &[], &NoCaches, self.now);
+    }
+
+    fn apply_effects(&mut self) {
+        while let Some(effect) = self.core.poll_effect() {
+            match effect {
+                Effect::Routed(id, assignment) => {
+                    let Some(&index) = self.routes.get(&id) else {
+                        continue;
+                    };
+                    let engine = usize::from(assignment.decision.worker.index);
+                    let client = &mut self.clients[index];
+                    client.engines.push(engine);
+                    client.num_attempt_tokens = 0;
+                    client.is_preempted = false;
+
+                    let engine = &mut self.engines[engine];
+                    engine.requests.push(index);
+                    engine.num_admitted += 1;
+                    let admitted = RequestProgress::Admitted(engine.num_admitted);
+                    self.report(index, admitted);
+                }
+                Effect::Rejected(id, rejection) => {
+                    let index = self.routes[&id];
+                    self.release(index);
+                    let client = &mut self.clients[index];
+                    client.retry_at = self.now + RETRY_DELAY;
+                    if client.engines.is_empty()
+                        || matches!(rejection, RouteRejection::Quarantined { .. })
+                    {
+                        self.finish(index, Outcome::Refused(rejection));
+                    }
+                }
+                Effect::Preempt(id) => {
+                    let index = self.routes[&id];
+                    self.release(index);
+                    self.clients[index].is_preempted = true;
+                    self.num_preemptions += 1;
+                }
+                Effect::Ejected(worker, reason) => {
+                    self.ejections.push((worker.index.into(), reason))
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn publish_catalog(&mut self) {
+        let describe = |index| CatalogWorker {
+            id: worker(index),
+            incarnation: Incarnation(1),
+            limits: EngineLimits {
+                max_num_seqs: self.max_num_seqs,
+                max_waiting: 64,
+                max_num_batched_tokens: 65_536,
+                kv_blocks: KV_BLOCKS,
+            },
+            role: WorkerRole::Both,
+            suspect: false,
+            labels: Arc::default(),
+        };
+        let alive = (0..self.engines.len()).filter(|index| !self.engines[*index].is_dead);
+        let served = CatalogModel {
+            card: ModelCard {
+                id: model().name,
+                architecture: String::new(),
+                checkpoint: String::new(),
+                context_length: 65_536,
+                vocab_size: 64,
+                block_size: BLOCK_SIZE,
+                bundle_digest: String::new(),
+                eos_ids: Vec::new(),
+                hash_seed: HashSeed(0),
+                processing: Default::default(),
+            },
+            bundle: None,
+            workers: alive.map(describe).collect(),
+        };
+        let catalog = Catalog {
+            models: [(model(), served)].into(),
+            announced: [model().name].into(),
+            ..Catalog::default()
+        };
+        self.core.update_catalog(Arc::new(catalog), self.now);
+    }
+}
