@@ -116,18 +116,18 @@ tests:
     alert_rule_test: [{alertname: StarlingKvConnectorDown, eval_time: 30m, exp_alerts: []}]
   - interval: 1m
     input_series:
-      - {series: 'starling_router_breakers_open{job="s", instance="a"}', values: 1x40}
+      - {series: 'starling_router_workers_ejected{job="s", instance="a"}', values: 1x40}
     alert_rule_test:
-      - alertname: StarlingCircuitBreakerOpen
+      - alertname: StarlingWorkerEjected
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: s}
             exp_annotations:
-              summary: "A worker keeps failing requests. `starling why` names it for any recent request."
+              summary: "A worker's responses keep differing from those of its peers. `starling workers` names it."
   - interval: 1m
     input_series:
-      - {series: 'starling_router_breakers_open{job="s", instance="a"}', values: 0x40}
-    alert_rule_test: [{alertname: StarlingCircuitBreakerOpen, eval_time: 30m, exp_alerts: []}]
+      - {series: 'starling_router_workers_ejected{job="s", instance="a"}', values: 0x40}
+    alert_rule_test: [{alertname: StarlingWorkerEjected, eval_time: 30m, exp_alerts: []}]
   - interval: 1m
     input_series:
       - {series: 'starling_worker_remote_kv_requests_total{job="s", outcome="complete"}', values: 0+100x40}
@@ -204,3 +204,31 @@ tests:
     input_series:
       - {series: 'starling_planner_load_ratio{job="s", model="m"}', values: 0.8x40}
     alert_rule_test: [{alertname: StarlingUnderprovisioned, eval_time: 30m, exp_alerts: []}]
+  - interval: 1m
+    input_series:
+      - {series: 'starling_router_quarantined_requests{job="s", instance="a"}', values: 1x40}
+    alert_rule_test:
+      - alertname: StarlingRequestQuarantined
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: s}
+            exp_annotations:
+              summary: "A request has crashed several engines. `starling quarantine` lists it."
+  - interval: 1m
+    input_series:
+      - {series: 'starling_router_quarantined_requests{job="s", instance="a"}', values: 0x40}
+    alert_rule_test: [{alertname: StarlingRequestQuarantined, eval_time: 30m, exp_alerts: []}]
+  - interval: 1m
+    input_series:
+      - {series: 'starling_log_lines_dropped_total{job="s", instance="a"}', values: 0+10x40}
+    alert_rule_test:
+      - alertname: StarlingLogLinesDropped
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: s, instance: a}
+            exp_annotations:
+              summary: "The log of a is not read fast enough, and lines are lost."
+  - interval: 1m
+    input_series:
+      - {series: 'starling_log_lines_dropped_total{job="s", instance="a"}', values: 5x40}
+    alert_rule_test: [{alertname: StarlingLogLinesDropped, eval_time: 30m, exp_alerts: []}]

@@ -47,12 +47,22 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The KV connector of {{ $labels.instance }} is not registered, so KV transfer and offloading are off."
-      - alert: StarlingCircuitBreakerOpen
-        expr: max by (job) (starling_router_breakers_open) > 0
+      - alert: StarlingWorkerEjected
+        expr: max by (job) (starling_router_workers_ejected) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A worker keeps failing requests. `starling why` names it for any recent request."
+          summary: "A worker's responses keep differing from those of its peers. `starling workers` names it."
+      - alert: StarlingRequestQuarantined
+        expr: max by (job) (starling_router_quarantined_requests) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A request has crashed several engines. `starling quarantine` lists it."
+      - alert: StarlingLogLinesDropped
+        expr: rate(starling_log_lines_dropped_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The log of {{ $labels.instance }} is not read fast enough, and lines are lost."
       - alert: StarlingKvTransfersFailing
         expr: |
           sum by (job) (rate(starling_worker_remote_kv_requests_total{outcome!~"complete|recompute_faster"}[5m]))
