@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use super::keepalive::{Keepalive, KeepaliveAction};
 use super::mux::{LinkExit, Mux};
 use super::timeouts::LinkTimeouts;
 use super::write_batching::WriteBatcher;
@@ -159,7 +160,7 @@ async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
     let mut ticks = interval(period.max(Duration::from_millis(1)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let mut first_ping_at: Option<Instant> = None;
+    let mut keepalive = Keepalive::default();
     let mut closing_since: Option<Instant> = None;
     for sequence in 0.. {
         ticks.tick().await;
@@ -181,16 +182,17 @@ async fn keepalive_loop(mux: Arc<Mux>, timeouts: LinkTimeouts) -> LinkExit {
         if streams == 0 && idle_for >= idle_timeout {
             mux.close(CloseReason::Idle);
         }
-        if streams == 0 || mux.time_since_received() < timeouts.ping_interval {
-            first_ping_at = None;
+        if streams == 0 {
+            keepalive = Keepalive::default();
             continue;
         }
 
-        mux.write_queue.push_control(&Frame::Ping(sequence));
-        let since = *first_ping_at.get_or_insert_with(Instant::now);
-        // The link was already quiet for one interval before the first ping.
-        if since.elapsed() + timeouts.ping_interval >= keepalive_timeout {
-            return LinkExit::error(format!("keepalive timed out after {keepalive_timeout:?}"));
+        match keepalive.check(&timeouts, mux.received_at(), std::time::Instant::now()) {
+            KeepaliveAction::Wait => {}
+            KeepaliveAction::Ping => mux.write_queue.push_control(&Frame::Ping(sequence)),
+            KeepaliveAction::TimeOut => {
+                return LinkExit::error(format!("keepalive timed out after {keepalive_timeout:?}"));
+            }
         }
     }
 

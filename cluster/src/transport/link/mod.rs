@@ -8,6 +8,7 @@ mod actor;
 mod control_client;
 mod handshake;
 mod io;
+mod keepalive;
 mod layer;
 mod listener;
 mod mux;

@@ -81,7 +81,7 @@ pub(crate) struct Mux {
     pub(super) write_queue: WriteQueue,
     table: Mutex<StreamTable>,
     created_at: Instant,
-    last_received_ms: AtomicU64,
+    last_received_ns: AtomicU64,
     endpoints: Endpoints,
     handlers: TaskSpawner,
 }
@@ -117,7 +117,7 @@ impl Mux {
             write_queue: WriteQueue::default(),
             table: Mutex::new(StreamTable::new(if is_dialer { 1 } else { 2 }, now)),
             created_at: now,
-            last_received_ms: AtomicU64::new(0),
+            last_received_ns: AtomicU64::new(0),
             endpoints,
             handlers,
         })
@@ -332,13 +332,16 @@ impl Mux {
     }
 
     pub(crate) fn record_received(&self) {
-        let now = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.last_received_ms.store(now, Ordering::Relaxed);
+        let now = u64::try_from(self.created_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        self.last_received_ns.store(now, Ordering::Relaxed);
+    }
+
+    pub(super) fn received_at(&self) -> Instant {
+        self.created_at + Duration::from_nanos(self.last_received_ns.load(Ordering::Relaxed))
     }
 
     pub(crate) fn time_since_received(&self) -> Duration {
-        let received_at = Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
-        self.age().saturating_sub(received_at)
+        self.received_at().elapsed()
     }
 
     /// Pings the peer and returns whether any data arrives within `timeout`, or `None` if the link
@@ -352,7 +355,7 @@ impl Mux {
             if self.exit_status().is_some() {
                 return None;
             }
-            if self.time_since_received() < started.elapsed() {
+            if self.received_at() >= started {
                 return Some(true);
             }
         }
