@@ -93,7 +93,7 @@ def test_frozen_engine_core_is_replaced_while_its_streams_finish_elsewhere(
     cluster: Cluster,
 ) -> None:
     gateway = cluster.up("--role", "router,gateway")
-    flags = ("--role", "worker", "--", *Vllm.base_command())
+    flags = ("--role", "worker", "--engine-stall-timeout-secs", 20, "--", *Vllm.base_command())
     nodes = [cluster.join(gateway, *flags, env=Vllm.base_env(), wait=False) for _ in range(2)]
     cluster.wait_ready()
     wait_until(lambda: len(gateway.cli_json("workers")["workers"]) == 2, "both workers")

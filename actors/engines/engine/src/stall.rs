@@ -48,6 +48,8 @@ impl StallConfig {
 #[derive(Debug, Default)]
 pub struct StallTimer {
     time_since_progress: Duration,
+    /// The part of `time_since_progress` that had passed at the last pause.
+    paused_at: Duration,
     allowance: Duration,
 }
 
@@ -57,10 +59,15 @@ impl StallTimer {
         *self = Self::default();
     }
 
+    /// Records that no work is pending. The next prompts extend the timeout again.
+    pub fn pause(&mut self) {
+        self.paused_at = self.time_since_progress;
+    }
+
     /// Adds one [`CHECK_INTERVAL`] without progress. `allowance` extends the timeout for pending
     /// prefill.
     pub fn tick(&mut self, allowance: Duration) {
-        if self.time_since_progress < ALLOWANCE_WINDOW {
+        if self.time_since_progress < self.paused_at + ALLOWANCE_WINDOW {
             self.allowance = self.allowance.max(allowance);
         }
         self.time_since_progress += CHECK_INTERVAL;

@@ -102,7 +102,8 @@ impl ServerWatchdog {
 
         let sequences: Vec<_> = sequences.collect();
         if sequences.is_empty() && !self.stalled {
-            self.timer.reset();
+            // With a reset, clients that give up early would hide a stall forever.
+            self.timer.pause();
             return None;
         }
 
@@ -241,6 +242,22 @@ mod tests {
             next_action(&mut watchdog, &[1]),
             (WatchdogAction::FailAll, 59)
         );
+    }
+
+    #[test]
+    fn stall_is_detected_although_every_client_gives_up() {
+        let mut watchdog = ServerWatchdog::new(StallConfig::default());
+        let start = Instant::now();
+
+        // A request waits for five of every ten seconds.
+        let stalled_at = (0..1_000).find(|checks| {
+            let mut sequence = RemoteSequence::new(request(1, &[1]), 0, start);
+            let waiting = (checks % 40 < 20).then_some(&mut sequence);
+            let action = watchdog.check(start + CHECK_INTERVAL * *checks, waiting.into_iter());
+            action == Some(WatchdogAction::FailAll)
+        });
+
+        assert_eq!(stalled_at, Some(40 * 4));
     }
 
     #[test]
