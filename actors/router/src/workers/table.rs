@@ -298,6 +298,11 @@ impl WorkerTable {
         }
     }
 
+    /// Returns how long the median worker would take for this worker's prefill backlog.
+    pub(crate) fn typical_backlog_ms(&self, slot: WorkerSlot) -> f64 {
+        self.queued_tokens(slot) as f64 * self.median_rates.prefill_ms_per_token
+    }
+
     /// Returns whether a worker takes over twice as long as the median for the work of its role.
     pub(crate) fn is_slow(&self, slot: WorkerSlot) -> bool {
         let time = |rates: StepRates| {

@@ -107,7 +107,9 @@ impl ModelRouter {
         let median_ms = self.median_latency.ttft_ms;
         let own_ms = self.latencies[slot].ttft_ms.mean().unwrap_or(0.0);
         let usual_ms = own_ms.min(MAX_EXCUSED_SLOWDOWN * median_ms).max(median_ms);
-        let expected_ttft_ms = predicted_ttft_ms.max(usual_ms);
+        // A worker whose speed is overestimated attracts long prompts, and is not late with them.
+        let backlog_ms = self.workers.typical_backlog_ms(slot);
+        let expected_ttft_ms = predicted_ttft_ms.max(usual_ms).max(backlog_ms);
 
         let mut record_dispatch = |slot| {
             let sample = Sample {

@@ -26,8 +26,8 @@ pub(super) struct Counts {
     pub(super) failures: u32,
     /// The requests that may be compared with those of other workers.
     pub(super) samples: u32,
-    /// The samples that have completed and whose token limit allowed a long output.
-    pub(super) high_limit_outputs: u32,
+    /// The samples that stopped before a token limit that allowed a long output.
+    pub(super) stops_below_high_limit: u32,
     symptoms: [u32; Symptom::VARIANTS.len()],
 }
 
@@ -37,9 +37,10 @@ impl Counts {
     }
 
     pub(super) fn proportion(&self, symptom: Symptom) -> Proportion {
-        // Routing depends on the token limit, so workers get different shares of the high ones.
+        // Routing depends on the token limit, so workers get different shares of the high ones. A long
+        // output that was not counted, such as a repetition, must not pass for a normal one.
         let trials = match symptom {
-            Symptom::LongOutputs => self.high_limit_outputs,
+            Symptom::LongOutputs => self.symptoms[symptom as usize] + self.stops_below_high_limit,
             _ => self.samples,
         };
         Proportion {
@@ -57,7 +58,7 @@ impl Add for Counts {
             requests: self.requests + other.requests,
             failures: self.failures + other.failures,
             samples: self.samples + other.samples,
-            high_limit_outputs: self.high_limit_outputs + other.high_limit_outputs,
+            stops_below_high_limit: self.stops_below_high_limit + other.stops_below_high_limit,
             symptoms: std::array::from_fn(|index| self.symptoms[index] + other.symptoms[index]),
         }
     }
@@ -71,7 +72,7 @@ impl Sub for Counts {
             requests: self.requests - other.requests,
             failures: self.failures - other.failures,
             samples: self.samples - other.samples,
-            high_limit_outputs: self.high_limit_outputs - other.high_limit_outputs,
+            stops_below_high_limit: self.stops_below_high_limit - other.stops_below_high_limit,
             symptoms: std::array::from_fn(|index| self.symptoms[index] - other.symptoms[index]),
         }
     }

@@ -329,7 +329,8 @@ impl OutlierDetector {
 
         let has_high_limit = f64::from(max_tokens) > typical * OUTPUT_LENGTH_RATIO;
         if let Some(counts) = self.records[sample.slot].history.at(sample.dispatched_at) {
-            counts.high_limit_outputs += u32::from(has_high_limit && sample.is_comparable);
+            let has_stopped = has_high_limit && num_tokens < max_tokens;
+            counts.stops_below_high_limit += u32::from(has_stopped && sample.is_comparable);
         }
 
         if self.num_outputs == 1 {
