@@ -240,7 +240,7 @@ mod tests {
         watchdog.check(now + CHECK_INTERVAL, std::iter::empty());
         assert_eq!(
             next_action(&mut watchdog, &[1]),
-            (WatchdogAction::FailAll, 59)
+            (WatchdogAction::FailAll, 20 + 40)
         );
     }
 
