@@ -50,6 +50,18 @@ mod tests {
     }
 
     #[test]
+    fn fast_prefill_rate_does_not_snap_to_the_median() {
+        let reported = [0.1, 0.9, 1.0, 1.1, 7.0].map(|prefill_ms_per_token| StepRates {
+            prefill_ms_per_token,
+            ..with_step_ms(20.0)
+        });
+        let median = median_rates(&reported);
+
+        let snapped = reported.map(|rates| rates.snap_to(median).prefill_ms_per_token);
+        assert_eq!(snapped, [0.1, 1.0, 1.0, 1.0, 7.0]);
+    }
+
+    #[test]
     fn workers_that_never_decode_do_not_lower_the_median_step_time() {
         let prefill_only = StepRates {
             decode_ms_per_sequence: 0.0,
