@@ -50,7 +50,7 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits consecutive failovers without a new token. Lost engines and other errors count separately,
 /// so that hitting a worker that has just died does not use up the retries of a crash's bystander.
 const MAX_FAILOVERS_WITHOUT_PROGRESS: u32 = 2;
-/// Limits the engines lost in total while no router shard keeps count of them.
+/// Limits failovers after engine failures when no router shard tracks poison requests.
 const MAX_UNTRACKED_LOSSES: u32 = 2;
 /// Limits all failovers, in case a request fails on every engine after some output.
 const MAX_FAILOVERS: u32 = 16;

@@ -19,7 +19,7 @@ pub(crate) struct SentPrefixes {
 }
 
 impl SentPrefixes {
-    /// Remembers `prompt`. Returns whether less than a quarter of it can have been sent before.
+    /// Records `prompt`. Returns `true` if earlier prompts share less than a quarter of it.
     pub(crate) fn insert(&mut self, prompt: &[TokenId]) -> bool {
         if self.hashes.len() >= MAX_PREFIXES {
             self.hashes.clear();

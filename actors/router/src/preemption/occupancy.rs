@@ -1,4 +1,4 @@
-//! The requests on a worker, and what another one lacks to run there.
+//! Computes how many sequence slots and KV blocks a worker must free to admit a request.
 
 use std::time::Duration;
 
