@@ -73,6 +73,11 @@ impl StepRates {
         self.prefill_ms_per_token > 0.0
     }
 
+    /// Returns whether a step without a prefill has been measured.
+    pub fn has_decode_rates(&self) -> bool {
+        self.step_ms + self.decode_ms_per_sequence > 0.0
+    }
+
     /// Replaces each rate within a factor of two of `baseline` with the baseline value, so that
     /// measurement noise does not favor one of several identical machines. An unmeasured prefill
     /// rate is replaced too, and so is one whose difference is negligible next to the step time.

@@ -72,7 +72,7 @@ pub(crate) struct Attempt {
     pub(crate) engine: EngineRun,
     /// The engine that supplies the prompt's KV blocks.
     pub(crate) source: Option<EngineRun>,
-    pub(crate) is_failover: bool,
+    pub(crate) is_resumed: bool,
     pub(crate) dispatched_at: Duration,
     pub(crate) first_token_at: Option<Duration>,
 }
@@ -241,7 +241,7 @@ impl PoisonTracker {
                 at: now,
                 survived: now.saturating_sub(attempt.dispatched_at),
                 was_isolated: source.is_none() && self.isolations.iter().any(is_alone),
-                seemed_harmless: attempt.is_failover && output_time >= HARMLESS_OUTPUT_TIME,
+                seemed_harmless: attempt.is_resumed && output_time >= HARMLESS_OUTPUT_TIME,
                 is_confirmed: false,
             });
         }
@@ -249,10 +249,21 @@ impl PoisonTracker {
     }
 
     /// Clears a request that an engine has completed. A suspect must have run from its start, because
-    /// a failover may have skipped the part that crashes engines.
+    /// a resumed attempt may have skipped the part that crashes engines.
     pub(crate) fn record_completion(&mut self, attempt: &Attempt) {
-        if !attempt.is_failover || self.suspect(&attempt.key).is_none() {
+        if !attempt.is_resumed || self.suspect(&attempt.key).is_none() {
             self.records.remove(&attempt.key);
+        }
+    }
+
+    /// Records that a stop string or a disconnect ended an attempt. That counts as a completion if
+    /// the attempt lasted longer than those that failed.
+    pub(crate) fn record_early_stop(&mut self, attempt: &Attempt, now: Duration) {
+        let lasted = now.saturating_sub(attempt.dispatched_at);
+        let has_outlasted =
+            |record: &Record| record.strikes.iter().all(|strike| lasted > strike.survived);
+        if self.records.get(&attempt.key).is_some_and(has_outlasted) {
+            self.record_completion(attempt);
         }
     }
 
@@ -365,6 +376,38 @@ mod tests {
         }
     }
 
+    fn attempt(index: u16) -> Attempt {
+        Attempt {
+            key: RequestKey {
+                tenant: "".into(),
+                fingerprint: Fingerprint(7),
+            },
+            request: RequestId(1),
+            engine: engine(index),
+            source: None,
+            is_resumed: false,
+            dispatched_at: Duration::from_secs(10 * u64::from(index)),
+            first_token_at: None,
+        }
+    }
+
+    #[test]
+    fn suspect_that_stops_early_is_cleared_if_it_outlasted_its_crashes() {
+        let mut tracker = PoisonTracker::default();
+        let model = ModelId::new("m").unwrap();
+        let after = |attempt: &Attempt, secs| attempt.dispatched_at + Duration::from_secs(secs);
+        for lost in [attempt(1), attempt(2)] {
+            tracker.record_loss(&lost, FailureKind::EngineLost, &model, after(&lost, 2));
+        }
+        let retry = attempt(3);
+
+        tracker.record_early_stop(&retry, after(&retry, 1));
+        assert!(tracker.suspect(&retry.key).is_some());
+
+        tracker.record_early_stop(&retry, after(&retry, 3));
+        assert!(tracker.suspect(&retry.key).is_none());
+    }
+
     #[test]
     fn request_that_crashes_prefill_workers_is_quarantined() {
         let mut tracker = PoisonTracker::default();
@@ -374,16 +417,10 @@ mod tests {
             assert_eq!(found, []);
             let now = Duration::from_secs(index.into());
             let attempt = Attempt {
-                key: RequestKey {
-                    tenant: "".into(),
-                    fingerprint: Fingerprint(7),
-                },
-                request: RequestId(1),
-                engine: engine(0),
                 source: Some(engine(index)),
-                is_failover: index > 1,
+                is_resumed: index > 1,
                 dispatched_at: now,
-                first_token_at: None,
+                ..attempt(0)
             };
             let model = ModelId::new("m").unwrap();
             tracker.record_dispatch(&attempt);

@@ -63,6 +63,8 @@ impl RouteRequestBuilder {
             constraints: RoutingConstraints {
                 explain: call.trace.is_some(),
                 pass_through: spec.pass_through.is_some(),
+                fetches_media: (spec.pass_through.as_ref())
+                    .is_some_and(|request| request.may_fetch_media()),
                 adapter: spec.adapter.clone(),
                 adapter_digest: spec.adapter_digest.clone(),
                 ..call.constraints.clone()
@@ -96,12 +98,13 @@ impl RouteRequestBuilder {
 }
 
 /// A remote engine resumes a request by treating its output as part of the prompt. That restarts a
-/// grammar and resets the penalties that count only the output.
+/// grammar and resets the penalties and engine-specific samplers that look only at the output.
 fn is_preemptible(spec: &GenerateSpec) -> bool {
     spec.pass_through.is_none()
         && spec.structured_output.is_none()
         && spec.sampling.presence_penalty == 0.0
         && spec.sampling.frequency_penalty == 0.0
+        && spec.sampling.extra.is_empty()
 }
 
 fn saturating_u32(count: usize) -> u32 {

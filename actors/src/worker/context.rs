@@ -313,7 +313,12 @@ impl WorkerContext {
 
     /// Returns whether the worker is neither draining nor suspended.
     pub(crate) fn admits_requests(&self) -> bool {
-        !self.draining.load(Ordering::SeqCst) && !*self.suspended.read()
+        !self.is_draining() && !*self.suspended.read()
+    }
+
+    /// Returns whether the worker is draining or drained.
+    pub fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::SeqCst)
     }
 
     /// Returns whether the worker is waiting for its engine to start or recover.

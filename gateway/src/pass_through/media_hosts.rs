@@ -3,7 +3,9 @@
 //! The engine fetches the media, so a redirect or a DNS answer that changes in between is beyond the
 //! gateway's view. Only a network policy around the engine closes that gap.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -12,6 +14,7 @@ use url::{Host, Url};
 
 use crate::AllowedHost;
 use crate::openai::validate::{ValidationError, invalid_value};
+use crate::tenant_capacity::Tenant;
 
 /// Suffixes that only a local resolver answers for.
 const INTERNAL_DOMAINS: [&str; 7] = [
@@ -26,7 +29,24 @@ const INTERNAL_DOMAINS: [&str; 7] = [
 const MAX_HOSTS: usize = 32;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A lookup cannot be canceled, so this bounds the threads that slow name servers can hold.
-static LOOKUPS: Semaphore = Semaphore::const_new(64);
+static LOOKUPS: Semaphore = Semaphore::const_new(128);
+/// Keeps one tenant from taking all of [`LOOKUPS`].
+const MAX_TENANT_LOOKUPS: usize = 16;
+
+/// Returns the semaphore that a tenant's pending lookups share.
+fn tenant_lookups(tenant: &str) -> Arc<Semaphore> {
+    static TENANTS: Mutex<BTreeMap<String, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
+
+    let mut tenants = TENANTS.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(semaphore) = tenants.get(tenant).and_then(Weak::upgrade) {
+        return semaphore;
+    }
+
+    tenants.retain(|_, semaphore| semaphore.strong_count() > 0);
+    let semaphore = Arc::new(Semaphore::new(MAX_TENANT_LOOKUPS));
+    tenants.insert(tenant.to_owned(), Arc::downgrade(&semaphore));
+    semaphore
+}
 
 /// The host of a media URL.
 #[derive(Debug, Clone)]
@@ -58,13 +78,13 @@ impl MediaHost {
         }
     }
 
-    async fn check(&self) -> Result<(), ValidationError> {
+    async fn check(&self, tenant: &str) -> Result<(), ValidationError> {
         let is_public = match &self.host {
             Host::Ipv4(address) => is_public_v4(*address),
             Host::Ipv6(address) => is_public_v6(*address),
             Host::Domain(name) if !is_public_name(name) => false,
             Host::Domain(name) => {
-                let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, resolve(name)).await;
+                let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, resolve(name, tenant)).await;
                 let rule = "names a host whose DNS lookup timed out; retry, or add the host to --allowed-media-hosts";
                 let addresses = addresses.map_err(|_| invalid_value(self.param.clone(), rule))?;
                 addresses
@@ -84,7 +104,9 @@ impl MediaHost {
 pub(crate) async fn check_media_hosts(
     hosts: &[MediaHost],
     allowed: &[AllowedHost],
+    tenant: Option<&Tenant>,
 ) -> Result<(), ValidationError> {
+    let tenant = tenant.map_or("", |tenant| &tenant.name);
     let mut distinct: Vec<&MediaHost> = Vec::new();
     for media in hosts {
         let name = media.host.to_string();
@@ -98,16 +120,17 @@ pub(crate) async fn check_media_hosts(
         }
         distinct.push(media);
     }
-    try_join_all(distinct.into_iter().map(MediaHost::check)).await?;
+    try_join_all(distinct.into_iter().map(|media| media.check(tenant))).await?;
     Ok(())
 }
 
 /// Returns `None` if the lookup fails: a gateway may have no DNS although its engines do.
-async fn resolve(name: &str) -> Option<impl Iterator<Item = SocketAddr> + use<>> {
+async fn resolve(name: &str, tenant: &str) -> Option<impl Iterator<Item = SocketAddr> + use<>> {
     let target = (name.to_owned(), 0);
+    let tenant_permit = tenant_lookups(tenant).acquire_owned().await.ok()?;
     let permit = LOOKUPS.acquire().await.ok()?;
     let resolve = move || {
-        let _permit = permit;
+        let _permits = (tenant_permit, permit);
         target.to_socket_addrs()
     };
     tokio::task::spawn_blocking(resolve).await.ok()?.ok()
@@ -157,6 +180,8 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
 
     async fn is_accepted(host: &str, allowed: &[&str]) -> bool {
@@ -165,7 +190,7 @@ mod tests {
             .map(|host| (*host).to_owned().try_into().unwrap());
         let allowed: Vec<_> = allowed.collect();
         match MediaHost::parse("url".to_owned(), &format!("http://{host}/a.png")) {
-            Ok(host) => check_media_hosts(&[host], &allowed).await.is_ok(),
+            Ok(host) => check_media_hosts(&[host], &allowed, None).await.is_ok(),
             Err(_) => false,
         }
     }
@@ -180,6 +205,16 @@ mod tests {
         for host in hosts.split_whitespace() {
             assert!(!is_accepted(host, &[]).await, "{host}");
         }
+    }
+
+    #[tokio::test]
+    async fn slow_lookups_of_one_tenant_do_not_delay_another() {
+        let all = tenant_lookups("slow").acquire_many_owned(MAX_TENANT_LOOKUPS as u32);
+        let _held = all.await.unwrap();
+
+        assert!(resolve("127.0.0.1", "slow").now_or_never().is_none());
+        assert_eq!(tenant_lookups("slow").available_permits(), 0);
+        assert!(resolve("127.0.0.1", "other").await.is_some());
     }
 
     #[tokio::test]

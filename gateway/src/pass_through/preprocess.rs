@@ -70,7 +70,8 @@ pub(crate) async fn preprocess(
             .map(|built| (built, params))
     };
     let ((specs, media_hosts), params) = app.pool.run(permit.tenant(), cost, job).await??;
-    check_media_hosts(&media_hosts, &app.config.allowed_media_hosts).await?;
+    let allowed_hosts = &app.config.allowed_media_hosts;
+    check_media_hosts(&media_hosts, allowed_hosts, permit.tenant()).await?;
 
     let sizes = specs
         .iter()

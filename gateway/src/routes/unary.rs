@@ -58,7 +58,8 @@ pub(super) async fn call_engine(
     let card = select_version(app, &model, &routing, api)?;
     permit.set_model(&model);
     context.record.update(|summary| summary.model = Some(model));
-    check_media_hosts(request.media_hosts(), &app.config.allowed_media_hosts).await?;
+    let allowed_hosts = &app.config.allowed_media_hosts;
+    check_media_hosts(request.media_hosts(), allowed_hosts, permit.tenant()).await?;
 
     let job = move || request.into_spec(&card);
     let converting = app.pool.run(permit.tenant(), cost, job);

@@ -30,7 +30,8 @@ pub(super) async fn wait_for_hang(users: watch::Receiver<EngineUsers>) -> Durati
 
         let users = users.borrow();
         let timeout = users.stall_timeout * STALL_TIMEOUTS_TO_HANG;
-        if users.workers.is_empty() {
+        // An operator may restart the engine of a drained worker, and undrain it while it loads.
+        if users.workers.iter().all(|worker| worker.is_draining()) {
             last_served = None;
         } else if !users.workers.iter().any(|worker| worker.is_warming()) {
             last_served = Some(Instant::now());

@@ -245,7 +245,7 @@ impl RemoteEngine {
             .collect();
         for id in stale {
             self.cancel(id);
-            // `Busy` fails over without counting as a failure of the worker.
+            // `Busy` fails over, and counts against the worker only if it is nearly idle.
             let reason = "the LoRA adapter was replaced or unloaded";
             self.fail(id, SequenceError::Busy(reason.to_owned()), output);
         }

@@ -29,9 +29,9 @@ impl SentPrefixes {
         let mut hash = 0;
         let mut start = 0;
         let mut end = MIN_PREFIX_TOKENS;
-        while end <= prompt.len() / 4 {
+        while end <= prompt.len() {
             hash = self.hasher.hash_one((hash, &prompt[start..end]));
-            is_new |= self.hashes.insert(hash);
+            is_new |= self.hashes.insert(hash) && end <= prompt.len() / 4;
             (start, end) = (end, 2 * end);
         }
         is_new
@@ -54,5 +54,12 @@ mod tests {
         assert!(sent.insert(&prompt(100, 1)));
         assert!(!sent.insert(&prompt(300, 2)));
         assert!(!sent.insert(&[7; 20]), "too short to measure anything");
+    }
+
+    #[test]
+    fn continuation_is_not_new() {
+        let mut sent = SentPrefixes::default();
+        assert!(sent.insert(&[1; 1_020]));
+        assert!(!sent.insert(&[1; 1_030]));
     }
 }

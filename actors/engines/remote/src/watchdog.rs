@@ -40,6 +40,8 @@ pub(crate) struct ServerWatchdog {
     timer: StallTimer,
     last_check: Option<Instant>,
     stalled: bool,
+    /// Whether the server has answered a request with an error since the last check.
+    has_refused: bool,
     /// Extra time added to the stall timeout because a prefill produces no output. It keeps
     /// counting down after a request is canceled, because the server may still be computing that
     /// prompt.
@@ -55,6 +57,7 @@ impl ServerWatchdog {
             timer: StallTimer::default(),
             last_check: None,
             stalled: false,
+            has_refused: false,
             residual_allowance: Duration::ZERO,
             probe_timeout: config.timeout,
         }
@@ -78,6 +81,7 @@ impl ServerWatchdog {
     pub(crate) fn record_chunk(&mut self, id: SequenceId, chunk: &ResponseChunk) -> bool {
         // The HTTP frontend of a hung server can still return errors.
         if matches!(chunk.end, Some(StreamEnd::Error(_))) {
+            self.has_refused = true;
             return false;
         }
         self.timer.reset();
@@ -101,8 +105,13 @@ impl ServerWatchdog {
         self.residual_allowance = self.residual_allowance.saturating_sub(CHECK_INTERVAL);
 
         let sequences: Vec<_> = sequences.collect();
+        let has_refused = std::mem::take(&mut self.has_refused);
         if sequences.is_empty() && !self.stalled {
-            // With a reset, clients that give up early would hide a stall forever.
+            // The wait for a request that was answered, such as one whose image cannot be fetched,
+            // is explained. The wait of clients that gave up is not, and adds up.
+            if has_refused {
+                self.timer.reset();
+            }
             self.timer.pause();
             return None;
         }
@@ -162,6 +171,8 @@ impl ServerWatchdog {
 
 #[cfg(test)]
 mod tests {
+    use starling_engine::SequenceError;
+
     use super::*;
     use crate::tests::request;
 
@@ -258,6 +269,28 @@ mod tests {
         });
 
         assert_eq!(stalled_at, Some(40 * 4));
+    }
+
+    #[test]
+    fn requests_that_are_refused_slowly_do_not_add_up_to_a_stall() {
+        let mut watchdog = ServerWatchdog::new(StallConfig::default());
+        let start = Instant::now();
+        let error = SequenceError::Rejected("the image cannot be fetched".to_owned());
+        let refusal = ResponseChunk {
+            end: Some(StreamEnd::Error(error)),
+            ..ResponseChunk::default()
+        };
+
+        // Every ten seconds, a request is refused after five.
+        for checks in 0..1_000 {
+            let mut sequence = RemoteSequence::new(request(1, &[1]), 0, start);
+            let waiting = (checks % 40 < 20).then_some(&mut sequence);
+            if checks % 40 == 20 {
+                watchdog.record_chunk(SequenceId(1), &refusal);
+            }
+            let action = watchdog.check(start + CHECK_INTERVAL * checks, waiting.into_iter());
+            assert_eq!(action, None);
+        }
     }
 
     #[test]

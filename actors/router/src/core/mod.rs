@@ -327,7 +327,9 @@ impl RouterCore {
             RequestProgress::Completed(outcome) => {
                 let traffic = self.traffic.entry(model.name.clone()).or_default();
                 traffic.record_completion(&outcome);
-                if !outcome.is_stopped_early {
+                if outcome.is_stopped_early {
+                    self.routes.poison.record_early_stop(attempt, now);
+                } else {
                     self.routes.poison.record_completion(attempt);
                 }
             }

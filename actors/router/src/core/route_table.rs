@@ -47,7 +47,7 @@ impl RouteTable {
             request: route.input.request.request,
             engine: engine_run(&decision.worker, decision.incarnation),
             source: source.map(|source| engine_run(&source.worker, source.incarnation)),
-            is_failover: route.input.request.is_resumed,
+            is_resumed: route.input.request.is_resumed || route.input.request.is_preempted,
             dispatched_at: now,
             first_token_at: None,
         };

@@ -7,6 +7,7 @@ use std::time::Duration;
 use starling_ids::{BlockHash, Incarnation, ModelId, NodeId, RequestId, WorkerId};
 use starling_kv::hash::HashSeed;
 use starling_kv::index::{CacheOwner, Overlap};
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::health::{Fingerprint, Symptom};
@@ -56,6 +57,7 @@ pub(super) enum Sickness {
 pub(super) enum Defect {
     Invalid,
     FailsAfterOneToken,
+    FailsOnFirstEngine,
     /// Crashes its engine this many tokens into each attempt.
     Poison(u32),
 }
@@ -72,6 +74,7 @@ pub(super) struct Request {
     /// Whether it can continue on another worker once it has output.
     pub(super) is_resumable: bool,
     pub(super) session: Option<&'static str>,
+    pub(super) fetches_media: bool,
     /// When its client leaves.
     pub(super) patience: Duration,
     pub(super) timeouts: ClientTimeouts,
@@ -90,6 +93,7 @@ impl Request {
             defect: None,
             is_resumable: true,
             session: None,
+            fetches_media: false,
             patience: secs(3_600),
             timeouts: ClientTimeouts::default(),
             fingerprint: None,
@@ -361,6 +365,7 @@ impl Fleet {
         let position = client.num_attempt_tokens;
 
         let breaks_off = defect == Some(Defect::FailsAfterOneToken)
+            || (defect == Some(Defect::FailsOnFirstEngine) && engine == 0)
             || matches!(sickness, Some(Sickness::FailsAfterOneToken(percent)) if roll < percent);
         if self.engines[engine].is_dead {
             return self.fail(index, FailureKind::Error);
@@ -473,7 +478,10 @@ impl Fleet {
                 allow_queueing: true,
                 is_resumed: !is_new && !client.is_preempted,
                 weight: 1,
-                constraints: Default::default(),
+                constraints: RoutingConstraints {
+                    fetches_media: request.fetches_media,
+                    ..RoutingConstraints::default()
+                },
                 migrate_from: None,
                 best_effort: false,
                 fingerprint: Fingerprint(request.fingerprint.unwrap_or(u64::MAX - index as u64)),

@@ -121,6 +121,25 @@ fn bad_requests_and_changing_workloads_eject_no_worker() {
 }
 
 #[test]
+fn media_server_that_fails_one_engine_does_not_eject_it() {
+    for seed in SEEDS {
+        let mut fleet = warm_fleet(4, seed);
+
+        fleet.run_with_load(secs(30), 2 * RATE, |fleet| match fleet.random(2) {
+            0 => ordinary(fleet),
+            _ => Request {
+                tenant: "attacker",
+                fetches_media: true,
+                defect: Some(Defect::FailsOnFirstEngine),
+                ..ordinary(fleet)
+            },
+        });
+
+        assert_eq!(fleet.ejections, [], "seed {seed}");
+    }
+}
+
+#[test]
 fn uneven_fleet_near_its_capacity_has_no_outliers() {
     for seed in 0..4 {
         let mut fleet = Fleet::new(4, 64, seed);

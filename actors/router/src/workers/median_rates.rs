@@ -9,8 +9,7 @@ pub(crate) fn median_rates(reported: &[StepRates]) -> StepRates {
     let default = StepRates::default();
     let all = || reported.iter();
     let prefilling = all().filter(|rates| rates.has_prefill_rate());
-    // A worker that only prefills reports zero for both.
-    let decoding = || all().filter(|rates| rates.step_ms + rates.decode_ms_per_sequence > 0.0);
+    let decoding = || all().filter(|rates| rates.has_decode_rates());
     StepRates {
         prefill_ms_per_token: median(prefilling.map(|rates| rates.prefill_ms_per_token))
             .unwrap_or(default.prefill_ms_per_token),

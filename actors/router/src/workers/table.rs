@@ -555,9 +555,14 @@ impl WorkerTable {
 
     fn smooth_rates(&mut self, slot: WorkerSlot) {
         let median = self.median_rates;
-        self.rates[slot] = self.reports[slot]
-            .rates
-            .map_or(median, |rates| rates.snap_to(median));
+        let mut rates = self.reports[slot].rates.unwrap_or(median);
+
+        // An engine that is always prefilling has no decode step to measure.
+        if !rates.has_decode_rates() && self.limits[slot].role.can_decode() {
+            rates.step_ms = median.step_ms;
+            rates.decode_ms_per_sequence = median.decode_ms_per_sequence;
+        }
+        self.rates[slot] = rates.snap_to(median);
     }
 }
 

@@ -91,7 +91,7 @@ fn find_unsupported(protocol: EngineProtocol, request: &PassThroughRequest) -> O
     fields.find(|field| !is_supported(field))
 }
 
-/// Classifies an error response such that no client can make a worker look sick.
+/// Classifies an error response. Those that a client can provoke do not take the worker out of routing.
 pub(crate) fn classify_response(
     protocol: EngineProtocol,
     request: &PassThroughRequest,
@@ -107,7 +107,7 @@ pub(crate) fn classify_response(
         401 | 403 | 408 | 429 => classify_error(Some(status.into()), reason),
         400..=499 => SequenceError::Rejected(reason),
         // Servers also report unusable media with this status, and llama.cpp reports template
-        // errors. `Busy` fails over without counting a failure.
+        // errors. `Busy` fails over, and counts against the worker only if it is nearly idle.
         500 if request.has_media || protocol == EngineProtocol::LlamaCpp => {
             SequenceError::Busy(reason)
         }

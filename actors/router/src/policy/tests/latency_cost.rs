@@ -346,3 +346,64 @@ fn new_conversations_avoid_worker_with_most_recent_work() {
         });
     assert!(max - min <= 1, "{started:?}");
 }
+
+fn report(fixture: &mut Fixture, index: usize, rates: StepRates, prefill_tokens: u64) {
+    let load = ReportedLoad {
+        received_at: fixture.now,
+        rates: Some(rates),
+        prefill_tokens,
+        ..ReportedLoad::default()
+    };
+    fixture
+        .router
+        .update_load(&worker(index), Incarnation(1), load);
+}
+
+#[test]
+fn worker_that_has_only_prefilled_is_not_taken_for_faster() {
+    let mut fixture = Fixture::new(PolicyName::Starling, 4);
+    let rates = fixture.use_large_workers();
+    (1..4).for_each(|index| report(&mut fixture, index, rates, 0));
+    let prefill_only = StepRates {
+        step_ms: 0.0,
+        decode_ms_per_sequence: 0.0,
+        ..rates
+    };
+
+    report(&mut fixture, 0, prefill_only, 0);
+
+    assert_eq!(fixture.router.workers().rates[0], rates);
+}
+
+#[test]
+fn worker_whose_speed_is_overestimated_is_not_ejected_for_its_backlog() {
+    let mut fixture = Fixture::new(PolicyName::RoundRobin, 4);
+    let rates = StepRates {
+        prefill_ms_per_token: 0.2,
+        ..fixture.use_large_workers()
+    };
+    (1..4).for_each(|index| report(&mut fixture, index, rates, 0));
+    let overestimated = StepRates {
+        prefill_ms_per_token: 0.001,
+        ..rates
+    };
+    // Four seconds of work at the true rate.
+    report(&mut fixture, 0, overestimated, 20_000);
+
+    for prefix in 0..80 {
+        let decision = fixture.route(&hashes(prefix, 2), &[], None);
+        if decision.worker != worker(0) {
+            let now = fixture.now;
+            fixture.router.record_first_token(decision.reservation, now);
+            let outcome = RequestOutcome::default();
+            fixture
+                .router
+                .record_outcome(decision.reservation, outcome, now);
+        }
+    }
+    fixture
+        .router
+        .check_workers(fixture.now + Duration::from_secs(4));
+
+    assert_eq!(fixture.router.take_new_ejections(), []);
+}

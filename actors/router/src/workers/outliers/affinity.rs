@@ -34,9 +34,11 @@ const DIVERSION_DURATION: Duration = Duration::from_secs(60);
 /// How long a key whose symptom has appeared on two workers is left alone.
 const EXEMPTION_DURATION: Duration = Duration::from_secs(600);
 
-/// What draws a request to some workers.
+/// What makes the symptoms of several requests depend on each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AffinityKey {
+    /// A tenant's requests with media URLs. Its server can tell the engines apart and fail one.
+    Media(u64),
     Adapter(u64),
     /// The first block of the prompt that not all workers have.
     Prefix {
@@ -58,18 +60,26 @@ impl AffinityKey {
             let index = (hit_blocks > 0).then(common_blocks)?;
             Self::prefix(request, index as usize).filter(|_| index < hit_blocks)
         };
-        Self::adapter(request)
+        Self::media(request)
+            .or_else(|| Self::adapter(request))
             .or_else(prefix)
             .or_else(|| Self::session(request))
     }
 
     fn matches(self, request: &SchedulingRequest<'_>) -> bool {
         let key = match self {
+            Self::Media(_) => Self::media(request),
             Self::Adapter(_) => Self::adapter(request),
             Self::Prefix { index, .. } => Self::prefix(request, index),
             Self::Session(_) => Self::session(request),
         };
         key == Some(self)
+    }
+
+    fn media(request: &SchedulingRequest<'_>) -> Option<Self> {
+        let tenant = request.owner?.tenant;
+        (request.constraints?.fetches_media)
+            .then(|| Self::Media(XxHash3_64::oneshot(tenant.as_bytes())))
     }
 
     fn adapter(request: &SchedulingRequest<'_>) -> Option<Self> {

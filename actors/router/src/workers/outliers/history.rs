@@ -141,3 +141,21 @@ impl History {
         recent.fold(Counts::default(), |sum, (_, counts)| sum + *counts)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_outputs_are_compared_only_with_outputs_that_stopped_below_a_high_limit() {
+        let mut counts = Counts {
+            samples: 100,
+            ..Counts::default()
+        };
+        counts.add_symptom(Symptom::LongOutputs);
+        assert_eq!(counts.proportion(Symptom::LongOutputs).rate(), 1.0);
+
+        counts.stops_below_high_limit = 3;
+        assert_eq!(counts.proportion(Symptom::LongOutputs).rate(), 0.25);
+    }
+}
