@@ -12,6 +12,9 @@ if [ ! -x "$venv/bin/uv" ]; then
 fi
 "$venv/bin/uv" pip install --quiet --python "$venv" -r tests/clients/requirements.txt
 (cd tests/clients/node && npm install --no-package-lock --ignore-scripts --no-audit --no-fund)
+# Only these two packages may run an install script, which links their native binary.
+(cd tests/clients/node/node_modules/@anthropic-ai/claude-code && node install.cjs)
+(cd tests/clients/node/node_modules/opencode-ai && node postinstall.mjs)
 
 if [ -z "${STARLING_TEST_BINARY:-}" ]; then
     scripts/need.sh cargo cc

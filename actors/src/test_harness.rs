@@ -517,6 +517,7 @@ impl TestNode {
             weight: 1,
             tokens_per_minute: None,
             session: None,
+            ending: Default::default(),
             constraints: Default::default(),
             trace: None,
         }

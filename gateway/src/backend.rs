@@ -14,6 +14,7 @@ use starling_protocol::generate::{BatchPart, GenerateError, GenerateFrame, Gener
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::routing::ClientTimeouts;
+use starling_protocol::session::SharedTurnEnding;
 use starling_protocol::tokenizer::TokenizerBundle;
 
 use crate::auth::identity::RequestIdentity;
@@ -45,8 +46,10 @@ pub struct BackendRequest {
     pub baggage: Baggage,
     /// Tenant, priority and rate limit.
     pub identity: RequestIdentity,
-    /// Key for session affinity routing.
+    /// The client's name for the session. Names are unique only within a tenant.
     pub session: Option<String>,
+    /// How the response ends, which the gateway records while it parses the output.
+    pub ending: SharedTurnEnding,
     /// Constraints on worker selection.
     pub constraints: RoutingConstraints,
     /// Collects the router's explanations of its worker choices, if the client requested them.
@@ -106,6 +109,16 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the base models that have a LoRA adapter of this name, routable or not.
     fn adapter_parents(&self, _adapter: &str) -> Vec<ModelId> {
         Vec::new()
+    }
+
+    /// Returns the exact aliases that select `model`, sorted by name.
+    fn aliases(&self, _model: &ModelId) -> Vec<ModelId> {
+        Vec::new()
+    }
+
+    /// Returns the model that `name` selects through an alias or a pattern, routable or not.
+    fn resolve_alias(&self, _name: &ModelId) -> Option<ModelId> {
+        None
     }
 
     /// Returns whether a worker announces this model or recently did, even if none is routable now.

@@ -91,6 +91,10 @@ impl Default for GatewayConfig {
 }
 
 impl GatewayConfig {
+    pub(crate) fn stream_idle_timeout(&self) -> Duration {
+        Duration::from_millis(self.stream_idle_timeout_ms)
+    }
+
     /// Checks every bound.
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.limits.validate()?;

@@ -32,6 +32,7 @@ mod limits;
 mod metrics;
 mod request_record;
 mod server;
+mod session;
 mod startup;
 mod state;
 mod tenant_capacity;

@@ -33,7 +33,7 @@ use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
 use crate::responses::{self, ResponseStorage};
-use crate::routes::{dispatch, invocations, json_endpoint, messages, models, openapi};
+use crate::routes::{audio, dispatch, invocations, json_endpoint, messages, models, openapi};
 use crate::startup::{self, StartingBackend};
 use crate::state::tokenizer_pool::TokenizerPool;
 use crate::state::tokenizer_registry::TokenizerRegistry;
@@ -235,6 +235,10 @@ pub(crate) fn build_state(
 }
 
 pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
+    let rerank = json_endpoint::post(Route::Rerank, EngineApi::Rerank);
+    let score = json_endpoint::post(Route::Score, EngineApi::Score);
+    let classify = json_endpoint::post(Route::Classify, EngineApi::Classify);
+
     let api = responses::routes::routes(storage)
         .route("/v1/messages", post(messages::create))
         .route("/v1/messages/count_tokens", post(messages::count_tokens))
@@ -247,9 +251,19 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
             "/v1/embeddings",
             json_endpoint::post(Route::Embeddings, EngineApi::Embeddings),
         )
+        .route("/v1/rerank", rerank.clone())
+        .route("/rerank", rerank)
+        .route("/v1/score", score.clone())
+        .route("/score", score)
+        .route("/v1/classify", classify.clone())
+        .route("/classify", classify)
         .route(
-            "/v1/rerank",
-            json_endpoint::post(Route::Rerank, EngineApi::Rerank),
+            "/v1/audio/transcriptions",
+            audio::post(Route::Transcriptions, EngineApi::Transcription),
+        )
+        .route(
+            "/v1/audio/translations",
+            audio::post(Route::Translations, EngineApi::Translation),
         )
         .route(
             "/tokenize",

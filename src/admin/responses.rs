@@ -18,6 +18,7 @@ use starling_protocol::decision::{AttemptStatus, DecisionRecord, RequestOutcome}
 use starling_protocol::disagg::DirectPath;
 use starling_protocol::endpoints;
 use starling_protocol::health::{QuarantinedRequest, WorkerStats};
+use starling_protocol::session::SessionRecord;
 use starling_router::catalog::{Catalog, MODEL_VERSION_LABEL};
 
 /// A cluster member.
@@ -159,6 +160,9 @@ pub struct RequestRow {
     /// What became of the request on `worker`.
     #[serde(default)]
     pub status: AttemptStatus,
+    /// The request's session; `None` if the prompt is too short to be tracked.
+    #[serde(default)]
+    pub session: Option<SessionRecord>,
 }
 
 /// A planned transfer of a prompt's KV blocks between two workers.
@@ -203,6 +207,7 @@ pub(super) fn request_row(
         prompt_tokens: record.prompt_tokens,
         hit_blocks: chosen.map_or(0, |worker| worker.hit_blocks),
         waited_ms: record.waited_ms,
+        session: record.session.clone(),
         predicted_ttft_ms: chosen.map_or(0.0, |worker| worker.ttft_ms),
         outcome: record.outcome,
         tenant: record.tenant.clone(),

@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
+use starling_replay::agent_sessions::{
+    AgentClients, AgentSession, read_agent_sessions, replay_sessions,
+};
 use starling_replay::config::{FaultSchedule, KvConfig, ReplayConfig};
 use starling_replay::plot::render_svg;
 use starling_replay::report::{Quantiles, Slo};
@@ -33,6 +36,7 @@ Examples:
   starling bench replay TRACE --concurrency 256
   starling bench replay TRACE --host-gib 192 --transfer-gb-per-sec 10 --dynamo-weights prefill=8,overlap=2
   starling bench replay TRACE --prefill-workers 4 --transfer-gb-per-sec 10
+  starling bench replay --agent-sessions sessions.jsonl --concurrency 200,400 --policy starling,dynamo
   starling bench replay --sessions 20000 --rate 50 --turns 4 --workers 32 --gateways 1,8
   starling bench replay --agentic 500 --rate 2 --workers 8
   starling bench replay --sessions 20000 --rate 50 --gateways 8 --kill-owner-at 60 --freeze-gateway-at 90:60
@@ -52,6 +56,9 @@ Columns (times in milliseconds):
 
 With offloading or KV transfers, a second table splits the hit rate by source and
 compares it with that of an unbounded cache shared by all workers.
+
+With --agent-sessions, `rate` is requests per second, and a second table shows the
+fraction of requests that waited for KV memory and the TTFT of the chats.
 
 Load is relative to the saturation throughput of the `dynamo` policy.
 
@@ -89,6 +96,21 @@ struct ReplayArgs {
     /// Generate N branching agent sessions instead of reading a trace
     #[arg(long, value_name = "N", help_heading = "Workload")]
     agentic: Option<usize>,
+    /// Replay recorded agent sessions with --concurrency clients; docs/sessions.md has the format
+    #[arg(long, value_name = "FILE", requires = "concurrency", help_heading = "Workload",
+        conflicts_with_all = ["trace", "sessions", "agentic", "requests", "svg"])]
+    agent_sessions: Option<PathBuf>,
+    /// Virtual time to replay agent sessions for; the first quarter is not measured
+    #[arg(long, value_name = "SECS", default_value_t = 1_800, requires = "agent_sessions",
+        value_parser = clap::value_parser!(u64).range(1..=86_400), help_heading = "Workload")]
+    duration_secs: u64,
+    /// Percentage of requests that are short chats between the agents' turns
+    #[arg(long, value_name = "PERCENT", default_value_t = 0, requires = "agent_sessions",
+        value_parser = clap::value_parser!(u8).range(0..=90), help_heading = "Workload")]
+    chat_percent: u8,
+    /// Turn off session scheduling in the starling policy
+    #[arg(long, help_heading = "Cluster")]
+    no_session_scheduling: bool,
     /// Session arrivals per second
     #[arg(
         long,
@@ -284,6 +306,12 @@ impl KvArgs {
     }
 }
 
+enum Workload {
+    Trace(Vec<TraceRequest>),
+    /// The requests depend on the number of clients.
+    Agents(Vec<AgentSession>),
+}
+
 /// Contents of the `--json` file.
 #[derive(Debug, Serialize)]
 struct ReplayReport {
@@ -306,17 +334,20 @@ impl ReplayArgs {
         self.validate()?;
 
         let (workload, traffic) = self.load_workload()?;
-        let slo = Slo {
-            ttft_ms: self.slo_ttft_ms,
-            itl_ms: self.slo_itl_ms,
-        };
-
         let mut points = Vec::new();
         for workers in &self.workers {
             for gateways in &self.gateways {
-                let sweep = Sweep::new(&workload, self.replay_config(*workers, *gateways)?, slo);
-                let sweep_points = self.run_sweep(&sweep)?;
+                let config = self.replay_config(*workers, *gateways)?;
+                let sweep_points = match &workload {
+                    Workload::Trace(trace) => {
+                        self.run_sweep(&Sweep::new(trace, config, self.slo()))?
+                    }
+                    Workload::Agents(sessions) => self.run_agents(sessions, config)?,
+                };
                 print_results(&sweep_points);
+                if matches!(workload, Workload::Agents(_)) {
+                    print_session_waits(&sweep_points);
+                }
                 if self.kv.is_enabled() {
                     print_hit_sources(&sweep_points);
                 }
@@ -326,9 +357,14 @@ impl ReplayArgs {
 
         let report = ReplayReport {
             traffic,
-            requests: workload.len(),
+            requests: match &workload {
+                Workload::Trace(trace) => trace.len(),
+                Workload::Agents(sessions) => {
+                    sessions.iter().map(|session| session.turns.len()).sum()
+                }
+            },
             seed: self.seed,
-            slo,
+            slo: self.slo(),
             points,
         };
         self.write_report(&report)?;
@@ -386,7 +422,23 @@ impl ReplayArgs {
         Ok(())
     }
 
-    fn load_workload(&self) -> Result<(Vec<TraceRequest>, String), CliError> {
+    fn slo(&self) -> Slo {
+        Slo {
+            ttft_ms: self.slo_ttft_ms,
+            itl_ms: self.slo_itl_ms,
+        }
+    }
+
+    fn load_workload(&self) -> Result<(Workload, String), CliError> {
+        let Some(path) = &self.agent_sessions else {
+            let (trace, description) = self.load_trace()?;
+            return Ok((Workload::Trace(trace), description));
+        };
+        let sessions = read_agent_sessions(path).map_err(CliError::failed)?;
+        Ok((Workload::Agents(sessions), path.display().to_string()))
+    }
+
+    fn load_trace(&self) -> Result<(Vec<TraceRequest>, String), CliError> {
         let limit = self.requests.unwrap_or(usize::MAX);
 
         match (&self.trace, self.sessions, self.agentic) {
@@ -415,13 +467,23 @@ impl ReplayArgs {
                 Ok((generate_agents(&config, self.seed), description))
             }
             (None, None, None) => Err(CliError::Usage(
-                "no workload: pass a TRACE, --sessions N or --agentic N".to_owned(),
+                "no workload: pass a TRACE, --sessions N, --agentic N or --agent-sessions FILE"
+                    .to_owned(),
             )),
         }
     }
 
     fn replay_config(&self, workers: usize, gateways: usize) -> Result<ReplayConfig, CliError> {
         let seconds = Duration::from_secs_f64;
+        let mut defaults = ReplayConfig::default();
+        if let Some(queue) = defaults
+            .queue
+            .as_mut()
+            .filter(|_| self.no_session_scheduling)
+        {
+            queue.max_session_wait_ms = 0;
+        }
+
         Ok(ReplayConfig {
             workers,
             gateways,
@@ -441,8 +503,40 @@ impl ReplayArgs {
                     .freeze_gateway_at
                     .map(|(at, duration)| (seconds(at), seconds(duration))),
             },
-            ..ReplayConfig::default()
+            ..defaults
         })
+    }
+
+    fn run_agents(
+        &self,
+        sessions: &[AgentSession],
+        mut config: ReplayConfig,
+    ) -> Result<Vec<SweepPoint>, CliError> {
+        let duration = Duration::from_secs(self.duration_secs);
+        config.window = Some(duration / 4..duration);
+        println!(
+            "{} workers, {} gateways, {:?} clients, {} s, seed {}",
+            config.workers, config.gateways, self.concurrency, self.duration_secs, self.seed
+        );
+
+        let mut points = Vec::new();
+        for &count in &self.concurrency {
+            let clients = AgentClients {
+                count,
+                ramp_up: duration / 8,
+                duration,
+                chat_fraction: f64::from(self.chat_percent) / 100.0,
+            };
+            let trace = replay_sessions(sessions, clients, self.seed);
+            let sweep = Sweep::new(&trace, config.clone(), self.slo());
+            for policy in &self.policy {
+                let name = format!("{count} clients {}", policy.as_str());
+                let progress = progress_reporter(&name, trace.len());
+                let point = sweep.run(*policy, ArrivalMode::Clients(count), 0.0, progress);
+                points.push(point.map_err(CliError::failed)?);
+            }
+        }
+        Ok(points)
     }
 
     fn run_sweep(&self, sweep: &Sweep<'_>) -> Result<Vec<SweepPoint>, CliError> {
@@ -543,6 +637,23 @@ fn parse_weight(text: &str) -> Result<(String, Value), String> {
 fn parse_bandwidth(text: &str) -> Result<f64, String> {
     let rate = text.parse().ok().filter(|rate| (1e-3..=1e6).contains(rate));
     rate.ok_or_else(|| "must be a number from 0.001 to 1000000".to_owned())
+}
+
+fn print_session_waits(points: &[SweepPoint]) {
+    let mut out = table::with_columns(&["clients", "policy", "waited", "chat ttft p50", "p99"]);
+    for point in points {
+        let chat_ttft = point.summary.chat_ttft;
+        let format_ms = |ms: f64| table::or_dash((ms > 0.0).then(|| format!("{ms:.0}")));
+        out.add_row([
+            table::or_dash(point.concurrency),
+            point.policy.clone(),
+            format!("{:.3}", point.summary.session_waits),
+            format_ms(chat_ttft.p50),
+            format_ms(chat_ttft.p99),
+        ]);
+    }
+
+    table::print(out);
 }
 
 fn print_hit_sources(points: &[SweepPoint]) {

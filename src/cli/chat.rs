@@ -1,21 +1,16 @@
 //! `starling chat`: a terminal chat client for the gateway's OpenAI API.
 
 use std::io::{IsTerminal, Write};
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use clap::Args;
 use futures::StreamExt;
-use itertools::Itertools;
-use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use reqwest::{ClientBuilder, RequestBuilder, Response};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_backend_remote::sse;
 
-use super::admin_args::find_local_node;
 use super::error::CliError;
-use super::gateway_tls;
+use super::gateway_client::{GatewayArgs, GatewayClient, format_error_chain};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -48,23 +43,8 @@ pub(super) struct ChatArgs {
     /// Model name [default: the first model that the gateway lists]
     #[arg(long)]
     model: Option<String>,
-    /// Gateway URL [default: the local node's gateway]
-    #[arg(long, value_name = "URL")]
-    url: Option<String>,
-    /// PEM file of CA certificates to trust for an HTTPS --url [default: the system's]
-    #[arg(long, value_name = "FILE", requires = "url")]
-    ca_file: Option<PathBuf>,
-    /// API key
-    #[arg(
-        long,
-        value_name = "KEY",
-        env = "STARLING_API_KEY",
-        hide_env_values = true
-    )]
-    api_key: Option<String>,
-    /// Data directory of the local node
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    gateway: GatewayArgs,
     /// Print TTFT, token count and throughput to standard error after each response
     #[arg(long)]
     stats: bool,
@@ -72,8 +52,7 @@ pub(super) struct ChatArgs {
 
 /// A conversation with one model at one gateway.
 struct ChatSession {
-    http: reqwest::Client,
-    url: String,
+    gateway: GatewayClient,
     model: String,
     messages: Vec<Value>,
     options: ChatArgs,
@@ -96,87 +75,19 @@ impl ChatArgs {
             None => session.run_interactive().await,
         }
     }
-
-    /// Returns the gateway's URL and a client that trusts its certificate.
-    fn find_gateway(&self) -> Result<(String, ClientBuilder), CliError> {
-        let client = reqwest::Client::builder();
-        // Plain HTTP needs no root certificates, so skip loading the system's, which may be
-        // missing.
-        let without_roots = |client: ClientBuilder| client.tls_certs_only([]);
-
-        if let Some(url) = self.url.as_deref().map(base_url) {
-            let client = match &self.ca_file {
-                _ if !url.starts_with("https:") => without_roots(client),
-                Some(path) => gateway_tls::trust_ca(client, path)?,
-                None => client,
-            };
-            return Ok((url, client));
-        }
-
-        let node = find_local_node(self.data_dir.clone())?;
-        let http = node.http.ok_or_else(|| {
-            CliError::Unreachable(format!(
-                "node {} has no gateway; pass --url or the --data-dir of a gateway node",
-                node.name
-            ))
-        })?;
-
-        Ok(match &node.tls_cert_file {
-            Some(path) => (
-                format!("https://{http}"),
-                gateway_tls::pin_certificate(client, path)?,
-            ),
-            None => (format!("http://{http}"), without_roots(client)),
-        })
-    }
-
-    /// Builds the authorization header, marked sensitive to keep it out of logs.
-    fn auth_headers(&self) -> Result<HeaderMap, CliError> {
-        let mut headers = HeaderMap::new();
-        if let Some(key) = &self.api_key {
-            let value = HeaderValue::from_str(&format!("Bearer {key}"));
-            let mut value = value.map_err(|_| {
-                CliError::Usage("--api-key: visible ASCII characters only".to_owned())
-            })?;
-            value.set_sensitive(true);
-            headers.insert(AUTHORIZATION, value);
-        }
-        Ok(headers)
-    }
-}
-
-/// Strips a trailing `/v1` and defaults the scheme to `http`.
-fn base_url(text: &str) -> String {
-    let text = text
-        .trim()
-        .trim_end_matches('/')
-        .trim_end_matches("/v1")
-        .trim_end_matches('/');
-    if text.contains("://") {
-        text.to_owned()
-    } else {
-        format!("http://{text}")
-    }
 }
 
 impl ChatSession {
     async fn open(options: ChatArgs) -> Result<Self, CliError> {
-        let (url, http) = options.find_gateway()?;
-        let http = http
-            .no_proxy()
-            .connect_timeout(Duration::from_secs(5))
-            .default_headers(options.auth_headers()?)
-            .build()
-            .map_err(CliError::failed)?;
+        let gateway = options.gateway.connect()?;
         let model = match &options.model {
             Some(model) => model.clone(),
-            None => first_model(&http, &url).await?,
+            None => gateway.find_model(None).await?.id,
         };
         let system_message = |text| json!({"role": "system", "content": text});
         let messages = options.system.iter().map(system_message).collect();
         Ok(Self {
-            http,
-            url,
+            gateway,
             model,
             messages,
             options,
@@ -186,7 +97,7 @@ impl ChatSession {
     async fn run_interactive(&mut self) -> Result<(), CliError> {
         eprintln!(
             "{} at {}. Ctrl-C cancels a response, Ctrl-D exits.",
-            self.model, self.url
+            self.model, self.gateway.url
         );
         while let Some(text) = read_input_line().await? {
             if text.trim().is_empty() {
@@ -225,8 +136,7 @@ impl ChatSession {
     /// worker.
     async fn stream_response(&self, body: &Value) -> Result<String, CliError> {
         let started = Instant::now();
-        let request = self.http.post(format!("{}/v1/chat/completions", self.url));
-        let response = send_request(request.json(body), &self.url).await?;
+        let response = self.gateway.post("/v1/chat/completions", body).await?;
 
         let mut events = sse::SseDecoder::default();
         let mut text = String::new();
@@ -375,57 +285,5 @@ async fn read_input_line() -> Result<Option<String>, CliError> {
             _ = tokio::signal::ctrl_c() => eprintln!("  (Ctrl-D to exit)"),
             line = &mut line => return line.map_err(CliError::failed)?.map_err(CliError::failed),
         }
-    }
-}
-
-async fn first_model(http: &reqwest::Client, url: &str) -> Result<String, CliError> {
-    let request = http.get(format!("{url}/v1/models"));
-    let response = send_request(request.timeout(Duration::from_secs(10)), url).await?;
-    let list: Value = response
-        .json()
-        .await
-        .map_err(|e| CliError::Failed(format_error_chain(&e)))?;
-    let first = list["data"][0]["id"].as_str().map(str::to_owned);
-    first.ok_or_else(|| CliError::failed("the gateway serves no model yet: no worker is ready"))
-}
-
-/// Sends a request to the gateway at `url`. Turns a non-2xx response into an error with the message
-/// from its body.
-async fn send_request(request: RequestBuilder, url: &str) -> Result<Response, CliError> {
-    let unreachable_error =
-        |error| CliError::Unreachable(format!("{url}: {}", format_error_chain(&error)));
-    let response = request.send().await.map_err(unreachable_error)?;
-    let status = response.status();
-    if status.is_success() {
-        return Ok(response);
-    }
-    let body: Value = response.json().await.unwrap_or_default();
-    let message = body["error"]["message"].as_str();
-    Err(message.map_or_else(|| CliError::failed(status), CliError::failed))
-}
-
-/// Formats an error and its sources on one line.
-fn format_error_chain(error: &dyn std::error::Error) -> String {
-    std::iter::successors(Some(error), |&error| error.source()).join(": ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn base_url_is_normalized() {
-        for text in [
-            "127.0.0.1:8000",
-            "http://127.0.0.1:8000/",
-            "http://127.0.0.1:8000/v1",
-            " 127.0.0.1:8000/v1/ ",
-        ] {
-            assert_eq!(base_url(text), "http://127.0.0.1:8000");
-        }
-        assert_eq!(
-            base_url("https://models.example/v1"),
-            "https://models.example"
-        );
     }
 }

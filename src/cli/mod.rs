@@ -12,6 +12,7 @@ mod admin_args;
 mod bench_replay;
 mod chat;
 mod check_gpus;
+mod client_config;
 mod completions;
 mod config;
 mod debug_panic;
@@ -20,6 +21,7 @@ mod drain;
 mod error;
 mod fault;
 mod fetch;
+mod gateway_client;
 mod gateway_tls;
 mod instances;
 mod join;
@@ -97,6 +99,7 @@ enum CliCommand {
     Requests(requests::RequestsArgs),
     Why(why::WhyArgs),
     Chat(chat::ChatArgs),
+    ClientConfig(client_config::ClientConfigArgs),
     Fetch(fetch::FetchArgs),
     Bench(bench_replay::BenchArgs),
     Completions(completions::CompletionsArgs),
@@ -151,6 +154,7 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Bench(bench) => bench.run(),
         CliCommand::Fetch(fetch) => fetch.run().await,
         CliCommand::Chat(chat) => Box::pin(chat.run()).await,
+        CliCommand::ClientConfig(config) => config.run().await,
         CliCommand::Completions(completions) => completions.run(Cli::command()),
         CliCommand::Config(config) => config.run(),
         CliCommand::Doctor(doctor) => doctor.run().await,
@@ -185,6 +189,25 @@ mod tests {
                 subcommand.get_name()
             );
         }
+    }
+
+    #[test]
+    fn served_model_names_may_be_separated_by_spaces_except_before_seeds() {
+        let names = |line: &str| {
+            let matches = Cli::command()
+                .try_get_matches_from(line.split(' '))
+                .unwrap();
+            let (_, flags) = matches.subcommand().unwrap();
+            let names = flags.get_many::<String>("served-model-name").unwrap();
+            names.cloned().collect::<Vec<_>>()
+        };
+
+        assert_eq!(names("s up --served-model-name a b -- vllm"), ["a", "b"]);
+        assert_eq!(names("s doctor --served-model-name a host:1"), ["a"]);
+        assert_eq!(
+            names("s join --served-model-name a --served-model-name b host:1"),
+            ["a", "b"]
+        );
     }
 
     #[test]

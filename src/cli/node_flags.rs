@@ -36,13 +36,17 @@ impl<const JOIN: bool> NodeFlags<JOIN> {
             setting.env_var()
         );
 
+        let is_repeatable = matches!(
+            setting.key,
+            Key::roles | Key::labels | Key::served_model_name
+        );
         let arg = Arg::new(setting.name)
             .long(setting.name)
             .aliases(setting.alias)
             .help(format!("{} [default: {default}]", setting.help))
             .long_help(long_help)
             .help_heading(setting.topic)
-            .action(if matches!(setting.key, Key::roles | Key::labels) {
+            .action(if is_repeatable {
                 ArgAction::Append
             } else {
                 ArgAction::Set
@@ -66,7 +70,20 @@ impl<const JOIN: bool> Args for NodeFlags<JOIN> {
             .value_name("FILE")
             .value_parser(value_parser!(PathBuf))
             .help("TOML configuration file with one key per flag; overrides STARLING_CONFIG");
-        command.arg(file).args(SETTINGS.iter().map(Self::build_arg))
+        let command = command.arg(file).args(SETTINGS.iter().map(Self::build_arg));
+
+        // vLLM separates names by spaces. That syntax would consume the seeds of `starling join`.
+        if JOIN || command.get_positionals().any(|arg| !arg.is_last_set()) {
+            return command;
+        }
+        let name = Key::served_model_name.setting().name;
+        command.mut_args(|arg| {
+            if arg.get_id() == name {
+                arg.num_args(1..)
+            } else {
+                arg
+            }
+        })
     }
 
     fn augment_args_for_update(command: Command) -> Command {

@@ -6,6 +6,7 @@ use starling_ids::RequestId;
 use starling_protocol::cache_miss::{CacheMiss, CacheMissReason};
 use starling_protocol::decision::{DecisionRecord, OffloadEstimate};
 use starling_protocol::disagg::{DirectPath, KvSource};
+use starling_protocol::session::SessionRecord;
 
 use super::admin_args::{AdminArgs, print_failures, print_json};
 use super::error::CliError;
@@ -19,9 +20,9 @@ Examples:
 
 Shows the lowest-cost candidates of each routing decision, with their predicted
 cache hits, load and cost breakdown (milliseconds under the default policy),
-followed by the reasons for cache misses and the actual outcome. The `kv-load` term
-is the time to load offloaded blocks or to pull them from a peer. Each router
-retains its last 1,024 decisions per model.
+followed by the request's session, the reasons for cache misses and the actual
+outcome. The `kv-load` term is the time to load offloaded blocks or to pull them
+from a peer. Each router retains its last 1,024 decisions per model.
 
 Exit codes: 0 success, 1 request not found, 2 usage error, 3 no node reachable.";
 
@@ -102,6 +103,9 @@ fn print_decision(router: &str, record: &DecisionRecord) {
         }
     }
 
+    if let Some(session) = &record.session {
+        println!("{}", format_session(session));
+    }
     if record.waited_ms > 0.0 {
         let reason = if record.queue_reason.is_empty() {
             "worker capacity"
@@ -148,6 +152,23 @@ fn print_decision(router: &str, record: &DecisionRecord) {
 fn term_names(record: &DecisionRecord) -> Vec<&str> {
     let terms = record.candidates.iter().flat_map(|worker| &worker.terms);
     terms.map(|(name, _)| name.as_str()).unique().collect()
+}
+
+fn format_session(session: &SessionRecord) -> String {
+    // The name comes from a client, so it must not reach the terminal unescaped.
+    let name = session.name.escape_debug();
+    if session.turn <= 1 {
+        return format!("session {name}: first turn");
+    }
+
+    let hit_rate = session.cached_tokens as f64 / session.prompt_tokens.max(1) as f64;
+    format!(
+        "session {name}: turn {} after a pause of {:.1} s; so far {:.0}% cached and {:.1} s waited for KV memory",
+        session.turn,
+        session.pause_ms / 1e3,
+        hit_rate * 100.0,
+        session.total_waited_ms / 1e3
+    )
 }
 
 fn format_cache_miss(miss: &CacheMiss) -> String {
@@ -229,6 +250,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn formats_session_and_escapes_its_name() {
+        let session = SessionRecord {
+            name: "a\x1b[2J".to_owned(),
+            turn: 7,
+            pause_ms: 9_000.0,
+            total_waited_ms: 2_500.0,
+            prompt_tokens: 1_000,
+            cached_tokens: 840,
+            ..SessionRecord::default()
+        };
+        assert_eq!(
+            format_session(&session),
+            r"session a\u{1b}[2J: turn 7 after a pause of 9.0 s; so far 84% cached and 2.5 s waited for KV memory"
+        );
+    }
+
+    #[test]
     fn formats_kv_source_with_tiers() {
         let worker = WorkerId {
             node: NodeId::new("a").expect("valid node ID"),
@@ -272,6 +310,7 @@ mod tests {
             disk_ms: 1.5,
             disk_wait_ms: 0.5,
             serves_peers: true,
+            max_blocks: 0,
         };
         let mut offloaded = OffloadEstimate {
             host_blocks: 60,

@@ -37,7 +37,7 @@ use starling_router::policy::PolicyConfig;
 pub use telemetry::TraceEndpoint;
 pub use values::{
     ConnectorMode, DeploymentTarget, EngineKind, HttpListener, LogFormat, ModelSource, NodeRoles,
-    WorkloadKind,
+    ServedNames, WorkloadKind,
 };
 
 /// The default model: a small chat model under the Apache-2.0 license.

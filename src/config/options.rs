@@ -64,6 +64,7 @@ impl Settings {
             // Limit each named tenant to half the queue so that it cannot starve the others.
             tenant_capacity: self.max_queued_requests.div_ceil(2),
             max_wait_ms: self.queue_timeout.as_secs() * 1_000,
+            max_session_wait_ms: self.max_session_wait.as_secs() * 1_000,
             order: self.queue_order,
             reorder_window_ms: self.queue_reorder_window.as_secs() * 1_000,
             thresholds: AdmissionThresholds {
@@ -88,6 +89,9 @@ impl Settings {
             fault: self.fault.clone(),
             allow_fault_injection: self.enable_debug_commands,
             adapters: self.adapters.clone(),
+            aliases: (self.served_model_name.as_ref())
+                .map(|names| names.aliases.clone())
+                .unwrap_or_default(),
             stall: self.stall_config(),
         }
     }

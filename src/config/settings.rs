@@ -223,9 +223,9 @@ settings! {
         model: Option<ModelSource> = "model" "MODEL",
             optional("a path to a .gguf file or to a directory, or ORG/NAME or ORG/NAME@REVISION on the hub", model_source),
             Unset("the remote engine's model, else HuggingFaceTB/SmolLM2-135M-Instruct");
-        /// Model name exposed by the API
-        served_model_name: Option<ModelId> = "served-model-name" "NAME" alias "served-name",
-            Optional(Described(ModelId::rule, from_str)),
+        /// Model name exposed by the API, followed by any aliases, such as `claude-*`
+        served_model_name: Option<ServedNames> = "served-model-name" "NAME,..." alias "served-name",
+            Optional(Described(ServedNames::rule, ServedNames::parse)),
             Unset("the remote engine's name, else derived from --model");
         /// Tokenizer that replaces the model's on this worker: a tokenizer.json, tiktoken, Tekken,
         /// SentencePiece or GGUF file, a directory or a Hugging Face ID
@@ -403,6 +403,9 @@ settings! {
         max_queued_requests: usize = "max-queued-requests" "N" alias "queue-max", Integer(0..=1_048_576), Fixed("1024");
         /// Maximum queueing time; requests predicted to exceed it are rejected immediately
         queue_timeout: Duration = "queue-timeout-secs" "SECS" alias "queue-secs", Seconds(1..=86_400), Fixed("60");
+        /// Longest wait for KV memory of a session that has lost its cache; 0 turns session
+        /// scheduling off
+        max_session_wait: Duration = "max-session-wait-secs" "SECS", Seconds(0..=86_400), Fixed("240");
         /// Order within a tenant and priority: deadline (earliest first), cached (deadline order,
         /// favoring cache hits within the reorder window) or shortest-miss (fewest uncached tokens
         /// first)

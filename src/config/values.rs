@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use starling_backend_remote::EngineProtocol;
 use starling_hub::HubModel;
 use starling_ids::ModelId;
+use starling_protocol::aliases::{MAX_ALIASES_BYTES, ModelAliases};
 use starling_protocol::disagg::WorkerRole;
 
 /// The backend that runs the model.
@@ -39,6 +40,38 @@ impl ModelSource {
             Ok(model) if !path.exists() && !is_gguf => Self::Hub(model),
             _ => Self::Path(path),
         }
+    }
+}
+
+/// The value of `--served-model-name`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServedNames {
+    /// The name that identifies the model in the cluster and in metrics.
+    pub name: ModelId,
+    /// The other names.
+    pub aliases: ModelAliases,
+}
+
+impl ServedNames {
+    pub(super) fn rule() -> String {
+        format!(
+            "comma-separated names of {}; only an alias may contain `*`, at its end, and the aliases \
+             may have {MAX_ALIASES_BYTES} bytes in total",
+            ModelId::rule()
+        )
+    }
+
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let mut names = text.split(',');
+        let name = names.next().filter(|name| !name.contains('*'))?;
+        let mut aliases = ModelAliases::default();
+        names
+            .try_for_each(|alias| aliases.insert(alias.trim()))
+            .ok()?;
+        Some(Self {
+            name: ModelId::new(name).ok()?,
+            aliases,
+        })
     }
 }
 
@@ -144,6 +177,16 @@ impl DeploymentTarget {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn first_served_name_is_the_model_and_the_others_are_aliases() {
+        let names = ServedNames::parse("my model,b, claude-*").unwrap();
+        assert_eq!(names.name.as_str(), "my model");
+        assert_eq!(names.aliases.label(), Some("b,claude-*"));
+        for text in ["", "claude-*", "a,,b", "a,*b"] {
+            assert_eq!(ServedNames::parse(text), None, "{text}");
+        }
+    }
 
     #[test]
     fn deployment_target_has_an_optional_role_and_any_model_name() {

@@ -87,6 +87,12 @@ pub(crate) fn apply(
     config.engine_options.kv_events_disabled |= !has_event_source;
     config.workers = metadata.ranks.len() as u16;
 
+    for alias in &metadata.aliases {
+        if let Err(error) = config.engine_options.aliases.insert(alias) {
+            tracing::warn!(?alias, %error, "ignoring one of the engine's model names");
+        }
+    }
+
     if config.model.is_none() {
         let reported = metadata
             .model_path
@@ -118,6 +124,10 @@ fn resolve_processing(
             "the engine serves a pooling model; omit --processing gateway",
         )),
         _ if metadata.is_pooling => Ok(ProcessingMode::Pooling),
+        ProcessingMode::Gateway if metadata.is_speech_only => Err(ConfigError::Constraint(
+            "the engine serves a speech-to-text model; omit --processing gateway",
+        )),
+        _ if metadata.is_speech_only => Ok(ProcessingMode::Engine),
         ProcessingMode::Engine if is_single_phase => Err(ConfigError::Constraint(
             "SGLang cannot combine --processing engine with --native-disaggregation; omit one",
         )),

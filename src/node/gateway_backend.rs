@@ -57,6 +57,14 @@ impl Backend for ClusterBackend {
         parents.into_iter().flatten().cloned().collect()
     }
 
+    fn aliases(&self, model: &ModelId) -> Vec<ModelId> {
+        self.client.aliases(model)
+    }
+
+    fn resolve_alias(&self, name: &ModelId) -> Option<ModelId> {
+        self.client.resolve_alias(name)
+    }
+
     fn is_known_model(&self, model: &ModelId) -> bool {
         self.client.is_known_model(model)
     }
@@ -108,6 +116,7 @@ impl Backend for ClusterBackend {
             weight: call.identity.weight,
             tokens_per_minute: call.identity.tokens_per_minute,
             session: call.session,
+            ending: call.ending,
             constraints: call.constraints,
             trace: call.decision_trace,
         };

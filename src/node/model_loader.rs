@@ -141,7 +141,7 @@ async fn load_files(
     let options = ModelOptions {
         path,
         overrides: resolve_overrides(config).await?,
-        served_name: config.served_model_name.clone(),
+        served_name: (config.served_model_name.as_ref()).map(|names| names.name.clone()),
         kv_bytes: config.kv_cache_bytes(),
         max_num_seqs,
         max_waiting: config.max_num_waiting_seqs,

@@ -10,6 +10,8 @@ use starling_metrics::{Metric, MetricKind};
 const TTFT_BUCKETS: &[f64] = &[
     0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0,
 ];
+/// Buckets in seconds for a session's wait for KV memory.
+const SESSION_WAIT_BUCKETS: &[f64] = &[0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 240.0];
 /// Buckets in seconds for the gap in output while a request migrates to another worker. Finer
 /// around 60 ms, the target for that gap.
 const MIGRATION_PAUSE_BUCKETS: &[f64] = &[
@@ -38,6 +40,7 @@ fn build() -> Result<PrometheusHandle, BuildError> {
     {
         let buckets = match metric {
             Metric::GatewayTtftSeconds | Metric::RouterQueueWaitSeconds => TTFT_BUCKETS,
+            Metric::RouterSessionWaitSeconds => SESSION_WAIT_BUCKETS,
             Metric::WorkerMigrationPauseSeconds | Metric::GatewayMigrationPauseSeconds => {
                 MIGRATION_PAUSE_BUCKETS
             }

@@ -13,13 +13,13 @@ NODE_DIR = Path(__file__).with_name("node")
 DOCUMENTED_URL = "http://127.0.0.1:8000"
 
 
-def run(*command: object, cwd: Path = NODE_DIR, **env: str) -> str:
+def run(*command: object, cwd: Path = NODE_DIR, inherit_env: bool = True, **env: str) -> str:
     """Runs a command with the installed clients on its path, and returns its standard output."""
     path = f"{Path(sys.executable).parent}:{NODE_DIR}/node_modules/.bin:{os.environ['PATH']}"
     result = subprocess.run(
         [str(argument) for argument in command],
         cwd=cwd,
-        env={**os.environ, "PATH": path, **env},
+        env={**(os.environ if inherit_env else {}), "PATH": path, **env},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,

@@ -6,7 +6,7 @@ vocabulary has one token per byte.
 
 import contextlib
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -16,6 +16,7 @@ MODEL = "my-model"
 CONTEXT_LENGTH = 131072
 SPECIAL_TOKENS = {256: "<|im_start|>", 257: "<|im_end|>"}
 EOS_TOKEN_ID = 257
+BULK_TOKENS = 256
 GREETING = "Grüß Gott!"
 
 
@@ -81,6 +82,7 @@ class ScriptedEngine(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self._turns: Iterator[Turn] = iter(())
         self._requests: list[Any] = []
+        self._reply: Callable[[str], str] | None = None
 
     @contextlib.contextmanager
     def script(self, *turns: Turn) -> Iterator[None]:
@@ -98,16 +100,33 @@ class ScriptedEngine(ThreadingHTTPServer):
             constraint = json.dumps(request.get("structured_outputs"))
             assert turn.in_constraint in constraint, f"unexpected constraint: {constraint}"
 
+    @contextlib.contextmanager
+    def replying(self, reply: Callable[[str], str]) -> Iterator[None]:
+        """Generates `reply(prompt)`, for clients that also send requests of their own."""
+        self._reply = reply
+        try:
+            yield
+        finally:
+            self._reply = None
+
     def generate(self, request: Any) -> list[int]:
         # A health probe asks for one token and must not consume a turn.
         if request["max_tokens"] == 1:
             return [ord(".")]
         self._requests.append(request)
-        turn = next(self._turns, Turn(GREETING))
+        if self._reply:
+            turn = Turn(self._reply(decode(request["prompt"])))
+        else:
+            turn = next(self._turns, Turn(GREETING))
         return [*turn.output.encode(), EOS_TOKEN_ID][: request["max_tokens"]]
 
 
 def stream_events(request: Any, tokens: list[int]) -> Iterator[str]:
+    # Agents are slow to read a long output one byte at a time.
+    while len(tokens) > 2 * BULK_TOKENS:
+        bulk, tokens = tokens[:BULK_TOKENS], tokens[BULK_TOKENS:]
+        yield f"data: {json.dumps({'choices': [{'index': 0, 'text': '', 'token_ids': bulk}]})}\n\n"
+
     for position, token in enumerate(tokens):
         choice: dict[str, Any] = {"index": 0, "text": "", "token_ids": [token]}
         scored = [token]

@@ -249,6 +249,21 @@ def test_pooling_model_rejects_chat_and_recovers_from_a_stall(cluster: Cluster) 
         assert "the server has recovered" in node.log()
 
 
+def test_aliases_of_the_flag_and_the_engine_select_one_model(cluster: Cluster) -> None:
+    with ScriptedServer() as server:
+        server.models.append({**server.models[0], "id": "second"})
+        node = start_node(cluster, server, "--served-model-name", "third", "claude-*")
+        listed = [model["id"] for model in node.get("/v1/models")["data"]]
+        assert listed == ["ours", "second", "third"]
+
+        replies = {name: node.chat("Hi", model=name) for name in [*listed, "claude-haiku"]}
+        assert all(reply.chunks[0]["model"] == name for name, reply in replies.items())
+        assert len({reply.headers["x-starling-model-version"] for reply in replies.values()}) == 1
+        assert "claude-haiku" not in node.request("/metrics").read().decode()
+        with pytest.raises(HttpError, match="HTTP 404"):
+            node.chat("Hi", model="claude")
+
+
 def test_auto_uses_the_engine_only_where_the_gateway_cannot(cluster: Cluster) -> None:
     with ScriptedServer(owner="other") as server:
         node = start_node(cluster, server, "--model", model_dir())

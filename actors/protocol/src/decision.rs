@@ -10,6 +10,7 @@ use crate::cache_miss::CacheMiss;
 use crate::disagg::KvSource;
 use crate::health::Ejection;
 use crate::load::TierRates;
+use crate::session::{SessionRecord, TurnEnding};
 
 /// Maximum number of candidates in a record, including the selected one.
 pub const MAX_RECORDED_CANDIDATES: usize = 8;
@@ -66,6 +67,9 @@ pub struct RequestOutcome {
     /// Whether the output ended before the engine finished: the client disconnected, or a stop
     /// string matched.
     pub is_stopped_early: bool,
+    /// How the response ended, as a turn of a session.
+    #[serde(default)]
+    pub ending: TurnEnding,
 }
 
 impl RequestOutcome {
@@ -131,7 +135,7 @@ pub struct DecisionRecord {
     pub outcome: Option<RequestOutcome>,
     /// Workers that were ejected or recovering.
     pub ejections: Vec<(WorkerId, Ejection)>,
-    /// Time spent in the router queue.
+    /// Time spent in the router queue, including the session's wait for KV memory.
     pub waited_ms: f64,
     /// Set if prefix KV blocks come from another worker: the worker that decodes, and the source of
     /// those blocks.
@@ -151,6 +155,9 @@ pub struct DecisionRecord {
     pub tenant: String,
     /// What became of the request on the selected worker.
     pub status: AttemptStatus,
+    /// The request's session; `None` if the prompt is too short to be tracked.
+    #[serde(default)]
+    pub session: Option<SessionRecord>,
 }
 
 impl DecisionRecord {

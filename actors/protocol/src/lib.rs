@@ -16,6 +16,7 @@
 //! `CONTRIBUTING.md`. This crate does no I/O.
 #![forbid(unsafe_code)]
 
+pub mod aliases;
 pub mod cache_miss;
 pub mod constraints;
 pub mod decision;
@@ -29,10 +30,12 @@ mod golden_tests;
 pub mod health;
 pub mod load;
 pub mod model;
+pub mod multipart;
 pub mod pass_through;
 pub mod rate_limit;
 pub mod routing;
 pub mod sampling;
+pub mod session;
 pub mod structured_output;
 pub mod tokenizer;
 pub mod version_selection;

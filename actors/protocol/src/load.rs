@@ -42,6 +42,9 @@ pub struct TierRates {
     pub disk_wait_ms: f64,
     /// Whether the worker also serves offloaded blocks to other workers.
     pub serves_peers: bool,
+    /// The capacity of the largest tier in blocks; 0 if unknown.
+    #[serde(default)]
+    pub max_blocks: u32,
 }
 
 /// Coefficients of a linear model of a worker's step time.

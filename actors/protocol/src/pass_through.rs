@@ -43,10 +43,18 @@ pub enum EngineApi {
     Tokenize,
     /// Token IDs to text.
     Detokenize,
+    /// Similarity scores of pairs of texts.
+    Score,
+    /// Class probabilities of one or more inputs.
+    Classify,
+    /// Speech to text in the same language.
+    Transcription,
+    /// Speech to text in another language.
+    Translation,
 }
 
 impl EngineApi {
-    /// Returns the URL path, which is the same on engines and gateways.
+    /// Returns the URL path on vLLM, which gateways also serve.
     pub fn path(self) -> &'static str {
         match self {
             Self::Chat => "/v1/chat/completions",
@@ -55,12 +63,21 @@ impl EngineApi {
             Self::Rerank => "/v1/rerank",
             Self::Tokenize => "/tokenize",
             Self::Detokenize => "/detokenize",
+            Self::Score => "/v1/score",
+            Self::Classify => "/classify",
+            Self::Transcription => "/v1/audio/transcriptions",
+            Self::Translation => "/v1/audio/translations",
         }
     }
 
-    /// Whether the response is a stream of generated text, as opposed to one JSON document.
+    /// Whether the response is a stream of generated text, as opposed to relayed bytes.
     pub fn is_generation(self) -> bool {
         matches!(self, Self::Chat | Self::Completions)
+    }
+
+    /// Whether the request is a form with an audio file.
+    pub fn is_audio(self) -> bool {
+        matches!(self, Self::Transcription | Self::Translation)
     }
 
     /// Whether the engine responds without running the model.
@@ -77,7 +94,8 @@ pub const NAMED_TOOL_CHOICE: &str = "tool_choice.function";
 pub struct PassThroughRequest {
     /// The endpoint to call.
     pub api: EngineApi,
-    /// A non-empty JSON object. The worker adds the model, seed, cache salt and stream options.
+    /// A non-empty JSON object, or a [form](crate::multipart) if [`EngineApi::is_audio`]. The worker
+    /// adds the model, seed, cache salt and stream options.
     #[debug(skip)]
     pub body: Bytes,
     /// The fields of `body` that not every engine implements. Engines ignore unknown fields, so the
@@ -92,7 +110,7 @@ pub struct PassThroughRequest {
 impl PassThroughRequest {
     /// Returns whether the engine may have to fetch a URL, whose content can change between attempts.
     pub fn may_fetch_media(&self) -> bool {
-        self.has_media && self.body.windows(3).any(|bytes| bytes == b"://")
+        self.has_media && !self.api.is_audio() && self.body.windows(3).any(|bytes| bytes == b"://")
     }
 }
 
@@ -100,6 +118,8 @@ impl PassThroughRequest {
 pub const MAX_DOCUMENT_BYTES: usize = 256 << 20;
 /// Maximum size of [`PassThroughOutput::document`].
 pub const DOCUMENT_CHUNK_BYTES: usize = 256 << 10;
+/// Maximum number of outputs of a streamed transcript.
+pub const MAX_TRANSCRIPT_CHUNKS: usize = 1 << 17;
 
 /// The next part of an engine's response.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -84,6 +84,9 @@ pub struct ClientTimeouts {
     pub learned: Option<TimeoutRange>,
     /// The time since the request arrived.
     pub elapsed: Duration,
+    /// The gateway's own limit on the time without output.
+    #[serde(default)]
+    pub idle: Option<Duration>,
 }
 
 /// The request ages between which clients disconnect.

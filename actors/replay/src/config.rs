@@ -1,5 +1,6 @@
 //! Replay parameters: cluster size, network delays and injected faults.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use starling_engine::simulated::TimingModel;
@@ -47,6 +48,8 @@ pub struct ReplayConfig {
     pub seed: u64,
     /// Closed-loop concurrency. With `None`, arrivals follow the trace timestamps.
     pub concurrency: Option<usize>,
+    /// If set, only the requests that complete in this interval are measured, and the run ends with it.
+    pub window: Option<Range<Duration>>,
     /// Faults to inject.
     pub faults: FaultSchedule,
 }
@@ -118,6 +121,7 @@ impl Default for ReplayConfig {
             max_gossip_delay: Duration::from_millis(200),
             seed: 1,
             concurrency: None,
+            window: None,
             faults: FaultSchedule::default(),
         }
     }

@@ -4,6 +4,7 @@
 //! scheduler, block pool and offload tiers are production code. Runs are deterministic for a given seed.
 #![forbid(unsafe_code)]
 
+pub mod agent_sessions;
 pub mod cluster;
 pub mod config;
 mod link;

@@ -83,6 +83,8 @@ impl WorkerTiers {
             disk_ms: stats.disk.block_ms,
             disk_wait_ms: stats.disk_wait_ms + self.disk.backlog(now).as_secs_f64() * 1e3,
             serves_peers: true,
+            max_blocks: u32::try_from(stats.host.max_blocks.max(stats.disk.max_blocks))
+                .unwrap_or(u32::MAX),
         }
     }
 }

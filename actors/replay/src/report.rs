@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::cluster::{ReplayResult, RequestStats};
 use crate::config::{BLOCK_SIZE, ReplayConfig};
+use crate::trace::RequestKind;
 
 /// Latency objectives that define goodput.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -83,6 +84,10 @@ pub struct ReplaySummary {
     pub itl: Quantiles,
     /// End-to-end latency.
     pub e2e: Quantiles,
+    /// Time to first token of the short chats between agents' turns.
+    pub chat_ttft: Quantiles,
+    /// Fraction of requests whose session waited for KV memory.
+    pub session_waits: f64,
     /// Breakdown of tail TTFT.
     pub slowest: TailBreakdown,
     /// Fraction of prompt tokens served from cache.
@@ -139,6 +144,12 @@ pub fn summarize(
     };
     let follow_ups = || completed.iter().filter(|request| request.parent_tokens > 0);
     let multi_token = completed.iter().filter(|request| request.output_tokens > 1);
+    let chats = completed
+        .iter()
+        .filter(|request| request.kind == RequestKind::Chat);
+    let waited = completed
+        .iter()
+        .filter(|request| !request.session_wait.is_zero());
     let duration_secs = result.duration.as_secs_f64().max(1e-9);
     ReplaySummary {
         requests: completed.len(),
@@ -149,6 +160,8 @@ pub fn summarize(
         ttft_ideal: quantiles(completed.iter().map(ideal)),
         itl: quantiles(multi_token.map(|request| ms(request.itl_mean))),
         e2e: quantiles(completed.iter().map(|request| ms(request.e2e))),
+        chat_ttft: quantiles(chats.map(|request| ms(request.ttft))),
+        session_waits: waited.count() as f64 / total,
         slowest: tail_breakdown(completed, config),
         hit_rate: prompt_fraction(completed, |request| request.cached_tokens),
         hit_sources: HitSources {

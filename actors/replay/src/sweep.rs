@@ -21,6 +21,8 @@ pub enum ArrivalMode {
     Speedup(f64),
     /// Closed loop with this concurrency.
     ClosedLoop(usize),
+    /// The trace is a closed loop of this many clients.
+    Clients(usize),
 }
 
 /// One run of a sweep.
@@ -34,6 +36,8 @@ pub struct SweepPoint {
     pub policy: String,
     /// Fraction of capacity, for [`ArrivalMode::Load`].
     pub load: Option<f64>,
+    /// The number of clients in a closed loop.
+    pub concurrency: Option<usize>,
     /// Arrivals per second, or completions per second in a closed loop.
     pub rate: f64,
     /// Results of the run.
@@ -106,7 +110,7 @@ impl<'a> Sweep<'a> {
         let factor = match mode {
             ArrivalMode::Load(load) => request_rate(self.trace) / (load * capacity),
             ArrivalMode::Speedup(speedup) => 1.0 / speedup,
-            ArrivalMode::ClosedLoop(_) => 1.0,
+            ArrivalMode::ClosedLoop(_) | ArrivalMode::Clients(_) => 1.0,
         };
         let scaled_trace = scale_arrivals(self.trace, factor);
 
@@ -125,8 +129,12 @@ impl<'a> Sweep<'a> {
                 ArrivalMode::Load(load) => Some(load),
                 _ => None,
             },
+            concurrency: match mode {
+                ArrivalMode::ClosedLoop(count) | ArrivalMode::Clients(count) => Some(count),
+                _ => None,
+            },
             rate: match mode {
-                ArrivalMode::ClosedLoop(_) => summary.per_second,
+                ArrivalMode::ClosedLoop(_) | ArrivalMode::Clients(_) => summary.per_second,
                 _ => request_rate(&scaled_trace),
             },
             summary,

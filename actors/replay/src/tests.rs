@@ -11,6 +11,7 @@ use super::trace::{PromptSegment, TraceRequest, ideal_cached_tokens, read_moonca
 use super::workload::{AgentWorkload, SessionWorkload, generate_agents, generate_sessions};
 use crate::config::{FaultSchedule, ReplayConfig};
 
+mod agent_sessions;
 mod kv_tiers;
 
 fn small_config() -> ReplayConfig {
@@ -407,7 +408,7 @@ fn overload_trace() -> Vec<TraceRequest> {
             prompt_tokens: 2_080,
             output_tokens: 40,
             segments: vec![document, suffix],
-            dependencies: Vec::new(),
+            ..TraceRequest::default()
         }
     };
     (0..400).map(request).collect()

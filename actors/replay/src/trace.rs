@@ -3,24 +3,25 @@
 //! A prompt is a list of segments whose synthetic tokens derive from the segment ID. A follow-up
 //! request arrives after its parent completes and starts with the parent's prompt and output.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use serde::Deserialize;
 use starling_ids::TokenId;
+use starling_protocol::session::TurnEnding;
 use thiserror::Error;
 
 /// Tokens per hash ID in a Mooncake trace.
 pub const TRACE_BLOCK_SIZE: u32 = 512;
 
-const MAX_PROMPT_TOKENS: u32 = 16 << 20;
+pub(crate) const MAX_PROMPT_TOKENS: u32 = 16 << 20;
 
 /// A span of synthetic prompt tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PromptSegment {
-    /// Content ID. Equal IDs produce equal tokens.
+    /// Content ID. Of two segments with equal IDs, one is a prefix of the other.
     pub id: u64,
     /// Length in tokens.
     pub tokens: u32,
@@ -37,8 +38,30 @@ pub struct TraceRequest {
     pub output_tokens: u32,
     /// Segments appended to the parent's prompt and output.
     pub segments: Vec<PromptSegment>,
-    /// Indices of requests that must complete beforehand. The first is the parent.
+    /// Indices of requests that must complete beforehand.
     pub dependencies: Vec<usize>,
+    /// The kind of traffic that the request belongs to.
+    pub kind: RequestKind,
+}
+
+/// The kind of traffic that a request belongs to.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RequestKind {
+    /// A request whose first dependency, if it has any, is its parent.
+    #[default]
+    Conversation,
+    /// A turn of a recorded agent session. Its segments are its whole prompt.
+    AgentTurn(TurnEnding),
+    /// A short request between the turns of agents. Its segments are its whole prompt.
+    Chat,
+}
+
+impl TraceRequest {
+    /// Returns the index of the request whose prompt and output this one extends.
+    pub fn parent(&self) -> Option<usize> {
+        let parent = self.dependencies.first().copied();
+        parent.filter(|_| self.kind == RequestKind::Conversation)
+    }
 }
 
 /// An error in reading a trace file.
@@ -53,14 +76,14 @@ pub enum TraceError {
         source: std::io::Error,
     },
     /// A line is malformed.
-    #[error(
-        "{path} line {line}: {source}; expected a JSON object with timestamp (ms), input_length, output_length, hash_ids"
-    )]
+    #[error("{path} line {line}: {source}; expected a JSON object with {fields}")]
     InvalidLine {
         /// Trace file path.
         path: String,
         /// One-based line number.
         line: usize,
+        /// The fields that a line must have.
+        fields: &'static str,
         /// Parse or validation error.
         source: RecordError,
     },
@@ -81,6 +104,9 @@ pub enum RecordError {
     /// The arrival time is out of range.
     #[error("timestamp {0} must be between 0 and 10^12 ms")]
     Timestamp(f64),
+    /// The pause before a turn is out of range.
+    #[error("pause_s {0} must be between 0 and 10^9")]
+    Pause(f64),
     /// The prompt length is out of range.
     #[error("input_length {0} must be between 1 and {MAX_PROMPT_TOKENS}")]
     InputLength(u32),
@@ -130,7 +156,7 @@ impl MooncakeRecord {
             prompt_tokens: self.input_length,
             output_tokens: self.output_length.max(1),
             segments,
-            dependencies: Vec::new(),
+            ..TraceRequest::default()
         }
     }
 }
@@ -143,32 +169,47 @@ impl MooncakeRecord {
 /// # Errors
 /// Fails if the file is unreadable, malformed or empty.
 pub fn read_mooncake(path: &Path) -> Result<Vec<TraceRequest>, TraceError> {
+    let fields = "timestamp (ms), input_length, output_length, hash_ids";
+    let mut trace = read_lines(path, fields, |number, line| {
+        let record = MooncakeRecord::parse(line)?;
+        Ok(Some(record.into_request(mix(u64::MAX, number as u64))))
+    })?;
+
+    trace.sort_by_key(|request| request.arrival_offset);
+    spread_equal_timestamps(&mut trace);
+    Ok(trace)
+}
+
+/// Parses each non-blank line of a file, given its index. `fields` describes a line in errors.
+pub(crate) fn read_lines<T>(
+    path: &Path,
+    fields: &'static str,
+    parse: impl Fn(usize, &str) -> Result<Option<T>, RecordError>,
+) -> Result<Vec<T>, TraceError> {
     let name = || path.display().to_string();
     let text = fs::read_to_string(path).map_err(|source| TraceError::Io {
         path: name(),
         source,
     })?;
 
-    let mut trace = Vec::new();
+    let mut records = Vec::new();
     for (number, line) in text.lines().enumerate() {
         if line.trim().is_empty() {
             continue;
         }
-        let record = MooncakeRecord::parse(line).map_err(|source| TraceError::InvalidLine {
+        let record = parse(number, line).map_err(|source| TraceError::InvalidLine {
             path: name(),
             line: number + 1,
+            fields,
             source,
         })?;
-        trace.push(record.into_request(mix(u64::MAX, number as u64)));
+        records.extend(record);
     }
 
-    if trace.is_empty() {
+    if records.is_empty() {
         return Err(TraceError::Empty { path: name() });
     }
-
-    trace.sort_by_key(|request| request.arrival_offset);
-    spread_equal_timestamps(&mut trace);
-    Ok(trace)
+    Ok(records)
 }
 
 /// Trace timestamps are coarse, so requests that share one are spaced evenly up to the next.
@@ -226,22 +267,25 @@ pub fn write_tokens(segments: &[PromptSegment], vocab_size: u32, tokens: &mut Ve
 /// Returns each request's cached prefix length, assuming an unbounded, shared, instantly filled
 /// cache.
 pub fn ideal_cached_tokens(trace: &[TraceRequest]) -> Vec<u32> {
-    let mut seen = HashSet::new();
+    // The longest segment seen, by the hash of its ID and of what precedes it.
+    let mut longest = HashMap::<u64, u32>::new();
     // Chained hash of each request's prompt and output, which its follow-ups extend.
     let mut final_hashes = vec![0u64; trace.len()];
     let mut cached = Vec::with_capacity(trace.len());
     for (index, request) in trace.iter().enumerate() {
-        let mut chain = match request.dependencies.first() {
-            Some(&parent) if parent < index => final_hashes[parent],
+        let mut chain = match request.parent() {
+            Some(parent) if parent < index => final_hashes[parent],
             _ => 0,
         };
         let new_tokens: u32 = request.segments.iter().map(|segment| segment.tokens).sum();
         let mut tokens = request.prompt_tokens.saturating_sub(new_tokens);
         let mut is_hit = true;
         for segment in &request.segments {
+            let seen = longest.entry(mix(chain, segment.id)).or_default();
+            tokens += if is_hit { segment.tokens.min(*seen) } else { 0 };
+            is_hit &= segment.tokens <= *seen;
+            *seen = segment.tokens.max(*seen);
             chain = mix(chain, mix(segment.id, u64::from(segment.tokens)));
-            is_hit &= !seen.insert(chain);
-            tokens += if is_hit { segment.tokens } else { 0 };
         }
         final_hashes[index] = mix(chain, u64::MAX - index as u64);
         cached.push(tokens.min(request.prompt_tokens));

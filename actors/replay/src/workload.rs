@@ -242,6 +242,7 @@ fn build_request(
         output_tokens,
         segments,
         dependencies,
+        ..TraceRequest::default()
     }
 }
 

@@ -3,7 +3,8 @@
 //! Start at [`core::RouterCore`], the state machine of one router shard. It tracks the [`workers`]
 //! listed in the [`catalog`], selects one with a [`policy`], plans remote prefill in [`disagg`],
 //! and holds requests in a [`queue`] while all workers are saturated. It keeps [`poison`] requests
-//! from spreading. [`explain`] records each decision and [`sharding`] assigns requests to shards.
+//! from spreading and [`sessions`] from evicting each other. [`explain`] records each decision and
+//! [`sharding`] assigns requests to shards.
 
 #![forbid(unsafe_code)]
 
@@ -21,6 +22,7 @@ pub mod recent_models;
 pub mod request;
 #[cfg(test)]
 mod scenarios;
+mod sessions;
 pub mod sharding;
 pub mod stats;
 pub mod tenant_concurrency;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use starling_ids::{BlockHash, RequestId, WorkerId};
 use starling_protocol::constraints::{Labels, RoutingConstraints};
 use starling_protocol::routing::BlamedWorker;
+use twox_hash::XxHash3_64;
 
 use crate::tenant_concurrency::TenantCap;
 
@@ -79,6 +80,8 @@ pub enum Placement<'a> {
     /// Those with capacity.
     #[default]
     WithCapacity,
+    /// Those with capacity, narrowed to these sorted slots if any of them has it.
+    Preferring(&'a [usize]),
     /// The worker in this slot, on which room is being made.
     On(usize),
     /// All but these, with or without capacity. Isolates a request that may crash its engine.
@@ -89,6 +92,14 @@ impl SchedulingRequest<'_> {
     /// Returns whether the request is suspected of crashing engines.
     pub(crate) fn is_isolated(&self) -> bool {
         matches!(self.placement, Placement::AwayFrom(_))
+    }
+
+    /// Returns a hash of the client's name for the session, scoped to the tenant.
+    pub(crate) fn session_key(&self) -> Option<u64> {
+        let name = self.session?;
+        let tenant = self.owner.map_or("", |owner| owner.tenant);
+        let seed = XxHash3_64::oneshot(tenant.as_bytes());
+        Some(XxHash3_64::oneshot_with_seed(seed, name.as_bytes()))
     }
 
     /// See [`RoutingConstraints::pass_through`].

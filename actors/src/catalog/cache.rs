@@ -20,6 +20,7 @@ use starling_router::recent_models::RecentModels;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+use super::alias_table::AliasTable;
 use super::builder::build_catalog;
 use super::model_cards::ModelCardCache;
 
@@ -49,6 +50,7 @@ struct CachedCatalog {
     snapshot: Arc<Snapshot>,
     generation: u64,
     catalog: Arc<Catalog>,
+    aliases: AliasTable,
 }
 
 impl CatalogCache {
@@ -72,13 +74,31 @@ impl CatalogCache {
 
     /// Returns the current catalog, rebuilding it if stale.
     pub fn catalog(self: &Arc<Self>) -> Arc<Catalog> {
+        self.with_current(|current| current.catalog.clone())
+    }
+
+    /// Returns the model that `name` selects through an alias or a pattern.
+    pub fn resolve_alias(self: &Arc<Self>, name: &ModelId) -> Option<ModelId> {
+        self.with_current(|current| {
+            let is_recent = |model: &ModelId| self.is_recent(model);
+            let model = current.aliases.resolve(name, &current.catalog, is_recent);
+            model.cloned()
+        })
+    }
+
+    /// Returns the exact aliases that select `model`, sorted by name.
+    pub fn aliases(self: &Arc<Self>, model: &ModelId) -> Vec<ModelId> {
+        self.with_current(|current| current.aliases.exact_aliases(model, &current.catalog))
+    }
+
+    fn with_current<T>(self: &Arc<Self>, read: impl FnOnce(&CachedCatalog) -> T) -> T {
         let generation = *self.changes.borrow();
         let snapshot = self.mesh.snapshot();
         if let Some(cached) = self.cached.load().as_ref()
             && cached.generation == generation
             && Arc::ptr_eq(&cached.snapshot, &snapshot)
         {
-            return cached.catalog.clone();
+            return read(cached);
         }
 
         let blobs = self.mesh.blobs();
@@ -91,28 +111,46 @@ impl CatalogCache {
 
         // Remember removed models before publishing the new catalog. Otherwise `is_known_model`
         // could briefly find them in neither place.
-        if let Some(previous) = self.cached.load().as_ref() {
+        let previous = self.cached.load_full();
+        if let Some(previous) = &previous {
             for model in previous.catalog.announced.difference(&catalog.announced) {
                 let now = Instant::now().into_std();
                 self.recent_models.lock().record(model, now);
             }
         }
 
-        self.cached.store(Some(Arc::new(CachedCatalog {
+        let previous = previous.as_ref().map(|cached| &cached.aliases);
+        let aliases =
+            AliasTable::build(&snapshot, &catalog, previous, |model| self.is_recent(model));
+        for (alias, models) in aliases.new_conflicts(previous) {
+            tracing::warn!(
+                %alias,
+                ?models,
+                "several models claim one alias; it selects the first that has a routable worker"
+            );
+        }
+
+        let current = Arc::new(CachedCatalog {
             snapshot,
             generation,
-            catalog: catalog.clone(),
-        })));
-        catalog
+            catalog,
+            aliases,
+        });
+        self.cached.store(Some(current.clone()));
+        read(&current)
+    }
+
+    fn is_recent(&self, model: &ModelId) -> bool {
+        let now = Instant::now().into_std();
+        self.recent_models.lock().contains(model, now)
     }
 
     /// Returns whether a worker announces this model or recently did, or it is started on demand.
     pub fn is_known_model(self: &Arc<Self>, model: &ModelId) -> bool {
-        let now = Instant::now().into_std();
         let catalog = self.catalog();
         catalog.announced.contains(model)
             || catalog.on_demand.contains(model)
-            || self.recent_models.lock().contains(model, now)
+            || self.is_recent(model)
     }
 
     /// Subscribes to catalog changes.

@@ -4,6 +4,7 @@
 //! content-addressed blob. Every node combines the registrations and cards into a cached catalog
 //! for routing.
 
+mod alias_table;
 pub mod builder;
 pub mod cache;
 pub(crate) mod instance_registration;

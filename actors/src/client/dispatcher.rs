@@ -25,6 +25,7 @@ use starling_protocol::routing::{
     AttemptFailure, BlamedWorker, ClientTimeouts, FailureKind, RequestProgress, RouteReply,
     RouteRequest,
 };
+use starling_protocol::session::SharedTurnEnding;
 use tokio::time::Instant;
 
 use super::attempt::Attempt;
@@ -74,6 +75,7 @@ pub(super) struct RequestDispatcher<E> {
     pub(super) started_at: Instant,
     pub(super) num_failovers: u32,
     pub(super) trace: Option<DecisionTrace>,
+    pub(super) ending: SharedTurnEnding,
     errors_without_progress: u32,
     losses_without_progress: u32,
     num_untracked_losses: u32,
@@ -113,6 +115,7 @@ impl<E: Environment> RequestDispatcher<E> {
             started_at: E::now(),
             num_failovers: 0,
             trace: None,
+            ending: SharedTurnEnding::default(),
             errors_without_progress: 0,
             losses_without_progress: 0,
             num_untracked_losses: 0,
@@ -337,6 +340,7 @@ impl<E: Environment> RequestDispatcher<E> {
             context: self.context.clone(),
             migrate_from: Some(migrate_from),
             trace: self.trace.clone(),
+            ending: self.ending.clone(),
             ..*self
         };
         self.reserve_attempt_ids(MAX_ATTEMPTS + MAX_REQUEUES);

@@ -17,7 +17,7 @@ use super::dispatcher::RequestDispatcher;
 use super::environment::{Environment, timeout_at};
 use super::generate_call::GenerateCall;
 use super::response_stream::GenerateStream;
-use super::route_request::RouteRequestBuilder;
+use super::route_request::{RouteRequestBuilder, session_key};
 use super::state::ClientState;
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 use crate::rate_limit::limiter::{ChargeRequest, RateLimiter};
@@ -75,6 +75,7 @@ pub(crate) async fn generate<E: Environment>(
         deadline,
     );
     dispatcher.trace = call.trace;
+    dispatcher.ending = call.ending;
 
     let attempt = dispatcher.dispatch().await?;
     let stream = GenerateStream::new(attempt, dispatcher, charge);
@@ -117,7 +118,7 @@ fn pin_version<E: Environment>(
     }
 
     let key = match &call.session {
-        Some(session) => XxHash3_64::oneshot(session.as_bytes()),
+        Some(session) => XxHash3_64::oneshot(session_key(&call.tenant, session).as_bytes()),
         None => call.request.0 as u64,
     };
     version_selection::rank(&mut candidates, key);

@@ -8,6 +8,7 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::{BatchPart, GenerateSpec};
 use starling_protocol::routing::ClientTimeouts;
+use starling_protocol::session::SharedTurnEnding;
 
 /// One prompt to complete.
 #[derive(Debug, Clone)]
@@ -35,8 +36,10 @@ pub struct GenerateCall {
     pub weight: u32,
     /// The tenant's cluster-wide rate limit, if it has one.
     pub tokens_per_minute: Option<u64>,
-    /// Session affinity key, for policies that use one.
+    /// The client's name for the session.
     pub session: Option<String>,
+    /// How the response ends, which the caller may set until it has read the last frame.
+    pub ending: SharedTurnEnding,
     /// Restrictions on worker selection.
     pub constraints: RoutingConstraints,
     /// If set, collects the request's routing decisions.

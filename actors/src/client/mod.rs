@@ -78,6 +78,16 @@ impl ClusterClient {
         self.inner.env.is_known_model(model)
     }
 
+    /// Returns the model that `name` selects through an alias or a pattern.
+    pub fn resolve_alias(&self, name: &ModelId) -> Option<ModelId> {
+        self.inner.env.resolve_alias(name)
+    }
+
+    /// Returns the exact aliases that select `model`, sorted by name.
+    pub fn aliases(&self, model: &ModelId) -> Vec<ModelId> {
+        self.inner.env.aliases(model)
+    }
+
     /// Returns this client's view of a tenant's token rate limit.
     pub fn rate_limit_status(&self, tenant: &str, per_minute: u64) -> RateLimitStatus {
         self.rate_limiter.status(tenant, per_minute)

@@ -320,6 +320,7 @@ impl<E: Environment> ResponseReader<E> {
                 resumed: self.dispatcher.num_failovers,
                 cached_tokens: self.cached_tokens.iter().map(CachedTokens::count).sum(),
                 is_stopped_early: self.num_unfinished > 0,
+                ending: self.dispatcher.ending.get(),
                 ..self.outcome
             };
             reservation.report_progress(RequestProgress::Completed(outcome));

@@ -3,6 +3,8 @@
 //! A resumed request is routed as if its output so far were part of the prompt, because the next
 //! worker must prefill both and may have either cached.
 
+use std::borrow::Cow;
+
 use starling_kv::hash::{HashSeed, block_hash, block_hashes};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateSpec;
@@ -107,6 +109,14 @@ fn is_preemptible(spec: &GenerateSpec) -> bool {
         && spec.sampling.extra.is_empty()
 }
 
+/// Qualifies a session's name with its tenant, because different tenants may choose the same name.
+pub(super) fn session_key<'a>(tenant: &str, session: &'a str) -> Cow<'a, str> {
+    if tenant.is_empty() {
+        return session.into();
+    }
+    [tenant, session].join("\0").into()
+}
+
 fn saturating_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
@@ -134,9 +144,17 @@ mod tests {
             weight: 1,
             tokens_per_minute: None,
             session: None,
+            ending: Default::default(),
             constraints: RoutingConstraints::default(),
             trace: None,
         })
+    }
+
+    #[test]
+    fn same_session_name_has_a_different_key_in_each_tenant() {
+        assert_ne!(session_key("a", "s"), session_key("b", "s"));
+        assert_ne!(session_key("a", "bc"), session_key("ab", "c"));
+        assert_ne!(session_key("a", "s"), session_key("", "s"));
     }
 
     proptest! {

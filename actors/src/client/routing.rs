@@ -21,6 +21,7 @@ use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 use starling_router::workers::saturation_thresholds::best_effort_limit;
 
 use super::environment::{ClientStream, Environment, FrameReceiver, FrameSender, timeout_at};
+use super::route_request::session_key;
 use super::state::ClientState;
 use crate::indexer::handle::WorkerStatus;
 use crate::router::{MIGRATE_FRAME, PREEMPT_FRAME};
@@ -199,8 +200,10 @@ async fn query_shards<E: Environment>(
 ) -> ShardOutcome<E> {
     let catalog = client.env.catalog();
     let model = &request.model.name;
+    let session = request.session.as_deref();
+    let session = session.map(|name| session_key(&context.tenant, name));
     let partition = partition_for(
-        request.session.as_deref(),
+        session.as_deref(),
         request.hashes.first().copied(),
         catalog.num_partitions(model),
     );

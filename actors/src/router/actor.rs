@@ -161,6 +161,8 @@ impl ShardState {
         self.core.rebalance(now);
 
         metrics::gauge!(Metric::RouterWorkersEjected.name()).set(self.core.num_ejected(now) as f64);
+        metrics::gauge!(Metric::RouterSessionsWaiting.name())
+            .set(self.core.num_waiting_sessions() as f64);
         metrics::gauge!(Metric::RouterQuarantinedRequests.name())
             .set(self.core.quarantined(now).count() as f64);
         self.schedule(TICK_INTERVAL, ShardMsg::Tick);
@@ -245,6 +247,10 @@ impl ShardState {
                 if let Some(queue_time) = assignment.queue_time {
                     metrics::histogram!(Metric::RouterQueueWaitSeconds.name())
                         .record(queue_time.as_secs_f64());
+                }
+                if !assignment.session_wait.is_zero() {
+                    metrics::histogram!(Metric::RouterSessionWaitSeconds.name())
+                        .record(assignment.session_wait.as_secs_f64());
                 }
 
                 let reply = RouteReply {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use starling_engine::LoadedModel;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_engine::stall::StallConfig;
+use starling_protocol::aliases::ModelAliases;
 use starling_protocol::disagg::WorkerRole;
 
 /// Configuration of a node's workers.
@@ -31,6 +32,8 @@ pub struct EngineOptions {
     pub allow_fault_injection: bool,
     /// Names of the available LoRA adapters.
     pub adapters: Vec<String>,
+    /// Further names of the model.
+    pub aliases: ModelAliases,
     /// Stall detection thresholds.
     pub stall: StallConfig,
 }

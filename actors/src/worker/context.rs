@@ -14,6 +14,7 @@ use starling_engine::LoadedModel;
 use starling_engine::simulated::faults::{FaultSwitch, InjectedFault};
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::OffloadOptions;
+use starling_protocol::aliases::{ALIASES_LABEL, ModelAliases};
 use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
@@ -63,6 +64,7 @@ pub struct WorkerContext {
     pub(super) allow_fault_injection: bool,
     /// Available LoRA adapters. The lock is held while publishing, to keep updates in order.
     adapters: RwLock<LoraAdapters>,
+    aliases: ModelAliases,
     /// Fault injection; `None` unless the engine is simulated.
     pub(super) faults: Option<FaultSwitch>,
     pub(crate) engine_handle: Arc<HandleSlot<EngineHandle>>,
@@ -139,6 +141,7 @@ impl WorkerContext {
             kv_events_disabled: options.kv_events_disabled,
             allow_fault_injection: options.allow_fault_injection,
             adapters: RwLock::new(adapters),
+            aliases: options.aliases,
             faults,
             engine_handle: Arc::default(),
             kv_pool: Arc::default(),
@@ -381,6 +384,9 @@ impl WorkerContext {
         }
         if let Some(support) = self.model.native_disagg() {
             labels.insert(NATIVE_GROUP_LABEL.to_owned(), support.group);
+        }
+        if let Some(aliases) = self.aliases.label() {
+            labels.insert(ALIASES_LABEL.to_owned(), aliases.to_owned());
         }
         if self.is_single_phase() {
             labels.insert(SINGLE_PHASE_LABEL.to_owned(), "yes".to_owned());

@@ -130,6 +130,15 @@ impl Caller {
         })
     }
 
+    /// Checks a priority that was converted from Dynamo's hint. The error uses the hint's sign.
+    pub(crate) fn check_priority_hint(&self, priority: i32) -> Result<i32, ValidationError> {
+        if priority < self.min_priority {
+            let rule = format!("must be {} or less with this API key", -self.min_priority);
+            return Err(invalid_value("nvext.agent_hints.priority", rule));
+        }
+        Ok(priority)
+    }
+
     /// Derives the prefix cache salt from the API key's namespace (its cache group, or else its
     /// tenant) and the client's `cache_salt`.
     ///

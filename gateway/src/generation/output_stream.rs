@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
+use starling_protocol::routing::ClientTimeouts;
+use starling_protocol::session::{SharedTurnEnding, TurnEnding};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::batch::BatchDispatcher;
@@ -82,6 +84,7 @@ pub(crate) struct OutputStream {
     /// empty.
     decision_traces: Vec<DecisionTrace>,
     structured_output_field: Option<&'static str>,
+    ending: SharedTurnEnding,
 }
 
 /// A request's identity and routing inputs.
@@ -120,7 +123,11 @@ impl OutputStream {
         let OutputStreamParams { app, meta, .. } = params;
         let choices_per_prompt = specs.first().map_or(1, |spec| spec.choices);
         let headers = meta.routing.timeouts;
-        let timeouts = permit.client_timeouts(headers.to_client_timeouts(params.streaming));
+        let idle_timeout = app.config.stream_idle_timeout();
+        let timeouts = permit.client_timeouts(ClientTimeouts {
+            idle: Some(idle_timeout),
+            ..headers.to_client_timeouts(params.streaming)
+        });
         let to_deadline = |timeout| Instant::from(permit.arrived_at() + timeout);
         // Routers order requests by `deadline`, so a client's own would let it jump the queue.
         let deadline = app.config.request_timeout().map(to_deadline);
@@ -130,7 +137,6 @@ impl OutputStream {
             .into_iter()
             .chain(deadline)
             .min();
-        let idle_timeout = Duration::from_millis(app.config.stream_idle_timeout_ms);
 
         let mut prompt_outputs = params.prompt_outputs.into_iter();
         let new_state = |spec: &GenerateSpec| match &params.postprocess {
@@ -143,6 +149,7 @@ impl OutputStream {
         };
         let prompts = specs.iter().map(new_state).collect();
 
+        let ending = meta.routing.initial_ending();
         let mut decision_traces = Vec::new();
         let mut calls = Vec::with_capacity(specs.len());
         for mut spec in specs {
@@ -160,6 +167,7 @@ impl OutputStream {
                 baggage: meta.context.baggage.clone(),
                 identity: meta.identity.clone(),
                 session: meta.routing.session.clone(),
+                ending: ending.clone(),
                 constraints,
                 decision_trace,
             });
@@ -183,6 +191,7 @@ impl OutputStream {
             timing: None,
             decision_traces,
             structured_output_field: params.structured_output_field,
+            ending,
         };
 
         let admitted = poll_fn(|cx| match stream.batch.poll_admitted(cx) {
@@ -292,6 +301,10 @@ impl OutputStream {
             match decoder {
                 PromptState::Tokens { decoder, .. } => decoder.decode_frame(&frame, delta)?,
                 PromptState::PassThrough(decoder) => decoder.decode_frame(&mut frame, delta)?,
+            }
+
+            if !delta.tool_calls.is_empty() {
+                self.ending.record(TurnEnding::ToolCall);
             }
 
             if has_tokens {

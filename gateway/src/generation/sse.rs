@@ -61,7 +61,12 @@ pub(crate) fn respond(
     let usage = body.stream.usage();
     body.encoder.write_start(&mut body.buffer, &usage);
 
-    let mut response = Response::new(Body::new(body));
+    event_stream_response(Body::new(body))
+}
+
+/// Builds a response with the headers of an event stream.
+pub(crate) fn event_stream_response(body: Body) -> Response {
+    let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));

@@ -6,10 +6,12 @@
 use hyper::HeaderMap;
 use starling_ids::{NodeId, WorkerId};
 use starling_protocol::constraints::{LabelSelector, RoutingConstraints};
+use starling_protocol::session::{SharedTurnEnding, TurnEnding};
 
 use super::timeout_headers::TimeoutHeaders;
 use crate::auth::identity::{Caller, Scope};
 use crate::error::{ADAPTER_HEADER, HttpError};
+use crate::session;
 
 /// Pins the request to the worker `NODE/INDEX`.
 pub(crate) const WORKER_HEADER: &str = "x-starling-worker";
@@ -23,7 +25,6 @@ pub(crate) const REVISION_HEADER: &str = "x-starling-revision";
 /// header or SSE comment of the same name.
 pub(crate) const DECISION_RECORD_HEADER: &str = "x-starling-receipt";
 
-const MAX_SESSION_BYTES: usize = 256;
 /// Maximum length of a revision or adapter name.
 const MAX_NAME_BYTES: usize = 128;
 const MAX_TOLERATIONS: usize = 16;
@@ -31,6 +32,7 @@ const MAX_TOLERATIONS: usize = 16;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RoutingHeaders {
     pub(crate) session: Option<String>,
+    is_final_turn: bool,
     pub(crate) constraints: RoutingConstraints,
     pub(crate) adapter: Option<String>,
     pub(crate) timeouts: TimeoutHeaders,
@@ -75,16 +77,22 @@ impl RoutingHeaders {
             Some(_) => return Err(invalid_header(DECISION_RECORD_HEADER, "must be 1 or 0")),
         };
 
-        // Session IDs are opaque and only compared, so any bytes are allowed.
-        let session = headers.get(session_header).map(|value| value.as_bytes());
-        check_length(session_header, session, MAX_SESSION_BYTES)?;
-
         Ok(Self {
-            session: session.map(|bytes| String::from_utf8_lossy(bytes).into_owned()),
+            session: session::name_from_headers(headers, session_header),
+            is_final_turn: session::is_final_turn(headers),
             constraints,
             adapter,
             timeouts: TimeoutHeaders::parse(headers)?,
         })
+    }
+
+    /// Returns the turn's ending as far as it is known before any output.
+    pub(crate) fn initial_ending(&self) -> SharedTurnEnding {
+        let ending = SharedTurnEnding::default();
+        if self.is_final_turn {
+            ending.record(TurnEnding::SessionEnd);
+        }
+        ending
     }
 }
 

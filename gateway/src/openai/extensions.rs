@@ -1,10 +1,11 @@
-//! Parses vLLM's extensions to chat and text completion requests.
+//! Parses vLLM's and Dynamo's extensions to chat and text completion requests.
 
 use starling_protocol::extra_params::{self, ExtraParams};
 
 use super::field_policy::{ENGINE_INTERNAL_FIELDS, equals_json};
 use super::field_reader::FieldReader;
 use super::validate::{MAX_TOP_LOGPROBS, ValidationError, invalid_value};
+use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use crate::postprocess::OutputOptions;
 use crate::preprocess::prompt_options::{PromptOptions, Truncation, TruncationSide};
 
@@ -61,6 +62,23 @@ pub fn parse_output_options(
         hide_reasoning,
         ..OutputOptions::default()
     })
+}
+
+/// Takes Dynamo's `nvext` and returns the priority in its `agent_hints`, converted to vLLM's scale.
+/// Dynamo serves higher values first and does not limit them.
+pub fn parse_priority_hint(fields: &mut FieldReader) -> Result<Option<i32>, ValidationError> {
+    let Some(mut nvext) = fields.object("nvext")? else {
+        return Ok(None);
+    };
+    let hints = nvext.object("agent_hints")?;
+    nvext.finish(&[])?;
+    let Some(mut hints) = hints else {
+        return Ok(None);
+    };
+
+    let hint = hints.integer("priority", i32::MIN.into(), i32::MAX.into())?;
+    hints.finish(&[])?;
+    Ok(hint.map(|hint| (-hint).clamp(MIN_PRIORITY.into(), MAX_PRIORITY.into()) as i32))
 }
 
 /// Takes the engine-specific parameters that have an effect. The engine validates their values.

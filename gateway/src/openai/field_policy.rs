@@ -113,7 +113,6 @@ const LABELED_FIELDS: &[&str] = &[
     "parsed",
     "parsed_arguments",
     "prediction",
-    "prompt_cache_key",
     "prompt_cache_retention",
     "provider_specific_fields",
     "safety_identifier",

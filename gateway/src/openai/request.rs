@@ -6,7 +6,9 @@ use starling_protocol::extra_params::ExtraParams;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::structured_output::StructuredOutput;
 
-use super::extensions::{parse_extra_params, parse_output_options, parse_prompt_options};
+use super::extensions::{
+    parse_extra_params, parse_output_options, parse_priority_hint, parse_prompt_options,
+};
 use super::field_reader::{FieldReader, type_error};
 use super::json_parser::{JsonNode, ValueBudget, heap_bytes};
 use super::sampling_fields::{
@@ -23,6 +25,7 @@ use crate::openai::{messages, tools};
 use crate::postprocess::OutputOptions;
 use crate::preprocess::PromptEnd;
 use crate::preprocess::prompt_options::PromptOptions;
+use crate::session;
 
 /// Upper bound on token counts, larger than any model's context.
 const MAX_TOKEN_LIMIT: i64 = 100_000_000;
@@ -91,6 +94,10 @@ pub struct CommonParams {
     pub cache_salt: Option<String>,
     /// Scheduling priority; lower values run first.
     pub priority: Option<i32>,
+    /// Dynamo's priority, on the scale of `priority`.
+    pub priority_hint: Option<i32>,
+    /// The session's name, from `prompt_cache_key`.
+    pub session: Option<String>,
     /// Constraint on the output format.
     pub structured_output: Option<StructuredOutputParam>,
     /// Engine-specific sampling parameters.
@@ -360,6 +367,10 @@ fn parse_common_params(
         priority: fields
             .integer("priority", i64::from(MIN_PRIORITY), i64::from(MAX_PRIORITY))?
             .map(|priority| priority as i32),
+        priority_hint: parse_priority_hint(fields)?,
+        session: fields
+            .take("prompt_cache_key")
+            .and_then(|key| session::normalize_name(key.as_str()?.as_bytes())),
         structured_output: structured_output::parse(fields)?,
         prompt: parse_prompt_options(fields)?,
         output,

@@ -130,7 +130,8 @@ impl ForwardedFields {
                 forwarded.normalize_tool_choice();
             }
             EngineApi::Completions => forwarded.take_generation(fields),
-            EngineApi::Embeddings => forwarded.take_embeddings(fields)?,
+            EngineApi::Embeddings | EngineApi::Classify => forwarded.take_embeddings(fields)?,
+            EngineApi::Score => forwarded.take_score(fields)?,
             EngineApi::Rerank => forwarded.take_rerank(fields)?,
             EngineApi::Tokenize => {
                 forwarded.take_messages(fields)?;
@@ -138,6 +139,8 @@ impl ForwardedFields {
                 forwarded.take_extensions(fields, &[("return_token_strs", "false")]);
             }
             EngineApi::Detokenize => forwarded.take_standard(fields, &["tokens"]),
+            // These requests are forms.
+            EngineApi::Transcription | EngineApi::Translation => {}
         }
 
         Ok(forwarded)
@@ -285,6 +288,29 @@ impl ForwardedFields {
         }
         self.insert("documents", documents);
         self.take_standard(fields, &["top_n", "return_documents"]);
+        self.take_extensions(fields, POOLING_EXTENSIONS);
+        self.take_template_kwargs(fields)
+    }
+
+    /// Takes the two sides under any of vLLM's names, and forwards them under the oldest.
+    fn take_score(&mut self, fields: &mut FieldReader) -> Result<(), ValidationError> {
+        const SIDES: [&[&str]; 2] = [
+            &["text_1", "queries", "data_1"],
+            &["text_2", "documents", "items", "data_2"],
+        ];
+        for names in SIDES {
+            let given = names
+                .iter()
+                .find_map(|name| Some((*name, fields.take(name)?)));
+            let (name, texts) = given.ok_or_else(|| ValidationError::Missing(names[0].into()))?;
+            if !texts.is_string() && !is_batch_of(&texts, Value::is_string) {
+                let rule =
+                    format!("must be a string or a list of 1 to {MAX_POOLING_INPUTS} strings");
+                return Err(invalid_value(name, rule));
+            }
+            self.insert(names[0], texts);
+        }
+
         self.take_extensions(fields, POOLING_EXTENSIONS);
         self.take_template_kwargs(fields)
     }

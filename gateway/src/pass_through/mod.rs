@@ -1,5 +1,6 @@
 //! Pass-through: requests that an engine renders, tokenizes and parses itself.
 
+pub(crate) mod audio;
 mod content;
 pub(crate) mod decoder;
 mod fields;

@@ -53,7 +53,7 @@ pub(crate) async fn preprocess(
 ) -> Result<PreprocessedRequest, RequestError> {
     if card.processing == ProcessingMode::Pooling {
         let rule = format!(
-            "is `{}`, which does not generate text; use /v1/embeddings or /v1/rerank",
+            "is `{}`, which does not generate text; use /v1/embeddings, /v1/rerank, /v1/score or /v1/classify",
             card.id
         );
         return Err(invalid_value("model", rule).into());

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use serde_json::Value;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{ModelCard, ModelVersion};
 use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
@@ -101,7 +102,7 @@ fn split_by_prompt(
     Ok(prompts.iter().map(build).collect())
 }
 
-/// A request whose response is one JSON document: embeddings, reranking or tokenization.
+/// A request whose response is one JSON document: pooling or tokenization.
 #[derive(Debug)]
 pub(crate) struct UnaryRequest {
     pub(crate) api: EngineApi,
@@ -176,6 +177,12 @@ fn build_key(fields: &ForwardedFields, card: &ModelCard) -> RoutingKey {
     key.push_value(fields.get("query"));
     // A reranker reads the query once per document.
     key.estimated_tokens *= fields.get("documents").as_array().map_or(1, Vec::len);
+    if let Some(texts) = fields.members.get("text_1") {
+        key.push_value(texts);
+        // A single text is paired with each one on the other side.
+        let count = |texts: &Value| texts.as_array().map_or(1, Vec::len);
+        key.estimated_tokens *= (count(fields.get("text_2")) / count(texts)).max(1);
+    }
     // Chat templates put tools and their own variables before the messages.
     for name in [
         "chat_template_kwargs",
@@ -183,13 +190,13 @@ fn build_key(fields: &ForwardedFields, card: &ModelCard) -> RoutingKey {
         "messages",
         "input",
         "documents",
+        "text_2",
     ] {
         key.push_value(fields.get(name));
     }
     key
 }
 
-/// Builds a spec with one choice and no output tokens.
 fn build_spec(
     api: EngineApi,
     fields: &ForwardedFields,
@@ -198,10 +205,8 @@ fn build_spec(
     card: &ModelCard,
 ) -> GenerateSpec {
     // The engine rejects or truncates an input that exceeds the context.
-    let inputs = fields
-        .get("input")
-        .as_array()
-        .or(fields.get("documents").as_array());
+    let mut batches = ["input", "documents", "text_2"].into_iter();
+    let inputs = batches.find_map(|name| fields.get(name).as_array());
     let max_tokens = inputs.map_or(1, Vec::len) * card.context_length as usize;
     let estimate = key.estimated_tokens.min(max_tokens);
 
@@ -212,7 +217,15 @@ fn build_spec(
         estimated_prompt_tokens: estimate.try_into().unwrap_or(u32::MAX),
         has_media: fields.has_media,
     };
+    wrap_request(request, key, card)
+}
 
+/// Wraps `request` in a spec with one choice and no output tokens.
+pub(super) fn wrap_request(
+    request: PassThroughRequest,
+    key: RoutingKey,
+    card: &ModelCard,
+) -> GenerateSpec {
     GenerateSpec {
         model: card.id.clone(),
         version: Some(ModelVersion::from_card(card)),

@@ -11,7 +11,7 @@ use crate::openai::messages::MEDIA_PART_TYPES;
 
 const BYTES_PER_TOKEN: usize = 4;
 /// Assumed length of an image, audio clip or video.
-const MEDIA_TOKENS: usize = 256;
+pub(super) const MEDIA_TOKENS: usize = 256;
 /// Set in every element, so that a key never matches the blocks of real tokens.
 const NON_TOKEN_BIT: TokenId = 1 << 31;
 

@@ -168,8 +168,13 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         let mut parsed: R = app.with_timeout(arrived_at, parsing).await?;
 
         let params = parsed.params_mut();
-        let identity = caller.request_identity(priority, params.priority)?;
+        let body_priority = match (params.priority, params.priority_hint) {
+            (None, Some(hint)) => Some(caller.check_priority_hint(hint)?),
+            (priority, _) => priority,
+        };
+        let identity = caller.request_identity(priority, body_priority)?;
         let cache_salt = caller.cache_salt(params.cache_salt.as_deref());
+        routing.session = routing.session.or(params.session.take());
 
         let model = resolve_model(app, permit, &params.model, &mut routing).await?;
         // A joining node may have learned of API keys while it waited for the model.
@@ -342,8 +347,8 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     }
 }
 
-/// Resolves a request's `model` field to a base model. If the field names a LoRA adapter, selects
-/// the adapter in `routing`. Waits for a cold start, under its own timeout.
+/// Resolves a request's `model` field to a base model, through an alias if necessary. If the field
+/// names a LoRA adapter, selects the adapter in `routing`. Waits for a cold start, under its own timeout.
 pub(super) async fn resolve_model(
     app: &AppState,
     permit: &AdmissionPermit,
@@ -353,6 +358,11 @@ pub(super) async fn resolve_model(
     let model = ModelId::new(name).map_err(|_| app.unserved_model_error(name))?;
     let deadline = routing.timeouts.deadline;
     cold_start::wait_for_model(app, permit, &model, deadline).await?;
+    if let Some(target) = app.backend.resolve_alias(&model) {
+        cold_start::wait_for_model(app, permit, &target, deadline).await?;
+        return Ok(target);
+    }
+
     let Some(parent) = app.adapter_parent(name)? else {
         return Ok(model);
     };

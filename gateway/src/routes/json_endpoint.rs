@@ -1,5 +1,4 @@
-//! The handler shared by the embedding, reranking and tokenizer endpoints, which respond with one
-//! JSON document.
+//! The handler shared by the pooling and tokenizer endpoints, which respond with one JSON document.
 
 use std::sync::Arc;
 

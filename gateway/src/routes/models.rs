@@ -20,9 +20,11 @@ use crate::openai::json_writer;
 use crate::openai::json_writer::write_comma_separated;
 use crate::state::{AppState, response_buffer};
 
-/// A base model or one of its LoRA adapters.
+/// A base model, or one of its aliases or LoRA adapters.
+#[derive(Clone)]
 struct ModelEntry {
     model: ModelId,
+    alias: Option<ModelId>,
     adapter: Option<String>,
     /// Unknown while the model is scaled to zero.
     context_length: Option<u32>,
@@ -32,6 +34,7 @@ impl ModelEntry {
     fn routable(card: &ModelCard, adapter: Option<String>) -> Self {
         Self {
             model: card.id.clone(),
+            alias: None,
             adapter,
             context_length: Some(card.context_length),
         }
@@ -40,13 +43,28 @@ impl ModelEntry {
     fn scaled_to_zero(model: ModelId) -> Self {
         Self {
             model,
+            alias: None,
             adapter: None,
             context_length: None,
         }
     }
+
+    fn with_alias(self, alias: ModelId) -> Self {
+        Self {
+            alias: Some(alias),
+            ..self
+        }
+    }
+
+    /// Returns the name that selects this entry in a request.
+    fn id(&self) -> &str {
+        let name = self.alias.as_ref().unwrap_or(&self.model);
+        self.adapter.as_deref().unwrap_or(name.as_str())
+    }
 }
 
-/// Lists the routable models, each followed by its adapters, and then the models scaled to zero.
+/// Lists the routable models, each followed by its adapters, then the models scaled to zero, and
+/// then the exact aliases.
 pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -> Response {
     let permit = app.admission.begin_request(Route::Models);
     if let Err(error) = app.authenticate(&headers) {
@@ -71,8 +89,16 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
     scaled_to_zero.retain(|model| models.iter().all(|served| served.card.id != *model));
     let entries = entries.chain(scaled_to_zero.into_iter().map(ModelEntry::scaled_to_zero));
 
+    let mut entries: Vec<_> = entries.collect();
+    let mut aliases = Vec::new();
+    for entry in entries.iter().filter(|entry| entry.adapter.is_none()) {
+        let names = app.backend.aliases(&entry.model).into_iter();
+        aliases.extend(names.map(|alias| entry.clone().with_alias(alias)));
+    }
+    entries.extend(aliases);
+
     if headers.contains_key(anthropic::VERSION_HEADER) {
-        let data: Vec<_> = entries.map(|entry| anthropic_model(&entry)).collect();
+        let data: Vec<_> = entries.iter().map(anthropic_model).collect();
         let list = json!({
             "first_id": data.first().map(|model| &model["id"]),
             "last_id": data.last().map(|model| &model["id"]),
@@ -115,6 +141,15 @@ pub(crate) async fn retrieve(
 }
 
 fn find_model(app: &AppState, name: String) -> Result<ModelEntry, RequestError> {
+    if let Ok(alias) = ModelId::new(&name)
+        && let Some(model) = app.backend.resolve_alias(&alias)
+    {
+        return Ok(find_model_or_adapter(app, model.into())?.with_alias(alias));
+    }
+    find_model_or_adapter(app, name)
+}
+
+fn find_model_or_adapter(app: &AppState, name: String) -> Result<ModelEntry, RequestError> {
     let mut scaled_to_zero = app.backend.models_scaled_to_zero().into_iter();
     if let Some(model) = scaled_to_zero.find(|model| model.as_str() == name) {
         return Ok(ModelEntry::scaled_to_zero(model));
@@ -126,7 +161,7 @@ fn find_model(app: &AppState, name: String) -> Result<ModelEntry, RequestError> 
 }
 
 fn anthropic_model(entry: &ModelEntry) -> Value {
-    let id = entry.adapter.as_deref().unwrap_or(entry.model.as_str());
+    let id = entry.id();
     json!({
         "type": "model",
         "id": id,
@@ -139,11 +174,14 @@ fn anthropic_model(entry: &ModelEntry) -> Value {
 
 fn write_model(out: &mut BytesMut, entry: &ModelEntry) {
     out.extend_from_slice(b"{\"id\":");
-    if let Some(adapter) = &entry.adapter {
-        json_writer::write_string(out, adapter);
+    json_writer::write_string(out, entry.id());
+    if entry.adapter.is_some() {
         out.extend_from_slice(b",\"parent\":");
+        json_writer::write_string(out, entry.model.as_str());
+    } else if entry.alias.is_some() {
+        out.extend_from_slice(b",\"root\":");
+        json_writer::write_string(out, entry.model.as_str());
     }
-    json_writer::write_string(out, entry.model.as_str());
     // Models have no creation time, but clients require the field.
     out.extend_from_slice(b",\"object\":\"model\",\"created\":0,\"owned_by\":\"starling\"");
     if let Some(length) = entry.context_length {

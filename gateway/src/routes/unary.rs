@@ -7,13 +7,13 @@ use futures::TryStreamExt;
 use serde_json::value::{RawValue, to_raw_value};
 use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::generate::{BatchPart, GenerateError, NO_DEADLINE};
+use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
 use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::{EngineApi, ProcessingMode};
+use starling_protocol::routing::ClientTimeouts;
 use starling_protocol::version_selection;
 
 use super::dispatch::{ReceivedRequest, resolve_model};
-use crate::BackendRequest;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::generation::respond::SERIALIZE_SPEEDUP;
@@ -22,6 +22,7 @@ use crate::openai::validate::invalid_value;
 use crate::pass_through::media_hosts::check_media_hosts;
 use crate::pass_through::request::{UnaryRequest, body_bytes};
 use crate::state::{AppState, RequestContext};
+use crate::{BackendRequest, GenerationStream, RequestIdentity};
 
 /// Routes a request to an engine and returns the response. For `model`, see
 /// [`UnaryRequest::parse`].
@@ -63,43 +64,84 @@ pub(super) async fn call_engine(
 
     let job = move || request.into_spec(&card);
     let converting = app.pool.run(permit.tenant(), cost, job);
-    let mut spec = app.with_timeout(arrived_at, converting).await?;
+    let spec = app.with_timeout(arrived_at, converting).await?;
     permit.set_memory(body_bytes(&spec))?;
 
-    spec.adapter = routing.adapter;
-    let call = BackendRequest {
-        request: context.request_id,
-        spec,
-        part: BatchPart::default(),
-        deadline: NO_DEADLINE,
-        timeouts: permit.client_timeouts(routing.timeouts.to_client_timeouts(false)),
-        trace_parent: context.trace_parent.clone(),
-        baggage: context.baggage.clone(),
-        identity,
-        session: routing.session,
-        constraints: routing.constraints,
-        decision_trace: None,
-    };
-
-    let fetching = app.with_timeout(arrived_at, fetch_document(app, permit, call, name));
     let expiry = arrived_at + routing.timeouts.deadline.unwrap_or(NO_DEADLINE);
+    let timeouts = client_timeouts(app, permit, &routing, false);
+    let call = build_call(context, spec, identity, routing, timeouts);
+
+    let fetching = async {
+        let document = fetch_document(app, permit, call, &name).await?;
+        let cost = document.len() / SERIALIZE_SPEEDUP;
+        let job = move || rename_model(document, &name);
+        let renamed = app.pool.run(permit.tenant(), cost, job).await?;
+        renamed.map_err(|_| malformed_response())
+    };
+    let fetching = app.with_timeout(arrived_at, fetching);
     let document = tokio::time::timeout_at(expiry.into(), fetching).await;
     document.unwrap_or(Err(GenerateError::Deadline.into()))
 }
 
-/// Runs `call` and returns the engine's response, with the model's name replaced by `name`.
-async fn fetch_document(
+pub(super) fn client_timeouts(
     app: &AppState,
     permit: &mut AdmissionPermit,
+    routing: &RoutingHeaders,
+    is_streaming: bool,
+) -> ClientTimeouts {
+    permit.client_timeouts(ClientTimeouts {
+        idle: Some(app.config.stream_idle_timeout()),
+        ..routing.timeouts.to_client_timeouts(is_streaming)
+    })
+}
+
+pub(super) fn build_call(
+    context: &RequestContext,
+    mut spec: GenerateSpec,
+    identity: RequestIdentity,
+    routing: RoutingHeaders,
+    timeouts: ClientTimeouts,
+) -> BackendRequest {
+    let ending = routing.initial_ending();
+    spec.adapter = routing.adapter;
+    BackendRequest {
+        request: context.request_id,
+        spec,
+        part: BatchPart::default(),
+        deadline: NO_DEADLINE,
+        timeouts,
+        trace_parent: context.trace_parent.clone(),
+        baggage: context.baggage.clone(),
+        identity,
+        session: routing.session,
+        ending,
+        constraints: routing.constraints,
+        decision_trace: None,
+    }
+}
+
+/// Routes `call`. An engine's rejection is attributed to the model `name`.
+pub(super) async fn start_call(
+    app: &AppState,
     call: BackendRequest,
-    name: String,
-) -> Result<Bytes, RequestError> {
-    let mut frames = app.backend.generate(call).await.map_err(|mut error| {
+    name: &str,
+) -> Result<GenerationStream, RequestError> {
+    app.backend.generate(call).await.map_err(|mut error| {
         if let GenerateError::Invalid { message, .. } = &mut error {
             *message = format!("model `{name}`: {message}");
         }
-        error
-    })?;
+        error.into()
+    })
+}
+
+/// Runs `call` and returns the engine's response.
+pub(super) async fn fetch_document(
+    app: &AppState,
+    permit: &mut AdmissionPermit,
+    call: BackendRequest,
+    name: &str,
+) -> Result<Vec<u8>, RequestError> {
+    let mut frames = start_call(app, call, name).await?;
     let mut document = Vec::new();
     while let Some(frame) = frames.try_next().await? {
         let bytes = frame.pass_through.unwrap_or_default().document;
@@ -107,10 +149,7 @@ async fn fetch_document(
         permit.add_memory(2 * bytes.len())?;
         document.extend_from_slice(&bytes);
     }
-    let cost = document.len() / SERIALIZE_SPEEDUP;
-    let job = move || rename_model(document, &name);
-    let renamed = app.pool.run(permit.tenant(), cost, job).await?;
-    renamed.map_err(|_| malformed_response())
+    Ok(document)
 }
 
 pub(super) fn malformed_response() -> RequestError {
@@ -118,7 +157,7 @@ pub(super) fn malformed_response() -> RequestError {
 }
 
 /// Picks a version whose engine accepts pass-through requests, in proportion to capacity.
-fn select_version(
+pub(super) fn select_version(
     app: &AppState,
     model: &ModelId,
     routing: &RoutingHeaders,
@@ -136,13 +175,14 @@ fn select_version(
     let mut cards = versions.into_iter().map(|served| served.card);
     cards.find(|card| card.processing != ProcessingMode::Gateway).ok_or_else(|| {
         let path = api.path();
-        let rule = format!("is `{model}`, which does not support {path}; serve a pooling model with --engine-url");
+        let kind = if api.is_audio() { "speech-to-text" } else { "pooling" };
+        let rule = format!("is `{model}`, which does not support {path}; serve a {kind} model with --engine-url");
         invalid_value("model", rule).into()
     })
 }
 
 /// Replaces the engine's name for the model. All other values keep their exact bytes.
-fn rename_model(document: Vec<u8>, name: &str) -> serde_json::Result<Bytes> {
+pub(super) fn rename_model(document: Vec<u8>, name: &str) -> serde_json::Result<Bytes> {
     let name = to_raw_value(name)?;
     // SGLang's reranking response is an array.
     if document.starts_with(b"[") {

@@ -5,7 +5,7 @@ pub(crate) mod tokenizer_registry;
 pub(crate) mod version_affinity;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use axum::body::Body;
 use bytes::BytesMut;
@@ -195,12 +195,13 @@ impl AppState {
         keys.iter().any(|key| key.caller.tenant != caller.tenant)
     }
 
-    /// Returns the base model if `name` is a LoRA adapter. A base model takes precedence over an
-    /// adapter of the same name, so that loading an adapter cannot redirect a model's traffic.
+    /// Returns the base model if `name` is a LoRA adapter. A model's name or alias takes precedence
+    /// over an adapter's, so that loading an adapter cannot redirect a model's traffic.
     pub(crate) fn adapter_parent(&self, name: &str) -> Result<Option<ModelId>, RequestError> {
         let mut parents = self.backend.adapter_parents(name);
-        if parents.is_empty() || ModelId::new(name).is_ok_and(|id| self.backend.is_known_model(&id))
-        {
+        let is_taken =
+            |id| self.backend.is_known_model(&id) || self.backend.resolve_alias(&id).is_some();
+        if parents.is_empty() || ModelId::new(name).is_ok_and(is_taken) {
             return Ok(None);
         }
         if parents.len() > 1 {
@@ -243,7 +244,7 @@ impl AppState {
         arrival: Instant,
         work: impl Future<Output = Result<T, RequestError>>,
     ) -> Result<T, RequestError> {
-        let idle = Duration::from_millis(self.config.stream_idle_timeout_ms);
+        let idle = self.config.stream_idle_timeout();
         let limit = self.config.request_timeout().map_or(idle, |total| {
             total.saturating_sub(arrival.elapsed()).min(idle)
         });

@@ -1,6 +1,7 @@
 //! HTTP-level tests against a mock backend.
 
 mod adapters;
+mod aliases;
 mod anthropic;
 mod api;
 mod batches;
@@ -17,9 +18,11 @@ mod model_families;
 mod model_versions;
 mod openapi;
 mod output_constraints;
+mod pass_through_routes;
 mod request_body;
 mod responses;
 mod routing_headers;
+mod sessions;
 mod streaming;
 mod tenant_isolation;
 mod timeouts;

@@ -52,12 +52,6 @@ async fn session_is_read_from_the_configured_header() {
     );
     assert_eq!(calls[0].constraints, RoutingConstraints::default());
 
-    let long = send_with_headers(&gateway, &[("x-session-id", &"s".repeat(257))]).await;
-    assert_eq!(
-        (long.status.as_u16(), long.json()["error"]["code"].as_str()),
-        (400, Some("invalid_header"))
-    );
-
     let custom = TestGateway::with_config(
         &cluster,
         GatewayConfig {
@@ -209,6 +203,7 @@ fn decision_record(worker: &str) -> DecisionRecord {
         migration: None,
         queue_reason: String::new(),
         cache_misses: Vec::new(),
+        session: None,
     }
 }
 

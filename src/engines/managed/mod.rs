@@ -63,6 +63,8 @@ impl EngineLaunch {
             _ if is_group => false,
             (ConnectorMode::On, true) => true,
             (ConnectorMode::On, false) => return Err(LaunchError::ConnectorUnsupported),
+            // vLLM does not start an encoder-decoder model that has a KV connector.
+            (ConnectorMode::Auto, true) if command.serves_whisper() => false,
             (ConnectorMode::Auto, true) => {
                 obstacle = connector_probe::find_obstacle(&command).await;
                 obstacle.is_none()

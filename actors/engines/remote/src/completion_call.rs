@@ -85,12 +85,20 @@ struct Attempt {
 
 async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSender) -> Attempt {
     let HttpRequest { path, body } = &request.http_request;
-    let client_fields = request.pass_through.as_ref().map(|request| &*request.body);
     let trace_parent = request.trace_parent.as_deref();
-    let mut response = context
-        .client
-        .post_merged(path, body, client_fields, trace_parent)
-        .await;
+    let client = &context.client;
+    let mut response = match request.pass_through.as_deref() {
+        Some(audio) if audio.api.is_audio() => {
+            Box::pin(client.post_form(path, body, &audio.body, trace_parent)).await
+        }
+        other => {
+            let client_fields = other.map(|request| &*request.body);
+            client
+                .post_merged(path, body, client_fields, trace_parent)
+                .await
+        }
+    };
+
     let mut has_output = false;
     let result = match &mut response {
         Ok(response) => stream_response(context, response, request, sender, &mut has_output).await,
@@ -151,6 +159,9 @@ async fn stream_response(
         }
         if !pass_through.api.is_generation() {
             context.has_new_tokens.store(true, Ordering::Relaxed);
+            if pass_through.api.is_audio() && document::is_event_stream(response) {
+                return document::relay_stream(response, request.id, sender).await;
+            }
             return document::relay(response, request.id, sender).await;
         }
     }

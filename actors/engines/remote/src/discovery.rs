@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use starling_protocol::pass_through::EngineApi;
 
 use crate::http::{HttpClient, HttpError};
 use crate::options::{OptionsError, ServerOptions};
@@ -44,6 +45,8 @@ pub struct ServerMetadata {
     pub protocol: EngineProtocol,
     /// The name of the base model in the server's API.
     pub served_name: Option<String>,
+    /// The server's other names for the base model.
+    pub aliases: Vec<String>,
     /// The path or Hugging Face ID from which the server loaded the model.
     pub model_path: Option<String>,
     /// Maximum number of prompt plus output tokens.
@@ -55,6 +58,8 @@ pub struct ServerMetadata {
     pub ranks: Vec<u32>,
     /// Whether the server is known to compute embeddings or scores instead of generating text.
     pub is_pooling: bool,
+    /// Whether the server is known to accept only audio, as it does for Whisper.
+    pub is_speech_only: bool,
     /// Whether the server is known to run without prefix caching.
     pub is_prefix_cache_disabled: bool,
 }
@@ -99,7 +104,8 @@ impl ServerMetadata {
         let models = get_json(client, "/v1/models").await?;
         // LoRA adapters are listed too, with their base model as `parent`.
         let is_base = |model: &&Value| model["parent"].is_null();
-        let Some(model) = array_items(&models["data"]).iter().find(is_base) else {
+        let mut base_models = array_items(&models["data"]).iter().filter(is_base);
+        let Some(model) = base_models.next() else {
             let reason =
                 "/v1/models lists no model; --engine-url must be the base URL, without /v1";
             return Err(DiscoveryError::NotReady(reason.to_owned()));
@@ -110,11 +116,13 @@ impl ServerMetadata {
         let mut metadata = Self {
             protocol: select_protocol(protocol, model["owned_by"].as_str())?,
             served_name: text(&model["id"]),
+            aliases: Vec::new(),
             model_path: text(&model["root"]),
             context_length: positive(&model["max_model_len"]),
             block_size: MIN_BLOCK_SIZE,
             ranks: vec![0],
             is_pooling: false,
+            is_speech_only: false,
             is_prefix_cache_disabled: false,
         };
 
@@ -125,9 +133,15 @@ impl ServerMetadata {
                 metadata.ranks = server_metrics::vllm_ranks(&metrics);
                 metadata.is_prefix_cache_disabled =
                     server_metrics::is_vllm_prefix_cache_disabled(&metrics);
-                // vLLM registers only the POST routes that its model supports.
-                metadata.is_pooling = get(client, "/pooling").await?.0 == 405
-                    && get(client, "/v1/completions").await?.0 == 404;
+                metadata.is_pooling = serves_instead_of_text(client, "/pooling").await?;
+                metadata.is_speech_only =
+                    serves_instead_of_text(client, EngineApi::Transcription.path()).await?;
+
+                // vLLM lists its one model under each name. Other servers may list different models.
+                metadata.aliases = base_models
+                    .filter(|other| other["root"] == model["root"])
+                    .filter_map(|other| text(&other["id"]))
+                    .collect();
             }
             EngineProtocol::Sglang => {
                 let model = get_sglang_info(client, "model_info").await?;
@@ -209,6 +223,12 @@ fn select_protocol(
         )));
     }
     Ok(selected)
+}
+
+/// Returns whether vLLM serves `path` but no text completions. vLLM registers only the POST routes
+/// that its model supports.
+async fn serves_instead_of_text(client: &HttpClient, path: &str) -> Result<bool, DiscoveryError> {
+    Ok(get(client, path).await?.0 == 405 && get(client, "/v1/completions").await?.0 == 404)
 }
 
 fn routing_block_size(reported: Option<u32>) -> u32 {
@@ -306,11 +326,13 @@ mod tests {
         ServerMetadata {
             protocol,
             served_name: Some("base".to_owned()),
+            aliases: Vec::new(),
             model_path: Some("org/name".to_owned()),
             context_length: Some(2_048),
             block_size: 16,
             ranks: vec![0],
             is_pooling: false,
+            is_speech_only: false,
             is_prefix_cache_disabled: false,
         }
     }
@@ -326,6 +348,29 @@ mod tests {
             ..metadata(EngineProtocol::Vllm)
         };
         assert_eq!(fetch(app, None).await, Ok(expected));
+    }
+
+    #[tokio::test]
+    async fn only_vllms_other_names_for_the_same_model_are_aliases() {
+        for (owner, aliases) in [("vllm", vec!["b"]), ("acme", vec![])] {
+            let models = json!({"data": [
+                {"id": "a", "root": "org/name", "owned_by": owner},
+                {"id": "b", "root": "org/name"},
+                {"id": "c", "root": "org/other"},
+                {"id": "adapter", "root": "org/name", "parent": "a"},
+            ]});
+            let app = Router::new().route("/v1/models", get(models.to_string()));
+            assert_eq!(fetch(app, None).await.unwrap().aliases, aliases);
+        }
+    }
+
+    #[tokio::test]
+    async fn vllm_with_transcriptions_but_no_completions_is_speech_only() {
+        let refuse = || get(StatusCode::METHOD_NOT_ALLOWED);
+        let whisper = models("vllm").route("/v1/audio/transcriptions", refuse());
+        let multimodal = whisper.clone().route("/v1/completions", refuse());
+        assert!(fetch(whisper, None).await.unwrap().is_speech_only);
+        assert!(!fetch(multimodal, None).await.unwrap().is_speech_only);
     }
 
     #[tokio::test]

@@ -15,6 +15,7 @@ use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use reqwest::redirect::Policy;
 use reqwest::{Certificate, Client, ClientBuilder, RequestBuilder, Response, Url};
 use serde_json::Value;
+use starling_protocol::multipart::FormWriter;
 use tokio::time::timeout;
 
 use crate::options::OptionsError;
@@ -133,6 +134,13 @@ pub(crate) struct HttpClient {
     rank: Option<u16>,
 }
 
+/// The body of a POST request.
+struct Payload<'a> {
+    content_type: &'a str,
+    bytes: Bytes,
+    is_single_use: bool,
+}
+
 /// Reads the remaining body, up to [`MAX_BODY_BYTES`].
 pub(crate) async fn read_body(
     mut response: impl BorrowMut<Response>,
@@ -229,8 +237,47 @@ impl HttpClient {
             json.push(b',');
             json.extend_from_slice(members);
         }
-        let json = Bytes::from(json);
+        let payload = Payload {
+            content_type: "application/json",
+            bytes: json.into(),
+            is_single_use: is_single_use(body),
+        };
+        self.post_payload(path, payload, trace_parent).await
+    }
 
+    /// Like [`Self::post_merged`], but sends the members of `body` as the first fields of `form`.
+    pub(crate) async fn post_form(
+        &self,
+        path: &str,
+        body: &Value,
+        form: &[u8],
+        trace_parent: Option<&str>,
+    ) -> Result<Response, HttpError> {
+        // The server rejects a malformed form, which then does not count as its failure.
+        let mut writer = FormWriter::preceding(form).unwrap_or_else(|| FormWriter::new("-"));
+        for (name, value) in body.as_object().into_iter().flatten() {
+            match value {
+                Value::Null => {}
+                Value::String(text) => writer.add_text(name, text),
+                other => writer.add_text(name, &other.to_string()),
+            }
+        }
+
+        let content_type = writer.content_type();
+        let payload = Payload {
+            content_type: &content_type,
+            bytes: writer.finish_with_form(form).into(),
+            is_single_use: false,
+        };
+        self.post_payload(path, payload, trace_parent).await
+    }
+
+    async fn post_payload(
+        &self,
+        path: &str,
+        payload: Payload<'_>,
+        trace_parent: Option<&str>,
+    ) -> Result<Response, HttpError> {
         let url = format!("{}{path}", self.base_url);
         // A malformed value from an SDK caller must not count as a failure of the server.
         let trace_parent = trace_parent.and_then(|text| HeaderValue::from_str(text).ok());
@@ -238,8 +285,8 @@ impl HttpClient {
         let build = |client: &Client| {
             let mut request = client
                 .post(&url)
-                .header(CONTENT_TYPE, "application/json")
-                .body(json.clone());
+                .header(CONTENT_TYPE, payload.content_type)
+                .body(payload.bytes.clone());
             if let Some(value) = &trace_parent {
                 request = request.header("traceparent", value);
             }
@@ -249,7 +296,7 @@ impl HttpClient {
             }
         };
 
-        if is_single_use(body) {
+        if payload.is_single_use {
             return Ok(build(&self.unpooled).send().await?);
         }
         self.send(build).await

@@ -9,10 +9,12 @@ use starling_protocol::decision::RequestOutcome;
 use starling_protocol::load::LoadReport;
 use starling_protocol::routing::RequestProgress;
 use starling_protocol::sampling::{SamplingParams, StopParams};
+use starling_protocol::session::TurnEnding;
 
 use super::events::Command;
 use super::{Event, ReplayCluster, ReplayError, SubscriptionState, WORKER_INCARNATION};
 use crate::config::BLOCK_SIZE;
+use crate::trace::RequestKind;
 use crate::worker::{HEARTBEAT_INTERVAL, StepToken};
 
 impl ReplayCluster<'_> {
@@ -173,7 +175,10 @@ impl ReplayCluster<'_> {
         self.result.completion_times.push(self.now);
         let state = &self.requests[request];
         let outcome = RequestOutcome {
-            is_stopped_early: false,
+            ending: match state.stats.kind {
+                RequestKind::AgentTurn(ending) => ending,
+                _ => TurnEnding::Answer,
+            },
             output_tokens: state.stats.output_tokens,
             ..RequestOutcome::default()
         };

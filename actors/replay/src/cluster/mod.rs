@@ -32,7 +32,7 @@ use starling_router::policy::PolicyError;
 use thiserror::Error;
 use transfers::Transfers;
 
-use super::trace::TraceRequest;
+use super::trace::{RequestKind, TraceRequest};
 use super::worker::{ReplayWorker, WORKER_INCARNATION};
 use crate::config::{BLOCK_SIZE, FaultSchedule, ReplayConfig};
 
@@ -83,6 +83,8 @@ pub struct RequestStats {
     pub e2e: Duration,
     /// Time until the request first entered a batch.
     pub queue_time: Duration,
+    /// The part of `queue_time` in which the request's session waited for KV memory.
+    pub session_wait: Duration,
     /// Mean inter-token latency; zero for single-token outputs.
     pub itl_mean: Duration,
     /// Tokens in the prompt.
@@ -105,6 +107,8 @@ pub struct RequestStats {
     pub worker: usize,
     /// Index of the request in the trace.
     pub index: usize,
+    /// The kind of traffic.
+    pub kind: RequestKind,
 }
 
 impl RequestStats {
@@ -129,7 +133,7 @@ impl RequestStats {
 pub struct ReplayResult {
     /// Completed requests, in trace order.
     pub completed: Vec<RequestStats>,
-    /// Number of requests that never completed.
+    /// Number of requests that never completed or, with a window, that were rejected.
     pub failed: usize,
     /// Requests for which the gateway picked a worker itself, because no router was available.
     pub fallbacks: usize,
@@ -141,7 +145,7 @@ pub struct ReplayResult {
     pub pinned_blocks: u32,
     /// Time each worker spent computing.
     pub busy_time: Vec<Duration>,
-    /// Virtual time from the first arrival to the last token.
+    /// Virtual time from the first arrival to the last token, or the length of the window.
     pub duration: Duration,
     /// Total wall-clock time spent routing, including index lookups.
     pub routing_time: Duration,
@@ -341,7 +345,14 @@ impl<'a> ReplayCluster<'a> {
         }
 
         let mut first_arrival = None;
-        while let Some(((at, _), event)) = self.queue.pop_first() {
+        let window = self.config.window.clone();
+        let Range { start, end } = window.clone().unwrap_or(Duration::ZERO..Duration::MAX);
+        while let Some(((at, _), event)) = self.queue.pop_first()
+            && at < end
+        {
+            if self.now < start && start <= at {
+                (self.workers.iter_mut()).for_each(|worker| worker.busy_time = Duration::ZERO);
+            }
             self.now = at;
             if matches!(event, Event::Arrive(_)) {
                 first_arrival.get_or_insert(at);
@@ -359,9 +370,17 @@ impl<'a> ReplayCluster<'a> {
         result.busy_time = self.workers.iter().map(|worker| worker.busy_time).collect();
         let loads = self.workers.iter().map(|worker| worker.scheduler.load());
         result.pinned_blocks = loads.map(|load| load.blocks_pinned).sum();
+
         let completed = self.requests.into_iter().filter(|state| state.done);
-        result.completed = completed.map(|state| state.stats).collect();
-        result.failed = self.trace.len() - result.completed.len();
+        let is_measured = |stats: &RequestStats| stats.arrived_at + stats.e2e >= start;
+        result.completed = completed
+            .map(|state| state.stats)
+            .filter(is_measured)
+            .collect();
+        match window {
+            Some(_) => result.duration = end - start,
+            None => result.failed = self.trace.len() - result.completed.len(),
+        }
         Ok(result)
     }
 

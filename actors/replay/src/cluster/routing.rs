@@ -43,6 +43,7 @@ impl ReplayCluster<'_> {
         state.stats = RequestStats {
             arrived_at: self.now,
             index: request,
+            kind: spec.kind,
             prompt_tokens: tokens.len() as u32,
             parent_tokens: tokens.len() as u32 - new_tokens,
             ..RequestStats::default()
@@ -62,8 +63,8 @@ impl ReplayCluster<'_> {
     fn build_prompt(&mut self, request: usize) -> Arc<[TokenId]> {
         let spec = &self.trace[request];
         let mut tokens = Vec::with_capacity(spec.prompt_tokens as usize);
-        if let Some(parent) = spec.dependencies.first() {
-            let parent = &mut self.requests[*parent];
+        if let Some(parent) = spec.parent() {
+            let parent = &mut self.requests[parent];
             tokens.extend_from_slice(parent.tokens.as_deref().unwrap_or_default());
             tokens.extend_from_slice(&parent.output);
         }
@@ -80,7 +81,8 @@ impl ReplayCluster<'_> {
     /// Frees a completed request's tokens once no dependent needs them.
     pub(super) fn free_unused_tokens(&mut self, request: usize) {
         let state = &mut self.requests[request];
-        if state.done && state.dependents.is_empty() {
+        let has_parent = |dependent: &usize| self.trace[*dependent].parent().is_some();
+        if state.done && !state.dependents.iter().any(has_parent) {
             state.tokens = None;
             state.output = Vec::new();
         }

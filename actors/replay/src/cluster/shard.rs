@@ -163,12 +163,13 @@ impl ReplayCluster<'_> {
                     let gateway = self.requests[request].gateway;
                     let is_local = self.config.per_gateway_routing
                         || self.routers[gateway] == RouterState::Active(shard);
+                    self.requests[request].stats.session_wait = assignment.session_wait;
                     self.on_routed(request, &assignment.decision);
                     self.send_to_worker(request, if is_local { 1 } else { 2 });
                 }
                 Effect::Queued(_) => self.result.num_queued += 1,
-                // A rejected request never completes and is reported as failed. Migration and
-                // metrics are not simulated.
+                Effect::Rejected(..) => self.result.failed += 1,
+                // Migration and metrics are not simulated.
                 _ => {}
             }
         }

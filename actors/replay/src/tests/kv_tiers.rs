@@ -26,7 +26,7 @@ fn document_trace(requests: &[(u64, u64)]) -> Vec<TraceRequest> {
                 tokens: 8,
             },
         ],
-        dependencies: Vec::new(),
+        ..TraceRequest::default()
     };
     requests.iter().zip(1_000..).map(request).collect()
 }

@@ -47,6 +47,8 @@ pub struct Assignment {
     pub record: Option<Box<DecisionRecord>>,
     /// Time spent in the queue, or `None` if the request bypassed it.
     pub queue_time: Option<Duration>,
+    /// Time spent waiting for the session's KV memory, before the queue.
+    pub session_wait: Duration,
 }
 
 /// The reason a request was not routed.

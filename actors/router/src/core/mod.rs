@@ -13,6 +13,7 @@ pub mod model_router;
 mod preemption;
 mod route_request;
 mod route_table;
+mod session_waits;
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -28,6 +29,7 @@ use preemption::PreemptionPass;
 use route_request::PendingRoute;
 pub use route_request::{RouteId, RouteInput};
 use route_table::{RouteState, RouteTable};
+use session_waits::{has_waiting_room, max_session_wait};
 use starling_ids::{Incarnation, ModelId, RequestId, WorkerId};
 use starling_kv::index::Overlap;
 use starling_protocol::decision::DecisionRecord;
@@ -42,6 +44,7 @@ use crate::policy::{PolicyConfig, PolicyError};
 use crate::queue::timeouts::max_queue_time;
 use crate::queue::{FairQueue, QueueConfig, QueueEntry, ShedReason};
 use crate::request::{Placement, SchedulingRequest};
+use crate::sessions::{self, SessionScheduler};
 use crate::sharding::partitioning::{PartitionConfig, PartitionScaler};
 use crate::stats::traffic::{TrafficCounters, TrafficSnapshot};
 use crate::workers::saturation_thresholds::QueueReason;
@@ -52,6 +55,9 @@ pub const QUEUE_TICK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The interval at which to call [`RouterCore::tick`].
 pub const TICK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Each admission of a session looks at every worker. The rest wait for the next queue tick.
+const MAX_ADMISSIONS_PER_PASS: usize = 32;
 
 /// Worker selection, reservations and queueing for all models of one shard.
 #[derive(Debug)]
@@ -102,6 +108,9 @@ impl RouterCore {
         if !Arc::ptr_eq(&self.catalog, &catalog) {
             self.models.sync(&catalog);
             self.catalog = catalog;
+            self.routes.drop_sessions(|model| {
+                !self.models.routers.contains_key(model) || self.catalog.is_superseded(model)
+            });
             self.review_poison(now);
         }
     }
@@ -142,7 +151,7 @@ impl RouterCore {
     /// Routes, queues or rejects a request. `overlaps` is the prefix index's result for its prompt.
     ///
     /// A new or preempted request never bypasses a non-empty queue. Retries and failovers do, because
-    /// they were dispatched before.
+    /// they were dispatched before. A session that has lost its cache first waits for KV memory.
     pub fn route(
         &mut self,
         id: RouteId,
@@ -184,20 +193,20 @@ impl RouterCore {
                 .reject(id, RouteRejection::ModelNotServed(model));
         };
 
-        let route = PendingRoute {
+        let mut route = PendingRoute {
             id,
             input,
             block_size: catalog_model.card.block_size,
+            turn: None,
+            preferred_workers: Vec::new(),
+            has_queued: false,
         };
-        let request = &route.input.request;
-        let scheduling_request = route.scheduling_request();
 
         let scaler = self.partitions.entry(model.name.clone()).or_default();
         scaler.record_request();
-        let traffic = self.traffic.entry(model.name.clone()).or_default();
-        let is_retry = request.is_resumed || !request.exclude.is_empty();
-        let is_new = !is_retry && !request.is_preempted && request.migrate_from.is_none();
-        if is_new && !request.best_effort {
+        let request = &route.input.request;
+        if route.is_new() && !request.best_effort {
+            let traffic = self.traffic.entry(model.name.clone()).or_default();
             traffic.record_arrival(request.prompt_tokens);
         }
 
@@ -205,7 +214,7 @@ impl RouterCore {
         if let Some((occupied, may_share)) = &isolation {
             let isolated = SchedulingRequest {
                 placement: Placement::AwayFrom(occupied),
-                ..scheduling_request
+                ..route.scheduling_request()
             };
             match select_worker(router, caches, isolated, Duration::ZERO, overlaps, now) {
                 Some(decision) => return self.routes.assign(route, router, decision, None, now),
@@ -214,7 +223,84 @@ impl RouterCore {
             }
         }
 
-        let bypasses_queue = is_retry || self.queues.get(&model).is_none_or(FairQueue::is_empty);
+        let scheduling_request = route.scheduling_request();
+        if sessions::is_tracked(&scheduling_request, router.workers()) {
+            let sessions = self.routes.sessions.entry(model.clone()).or_default();
+            let turn = sessions.identify(&scheduling_request, route.is_new(), now);
+            let config = &self.queue_config;
+            let queue = self.queues.get(&model);
+            if let Some(max_wait) =
+                max_session_wait(&route, &turn, overlaps, router, queue, config, now)
+                && has_waiting_room(sessions, &route.input.tenant, config)
+            {
+                sessions.wait(turn, route, max_wait, router.workers());
+                return self.start_waiting(id, &model, caches, now);
+            }
+            route.turn = Some(turn);
+        }
+        self.dispatch_or_enqueue(route, overlaps, caches, now);
+    }
+
+    fn start_waiting(
+        &mut self,
+        id: RouteId,
+        model: &VersionedModel,
+        caches: &impl CacheIndex,
+        now: Duration,
+    ) {
+        self.routes
+            .states
+            .insert(id, RouteState::Waiting(model.clone()));
+        self.admit_sessions(model, caches, now);
+        if let Some(RouteState::Waiting(_)) = self.routes.states.get(&id) {
+            self.routes.effects.push_back(Effect::Queued(id));
+        }
+    }
+
+    /// Routes the waiting sessions that fit in a working set or may wait no longer.
+    fn admit_sessions(&mut self, model: &VersionedModel, caches: &impl CacheIndex, now: Duration) {
+        let mut admissions = 0..MAX_ADMISSIONS_PER_PASS;
+        while admissions.next().is_some()
+            && let Some(sessions) = self.routes.sessions.get_mut(model)
+            && sessions.is_admission_due(now)
+            && let Some(router) = self.models.router_mut(model)
+            && let eligible = router.unrestricted_workers(now)
+            && let Some(admission) = sessions.admit(router.workers(), &eligible, now)
+        {
+            let mut route = admission.payload;
+            let waited = admission.turn.waited;
+            route.has_queued = !waited.is_zero();
+            route.turn = Some(admission.turn);
+            route.preferred_workers = admission.workers;
+
+            let request = &mut route.input.request;
+            request.timeouts.elapsed += waited;
+            let overlaps = caches.overlaps(&request.hashes, request.prompt_tokens);
+            self.dispatch_or_enqueue(route, &overlaps, caches, now);
+        }
+    }
+
+    fn dispatch_or_enqueue(
+        &mut self,
+        route: PendingRoute,
+        overlaps: &[Overlap],
+        caches: &impl CacheIndex,
+        now: Duration,
+    ) {
+        let id = route.id;
+        let request = &route.input.request;
+        let model = request.model.clone();
+        let is_served = self.catalog.models.contains_key(&model);
+        let Some(router) = self.models.router_mut(&model).filter(|_| is_served) else {
+            return self
+                .routes
+                .reject(id, RouteRejection::ModelNotServed(model));
+        };
+
+        let traffic = self.traffic.entry(model.name.clone()).or_default();
+        let scheduling_request = route.scheduling_request();
+        let bypasses_queue =
+            route.is_retry() || self.queues.get(&model).is_none_or(FairQueue::is_empty);
         if bypasses_queue
             && (!request.best_effort || router.has_spare_capacity(&scheduling_request, now))
             && let Some(decision) = select_worker(
@@ -226,8 +312,13 @@ impl RouterCore {
                 now,
             )
         {
-            if is_new && request.best_effort {
+            if route.is_new() && request.best_effort {
                 traffic.record_arrival(request.prompt_tokens);
+            }
+            if route.has_queued {
+                traffic
+                    .queue_time
+                    .record(route.session_wait().as_secs_f64() * 1e3);
             }
             traffic.record_dispatch(request.hashes.len(), decision.hit_blocks);
             return self.routes.assign(route, router, decision, None, now);
@@ -267,6 +358,7 @@ impl RouterCore {
         now: Duration,
     ) {
         let id = route.id;
+        let has_queued = route.has_queued;
         let request = &mut route.input.request;
         let model = request.model.clone();
         let Some(router) = self.models.router_mut(&model) else {
@@ -308,7 +400,7 @@ impl RouterCore {
             .states
             .insert(id, RouteState::Queued(model.clone(), entry_id));
         self.dispatch_queued(&model, caches, now);
-        if let Some(RouteState::Queued(..)) = self.routes.states.get(&id) {
+        if !has_queued && let Some(RouteState::Queued(..)) = self.routes.states.get(&id) {
             self.routes.effects.push_back(Effect::Queued(id));
         }
     }
@@ -327,6 +419,9 @@ impl RouterCore {
             RequestProgress::Completed(outcome) => {
                 let traffic = self.traffic.entry(model.name.clone()).or_default();
                 traffic.record_completion(&outcome);
+                if let Some(turn) = self.routes.turns.get_mut(&id) {
+                    turn.ending = Some(outcome.ending);
+                }
                 if outcome.is_stopped_early {
                     self.routes.poison.record_early_stop(attempt, now);
                 } else {
@@ -380,12 +475,25 @@ impl RouterCore {
                     .reject(entry.payload.id, RouteRejection::AwaitingIsolation);
             }
         }
+
+        let sessions = self.routes.sessions.values_mut();
+        let copies =
+            sessions.flat_map(|sessions| sessions.remove_waiting(|route| route.key() == *key));
+        for route in copies.collect::<Vec<_>>() {
+            self.routes
+                .reject(route.id, RouteRejection::AwaitingIsolation);
+        }
     }
 
     /// Cancels a queued request, or frees a reservation and dispatches queued requests into the
     /// freed capacity. Unknown routes are ignored.
     pub fn release(&mut self, id: RouteId, caches: &impl CacheIndex, now: Duration) {
         match self.routes.states.remove(&id) {
+            Some(RouteState::Waiting(model)) => {
+                if let Some(sessions) = self.routes.sessions.get_mut(&model) {
+                    sessions.remove_waiting(|route| route.id == id);
+                }
+            }
             Some(RouteState::Queued(model, entry_id)) => {
                 if let Some(queue) = self.queues.get_mut(&model) {
                     queue.remove(entry_id, now);
@@ -393,6 +501,7 @@ impl RouterCore {
             }
             Some(RouteState::Reserved(model, reservation, attempt)) => {
                 self.routes.poison.release(&attempt);
+                self.routes.end_turn(id, &model, now);
                 if let Some(router) = self.models.router_mut(&model) {
                     router.check_delay(reservation, now);
                     router.release(reservation);
@@ -431,6 +540,12 @@ impl RouterCore {
         for model in backlogged {
             self.dispatch_queued(&model, caches, now);
         }
+
+        let sessions = self.routes.sessions.iter();
+        let due = sessions.filter(|(_, sessions)| sessions.is_admission_due(now));
+        for model in due.map(|(model, _)| model.clone()).collect::<Vec<_>>() {
+            self.admit_sessions(&model, caches, now);
+        }
     }
 
     fn dispatch_queued(&mut self, model: &VersionedModel, caches: &impl CacheIndex, now: Duration) {
@@ -456,7 +571,8 @@ impl RouterCore {
         let traffic = self.traffic.entry(model.name.clone()).or_default();
         for (entry, decision) in dispatched {
             let queue_time = now.saturating_sub(entry.enqueued_at);
-            traffic.queue_time.record(queue_time.as_secs_f64() * 1e3);
+            let waited = entry.payload.session_wait() + queue_time;
+            traffic.queue_time.record(waited.as_secs_f64() * 1e3);
             let blocks = entry.payload.input.request.hashes.len();
             traffic.record_dispatch(blocks, decision.hit_blocks);
             self.routes
@@ -467,6 +583,9 @@ impl RouterCore {
     /// Ejects outliers, quarantines poison requests and preempts requests.
     pub fn tick(&mut self, caches: &impl CacheIndex, now: Duration) {
         self.review_poison(now);
+        for sessions in self.routes.sessions.values_mut() {
+            sessions.expire(now);
+        }
 
         let models: Vec<_> = self.catalog.models.keys().cloned().collect();
         for model in models {
@@ -576,7 +695,13 @@ impl RouterCore {
     pub fn traffic(&self) -> TrafficSnapshot {
         let models = self.traffic.iter().map(|(model, counters)| {
             let queues = self.queues.iter().filter(|(key, _)| key.name == *model);
-            let depth: usize = queues.map(|(_, queue)| queue.len()).sum();
+            let sessions = self
+                .routes
+                .sessions
+                .iter()
+                .filter(|(key, _)| key.name == *model);
+            let waiting = sessions.map(|(_, sessions)| sessions.num_waiting());
+            let depth: usize = queues.map(|(_, queue)| queue.len()).chain(waiting).sum();
             let mut counters = counters.clone();
             counters.queue_depth = u32::try_from(depth).unwrap_or(u32::MAX);
             (model.clone(), counters)
@@ -592,13 +717,19 @@ impl RouterCore {
         self.routes
             .states
             .iter()
-            .filter(|(_, state)| matches!(state, RouteState::Queued(..)))
+            .filter(|(_, state)| !matches!(state, RouteState::Reserved(..)))
             .map(|(id, _)| *id)
     }
 
-    /// Returns the number of queued requests.
+    /// Returns the number of queued requests, including the sessions that wait for KV memory.
     pub fn num_queued(&self) -> usize {
-        self.queues.values().map(FairQueue::len).sum()
+        self.queues.values().map(FairQueue::len).sum::<usize>() + self.num_waiting_sessions()
+    }
+
+    /// Returns the number of sessions that wait for KV memory.
+    pub fn num_waiting_sessions(&self) -> usize {
+        let sessions = self.routes.sessions.values();
+        sessions.map(SessionScheduler::num_waiting).sum()
     }
 
     /// Returns the number of requests that have been routed and not yet released.

@@ -10,7 +10,9 @@ use super::dispatch::Schedulable;
 use crate::poison::RequestKey;
 use crate::queue::QueueAttributes;
 use crate::request::{Placement, RequestOwner, SchedulingRequest};
+use crate::sessions::Turn;
 use crate::tenant_concurrency::TenantCap;
+use crate::workers::table::WorkerSlot;
 
 /// Identifies one routing attempt from submission to release. The caller assigns it and keeps it
 /// unique.
@@ -38,6 +40,12 @@ pub(super) struct PendingRoute {
     pub(super) id: RouteId,
     pub(super) input: RouteInput,
     pub(super) block_size: u32,
+    /// `None` if the prompt is too short to be tracked as a session.
+    pub(super) turn: Option<Turn>,
+    /// The workers with room for the session, once it has waited for KV memory.
+    pub(super) preferred_workers: Vec<WorkerSlot>,
+    /// Whether the client has been told that the request is queued.
+    pub(super) has_queued: bool,
 }
 
 impl PendingRoute {
@@ -46,6 +54,24 @@ impl PendingRoute {
             tenant: self.input.tenant.clone(),
             fingerprint: self.input.request.fingerprint,
         }
+    }
+
+    /// Returns whether an earlier attempt was rejected by its worker, or lost it.
+    pub(super) fn is_retry(&self) -> bool {
+        self.input.request.is_resumed || !self.input.request.exclude.is_empty()
+    }
+
+    /// Returns whether this is the request's first attempt.
+    pub(super) fn is_new(&self) -> bool {
+        let request = &self.input.request;
+        !self.is_retry() && !request.is_preempted && request.migrate_from.is_none()
+    }
+
+    /// Returns how long the request has waited for its session's KV memory.
+    pub(super) fn session_wait(&self) -> Duration {
+        self.turn
+            .as_ref()
+            .map_or(Duration::ZERO, |turn| turn.waited)
     }
 
     /// Returns the request's queueing attributes, without cost estimates.
@@ -95,7 +121,7 @@ impl Schedulable for PendingRoute {
             }),
             is_resumed: request.is_resumed || request.is_preempted,
             blamed: &request.blamed,
-            placement: Placement::WithCapacity,
+            placement: Placement::Preferring(&self.preferred_workers),
         }
     }
 }

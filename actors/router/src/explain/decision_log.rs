@@ -1,6 +1,7 @@
 //! A ring buffer of routing decisions and their outcomes, read by the `starling why` command.
 //!
-//! New entries reuse the buffers of evicted ones, so a full log allocates only for cache misses.
+//! New entries reuse the buffers of evicted ones, so a full log allocates only for cache misses and
+//! sessions.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,8 +13,10 @@ use starling_protocol::cache_miss::CacheMiss;
 use starling_protocol::decision::{AttemptStatus, CandidateScore, DecisionRecord, RequestOutcome};
 use starling_protocol::disagg::KvSource;
 use starling_protocol::health::Ejection;
+use starling_protocol::session::SessionRecord;
 
 use crate::request::ReservationId;
+use crate::workers::saturation_thresholds::QueueReason;
 
 /// Decisions retained per model version.
 pub const MAX_RECORDS: usize = 1_024;
@@ -38,6 +41,7 @@ pub(crate) struct Annotations {
     pub(crate) source: Option<(WorkerId, KvSource)>,
     pub(crate) migration: Option<(WorkerId, f64, f64)>,
     pub(crate) cache_misses: Vec<CacheMiss>,
+    pub(crate) session: Option<SessionRecord>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -88,6 +92,14 @@ impl LogEntry {
             ..row.score.clone()
         };
 
+        let session = self.annotations.session.as_ref();
+        let session_wait_ms = session.map_or(0.0, |session| session.waited_ms);
+        let queue_reason = if session_wait_ms > self.annotations.queue_ms {
+            QueueReason::WorkingSetFull.label()
+        } else {
+            self.annotations.queue_reason
+        };
+
         DecisionRecord {
             candidates: self.rows.iter().map(to_candidate).collect(),
             request: self.header.request,
@@ -102,11 +114,12 @@ impl LogEntry {
             ejections: self.ejections.clone(),
             tenant: self.annotations.tenant.as_deref().unwrap_or("").to_owned(),
             status: self.annotations.status,
-            waited_ms: self.annotations.queue_ms,
-            queue_reason: self.annotations.queue_reason.to_owned(),
+            waited_ms: session_wait_ms + self.annotations.queue_ms,
+            queue_reason: queue_reason.to_owned(),
             source: self.annotations.source.clone(),
             migration: self.annotations.migration.clone(),
             cache_misses: self.cache_misses(),
+            session: session.cloned(),
         }
     }
 

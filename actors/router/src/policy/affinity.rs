@@ -1,8 +1,6 @@
 //! Session and prefix affinity by rendezvous hashing with bounded loads (Mirrokni, Thorup,
 //! Zadimoghaddam 2018).
 
-use twox_hash::XxHash3_64;
-
 use super::{Params, PolicyError, Scorer, ScoringContext, prefix_key};
 use crate::integer_hash::mix;
 use crate::workers::table::WorkerSlot;
@@ -53,9 +51,8 @@ impl Scorer for AffinityScorer {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) {
-        let hash = |session: &str| XxHash3_64::oneshot(session.as_bytes());
         self.key = match self.affinity {
-            Affinity::Session { .. } => ctx.request.session.map(hash),
+            Affinity::Session { .. } => ctx.request.session_key(),
             Affinity::Prefix { blocks } => prefix_key(ctx.request.hashes, blocks),
         };
         self.max_load = match self.affinity {

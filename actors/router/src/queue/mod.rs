@@ -49,6 +49,9 @@ pub struct QueueConfig {
     pub tenant_capacity: usize,
     /// Maximum queue time in milliseconds, unless the request's deadline is earlier.
     pub max_wait_ms: u64,
+    /// The longest time in milliseconds that a session waits for KV memory before it enters the
+    /// queue; 0 turns session scheduling off.
+    pub max_session_wait_ms: u64,
     /// Queue time in milliseconds after which a request is overdue; see [`AGING_INTERVAL`].
     pub aging_threshold_ms: u64,
     /// The order of requests within a tenant.
@@ -69,6 +72,7 @@ impl Default for QueueConfig {
             capacity: 1_024,
             tenant_capacity: 512,
             max_wait_ms: 60_000,
+            max_session_wait_ms: 240_000,
             aging_threshold_ms: 5_000,
             order: QueueOrder::Cached,
             prefill_penalty: 10,

@@ -1,21 +1,22 @@
 //! Scripted engines and clients around a [`RouterCore`].
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use starling_ids::{BlockHash, Incarnation, ModelId, NodeId, RequestId, WorkerId};
 use starling_kv::hash::HashSeed;
-use starling_kv::index::{CacheOwner, Overlap};
+use starling_kv::index::{CacheOwner, IndexLimits, Overlap, PrefixIndex};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::health::{Fingerprint, Symptom};
-use starling_protocol::load::{EngineLoad, LoadReport, StepRates};
+use starling_protocol::load::{EngineLoad, LoadReport, StepRates, TierRates};
 use starling_protocol::model::{EngineLimits, ModelCard, ModelVersion, VersionedModel};
 use starling_protocol::routing::{
     AttemptFailure, BlamedWorker, ClientTimeouts, FailureKind, RequestProgress, RouteRequest,
 };
+use starling_protocol::session::TurnEnding;
 
 use crate::catalog::{Catalog, CatalogModel, CatalogWorker};
 use crate::core::decision::RoutingDecision;
@@ -29,7 +30,7 @@ use crate::request::SchedulingRequest;
 /// Every running request gets one token per step.
 const STEP: Duration = Duration::from_millis(20);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-const BLOCK_SIZE: u32 = 16;
+pub(super) const BLOCK_SIZE: u32 = 16;
 pub(super) const KV_BLOCKS: u32 = 4_096;
 
 pub(super) const fn secs(secs: u64) -> Duration {
@@ -74,6 +75,11 @@ pub(super) struct Request {
     /// Whether it can continue on another worker once it has output.
     pub(super) is_resumable: bool,
     pub(super) session: Option<&'static str>,
+    /// The hashes of the prompt's blocks.
+    pub(super) hashes: Vec<BlockHash>,
+    /// Whether the router finds the whole prompt in some cache.
+    pub(super) is_cached: bool,
+    pub(super) ending: TurnEnding,
     pub(super) fetches_media: bool,
     /// When its client leaves.
     pub(super) patience: Duration,
@@ -93,6 +99,9 @@ impl Request {
             defect: None,
             is_resumable: true,
             session: None,
+            hashes: Vec::new(),
+            is_cached: false,
+            ending: TurnEnding::Answer,
             fetches_media: false,
             patience: secs(3_600),
             timeouts: ClientTimeouts::default(),
@@ -167,6 +176,9 @@ pub(super) struct Fleet {
     pub(super) now: Duration,
     pub(super) ejections: Vec<(usize, Symptom)>,
     pub(super) num_preemptions: usize,
+    /// What the engines report; their prefill is instant.
+    pub(super) prefill_ms_per_token: f64,
+    pub(super) tiers: Option<TierRates>,
     max_num_seqs: u32,
     routes: BTreeMap<RouteId, usize>,
     /// The clients that have no outcome yet.
@@ -179,6 +191,22 @@ fn worker(index: usize) -> WorkerId {
     WorkerId {
         node: NodeId::new("n").unwrap(),
         index: index as u16,
+    }
+}
+
+fn full_overlap(blocks: usize) -> Overlap {
+    static OWNER: LazyLock<CacheOwner> = LazyLock::new(|| {
+        let index = PrefixIndex::new(IndexLimits::default());
+        index.add_worker(worker(0), Incarnation(1)).unwrap();
+        index.owner(&worker(0), 0).unwrap()
+    });
+    Overlap {
+        owner: *OWNER,
+        device: blocks as u32,
+        total: blocks as u32,
+        host: 0,
+        disk: 0,
+        branch_point: 0,
     }
 }
 
@@ -199,6 +227,8 @@ impl Fleet {
             now: secs(1),
             ejections: Vec::new(),
             num_preemptions: 0,
+            prefill_ms_per_token: 0.001,
+            tiers: None,
             max_num_seqs,
             routes: BTreeMap::new(),
             active: Vec::new(),
@@ -337,14 +367,14 @@ impl Fleet {
                 ..EngineLoad::default()
             },
             rates: Some(StepRates {
-                prefill_ms_per_token: 0.001,
+                prefill_ms_per_token: self.prefill_ms_per_token,
                 decode_ms_per_sequence: 0.0,
                 step_ms: (STEP * engine.measured_steps.max(1)).as_secs_f64() * 1e3,
             }),
             heartbeat_age_ms: 0,
             admitted: engine.num_admitted,
             transfer_rate: None,
-            tiers: None,
+            tiers: self.tiers,
             cache_groups: None,
             direct_rates: Vec::new(),
         };
@@ -398,6 +428,7 @@ impl Fleet {
         if num_tokens >= length {
             let outcome = RequestOutcome {
                 output_tokens: num_tokens,
+                ending: client.request.ending,
                 ..RequestOutcome::default()
             };
             self.report(index, RequestProgress::Completed(outcome));
@@ -468,7 +499,7 @@ impl Fleet {
             request: RouteRequest {
                 request: RequestId(index as u128),
                 model: model(),
-                hashes: Vec::new(),
+                hashes: request.hashes.clone(),
                 prompt_tokens: request.prompt_tokens + client.num_tokens,
                 max_output_tokens: request.max_tokens - client.num_tokens,
                 exclude: failed.clone(),
@@ -499,7 +530,11 @@ impl Fleet {
             deadline: client.arrived_at + secs(3_600),
             origin: None,
         };
-        self.core.route(id, input, &[], &NoCaches, self.now);
+        let overlaps = request
+            .is_cached
+            .then(|| full_overlap(request.hashes.len()));
+        self.core
+            .route(id, input, overlaps.as_slice(), &NoCaches, self.now);
     }
 
     fn apply_effects(&mut self) {

@@ -1,8 +1,9 @@
-//! Seeded scenarios with sick workers, poison requests, overload and competing tenants, in virtual
-//! time. The router is the production one; the engines and the clients are scripted.
+//! Seeded scenarios with sick workers, poison requests, overload, sessions and competing tenants, in
+//! virtual time. The router is the production one; the engines and the clients are scripted.
 
 mod fairness;
 mod fleet;
 mod overload;
 mod poison;
+mod sessions;
 mod sick_workers;

@@ -46,6 +46,8 @@ pub enum QueueReason {
     KvCacheFull,
     /// No worker with capacity is eligible for the request.
     NoEligibleWorker,
+    /// The request's session has lost its cache, and no worker has room for it.
+    WorkingSetFull,
 }
 
 impl QueueReason {
@@ -57,6 +59,7 @@ impl QueueReason {
             Self::PrefillBacklog => "the prefill backlog",
             Self::KvCacheFull => "KV blocks",
             Self::NoEligibleWorker => "an eligible worker",
+            Self::WorkingSetFull => "KV memory for its session",
         }
     }
 }

@@ -303,6 +303,28 @@ impl WorkerTable {
         self.queued_tokens(slot) as f64 * self.median_rates.prefill_ms_per_token
     }
 
+    /// Returns how long the median worker takes to prefill `tokens`.
+    pub(crate) fn typical_prefill_time(&self, tokens: u64) -> Duration {
+        let secs = tokens as f64 * self.median_rates.prefill_ms_per_token / 1e3;
+        Duration::try_from_secs_f64(secs).unwrap_or_default()
+    }
+
+    /// Returns how many blocks a worker caches in its largest tier; `u64::MAX` if that is unknown.
+    pub(crate) fn cache_blocks(&self, slot: WorkerSlot) -> u64 {
+        let device = self.limits[slot].kv_blocks;
+        let offloaded = self.reports[slot].tiers.map(|tiers| tiers.max_blocks);
+        if device == 0 || offloaded == Some(0) {
+            return u64::MAX;
+        }
+        device.max(offloaded.unwrap_or(0)).into()
+    }
+
+    /// Returns how long the median worker would prefill to fill the cache of the worker in `slot`.
+    pub(crate) fn cache_fill_time(&self, slot: WorkerSlot, block_size: u32) -> Duration {
+        let tokens = self.cache_blocks(slot).checked_mul(block_size.into());
+        self.typical_prefill_time(tokens.unwrap_or(0))
+    }
+
     /// Returns whether a worker takes over twice as long as the median for the work of its role.
     pub(crate) fn is_slow(&self, slot: WorkerSlot) -> bool {
         let time = |rates: StepRates| {

@@ -273,6 +273,7 @@ async fn every_decision_can_be_explained() {
         weight: 1,
         tokens_per_minute: None,
         session: None,
+        ending: Default::default(),
         constraints: Default::default(),
         trace: Some(trace.clone()),
     };

@@ -81,6 +81,7 @@ async fn read_response(client: &Client, request: &Request) -> Result<(), Generat
         weight: 1,
         tokens_per_minute: None,
         session: None,
+        ending: Default::default(),
         constraints: Default::default(),
         trace: None,
     };

@@ -208,6 +208,7 @@ impl LoadMetrics {
             disk_ms: ENGINE_DISK_COST * block_ms,
             disk_wait_ms: 0.0,
             serves_peers: false,
+            max_blocks: 0,
         })
     }
 }
@@ -228,6 +229,8 @@ fn tier_rates(stats: &OffloadStats, serves_offloaded: bool) -> Option<TierRates>
         disk_ms: stats.disk.block_ms,
         disk_wait_ms: stats.disk_wait_ms,
         serves_peers: serves_offloaded,
+        max_blocks: u32::try_from(stats.host.max_blocks.max(stats.disk.max_blocks))
+            .unwrap_or(u32::MAX),
     })
 }
 

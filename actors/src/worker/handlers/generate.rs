@@ -21,7 +21,9 @@ use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{
     Admission, AdmissionAck, GenerateSpec, MigrationSource, WorkerRequest,
 };
-use starling_protocol::pass_through::{DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES};
+use starling_protocol::pass_through::{
+    DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES, MAX_TRANSCRIPT_CHUNKS,
+};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
@@ -406,9 +408,12 @@ pub(crate) fn outbox_capacity(spec: &GenerateSpec) -> usize {
     // The context length is no bound, because a remote engine may restart with a longer one. Unused
     // capacity is never allocated.
     let mut tokens = spec.stop.max_tokens as usize;
-    if spec.pass_through.is_some() {
+    if let Some(request) = &spec.pass_through {
         // An engine may split a token into reasoning, content, a function name and arguments.
         tokens = 4 * tokens + MAX_DOCUMENT_BYTES / DOCUMENT_CHUNK_BYTES;
+        if request.api.is_audio() {
+            tokens += MAX_TRANSCRIPT_CHUNKS;
+        }
     }
     // The extra slots cover migration and end-of-stream messages.
     spec.choices as usize * (tokens + 2) + 3

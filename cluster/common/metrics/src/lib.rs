@@ -72,6 +72,8 @@ metrics! {
     RouterDiversions Counter "starling_router_diversions_total" "Prefixes, sessions and adapters that were moved off a worker on which they kept showing a symptom, by `reason`."
     RouterQuarantinedRequests Gauge "starling_router_quarantined_requests" "Requests that are refused because they crash engines."
     RouterPreemptions Counter "starling_router_preemptions_total" "Requests preempted for a higher priority or for another tenant's fair share."
+    RouterSessionsWaiting Gauge "starling_router_sessions_waiting" "Sessions that have lost their cache and wait for KV memory."
+    RouterSessionWaitSeconds Histogram "starling_router_session_wait_seconds" "Time that a session waited for KV memory, for the turns that did."
     RouterHitBlocksPredicted Counter "starling_router_hit_blocks_predicted_total" "Predicted prefix cache hits on the selected worker, in blocks."
     RouterMissedTokens Counter "starling_router_missed_tokens_total" "Prompt tokens predicted to miss the prefix cache, by `reason`."
     RouterRegretSeconds Gauge "starling_router_regret_seconds" "Mean estimated TTFT saving of the best alternative worker, by `model`. Samples 1 in 16 decisions."

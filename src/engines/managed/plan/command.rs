@@ -133,6 +133,12 @@ impl EngineCommand {
         positional.or_else(|| self.flags.value(&["model", "model-path"]))
     }
 
+    /// Whether the model is named like Whisper. Its architecture is unknown until the engine runs.
+    pub(crate) fn serves_whisper(&self) -> bool {
+        let name = file_name(self.model().unwrap_or_default().trim_end_matches('/'));
+        name.to_ascii_lowercase().contains("whisper")
+    }
+
     /// Returns the values that must not appear in logs, longest first.
     pub(crate) fn secrets(&self) -> Vec<String> {
         self.flags

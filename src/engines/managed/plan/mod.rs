@@ -177,9 +177,6 @@ impl LaunchPlan {
 
     /// Copies the properties that engines do not report over HTTP.
     fn configure_model(&mut self, command: &EngineCommand) {
-        if command.flags.values(&["served-model-name"]).count() > 1 {
-            self.warnings.push("gateways serve the model under one name, so the aliases in the engine's --served-model-name have no effect; clients must use the name in /v1/models");
-        }
         match (command.model(), command.flags.value(&["revision"])) {
             (Some(model), Some(revision)) if !model.starts_with(['/', '.']) => {
                 self.set_default(Key::model, format!("{model}@{revision}"));

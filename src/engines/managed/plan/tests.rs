@@ -236,13 +236,20 @@ fn native_lease_follows_the_engine_and_cannot_exceed_it() {
 }
 
 #[test]
-fn model_aliases_cause_a_warning() {
+fn model_aliases_cause_no_warning() {
     assert!(
-        plan("vllm serve a/b --served-model-name a")
+        plan("vllm serve a/b --served-model-name a b")
             .warnings
             .is_empty()
     );
-    assert!(plan("vllm serve a/b --served-model-name a b").warnings[0].contains("aliases"));
+}
+
+#[test]
+fn whisper_is_recognized_by_its_name() {
+    let is_whisper = |line| parse(line, None).unwrap().serves_whisper();
+    assert!(is_whisper("vllm serve openai/whisper-tiny"));
+    assert!(is_whisper("vllm serve --model /models/Whisper-large/"));
+    assert!(!is_whisper("vllm serve whisper-labs/llama"));
 }
 
 fn group_plan(line: &str, settings: &[(Key, &str)]) -> Result<LaunchPlan, LaunchError> {

@@ -1,13 +1,14 @@
-//! Relays a non-streaming JSON response (embeddings, reranking or tokenization) in chunks that fit
-//! a link's flow-control window.
+//! Relays a response that the worker does not parse, such as embeddings or a transcript, in chunks
+//! that fit a link's flow-control window.
 
 use bytes::Bytes;
 use reqwest::Response;
+use reqwest::header::CONTENT_TYPE;
 use serde::Deserialize;
 use serde_json::Value;
 use starling_engine::{SequenceError, SequenceId};
 use starling_protocol::pass_through::{
-    DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES, PassThroughOutput,
+    DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES, MAX_TRANSCRIPT_CHUNKS, PassThroughOutput,
 };
 
 use crate::http::HttpError;
@@ -54,6 +55,46 @@ pub(crate) async fn relay(
         }
         sender.send(IoEvent::Chunk(id, chunk)).await;
     }
+}
+
+pub(crate) fn is_event_stream(response: &Response) -> bool {
+    let content_type = response.headers().get(CONTENT_TYPE);
+    content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/event-stream"))
+}
+
+/// Forwards a streamed transcript as it arrives, and returns an empty last chunk.
+pub(crate) async fn relay_stream(
+    response: &mut Response,
+    id: SequenceId,
+    sender: &EventSender,
+) -> Result<ResponseChunk, HttpError> {
+    let to_chunk = |document, end| ResponseChunk {
+        pass_through: Some(Box::new(PassThroughOutput {
+            document,
+            ..PassThroughOutput::default()
+        })),
+        end,
+        ..ResponseChunk::default()
+    };
+
+    let mut num_chunks = 0;
+    let mut num_bytes = 0;
+    while let Some(mut bytes) = response.chunk().await? {
+        num_chunks += bytes.len().div_ceil(DOCUMENT_CHUNK_BYTES);
+        num_bytes += bytes.len();
+        if num_chunks > MAX_TRANSCRIPT_CHUNKS || num_bytes > MAX_DOCUMENT_BYTES {
+            let reason = "the transcript is too long; send shorter audio".to_owned();
+            return Ok(ResponseChunk::error(SequenceError::Rejected(reason)));
+        }
+
+        while !bytes.is_empty() {
+            let document = bytes.split_to(bytes.len().min(DOCUMENT_CHUNK_BYTES));
+            sender
+                .send(IoEvent::Chunk(id, to_chunk(document, None)))
+                .await;
+        }
+    }
+    Ok(to_chunk(Bytes::new(), Some(StreamEnd::Length)))
 }
 
 fn parse_prompt_tokens(document: &[u8]) -> Option<u32> {

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use starling_ids::WorkerId;
 use starling_kv::index::{CacheOwner, Overlap};
+use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::session::SessionRecord;
 
 use super::ModelRouter;
 use crate::disagg::native::retain_decode_capable;
@@ -67,6 +69,16 @@ impl ModelRouter {
         self.policy.apply_hard_filters(&ctx, &mut self.eligible);
         retain_decode_capable(&self.workers, &mut self.eligible);
         !self.eligible.is_empty()
+    }
+
+    /// Returns the workers that a request without constraints may use, regardless of capacity.
+    pub(crate) fn unrestricted_workers(&mut self, now: Duration) -> Vec<WorkerSlot> {
+        let request = SchedulingRequest {
+            constraints: Some(&RoutingConstraints::default()),
+            ..SchedulingRequest::default()
+        };
+        self.collect_eligible(&request, 0, now);
+        self.eligible.clone()
     }
 
     /// Returns why a request could not be routed. If all workers are saturated, this is their most
@@ -172,6 +184,13 @@ impl ModelRouter {
         };
         let snapshot = self.snapshot_hits(overlaps, resolve_owner);
         self.min_prefill_time(&available, request, &snapshot)
+    }
+
+    /// Adds the request's session to the decision record.
+    pub(crate) fn record_session(&mut self, id: ReservationId, session: SessionRecord) {
+        if let Some(annotations) = self.decision_log.annotations_mut(id) {
+            annotations.session = Some(session);
+        }
     }
 
     /// Adds the queue time and its cause to the decision record.

@@ -400,19 +400,28 @@ impl ModelRouter {
         self.collect_eligible(request, seed, now);
         let workers = &self.workers;
         match request.placement {
-            Placement::WithCapacity => self.eligibility.retain_with_capacity(
-                request,
-                workers,
-                &self.hits,
-                allow_kv_overcommit,
-                now,
-                &mut self.eligible,
-            ),
+            Placement::WithCapacity | Placement::Preferring(_) => {
+                self.eligibility.retain_with_capacity(
+                    request,
+                    workers,
+                    &self.hits,
+                    allow_kv_overcommit,
+                    now,
+                    &mut self.eligible,
+                )
+            }
             Placement::On(slot) => self.eligible.retain(|other| *other == slot),
             Placement::AwayFrom(occupied) => self.eligible.retain(|slot| {
                 let worker = workers.worker_id(*slot);
                 worker.is_some_and(|worker| !occupied.contains(worker))
             }),
+        }
+
+        if let Placement::Preferring(slots) = request.placement {
+            let is_preferred = |slot: &WorkerSlot| slots.binary_search(slot).is_ok();
+            if self.eligible.iter().any(is_preferred) {
+                self.eligible.retain(is_preferred);
+            }
         }
         self.prefer_decoding_workers();
     }

@@ -93,8 +93,7 @@ impl AffinityKey {
     }
 
     fn session(request: &SchedulingRequest<'_>) -> Option<Self> {
-        let name = request.session?;
-        Some(Self::Session(XxHash3_64::oneshot(name.as_bytes())))
+        request.session_key().map(Self::Session)
     }
 }
 

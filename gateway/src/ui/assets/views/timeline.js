@@ -117,6 +117,7 @@ function decisionCard([router, record], index, decisions) {
   const title = decisions.length > 1 ? `Routing decision ${index + 1} of ${decisions.length}` : "Routing decision";
   const details = facts({
     Router: `${router}, ${record.policy} policy, ${plural(record.workers, "worker")}`,
+    Session: record.session && `${record.session.name}, turn ${record.session.turn}`,
     Queued: record.waited_ms > 0 && `${formatMs(record.waited_ms)}, waiting for ${record.queue_reason || "capacity"}`,
     "KV transfer": record.source && `${describeSource(record)}; decode on ${servingWorker(record)}`,
     "Cache miss": record.cache_misses?.length > 0 && record.cache_misses.map(describeMiss),

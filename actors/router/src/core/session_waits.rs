@@ -1,0 +1,66 @@
+//! Decides whether a request may wait for its session's KV memory, and for how long.
+
+use std::time::Duration;
+
+use starling_kv::index::Overlap;
+
+use super::model_router::ModelRouter;
+use super::route_request::PendingRoute;
+use crate::queue::timeouts::max_queue_time;
+use crate::queue::{FairQueue, QueueConfig};
+use crate::sessions::{SessionScheduler, Turn};
+
+/// The wait may use this much of the time that a client allows. The rest is a margin for errors.
+const USABLE_FRACTION: f64 = 0.75;
+
+/// Returns how long a request may wait for KV memory, or `None` if it must be routed now.
+pub(super) fn max_session_wait(
+    route: &PendingRoute,
+    turn: &Turn,
+    overlaps: &[Overlap],
+    router: &ModelRouter,
+    queue: Option<&FairQueue<PendingRoute>>,
+    config: &QueueConfig,
+    now: Duration,
+) -> Option<Duration> {
+    let request = &route.input.request;
+    let hit_blocks = overlaps.iter().map(|overlap| overlap.total).max();
+    // Working sets describe neither a subset of the workers nor prefill and decode workers.
+    let may_wait = request.allow_queueing
+        && !request.best_effort
+        && !request.constraints.is_restricted()
+        && !router.workers().has_dedicated_roles();
+    if !may_wait || !turn.is_evicted_agent(hit_blocks.unwrap_or(0)) {
+        return None;
+    }
+
+    let prefill = router
+        .workers()
+        .typical_prefill_time(request.prompt_tokens.into());
+    let tokens_per_choice = request.max_output_tokens / request.choices.max(1);
+    let service = router.service_time(prefill, tokens_per_choice);
+
+    // A client that declares no timeout may have a proxy in front, so the queue's limit applies.
+    let declared = max_queue_time(&request.timeouts, service);
+    let mut allowed = declared.unwrap_or(Duration::from_millis(config.max_wait_ms));
+    allowed = allowed.min((route.input.deadline).saturating_sub(now + service.total));
+    let learned = request.timeouts.learned.map(|range| range.min);
+    for timeout in learned.into_iter().chain(request.timeouts.idle) {
+        allowed = allowed.min(timeout.saturating_sub(request.timeouts.elapsed + service.total));
+    }
+
+    let queue_wait = queue.map(|queue| queue.estimate_wait(&route.base_attributes()));
+    let allowed = allowed.saturating_sub(queue_wait.unwrap_or_default());
+    let max_wait = Duration::from_millis(config.max_session_wait_ms);
+    Some(max_wait.min(allowed.mul_f64(USABLE_FRACTION))).filter(|wait| !wait.is_zero())
+}
+
+/// Returns whether another session of `tenant` may wait. The bounds are those of the queue.
+pub(super) fn has_waiting_room(
+    sessions: &SessionScheduler<PendingRoute>,
+    tenant: &str,
+    config: &QueueConfig,
+) -> bool {
+    sessions.num_waiting() < config.capacity
+        && (tenant.is_empty() || sessions.num_waiting_of(tenant) < config.tenant_capacity)
+}

@@ -1,0 +1,174 @@
+//! Tests for the audio, scoring and classification endpoints.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use hyper::Request;
+use serde_json::{Value, json};
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::model::ModelCard;
+use starling_protocol::multipart::FormWriter;
+use starling_protocol::pass_through::{
+    EngineApi, PassThroughOutput, PassThroughRequest, ProcessingMode,
+};
+
+use super::harness::{TestGateway, TestResponse};
+use crate::fixtures::cluster::{MockCluster, MockResponse, card};
+use crate::fixtures::frame;
+
+/// Serves model `m` on an engine that responds with `chunks`.
+fn engine(chunks: &'static [&'static str]) -> Arc<MockCluster> {
+    let card = ModelCard {
+        processing: ProcessingMode::Engine,
+        ..card("m", 448)
+    };
+    let to_frame = |chunk: &&'static str| GenerateFrame {
+        pass_through: Some(Box::new(PassThroughOutput {
+            document: Bytes::from(*chunk),
+            ..PassThroughOutput::default()
+        })),
+        ..frame(0, &[], None)
+    };
+    MockCluster::with_models(vec![card], move |_| {
+        MockResponse::frames(chunks.iter().map(to_frame).collect())
+    })
+}
+
+fn forwarded(cluster: &MockCluster) -> Arc<PassThroughRequest> {
+    let call = cluster.calls().pop().expect("a call");
+    call.spec.pass_through.expect("a pass-through request")
+}
+
+fn form(fields: &[(&str, &str)]) -> Vec<u8> {
+    let mut form = FormWriter::new("client");
+    for (name, value) in fields {
+        form.add_text(name, value);
+    }
+    form.finish_with_file("../private.wav", b"RIFF\r\n--://")
+}
+
+async fn transcribe(cluster: &Arc<MockCluster>, body: Vec<u8>) -> TestResponse {
+    let request = Request::post("/v1/audio/transcriptions")
+        .header("content-type", "multipart/form-data; boundary=client")
+        .body(Body::from(body));
+    TestGateway::new(cluster)
+        .send(request.expect("a valid request"))
+        .await
+}
+
+#[tokio::test]
+async fn transcription_forwards_only_the_audio_and_known_fields() {
+    let cluster = engine(&[r#"{"text":"#, r#""hi"}"#]);
+    let fields = [("model", "m"), ("language", "en"), ("vllm_xargs", "{}")];
+    let response = transcribe(&cluster, form(&fields)).await;
+    assert_eq!(response.json(), json!({"text": "hi"}));
+
+    let request = forwarded(&cluster);
+    let mut expected = FormWriter::preceding(&request.body).unwrap();
+    expected.add_text("language", "en");
+    assert_eq!(
+        request.body,
+        expected.finish_with_file("audio.wav", b"RIFF\r\n--://")
+    );
+    assert_eq!(request.api, EngineApi::Transcription);
+    assert!(!request.may_fetch_media());
+}
+
+#[tokio::test]
+async fn plain_text_transcript_is_not_labeled_as_json() {
+    let response = transcribe(&engine(&["hi"]), form(&[("model", "m")])).await;
+    assert_eq!(
+        response.headers["content-type"],
+        "text/plain; charset=utf-8"
+    );
+}
+
+#[tokio::test]
+async fn streamed_transcript_has_the_requested_model_name() {
+    let cluster = engine(&["data: {\"model\":\"the", "irs\"}\n\ndata: [DONE]\n\n", ""]);
+    let response = transcribe(&cluster, form(&[("model", "m"), ("stream", "True")])).await;
+
+    assert_eq!(response.headers["content-type"], "text/event-stream");
+    assert_eq!(response.events(), [json!({"model": "m"}), json!("[DONE]")]);
+    assert_eq!(forwarded(&cluster).extensions, ["stream"]);
+}
+
+#[tokio::test]
+async fn truncated_transcript_stream_ends_with_an_error() {
+    let body = form(&[("model", "m"), ("stream", "true")]);
+    let response = transcribe(&engine(&["data: {"]), body).await;
+    assert!(response.text().starts_with("\ndata: {\"error\":"));
+}
+
+#[tokio::test]
+async fn invalid_audio_request_names_the_field() {
+    let cluster = engine(&[]);
+    let mut truncated = form(&[("model", "m")]);
+    truncated.truncate(truncated.len() - 16);
+
+    for (body, param) in [
+        (form(&[]), "model"),
+        (form(&[("model", "m"), ("stream", "maybe")]), "stream"),
+        (
+            form(&[("model", "m"), ("use_beam_search", "true")]),
+            "use_beam_search",
+        ),
+        (form(&[("model", "m"); 64]), "file"),
+        (truncated, "file"),
+    ] {
+        let response = transcribe(&cluster, body).await;
+        assert_eq!(response.status, 400);
+        assert_eq!(response.error_param().unwrap(), param);
+    }
+
+    let gateway = TestGateway::new(&cluster);
+    let json = gateway.post("/v1/audio/translations", "{}").await;
+    assert!(json.text().contains("multipart/form-data"));
+    assert!(cluster.calls().is_empty());
+}
+
+#[tokio::test]
+async fn score_and_classify_pass_through_with_or_without_the_prefix() {
+    let cluster = engine(&[r#"{"model":"theirs"}"#]);
+    let gateway = TestGateway::new(&cluster);
+    let score = json!({"model": "m", "queries": "a", "documents": ["b"]});
+    let classify = json!({"model": "m", "input": "a"});
+
+    for prefix in ["", "/v1"] {
+        for (path, body, api, expected) in [
+            (
+                "score",
+                &score,
+                EngineApi::Score,
+                json!({"text_1": "a", "text_2": ["b"]}),
+            ),
+            (
+                "classify",
+                &classify,
+                EngineApi::Classify,
+                json!({"input": "a"}),
+            ),
+        ] {
+            let response = gateway
+                .post(&format!("{prefix}/{path}"), body.to_string())
+                .await;
+            assert_eq!(response.json(), json!({"model": "m"}));
+
+            let request = forwarded(&cluster);
+            assert_eq!(request.api, api);
+            assert_eq!(
+                serde_json::from_slice::<Value>(&request.body).unwrap(),
+                expected
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn score_rejects_objects_that_could_name_media() {
+    let body = json!({"model": "m", "text_1": "a", "items": [{"content": []}]});
+    let gateway = TestGateway::new(&engine(&[]));
+    let response = gateway.post("/v1/score", body.to_string()).await;
+    assert_eq!(response.error_param().unwrap(), "items");
+}
