@@ -178,6 +178,12 @@ impl RequestError {
         matches!(self, Self::Generate(GenerateError::Invalid { message, .. })
             if reports_context_overflow(message))
     }
+
+    /// Whether a worker or its engine rejected the request because of the parameter `name`.
+    pub(crate) fn is_rejected_param(&self, name: &str) -> bool {
+        matches!(self, Self::Generate(GenerateError::Invalid { message, param, .. })
+            if param.as_deref() == Some(name) || message.contains(name))
+    }
 }
 
 /// Recognizes the wording of vLLM, SGLang and llama.cpp, which have no common error code.
@@ -234,9 +240,10 @@ fn map_prompt_error(error: &PromptError) -> (StatusCode, &'static str) {
         PromptError::Rejected(_) | PromptError::Empty | PromptError::Untokenizable(_) => {
             (StatusCode::BAD_REQUEST, "invalid_value")
         }
-        PromptError::NoTokenizer | PromptError::Media | PromptError::UnsupportedToolFormat => {
-            (StatusCode::BAD_REQUEST, "unsupported_value")
-        }
+        PromptError::NoTokenizer
+        | PromptError::Media
+        | PromptError::UnsupportedToolFormat
+        | PromptError::UnsupportedReasoningFormat => (StatusCode::BAD_REQUEST, "unsupported_value"),
         PromptError::TooLong { .. } => (StatusCode::BAD_REQUEST, "context_length_exceeded"),
         PromptError::TemplateLimit(_) => (StatusCode::BAD_REQUEST, "template_limit_exceeded"),
         PromptError::Model { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "model_error"),

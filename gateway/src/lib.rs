@@ -26,6 +26,7 @@ mod translate;
 
 mod admission;
 mod error;
+mod fallback;
 #[cfg(test)]
 mod fixtures;
 mod limits;

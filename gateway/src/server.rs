@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Router, middleware};
 use futures::future::OptionFuture;
-use hyper::header::{CONTENT_TYPE, ORIGIN};
+use hyper::header::{CONNECTION, CONTENT_TYPE, ORIGIN};
 use hyper::{Method, Request, StatusCode, Uri};
 use starling_metrics::Metric;
 use starling_protocol::pass_through::EngineApi;
@@ -334,7 +334,12 @@ async fn handle_request(
 
 async fn health(State(app): State<Arc<AppState>>) -> Response {
     let reason = match app.backend.readiness() {
-        _ if app.admission.is_draining() => "shutting down".to_owned(),
+        // A load balancer must not reuse its connection to a gateway that is about to exit.
+        _ if app.admission.is_draining() => {
+            let headers = [(CONNECTION, "close")];
+            let body = "not ready: shutting down\n";
+            return (StatusCode::SERVICE_UNAVAILABLE, headers, body).into_response();
+        }
         Readiness::Ready => return "ok\n".into_response(),
         Readiness::NotReady(reason) => reason,
     };

@@ -63,5 +63,8 @@ def test_typed_output(engine: ScriptedEngine, complete: partial) -> None:
 def test_context_overflow_is_recognized(complete: partial) -> None:
     with pytest.raises(litellm.ContextWindowExceededError):
         complete(OVERLONG_MESSAGES)
-    with pytest.raises(litellm.ContextWindowExceededError):
-        complete([{"role": "user", "content": "a " * 60_000}], max_tokens=20_000)
+
+
+def test_max_tokens_beyond_the_context_is_lowered(complete: partial) -> None:
+    response = complete([{"role": "user", "content": "a " * 60_000}], max_tokens=20_000)
+    assert response.choices[0].finish_reason == "stop"

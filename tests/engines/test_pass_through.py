@@ -131,6 +131,9 @@ def test_output_limit_is_omitted_only_if_the_engine_rejects_it(
     gateway.post("/v1/messages", body)
     assert [request["max_tokens"] for request in server.requests] == [9, 9, 9, None]
     server.script += [overflow] * OPINIONS
+    gateway.post("/v1/chat/completions", body)
+    assert [request["max_tokens"] for request in server.requests[4:]] == [9, 9, None]
+    server.script += [overflow] * 2 * OPINIONS
     with pytest.raises(HttpError, match="context_length_exceeded"):
         gateway.post("/v1/chat/completions", body)
 

@@ -3,20 +3,19 @@
 use serde_json::{Value, json};
 
 use crate::openai::field_reader::FieldReader;
+use crate::openai::messages::strip_billing_line;
 use crate::translate::chat_builder::{ChatBuilder, Role, text_part};
 use crate::translate::{Result, take_objects, take_parts};
 
-/// Claude Code starts its system prompt with this line. The line varies between requests, so it
-/// would defeat prefix caching.
-const BILLING_PREFIX: &str = "x-anthropic-billing-header:";
-
-pub(super) fn translate_conversation(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result {
+/// Returns the tools that the conversation defines.
+pub(super) fn translate_conversation(
+    fields: &mut FieldReader,
+    chat: &mut ChatBuilder,
+) -> Result<Vec<FieldReader>> {
     for mut block in take_parts(fields, "system")?.unwrap_or_default() {
         block.take("type");
         let mut text = block.required("text", FieldReader::string)?;
-        if text.starts_with(BILLING_PREFIX) {
-            text.drain(..text.find('\n').map_or(text.len(), |end| end + 1));
-        }
+        strip_billing_line(&mut text);
         chat.add_part(Role::System, text_part(text), "system");
         block.finish(&[])?;
     }
@@ -26,6 +25,7 @@ pub(super) fn translate_conversation(fields: &mut FieldReader, chat: &mut ChatBu
         return Err(fields.invalid("messages", "must contain at least one message"));
     }
 
+    let mut added_tools = Vec::new();
     for mut message in messages {
         let role = match message.required("role", FieldReader::string)?.as_str() {
             "user" => Role::User,
@@ -35,12 +35,26 @@ pub(super) fn translate_conversation(fields: &mut FieldReader, chat: &mut ChatBu
         };
 
         for block in message.required("content", take_parts)? {
-            translate_block(block, role, message.path(), chat)?;
+            if block.peek("type") == "tool_addition" {
+                added_tools.extend(take_tool_definition(block)?);
+            } else {
+                translate_block(block, role, message.path(), chat)?;
+            }
         }
         message.finish(&[])?;
     }
 
-    Ok(())
+    Ok(added_tools)
+}
+
+/// Returns the tool that a `tool_addition` block defines. A reference needs no translation, because
+/// deferred tools are always in the prompt.
+fn take_tool_definition(mut block: FieldReader) -> Result<Option<FieldReader>> {
+    let mut tool = block.required("tool", FieldReader::object)?;
+    if tool.peek("type") == "tool_reference" {
+        return Ok(None);
+    }
+    tool.required("definition", FieldReader::object).map(Some)
 }
 
 fn translate_block(
@@ -59,9 +73,19 @@ fn translate_block(
         (Role::Assistant, "tool_use") => {
             let id = block.required("id", FieldReader::bounded_string)?;
             let name = block.required("name", FieldReader::bounded_string)?;
-            let input = block.required("input", FieldReader::object)?.into_unread();
-            let function = json!({"name": name, "arguments": Value::Object(input).to_string()});
+            // A client may return the streamed text of a malformed call instead of an object.
+            let arguments = match block.take("input") {
+                Some(Value::String(text)) => text,
+                input => input.unwrap_or_default().to_string(),
+            };
+            let function = json!({"name": name, "arguments": arguments});
             chat.add_tool_call(&id, function, source);
+        }
+        (Role::System, "tool_removal") => {
+            let mut tool = block.required("tool", FieldReader::object)?;
+            let name = tool.required("name", FieldReader::bounded_string)?;
+            let text = format!("The tool {name} is no longer available.");
+            chat.add_part(role, text_part(text), source);
         }
         (Role::User, "tool_result") => {
             let id = block.required("tool_use_id", FieldReader::bounded_string)?;

@@ -11,6 +11,9 @@ use crate::openai::template_params::set_reasoning_switch;
 use crate::translate::chat_builder::ChatBuilder;
 use crate::translate::{Result, Translation, reject_field, take_objects};
 
+/// The Chat Completions field for `thinking.budget_tokens`, which only vLLM enforces.
+pub(crate) const THINKING_BUDGET_FIELD: &str = "thinking_token_budget";
+
 pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translation> {
     let mut fields = FieldReader::parse(body, &ValueBudget::new(limits.max_json_values))?;
     for field in ["mcp_servers", "container"] {
@@ -23,7 +26,7 @@ pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translati
     fields.take("metadata");
 
     let mut chat = ChatBuilder::default();
-    content::translate_conversation(&mut fields, &mut chat)?;
+    let added_tools = content::translate_conversation(&mut fields, &mut chat)?;
     if chat.ends_with_assistant_text() {
         chat.set("continue_final_message", true, "messages");
         chat.set("add_generation_prompt", false, "messages");
@@ -31,7 +34,10 @@ pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translati
 
     let max_tokens = fields.peek("max_tokens").as_u64();
     chat.set_from("stop", &mut fields, "stop_sequences");
-    for tool in take_objects(&mut fields, "tools")? {
+    for tool in take_objects(&mut fields, "tools")?
+        .into_iter()
+        .chain(added_tools)
+    {
         translate_tool(tool, &mut chat)?;
     }
     if let Some(choice) = fields.object("tool_choice")? {
@@ -87,14 +93,25 @@ fn translate_thinking(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Resul
         return Ok(());
     };
     let enabled = match thinking.required("type", FieldReader::string)?.as_str() {
-        "enabled" | "adaptive" | "between_tools" => true,
-        "disabled" => false,
+        "enabled" | "adaptive" => true,
+        // Templates cannot limit reasoning to the turns after a tool result.
+        "disabled" | "between_tools" => false,
         _ => return Err(thinking.invalid("type", "must be one of enabled, adaptive, disabled")),
     };
     let kwargs = fields.object(KWARGS)?.map(FieldReader::into_unread);
     let mut kwargs = kwargs.unwrap_or_default();
     set_reasoning_switch(&mut kwargs, enabled);
     chat.set(KWARGS, kwargs, KWARGS);
+
+    // A budget that leaves no room for an answer has no effect, but would prevent migration.
+    let max_tokens = fields.peek("max_tokens").as_i64().unwrap_or(i64::MAX);
+    if let Some(budget) = thinking.integer("budget_tokens", 0, i64::MAX)?
+        && enabled
+        && budget < max_tokens.saturating_sub(1)
+    {
+        let source = thinking.field_path("budget_tokens");
+        chat.set(THINKING_BUDGET_FIELD, budget, &source);
+    }
     thinking.finish(&[])
 }
 

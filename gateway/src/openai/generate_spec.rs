@@ -7,6 +7,7 @@ use starling_protocol::sampling::{SamplingParams, StopParams};
 
 use super::request::CommonParams;
 use super::validate::{ValidationError, invalid_value};
+use crate::fallback::Fallback;
 
 /// Validates a request against the model and builds the worker request. `seed` is used if the
 /// client sent none. `prompt_field` is the request field to name in errors about the prompt.
@@ -37,19 +38,11 @@ pub fn build_spec(
         check_token_ids("logit_bias", &[*id], card.vocab_size)?;
     }
 
-    let max_tokens = match params.max_tokens {
-        Some(limit) if limit.clamp => limit.tokens.min(remaining_context as u32),
-        None => params.default_max_tokens.min(remaining_context as u32),
-        Some(limit) if limit.tokens as usize > remaining_context => {
-            return Err(ValidationError::MaxTokensTooLarge {
-                param: limit.param,
-                prompt: prompt.len(),
-                max_tokens: limit.tokens,
-                context,
-            });
-        }
-        Some(limit) => limit.tokens,
-    };
+    let limit = params.max_tokens.unwrap_or(params.default_max_tokens);
+    let max_tokens = limit.min(remaining_context as u32);
+    if params.max_tokens.is_some() && max_tokens < limit {
+        Fallback::MaxTokensLowered.record();
+    }
     if params.min_tokens > max_tokens {
         let rule = format!("must be at most {max_tokens}, the output token limit");
         return Err(invalid_value("min_tokens", rule));

@@ -4,6 +4,7 @@ use serde_json::{Map, Value};
 
 use super::field_reader::{FieldReader, type_error};
 use super::json_parser::ValueBudget;
+use crate::fallback::Fallback;
 use crate::openai::validate::{ValidationError, invalid_value};
 
 /// Content parts that only an engine can process.
@@ -11,6 +12,30 @@ pub(crate) const MEDIA_PART_TYPES: [&str; 4] =
     ["image_url", "audio_url", "video_url", "input_audio"];
 pub(crate) const PART_TYPE_RULE: &str =
     "must be text, image_url, audio_url, video_url or input_audio";
+
+/// Claude Code starts its system prompt with this line. The line varies between requests, so it
+/// would defeat prefix caching.
+const BILLING_PREFIX: &str = "x-anthropic-billing-header:";
+
+/// Removes Claude Code's billing line from the start of system text. Returns whether it was there.
+pub(crate) fn strip_billing_line(text: &mut String) -> bool {
+    let has_line = text.starts_with(BILLING_PREFIX);
+    if has_line {
+        text.drain(..text.find('\n').map_or(text.len(), |end| end + 1));
+    }
+    has_line
+}
+
+/// Returns the field that holds the text of a content part of type `kind`.
+pub(crate) fn text_field(kind: &str) -> Option<&'static str> {
+    match kind {
+        "text" | "input_text" | "output_text" => Some("text"),
+        "refusal" => Some("refusal"),
+        "thinking" => Some("thinking"),
+        "tool_reference" => Some("name"),
+        _ => None,
+    }
+}
 
 /// Validates `messages`. Each returned object has `role`, `content` (string or null) and, if
 /// present, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`. Content with media stays a
@@ -42,7 +67,8 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
     // Templates define roles of their own, such as Llama's `ipython`.
     let role = fields.required("role", FieldReader::bounded_string)?;
 
-    let content = parse_content(&mut fields)?;
+    let mut thinking = None;
+    let content = parse_content(&mut fields, &role, &mut thinking)?;
     let tool_calls = parse_tool_calls(&mut fields, budget)?;
     if tool_calls.is_some() && role != "assistant" {
         return Err(fields.invalid("tool_calls", "is only allowed in assistant messages"));
@@ -51,7 +77,7 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
     let reasoning = fields.string("reasoning_content")?;
     let reasoning = match fields.take("reasoning") {
         Some(Value::String(text)) if !text.is_empty() => Some(text),
-        _ => reasoning,
+        _ => reasoning.or(thinking),
     };
     let content = match content.or(fields.string("refusal")?.map(Value::String)) {
         None if role != "assistant" && role != "tool" => {
@@ -86,16 +112,27 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
     Ok(Value::Object(normalized))
 }
 
-/// Accepts a string or a list of parts. Without media, the parts are joined with newlines.
-fn parse_content(fields: &mut FieldReader) -> Result<Option<Value>, ValidationError> {
+/// Accepts a string or a list of parts. Without media, the parts are joined with newlines, and an
+/// assistant's `thinking` parts are moved to `thinking`.
+fn parse_content(
+    fields: &mut FieldReader,
+    role: &str,
+    thinking: &mut Option<String>,
+) -> Result<Option<Value>, ValidationError> {
     let param = fields.field_path("content");
     let parts = match fields.take("content") {
         None => return Ok(None),
-        text @ Some(Value::String(_)) => return Ok(text),
+        Some(Value::String(mut text)) => {
+            if role == "system" {
+                strip_billing_line(&mut text);
+            }
+            return Ok(Some(text.into()));
+        }
         Some(Value::Array(parts)) => parts,
         Some(other) => return Err(type_error(&param, "a string or a list of parts", &other)),
     };
-    if parts.is_empty() {
+    // A model may generate nothing, and a tool may return nothing.
+    if parts.is_empty() && role != "assistant" && role != "tool" {
         return Err(invalid_value(param, "must not be an empty list"));
     }
 
@@ -108,19 +145,25 @@ fn parse_content(fields: &mut FieldReader) -> Result<Option<Value>, ValidationEr
     for (index, part) in parts.into_iter().enumerate() {
         let mut fields = FieldReader::new(&format!("{param}[{index}]"), part)?;
         let kind = fields.required("type", FieldReader::string)?;
-        if kind != "text" {
+        let Some(field) = text_field(&kind) else {
             return Err(fields.invalid("type", PART_TYPE_RULE));
-        }
-        texts.push(fields.required("text", FieldReader::string)?);
+        };
+        let mut text = fields.required(field, FieldReader::string)?;
         fields.finish(&[])?;
+
+        let is_billing_line = role == "system" && strip_billing_line(&mut text) && text.is_empty();
+        if role == "assistant" && kind == "thinking" {
+            thinking.get_or_insert_default().push_str(&text);
+        } else if !is_billing_line {
+            texts.push(text);
+        }
     }
 
     Ok(Some(texts.join("\n").into()))
 }
 
 /// Parses a message's `tool_calls`, decoding each `arguments` string into the object that chat
-/// templates expect. An empty string becomes `{}`, and any other string that is not a JSON object
-/// is kept as is.
+/// templates expect. Any other string, such as that of a truncated call, becomes `{}`.
 fn parse_tool_calls(
     fields: &mut FieldReader,
     budget: &ValueBudget,
@@ -146,7 +189,10 @@ fn parse_tool_calls(
             Some(text) if text.trim().is_empty() => Value::Object(Map::new()),
             Some(text) => match budget.parse_nested(&function.field_path("arguments"), &text)? {
                 Some(object @ Value::Object(_)) => object,
-                _ => Value::String(text),
+                _ => {
+                    Fallback::HistoryArgumentsReplaced.record();
+                    Value::Object(Map::new())
+                }
             },
         };
         function.finish(&[])?;
@@ -212,7 +258,7 @@ mod tests {
         );
         assert_eq!(
             parsed[1]["tool_calls"][2]["function"]["arguments"],
-            "{broken"
+            json!({})
         );
         assert_eq!(
             parsed[2],

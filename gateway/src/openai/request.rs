@@ -32,17 +32,6 @@ const MAX_TOKEN_LIMIT: i64 = 100_000_000;
 /// The default `max_tokens` of a text completion in OpenAI's and vLLM's APIs.
 const DEFAULT_COMPLETION_TOKENS: u32 = 16;
 
-/// An output token limit and the field that set it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TokenLimit {
-    /// Maximum output tokens. Only a text completion may ask for 0.
-    pub tokens: u32,
-    /// `max_tokens` or `max_completion_tokens`.
-    pub param: &'static str,
-    /// Lower the limit to the remaining context instead of rejecting the request.
-    pub clamp: bool,
-}
-
 /// Whether a response is streamed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResponseMode {
@@ -60,9 +49,9 @@ pub enum ResponseMode {
 pub struct CommonParams {
     /// The requested model name; never empty.
     pub model: String,
-    /// Output token limit.
-    pub max_tokens: Option<TokenLimit>,
-    /// The limit without `max_tokens`, which is lowered to fit the context.
+    /// Output token limit, which is lowered to fit the context. Only a text completion may ask for 0.
+    pub max_tokens: Option<u32>,
+    /// The limit without `max_tokens`.
     pub default_max_tokens: u32,
     /// Minimum number of output tokens.
     pub min_tokens: u32,
@@ -152,7 +141,9 @@ impl CommonParams {
     /// Returns the prompt length that leaves room for the output in a context of `context_length`.
     pub fn max_prompt_tokens(&self, context_length: usize) -> usize {
         let reserved = match (self.max_tokens, self.default_max_tokens) {
-            (Some(limit), _) => limit.tokens.max(1),
+            // Reserving the whole context would leave no prompt.
+            (Some(limit), _) if limit as usize >= context_length => 1,
+            (Some(limit), _) => limit.max(1),
             (None, u32::MAX) => 1,
             (None, tokens) => tokens,
         };
@@ -270,7 +261,7 @@ impl ParsedRequest for CompletionRequest {
 
         let mut params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
         params.output.echo_logprobs = logprobs.filter(|_| params.output.echo);
-        params.output.prompt_only = token_limit.is_some_and(|limit| limit.tokens == 0);
+        params.output.prompt_only = token_limit == Some(0);
         if !is_unlimited {
             params.default_max_tokens = DEFAULT_COMPLETION_TOKENS;
         }
@@ -299,19 +290,15 @@ fn parse_token_limit(
     fields: &mut FieldReader,
     param: &'static str,
     min: i64,
-) -> Result<Option<TokenLimit>, ValidationError> {
-    let tokens = fields.integer(param, min, MAX_TOKEN_LIMIT)?;
-    Ok(tokens.map(|tokens| TokenLimit {
-        tokens: tokens as u32,
-        param,
-        clamp: false,
-    }))
+) -> Result<Option<u32>, ValidationError> {
+    let tokens = fields.integer(param, min, i64::MAX)?;
+    Ok(tokens.map(|tokens| tokens.min(MAX_TOKEN_LIMIT) as u32))
 }
 
 fn parse_common_params(
     fields: &mut FieldReader,
     model: String,
-    max_tokens: Option<TokenLimit>,
+    max_tokens: Option<u32>,
     logprobs: Option<u8>,
 ) -> Result<CommonParams, ValidationError> {
     let best_of = fields.integer("best_of", 1, i64::from(MAX_CHOICES))?;

@@ -5,6 +5,7 @@ use serde_json::{Map, Value};
 use super::field_reader::{FieldReader, type_error};
 use super::validate::{ValidationError, invalid_value};
 use crate::preprocess::PromptEnd;
+use crate::preprocess::reasoning_effort::REASONING_EFFORTS;
 
 const KWARGS_FIELD: &str = "chat_template_kwargs";
 const RESERVED_VARIABLES: [&str; 6] = [
@@ -15,7 +16,6 @@ const RESERVED_VARIABLES: [&str; 6] = [
     "eos_token",
     "unix_s_now",
 ];
-const REASONING_EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
 
 /// Merges `chat_template_kwargs`, `documents` and `reasoning_effort` as vLLM does. Returns null if
 /// there are no variables.

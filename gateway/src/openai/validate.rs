@@ -67,20 +67,6 @@ pub enum ValidationError {
         /// Message suffix that suggests an alternative; may be empty.
         hint: &'static str,
     },
-    /// The prompt plus the requested output exceeds the context length.
-    #[error(
-        "prompt is too long: {prompt} tokens + {max_tokens} for `{param}` > {context} maximum. This model's maximum context length is {context} tokens; shorten the prompt or lower `{param}`"
-    )]
-    MaxTokensTooLarge {
-        /// The field that sets the output limit.
-        param: &'static str,
-        /// Prompt length in tokens.
-        prompt: usize,
-        /// Requested output tokens.
-        max_tokens: u32,
-        /// The model's context length.
-        context: usize,
-    },
     /// The prompt alone fills the context. Clients such as LiteLLM and LangChain detect an overflow
     /// by the phrases "prompt is too long" and "maximum context length is".
     #[error("prompt is too long: {prompt} tokens > {} maximum. This model's maximum context length is {context} tokens, including the output; shorten `{param}`", .context.saturating_sub(1))]
@@ -112,9 +98,7 @@ impl ValidationError {
             Self::Type { .. } => "invalid_type",
             Self::Value { .. } => "invalid_value",
             Self::Unsupported { .. } => "unsupported_parameter",
-            Self::MaxTokensTooLarge { .. } | Self::PromptTooLong { .. } => {
-                "context_length_exceeded"
-            }
+            Self::PromptTooLong { .. } => "context_length_exceeded",
         }
     }
 
@@ -126,9 +110,7 @@ impl ValidationError {
             Self::Type { param, .. }
             | Self::Value { param, .. }
             | Self::Unsupported { param, .. } => Some(param),
-            Self::MaxTokensTooLarge { param, .. } | Self::PromptTooLong { param, .. } => {
-                Some(param)
-            }
+            Self::PromptTooLong { param, .. } => Some(param),
         }
     }
 }

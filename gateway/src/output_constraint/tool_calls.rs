@@ -1,7 +1,7 @@
 //! Builds the format of a request's tool calls.
 
 use itertools::Itertools;
-use serde_json::Value;
+use serde_json::{Value, json};
 use starling_protocol::structured_output::schema::{self, Enforcement, JsonSchema};
 use starling_protocol::structured_output::{
     Format, MAX_CONSTRAINT_BYTES, StructuredOutputError, ValueSyntax,
@@ -122,6 +122,26 @@ fn after<'a>(text: &'a str, marker: &str) -> &'a str {
     text.split_once(marker).map_or(text, |(_, rest)| rest)
 }
 
+/// Whether `parameters` is an empty schema or only an empty list of properties. As a JSON schema,
+/// either would let the model invent arguments.
+fn declares_no_parameters(parameters: &Value) -> bool {
+    const NEUTRAL: [&str; 6] = [
+        "type",
+        "properties",
+        "required",
+        "title",
+        "description",
+        "$schema",
+    ];
+    let Some(keywords) = parameters.as_object() else {
+        return false;
+    };
+    let is_empty = keywords.is_empty() || parameters["properties"] == json!({});
+    is_empty
+        && parameters["required"].as_array().is_none_or(Vec::is_empty)
+        && keywords.keys().all(|key| NEUTRAL.contains(&key.as_str()))
+}
+
 fn call_body(
     syntax: &CallSyntax,
     parameters: &Value,
@@ -129,6 +149,11 @@ fn call_body(
 ) -> Result<Format, StructuredOutputError> {
     let mut schema = schema::reduce(parameters, parameters, enforcement)?;
     schema["type"] = "object".into();
+    if declares_no_parameters(parameters) {
+        schema["properties"] = json!({});
+        schema["additionalProperties"] = false.into();
+    }
+
     let value = |notation| {
         let value = Format::Value(JsonSchema::new(&schema, enforcement), notation);
         Format::sequence([value, Format::literal(syntax.end)])

@@ -1,9 +1,11 @@
 //! Restricts message content to what an engine may safely receive from any client.
 
-use serde_json::Value;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
 
 use super::media_hosts::MediaHost;
-use crate::openai::messages::{MEDIA_PART_TYPES, PART_TYPE_RULE};
+use crate::fallback::Fallback;
+use crate::openai::messages::{MEDIA_PART_TYPES, PART_TYPE_RULE, strip_billing_line, text_field};
 use crate::openai::validate::{ValidationError, invalid_value};
 
 /// Engines read a `file:` URL, and some a bare path, from their own file system.
@@ -49,9 +51,43 @@ pub(super) fn sanitize_messages(
                 ));
             }
         }
+
+        replace_malformed_arguments(message);
+        if message["role"] == "system"
+            && let Some(content) = message.get_mut("content")
+        {
+            remove_billing_line(content);
+        }
     }
 
     Ok(has_media)
+}
+
+/// Engines reject a past call whose arguments are not a JSON object, such as a truncated one.
+fn replace_malformed_arguments(message: &mut Value) {
+    let calls = message.get_mut("tool_calls").and_then(Value::as_array_mut);
+    for call in calls.into_iter().flatten() {
+        if let Some(Value::String(text)) = call.pointer_mut("/function/arguments")
+            && !(text.trim_start().starts_with('{')
+                && serde_json::from_str::<IgnoredAny>(text).is_ok())
+        {
+            Fallback::HistoryArgumentsReplaced.record();
+            "{}".clone_into(text);
+        }
+    }
+}
+
+fn remove_billing_line(content: &mut Value) {
+    match content {
+        Value::String(text) => {
+            strip_billing_line(text);
+        }
+        Value::Array(parts) => parts.retain_mut(|part| match part.get_mut("text") {
+            Some(Value::String(text)) => !(strip_billing_line(text) && text.is_empty()),
+            _ => true,
+        }),
+        _ => {}
+    }
 }
 
 /// Keeps only a part's type and payload, and returns whether it is media. In particular, vLLM uses
@@ -65,7 +101,15 @@ fn sanitize_part(
         return Ok(false);
     }
 
-    let mut kinds = ["text", "refusal"].into_iter().chain(MEDIA_PART_TYPES);
+    // Not every engine knows the other types of text.
+    if let Some(field) = part["type"].as_str().and_then(text_field) {
+        let text = part[field].take();
+        *part = json!({"type": "text"});
+        part["text"] = text;
+        return Ok(false);
+    }
+
+    let mut kinds = MEDIA_PART_TYPES.into_iter();
     let Some(kind) = kinds.find(|kind| part["type"] == *kind) else {
         return Err(invalid_value(format!("{param}.type"), PART_TYPE_RULE));
     };
@@ -98,5 +142,5 @@ fn sanitize_part(
         }
     }
 
-    Ok(MEDIA_PART_TYPES.contains(&kind))
+    Ok(true)
 }

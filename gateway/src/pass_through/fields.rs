@@ -15,6 +15,7 @@ use crate::openai::field_policy::equals_json;
 use crate::openai::field_reader::FieldReader;
 use crate::openai::template_params::parse_template_kwargs;
 use crate::openai::validate::{ValidationError, invalid_value};
+use crate::preprocess::reasoning_effort::EffortMapping;
 
 /// Maximum inputs or documents in one request, as in OpenAI's embeddings API.
 const MAX_POOLING_INPUTS: usize = 2_048;
@@ -152,6 +153,18 @@ impl ForwardedFields {
 
     pub(super) fn insert(&mut self, name: &str, value: impl Into<Value>) {
         self.members.insert(name.to_owned(), value.into());
+    }
+
+    /// Replaces a reasoning effort that the model's chat template rejects.
+    pub(super) fn map_effort(&mut self, efforts: EffortMapping) {
+        let Some(kwargs) = self.members.get_mut("chat_template_kwargs") else {
+            return;
+        };
+        efforts.apply(kwargs);
+        match kwargs.get("reasoning_effort").cloned() {
+            Some(effort) => self.insert("reasoning_effort", effort),
+            None => drop(self.members.shift_remove("reasoning_effort")),
+        }
     }
 
     fn take_standard(&mut self, fields: &mut FieldReader, names: &[&str]) {

@@ -19,13 +19,20 @@ use crate::state::AppState;
 
 /// Returns whether the engine should process a request on which the gateway failed with `error`.
 pub(crate) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bool {
-    use PromptError::{Media, Model, NoTemplate, NoTokenizer, UnsupportedToolFormat};
+    use PromptError::{
+        Media, Model, NoTemplate, NoTokenizer, UnsupportedReasoningFormat, UnsupportedToolFormat,
+    };
     match error {
         _ if mode == ProcessingMode::Gateway => false,
         RequestError::Prompt(error) => {
             matches!(
                 error,
-                Media | Model { .. } | NoTemplate | NoTokenizer | UnsupportedToolFormat
+                Media
+                    | Model { .. }
+                    | NoTemplate
+                    | NoTokenizer
+                    | UnsupportedReasoningFormat
+                    | UnsupportedToolFormat
             )
         }
         // The worker rejected a constraint that the engine's chat endpoint may support. Every
@@ -63,10 +70,14 @@ pub(crate) async fn preprocess(
         CompletionKind::Chat => (EngineApi::Chat, "messages"),
         CompletionKind::Text => (EngineApi::Completions, "prompt"),
     };
+    // In `auto` mode, the gateway has loaded the template that the engine will render.
+    let tokenizer = app.tokenizers.get_loaded(&card);
+    let efforts = tokenizer.map(|loaded| loaded.efforts()).unwrap_or_default();
+
     let limits = app.config.limits;
     let cost = body.len();
     let job = move || {
-        build_generation_specs(api, &body, &params, &card, &limits, rand::random())
+        build_generation_specs(api, &body, &params, &card, efforts, &limits, rand::random())
             .map(|built| (built, params))
     };
     let ((specs, media_hosts), params) = app.pool.run(permit.tenant(), cost, job).await??;

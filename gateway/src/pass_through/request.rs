@@ -12,11 +12,13 @@ use super::fields::ForwardedFields;
 use super::media_hosts::MediaHost;
 use super::routing_key::RoutingKey;
 use crate::Limits;
+use crate::fallback::Fallback;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use crate::openai::field_reader::FieldReader;
 use crate::openai::json_parser::{ValueBudget, heap_bytes};
 use crate::openai::request::{CommonParams, PromptInput, parse_model, parse_prompts};
 use crate::openai::validate::{ValidationError, invalid_value};
+use crate::preprocess::reasoning_effort::EffortMapping;
 
 /// Builds the specs of a chat or text completion. `body` is already validated, and `params` were
 /// parsed from it. `seed` is used if the client sent none. Also returns the media hosts, which the
@@ -26,6 +28,7 @@ pub(crate) fn build_generation_specs(
     body: &[u8],
     params: &CommonParams,
     card: &ModelCard,
+    efforts: EffortMapping,
     limits: &Limits,
     seed: u64,
 ) -> Result<(Vec<GenerateSpec>, Vec<MediaHost>), ValidationError> {
@@ -33,23 +36,20 @@ pub(crate) fn build_generation_specs(
     let mut fields = ForwardedFields::take(api, &mut reader)?;
 
     let context = card.context_length;
-    let default_limit = Some(params.default_max_tokens).filter(|tokens| *tokens < context);
-    let mut max_tokens = params
-        .max_tokens
-        .map(|limit| limit.tokens)
-        .or(default_limit);
+    // Without a limit, the engine stops at the end of the context instead of rejecting.
+    let limit = params.max_tokens.unwrap_or(params.default_max_tokens);
+    let max_tokens = Some(limit).filter(|tokens| *tokens < context);
+    if params.max_tokens.is_some() && max_tokens.is_none() {
+        Fallback::MaxTokensLowered.record();
+    }
+    fields.insert("max_tokens", max_tokens);
 
     let mut specs = if api == EngineApi::Chat {
+        fields.map_effort(efforts);
         let key = build_key(&fields, card);
-        if params.max_tokens.is_some_and(|limit| limit.clamp) {
-            // Without a limit, the engine stops at the end of the context instead of rejecting.
-            max_tokens.take_if(|tokens| *tokens >= context);
-        }
-        fields.insert("max_tokens", max_tokens);
         let body = serialize(&fields);
         vec![build_spec(api, &fields, body, key, card)]
     } else {
-        fields.insert("max_tokens", max_tokens);
         let prompts = parse_prompts(reader.prompt(), limits.request.max_prompts)?;
         split_by_prompt(&fields, &prompts, card, limits.max_body_size)?
     };

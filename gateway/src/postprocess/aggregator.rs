@@ -30,7 +30,7 @@ pub enum FrameError {
     /// The first token came without the requested prompt logprobs.
     #[error("the engine did not return prompt logprobs")]
     MissingPromptLogprobs,
-    /// The tool call parser rejected the output or panicked.
+    /// A tool call exceeds its parser's nesting limit.
     #[error("the model generated a tool call that cannot be parsed; retry the request")]
     MalformedToolCall,
 }

@@ -3,6 +3,7 @@
 //! Reasoning is removed first, so stop strings apply only to content and tool calls.
 
 use super::reasoning_parser::{ReasoningConfig, ReasoningFormat, ReasoningParser, SplitOutput};
+use super::stray_tag::StrayTagFilter;
 use super::tool_parsers::{ToolCallExtractor, ToolParserConfig};
 use super::{ChoiceDelta, ChoiceFinishReason};
 
@@ -13,6 +14,8 @@ pub struct MessageParserConfig {
     pub reasoning: Option<ReasoningConfig>,
     /// Enables tool call parsing.
     pub tools: Option<ToolParserConfig>,
+    /// A constraint defines the content, so no reasoning tag is removed from it.
+    pub has_constrained_content: bool,
 }
 
 impl MessageParserConfig {
@@ -40,6 +43,9 @@ impl MessageParserConfig {
 pub(super) struct MessageParser {
     reasoning: Option<ReasoningParser>,
     tools: Option<ToolCallExtractor>,
+    has_constrained_content: bool,
+    /// Used without `tools`, which otherwise applies the filter.
+    stray_tag: Option<StrayTagFilter>,
 }
 
 impl MessageParser {
@@ -54,6 +60,8 @@ impl MessageParser {
                 .reasoning
                 .map(|config| ReasoningParser::new(config, call_prefixes)),
             tools: config.tools.as_ref().map(ToolCallExtractor::new),
+            has_constrained_content: config.has_constrained_content,
+            stray_tag: None,
         }
     }
 
@@ -100,27 +108,39 @@ impl MessageParser {
         }
         text.clone_from(&content);
 
-        if let Some(tools) = &mut self.tools
-            && let Some(tag) = parser.take_unclosed_tag()
+        if let Some(tags) = parser.take_unclosed_tags()
+            && !self.has_constrained_content
         {
-            tools.strip_from_content(tag);
+            let filter = StrayTagFilter::new(tags);
+            match &mut self.tools {
+                Some(tools) => tools.filter_content(filter),
+                None => self.stray_tag = Some(filter),
+            }
         }
     }
 
-    /// Flushes the tool call parser and returns the finish reason to report. A call that the token
-    /// limit or a stop string cut short is not reported as `tool_calls`.
+    /// Flushes the tool call parser and returns the finish reason to report. That is not
+    /// `tool_calls` if a call is malformed, or if the token limit or a stop string cut it short.
     pub(super) fn finish(
         &mut self,
         finish: ChoiceFinishReason,
         matched_stop: bool,
         delta: &mut ChoiceDelta,
     ) -> ChoiceFinishReason {
-        let in_call = self.tools.as_ref().is_some_and(ToolCallExtractor::in_call);
-        let truncated = finish == ChoiceFinishReason::Length || (matched_stop && in_call);
-        if let Some(tools) = &mut self.tools
-            && tools.finish(truncated, delta)
-            && !truncated
-        {
+        if let Some(filter) = &mut self.stray_tag {
+            filter.finish(&mut delta.text);
+        }
+        let Some(tools) = &mut self.tools else {
+            return finish;
+        };
+
+        let truncated = finish == ChoiceFinishReason::Length || (matched_stop && tools.in_call());
+        let has_valid_calls = tools.finish(truncated, delta);
+        for fallback in tools.fallbacks() {
+            fallback.record();
+        }
+
+        if has_valid_calls && !truncated {
             ChoiceFinishReason::ToolCalls
         } else {
             finish
@@ -129,12 +149,11 @@ impl MessageParser {
 
     /// Parses content and tool calls into `delta`. Returns true if generation must stop.
     pub(super) fn push_content(&mut self, text: &str, delta: &mut ChoiceDelta) -> bool {
-        match &mut self.tools {
-            Some(tools) => tools.push(text, delta),
-            None => {
-                delta.text.push_str(text);
-                false
-            }
+        match (&mut self.tools, &mut self.stray_tag) {
+            (Some(tools), _) => return tools.push(text, delta),
+            (None, Some(filter)) => filter.push(text, &mut delta.text),
+            (None, None) => delta.text.push_str(text),
         }
+        false
     }
 }

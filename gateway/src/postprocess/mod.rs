@@ -12,6 +12,7 @@ pub mod output_options;
 pub mod prompt_output;
 pub mod reasoning_parser;
 pub mod stop_strings;
+mod stray_tag;
 mod tag_scanner;
 pub mod token_table;
 pub mod tool_parsers;

@@ -1,11 +1,13 @@
 //! Chat template rendering and tokenization. Performs no I/O.
 
 pub mod chat_template;
+mod history_rules;
 pub mod parser_selection;
 pub mod pretokenizer;
 pub mod prompt_end;
 pub mod prompt_options;
 pub mod python_compat;
+pub mod reasoning_effort;
 pub mod render_tool_calls;
 pub mod special_tokens;
 pub mod template_capabilities;
@@ -75,6 +77,9 @@ pub enum PromptError {
          calls as text"
     )]
     UnsupportedToolFormat,
+    /// No parser supports the model's reasoning format, so the engine must process the request.
+    #[error("this model's reasoning format is not supported; set --reasoning-parser")]
+    UnsupportedReasoningFormat,
     /// Tokenization stopped early because the prompt is far longer than the context.
     #[error(
         "prompt is too long. This model's maximum context length is {context} tokens; shorten `{param}`"

@@ -17,6 +17,8 @@ pub struct ParserSelection {
     reasoning_parser: ParserChoice<ReasoningFormat>,
     detected_tools: Option<ToolFormat>,
     detected_reasoning: ReasoningFormat,
+    /// The chat template shows reasoning in a format that no parser supports.
+    has_unknown_reasoning: bool,
 }
 
 impl ParserSelection {
@@ -33,14 +35,17 @@ impl ParserSelection {
 
         let detected_reasoning =
             sources().find_map(|source| ReasoningFormat::from_template(source));
-        if detected_reasoning.is_none()
+        let unknown_marker = sources()
+            .filter(|_| detected_reasoning.is_none())
+            .find_map(|source| find_reasoning_marker(source));
+        if let Some(marker) = unknown_marker
             && bundle.reasoning_parser.is_none()
-            && let Some(tag) = sources().find_map(|source| find_reasoning_tag(source))
         {
             tracing::warn!(
-                tag,
-                "a chat template has an unknown reasoning format, so reasoning will appear in \
-                 the content; set --reasoning-parser or serve the model in pass-through mode"
+                marker,
+                "a chat template has an unknown reasoning format; chats pass through to the \
+                 engine with --processing auto, and otherwise need --reasoning-parser to keep \
+                 reasoning out of the content"
             );
         }
 
@@ -52,7 +57,14 @@ impl ParserSelection {
             )?,
             detected_tools,
             detected_reasoning: detected_reasoning.unwrap_or(ReasoningFormat::LeadingThink),
+            has_unknown_reasoning: unknown_marker.is_some(),
         })
+    }
+
+    /// Whether the model reasons in a format that is neither detected nor configured. `default` is
+    /// the gateway's setting.
+    pub fn lacks_reasoning_parser(&self, default: ParserChoice<ReasoningFormat>) -> bool {
+        self.has_unknown_reasoning && self.reasoning_parser.or(default) == ParserChoice::Auto
     }
 
     /// Returns the tool call format, or `None` if parsing is disabled. `default` is the gateway's
@@ -116,6 +128,12 @@ fn parse_choice<F: FromStr>(
         part,
         reason: format!("this gateway has no parser named {name}; upgrade the gateway"),
     })
+}
+
+/// Finds a tag or a template variable which shows that the model reasons.
+fn find_reasoning_marker(source: &str) -> Option<&str> {
+    let mut variables = ["enable_thinking", "reasoning_content", "reasoning_effort"].into_iter();
+    find_reasoning_tag(source).or_else(|| variables.find(|name| source.contains(name)))
 }
 
 /// Finds the name of a tag that appears to delimit reasoning, such as `<|START_THINKING|>`.

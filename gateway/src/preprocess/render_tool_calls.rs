@@ -16,7 +16,7 @@ pub fn to_python_json(value: &Json) -> String {
     json_dumps(&Value::from(Serde(value)), &JsonStyle::default())
 }
 
-/// Renders one call. `arguments` is an object, or a string if it failed to parse.
+/// Renders one call. `arguments` is an object.
 pub fn render_tool_call(format: ToolFormat, name: &str, arguments: &Json) -> String {
     let json = unquoted(arguments);
     let object = format!("{{\"name\": \"{name}\", \"arguments\": {json}}}");

@@ -9,6 +9,7 @@ use serde_json::{Value as Json, json};
 
 use super::Conversation;
 use super::chat_template::ChatTemplate;
+use super::history_rules::HistoryRules;
 use super::render_tool_calls::{detect_tool_format, render_tool_call, to_python_json};
 use crate::postprocess::tool_parsers::ToolFormat;
 
@@ -21,6 +22,7 @@ pub struct TemplateCapabilities {
     call_style: Option<ToolCallStyle>,
     /// The template rejects a user message directly after a tool result, as Mistral's do.
     rejects_user_after_tool: bool,
+    history_rules: HistoryRules,
     /// The model's tool call format; `None` if no parser supports it.
     pub format: Option<ToolFormat>,
 }
@@ -95,11 +97,24 @@ impl TemplateCapabilities {
             lists_tools,
             call_style,
             rejects_user_after_tool: false,
+            history_rules: HistoryRules::default(),
             format,
         };
         capabilities.rejects_user_after_tool = capabilities.renders_after_tool(template, None)
             && !capabilities.renders_after_tool(template, Some(PROBE_MESSAGE));
+        capabilities.history_rules = HistoryRules::probe(|messages| {
+            let conversation = Conversation {
+                messages,
+                ..probe_conversation()
+            };
+            capabilities.render_probe(template, conversation)
+        });
         capabilities
+    }
+
+    fn render_probe(self, template: &ChatTemplate, mut probe: Conversation) -> Option<String> {
+        self.adapt(&mut probe, self.format.unwrap_or(ToolFormat::Hermes));
+        template.render(&probe, 0).ok()
     }
 
     /// Whether `template` renders a tool result, followed by a user message if there is `text`.
@@ -111,13 +126,13 @@ impl TemplateCapabilities {
         let mut conversation = probe_with_tool_call(&json!({}), style);
         let message = text.map(|text| json!({"role": "user", "content": text}));
         conversation.messages.extend(message);
-        self.adapt(&mut conversation, self.format.unwrap_or(ToolFormat::Hermes));
-        template.render(&conversation, 0).is_ok()
+        self.render_probe(template, conversation).is_some()
     }
 
     /// Rewrites a conversation to suit the template. Inlined calls use `format`.
     pub fn adapt(self, conversation: &mut Conversation, format: ToolFormat) {
         let mut messages = std::mem::take(&mut conversation.messages);
+        self.history_rules.apply(&mut messages);
         if self.rejects_user_after_tool {
             messages.dedup_by(append_to_tool_result);
         }

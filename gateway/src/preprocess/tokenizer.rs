@@ -10,6 +10,7 @@ use tokenizers::Tokenizer;
 use super::chat_template::{ChatTemplate, TemplateLimits};
 use super::parser_selection::ParserSelection;
 use super::pretokenizer::CachedBpeEncoder;
+use super::reasoning_effort::EffortMapping;
 use super::special_tokens::{AddedTokenMatcher, Segment, TokenEscaper};
 use super::template_capabilities::TemplateCapabilities;
 use super::tokenization_cache::TokenizationCache;
@@ -42,6 +43,7 @@ pub struct ModelTokenizer {
     cache: TokenizationCache,
     template: Option<ChatTemplate>,
     capabilities: Option<TemplateCapabilities>,
+    efforts: EffortMapping,
     parsers: ParserSelection,
     bos: Option<TokenId>,
     sampling_defaults: SamplingDefaults,
@@ -89,6 +91,10 @@ impl ModelTokenizer {
 
         Ok(Self {
             capabilities,
+            efforts: template
+                .as_ref()
+                .map(EffortMapping::probe)
+                .unwrap_or_default(),
             parsers: ParserSelection::new(bundle, capabilities.and_then(|probed| probed.format))?,
             special_tokens: AddedTokenMatcher::special(&tokenizer)?,
             added_tokens: AddedTokenMatcher::non_special(&tokenizer)?,
@@ -133,6 +139,11 @@ impl ModelTokenizer {
             .is_some_and(|capabilities| capabilities.lists_tools)
     }
 
+    /// Returns the mapping to the reasoning efforts that the chat template accepts.
+    pub fn efforts(&self) -> EffortMapping {
+        self.efforts
+    }
+
     /// Returns the model's output parsers.
     pub fn parsers(&self) -> &ParserSelection {
         &self.parsers
@@ -173,6 +184,7 @@ impl ModelTokenizer {
             return Err(PromptError::NoTemplate);
         };
 
+        self.efforts.apply(&mut conversation.template_kwargs);
         template.adapt_roles(&mut conversation);
         let open_bytes = conversation.end.mark(&mut conversation.messages);
         let suffix_bytes = open_bytes.unwrap_or(SUFFIX_BYTES);

@@ -1,11 +1,14 @@
 //! `POST /v1/chat/completions`.
 
+use starling_ids::TokenId;
 use starling_protocol::model::ModelCard;
+use starling_protocol::pass_through::ProcessingMode;
 
 use super::dispatch::ApiRequest;
 use super::prompt_output::{self, PromptTexts};
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
+use crate::fallback::Fallback;
 use crate::metrics::Route;
 use crate::openai::completion_writer::CompletionKind;
 use crate::openai::generate_spec::build_spec;
@@ -15,7 +18,8 @@ use crate::output_constraint::{self, Framing};
 use crate::postprocess::MessageParserConfig;
 use crate::postprocess::reasoning_parser::ReasoningConfig;
 use crate::postprocess::tool_parsers::{ToolFormat, ToolParserConfig, next_call_number};
-use crate::preprocess::{ChatPrompt, Conversation, EncodeOptions, PromptEnd};
+use crate::preprocess::prompt_options::max_tokenize_len;
+use crate::preprocess::{ChatPrompt, Conversation, EncodeOptions, PromptEnd, PromptError};
 use crate::preprocessed::PreprocessedRequest;
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, unix_time_secs};
@@ -51,6 +55,12 @@ impl ApiRequest for ChatRequest {
         let now = unix_time_secs().cast_signed();
 
         let parsers = tokenizer.parsers();
+        if card.processing == ProcessingMode::Auto
+            && parsers.lacks_reasoning_parser(app.config.reasoning_parser)
+        {
+            Fallback::ReasoningPassThrough.record();
+            return Err(PromptError::UnsupportedReasoningFormat.into());
+        }
         let format = match parsers.tool_format(app.config.tool_parser) {
             Err(_) if tools.available.is_empty() => None,
             format => format?,
@@ -122,6 +132,24 @@ impl ApiRequest for ChatRequest {
     }
 }
 
+/// Returns the prompt of a chat for counting, which must work beyond the context length.
+pub(super) async fn tokenize_chat(
+    app: &AppState,
+    permit: &mut AdmissionPermit,
+    request: ChatRequest,
+    mut card: ModelCard,
+) -> Result<Vec<TokenId>, RequestError> {
+    let max_tokens = 2 * max_tokenize_len(card.context_length as usize);
+    card.context_length = u32::try_from(max_tokens).unwrap_or(u32::MAX);
+    // No output is parsed, so the reasoning format does not matter.
+    if card.processing == ProcessingMode::Auto {
+        card.processing = ProcessingMode::Gateway;
+    }
+
+    let specs = request.preprocess(app, permit, card).await?.specs;
+    Ok(specs.into_iter().flat_map(|spec| spec.prompt).collect())
+}
+
 /// Returns the content of a final assistant message if the request asks to echo it.
 fn echoed_message(messages: &[serde_json::Value], params: &CommonParams) -> String {
     let last = messages
@@ -155,7 +183,8 @@ impl OutputFormats {
         params: &mut CommonParams,
     ) -> Result<MessageParserConfig, RequestError> {
         let format = self.tool_format;
-        let allows_text = tools.choice == ToolChoice::Auto && params.structured_output.is_none();
+        let has_constrained_content = params.structured_output.is_some();
+        let allows_text = tools.choice == ToolChoice::Auto && !has_constrained_content;
         // If a tool call is forced on a model not trained for tool calling, allow only one. It
         // would otherwise keep emitting calls until `max_tokens`.
         tools.parallel &= allows_text || self.supports_tools;
@@ -183,6 +212,7 @@ impl OutputFormats {
         Ok(MessageParserConfig {
             reasoning: self.reasoning,
             tools: tool_parser,
+            has_constrained_content,
         })
     }
 }

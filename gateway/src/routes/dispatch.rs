@@ -5,6 +5,7 @@
 //! tokenization depends on the version. The request body is therefore kept until the response
 //! starts, so that a request which one version cannot serve can be preprocessed again for another.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Extension;
@@ -14,6 +15,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::Request;
 use hyper::header::HeaderValue;
+use serde_json::value::RawValue;
 use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
@@ -22,8 +24,10 @@ use starling_telemetry::request_span;
 
 use super::cold_start;
 use crate::admission::AdmissionPermit;
+use crate::anthropic::request::THINKING_BUDGET_FIELD;
 use crate::auth::identity::{Caller, RequestIdentity, header_priority};
 use crate::error::{ADAPTER_HEADER, RequestError};
+use crate::fallback::Fallback;
 use crate::generation::encoder::ApiAdapter;
 use crate::generation::output_stream::{FailedRequest, RequestMeta};
 use crate::generation::respond::respond;
@@ -269,6 +273,9 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             let preprocessing = self.preprocess(app, &mut permit, served_model.card.clone(), path);
             let job = app.with_timeout(arrived_at, preprocessing).await;
             drop(span);
+            let has_limit = job
+                .as_ref()
+                .is_ok_and(|job| job.params.max_tokens.is_some());
 
             let meta = RequestMeta {
                 context,
@@ -285,13 +292,25 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 return result;
             };
 
-            let clamps_limit = self.api_adapter.is_some();
+            if self.api_adapter.is_some() && failure.error.is_rejected_param(THINKING_BUDGET_FIELD)
+            {
+                let body = self.body.clone();
+                let job = move || remove_field(&body, THINKING_BUDGET_FIELD);
+                let removing = app.pool.run(failure.permit.tenant(), self.body.len(), job);
+                if let Ok(Some(body)) = app.with_timeout(arrived_at, removing).await {
+                    Fallback::ThinkingBudgetDropped.record();
+                    self.body = body;
+                    permit = failure.permit;
+                    continue;
+                }
+            }
+
             path = match path {
                 ProcessingPath::Gateway if pass_through::should_fall_back(mode, &failure.error) => {
                     ProcessingPath::Engine
                 }
                 ProcessingPath::Engine
-                    if clamps_limit && failure.error.is_engine_context_overflow() =>
+                    if has_limit && failure.error.is_engine_context_overflow() =>
                 {
                     ProcessingPath::EngineWithoutLimit
                 }
@@ -331,11 +350,8 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         };
 
         request.params_mut().cache_salt.clone_from(&self.cache_salt);
-        if let Some(limit) = &mut request.params_mut().max_tokens {
-            limit.clamp = self.api_adapter.is_some();
-            if path == ProcessingPath::EngineWithoutLimit {
-                limit.tokens = card.context_length;
-            }
+        if path == ProcessingPath::EngineWithoutLimit {
+            request.params_mut().max_tokens = Some(card.context_length);
         }
 
         if path != ProcessingPath::Gateway {
@@ -385,6 +401,13 @@ pub(super) async fn parse<R: ApiRequest>(
     let parsed = app.pool.run(permit.tenant(), bytes, job).await??;
     permit.set_memory(parsed.heap_bytes())?;
     Ok(parsed)
+}
+
+/// Returns `body` without the top-level `field`, or `None` if it has no such field.
+fn remove_field(body: &[u8], field: &str) -> Option<Bytes> {
+    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).ok()?;
+    fields.remove(field)?;
+    serde_json::to_vec(&fields).ok().map(Bytes::from)
 }
 
 /// Returns whether another model version might serve a request that failed with `error`.

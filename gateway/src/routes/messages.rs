@@ -11,7 +11,8 @@ use hyper::Request;
 use serde_json::json;
 use starling_protocol::pass_through::EngineApi;
 
-use super::dispatch::{self, ApiRequest, ReceivedRequest};
+use super::chat::tokenize_chat;
+use super::dispatch::{self, ReceivedRequest};
 use super::{translated, unary};
 use crate::admission::AdmissionPermit;
 use crate::anthropic;
@@ -97,7 +98,7 @@ async fn count(
     let card = app.model_card(model.as_str())?;
     let mode = card.processing;
 
-    let preprocessing = request.preprocess(app, permit, card);
+    let preprocessing = tokenize_chat(app, permit, request, card);
     let tokens = match app.with_timeout(arrived_at, preprocessing).await {
         Err(error) if pass_through::should_fall_back(mode, &error) => {
             let model = Some(model.to_string());
@@ -110,7 +111,7 @@ async fn count(
             let parsed = app.with_timeout(arrived_at, parsing).await?;
             parsed.map_err(|_| unary::malformed_response())?.count
         }
-        job => job?.specs.iter().map(|spec| spec.prompt.len()).sum(),
+        prompt => prompt?.len(),
     };
 
     Ok(json!({"input_tokens": tokens}).to_string().into())

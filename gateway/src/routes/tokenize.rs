@@ -9,7 +9,8 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::EngineApi;
 
-use super::dispatch::{ApiRequest, ReceivedRequest, resolve_model};
+use super::chat::tokenize_chat;
+use super::dispatch::{ReceivedRequest, resolve_model};
 use super::unary;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
@@ -83,7 +84,7 @@ async fn convert(
     app: &AppState,
     permit: &mut AdmissionPermit,
     request: TokenizerRequest,
-    mut card: ModelCard,
+    card: ModelCard,
     cache_salt: Option<String>,
 ) -> Result<String, RequestError> {
     let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
@@ -119,10 +120,8 @@ async fn convert(
             app.pool.run(permit.tenant(), cost, job).await??
         }
         TokenizerInput::Chat(mut chat) => {
-            card.context_length = u32::try_from(max_tokens).unwrap_or(u32::MAX);
             chat.params.cache_salt = cache_salt;
-            let specs = chat.preprocess(app, permit, card).await?.specs;
-            specs.into_iter().flat_map(|spec| spec.prompt).collect()
+            tokenize_chat(app, permit, *chat, card).await?
         }
     };
 

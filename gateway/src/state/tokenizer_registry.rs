@@ -54,6 +54,11 @@ impl TokenizerRegistry {
         cell.get_or_try_init(load).await.cloned()
     }
 
+    /// Returns the model's tokenizer without loading it.
+    pub(crate) fn get_loaded(&self, card: &ModelCard) -> Option<Arc<ModelTokenizer>> {
+        self.cells.lock().get(&card.bundle_digest)?.get().cloned()
+    }
+
     /// Evicts tokenizers that are not in `digests`. In-flight requests keep their references.
     pub(crate) fn retain(&self, digests: &HashSet<String>) {
         self.cells

@@ -78,7 +78,7 @@ async fn system_message_alone_is_accepted() {
 async fn invalid_max_tokens_never_reaches_a_worker() {
     let cluster = hello_cluster();
     let gateway = TestGateway::new(&cluster);
-    for bad in [json!(0), json!(-1), json!(1e20), json!("5"), json!(100_000)] {
+    for bad in [json!(0), json!(-1), json!(1e20), json!("5")] {
         let response = gateway.chat(json!({"max_tokens": bad})).await;
         assert_eq!(
             (response.status.as_u16(), response.error_param().as_deref()),

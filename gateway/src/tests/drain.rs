@@ -4,7 +4,7 @@ use serde_json::json;
 use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 
-use super::harness::{TestServer, read_to_end, read_until};
+use super::harness::{TestGateway, TestServer, read_to_end, read_until};
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
 use crate::fixtures::{IM_END, byte_token, frame};
 use crate::{DrainReport, GatewayConfig};
@@ -89,4 +89,13 @@ async fn health_check_responds_during_many_slow_streams() {
     assert!(server.get("/health").await.starts_with("HTTP/1.1 200"));
     drop(streams);
     cluster.wait_for_running(0).await;
+}
+
+#[tokio::test]
+async fn health_check_of_a_draining_gateway_closes_the_connection() {
+    let gateway = TestGateway::new(&MockCluster::new(|_| MockResponse::hang(Vec::new())));
+    gateway.app.admission.drain();
+    let response = gateway.get("/health").await;
+    assert_eq!(response.status, 503);
+    assert_eq!(response.headers["connection"], "close");
 }

@@ -166,7 +166,6 @@ async fn context_overflow_uses_the_wording_that_clients_detect() {
     for request in [
         json!({"prompt": "a ".repeat(20_000)}),
         json!({"prompt": vec![7; 20_000]}),
-        json!({"max_tokens": 20_000}),
     ] {
         let text = gateway.completions(request).await.text();
         assert!(

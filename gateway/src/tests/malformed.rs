@@ -80,7 +80,6 @@ async fn malformed_requests_are_rejected_with_the_field_name() {
             400,
             "max_completion_tokens",
         ),
-        (json!({"max_tokens": 1_000_000}), 400, "max_tokens"),
         (json!({"min_tokens": 5, "max_tokens": 4}), 400, "min_tokens"),
         (json!({"temperature": "hot"}), 400, "temperature"),
         (json!({"temperature": 2.1}), 400, "temperature"),

@@ -43,13 +43,13 @@ async fn context_overflow_is_reported_only_if_no_version_fits() {
     for index in 0..20 {
         assert_eq!(
             gateway
-                .completions(json!({"prompt": index.to_string(), "max_tokens": 500}))
+                .completions(json!({"prompt": format!("{index:500}")}))
                 .await
                 .status,
             200
         );
         let response = gateway
-            .completions(json!({"prompt": index.to_string(), "max_tokens": 5_000}))
+            .completions(json!({"prompt": format!("{index:1500}")}))
             .await;
         assert_eq!(response.status, 400);
         assert!(
@@ -73,7 +73,7 @@ async fn overloaded_version_spills_over_but_never_turns_into_a_client_error() {
         );
         assert_eq!(
             gateway
-                .completions(json!({"prompt": index.to_string(), "max_tokens": 500}))
+                .completions(json!({"prompt": format!("{index:500}")}))
                 .await
                 .status,
             503

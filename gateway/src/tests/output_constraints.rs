@@ -391,3 +391,18 @@ async fn unenforceable_strict_tool_is_rejected_by_name() {
         );
     }
 }
+
+#[tokio::test]
+async fn forced_call_of_a_tool_without_parameters_has_no_arguments() {
+    let tools = json!([{"type": "function", "function": {"name": "f"}}]);
+    let request = json!({"tools": tools, "tool_choice": "required"});
+    for format in ToolFormat::VARIANTS {
+        let model = Model::with_format(*format);
+        for seed in 0..2 {
+            let output = sample(model.constraint(&request).await, seed);
+            for call in arguments(&model.parse(&request, &output).await) {
+                assert_eq!(call, json!({}), "{format}: {output:?}");
+            }
+        }
+    }
+}

@@ -3,6 +3,9 @@
 //! Many chat templates require alternating roles and allow one system message, at the start.
 //! Consecutive messages of one role are therefore merged, and later system messages become user
 //! messages. Moving those to the start instead would invalidate the prefix cache on every turn.
+//!
+//! After a tool result, a system message or a client's reminder joins the result. A user message
+//! there would make many templates drop the reasoning of the whole tool loop.
 
 use bytes::Bytes;
 use itertools::Itertools;
@@ -50,6 +53,12 @@ fn is_text(part: &Value) -> bool {
     part["type"] == "text"
 }
 
+/// Whether user text is an instruction that Claude Code added.
+fn is_reminder(text: &str) -> bool {
+    let body = text.trim().strip_prefix("<system-reminder>");
+    body.is_some_and(|body| body.ends_with("</system-reminder>"))
+}
+
 impl ChatBuilder {
     /// Sets a top-level field.
     pub(crate) fn set(&mut self, field: &str, value: impl Into<Value>, source: &str) {
@@ -94,6 +103,18 @@ impl ChatBuilder {
     }
 
     pub(crate) fn add_part(&mut self, role: Role, part: Value, source: &str) {
+        let is_instruction = part["text"].as_str().is_some_and(|text| match role {
+            Role::System => !text.is_empty(),
+            Role::User => is_reminder(text),
+            Role::Assistant | Role::Tool => false,
+        });
+        if is_instruction
+            && let Some(last) = self.messages.last_mut()
+            && last.role == Role::Tool
+        {
+            return last.parts.push(part);
+        }
+
         // An empty system or assistant message would replace the template's default system prompt
         // or add a turn.
         if role == Role::User || part["text"] != "" {

@@ -36,11 +36,7 @@ fn parses_every_supported_field() {
 
     let expected = CommonParams {
         model: "m".into(),
-        max_tokens: Some(TokenLimit {
-            clamp: false,
-            tokens: 7,
-            param: "max_completion_tokens",
-        }),
+        max_tokens: Some(7),
         min_tokens: 2,
         sampling: SamplingDefaults {
             temperature: Some(0.0),
@@ -97,14 +93,7 @@ fn token_limit_is_positive_and_max_completion_tokens_takes_precedence() {
     }
 
     let both = chat(json!({"max_tokens": 5, "max_completion_tokens": 9})).expect("both");
-    assert_eq!(
-        both.params.max_tokens,
-        Some(TokenLimit {
-            clamp: false,
-            tokens: 9,
-            param: "max_completion_tokens"
-        })
-    );
+    assert_eq!(both.params.max_tokens, Some(9));
 }
 
 #[test]

@@ -237,6 +237,7 @@ proptest! {
             parser_config: MessageParserConfig {
                 reasoning: Some(ReasoningConfig { format: reasoning, starts_in_reasoning }),
                 tools: Some(tool_config(format, single_call)),
+                has_constrained_content: false,
             },
             ..plain_config(if stops { &["ab", "\"}"] } else { &[] })
         });
@@ -305,6 +306,7 @@ fn choices_parse_reasoning_and_tool_calls_independently() {
             starts_in_reasoning: true,
         }),
         tools: Some(tool_config(ToolFormat::Hermes, false)),
+        has_constrained_content: false,
     };
     let config = Arc::new(PostprocessConfig {
         parser_config,

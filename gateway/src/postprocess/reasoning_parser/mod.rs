@@ -63,10 +63,10 @@ impl ReasoningParser {
         matches!(&self.syntax, Syntax::Tagged(parser) if parser.is_done())
     }
 
-    /// Returns, once, the closing tag of a reasoning block that a tool call ended early.
-    pub(super) fn take_unclosed_tag(&mut self) -> Option<&'static [&'static str]> {
+    /// Returns, once, the format's tags if the content began without a closing tag.
+    pub(super) fn take_unclosed_tags(&mut self) -> Option<&'static [&'static str; 2]> {
         match &mut self.syntax {
-            Syntax::Tagged(parser) => parser.unclosed_tag.take(),
+            Syntax::Tagged(parser) => parser.unclosed_tags.take(),
             Syntax::Channels(_) => None,
         }
     }

@@ -16,8 +16,8 @@ pub(super) struct TaggedParser {
     scanner: TagScanner,
     /// Finds a tool call that starts before the closing tag.
     call_scanner: TagScanner,
-    /// The closing tag, if a tool call ended the reasoning instead.
-    pub(super) unclosed_tag: Option<&'static [&'static str]>,
+    /// The format's tags, if the content began without a closing tag, which may still follow.
+    pub(super) unclosed_tags: Option<&'static [&'static str; 2]>,
     /// Whitespace that is dropped if a tag follows.
     pending: String,
 }
@@ -41,7 +41,7 @@ impl TaggedParser {
             state: ParserState::Start,
             scanner: TagScanner::new(config.format.tags()),
             call_scanner: TagScanner::new(call_prefixes),
-            unclosed_tag: None,
+            unclosed_tags: None,
             pending: String::new(),
         }
     }
@@ -122,11 +122,19 @@ impl TaggedParser {
     fn start_without_tag(&mut self, out: &mut SplitOutput<'_>) {
         let mut text = std::mem::take(&mut self.pending);
         self.scanner.finish(&mut text);
-        self.transition(if self.config.starts_in_reasoning {
-            ParserState::AfterOpenTag
+
+        if self.config.starts_in_reasoning {
+            self.transition(ParserState::AfterOpenTag);
         } else {
-            ParserState::Content
-        });
+            // The closing tag of these two formats may be ordinary text.
+            let format = self.config.format;
+            let is_text = matches!(
+                format,
+                ReasoningFormat::LeadingThink | ReasoningFormat::Granite32
+            );
+            self.unclosed_tags = (!is_text).then_some(format.tags());
+            self.transition(ParserState::Content);
+        }
         text.chars().for_each(|c| self.push(c, out));
     }
 
@@ -136,7 +144,7 @@ impl TaggedParser {
         self.push_reasoning(&text, out);
         if let Some(prefix) = call_prefix {
             out.content.push_str(prefix);
-            self.unclosed_tag = Some(&self.config.format.tags()[1..]);
+            self.unclosed_tags = Some(self.config.format.tags());
             self.transition(ParserState::Content);
         }
     }

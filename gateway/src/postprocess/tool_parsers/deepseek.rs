@@ -4,7 +4,7 @@
 //! before the separator, and the name and code-fenced arguments after it.
 
 use super::json::{JsonValueScanner, ValuePosition};
-use super::parser::{ToolCallSink, ToolParser};
+use super::parser::{ToolCallSink, ToolParser, is_filler};
 use crate::postprocess::tag_scanner::TagScanner;
 
 const CALLS: &str = "<｜tool▁calls▁begin｜>";
@@ -16,7 +16,7 @@ pub(super) const TAGS: &[&str] = &[CALLS, CALLS_END, CALL, CALL_END, SEPARATOR];
 
 #[derive(Debug)]
 pub(super) struct DeepSeekParser {
-    open_tag: TagScanner,
+    scanner: TagScanner,
     state: ParserState,
     /// Input since the last state transition.
     pending: String,
@@ -28,7 +28,7 @@ enum ParserState {
     BetweenCalls,
     Header,
     Name,
-    /// Skipping the optional Markdown code fence before or after the arguments.
+    /// Skipping the optional Markdown code fence before the arguments.
     Fence,
     Arguments(JsonValueScanner),
 }
@@ -36,7 +36,7 @@ enum ParserState {
 impl Default for DeepSeekParser {
     fn default() -> Self {
         Self {
-            open_tag: TagScanner::new(&[CALLS]),
+            scanner: TagScanner::new(TAGS),
             state: ParserState::Text,
             pending: String::new(),
         }
@@ -45,76 +45,88 @@ impl Default for DeepSeekParser {
 
 impl ToolParser for DeepSeekParser {
     fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) {
-        match &mut self.state {
-            ParserState::Text => {
-                let mut text = String::new();
-                if self.open_tag.push(c, &mut text).is_some() {
-                    self.state = ParserState::BetweenCalls;
-                }
-                return out.push_text(&text);
+        if let ParserState::Arguments(value) = &mut self.state {
+            out.push_arguments(c.encode_utf8(&mut [0; 4]));
+            if value.push(c) == ValuePosition::Last {
+                out.end_call();
+                self.state = ParserState::BetweenCalls;
             }
-            ParserState::Arguments(value) => {
-                out.push_arguments(c.encode_utf8(&mut [0; 4]));
-                if value.push(c) == ValuePosition::Last {
-                    out.end_call();
-                    self.state = ParserState::Fence;
-                }
-                return;
-            }
-            ParserState::BetweenCalls
-            | ParserState::Header
-            | ParserState::Name
-            | ParserState::Fence => self.pending.push(c),
+            return;
         }
 
-        if let Some(next) = self.next_state(c, out) {
-            self.state = next;
-            self.pending.clear();
+        match self.scanner.push_for_tag(c, &mut self.pending) {
+            Some(tag) => self.on_tag(tag, out),
+            None => self.on_char(c, out),
         }
     }
 
     fn finish(&mut self, out: &mut ToolCallSink<'_>) {
-        let mut text = String::new();
-        self.open_tag.finish(&mut text);
-        if matches!(self.state, ParserState::Header | ParserState::Name) {
-            text.push_str(CALL);
-            text.push_str(&self.pending);
+        self.scanner.finish(&mut self.pending);
+        if matches!(self.state, ParserState::Fence) && !out.calls.truncated {
+            out.abandon_call();
         }
-        out.push_text(&text);
+        self.flush_as_text(out);
     }
 }
 
 impl DeepSeekParser {
-    /// Returns the state to enter after `c`, or `None` to stay in the current one and keep
-    /// buffering.
-    fn next_state(&self, c: char, out: &mut ToolCallSink<'_>) -> Option<ParserState> {
-        match &self.state {
-            ParserState::BetweenCalls if self.pending.ends_with(CALL) => Some(ParserState::Header),
-            ParserState::BetweenCalls if self.pending.ends_with(CALLS_END) => {
-                Some(ParserState::Text)
-            }
-            ParserState::Header => {
-                let name = self.pending.strip_suffix(SEPARATOR)?.trim();
-                if name == "function" {
-                    return Some(ParserState::Name);
-                }
-
-                out.begin_call(name);
-                Some(ParserState::Fence)
-            }
-            ParserState::Name if c == '\n' => {
-                out.begin_call(self.pending.trim());
-                Some(ParserState::Fence)
-            }
-            ParserState::Fence if self.pending.ends_with(CALL_END) => {
-                out.end_call();
-                Some(ParserState::BetweenCalls)
-            }
-            ParserState::Fence if c == '{' && out.in_call() => {
+    fn on_char(&mut self, c: char, out: &mut ToolCallSink<'_>) {
+        match (&self.state, c) {
+            (ParserState::Text, _) => self.flush_as_text(out),
+            (ParserState::Name, '\n') => self.begin_call("", out),
+            (ParserState::Fence, '{') => {
+                self.pending.clear();
                 out.push_arguments("{");
-                Some(ParserState::Arguments(JsonValueScanner::starting_with(c)))
+                self.state = ParserState::Arguments(JsonValueScanner::starting_with(c));
             }
-            _ => None,
+            // The opening brace is missing.
+            (ParserState::Fence, '"') => out.push_unexpected(&self.pending),
+            _ => {}
+        }
+    }
+
+    fn on_tag(&mut self, tag: &str, out: &mut ToolCallSink<'_>) {
+        match (&self.state, tag) {
+            (ParserState::Text, CALL_END | CALLS_END) => out.push_closing_tag(tag),
+            (ParserState::Header | ParserState::BetweenCalls, SEPARATOR) => {
+                if self.pending.trim() == "function" {
+                    self.pending.clear();
+                    self.state = ParserState::Name;
+                } else {
+                    self.begin_call(tag, out);
+                }
+            }
+            (_, SEPARATOR) => self.pending.push_str(tag),
+            _ => {
+                out.end_call();
+                self.flush_as_text(out);
+                self.state = match tag {
+                    CALL => ParserState::Header,
+                    CALLS_END => ParserState::Text,
+                    _ => ParserState::BetweenCalls,
+                };
+            }
+        }
+    }
+
+    /// Starts a call of the pending name, which `delimiter` ended.
+    fn begin_call(&mut self, delimiter: &str, out: &mut ToolCallSink<'_>) {
+        let name = std::mem::take(&mut self.pending);
+        self.state = if out.begin_call(name.trim()).is_some() {
+            ParserState::Fence
+        } else {
+            out.push_text(&[CALL, &name, delimiter].concat());
+            ParserState::Text
+        };
+    }
+
+    fn flush_as_text(&mut self, out: &mut ToolCallSink<'_>) {
+        let text = std::mem::take(&mut self.pending);
+        match self.state {
+            ParserState::Header | ParserState::Name => out.push_text(&[CALL, &text].concat()),
+            ParserState::Text => out.push_text(&text),
+            _ if matches!(text.trim_matches(is_filler), "" | "json") => {}
+            _ => out.push_text(&text),
         }
     }
 }

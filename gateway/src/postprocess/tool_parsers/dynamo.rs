@@ -13,6 +13,7 @@ use dynamo_parsers_v2::{
 use tracing::dispatcher::{Dispatch, with_default};
 
 use super::parser::{Tool, ToolCallSink, ToolParser};
+use crate::fallback::Fallback;
 use crate::postprocess::tag_scanner::TagScanner;
 
 /// A model family in the crate's registry.
@@ -23,15 +24,32 @@ pub(super) struct DynamoFamily {
     pub(super) tags: &'static [&'static str],
     /// The opening and closing tags that the crate expects in place of the model's.
     crate_tags: &'static [&'static str],
+    /// The start of the tag that opens one call.
+    call_tag: &'static str,
+    /// The crate may report a call only after the next one has started.
+    reports_late: bool,
+    /// For [`ValueCloser`]. Empty if values have no fixed tags.
+    value_tags: &'static [&'static str],
 }
 
 impl DynamoFamily {
-    const fn new(name: &'static str, tags: &'static [&'static str]) -> Self {
+    const fn new(
+        name: &'static str,
+        tags: &'static [&'static str],
+        call_tag: &'static str,
+    ) -> Self {
         Self {
             name,
             tags,
             crate_tags: tags,
+            call_tag,
+            reports_late: false,
+            value_tags: &[],
         }
+    }
+
+    const fn with_value_tags(self, value_tags: &'static [&'static str; 3]) -> Self {
+        Self { value_tags, ..self }
     }
 }
 
@@ -42,9 +60,23 @@ pub(super) const DEEPSEEK_V32: DynamoFamily = DynamoFamily {
 pub(super) const DEEPSEEK_V4: DynamoFamily = DynamoFamily::new(
     "deepseek_v4",
     &["<｜DSML｜tool_calls>", "</｜DSML｜tool_calls>"],
-);
-pub(super) const DEEPSEEK_V41: DynamoFamily =
-    DynamoFamily::new("deepseek_v41", &["<｜DSML｜ calls>", "</｜DSML｜ calls>"]);
+    "<｜DSML｜invoke",
+)
+.with_value_tags(&[
+    "<｜DSML｜parameter ",
+    "</｜DSML｜parameter>",
+    "</｜DSML｜invoke>",
+]);
+pub(super) const DEEPSEEK_V41: DynamoFamily = DynamoFamily::new(
+    "deepseek_v41",
+    &["<｜DSML｜ calls>", "</｜DSML｜ calls>"],
+    "<｜DSML｜ invoke",
+)
+.with_value_tags(&[
+    "<｜DSML｜ parameter ",
+    "</｜DSML｜ parameter>",
+    "</｜DSML｜ invoke>",
+]);
 pub(super) const KIMI_K2: DynamoFamily = DynamoFamily::new(
     "kimi_k2",
     &[
@@ -54,14 +86,25 @@ pub(super) const KIMI_K2: DynamoFamily = DynamoFamily::new(
         "<|tool_call_argument_begin|>",
         "<|tool_call_end|>",
     ],
+    "<|tool_call_begin|>",
 );
-pub(super) const KIMI_K3: DynamoFamily = DynamoFamily::new(
-    "kimi_k3",
-    &["<|open|>tools<|sep|>", "<|close|>tools<|sep|>"],
-);
+pub(super) const KIMI_K3: DynamoFamily = DynamoFamily {
+    reports_late: true,
+    ..DynamoFamily::new(
+        "kimi_k3",
+        &["<|open|>tools<|sep|>", "<|close|>tools<|sep|>"],
+        "<|open|>call",
+    )
+    .with_value_tags(&[
+        "<|open|>argument ",
+        "<|close|>argument<|sep|>",
+        "<|close|>call<|sep|>",
+    ])
+};
 pub(super) const MINIMAX_M3: DynamoFamily = DynamoFamily::new(
     "minimax_m3",
     &["]<]minimax[>[<tool_call>", "]<]minimax[>[</tool_call>"],
+    "]<]minimax[>[<invoke",
 );
 
 #[derive(derive_more::Debug)]
@@ -71,11 +114,12 @@ pub(super) struct DynamoParser {
     scanner: TagScanner,
     #[debug(skip)]
     parser: Option<Box<dyn UnifiedParser>>,
-    /// The input since the opening tag, kept until the first call because the crate discards what
-    /// it cannot parse.
+    /// The input since the opening tag or the last call, kept because the crate discards what it
+    /// cannot parse.
     unparsed: String,
     /// The crate's index of the latest call.
     call_index: Option<usize>,
+    values: ValueCloser,
     nesting: NestingLimit,
 }
 
@@ -92,11 +136,12 @@ impl ToolParser for DynamoParser {
             self.parser = self.create_parser();
             self.scanner.set_tags(&self.family.tags[..2]);
             self.unparsed.push_str(self.family.tags[0]);
-        } else if self.call_index.is_none() {
+        } else if !out.in_call() {
             self.unparsed.push(c);
         }
 
         text.extend(found.map(|index| self.family.crate_tags[index]));
+        let text = self.values.push(&text, out);
         if !self.nesting.push(c) {
             out.calls.failed = true;
         } else if !text.is_empty() {
@@ -115,9 +160,16 @@ impl ToolParser for DynamoParser {
         };
         // The crate could complete a truncated call, which would hide the truncation.
         if !out.calls.truncated {
-            let output = isolate(|| parser.finish());
-            self.emit(output.map(|output| output.events), out);
-            out.push_text(&self.unparsed);
+            let mut rest = self.values.finish();
+            self.scanner.finish(&mut rest);
+            let events = isolate(|| parser.push(&rest))
+                .zip(isolate(|| parser.finish()))
+                .map(|(mut events, output)| {
+                    events.extend(output.events);
+                    events
+                });
+            self.emit(events, out);
+            out.push_text(self.unparsed_calls());
         }
     }
 }
@@ -132,6 +184,7 @@ impl DynamoParser {
             parser: None,
             unparsed: String::new(),
             call_index: None,
+            values: ValueCloser::new(family.value_tags),
             nesting: NestingLimit::default(),
         }
     }
@@ -153,16 +206,64 @@ impl DynamoParser {
         Some(parser)
     }
 
+    /// Returns the input that belongs to calls which the crate has not reported.
+    fn unparsed_calls(&self) -> &str {
+        let start = match self.call_index {
+            None => Some(0),
+            Some(_) => self.unparsed.find(self.family.call_tag),
+        };
+        start.map_or("", |start| &self.unparsed[start..])
+    }
+
+    /// Returns false if the call is refused, which makes the rest of the section content.
+    fn begin_call(&mut self, name: &str, out: &mut ToolCallSink<'_>) -> bool {
+        let unparsed = self.unparsed_calls();
+        if out.begin_call(name).is_none() {
+            out.push_text(unparsed);
+            *self = Self::new(self.family, self.tools.clone());
+            return false;
+        }
+
+        let call_tag = self.family.call_tag;
+        if self.family.reports_late {
+            let next = unparsed.match_indices(call_tag).nth(1);
+            self.unparsed = next.map_or("", |(start, _)| &unparsed[start..]).to_owned();
+            return true;
+        }
+
+        if let Some((skipped, _)) = unparsed.rsplit_once(call_tag)
+            && skipped.contains(call_tag)
+        {
+            out.push_text(skipped);
+        }
+        self.unparsed = String::new();
+        true
+    }
+
     fn emit(&mut self, events: Option<Vec<UnifiedParserEvent>>, out: &mut ToolCallSink<'_>) {
-        out.calls.failed |= events.is_none();
-        for event in events.into_iter().flatten() {
+        let Some(events) = events else {
+            out.record(Fallback::ToolCallMalformed);
+            out.abandon_call();
+            out.push_text(self.unparsed_calls());
+            *self = Self::new(self.family, self.tools.clone());
+            return;
+        };
+
+        for event in events {
             match event {
-                UnifiedParserEvent::Text(text) if self.call_index.is_some() => out.push_text(&text),
+                UnifiedParserEvent::Text(text) if self.call_index.is_some() => {
+                    if text.contains(self.family.call_tag) || self.unparsed_calls().is_empty() {
+                        self.unparsed.clear();
+                        out.push_text(&text);
+                    }
+                }
                 UnifiedParserEvent::Reasoning(text) => out.delta.reasoning.push_str(&text),
                 UnifiedParserEvent::ToolCall(call) => {
-                    if self.call_index.replace(call.tool_index) != Some(call.tool_index) {
-                        self.unparsed = String::new();
-                        out.begin_call(&call.name.unwrap_or_default());
+                    if self.call_index != Some(call.tool_index) {
+                        if !self.begin_call(&call.name.unwrap_or_default(), out) {
+                            return;
+                        }
+                        self.call_index = Some(call.tool_index);
                     }
                     out.push_arguments(&call.arguments);
                     if call.complete {
@@ -182,6 +283,54 @@ fn isolate<T, E>(run: impl FnOnce() -> Result<T, E>) -> Option<T> {
     with_default(&Dispatch::none(), || catch_unwind(AssertUnwindSafe(run)))
         .ok()?
         .ok()
+}
+
+/// Inserts the closing tag of a value if the next value or the end of the call comes first.
+#[derive(Debug)]
+struct ValueCloser {
+    /// The tags that open a value, close a value and close a call.
+    tags: &'static [&'static str],
+    scanner: TagScanner,
+    in_value: bool,
+    /// A newline that is not part of the value if the closing tag is missing.
+    pending: String,
+}
+
+impl ValueCloser {
+    fn new(tags: &'static [&'static str]) -> Self {
+        Self {
+            tags,
+            scanner: TagScanner::new(tags),
+            in_value: false,
+            pending: String::new(),
+        }
+    }
+
+    fn push(&mut self, input: &str, out: &mut ToolCallSink<'_>) -> String {
+        let mut text = std::mem::take(&mut self.pending);
+        for c in input.chars() {
+            let Some(index) = self.scanner.push(c, &mut text) else {
+                continue;
+            };
+            if self.in_value && index != 1 {
+                out.record(Fallback::ToolCallRepaired);
+                text.truncate(text.strip_suffix('\n').unwrap_or(&text).len());
+                text.push_str(self.tags[1]);
+            }
+            text.push_str(self.tags[index]);
+            self.in_value = index == 0;
+        }
+
+        if self.in_value && text.ends_with('\n') {
+            self.pending.extend(text.pop());
+        }
+        text
+    }
+
+    fn finish(&mut self) -> String {
+        self.scanner.finish(&mut self.pending);
+        std::mem::take(&mut self.pending)
+    }
 }
 
 /// Bounds the nesting of MiniMax M3 elements. The crate recurses over them without a limit, and a

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use strum::{Display, EnumString, VariantArray};
 
+use super::argument_stream::ArgumentTags;
 use super::parser::{Tool, ToolParser};
 use super::xml_arguments::XmlArgumentWriter;
 use super::{
@@ -110,6 +111,20 @@ impl ToolFormat {
             Self::MinimaxM2 => &["<minimax:tool_call>\n<invoke"],
             Self::Glm45 | Self::Glm47 => &glm::CALL_PREFIXES,
             _ => &self.tags()[..1],
+        }
+    }
+
+    /// The crate's parsers merge broken markup into a value, so their formats' tokens are reserved.
+    pub(super) fn argument_tags(self) -> ArgumentTags {
+        let reserved: Option<&'static [&'static str]> = match self {
+            Self::DeepseekV32 | Self::DeepseekV4 | Self::DeepseekV41 => Some(&["｜DSML｜"]),
+            Self::KimiK3 => Some(&["<|open|>", "<|close|>", "<|sep|>"]),
+            Self::MinimaxM3 => Some(&["]<]minimax[>["]),
+            _ => None,
+        };
+        ArgumentTags {
+            tags: reserved.unwrap_or(self.tags()),
+            are_reserved: reserved.is_some(),
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::literal::LiteralTranscoder;
 use super::parser::{Tool, ToolCallSink, ToolParser, is_name_char};
+use crate::fallback::Fallback;
 use crate::postprocess::tag_scanner::TagScanner;
 
 const OPEN: &str = "<|tool_call>call:";
@@ -37,14 +38,20 @@ impl ToolParser for GemmaParser {
 
         match (self.state, tag) {
             (ParserState::Text, Some(OPEN)) => self.transition(ParserState::Name),
-            (ParserState::Text, _) => out.push_text(&text),
+            (ParserState::Text, Some(tag)) => out.push_closing_tag(tag),
+            (ParserState::Text, None) => out.push_text(&text),
             (ParserState::Name, _) => self.push_name(c, out),
             (ParserState::Arguments, Some(QUOTE)) => {
                 self.arguments.begin_string(&mut json);
                 self.transition(ParserState::String);
             }
-            (ParserState::Arguments, _) => {
-                if tag.is_some() || text.chars().any(|c| self.arguments.push(c, &mut json)) {
+            (ParserState::Arguments, Some(_)) => {
+                out.record(Fallback::ToolCallRepaired);
+                self.arguments.push('}', &mut json);
+                self.transition(ParserState::Text);
+            }
+            (ParserState::Arguments, None) => {
+                if text.chars().any(|c| self.arguments.push(c, &mut json)) {
                     self.transition(ParserState::Text);
                 }
             }
@@ -98,9 +105,10 @@ impl GemmaParser {
             return self.name.push(c);
         }
         let name = std::mem::take(&mut self.name);
-        if c == '{' {
-            out.begin_call(name.trim());
-            self.arguments = LiteralTranscoder::new(self.tools.clone(), name.trim());
+        if c == '{'
+            && let Some(declared) = out.begin_call(name.trim())
+        {
+            self.arguments = LiteralTranscoder::new(self.tools.clone(), &declared);
             self.transition(ParserState::Arguments);
         } else {
             out.push_text(&[OPEN, &name].concat());

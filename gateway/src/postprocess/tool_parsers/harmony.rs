@@ -30,7 +30,7 @@ pub(super) struct HarmonyParser {
 impl Default for HarmonyParser {
     fn default() -> Self {
         Self {
-            scanner: TagScanner::new(&[AFTER_CHANNEL, AFTER_ROLE]),
+            scanner: TagScanner::new(&[AFTER_CHANNEL, AFTER_ROLE, CALL, END]),
             header: None,
         }
     }
@@ -45,19 +45,23 @@ impl ToolParser for HarmonyParser {
         match tag {
             None => {}
             Some(AFTER_CHANNEL | AFTER_ROLE) => {
-                self.header = Some(String::new());
-                self.scanner.set_tags(&[MESSAGE]);
+                // A header without a body must not lend its name to the next call.
+                if let Some(header) = self.header.replace(String::new()) {
+                    out.push_text(&[AFTER_CHANNEL, &header].concat());
+                }
+                self.scanner.set_tags(&[AFTER_CHANNEL, AFTER_ROLE, MESSAGE]);
             }
             Some(MESSAGE) => {
                 let header = self.header.take().unwrap_or_default();
-                out.begin_call(
-                    header
-                        .split(|c| !is_name_char(c))
-                        .next()
-                        .unwrap_or_default(),
-                );
-                self.scanner.set_tags(&[CALL, END]);
+                let name = header.split(|c| !is_name_char(c)).next();
+                if out.begin_call(name.unwrap_or_default()).is_some() {
+                    self.scanner.set_tags(&[CALL, END]);
+                } else {
+                    out.push_text(&[AFTER_CHANNEL, &header, MESSAGE].concat());
+                    *self = Self::default();
+                }
             }
+            Some(tag) if !out.in_call() => out.push_closing_tag(tag),
             Some(_) => {
                 out.end_call();
                 *self = Self::default();
@@ -69,6 +73,9 @@ impl ToolParser for HarmonyParser {
         let mut text = String::new();
         self.scanner.finish(&mut text);
         self.on_text(&text, out);
+        if let Some(header) = self.header.take() {
+            out.push_text(&[AFTER_CHANNEL, &header].concat());
+        }
     }
 }
 

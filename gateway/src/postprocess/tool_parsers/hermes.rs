@@ -2,7 +2,7 @@
 //! also enclose a list of calls.
 
 use super::json::{JsonCallParser, ParseStatus};
-use super::parser::{ToolCallSink, ToolParser};
+use super::parser::{ToolCallSink, ToolParser, is_filler};
 use crate::postprocess::tag_scanner::TagScanner;
 
 const OPEN: &str = "<tool_call>";
@@ -11,7 +11,7 @@ pub(super) const TAGS: &[&str] = &[OPEN, CLOSE];
 
 #[derive(Debug)]
 pub(super) struct HermesParser {
-    open_tag: TagScanner,
+    scanner: TagScanner,
     block: Option<ToolCallBlock>,
 }
 
@@ -27,7 +27,7 @@ struct ToolCallBlock {
 impl Default for HermesParser {
     fn default() -> Self {
         Self {
-            open_tag: TagScanner::new(&[OPEN]),
+            scanner: TagScanner::new(TAGS),
             block: None,
         }
     }
@@ -42,37 +42,44 @@ impl ToolParser for HermesParser {
             return;
         }
         let mut text = String::new();
-        let found = self.open_tag.push(c, &mut text);
+        let tag = self.scanner.push_for_tag(c, &mut text);
         out.push_text(&text);
-        self.block = found.map(|_| ToolCallBlock::default());
+        match tag {
+            Some(OPEN) => self.block = Some(ToolCallBlock::default()),
+            Some(tag) => out.push_closing_tag(tag),
+            None => {}
+        }
     }
 
     fn finish(&mut self, out: &mut ToolCallSink<'_>) {
         let mut text = String::new();
-        self.open_tag.finish(&mut text);
-        if let Some(block) = self.block.take() {
-            block.flush_as_text(&mut text);
-        }
+        self.scanner.finish(&mut text);
         out.push_text(&text);
+
+        if let Some(block) = &mut self.block {
+            if let Some(object) = &block.object {
+                object.finish(out);
+            }
+            block.flush_as_text(out);
+        }
     }
 }
 
 impl ToolCallBlock {
-    /// Returns true when the block closes. A closing tag inside an argument is ignored.
+    /// Returns true when the block ends. A closing tag inside an argument is ignored.
     fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) -> bool {
         if let Some(object) = &mut self.object {
-            match object.push(c, out) {
-                ParseStatus::Incomplete => {}
-                ParseStatus::Complete => {
-                    self.has_call = true;
-                    self.object = None;
-                    self.raw.clear();
-                }
-                ParseStatus::NotACall => self
-                    .raw
-                    .extend(self.object.take().map(JsonCallParser::into_raw)),
+            let status = object.push(c, out);
+            if object.is_started() {
+                self.has_call = true;
+                self.flush_padding(out);
             }
-            return false;
+            match status {
+                ParseStatus::Incomplete => {}
+                ParseStatus::Complete => self.object = None,
+                ParseStatus::NotACall => self.flush_as_text(out),
+            }
+            return status == ParseStatus::NotACall;
         }
 
         if c == '{' {
@@ -81,26 +88,37 @@ impl ToolCallBlock {
         }
 
         self.raw.push(c);
+        if let Some(before) = self.raw.strip_suffix(OPEN) {
+            self.raw.truncate(before.len());
+            self.flush_as_text(out);
+            self.has_call = false;
+        }
         let closed = self.raw.ends_with(CLOSE);
-        if closed && !self.has_call {
-            out.push_text(OPEN);
-            out.push_text(&self.raw);
+        if closed {
+            self.flush_as_text(out);
         }
         closed
     }
 
-    /// Appends the part of an unclosed block that is not a call to `text`.
-    fn flush_as_text(self, text: &mut String) {
-        let has_call =
-            self.has_call || self.object.as_ref().is_some_and(JsonCallParser::is_started);
-        let mut rest = self.raw;
-        rest.extend(self.object.map(JsonCallParser::into_raw));
-        if has_call && CLOSE.starts_with(rest.trim_start()) {
-            return;
+    /// Emits the text beside a call, unless it is list syntax or a code fence.
+    fn flush_padding(&mut self, out: &mut ToolCallSink<'_>) {
+        let raw = std::mem::take(&mut self.raw);
+        let raw = raw.strip_suffix(CLOSE).unwrap_or(&raw);
+        let core = raw.trim_matches(|c| is_filler(c) || c == '[');
+        if core != "json" && !CLOSE.starts_with(core) {
+            out.push_text(raw);
         }
-        if !has_call {
-            text.push_str(OPEN);
+    }
+
+    /// Emits the part of the block that is not a call.
+    fn flush_as_text(&mut self, out: &mut ToolCallSink<'_>) {
+        self.raw
+            .extend(self.object.take().map(JsonCallParser::into_raw));
+        if self.has_call {
+            self.flush_padding(out);
+        } else {
+            out.push_text(OPEN);
+            out.push_text(&std::mem::take(&mut self.raw));
         }
-        text.push_str(&rest);
     }
 }

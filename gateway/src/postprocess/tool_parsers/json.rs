@@ -1,6 +1,6 @@
 //! Incremental parser for tool calls in JSON.
 //!
-//! Arguments are passed through without repair or reserialization, so streaming and non-streaming
+//! Arguments are passed on without reserialization, so streaming and non-streaming
 //! responses match even when the output is truncated.
 
 use std::sync::Arc;
@@ -209,8 +209,10 @@ pub(super) struct JsonCallParser {
     started: bool,
     /// Arguments that came before the name.
     buffered_arguments: String,
-    /// The input consumed before the name is emitted, kept in case the object turns out to be plain
-    /// content.
+    has_arguments: bool,
+    /// A member was skipped that may hold the arguments under another key.
+    has_unknown_member: bool,
+    /// The input that is not part of an emitted name or arguments, kept in case it is content.
     raw: String,
     /// Nesting around the name, as in `{"function": {"name": …`.
     wrapper_depth: u32,
@@ -241,17 +243,34 @@ impl JsonCallParser {
         }
     }
 
+    pub(super) fn has_name(&self) -> bool {
+        !self.name.is_empty()
+    }
+
     pub(super) fn is_started(&self) -> bool {
         self.started
     }
 
+    /// Handles the end of the output. A call that ends between its name and its arguments is
+    /// malformed, because `{}` would be a guess.
+    pub(super) fn finish(&self, out: &mut ToolCallSink<'_>) {
+        if self.started && !self.has_arguments && !out.calls.truncated {
+            out.abandon_call();
+            out.push_text(&self.raw);
+        }
+    }
+
     /// Returns the consumed text of an object that is not a call.
     pub(super) fn into_raw(self) -> String {
-        self.raw
+        if self.started {
+            String::new()
+        } else {
+            self.raw
+        }
     }
 
     pub(super) fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
-        if !self.started {
+        if !self.started || !self.has_arguments {
             self.raw.push(c);
         }
 
@@ -264,7 +283,7 @@ impl JsonCallParser {
             }
             ParserState::Colon if c == ':' => self.state = ParserState::Value,
             ParserState::Colon | ParserState::Value if c.is_whitespace() => {}
-            ParserState::Colon => return self.on_unexpected_char(),
+            ParserState::Colon => return self.on_unexpected_char(c, out),
             ParserState::Value => return self.begin_value(c, out),
             ParserState::Name(text) => {
                 if text.push(c, &mut self.name) {
@@ -318,25 +337,30 @@ impl JsonCallParser {
             }
             '}' if self.wrapper_depth > 0 => self.wrapper_depth -= 1,
             '}' if self.started => {
+                if self.has_unknown_member && !self.has_arguments {
+                    out.abandon_call();
+                    out.push_text(&self.raw);
+                }
                 out.end_call();
                 return ParseStatus::Complete;
             }
             ',' => {}
             c if c.is_whitespace() => {}
-            _ => return self.on_unexpected_char(),
+            _ => return self.on_unexpected_char(c, out),
         }
         ParseStatus::Incomplete
     }
 
-    /// Skips an unexpected character if the tool name was already emitted, which cannot be undone.
-    /// Otherwise the object is not a call.
-    fn on_unexpected_char(&mut self) -> ParseStatus {
-        self.state = ParserState::Key;
-        if self.started {
-            ParseStatus::Incomplete
-        } else {
-            ParseStatus::NotACall
+    /// Interrupts the call if its name was already emitted. Otherwise the object is not a call.
+    fn on_unexpected_char(&mut self, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
+        if !self.started {
+            return ParseStatus::NotACall;
         }
+        if self.has_arguments {
+            self.raw.push(c);
+        }
+        out.push_unexpected(&std::mem::take(&mut self.raw));
+        ParseStatus::Incomplete
     }
 
     fn begin_value(&mut self, c: char, out: &mut ToolCallSink<'_>) -> ParseStatus {
@@ -351,12 +375,19 @@ impl JsonCallParser {
             "type" => ParserState::SkippedValue(JsonValueScanner::starting_with(c)),
             _ if self.allowed_tools.is_some() && !self.started => return ParseStatus::NotACall,
             "arguments" | "parameters" => {
+                self.has_arguments = true;
+                if self.started {
+                    self.raw.clear();
+                }
                 let mut text = String::new();
                 let arguments = ArgumentsParser::begin(c, &mut text);
                 self.push_arguments(&text, out);
                 ParserState::Arguments(arguments)
             }
-            _ => ParserState::SkippedValue(JsonValueScanner::starting_with(c)),
+            key => {
+                self.has_unknown_member |= key != "id";
+                ParserState::SkippedValue(JsonValueScanner::starting_with(c))
+            }
         };
         ParseStatus::Incomplete
     }
@@ -365,12 +396,13 @@ impl JsonCallParser {
         self.state = ParserState::Key;
         let is_allowed =
             |allowed_tools: &Arc<[Tool]>| allowed_tools.iter().any(|tool| tool.name == self.name);
-        if self.name.is_empty() || !self.allowed_tools.as_ref().is_none_or(is_allowed) {
+        if !self.allowed_tools.as_ref().is_none_or(is_allowed)
+            || out.begin_call(&self.name).is_none()
+        {
             return ParseStatus::NotACall;
         }
         self.started = true;
         self.raw.clear();
-        out.begin_call(&self.name);
         out.push_arguments(&self.buffered_arguments);
         ParseStatus::Incomplete
     }

@@ -40,8 +40,8 @@ impl ToolParser for JsonListParser {
             let mut text = String::new();
             match self.scanner.push_for_tag(c, &mut text) {
                 Some(tag) if !tag.contains('/') => self.pending = Some(tag.to_owned()),
-                Some(tag) if out.calls.count == 0 => text.push_str(tag),
-                _ => {}
+                Some(tag) => out.push_closing_tag(tag),
+                None => {}
             }
             return out.push_text(&text);
         };
@@ -68,6 +68,9 @@ impl ToolParser for JsonListParser {
     }
 
     fn finish(&mut self, out: &mut ToolCallSink<'_>) {
+        if let Some(object) = &self.object {
+            object.finish(out);
+        }
         self.flush_as_text(out);
     }
 }

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use serde::de::IgnoredAny;
-use serde_json::Value as Json;
 
+use super::escape::{escaped, quoted};
 use super::parser::Tool;
 use super::python_string::PythonStringDecoder;
 use super::schema::JsonTypes;
@@ -40,16 +40,6 @@ pub(super) fn value_to_json(text: &str, types: JsonTypes) -> String {
     }
 
     quoted(text)
-}
-
-pub(super) fn quoted(text: &str) -> String {
-    Json::from(text).to_string()
-}
-
-/// Escapes a fragment of a JSON string.
-pub(super) fn escaped(text: &str) -> String {
-    let quoted = quoted(text);
-    quoted[1..quoted.len() - 1].to_owned()
 }
 
 /// Converts `(key='a', other=[True])` or `{key:"a"}` to JSON. Keys need no quotes.
@@ -125,6 +115,8 @@ impl LiteralTranscoder {
     }
 
     pub(super) fn begin_string(&mut self, out: &mut String) {
+        // Text before the quote is a syntax error, and must not be joined to a later word.
+        out.extend(self.word.drain(..));
         self.flush_comma(out);
         if !self.value_types().excludes_strings() {
             out.push('"');

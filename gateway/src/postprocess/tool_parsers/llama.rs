@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::json::{JsonCallParser, ParseStatus};
+use super::json::{JsonCallParser, JsonValueScanner, ParseStatus, ValuePosition};
 use super::parser::{Tool, ToolCallSink, ToolParser};
 use crate::postprocess::tag_scanner::TagScanner;
 
@@ -17,6 +17,8 @@ pub(super) struct LlamaParser {
     tools: Arc<[Tool]>,
     tag: TagScanner,
     object: Option<JsonCallParser>,
+    /// The rest of an object with another name, whose members must not become calls.
+    skipped: Option<JsonValueScanner>,
     /// Only separators have followed the last call.
     after_call: bool,
 }
@@ -27,6 +29,7 @@ impl LlamaParser {
             tools,
             tag: TagScanner::new(TAGS),
             object: None,
+            skipped: None,
             after_call: false,
         }
     }
@@ -34,6 +37,13 @@ impl LlamaParser {
 
 impl ToolParser for LlamaParser {
     fn push(&mut self, c: char, out: &mut ToolCallSink<'_>) {
+        if let Some(skipped) = &mut self.skipped {
+            if skipped.push(c) == ValuePosition::Last {
+                self.skipped = None;
+            }
+            return out.push_text(c.encode_utf8(&mut [0; 4]));
+        }
+
         if let Some(object) = &mut self.object {
             match object.push(c, out) {
                 ParseStatus::Incomplete => {}
@@ -42,6 +52,9 @@ impl ToolParser for LlamaParser {
                     self.after_call = true;
                 }
                 ParseStatus::NotACall => {
+                    self.skipped = object
+                        .has_name()
+                        .then(|| JsonValueScanner::starting_with('{'));
                     let raw = self.object.take().map(JsonCallParser::into_raw);
                     out.push_text(&raw.unwrap_or_default());
                 }
@@ -64,6 +77,9 @@ impl ToolParser for LlamaParser {
     }
 
     fn finish(&mut self, out: &mut ToolCallSink<'_>) {
+        if let Some(object) = &self.object {
+            object.finish(out);
+        }
         let mut text = String::new();
         self.tag.finish(&mut text);
         text.extend(self.object.take().map(JsonCallParser::into_raw));

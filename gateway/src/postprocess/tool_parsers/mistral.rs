@@ -83,6 +83,10 @@ impl ToolParser for MistralParser {
         let mut text = String::new();
         self.open_tag.finish(&mut text);
         out.push_text(&text);
+
+        if let ParserState::Object(object) = &self.state {
+            object.finish(out);
+        }
         self.flush_as_text(out);
     }
 }
@@ -107,14 +111,23 @@ fn parse_header(mut header: String, c: char, out: &mut ToolCallSink<'_>) -> Pars
     match c {
         '[' if at_start => return ParserState::List,
         '{' if at_start => return begin_object(),
-        '{' => {
+        '{' | '"' => {
+            // A quote shows that the opening brace is missing.
             let name = header.split('[').next().unwrap_or_default().trim();
-            out.begin_call(name);
+            if c == '"' || out.begin_call(name).is_none() {
+                out.push_text(&format!("{CALLS}{header}{c}"));
+                return ParserState::Text;
+            }
             out.push_arguments("{");
             return ParserState::Arguments(JsonValueScanner::starting_with(c));
         }
         c if at_start && c.is_whitespace() && !header.is_empty() => {}
         _ => header.push(c),
+    }
+
+    if let Some(before) = header.strip_suffix(CALLS) {
+        out.push_text(&[CALLS, before].concat());
+        header.clear();
     }
     ParserState::Header(header)
 }

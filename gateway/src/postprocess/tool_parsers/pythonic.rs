@@ -78,10 +78,10 @@ impl PythonicParser {
             && c == if key.is_empty() { ')' } else { '=' }
             && !key.contains('(')
             && (in_list || self.tools.iter().any(|tool| tool.name == name))
+            && let Some(declared) = out.begin_call(name)
         {
-            out.begin_call(name);
             self.in_list = true;
-            self.arguments = Some(LiteralTranscoder::new(self.tools.clone(), name));
+            self.arguments = Some(LiteralTranscoder::new(self.tools.clone(), &declared));
             call[name.len()..]
                 .chars()
                 .chain([c])

@@ -77,6 +77,17 @@ impl JsonTypes {
     }
 }
 
+/// Returns the argument names that the tool called `name` declares.
+pub(super) fn declared_keys<'a>(tools: &'a [Tool], name: &str) -> impl Iterator<Item = &'a str> {
+    let tool = tools.iter().find(|tool| tool.name == name);
+    let objects = tool.map(|tool| expand(&tool.parameters, vec![&tool.parameters]));
+    objects
+        .into_iter()
+        .flatten()
+        .filter_map(|object| object["properties"].as_object())
+        .flat_map(|properties| properties.keys().map(String::as_str))
+}
+
 fn items(list: &Json) -> impl Iterator<Item = &Json> {
     list.as_array().into_iter().flatten().take(MAX_VISITS)
 }

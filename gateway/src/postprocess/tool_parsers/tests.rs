@@ -16,7 +16,7 @@ fn sample_tools() -> Arc<[Tool]> {
         "zip": {"$ref": "#/$defs/Zip"}, "cycle": {"$ref": "#/properties/cycle"},
         "note": {"type": "string", "nullable": true}, "limit": {"type": ["number", "null"]},
         "unit": {"anyOf": [{"type": "string"}, {"type": "null"}]}});
-    ["weather", "f"]
+    ["weather", "f", "g"]
         .map(|name| Tool {
             name: name.into(),
             parameters: json!({"properties": properties, "$defs": {"Zip": {"type": "string"}}}),
@@ -438,7 +438,7 @@ fn text_that_resembles_a_call_stays_in_the_content() {
     let cases = [
         (
             ToolFormat::Pythonic,
-            "[1, 2] [f(x) for x in y] [g(a=1)] [[f",
+            "[1, 2] [f(x) for x in y] [h(a=1)] [[f",
         ),
         (ToolFormat::Phi4MiniJson, "import functools; functools[0]"),
         (

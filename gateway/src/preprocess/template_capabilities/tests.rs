@@ -54,6 +54,7 @@ fn probing_detects_capabilities() {
             lists_tools: false,
             call_style: None,
             rejects_user_after_tool: false,
+            history_rules: HistoryRules::default(),
             format: Some(ToolFormat::Hermes)
         }
     );
@@ -68,6 +69,7 @@ fn probing_detects_capabilities() {
             lists_tools: true,
             call_style,
             rejects_user_after_tool: false,
+            history_rules: HistoryRules::default(),
             format: Some(ToolFormat::Mistral)
         }
     );
@@ -82,6 +84,7 @@ fn probing_detects_capabilities() {
         lists_tools: true,
         call_style,
         rejects_user_after_tool: false,
+        history_rules: HistoryRules::default(),
         format: Some(ToolFormat::Hermes),
     };
     assert_eq!(capabilities(crate::fixtures::TEMPLATE), expected);

@@ -1,0 +1,43 @@
+//! Counts and logs the cases in which the gateway adapts a request or repairs a model's output.
+
+use starling_metrics::Metric;
+
+/// The `kind` label.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum Fallback {
+    /// An error in the syntax of a tool call was corrected.
+    ToolCallRepaired,
+    /// A call that had already started was left with incomplete arguments.
+    ToolCallMalformed,
+    /// A call of a tool that the request does not declare was returned as content.
+    ToolUndeclared,
+    /// A closing reasoning tag was removed from the content.
+    ReasoningTagRemoved,
+    /// The engine processed a chat because the gateway has no parser for its reasoning.
+    ReasoningPassThrough,
+    /// The arguments of a past call were not a JSON object and became `{}`.
+    HistoryArgumentsReplaced,
+    /// Past messages were rewritten into a form that the chat template accepts.
+    HistoryAdapted,
+    /// The chat template rejects the requested reasoning effort.
+    ReasoningEffortMapped,
+    /// The engine cannot enforce a thinking budget.
+    ThinkingBudgetDropped,
+    /// The output limit exceeded the remaining context.
+    MaxTokensLowered,
+}
+
+impl Fallback {
+    pub(crate) fn record(self) {
+        let kind: &'static str = self.into();
+        metrics::counter!(Metric::GatewayFallbacks.name(), "kind" => kind).increment(1);
+
+        // The other kinds can recur on every request of a conversation.
+        if matches!(self, Self::ToolCallMalformed | Self::ToolUndeclared) {
+            tracing::warn!(kind, "the model generated an invalid tool call");
+        } else {
+            tracing::debug!(kind, "the gateway applied a fallback");
+        }
+    }
+}
