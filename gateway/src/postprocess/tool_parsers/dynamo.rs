@@ -144,6 +144,12 @@ impl ToolParser for DynamoParser {
         let text = self.values.push(&text, out);
         if !self.nesting.push(c) {
             out.calls.failed = true;
+        } else if let Some(value) = self.values.unopened_value.take() {
+            // The crate would complete the call without this argument.
+            if out.in_call() {
+                out.push_text(&value);
+            }
+            self.emit(None, out);
         } else if !text.is_empty() {
             let events = self
                 .parser
@@ -251,11 +257,13 @@ impl DynamoParser {
 
         for event in events {
             match event {
-                UnifiedParserEvent::Text(text) if self.call_index.is_some() => {
-                    if text.contains(self.family.call_tag) || self.unparsed_calls().is_empty() {
-                        self.unparsed.clear();
-                        out.push_text(&text);
-                    }
+                UnifiedParserEvent::Text(text)
+                    if self.call_index.is_some()
+                        && (text.contains(self.family.call_tag)
+                            || self.unparsed_calls().is_empty()) =>
+                {
+                    self.unparsed.clear();
+                    out.push_text(&text);
                 }
                 UnifiedParserEvent::Reasoning(text) => out.delta.reasoning.push_str(&text),
                 UnifiedParserEvent::ToolCall(call) => {
@@ -294,6 +302,10 @@ struct ValueCloser {
     in_value: bool,
     /// A newline that is not part of the value if the closing tag is missing.
     pending: String,
+    /// The text since the last tag, unless that opened a value.
+    between_values: String,
+    /// Text that a closing tag shows to have been a value.
+    unopened_value: Option<String>,
 }
 
 impl ValueCloser {
@@ -303,15 +315,27 @@ impl ValueCloser {
             scanner: TagScanner::new(tags),
             in_value: false,
             pending: String::new(),
+            between_values: String::new(),
+            unopened_value: None,
         }
     }
 
     fn push(&mut self, input: &str, out: &mut ToolCallSink<'_>) -> String {
         let mut text = std::mem::take(&mut self.pending);
         for c in input.chars() {
-            let Some(index) = self.scanner.push(c, &mut text) else {
+            let known = text.len();
+            let found = self.scanner.push(c, &mut text);
+            if !self.in_value && !self.tags.is_empty() {
+                self.between_values.push_str(&text[known..]);
+            }
+            let Some(index) = found else {
                 continue;
             };
+
+            let skipped = std::mem::take(&mut self.between_values);
+            if index == 1 && !skipped.trim().is_empty() {
+                self.unopened_value = Some(skipped);
+            }
             if self.in_value && index != 1 {
                 out.record(Fallback::ToolCallRepaired);
                 text.truncate(text.strip_suffix('\n').unwrap_or(&text).len());

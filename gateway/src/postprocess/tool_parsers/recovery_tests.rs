@@ -133,6 +133,28 @@ fn value_without_its_closing_tag_ends_at_the_next_tag() {
 }
 
 #[test]
+fn value_without_its_opening_tag_is_not_dropped_from_a_finished_call() {
+    let opening_tag = Regex::new("<｜DSML｜ ?parameter [^>]*>").unwrap();
+    for format in [ToolFormat::DeepseekV32, ToolFormat::DeepseekV41] {
+        let text = call(format);
+        let tags: Vec<_> = opening_tag.find_iter(&text).map(Result::unwrap).collect();
+        assert_eq!(tags.len(), 2);
+
+        for tag in tags {
+            let parsed = parse(format, &[&text[..tag.start()], &text[tag.end()..]].concat());
+            assert!(
+                parsed
+                    .calls
+                    .iter()
+                    .all(|(_, arguments)| arguments.is_none()),
+                "{parsed:?}"
+            );
+            assert!(!parsed.text.is_empty(), "{parsed:?}");
+        }
+    }
+}
+
+#[test]
 fn unambiguous_errors_are_repaired() {
     use ToolFormat::{DeepseekV31, Gemma4, Glm47, Harmony, Hermes, Mistral, Pythonic, Qwen3Coder};
     for (format, right, wrong) in [
