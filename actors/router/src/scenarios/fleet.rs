@@ -581,7 +581,7 @@ impl Fleet {
         }
     }
 
-    fn publish_catalog(&mut self) {
+    pub(super) fn publish_catalog(&mut self) {
         let describe = |index| CatalogWorker {
             id: worker(index),
             incarnation: Incarnation(1),

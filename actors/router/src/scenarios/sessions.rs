@@ -347,6 +347,7 @@ fn waiting_session_survives_the_restart_of_the_only_worker() {
     let client = agents.return_after_eviction(turn(9));
 
     agents.fleet.crash(0);
+    agents.fleet.publish_catalog();
     agents.fleet.run(secs(6));
     agents.fleet.engines[0].is_dead = false;
     agents.fleet.run(secs(2));

@@ -223,10 +223,8 @@ impl<T> SessionScheduler<T> {
 
         // A saturated worker passes its sessions to others, so they need room too. An idle one has
         // nothing better to do than recompute.
-        let used = eligible.iter().filter_map(|slot| workers.identity(*slot));
-        let used: u64 = used
-            .map(|worker| self.working_sets.num_blocks(worker))
-            .sum();
+        let occupied = |slot: &WorkerSlot| self.working_sets.occupied_blocks(workers, *slot);
+        let used: u64 = eligible.iter().map(occupied).sum();
         let fits_anywhere = used + waiter.turn.claim.blocks <= capacity;
         let accepts = |(room, slot): &&(i64, WorkerSlot)| {
             workers.in_flight(*slot) == 0

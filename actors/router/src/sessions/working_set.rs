@@ -21,16 +21,14 @@ struct Member {
     claim: Claim,
 }
 
-/// The prompts of one worker's sessions. A shared prefix is counted once.
+/// A set of prompts in which a shared prefix is counted once.
 #[derive(Debug, Default)]
-struct WorkingSet {
+struct PromptSet {
     ref_counts: HashMap<BlockHash, u32>,
     num_blocks: u64,
-    /// When the retention of each paused session ends, least recently used first.
-    paused: BTreeMap<MemberId, Duration>,
 }
 
-impl WorkingSet {
+impl PromptSet {
     fn insert(&mut self, prefixes: &[Prefix]) {
         self.num_blocks += self.missing_blocks(prefixes);
         for prefix in prefixes {
@@ -51,17 +49,28 @@ impl WorkingSet {
         self.num_blocks = (self.num_blocks).saturating_sub(self.missing_blocks(prefixes));
     }
 
-    /// The engine evicts in LRU order, so a session frees no memory before all older ones have.
-    fn first_expired(&self, now: Duration) -> Option<MemberId> {
-        let (id, until) = self.paused.first_key_value()?;
-        (*until <= now).then_some(*id)
-    }
-
     /// Returns the blocks of a prompt beyond its longest prefix in the set.
     fn missing_blocks(&self, prefixes: &[Prefix]) -> u64 {
         let shared = prefixes.partition_point(|prefix| !self.ref_counts.contains_key(&prefix.hash));
         let blocks = |index: usize| prefixes.get(index).map_or(0, |prefix| prefix.blocks);
         u64::from(blocks(0) - blocks(shared))
+    }
+}
+
+/// One worker's sessions.
+#[derive(Debug, Default)]
+struct WorkingSet {
+    all: PromptSet,
+    running: PromptSet,
+    /// When the retention of each paused session ends, least recently used first.
+    paused: BTreeMap<MemberId, Duration>,
+}
+
+impl WorkingSet {
+    /// The engine evicts in LRU order, so a session frees no memory before all older ones have.
+    fn first_expired(&self, now: Duration) -> Option<MemberId> {
+        let (id, until) = self.paused.first_key_value()?;
+        (*until <= now).then_some(*id)
     }
 }
 
@@ -78,7 +87,8 @@ impl WorkingSets {
     /// Adds a running session.
     pub(super) fn insert(&mut self, worker: &WorkerKey, turn: &Turn) -> MemberId {
         let set = self.workers.entry(worker.clone()).or_default();
-        set.insert(&turn.prefixes);
+        set.all.insert(&turn.prefixes);
+        set.running.insert(&turn.prefixes);
         self.usage.acquire(&turn.claim);
 
         let member = Member {
@@ -91,7 +101,7 @@ impl WorkingSets {
         MemberId(self.next_id)
     }
 
-    /// Keeps a session that is not running for `retention`, under a new ID.
+    /// Keeps a running session for `retention`, under a new ID.
     pub(super) fn pause(
         &mut self,
         id: MemberId,
@@ -102,12 +112,12 @@ impl WorkingSets {
         let worker = member.worker.clone();
         self.next_id += 1;
         let id = MemberId(self.next_id);
+
+        let set = self.workers.get_mut(&worker)?;
+        set.running.remove(&member.prefixes);
+        set.paused.insert(id, now + retention);
         self.members.insert(id, member);
 
-        self.workers
-            .get_mut(&worker)?
-            .paused
-            .insert(id, now + retention);
         self.expire_on(&worker, now);
         Some(id)
     }
@@ -120,9 +130,11 @@ impl WorkingSets {
 
         self.usage.release(&member.claim);
         if let Entry::Occupied(mut set) = self.workers.entry(member.worker) {
-            set.get_mut().paused.remove(&id);
-            set.get_mut().remove(&member.prefixes);
-            if set.get().ref_counts.is_empty() {
+            if set.get_mut().paused.remove(&id).is_none() {
+                set.get_mut().running.remove(&member.prefixes);
+            }
+            set.get_mut().all.remove(&member.prefixes);
+            if set.get().all.ref_counts.is_empty() {
                 set.remove();
             }
         }
@@ -148,20 +160,27 @@ impl WorkingSets {
         }
     }
 
-    pub(super) fn num_blocks(&self, worker: &WorkerKey) -> u64 {
-        self.workers.get(worker).map_or(0, |set| set.num_blocks)
+    /// Returns the blocks of a worker's sessions, plus the others that it has pinned: those of
+    /// outputs, of short requests and of other routers' requests.
+    pub(super) fn occupied_blocks(&self, workers: &WorkerTable, slot: WorkerSlot) -> u64 {
+        let pinned = workers.used_blocks(slot);
+        self.get(workers, slot).map_or(pinned, |set| {
+            set.all.num_blocks + pinned.saturating_sub(set.running.num_blocks)
+        })
     }
 
     /// Returns the blocks that a worker would have left if `turn` joined it; negative if too few.
     pub(super) fn room_after(&self, turn: &Turn, workers: &WorkerTable, slot: WorkerSlot) -> i64 {
-        let set = workers
-            .identity(slot)
-            .and_then(|worker| self.workers.get(worker));
-        let needed = set.map_or(turn.claim.blocks, |set| {
-            set.num_blocks + set.missing_blocks(&turn.prefixes)
+        let set = self.get(workers, slot);
+        let missing = set.map_or(turn.claim.blocks, |set| {
+            set.all.missing_blocks(&turn.prefixes)
         });
         let capacity = i64::try_from(workers.cache_blocks(slot)).unwrap_or(i64::MAX);
-        capacity.saturating_sub_unsigned(needed)
+        capacity.saturating_sub_unsigned(self.occupied_blocks(workers, slot) + missing)
+    }
+
+    fn get(&self, workers: &WorkerTable, slot: WorkerSlot) -> Option<&WorkingSet> {
+        self.workers.get(workers.identity(slot)?)
     }
 
     pub(super) fn usage(&self) -> &Usage {
