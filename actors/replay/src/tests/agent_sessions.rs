@@ -24,11 +24,11 @@ fn clients(count: usize, chat_fraction: f64) -> AgentClients {
     }
 }
 
-/// Sessions that grow from 1,280 to 2,560 tokens, with one long pause in ten.
+/// Sessions that grow from 5,120 to 10,176 tokens, with one long pause in ten.
 fn sessions() -> Vec<AgentSession> {
     let turn = |session: u64, number: u32| {
         let calls_tool = !mix(session, number.into()).is_multiple_of(10);
-        let num_ids = 20 + number / 4;
+        let num_ids = 80 + number;
         AgentTurn {
             pause_s: if calls_tool { 0.5 } else { 10.0 },
             input: num_ids * 64,
@@ -38,7 +38,7 @@ fn sessions() -> Vec<AgentSession> {
         }
     };
     let session = |id| AgentSession {
-        tool_tokens: 128,
+        tool_tokens: 512,
         turns: (0..80).map(|number| turn(id, number)).collect(),
     };
     (0..16).map(session).collect()
@@ -48,13 +48,13 @@ fn sessions() -> Vec<AgentSession> {
 fn replay(clients: AgentClients, schedules_sessions: bool) -> ReplaySummary {
     let coefficients = LinearCoefficients {
         step_ms: 10.0,
-        prefill_token_ms: 0.2,
+        prefill_token_ms: 0.05,
         ..LinearCoefficients::default()
     };
     let mut config = ReplayConfig {
         workers: 2,
-        kv_blocks: 1_024,
-        max_num_batched_tokens: 512,
+        kv_blocks: 4_096,
+        max_num_batched_tokens: 2_048,
         window: Some(DURATION / 4..DURATION),
         timing: TimingModel {
             curve: LatencyCurve::Terms(coefficients),
@@ -68,15 +68,24 @@ fn replay(clients: AgentClients, schedules_sessions: bool) -> ReplaySummary {
     run_and_summarize(&config, &replay_sessions(&sessions(), clients, 1))
 }
 
+/// The queue is longer than a pause, so sessions arrive with their cache and lose it while queued.
 #[test]
 fn session_scheduling_keeps_caches_from_thrashing() {
-    let [off, on] = [false, true].map(|schedules| replay(clients(40, 0.2), schedules));
+    let [off, on] = [false, true].map(|schedules| replay(clients(40, 0.0), schedules));
 
     assert_eq!(on.failed, 0);
     assert!(off.hit_rate < 0.3 && on.hit_rate > 0.6, "{off:?} {on:?}");
     assert!(on.per_second > 1.5 * off.per_second, "{off:?} {on:?}");
-    assert!(on.chat_ttft.p99 < off.chat_ttft.p99, "{off:?} {on:?}");
     assert!(on.load_cov < 0.1, "{on:?}");
+}
+
+#[test]
+fn chats_are_not_held_up_by_waiting_sessions() {
+    let [off, on] = [false, true].map(|schedules| replay(clients(30, 0.2), schedules));
+
+    assert!(on.session_waits > 0.1, "{on:?}");
+    assert!(on.per_second > 1.3 * off.per_second, "{off:?} {on:?}");
+    assert!(on.chat_ttft.p99 < off.chat_ttft.p99, "{off:?} {on:?}");
 }
 
 #[test]

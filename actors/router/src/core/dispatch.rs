@@ -45,6 +45,12 @@ const MIN_WORKERS_FOR_HIT_CACHE: usize = 64;
 pub trait Schedulable {
     /// Returns the inputs for worker selection.
     fn scheduling_request(&self) -> SchedulingRequest<'_>;
+
+    /// Returns whether the request should wait for KV memory instead of being dispatched, given what
+    /// is cached of its prompt after `queue_time`.
+    fn must_wait_for_memory(&self, _overlaps: &[Overlap], _queue_time: Duration) -> bool {
+        false
+    }
 }
 
 /// The router's interface to the prefix index.
@@ -156,15 +162,24 @@ impl SkipTracker {
     }
 }
 
-/// Dispatches requests in queue order until capacity runs out, and returns them with their
-/// decisions.
+/// The requests that one pass has taken from the queue.
+#[derive(Debug)]
+pub struct DispatchPass<T> {
+    /// The requests that were given a worker.
+    pub dispatched: Vec<(QueueEntry<T>, RoutingDecision)>,
+    /// The sessions that lost their cache while they were queued.
+    pub evicted: Vec<T>,
+}
+
+/// Dispatches requests in queue order until capacity runs out.
 pub fn dispatch_queued<T: Schedulable>(
     queue: &mut FairQueue<T>,
     router: &mut ModelRouter,
     caches: &impl CacheIndex,
     now: Duration,
-) -> Vec<(QueueEntry<T>, RoutingDecision)> {
+) -> DispatchPass<T> {
     let mut dispatched = Vec::new();
+    let mut evicted = Vec::new();
     let mut skips = SkipTracker::default();
     // Rescore once per dispatched request, not once per skip.
     let mut needs_rescore = true;
@@ -189,6 +204,11 @@ pub fn dispatch_queued<T: Schedulable>(
         };
         let queue_time = now.saturating_sub(entry.enqueued_at);
         let overlaps = caches.overlaps(request.hashes, request.prompt_tokens);
+        if entry.payload.must_wait_for_memory(&overlaps, queue_time) {
+            evicted.extend(queue.remove(entry_id, now).map(|entry| entry.payload));
+            continue;
+        }
+
         let Some(decision) = select_worker(router, caches, request, queue_time, &overlaps, now)
         else {
             if skips.record_skip(&entry.attrs.tenant) {
@@ -212,7 +232,10 @@ pub fn dispatch_queued<T: Schedulable>(
     }
 
     queue.unpark_all();
-    dispatched
+    DispatchPass {
+        dispatched,
+        evicted,
+    }
 }
 
 /// Parks the request (hides it for the rest of this pass) and returns `true` if its tenant is

@@ -198,6 +198,7 @@ impl RouterCore {
             input,
             block_size: catalog_model.card.block_size,
             turn: None,
+            max_session_wait: Duration::ZERO,
             preferred_workers: Vec::new(),
             has_queued: false,
         };
@@ -226,33 +227,46 @@ impl RouterCore {
         let scheduling_request = route.scheduling_request();
         if sessions::is_tracked(&scheduling_request, router.workers()) {
             let sessions = self.routes.sessions.entry(model.clone()).or_default();
-            let turn = sessions.identify(&scheduling_request, route.is_new(), now);
-            let config = &self.queue_config;
+            route.turn = Some(sessions.identify(&scheduling_request, route.is_new(), now));
             let queue = self.queues.get(&model);
-            if let Some(max_wait) =
-                max_session_wait(&route, &turn, overlaps, router, queue, config, now)
-                && has_waiting_room(sessions, &route.input.tenant, config)
-            {
-                sessions.wait(turn, route, max_wait, router.workers());
-                return self.start_waiting(id, &model, caches, now);
-            }
-            route.turn = Some(turn);
+            route.max_session_wait =
+                max_session_wait(&route, router, queue, &self.queue_config, now);
         }
-        self.dispatch_or_enqueue(route, overlaps, caches, now);
+
+        if route.must_wait_for_memory(overlaps, Duration::ZERO) {
+            self.wait_for_memory(route, caches, now);
+        } else {
+            self.dispatch_or_enqueue(route, overlaps, caches, now);
+        }
     }
 
-    fn start_waiting(
+    /// Lets a session wait for KV memory, unless too many already do.
+    fn wait_for_memory(
         &mut self,
-        id: RouteId,
-        model: &VersionedModel,
+        mut route: PendingRoute,
         caches: &impl CacheIndex,
         now: Duration,
     ) {
-        self.routes
-            .states
-            .insert(id, RouteState::Waiting(model.clone()));
-        self.admit_sessions(model, caches, now);
-        if let Some(RouteState::Waiting(_)) = self.routes.states.get(&id) {
+        let (id, has_queued) = (route.id, route.has_queued);
+        let model = route.input.request.model.clone();
+        let max_wait = std::mem::take(&mut route.max_session_wait);
+
+        let sessions = self.routes.sessions.get_mut(&model);
+        if let Some((sessions, router)) = sessions.zip(self.models.router_mut(&model))
+            && has_waiting_room(sessions, &route.input.tenant, &self.queue_config)
+            && let Some(turn) = route.turn.take()
+        {
+            sessions.wait(turn, route, max_wait, router.workers());
+        } else {
+            let request = &route.input.request;
+            let overlaps = caches.overlaps(&request.hashes, request.prompt_tokens);
+            return self.dispatch_or_enqueue(route, &overlaps, caches, now);
+        }
+
+        let state = RouteState::Waiting(model.clone());
+        self.routes.states.insert(id, state);
+        self.admit_sessions(&model, caches, now);
+        if !has_queued && let Some(RouteState::Waiting(_)) = self.routes.states.get(&id) {
             self.routes.effects.push_back(Effect::Queued(id));
         }
     }
@@ -555,8 +569,13 @@ impl RouterCore {
         let Some(router) = self.models.router_mut(model) else {
             return;
         };
-        let dispatched = dispatch::dispatch_queued(queue, router, caches, now);
-        self.assign_dequeued(model, dispatched, now);
+        let pass = dispatch::dispatch_queued(queue, router, caches, now);
+        self.assign_dequeued(model, pass.dispatched, now);
+
+        for mut route in pass.evicted {
+            route.has_queued = true;
+            self.wait_for_memory(route, caches, now);
+        }
     }
 
     fn assign_dequeued(

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_kv::index::Overlap;
 use starling_protocol::constraints::Labels;
 use starling_protocol::routing::RouteRequest;
 
@@ -42,6 +43,8 @@ pub(super) struct PendingRoute {
     pub(super) block_size: u32,
     /// `None` if the prompt is too short to be tracked as a session.
     pub(super) turn: Option<Turn>,
+    /// How long after its arrival the request may wait for KV memory. Zero once it has waited.
+    pub(super) max_session_wait: Duration,
     /// The workers with room for the session, once it has waited for KV memory.
     pub(super) preferred_workers: Vec<WorkerSlot>,
     /// Whether the client has been told that the request is queued.
@@ -123,5 +126,11 @@ impl Schedulable for PendingRoute {
             blamed: &request.blamed,
             placement: Placement::Preferring(&self.preferred_workers),
         }
+    }
+
+    fn must_wait_for_memory(&self, overlaps: &[Overlap], queue_time: Duration) -> bool {
+        let hit_blocks = overlaps.iter().map(|overlap| overlap.total).max();
+        let is_evicted = |turn: &Turn| turn.is_evicted_agent(hit_blocks.unwrap_or(0));
+        queue_time < self.max_session_wait && self.turn.as_ref().is_some_and(is_evicted)
     }
 }

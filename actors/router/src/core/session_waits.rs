@@ -2,36 +2,31 @@
 
 use std::time::Duration;
 
-use starling_kv::index::Overlap;
-
 use super::model_router::ModelRouter;
 use super::route_request::PendingRoute;
 use crate::queue::timeouts::max_queue_time;
 use crate::queue::{FairQueue, QueueConfig};
-use crate::sessions::{SessionScheduler, Turn};
+use crate::sessions::SessionScheduler;
 
 /// The wait may use this much of the time that a client allows. The rest is a margin for errors.
 const USABLE_FRACTION: f64 = 0.75;
 
-/// Returns how long a request may wait for KV memory, or `None` if it must be routed now.
+/// Returns how long a request may wait for KV memory, should its session lose its cache.
 pub(super) fn max_session_wait(
     route: &PendingRoute,
-    turn: &Turn,
-    overlaps: &[Overlap],
     router: &ModelRouter,
     queue: Option<&FairQueue<PendingRoute>>,
     config: &QueueConfig,
     now: Duration,
-) -> Option<Duration> {
+) -> Duration {
     let request = &route.input.request;
-    let hit_blocks = overlaps.iter().map(|overlap| overlap.total).max();
     // Working sets describe neither a subset of the workers nor prefill and decode workers.
     let may_wait = request.allow_queueing
         && !request.best_effort
         && !request.constraints.is_restricted()
         && !router.workers().has_dedicated_roles();
-    if !may_wait || !turn.is_evicted_agent(hit_blocks.unwrap_or(0)) {
-        return None;
+    if !may_wait {
+        return Duration::ZERO;
     }
 
     let prefill = router
@@ -52,7 +47,7 @@ pub(super) fn max_session_wait(
     let queue_wait = queue.map(|queue| queue.estimate_wait(&route.base_attributes()));
     let allowed = allowed.saturating_sub(queue_wait.unwrap_or_default());
     let max_wait = Duration::from_millis(config.max_session_wait_ms);
-    Some(max_wait.min(allowed.mul_f64(USABLE_FRACTION))).filter(|wait| !wait.is_zero())
+    max_wait.min(allowed.mul_f64(USABLE_FRACTION))
 }
 
 /// Returns whether another session of `tenant` may wait. The bounds are those of the queue.

@@ -5,7 +5,7 @@
 //!
 //! 1. A worker's *working set* is the sessions that run on it or will probably return soon. How soon
 //!    is learned in [`pauses`].
-//! 2. An agent that returns to find its prefix evicted waits until a working set has room for it.
+//! 2. An agent whose prefix is evicted before its turn waits until a working set has room for it.
 //!    Every other request, including a first turn or a person's reply, is routed at once.
 //! 3. The wait ends early for a session within its [fair share](shares), and always before a timeout.
 

@@ -82,7 +82,7 @@ pub(super) fn measure_dispatch(
     while times.len() < samples {
         now += DISPATCH_INTERVAL;
         let start = Instant::now();
-        let dispatched = dispatch_queued(&mut queue, &mut fixture.router, &lookup, now);
+        let dispatched = dispatch_queued(&mut queue, &mut fixture.router, &lookup, now).dispatched;
         let elapsed = super::elapsed_ns(start);
         let count = dispatched.len() as u64;
         if count == 0 {

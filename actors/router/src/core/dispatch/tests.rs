@@ -191,7 +191,8 @@ impl Fixture {
     }
 
     fn dispatch(&mut self, now: Duration) -> Vec<(u128, u16, u32)> {
-        let dispatched = dispatch_queued(&mut self.queue, &mut self.router, &self.caches, now);
+        let dispatched =
+            dispatch_queued(&mut self.queue, &mut self.router, &self.caches, now).dispatched;
         let summarize = |(entry, decision): (QueueEntry<TestRequest>, RoutingDecision)| {
             (
                 entry.payload.request_id,
@@ -385,7 +386,9 @@ fn requests_with_shared_prefix_are_dispatched_together() {
             &mut fixture.router,
             &fixture.caches,
             now,
-        ) {
+        )
+        .dispatched
+        {
             order.push(entry.payload.request_id);
             fixture
                 .caches
@@ -446,7 +449,8 @@ fn prefix_hits_of_queued_requests_are_cached() {
             &mut fixture.router,
             &fixture.caches,
             ms(now),
-        );
+        )
+        .dispatched;
         assert_eq!(dispatched.len(), 1);
         assert!(fixture.router.release(dispatched[0].1.reservation));
         *fixture.caches.lookups.borrow()
@@ -544,7 +548,9 @@ fn tenants_are_charged_for_tokens_uncached_at_dispatch() {
             &mut fixture.router,
             &fixture.caches,
             ms(step),
-        ) {
+        )
+        .dispatched
+        {
             let (dispatches, tokens) = served.entry(&*entry.attrs.tenant == "cached").or_default();
             *dispatches += 1;
             *tokens += decision.prefill_tokens;
