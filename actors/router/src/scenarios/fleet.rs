@@ -1,6 +1,6 @@
 //! Scripted engines and clients around a [`RouterCore`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -155,11 +155,13 @@ pub(super) struct Engine {
     num_admitted: u64,
 }
 
-struct NoCaches;
+/// The prompts that were cached when they were last sent.
+#[derive(Default)]
+struct CachedPrompts(HashSet<Vec<BlockHash>>);
 
-impl CacheIndex for NoCaches {
-    fn overlaps(&self, _: &[BlockHash], _: u32) -> Vec<Overlap> {
-        Vec::new()
+impl CacheIndex for CachedPrompts {
+    fn overlaps(&self, chain: &[BlockHash], _: u32) -> Vec<Overlap> {
+        Vec::from_iter(self.0.get(chain).map(|chain| full_overlap(chain.len())))
     }
 
     fn resolve_owner(&self, _: CacheOwner) -> Option<WorkerId> {
@@ -180,6 +182,7 @@ pub(super) struct Fleet {
     pub(super) prefill_ms_per_token: f64,
     pub(super) tiers: Option<TierRates>,
     max_num_seqs: u32,
+    caches: CachedPrompts,
     routes: BTreeMap<RouteId, usize>,
     /// The clients that have no outcome yet.
     active: Vec<usize>,
@@ -230,6 +233,7 @@ impl Fleet {
             prefill_ms_per_token: 0.001,
             tiers: None,
             max_num_seqs,
+            caches: CachedPrompts::default(),
             routes: BTreeMap::new(),
             active: Vec::new(),
             next_route: 0,
@@ -311,14 +315,14 @@ impl Fleet {
         }
 
         (0..self.engines.len()).for_each(|engine| self.step_engine(engine));
-        self.core.tick_queues(&NoCaches, self.now);
+        self.core.tick_queues(&self.caches, self.now);
         if self
             .now
             .as_millis()
             .is_multiple_of(TICK_INTERVAL.as_millis())
         {
             self.publish_catalog();
-            self.core.tick(&NoCaches, self.now);
+            self.core.tick(&self.caches, self.now);
         }
         self.apply_effects();
     }
@@ -475,7 +479,7 @@ impl Fleet {
         }
         if let Some(route) = self.clients[index].route.take() {
             self.routes.remove(&route);
-            self.core.release(route, &NoCaches, self.now);
+            self.core.release(route, &self.caches, self.now);
         }
     }
 
@@ -530,11 +534,15 @@ impl Fleet {
             deadline: client.arrived_at + secs(3_600),
             origin: None,
         };
-        let overlaps = request
-            .is_cached
-            .then(|| full_overlap(request.hashes.len()));
+
+        if request.is_cached {
+            self.caches.0.insert(request.hashes.clone());
+        } else {
+            self.caches.0.remove(&request.hashes);
+        }
+        let overlaps = self.caches.overlaps(&request.hashes, request.prompt_tokens);
         self.core
-            .route(id, input, overlaps.as_slice(), &NoCaches, self.now);
+            .route(id, input, &overlaps, &self.caches, self.now);
     }
 
     fn apply_effects(&mut self) {
