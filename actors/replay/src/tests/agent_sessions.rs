@@ -68,7 +68,7 @@ fn replay(clients: AgentClients, schedules_sessions: bool) -> ReplaySummary {
     run_and_summarize(&config, &replay_sessions(&sessions(), clients, 1))
 }
 
-/// The queue is longer than a pause, so sessions arrive with their cache and lose it while queued.
+/// Queueing takes longer than a pause, so sessions arrive cached and are evicted while queued.
 #[test]
 fn session_scheduling_keeps_caches_from_thrashing() {
     let [off, on] = [false, true].map(|schedules| replay(clients(40, 0.0), schedules));

@@ -11,7 +11,7 @@ use crate::sessions::SessionScheduler;
 /// The wait may use this much of the time that a client allows. The rest is a margin for errors.
 const USABLE_FRACTION: f64 = 0.75;
 
-/// Returns how long a request may wait for KV memory, should its session lose its cache.
+/// Returns how long a request may wait for KV memory if its prefix is evicted.
 pub(super) fn max_session_wait(
     route: &PendingRoute,
     router: &ModelRouter,
