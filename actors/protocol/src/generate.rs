@@ -74,6 +74,31 @@ impl GenerateSpec {
             .scoped(self.adapter.as_deref(), self.cache_salt.as_deref())
     }
 
+    /// Returns a request that only identifies the KV blocks of the first `num_tokens` prompt tokens.
+    #[must_use]
+    pub fn to_prefix(&self, num_tokens: usize) -> Self {
+        Self {
+            model: self.model.clone(),
+            prompt: self.prompt[..num_tokens.min(self.prompt.len())].to_vec(),
+            choices: 1,
+            sampling: SamplingParams::greedy(),
+            stop: StopParams {
+                max_tokens: 1,
+                min_tokens: 0,
+                token_ids: Vec::new(),
+                ignore_eos: false,
+            },
+            logprobs: None,
+            cache_salt: self.cache_salt.clone(),
+            adapter: self.adapter.clone(),
+            adapter_digest: self.adapter_digest.clone(),
+            partial_outputs: Vec::new(),
+            structured_output: None,
+            version: self.version,
+            pass_through: None,
+        }
+    }
+
     /// Returns the prompt length, which is an estimate for a pass-through request.
     pub fn num_prompt_tokens(&self) -> usize {
         match &self.pass_through {

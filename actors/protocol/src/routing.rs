@@ -163,6 +163,17 @@ impl FailureKind {
     }
 }
 
+/// Tells a queued request's client to have the blocks of its prompt loaded into a worker's KV pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrefetchPlan {
+    /// The worker that loads the blocks.
+    pub target: WorkerId,
+    /// The worker that has them. If that is `target`, they are on its disk.
+    pub source: WorkerId,
+    /// Incarnation of the source's node.
+    pub source_incarnation: Incarnation,
+}
+
 /// The routing decision. Capacity on the worker stays reserved until the route stream closes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RouteReply {

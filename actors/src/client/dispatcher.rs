@@ -389,7 +389,7 @@ impl<E: Environment> RequestDispatcher<E> {
             self.route_request.exclude.clone_from(&history.exclude);
             self.route_request.failed.clone_from(&history.failed);
             let WorkerAssignment { reply, reservation } =
-                match route(&self.client, &self.route_request, &self.context).await {
+                match route(&self.client, &self.route_request, &self.spec, &self.context).await {
                     Ok(assignment) => assignment,
                     Err(rejection) => {
                         history.record_router_rejection(rejection);

@@ -12,10 +12,15 @@ use bytes::Bytes;
 use futures::future::{Either, select};
 use starling_cluster::transport::stream::{Context, OpenedStream, StreamError, StreamRx, StreamTx};
 use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::routing::PrefetchPlan;
 use starling_router::catalog::Catalog;
 use tokio::time::Instant;
 
 use crate::catalog::cache::CatalogCache;
+use crate::transfer::TransferPeer;
+use crate::worker::admin_endpoints::send;
+use crate::worker::prefetch::commands::{self, PREFETCH_TIMEOUT, PrefetchReason, PrefetchRequest};
 
 /// The client's only source of time, randomness and I/O.
 pub(crate) trait Environment: Debug + Send + Sync + Sized + 'static {
@@ -45,6 +50,9 @@ pub(crate) trait Environment: Debug + Send + Sync + Sized + 'static {
 
     /// Returns the incarnation of `node`, or `None` if it is not a member.
     fn incarnation(&self, node: &NodeId) -> Option<Incarnation>;
+
+    /// Has a worker load the blocks of the prompt of `spec`, without waiting for them.
+    fn start_prefetch(&self, plan: PrefetchPlan, spec: &GenerateSpec);
 
     /// Opens a stream and waits until it is accepted.
     fn open(
@@ -123,6 +131,21 @@ impl Environment for Arc<CatalogCache> {
     fn incarnation(&self, node: &NodeId) -> Option<Incarnation> {
         let snapshot = self.mesh().snapshot();
         snapshot.node(node).map(|view| view.record.incarnation)
+    }
+
+    fn start_prefetch(&self, plan: PrefetchPlan, spec: &GenerateSpec) {
+        let command = commands::prefetch(self.mesh());
+        let request = PrefetchRequest {
+            prefix: spec.to_prefix(usize::MAX),
+            source: TransferPeer {
+                worker: plan.source,
+                incarnation: plan.source_incarnation,
+            },
+            reason: PrefetchReason::Queued,
+        };
+
+        // The worker counts the outcome, and the request does not depend on it.
+        tokio::spawn(async move { drop(send(command, &plan.target, request, PREFETCH_TIMEOUT).await) });
     }
 
     async fn open(

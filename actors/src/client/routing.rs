@@ -13,6 +13,7 @@ use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind, Strea
 use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::endpoints;
+use starling_protocol::generate::GenerateSpec;
 use starling_protocol::routing::{
     CONSTRAINTS_PARAM, QUARANTINE_PARAM, RequestProgress, RouteReply, RouteRequest,
 };
@@ -24,7 +25,7 @@ use super::environment::{ClientStream, Environment, FrameReceiver, FrameSender, 
 use super::route_request::session_key;
 use super::state::ClientState;
 use crate::indexer::handle::WorkerStatus;
-use crate::router::{MIGRATE_FRAME, PREEMPT_FRAME};
+use crate::router::{MIGRATE_FRAME, PREEMPT_FRAME, PREFETCH_TAG};
 
 /// Routing takes microseconds, so exceeding this timeout indicates a dead or hung node.
 const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -73,8 +74,9 @@ struct RouteStream<E: Environment> {
 }
 
 impl<E: Environment> RouteStream<E> {
-    /// Waits for a queued request's reply. Fails if keepalives stop.
-    async fn wait_for_reply(&mut self) -> Result<Bytes, StreamError> {
+    /// Waits for a queued request's reply, and starts the prefetches that the shard asks for. Fails if
+    /// keepalives stop.
+    async fn wait_for_reply(&mut self, env: &E, spec: &GenerateSpec) -> Result<Bytes, StreamError> {
         loop {
             let deadline = E::now() + QUEUE_KEEPALIVE_TIMEOUT;
             let frame = timeout_at::<E, _>(deadline, pin!(self.rx.recv())).await;
@@ -83,7 +85,11 @@ impl<E: Environment> RouteStream<E> {
                 StreamError::Broken("the router shard closed the stream without a reply".to_owned())
             };
             let frame = frame.ok_or(timed_out)?.ok_or_else(closed)??;
-            if !frame.is_empty() {
+
+            if let Some(plan) = frame.strip_prefix(PREFETCH_TAG) {
+                let plan = starling_codec::decode(plan).map_err(|error| codec_error(&error))?;
+                env.start_prefetch(plan, spec);
+            } else if !frame.is_empty() {
                 return Ok(frame);
             }
         }
@@ -149,10 +155,11 @@ impl<E: Environment> ReservationGuard<E> {
 pub(super) async fn route<E: Environment>(
     client: &ClientState<E>,
     request: &RouteRequest,
+    spec: &GenerateSpec,
     context: &Context,
 ) -> Result<WorkerAssignment<E>, RpcError> {
     for num_resubmits in 0..=MAX_RESUBMITS {
-        match query_shards(client, request, context).await {
+        match query_shards(client, request, spec, context).await {
             ShardOutcome::Routed(routed) => return Ok(*routed),
             ShardOutcome::Rejected(rejection) => return Err(rejection),
             ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable
@@ -196,6 +203,7 @@ enum ShardOutcome<E: Environment> {
 async fn query_shards<E: Environment>(
     client: &ClientState<E>,
     request: &RouteRequest,
+    spec: &GenerateSpec,
     context: &Context,
 ) -> ShardOutcome<E> {
     let catalog = client.env.catalog();
@@ -226,7 +234,7 @@ async fn query_shards<E: Environment>(
 
     for shard in shards.iter().take(MAX_SHARDS_TRIED) {
         let mut was_queued = false;
-        match query_shard(client, shard, request, context, &mut was_queued).await {
+        match query_shard(client, shard, request, spec, context, &mut was_queued).await {
             Ok((reply, stream)) => {
                 return ShardOutcome::Routed(Box::new(new_assignment(client, reply, Some(stream))));
             }
@@ -250,14 +258,11 @@ async fn query_shard<E: Environment>(
     client: &ClientState<E>,
     shard: &NodeId,
     request: &RouteRequest,
+    spec: &GenerateSpec,
     context: &Context,
     was_queued: &mut bool,
 ) -> Result<(RouteReply, RouteStream<E>), StreamError> {
     let env = &client.env;
-    let codec_error = |error: &dyn std::fmt::Display| {
-        StreamError::Broken(format!("invalid route message: {error}"))
-    };
-
     let incarnation = env
         .incarnation(shard)
         .ok_or_else(|| StreamError::UnknownNode(shard.clone()))?;
@@ -273,11 +278,15 @@ async fn query_shard<E: Environment>(
     let mut stream = RouteStream::<E> { tx: Some(tx), rx };
     if reply.is_empty() {
         *was_queued = true;
-        reply = stream.wait_for_reply().await?;
+        reply = stream.wait_for_reply(env, spec).await?;
     }
 
     let reply = starling_codec::decode(&reply).map_err(|error| codec_error(&error))?;
     Ok((reply, stream))
+}
+
+fn codec_error(error: &dyn std::fmt::Display) -> StreamError {
+    StreamError::Broken(format!("invalid route message: {error}"))
 }
 
 /// Fallback routing by power of two choices. Workers whose node is suspected to have failed or

@@ -76,6 +76,11 @@ impl BlockGuard {
         Self::new(front, &self.release_queue)
     }
 
+    /// Takes over the blocks of `other`, which must be of the same pool.
+    pub(crate) fn append(&mut self, other: Self) {
+        self.block_ids.extend(other.into_block_ids());
+    }
+
     /// Disarms the guard. The caller must release the blocks.
     pub(crate) fn into_block_ids(mut self) -> Vec<BlockId> {
         std::mem::take(&mut self.block_ids)

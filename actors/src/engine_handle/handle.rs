@@ -15,8 +15,8 @@ use starling_protocol::load::LoadReport;
 use starling_protocol::model::EngineLimits;
 use tokio::sync::{oneshot, watch};
 
-use super::block_guards::BlockReleaser;
-use super::command::{BlockReservation, EngineCommand, ReserveRequest};
+use super::block_guards::{BlockGuard, BlockReleaser};
+use super::command::{BlockReservation, EngineCommand, PinRequest, ReserveRequest};
 use super::migration::{ActiveRequests, PendingMigrations};
 use super::request::EngineRequestId;
 use super::response_streams::ResponseStreams;
@@ -65,6 +65,23 @@ impl EngineHandle {
                 reply,
             })))
             .ok();
+        response.await
+    }
+
+    /// Pins the cached part of a prefix. Fails if the engine is overloaded or has stopped.
+    pub(crate) async fn pin_prefix(
+        &self,
+        hashes: Vec<BlockHash>,
+        tokens: Arc<[TokenId]>,
+    ) -> Result<BlockGuard, oneshot::error::RecvError> {
+        let (reply, response) = oneshot::channel();
+        let request = PinRequest {
+            hashes,
+            tokens,
+            reply,
+        };
+        let command = EngineCommand::PinPrefix(Box::new(request));
+        self.commands.try_send(command).ok();
         response.await
     }
 

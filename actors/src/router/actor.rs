@@ -23,7 +23,7 @@ use super::message::{ShardMsg, ShardQuery};
 use super::rejection::to_rpc_error;
 use super::route_stream::RouteStreams;
 use super::shard_ownership::{WARMUP_POLL_INTERVAL, WARMUP_TIMEOUT, is_ready};
-use super::{MIGRATE_FRAME, PREEMPT_FRAME};
+use super::{MIGRATE_FRAME, PREEMPT_FRAME, PREFETCH_TAG};
 use crate::indexer::handle::IndexHandle;
 
 /// Minimum time between scans of worker health.
@@ -268,6 +268,10 @@ impl ShardState {
             Effect::Queued(id) => {
                 self.streams.accept_queued(id);
                 self.arm_queue_timer();
+            }
+            Effect::Prefetch(id, plan) => {
+                let frame = [PREFETCH_TAG, &rmp_serde::to_vec(&plan)?].concat();
+                self.streams.send(id, frame.into());
             }
             Effect::Rejected(id, rejection) => self.streams.fail(id, to_rpc_error(rejection)),
             Effect::Migrate(id, migration) => {

@@ -28,3 +28,6 @@ pub(crate) use handle::{ShardConfig, ShardHandle};
 pub(crate) const MIGRATE_FRAME: &[u8] = b"migrate";
 /// Frame sent on a route stream to make the client cancel its request and queue it again.
 pub(crate) const PREEMPT_FRAME: &[u8] = b"preempt";
+/// Starts a frame that is sent to a queued request, and precedes a
+/// [`PrefetchPlan`](starling_protocol::routing::PrefetchPlan).
+pub(crate) const PREFETCH_TAG: &[u8] = b"prefetch";

@@ -19,7 +19,7 @@ use crate::transfer::TransferAgentHandle;
 use crate::worker::admin::register_admin_ops;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 use crate::worker::context::WorkerContext;
-use crate::worker::{Worker, register_endpoints};
+use crate::worker::{Worker, register_endpoints, wait_drained};
 
 /// Limit on a node's running workers, including the configured ones.
 const MAX_WORKERS: usize = 128;
@@ -151,7 +151,7 @@ impl DynamicWorker {
     pub async fn drain(&self) {
         self.context.drain();
         if *self.context.lifecycle.borrow() < Lifecycle::Drained {
-            self.context.wait_drained().await;
+            wait_drained(&self.context).await;
         }
     }
 

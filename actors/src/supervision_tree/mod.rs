@@ -51,7 +51,7 @@ use crate::transfer::{TransferAgent, TransferAgentHandle};
 use crate::worker::admin::register_admin_ops;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 use crate::worker::context::WorkerContext;
-use crate::worker::{Worker, register_endpoints};
+use crate::worker::{Worker, register_endpoints, wait_drained};
 
 /// Selects and configures the actors that a node runs.
 #[derive(Clone, Default)]
@@ -192,7 +192,7 @@ impl Node {
             shard.drain();
         }
         let all_drained =
-            futures::future::join_all(workers.iter().map(|worker| worker.wait_drained()));
+            futures::future::join_all(workers.iter().map(|worker| wait_drained(worker)));
         tokio::time::timeout(timeout, all_drained).await.is_ok()
     }
 

@@ -24,5 +24,5 @@ pub(crate) use agent::TransferAgent;
 pub(crate) use agent::pool_handle::{KvPoolHandle, TransferAgentHandle};
 pub(crate) use consumer::{PullEvent, PullRequest, pull_blocks};
 pub(crate) use lease::{LeaseOutcome, TransferPeer};
-pub(crate) use producer::{ProducerTask, serve_lease};
+pub(crate) use producer::{ProducerTask, onboard_blocks, serve_lease};
 pub(crate) use wire::KvTransferRequest;

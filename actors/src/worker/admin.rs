@@ -1,4 +1,5 @@
-//! Control operations on workers: cache statistics, role changes, draining and fault injection.
+//! Control operations on workers: cache statistics, role changes, draining, prefetching and fault
+//! injection.
 
 use std::sync::Arc;
 
@@ -11,9 +12,10 @@ use starling_cluster::transport::stream::RpcError;
 use starling_ids::NodeId;
 use starling_protocol::endpoints;
 
-use super::admin_endpoints;
 use super::admin_endpoints::WorkerCommand;
 use super::context::WorkerContext;
+use super::admin_endpoints;
+use super::prefetch::{commands, handlers};
 
 /// Registers the control operations for this node's workers.
 pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
@@ -26,6 +28,10 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
             Box::pin(std::future::ready(response.map(Bytes::from)))
         };
     mesh.serve_op(endpoints::OP_CACHES, Arc::new(cache_stats_handler));
+
+    serve_async(&commands::prefetch(mesh), workers, handlers::prefetch);
+    serve_async(&commands::pool_usage(mesh), workers, handlers::report_usage);
+    serve_async(&commands::shared_prefixes(mesh), workers, handlers::list_shared);
 
     serve(&admin_endpoints::set_role(mesh), workers, |worker, role| {
         let previous = worker.role();
@@ -78,6 +84,24 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     });
 }
 
+fn serve_async<Arg, Resp, Fut>(
+    command: &WorkerCommand<Arg, Resp>,
+    workers: &[Arc<WorkerContext>],
+    handler: impl Fn(Arc<WorkerContext>, Arg) -> Fut + Send + Sync + 'static,
+) where
+    Arg: Serialize + DeserializeOwned + Send + 'static,
+    Resp: Serialize + DeserializeOwned + Send + 'static,
+    Fut: Future<Output = Result<Resp, RpcError>> + Send + 'static,
+{
+    let workers = workers.to_vec();
+    command.serve_unlisted(move |(index, argument)| {
+        let worker = workers.iter().find(|worker| worker.id().index == index);
+        let response = worker.map(|worker| handler(worker.clone(), argument));
+        let missing = move || format!("worker {index} does not exist on this node");
+        async move { response.ok_or_else(|| RpcError::not_found(missing()))?.await }
+    });
+}
+
 fn serve<Arg, Resp>(
     command: &WorkerCommand<Arg, Resp>,
     workers: &[Arc<WorkerContext>],
@@ -86,12 +110,7 @@ fn serve<Arg, Resp>(
     Arg: Serialize + DeserializeOwned + Send + 'static,
     Resp: Serialize + DeserializeOwned + Send + 'static,
 {
-    let workers = workers.to_vec();
-    command.serve_unlisted(move |(index, argument)| {
-        let worker = workers.iter().find(|worker| worker.id().index == index);
-        let worker = worker.ok_or_else(|| {
-            RpcError::not_found(format!("worker {index} does not exist on this node"))
-        });
-        std::future::ready(worker.and_then(|worker| handler(worker, argument)))
+    serve_async(command, workers, move |worker, argument| {
+        std::future::ready(handler(&worker, argument))
     });
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 use starling_cluster::blobs::BlobDigest;
@@ -27,6 +27,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::admin_endpoints::SCALE_DOWN_LABEL;
 use super::config::{EngineOptions, WorkerConfig};
+use super::prefetch::recent_prompts::{RecentPrompts, RunningPrompt};
 use crate::catalog::instance_registration::{
     deregister_instance, register_instance, replace_labels, set_lifecycle,
 };
@@ -41,6 +42,9 @@ use crate::transfer::{KvPoolHandle, TransferAgentHandle};
 /// Maximum engines per worker: the current one plus hung ones that restarts have abandoned. Each
 /// holds a KV pool until its thread exits.
 pub(crate) const MAX_ENGINES: usize = 3;
+
+/// Each prefetch holds blocks that running requests could use.
+const MAX_CONCURRENT_PREFETCHES: usize = 2;
 
 /// Name of the only engine that supports fault injection.
 pub(crate) const SIMULATED_ENGINE: &str = "simulated";
@@ -92,6 +96,10 @@ pub struct WorkerContext {
     pub(super) stall_timeout: Duration,
     /// Bounds the memory held by abandoned engine threads.
     pub(super) engine_permits: Arc<Semaphore>,
+    pub(super) recent_prompts: Mutex<RecentPrompts>,
+    pub(super) prefetch_permits: Semaphore,
+    /// Held while cached prompts are handed to peers.
+    pub(super) handover_lock: tokio::sync::Mutex<()>,
 }
 
 impl std::fmt::Debug for WorkerContext {
@@ -163,6 +171,9 @@ impl WorkerContext {
             epoch: AtomicU64::new(0),
             stall_timeout: options.stall.timeout,
             engine_permits: Arc::new(Semaphore::new(MAX_ENGINES)),
+            recent_prompts: Mutex::default(),
+            prefetch_permits: Semaphore::new(MAX_CONCURRENT_PREFETCHES),
+            handover_lock: tokio::sync::Mutex::default(),
         })
     }
 
@@ -201,12 +212,15 @@ impl WorkerContext {
         Some(previous)
     }
 
+    pub(super) fn version(&self) -> ModelVersion {
+        ModelVersion(self.version.load(Ordering::SeqCst))
+    }
+
     /// Returns whether `spec` is for this worker's model version and adapters. A client with stale
     /// discovery data may request a different one.
     pub(crate) fn serves(&self, spec: &GenerateSpec) -> bool {
-        let served_version = ModelVersion(self.version.load(Ordering::SeqCst));
         spec.model == self.model.card().id
-            && spec.version.is_none_or(|version| version == served_version)
+            && spec.version.is_none_or(|version| version == self.version())
             && self.has_adapter(spec)
     }
 
@@ -342,12 +356,11 @@ impl WorkerContext {
         *self.in_flight.borrow() as u64
     }
 
-    /// Waits until no request is in flight, then publishes the `Drained` state.
-    pub(crate) async fn wait_drained(&self) {
+    /// Waits until no request is in flight.
+    pub(super) async fn wait_idle(&self) {
         // The sender of the watch lives in `self`, so waiting cannot fail.
         let mut in_flight = self.in_flight.subscribe();
         in_flight.wait_for(|count| *count == 0).await.ok();
-        self.publish(Lifecycle::Drained, None);
     }
 
     /// Unregisters the worker's endpoints and service discovery entry.
@@ -429,18 +442,35 @@ fn adapter_labels(adapters: &LoraAdapters) -> Labels {
 
 /// Counts a request as in flight until dropped.
 #[derive(Debug)]
-pub(crate) struct InFlightGuard(Arc<WorkerContext>);
+pub(crate) struct InFlightGuard {
+    worker: Arc<WorkerContext>,
+    prompt: Option<RunningPrompt>,
+}
 
 impl InFlightGuard {
     pub(crate) fn new(worker: &Arc<WorkerContext>) -> Self {
         worker.in_flight.send_modify(|count| *count += 1);
-        Self(worker.clone())
+        Self {
+            worker: worker.clone(),
+            prompt: None,
+        }
+    }
+
+    /// Remembers the request's prompt, so that its blocks can be given to peers.
+    pub(super) fn record_prompt(&mut self, spec: &GenerateSpec, is_moved: bool) {
+        let worker = &self.worker;
+        if worker.kv_pool.get().is_some() && worker.model.transfer_support(spec).blocks {
+            let mut prompts = worker.recent_prompts.lock();
+            self.prompt = prompts.record(spec, is_moved, Instant::now());
+        }
     }
 }
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.0
+        // A drain that sees the new count must find the prompt idle.
+        self.prompt = None;
+        self.worker
             .in_flight
             .send_modify(|count| *count = count.saturating_sub(1));
     }

@@ -18,6 +18,7 @@ pub(crate) mod errors;
 pub(crate) mod handlers;
 mod kv_event_publisher;
 mod migration;
+pub(crate) mod prefetch;
 pub(crate) mod remote_kv;
 mod request_spans;
 mod request_table;
@@ -38,6 +39,7 @@ use handlers::generate::GenerateHandler;
 use handlers::kv_events::KvEventsHandler;
 use handlers::kv_transfer::KvTransferHandler;
 use handlers::native_prefill::NativePrefillHandler;
+use prefetch::{handover, warmup};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::supervision::TaskOwner;
@@ -85,6 +87,14 @@ pub(crate) fn register_endpoints(worker: &Arc<WorkerContext>) {
     );
 }
 
+/// Waits until a draining worker has finished its requests and handed its cache to its peers, then
+/// publishes the `Drained` state.
+pub(crate) async fn wait_drained(worker: &WorkerContext) {
+    worker.wait_idle().await;
+    handover::hand_over_idle_prompts(worker).await;
+    worker.publish(Lifecycle::Drained, None);
+}
+
 #[derive(Debug)]
 pub(crate) enum WorkerMsg {
     /// A lifecycle event from the engine thread.
@@ -93,6 +103,8 @@ pub(crate) enum WorkerMsg {
     Stalled,
     /// The first measurement of the engine's speed has ended.
     Calibrated,
+    /// The peers' shared prefixes have been loaded.
+    CacheWarmed,
 }
 
 impl ractor::Message for WorkerMsg {}
@@ -107,7 +119,8 @@ pub(crate) struct WorkerState {
     _kv_pool: Option<SlotGuard<KvPoolHandle>>,
     direct: Option<DirectTransfersGuard>,
     calibration: Calibration,
-    /// Set while the engine is ready, but the worker waits for its calibration.
+    is_warming_cache: bool,
+    /// Set while the engine is ready, but the worker waits for its calibration or cache warm-up.
     unpublished: Option<Box<Capabilities>>,
     engine: Arc<EngineHandle>,
     _engine_thread: EngineThread,
@@ -155,10 +168,26 @@ impl WorkerState {
         });
     }
 
-    /// Lists the worker as serving once its engine is ready and calibrated.
+    fn warm_cache(&mut self, capabilities: &Capabilities, myself: ActorRef<WorkerMsg>) {
+        let worker = &self.routing_guard.0;
+        // An external engine may have restarted with another model.
+        let is_same_model = ModelVersion::from_card(&capabilities.card) == worker.version();
+        if self.is_warming_cache || !is_same_model {
+            return;
+        }
+
+        if let Some(warmup) = warmup::prepare(worker) {
+            self.is_warming_cache = self.engine.tasks.spawn(async move {
+                warmup.await;
+                myself.send_message(WorkerMsg::CacheWarmed).ok();
+            });
+        }
+    }
+
+    /// Lists the worker as serving once its engine is ready and calibrated, and its cache is warm.
     fn publish_if_ready(&mut self) {
-        let is_calibrating = self.calibration == Calibration::Running;
-        let Some(capabilities) = self.unpublished.take_if(|_| !is_calibrating) else {
+        let is_busy = self.calibration == Calibration::Running || self.is_warming_cache;
+        let Some(capabilities) = self.unpublished.take_if(|_| !is_busy) else {
             return;
         };
 
@@ -231,6 +260,7 @@ impl Actor for Worker {
         let watchdog = report_stall(engine.clone(), worker.stall_timeout, myself.clone());
         engine.tasks.spawn(watchdog);
         engine.tasks.spawn(stream_driver);
+        engine.tasks.spawn(handover::run(worker.clone()));
 
         let args = EngineArgs {
             worker: worker.id.clone(),
@@ -257,6 +287,7 @@ impl Actor for Worker {
             _kv_pool: None,
             direct: None,
             calibration: Calibration::NotNeeded,
+            is_warming_cache: false,
             unpublished: None,
             engine,
             _engine_thread: engine_thread,
@@ -298,6 +329,7 @@ impl Actor for Worker {
                 Ok(())
             }
             WorkerMsg::Engine(EngineLoopEvent::Ready(capabilities)) => {
+                state.warm_cache(&capabilities, myself.clone());
                 state.unpublished = Some(capabilities);
                 state.calibrate_if_ready(myself);
                 state.publish_if_ready();
@@ -305,6 +337,11 @@ impl Actor for Worker {
             }
             WorkerMsg::Calibrated => {
                 state.calibration = Calibration::Finished;
+                state.publish_if_ready();
+                Ok(())
+            }
+            WorkerMsg::CacheWarmed => {
+                state.is_warming_cache = false;
                 state.publish_if_ready();
                 Ok(())
             }

@@ -6,6 +6,7 @@ use starling_ids::{ModelId, WorkerId};
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::health::{Fingerprint, QuarantinedRequest, Symptom};
 use starling_protocol::model::VersionedModel;
+use starling_protocol::routing::PrefetchPlan;
 
 use super::decision::RoutingDecision;
 use super::route_request::RouteId;
@@ -21,6 +22,8 @@ pub enum Effect {
     /// The request is waiting for capacity. `Routed` or `Rejected` follows unless the route is
     /// released first.
     Queued(RouteId),
+    /// A queued request is nearly due, and its prompt's blocks should be loaded now.
+    Prefetch(RouteId, PrefetchPlan),
     /// The request was rejected and holds no resources.
     Rejected(RouteId, RouteRejection),
     /// The running request should migrate off its overloaded worker.

@@ -11,6 +11,7 @@ mod effect;
 mod model_registry;
 pub mod model_router;
 mod preemption;
+mod prefetch;
 mod route_request;
 mod route_table;
 mod session_waits;
@@ -26,6 +27,7 @@ pub use effect::{Assignment, Effect, RouteRejection};
 use model_registry::ModelRegistry;
 use model_router::ModelRouter;
 use preemption::PreemptionPass;
+use prefetch::{MAX_PREFETCH_DEPTH, plan_prefetch};
 use route_request::PendingRoute;
 pub use route_request::{RouteId, RouteInput};
 use route_table::{RouteState, RouteTable};
@@ -201,6 +203,7 @@ impl RouterCore {
             max_session_wait: Duration::ZERO,
             preferred_workers: Vec::new(),
             has_queued: false,
+            is_prefetch_decided: false,
         };
 
         let scaler = self.partitions.entry(model.name.clone()).or_default();
@@ -553,6 +556,7 @@ impl RouterCore {
 
         for model in backlogged {
             self.dispatch_queued(&model, caches, now);
+            self.prefetch_queued(&model, caches);
         }
 
         let sessions = self.routes.sessions.iter();
@@ -576,6 +580,26 @@ impl RouterCore {
             route.has_queued = true;
             self.wait_for_memory(route, caches, now);
         }
+    }
+
+    fn prefetch_queued(&mut self, model: &VersionedModel, caches: &impl CacheIndex) {
+        let Some((queue, router)) = self.queues.get_mut(model).zip(self.models.router_mut(model))
+        else {
+            return;
+        };
+        let workers = router.workers();
+        if !workers.supports_kv_transfer() {
+            return;
+        }
+
+        queue.visit_oldest(workers.len().min(MAX_PREFETCH_DEPTH), |route| {
+            if !std::mem::replace(&mut route.is_prefetch_decided, true)
+                && let Some(plan) = plan_prefetch(route, workers, caches)
+            {
+                let effect = Effect::Prefetch(route.id, plan);
+                self.routes.effects.push_back(effect);
+            }
+        });
     }
 
     fn assign_dequeued(

@@ -49,6 +49,8 @@ pub(super) struct PendingRoute {
     pub(super) preferred_workers: Vec<WorkerSlot>,
     /// Whether the client has been told that the request is queued.
     pub(super) has_queued: bool,
+    /// Whether the request has come close enough to its turn to be considered for a prefetch.
+    pub(super) is_prefetch_decided: bool,
 }
 
 impl PendingRoute {

@@ -18,7 +18,7 @@ use starling_protocol::disagg::{DirectPath, KvTransferRate, WorkerRole};
 
 use super::policy::{LatencyScorer, Scorer, ScoringContext};
 use crate::workers::offloaded_hits::TierReads;
-use crate::workers::table::{WorkerHealth, WorkerSlot};
+use crate::workers::table::WorkerSlot;
 
 /// Prefills of fewer tokens always run locally.
 pub const MIN_TRANSFER_TOKENS: u32 = 256;
@@ -163,9 +163,7 @@ fn has_long_prefill(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
 
 /// Returns whether a worker may take part in a KV transfer for this request.
 fn can_transfer(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
-    ctx.workers.health[slot] == WorkerHealth::Healthy
-        && !ctx.workers.is_ejected[slot]
-        && ctx.workers.reports[slot].transfer_rate.is_some()
+    ctx.workers.can_transfer(slot)
         && !ctx.is_excluded(slot)
         && tolerates_taints(ctx, slot)
 }

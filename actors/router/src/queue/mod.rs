@@ -206,6 +206,15 @@ impl<T> FairQueue<T> {
         self.entries.iter().map(|(id, entry)| (*id, entry))
     }
 
+    /// Calls `visit` for the `count` requests that have waited longest.
+    pub(crate) fn visit_oldest(&mut self, count: usize, mut visit: impl FnMut(&mut T)) {
+        for (_, entry_id) in self.by_arrival.iter().take(count) {
+            if let Some(entry) = self.entries.get_mut(entry_id) {
+                visit(&mut entry.payload);
+            }
+        }
+    }
+
     /// Dequeues a request and charges its tenant the cost estimated on arrival.
     pub fn dequeue(&mut self, entry_id: EntryId, now: Duration) -> Option<QueueEntry<T>> {
         let prefill_tokens = self.entries.get(&entry_id)?.attrs.uncached_tokens;

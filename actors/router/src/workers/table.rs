@@ -247,6 +247,13 @@ impl WorkerTable {
         now < self.latest_cooldown_end && now < self.cooldown_until[slot]
     }
 
+    /// Returns whether a worker is fit to send or receive KV blocks.
+    pub(crate) fn can_transfer(&self, slot: WorkerSlot) -> bool {
+        self.health[slot] == WorkerHealth::Healthy
+            && !self.is_ejected[slot]
+            && self.reports[slot].transfer_rate.is_some()
+    }
+
     pub(crate) fn start_cooldown(&mut self, slot: WorkerSlot, until: Duration) {
         self.cooldown_until[slot] = until;
         self.latest_cooldown_end = self.latest_cooldown_end.max(until);

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use starling_cluster::transport::stream::{Context, StreamError};
 use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::routing::PrefetchPlan;
 use starling_router::catalog::Catalog;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -40,6 +42,9 @@ impl Environment for SimulatedMesh {
     fn sleep_until(deadline: Instant) -> Sleep {
         executor::sleep(deadline.saturating_duration_since(Self::now()))
     }
+
+    /// Simulated workers have no KV pool.
+    fn start_prefetch(&self, _plan: PrefetchPlan, _spec: &GenerateSpec) {}
 
     fn random() -> u64 {
         executor::random(0..u64::MAX)

@@ -11,6 +11,7 @@ mod prefix;
 use std::sync::Arc;
 
 use bytes::Bytes;
+pub(crate) use onboard::onboard_blocks;
 use starling_cluster::transport::stream::{Context, RpcError, StreamError, StreamRx, StreamTx};
 use starling_engine::backend::KvMemory;
 use starling_ids::TokenId;

@@ -1,5 +1,5 @@
 //! Onboards offloaded blocks (copies them from host memory or disk into the device pool) so that
-//! another worker, the consumer, can pull them.
+//! another worker, the consumer, can pull them, or ahead of a local request.
 //!
 //! The engine thread only reserves blocks. A blocking thread checks each block against the
 //! requested prefix, copies it and computes its checksum. The device copies are released when the
@@ -45,18 +45,40 @@ pub(super) fn start_onboarding(
     hashes: &[BlockHash],
     first_block: usize,
 ) -> mpsc::Receiver<OnboardedBlocks> {
-    let (sender, receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
     let job = OnboardJob {
         hashes: hashes.to_vec(),
         tokens: task.tokens.clone(),
         block_size: task.block_size,
         first_block,
         memory: task.kv.pool.memory.clone(),
+        timeout: READ_TIMEOUT,
     };
-    // If the worker has stopped, the task is dropped and the channel closes.
-    let tasks = &task.kv.engine.tasks;
-    tasks.spawn(run(task.kv.clone(), job, sender));
-    receiver
+    job.spawn(&task.kv)
+}
+
+/// Onboards `hashes[first_block..]`, and returns the leading blocks that were read within `timeout`.
+pub(crate) async fn onboard_blocks(
+    kv: &Arc<KvPoolHandle>,
+    hashes: &[BlockHash],
+    tokens: Arc<[TokenId]>,
+    first_block: usize,
+    timeout: Duration,
+) -> Option<BlockGuard> {
+    let job = OnboardJob {
+        hashes: hashes.to_vec(),
+        tokens,
+        block_size: kv.pool.groups.block_size,
+        first_block,
+        memory: kv.pool.memory.clone(),
+        timeout,
+    };
+    let mut batches = job.spawn(kv);
+
+    let mut blocks = batches.recv().await?.pins;
+    while let Some(batch) = batches.recv().await {
+        blocks.append(batch.pins);
+    }
+    Some(blocks)
 }
 
 struct OnboardJob {
@@ -66,9 +88,17 @@ struct OnboardJob {
     /// The first block that is not on the device.
     first_block: usize,
     memory: KvMemory,
+    timeout: Duration,
 }
 
 impl OnboardJob {
+    fn spawn(self, kv: &Arc<KvPoolHandle>) -> mpsc::Receiver<OnboardedBlocks> {
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
+        // If the worker has stopped, the task is dropped and the channel closes.
+        kv.engine.tasks.spawn(run(kv.clone(), self, sender));
+        receiver
+    }
+
     /// Copies `block` into device block `block_id` if its hash, parent and tokens match position
     /// `index` of the prefix.
     fn write_block(
@@ -110,7 +140,7 @@ async fn run(kv: Arc<KvPoolHandle>, job: OnboardJob, sender: mpsc::Sender<Onboar
     let setup = async {
         let permit = kv.onboard_permits.try_acquire().ok()?;
         let hashes = job.hashes.get(job.first_block..)?;
-        let reader = kv.pool.tier_reader.as_ref()?.read(hashes, READ_TIMEOUT)?;
+        let reader = kv.pool.tier_reader.as_ref()?.read(hashes, job.timeout)?;
         let reserved = reserve_up_to(&kv.engine, reader.num_blocks()).await?;
         Some((permit, reader, reserved))
     };
@@ -122,7 +152,7 @@ async fn run(kv: Arc<KvPoolHandle>, job: OnboardJob, sender: mpsc::Sender<Onboar
     let Some((_permit, reader, reserved)) = started else {
         return;
     };
-    // The copy ends at `READ_TIMEOUT`, or earlier if the receiver is dropped.
+    // The copy ends at its timeout, or earlier if the receiver is dropped.
     let copy = move || copy_to_device(&job, reader, reserved, &sender);
     if tokio::task::spawn_blocking(copy).await.is_err() {
         tracing::error!("onboarding blocks for a peer panicked");

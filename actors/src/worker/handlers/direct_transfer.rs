@@ -51,7 +51,8 @@ async fn serve(worker: Arc<WorkerContext>, direct: Arc<DirectTransfers>, incomin
         Ok(DirectRequest::Probe(request)) => sender.serve_probe(request, acceptor).await,
         Ok(DirectRequest::Prefill(request)) => {
             // A drain waits until the decode worker has the blocks.
-            let _in_flight = InFlightGuard::new(&worker);
+            let mut in_flight = InFlightGuard::new(&worker);
+            in_flight.record_prompt(&request.spec, false);
             let time_left = context.time_left;
             let submit = |sink| submit_prefill(&worker, &direct, &request.spec, context, sink);
 

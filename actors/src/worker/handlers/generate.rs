@@ -160,7 +160,7 @@ async fn admit(
     }
     compile_grammar(worker, request.spec.structured_output.as_ref()).await?;
 
-    let in_flight = InFlightGuard::new(worker);
+    let mut in_flight = InFlightGuard::new(worker);
     // Check again now that the request counts as in flight, so that a concurrent drain either waits
     // for it or rejects it here.
     if !worker.admits_requests() {
@@ -172,6 +172,8 @@ async fn admit(
         && kv.is_some()
         && worker.model.transfer_support(&request.spec).migration;
     let plan = AdmissionPlan::select(worker, &request, kv)?;
+    let is_moved = matches!(plan, AdmissionPlan::Migrate(..));
+    in_flight.record_prompt(&request.spec, is_moved);
 
     let key = engine.allocate_request_id();
     let (sender, outbox) = mpsc::channel(outbox_capacity(&request.spec));

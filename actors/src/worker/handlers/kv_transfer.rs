@@ -69,7 +69,7 @@ async fn admit(
 
     // Count prefills and migrations as in flight, so that a drain waits until the consumer has
     // their blocks.
-    let in_flight = (request.run_prefill || request.migrating_attempt.is_some())
+    let mut in_flight = (request.run_prefill || request.migrating_attempt.is_some())
         .then(|| InFlightGuard::new(worker));
     if request.run_prefill && !worker.admits_requests() {
         return Err(draining(worker));
@@ -77,6 +77,12 @@ async fn admit(
     if request.run_prefill {
         compile_grammar(worker, request.spec.structured_output.as_ref()).await?;
     }
+
+    match &mut in_flight {
+        Some(in_flight) if request.run_prefill => in_flight.record_prompt(&request.spec, false),
+        _ => worker.recent_prompts.lock().forget(&request.spec),
+    }
+
     let (task, reply) = ProducerTask::open(kv, request, worker.model.card()).await?;
     Ok((task, in_flight, reply))
 }

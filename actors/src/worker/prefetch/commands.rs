@@ -1,0 +1,59 @@
+//! The messages that workers and clients exchange in order to prefetch.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use starling_cluster::mesh::Mesh;
+use starling_protocol::endpoints;
+use starling_protocol::generate::GenerateSpec;
+use starling_sdk::Endpoint;
+
+use crate::transfer::TransferPeer;
+use crate::worker::admin_endpoints::WorkerCommand;
+
+/// The time that one prefix may take to load. The blocks that have arrived by then are kept.
+pub(super) const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long to wait for the response to a [`PrefetchRequest`], which may first wait for others.
+pub(crate) const PREFETCH_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Why a prefix is loaded ahead of its request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum PrefetchReason {
+    Handover,
+    Warmup,
+    Queued,
+}
+
+/// Asks a worker to load a prompt's blocks into its KV pool.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PrefetchRequest {
+    /// See [`GenerateSpec::to_prefix`].
+    pub(crate) prefix: GenerateSpec,
+    /// The worker that has the blocks. If that is the recipient, it reads its own offload tiers.
+    pub(crate) source: TransferPeer,
+    pub(crate) reason: PrefetchReason,
+}
+
+/// The occupancy of the KV pool that receives transfers, in blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PoolUsage {
+    pub(super) unused: u64,
+    /// Blocks that are kept for reuse, and can be evicted.
+    pub(super) cached: u64,
+}
+
+/// Loads a prefix. Responds with the number of blocks that it added.
+pub(crate) fn prefetch(mesh: &Mesh) -> WorkerCommand<PrefetchRequest, u64> {
+    Endpoint::new(mesh, endpoints::worker_command("prefetch"))
+}
+
+pub(crate) fn pool_usage(mesh: &Mesh) -> WorkerCommand<(), PoolUsage> {
+    Endpoint::new(mesh, endpoints::worker_command("pool_usage"))
+}
+
+/// Lists the prefixes that a worker's recent prompts share, the most widely shared first.
+pub(crate) fn shared_prefixes(mesh: &Mesh) -> WorkerCommand<(), Vec<GenerateSpec>> {
+    Endpoint::new(mesh, endpoints::worker_command("shared_prefixes"))
+}

@@ -1,0 +1,182 @@
+//! Hands a draining worker's cached prompts to its peers, so that paused sessions continue there
+//! with a cache hit. Running requests take their blocks along when they migrate.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use starling_cluster::discovery::Lifecycle;
+use starling_cluster::transport::stream::RpcError;
+use starling_protocol::generate::GenerateSpec;
+use starling_router::disagg::MIN_TRANSFER_TOKENS;
+use tokio::time::timeout;
+
+use super::commands::{self, PREFETCH_TIMEOUT, PrefetchReason, PrefetchRequest};
+use super::load::PrefixBlocks;
+use super::peers::{query_peers, sample_peers};
+use super::placement::Placement;
+use super::recent_prompts::IdlePrompt;
+use crate::transfer::{KvPoolHandle, TransferPeer};
+use crate::worker::admin_endpoints::send;
+use crate::worker::context::WorkerContext;
+
+const MAX_PEERS: usize = 16;
+const MAX_CONCURRENT_TRANSFERS: usize = 4;
+
+/// The longest that one pass may take. It is below the default of `--drain-timeout-secs`.
+const PASS_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Hands over prompts whenever the worker is draining, and again as its requests finish.
+pub(crate) async fn run(worker: Arc<WorkerContext>) {
+    let mut lifecycle = worker.lifecycle.subscribe();
+    let mut in_flight = worker.in_flight.subscribe();
+
+    // The senders of both watches live in `worker`, so waiting cannot fail.
+    loop {
+        let is_draining = |state: &Lifecycle| *state == Lifecycle::Draining;
+        lifecycle.wait_for(is_draining).await.ok();
+        in_flight.mark_unchanged();
+        hand_over_idle_prompts(&worker).await;
+
+        tokio::select! {
+            _ = in_flight.changed() => {}
+            _ = lifecycle.changed() => {}
+        }
+    }
+}
+
+/// Waits for the pass in progress, then hands over the prompts that have no running request.
+pub(crate) async fn hand_over_idle_prompts(worker: &WorkerContext) {
+    let _pass = worker.handover_lock.lock().await;
+    let started_at = Instant::now();
+    let prompts = worker.recent_prompts.lock().take_idle(started_at);
+    let Some(kv) = worker.kv_pool.get().filter(|_| !prompts.is_empty()) else {
+        return;
+    };
+
+    let peers = sample_peers(worker, MAX_PEERS);
+    if peers.is_empty() {
+        return;
+    }
+
+    let num_prompts = prompts.len();
+    let usages = query_peers(&worker.mesh, peers, commands::pool_usage).await;
+    let mut pass = HandoverPass {
+        worker,
+        kv: &kv,
+        placement: Placement::new(usages),
+        pending: prompts.into(),
+        num_moved: 0,
+        num_blocks: 0,
+    };
+    let is_finished = timeout(PASS_TIMEOUT, pass.run()).await.is_ok();
+
+    tracing::info!(
+        worker = %worker.id,
+        prompts = pass.num_moved,
+        left = num_prompts - pass.num_moved,
+        blocks = pass.num_blocks,
+        timed_out = !is_finished,
+        elapsed = ?started_at.elapsed(),
+        "handed cached prompts to peers"
+    );
+}
+
+struct HandoverPass<'a> {
+    worker: &'a WorkerContext,
+    kv: &'a KvPoolHandle,
+    placement: Placement<TransferPeer>,
+    pending: VecDeque<IdlePrompt>,
+    num_moved: usize,
+    num_blocks: u64,
+}
+
+/// A prompt that has room reserved on a peer.
+struct Transfer {
+    prompt: IdlePrompt,
+    /// The part of the prompt that is still cached.
+    prefix: GenerateSpec,
+    num_blocks: u64,
+    target: TransferPeer,
+}
+
+impl HandoverPass<'_> {
+    async fn run(&mut self) {
+        let worker = self.worker;
+        let source = &self.kv.peer_id;
+        let mut running = FuturesUnordered::new();
+
+        // An operator may end the drain.
+        while worker.is_draining() {
+            if running.len() < MAX_CONCURRENT_TRANSFERS
+                && let Some(prompt) = self.pending.pop_front()
+            {
+                let transfer = self.place(prompt).await;
+                running.extend(transfer.map(|transfer| send_prefix(worker, source, transfer)));
+            } else if let Some((transfer, result)) = running.next().await {
+                self.finish(transfer, result);
+            } else {
+                break;
+            }
+        }
+    }
+
+    /// Returns `None` if the prompt has been evicted, or no peer has room for it.
+    async fn place(&mut self, prompt: IdlePrompt) -> Option<Transfer> {
+        let pool = &self.kv.pool;
+        let blocks = PrefixBlocks::new(self.worker, self.kv, &prompt.spec);
+        let num_cached = match pool.tier_reader {
+            // The rest may be offloaded. The peer keeps what it gets.
+            Some(_) => blocks.len(),
+            None => blocks.pin(self.kv).await.ok()?.block_ids().len(),
+        };
+
+        // A hybrid model cannot resume without the checkpoint at the end.
+        let is_usable = num_cached == blocks.len() || !pool.groups.is_hybrid();
+        let num_tokens = num_cached * pool.groups.block_size;
+        if !is_usable || num_tokens < MIN_TRANSFER_TOKENS as usize {
+            return None;
+        }
+
+        let num_blocks = num_cached as u64;
+        Some(Transfer {
+            target: self.placement.reserve(num_blocks, prompt.is_session)?,
+            prefix: prompt.spec.to_prefix(num_tokens + 1),
+            prompt,
+            num_blocks,
+        })
+    }
+
+    fn finish(&mut self, transfer: Transfer, result: Result<u64, RpcError>) {
+        match result {
+            Ok(num_loaded) => {
+                let unused = transfer.num_blocks.saturating_sub(num_loaded);
+                self.placement.refund(&transfer.target, unused);
+                self.num_moved += 1;
+                self.num_blocks += num_loaded;
+            }
+            Err(error) => {
+                tracing::info!(peer = %transfer.target.worker, %error, "peer failed to take a cached prompt; trying others");
+                self.placement.remove(&transfer.target);
+                self.pending.push_front(transfer.prompt);
+            }
+        }
+    }
+}
+
+async fn send_prefix(
+    worker: &WorkerContext,
+    source: &TransferPeer,
+    transfer: Transfer,
+) -> (Transfer, Result<u64, RpcError>) {
+    let request = PrefetchRequest {
+        prefix: transfer.prefix.clone(),
+        source: source.clone(),
+        reason: PrefetchReason::Handover,
+    };
+    let command = commands::prefetch(&worker.mesh);
+    let result = send(command, &transfer.target.worker, request, PREFETCH_TIMEOUT).await;
+    (transfer, result)
+}

@@ -1,0 +1,207 @@
+//! Loads a prefix into a worker's KV pool, from a peer or from its own offload tiers.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use starling_cluster::transport::stream::{Context, RpcError};
+use starling_ids::{BlockHash, RequestId, TokenId};
+use starling_kv::hash::block_hashes;
+use starling_metrics::Metric;
+use starling_protocol::disagg::KvSource;
+use starling_protocol::generate::GenerateSpec;
+use tokio::time::timeout;
+
+use super::commands::{LOAD_TIMEOUT, PREFETCH_TIMEOUT, PoolUsage, PrefetchReason, PrefetchRequest};
+use crate::engine_handle::block_guards::BlockGuard;
+use crate::engine_handle::command::{BlockImport, EngineCommand};
+use crate::transfer::{
+    KvPoolHandle, LeaseOutcome, PullRequest, TransferPeer, onboard_blocks, pull_blocks,
+};
+use crate::worker::context::WorkerContext;
+use crate::worker::errors::{overloaded, restarting};
+use crate::worker::remote_kv::send_command;
+
+/// The blocks that hold a prompt, except for its last token, which an engine always computes.
+pub(super) struct PrefixBlocks {
+    tokens: Arc<[TokenId]>,
+    /// Those of the full blocks, then those of a hybrid model's checkpoint.
+    hashes: Vec<BlockHash>,
+    num_full: usize,
+}
+
+impl PrefixBlocks {
+    pub(super) fn new(worker: &WorkerContext, kv: &KvPoolHandle, prefix: &GenerateSpec) -> Self {
+        let groups = &kv.pool.groups;
+        let seed = prefix.hash_seed(worker.model.card().hash_seed);
+        let reusable = &prefix.prompt[..prefix.prompt.len().saturating_sub(1)];
+
+        let mut hashes = block_hashes(seed, reusable, groups.block_size);
+        let num_full = hashes.len();
+        groups.append_checkpoint(&mut hashes);
+        Self {
+            tokens: prefix.prompt.as_slice().into(),
+            hashes,
+            num_full,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.hashes.len()
+    }
+
+    /// Pins the leading blocks that are in the pool.
+    pub(super) async fn pin(&self, kv: &KvPoolHandle) -> Result<BlockGuard, RpcError> {
+        let pinned = kv.engine.pin_prefix(self.hashes.clone(), self.tokens.clone());
+        pinned.await.map_err(|_| restarting())
+    }
+}
+
+/// What a load has obtained.
+struct Loaded {
+    /// The leading blocks that were in the pool already.
+    cached: BlockGuard,
+    received: Option<BlockGuard>,
+    outcome: LeaseOutcome,
+}
+
+pub(super) fn pool_usage(kv: &KvPoolHandle) -> PoolUsage {
+    let tiers = *kv.engine.tier_stats.borrow();
+    if let Some(tiers) = tiers.filter(|_| kv.pool.is_host_cache) {
+        return PoolUsage {
+            unused: tiers.host.max_blocks.saturating_sub(tiers.host.blocks),
+            cached: tiers.host.blocks,
+        };
+    }
+
+    let load = kv.engine.load.borrow().load;
+    let used = load.blocks_pinned.saturating_add(load.blocks_cached);
+    PoolUsage {
+        unused: load.blocks_total.saturating_sub(used).into(),
+        cached: load.blocks_cached.into(),
+    }
+}
+
+/// Adds a prefix to the cache, and returns the number of blocks that it loaded.
+pub(super) async fn prefetch(
+    worker: &WorkerContext,
+    kv: &Arc<KvPoolHandle>,
+    request: PrefetchRequest,
+) -> Result<u64, RpcError> {
+    let reason: &'static str = request.reason.into();
+    let result = timeout(PREFETCH_TIMEOUT, load_and_import(worker, kv, request)).await;
+    let result = result.unwrap_or_else(|_| Err(overloaded("the prefetch timed out")));
+
+    let (num_blocks, outcome) = match &result {
+        Ok((num_blocks, outcome)) => (*num_blocks, outcome.label()),
+        Err(error) => (0, error.kind.label()),
+    };
+    metrics::counter!(Metric::WorkerPrefetches.name(), "reason" => reason, "outcome" => outcome)
+        .increment(1);
+    metrics::counter!(Metric::WorkerPrefetchedBlocks.name(), "reason" => reason)
+        .increment(num_blocks);
+
+    match result? {
+        (0, outcome) if outcome != LeaseOutcome::Complete => Err(RpcError::unavailable(format!(
+            "KV transfer ended: {}",
+            outcome.label()
+        ))),
+        _ => Ok(num_blocks),
+    }
+}
+
+async fn load_and_import(
+    worker: &WorkerContext,
+    kv: &Arc<KvPoolHandle>,
+    request: PrefetchRequest,
+) -> Result<(u64, LeaseOutcome), RpcError> {
+    let PrefetchRequest { prefix, source, reason } = request;
+    if !worker.serves(&prefix) || !worker.model.transfer_support(&prefix).blocks {
+        return Err(RpcError::not_found(
+            "this worker cannot cache the prompts of that model version or adapter",
+        ));
+    }
+    let _permit = worker.prefetch_permits.acquire().await;
+
+    let blocks = PrefixBlocks::new(worker, kv, &prefix);
+    let loaded = if source.worker == worker.id {
+        read_tiers(kv, &blocks).await?
+    } else {
+        pull(worker, kv, &prefix, &blocks, source).await?
+    };
+
+    if reason == PrefetchReason::Handover {
+        worker.recent_prompts.lock().record(&prefix, true, Instant::now());
+    }
+
+    let received = loaded.received.as_ref();
+    let num_blocks = received.map_or(0, |blocks| blocks.block_ids().len());
+    let import = BlockImport {
+        first_block: loaded.cached.block_ids().len(),
+        cached: Some(loaded.cached),
+        received: loaded.received,
+        seed: prefix.hash_seed(worker.model.card().hash_seed),
+        tokens: blocks.tokens,
+        engine_request: None,
+    };
+    send_command(&kv.engine, EngineCommand::ImportBlocks(Box::new(import)))?;
+    Ok((num_blocks as u64, loaded.outcome))
+}
+
+async fn read_tiers(kv: &Arc<KvPoolHandle>, blocks: &PrefixBlocks) -> Result<Loaded, RpcError> {
+    let cached = blocks.pin(kv).await?;
+    let first = cached.block_ids().len();
+    let tokens = blocks.tokens.clone();
+
+    Ok(Loaded {
+        received: onboard_blocks(kv, &blocks.hashes, tokens, first, LOAD_TIMEOUT).await,
+        cached,
+        outcome: LeaseOutcome::Complete,
+    })
+}
+
+async fn pull(
+    worker: &WorkerContext,
+    kv: &Arc<KvPoolHandle>,
+    prefix: &GenerateSpec,
+    blocks: &PrefixBlocks,
+    source: TransferPeer,
+) -> Result<Loaded, RpcError> {
+    let reservation = kv
+        .engine
+        .reserve_blocks(blocks.hashes.clone(), blocks.tokens.clone(), 0);
+    let reservation = reservation.await.map_err(|_| restarting())?;
+    let reservation = reservation.ok_or_else(|| overloaded("the KV pool has no room"))?;
+
+    let source = KvSource {
+        worker: source.worker,
+        incarnation: source.incarnation,
+        compute: false,
+        blocks: u32::try_from(blocks.num_full).unwrap_or(u32::MAX),
+        host: 0,
+        disk: 0,
+        read_ms: 0,
+        path: None,
+    };
+    let request = PullRequest {
+        mesh: &worker.mesh,
+        kv,
+        source: &source,
+        spec: prefix,
+        context: &Context::new(RequestId(rand::random()), PREFETCH_TIMEOUT),
+        first_block: reservation.cached.block_ids().len(),
+        max_blocks: blocks.num_full,
+        migrating_attempt: None,
+        choice: Some(0),
+        deadline: Some(Instant::now() + LOAD_TIMEOUT),
+    };
+
+    let (received, outcome) = match reservation.reserved.block_ids() {
+        [] => (None, LeaseOutcome::Complete),
+        _ => pull_blocks(&request, reservation.reserved, drop).await,
+    };
+    Ok(Loaded {
+        cached: reservation.cached,
+        received,
+        outcome,
+    })
+}
