@@ -43,6 +43,7 @@ GROUPS = {
         "disagg-latency": serving("TTFT and ITL of disaggregated serving", "disagg_latency"),
         "disagg-failover": serving("loss of the prefill worker", "disagg_failover"),
         "migration": serving("pause during live migration", "migration"),
+        "rolling-replacement": serving("hit rate of agent sessions while workers are replaced", "rolling_replacement"),
         "peer-kv-pull": serving("TTFT with KV blocks pulled from a peer", "peer_kv_pull"),
         "disk-offload": serving("TTFT with KV blocks restored from disk", "disk_offload"),
         "output-equivalence": serving("identical output on every KV transfer path", "output_equivalence"),

@@ -145,7 +145,9 @@ impl Environment for Arc<CatalogCache> {
         };
 
         // The worker counts the outcome, and the request does not depend on it.
-        tokio::spawn(async move { drop(send(command, &plan.target, request, PREFETCH_TIMEOUT).await) });
+        tokio::spawn(
+            async move { drop(send(command, &plan.target, request, PREFETCH_TIMEOUT).await) },
+        );
     }
 
     async fn open(

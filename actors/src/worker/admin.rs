@@ -12,9 +12,9 @@ use starling_cluster::transport::stream::RpcError;
 use starling_ids::NodeId;
 use starling_protocol::endpoints;
 
+use super::admin_endpoints;
 use super::admin_endpoints::WorkerCommand;
 use super::context::WorkerContext;
-use super::admin_endpoints;
 use super::prefetch::{commands, handlers};
 
 /// Registers the control operations for this node's workers.
@@ -31,7 +31,11 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
 
     serve_async(&commands::prefetch(mesh), workers, handlers::prefetch);
     serve_async(&commands::pool_usage(mesh), workers, handlers::report_usage);
-    serve_async(&commands::shared_prefixes(mesh), workers, handlers::list_shared);
+    serve_async(
+        &commands::shared_prefixes(mesh),
+        workers,
+        handlers::list_shared,
+    );
 
     serve(&admin_endpoints::set_role(mesh), workers, |worker, role| {
         let previous = worker.role();
@@ -98,7 +102,11 @@ fn serve_async<Arg, Resp, Fut>(
         let worker = workers.iter().find(|worker| worker.id().index == index);
         let response = worker.map(|worker| handler(worker.clone(), argument));
         let missing = move || format!("worker {index} does not exist on this node");
-        async move { response.ok_or_else(|| RpcError::not_found(missing()))?.await }
+        async move {
+            response
+                .ok_or_else(|| RpcError::not_found(missing()))?
+                .await
+        }
     });
 }
 

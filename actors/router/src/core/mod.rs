@@ -583,7 +583,10 @@ impl RouterCore {
     }
 
     fn prefetch_queued(&mut self, model: &VersionedModel, caches: &impl CacheIndex) {
-        let Some((queue, router)) = self.queues.get_mut(model).zip(self.models.router_mut(model))
+        let Some((queue, router)) = self
+            .queues
+            .get_mut(model)
+            .zip(self.models.router_mut(model))
         else {
             return;
         };

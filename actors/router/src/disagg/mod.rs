@@ -163,9 +163,7 @@ fn has_long_prefill(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
 
 /// Returns whether a worker may take part in a KV transfer for this request.
 fn can_transfer(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
-    ctx.workers.can_transfer(slot)
-        && !ctx.is_excluded(slot)
-        && tolerates_taints(ctx, slot)
+    ctx.workers.can_transfer(slot) && !ctx.is_excluded(slot) && tolerates_taints(ctx, slot)
 }
 
 fn tolerates_taints(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {

@@ -8,7 +8,7 @@ use crate::catalog::{NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL};
 use crate::core::model_router::ModelRouter;
 use crate::policy::{PolicyConfig, PolicyName};
 use crate::request::SchedulingRequest;
-use crate::workers::table::{ReportedLoad, WorkerLimits};
+use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
 
 fn worker(index: u16) -> WorkerId {
     WorkerId {

@@ -20,6 +20,7 @@ mod golden;
 mod layout_conversion;
 mod migration;
 mod offloaded_blocks;
+mod prefetch;
 mod pull_policy;
 mod sessions;
 mod structured_output;

@@ -161,7 +161,7 @@ impl NodePair {
 
 /// Sends a request directly to a node's worker. Returns the output and the number of prefilled
 /// tokens.
-async fn generate_on_worker(
+pub(super) async fn generate_on_worker(
     harness: &TestNode,
     spec: &GenerateSpec,
     source: Option<KvSource>,
@@ -212,7 +212,7 @@ fn host_tier() -> OffloadOptions {
     }
 }
 
-fn disk_tier(dir: &Path, file: Option<Arc<dyn BlockFile>>) -> OffloadOptions {
+pub(super) fn disk_tier(dir: &Path, file: Option<Arc<dyn BlockFile>>) -> OffloadOptions {
     let disk = DiskOptions {
         dir: dir.to_owned(),
         bytes: DISK_BYTES,

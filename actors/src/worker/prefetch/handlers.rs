@@ -13,7 +13,10 @@ use crate::transfer::KvPoolHandle;
 use crate::worker::context::WorkerContext;
 use crate::worker::errors::{draining, restarting};
 
-pub(crate) async fn prefetch(worker: Arc<WorkerContext>, request: PrefetchRequest) -> Result<u64, RpcError> {
+pub(crate) async fn prefetch(
+    worker: Arc<WorkerContext>,
+    request: PrefetchRequest,
+) -> Result<u64, RpcError> {
     let kv = admitting_pool(&worker)?;
     let tasks = kv.engine.tasks.clone();
 
@@ -23,7 +26,10 @@ pub(crate) async fn prefetch(worker: Arc<WorkerContext>, request: PrefetchReques
     loaded.await.map_err(|_| restarting())?
 }
 
-pub(crate) async fn report_usage(worker: Arc<WorkerContext>, (): ()) -> Result<PoolUsage, RpcError> {
+pub(crate) async fn report_usage(
+    worker: Arc<WorkerContext>,
+    (): (),
+) -> Result<PoolUsage, RpcError> {
     let kv = admitting_pool(&worker)?;
 
     // A round trip to the engine keeps a hung worker from offering its room.
@@ -32,7 +38,10 @@ pub(crate) async fn report_usage(worker: Arc<WorkerContext>, (): ()) -> Result<P
     Ok(pool_usage(&kv))
 }
 
-pub(crate) async fn list_shared(worker: Arc<WorkerContext>, (): ()) -> Result<Vec<GenerateSpec>, RpcError> {
+pub(crate) async fn list_shared(
+    worker: Arc<WorkerContext>,
+    (): (),
+) -> Result<Vec<GenerateSpec>, RpcError> {
     let prompts = worker.recent_prompts.lock().prompts();
     // Sorting compares millions of tokens.
     let shared = tokio::task::spawn_blocking(move || shared_prefixes(prompts)).await;

@@ -51,7 +51,9 @@ impl PrefixBlocks {
 
     /// Pins the leading blocks that are in the pool.
     pub(super) async fn pin(&self, kv: &KvPoolHandle) -> Result<BlockGuard, RpcError> {
-        let pinned = kv.engine.pin_prefix(self.hashes.clone(), self.tokens.clone());
+        let pinned = kv
+            .engine
+            .pin_prefix(self.hashes.clone(), self.tokens.clone());
         pinned.await.map_err(|_| restarting())
     }
 }
@@ -114,7 +116,11 @@ async fn load_and_import(
     kv: &Arc<KvPoolHandle>,
     request: PrefetchRequest,
 ) -> Result<(u64, LeaseOutcome), RpcError> {
-    let PrefetchRequest { prefix, source, reason } = request;
+    let PrefetchRequest {
+        prefix,
+        source,
+        reason,
+    } = request;
     if !worker.serves(&prefix) || !worker.model.transfer_support(&prefix).blocks {
         return Err(RpcError::not_found(
             "this worker cannot cache the prompts of that model version or adapter",
@@ -130,7 +136,10 @@ async fn load_and_import(
     };
 
     if reason == PrefetchReason::Handover {
-        worker.recent_prompts.lock().record(&prefix, true, Instant::now());
+        worker
+            .recent_prompts
+            .lock()
+            .record(&prefix, true, Instant::now());
     }
 
     let received = loaded.received.as_ref();

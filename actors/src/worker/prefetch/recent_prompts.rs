@@ -65,8 +65,9 @@ impl RecentPrompts {
         }
 
         // Requests that differ only in a short question would otherwise look like one session.
-        let is_predecessor =
-            |earlier: &GenerateSpec| earlier.prompt.len() < spec.prompt.len() && extends(spec, earlier);
+        let is_predecessor = |earlier: &GenerateSpec| {
+            earlier.prompt.len() < spec.prompt.len() && extends(spec, earlier)
+        };
         let is_continued = self.remove_last(is_predecessor);
 
         let running = RunningPrompt(Arc::new(()));
@@ -86,7 +87,9 @@ impl RecentPrompts {
 
     /// Forgets the session of `spec`, which continues on another worker.
     pub(crate) fn forget(&mut self, spec: &GenerateSpec) {
-        self.remove_last(|earlier| earlier.prompt.len() <= spec.prompt.len() && extends(spec, earlier));
+        self.remove_last(|earlier| {
+            earlier.prompt.len() <= spec.prompt.len() && extends(spec, earlier)
+        });
     }
 
     /// Removes the prompts that have no running request. Returns the recent ones, sessions first
@@ -94,9 +97,15 @@ impl RecentPrompts {
     pub(super) fn take_idle(&mut self, now: Instant) -> Vec<IdlePrompt> {
         let is_idle = |entry: &mut Entry| entry.running.strong_count() == 0;
         let idle: Vec<_> = self.entries.extract_if(.., is_idle).collect();
-        self.num_tokens -= idle.iter().map(|entry| entry.spec.prompt.len()).sum::<usize>();
+        self.num_tokens -= idle
+            .iter()
+            .map(|entry| entry.spec.prompt.len())
+            .sum::<usize>();
 
-        let recent = idle.into_iter().rev().filter(|entry| !entry.is_expired(now));
+        let recent = idle
+            .into_iter()
+            .rev()
+            .filter(|entry| !entry.is_expired(now));
         let prompts = recent.map(|entry| IdlePrompt {
             spec: entry.spec,
             is_session: entry.is_session,
@@ -118,7 +127,10 @@ impl RecentPrompts {
     }
 
     fn remove_last(&mut self, predicate: impl Fn(&GenerateSpec) -> bool) -> bool {
-        let index = self.entries.iter().rposition(|entry| predicate(&entry.spec));
+        let index = self
+            .entries
+            .iter()
+            .rposition(|entry| predicate(&entry.spec));
         index.map(|index| self.remove(index)).is_some()
     }
 
