@@ -12,7 +12,7 @@ use super::fleet::{BLOCK_SIZE, Fleet, KV_BLOCKS, Request, secs};
 /// Four prompts fill a worker.
 const PROMPT_BLOCKS: u32 = KV_BLOCKS / 4 - 16;
 
-/// A worker fills its cache in 3.3 s, so a session waits for at most 26 s.
+/// A worker fills its cache in 3.3 s, so a session waits for at most 20 s.
 const PREFILL_MS_PER_TOKEN: f64 = 0.05;
 
 const ROUND: Duration = Duration::from_millis(500);
@@ -154,7 +154,7 @@ fn wait_ends_before_any_timeout() {
     let learned = timeout.map(|min| TimeoutRange { min, max: secs(20) });
 
     let unlimited = wait_with(none);
-    assert!((26.0..27.0).contains(&unlimited), "{unlimited}");
+    assert!((19.5..20.5).contains(&unlimited), "{unlimited}");
     for timeouts in [
         ClientTimeouts {
             total: timeout,

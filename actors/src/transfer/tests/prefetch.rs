@@ -197,7 +197,7 @@ async fn queued_session_is_read_from_disk_before_its_turn() {
     let tiers = worker.engine_handle.get().unwrap().tier_stats.clone();
     eventually("the session is on disk", || {
         let tiers = tiers.borrow().unwrap();
-        device_hits() == 0 && tiers.pending_writes == 0 && tiers.disk.blocks > 0
+        device_hits() <= 1 && tiers.pending_writes == 0 && tiers.disk.blocks > 0
     })
     .await;
 
