@@ -19,8 +19,7 @@ use tokio::time::Instant;
 
 use crate::catalog::cache::CatalogCache;
 use crate::transfer::TransferPeer;
-use crate::worker::admin_endpoints::send;
-use crate::worker::prefetch::commands::{self, PREFETCH_TIMEOUT, PrefetchReason, PrefetchRequest};
+use crate::worker::prefetch::commands::{LOAD_TIMEOUT, PrefetchReason, PrefetchRequest};
 
 /// The client's only source of time, randomness and I/O.
 pub(crate) trait Environment: Debug + Send + Sync + Sized + 'static {
@@ -134,7 +133,7 @@ impl Environment for Arc<CatalogCache> {
     }
 
     fn start_prefetch(&self, plan: PrefetchPlan, spec: &GenerateSpec) {
-        let command = commands::prefetch(self.mesh());
+        let mesh = self.mesh().clone();
         let request = PrefetchRequest {
             prefix: spec.to_prefix(usize::MAX),
             source: TransferPeer {
@@ -142,12 +141,11 @@ impl Environment for Arc<CatalogCache> {
                 incarnation: plan.source_incarnation,
             },
             reason: PrefetchReason::Queued,
+            time_left: LOAD_TIMEOUT,
         };
 
         // The worker counts the outcome, and the request does not depend on it.
-        tokio::spawn(
-            async move { drop(send(command, &plan.target, request, PREFETCH_TIMEOUT).await) },
-        );
+        tokio::spawn(async move { drop(request.send(&mesh, &plan.target).await) });
     }
 
     async fn open(

@@ -15,7 +15,7 @@ use starling_protocol::endpoints;
 use super::admin_endpoints;
 use super::admin_endpoints::WorkerCommand;
 use super::context::WorkerContext;
-use super::prefetch::{commands, handlers};
+use super::prefetch::{commands, handlers, handover};
 
 /// Registers the control operations for this node's workers.
 pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
@@ -65,7 +65,7 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     let drain_for_removal = admin_endpoints::drain_for_removal(mesh);
     serve(&drain_for_removal, workers, |worker, ()| {
         worker.drain_for_removal();
-        Ok(worker.num_in_flight())
+        Ok(worker.num_in_flight() + u64::from(handover::is_pending(worker)))
     });
 
     let inject_fault = admin_endpoints::inject_fault(mesh);

@@ -34,7 +34,7 @@ pub fn undrain(mesh: &Mesh) -> WorkerCommand<(), ()> {
 pub const SCALE_DOWN_LABEL: &str = "scale-down";
 
 /// Like [`drain`], but also publishes [`SCALE_DOWN_LABEL`], so that any planner can complete the
-/// removal.
+/// removal. An unfinished handover of the cache counts as one request.
 pub fn drain_for_removal(mesh: &Mesh) -> WorkerCommand<(), u64> {
     Endpoint::new(mesh, endpoints::worker_command("drain_for_removal"))
 }

@@ -27,6 +27,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::admin_endpoints::SCALE_DOWN_LABEL;
 use super::config::{EngineOptions, WorkerConfig};
+use super::prefetch::handover::HandoverBudget;
 use super::prefetch::recent_prompts::{RecentPrompts, RunningPrompt};
 use crate::catalog::instance_registration::{
     deregister_instance, register_instance, replace_labels, set_lifecycle,
@@ -98,8 +99,8 @@ pub struct WorkerContext {
     pub(super) engine_permits: Arc<Semaphore>,
     pub(super) recent_prompts: Mutex<RecentPrompts>,
     pub(super) prefetch_permits: Semaphore,
-    /// Held while cached prompts are handed to peers.
-    pub(super) handover_lock: tokio::sync::Mutex<()>,
+    /// Locked while cached prompts are handed to peers.
+    pub(super) handover: tokio::sync::Mutex<Option<HandoverBudget>>,
 }
 
 impl std::fmt::Debug for WorkerContext {
@@ -173,7 +174,7 @@ impl WorkerContext {
             engine_permits: Arc::new(Semaphore::new(MAX_ENGINES)),
             recent_prompts: Mutex::default(),
             prefetch_permits: Semaphore::new(MAX_CONCURRENT_PREFETCHES),
-            handover_lock: tokio::sync::Mutex::default(),
+            handover: tokio::sync::Mutex::default(),
         })
     }
 

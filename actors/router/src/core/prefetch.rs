@@ -8,7 +8,7 @@ use super::route_request::PendingRoute;
 use crate::disagg::MIN_TRANSFER_TOKENS;
 use crate::workers::table::WorkerTable;
 
-/// One request per worker is prefetched, up to this many. Loading further ahead would evict blocks
+/// As many requests are prefetched as there are workers, up to this many. Loading further ahead would evict blocks
 /// that are needed sooner.
 pub(super) const MAX_PREFETCH_DEPTH: usize = 64;
 

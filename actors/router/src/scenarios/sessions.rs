@@ -221,7 +221,7 @@ fn tenants_with_one_session_each_still_take_turns() {
         agents.wait_of(Request {
             tenant: "e",
             ..turn(9)
-        }) > 20.0
+        }) > 19.0
     );
 }
 
@@ -336,7 +336,7 @@ fn turn_that_is_cancelled_and_resent_keeps_its_place() {
     let session = agents.session(resent);
     assert_eq!(session.turn, 2);
     assert!(
-        (15_000.0..17_000.0).contains(&session.waited_ms),
+        (8_500.0..10_500.0).contains(&session.waited_ms),
         "{session:?}"
     );
 }

@@ -4,18 +4,21 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use starling_cluster::mesh::Mesh;
+use starling_cluster::transport::stream::RpcError;
+use starling_ids::WorkerId;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
 use starling_sdk::Endpoint;
 
 use crate::transfer::TransferPeer;
-use crate::worker::admin_endpoints::WorkerCommand;
+use crate::worker::admin_endpoints::{WorkerCommand, send};
 
-/// The time that one prefix may take to load. The blocks that have arrived by then are kept.
-pub(super) const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that one prefix may take to load, including its wait for others. The blocks that have
+/// arrived by then are kept.
+pub(crate) const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long to wait for the response to a [`PrefetchRequest`], which may first wait for others.
-pub(crate) const PREFETCH_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time that a load may take beyond its deadline, to end its transfer and import the blocks.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Why a prefix is loaded ahead of its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
@@ -34,6 +37,20 @@ pub(crate) struct PrefetchRequest {
     /// The worker that has the blocks. If that is the recipient, it reads its own offload tiers.
     pub(crate) source: TransferPeer,
     pub(crate) reason: PrefetchReason,
+    /// At most [`LOAD_TIMEOUT`].
+    pub(crate) time_left: Duration,
+}
+
+impl PrefetchRequest {
+    pub(super) fn timeout(&self) -> Duration {
+        self.time_left.min(LOAD_TIMEOUT) + SETTLE_TIME
+    }
+
+    /// Has `target` load the prefix, and returns the number of blocks that it added.
+    pub(crate) async fn send(self, mesh: &Mesh, target: &WorkerId) -> Result<u64, RpcError> {
+        let timeout = self.timeout();
+        send(prefetch(mesh), target, self, timeout).await
+    }
 }
 
 /// The occupancy of the KV pool that receives transfers, in blocks.

@@ -8,25 +8,35 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use starling_cluster::discovery::Lifecycle;
-use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_protocol::generate::GenerateSpec;
 use starling_router::disagg::MIN_TRANSFER_TOKENS;
-use tokio::time::timeout;
+use tokio::time::timeout_at;
 
-use super::commands::{self, PREFETCH_TIMEOUT, PrefetchReason, PrefetchRequest};
+use super::commands::{self, PrefetchReason, PrefetchRequest};
 use super::load::PrefixBlocks;
 use super::peers::{query_peers, sample_peers};
 use super::placement::Placement;
 use super::recent_prompts::IdlePrompt;
 use crate::transfer::{KvPoolHandle, TransferPeer};
-use crate::worker::admin_endpoints::send;
 use crate::worker::context::WorkerContext;
 
 const MAX_PEERS: usize = 16;
-const MAX_CONCURRENT_TRANSFERS: usize = 4;
+/// As many as one peer loads at once.
+const MAX_CONCURRENT_TRANSFERS: usize = 2;
 
-/// The longest that one pass may take. It is below the default of `--drain-timeout-secs`.
-const PASS_TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest that a handover may take. It is below the default of `--drain-timeout-secs`.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How often a draining worker that has no peers looks for one.
+const PEER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time and room that are left to one drain.
+#[derive(Debug)]
+pub(crate) struct HandoverBudget {
+    deadline: Instant,
+    placement: Placement<TransferPeer>,
+}
 
 /// Hands over prompts whenever the worker is draining, and again as its requests finish.
 pub(crate) async fn run(worker: Arc<WorkerContext>) {
@@ -43,35 +53,59 @@ pub(crate) async fn run(worker: Arc<WorkerContext>) {
         tokio::select! {
             _ = in_flight.changed() => {}
             _ = lifecycle.changed() => {}
+            () = tokio::time::sleep(PEER_POLL_INTERVAL) => {}
+        }
+        if !worker.is_draining() {
+            *worker.handover.lock().await = None;
         }
     }
 }
 
+/// Returns whether a draining worker still has prompts to hand over.
+pub(crate) fn is_pending(worker: &WorkerContext) -> bool {
+    match worker.handover.try_lock() {
+        Ok(_) => has_work(worker),
+        Err(_) => true,
+    }
+}
+
+fn has_work(worker: &WorkerContext) -> bool {
+    let has_prompts = worker.recent_prompts.lock().has_idle();
+    has_prompts && worker.kv_pool.get().is_some() && !sample_peers(worker, 1).is_empty()
+}
+
 /// Waits for the pass in progress, then hands over the prompts that have no running request.
 pub(crate) async fn hand_over_idle_prompts(worker: &WorkerContext) {
-    let _pass = worker.handover_lock.lock().await;
-    let started_at = Instant::now();
-    let prompts = worker.recent_prompts.lock().take_idle(started_at);
-    let Some(kv) = worker.kv_pool.get().filter(|_| !prompts.is_empty()) else {
+    let mut budget = worker.handover.lock().await;
+    let Some(kv) = worker.kv_pool.get().filter(|_| has_work(worker)) else {
         return;
     };
 
-    let peers = sample_peers(worker, MAX_PEERS);
-    if peers.is_empty() {
-        return;
-    }
+    let started_at = Instant::now();
+    let budget = match &mut *budget {
+        Some(budget) => budget,
+        None => {
+            let peers = sample_peers(worker, MAX_PEERS);
+            let usages = query_peers(&worker.mesh, peers, commands::pool_usage).await;
+            budget.insert(HandoverBudget {
+                deadline: started_at + TIMEOUT,
+                placement: Placement::new(usages),
+            })
+        }
+    };
 
+    let prompts = worker.recent_prompts.lock().take_idle(started_at);
     let num_prompts = prompts.len();
-    let usages = query_peers(&worker.mesh, peers, commands::pool_usage).await;
     let mut pass = HandoverPass {
         worker,
         kv: &kv,
-        placement: Placement::new(usages),
+        deadline: budget.deadline,
+        placement: &mut budget.placement,
         pending: prompts.into(),
         num_moved: 0,
         num_blocks: 0,
     };
-    let is_finished = timeout(PASS_TIMEOUT, pass.run()).await.is_ok();
+    let is_finished = timeout_at(pass.deadline.into(), pass.run()).await.is_ok();
 
     tracing::info!(
         worker = %worker.id,
@@ -87,7 +121,8 @@ pub(crate) async fn hand_over_idle_prompts(worker: &WorkerContext) {
 struct HandoverPass<'a> {
     worker: &'a WorkerContext,
     kv: &'a KvPoolHandle,
-    placement: Placement<TransferPeer>,
+    deadline: Instant,
+    placement: &'a mut Placement<TransferPeer>,
     pending: VecDeque<IdlePrompt>,
     num_moved: usize,
     num_blocks: u64,
@@ -114,7 +149,9 @@ impl HandoverPass<'_> {
                 && let Some(prompt) = self.pending.pop_front()
             {
                 let transfer = self.place(prompt).await;
-                running.extend(transfer.map(|transfer| send_prefix(worker, source, transfer)));
+                running.extend(
+                    transfer.map(|transfer| send_prefix(worker, source, transfer, self.deadline)),
+                );
             } else if let Some((transfer, result)) = running.next().await {
                 self.finish(transfer, result);
             } else {
@@ -157,6 +194,10 @@ impl HandoverPass<'_> {
                 self.num_moved += 1;
                 self.num_blocks += num_loaded;
             }
+            // The peer lacks this prompt's adapter, but can take others.
+            Err(error) if error.kind == RpcErrorKind::Invalid => {
+                self.placement.refund(&transfer.target, transfer.num_blocks);
+            }
             Err(error) => {
                 tracing::info!(peer = %transfer.target.worker, %error, "peer failed to take a cached prompt; trying others");
                 self.placement.remove(&transfer.target);
@@ -170,13 +211,14 @@ async fn send_prefix(
     worker: &WorkerContext,
     source: &TransferPeer,
     transfer: Transfer,
+    deadline: Instant,
 ) -> (Transfer, Result<u64, RpcError>) {
     let request = PrefetchRequest {
         prefix: transfer.prefix.clone(),
         source: source.clone(),
         reason: PrefetchReason::Handover,
+        time_left: deadline.saturating_duration_since(Instant::now()),
     };
-    let command = commands::prefetch(&worker.mesh);
-    let result = send(command, &transfer.target.worker, request, PREFETCH_TIMEOUT).await;
+    let result = request.send(&worker.mesh, &transfer.target.worker).await;
     (transfer, result)
 }

@@ -11,7 +11,7 @@ use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::GenerateSpec;
 use tokio::time::timeout;
 
-use super::commands::{LOAD_TIMEOUT, PREFETCH_TIMEOUT, PoolUsage, PrefetchReason, PrefetchRequest};
+use super::commands::{LOAD_TIMEOUT, PoolUsage, PrefetchReason, PrefetchRequest};
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, EngineCommand};
 use crate::transfer::{
@@ -90,7 +90,7 @@ pub(super) async fn prefetch(
     request: PrefetchRequest,
 ) -> Result<u64, RpcError> {
     let reason: &'static str = request.reason.into();
-    let result = timeout(PREFETCH_TIMEOUT, load_and_import(worker, kv, request)).await;
+    let result = timeout(request.timeout(), load_and_import(worker, kv, request)).await;
     let result = result.unwrap_or_else(|_| Err(overloaded("the prefetch timed out")));
 
     let (num_blocks, outcome) = match &result {
@@ -120,9 +120,11 @@ async fn load_and_import(
         prefix,
         source,
         reason,
+        time_left,
     } = request;
+    let deadline = Instant::now() + time_left.min(LOAD_TIMEOUT);
     if !worker.serves(&prefix) || !worker.model.transfer_support(&prefix).blocks {
-        return Err(RpcError::not_found(
+        return Err(RpcError::invalid(
             "this worker cannot cache the prompts of that model version or adapter",
         ));
     }
@@ -130,9 +132,9 @@ async fn load_and_import(
 
     let blocks = PrefixBlocks::new(worker, kv, &prefix);
     let loaded = if source.worker == worker.id {
-        read_tiers(kv, &blocks).await?
+        read_tiers(kv, &blocks, deadline).await?
     } else {
-        pull(worker, kv, &prefix, &blocks, source).await?
+        pull(worker, kv, &prefix, &blocks, source, deadline).await?
     };
 
     if reason == PrefetchReason::Handover {
@@ -156,13 +158,18 @@ async fn load_and_import(
     Ok((num_blocks as u64, loaded.outcome))
 }
 
-async fn read_tiers(kv: &Arc<KvPoolHandle>, blocks: &PrefixBlocks) -> Result<Loaded, RpcError> {
+async fn read_tiers(
+    kv: &Arc<KvPoolHandle>,
+    blocks: &PrefixBlocks,
+    deadline: Instant,
+) -> Result<Loaded, RpcError> {
     let cached = blocks.pin(kv).await?;
     let first = cached.block_ids().len();
     let tokens = blocks.tokens.clone();
+    let time_left = deadline.saturating_duration_since(Instant::now());
 
     Ok(Loaded {
-        received: onboard_blocks(kv, &blocks.hashes, tokens, first, LOAD_TIMEOUT).await,
+        received: onboard_blocks(kv, &blocks.hashes, tokens, first, time_left).await,
         cached,
         outcome: LeaseOutcome::Complete,
     })
@@ -174,6 +181,7 @@ async fn pull(
     prefix: &GenerateSpec,
     blocks: &PrefixBlocks,
     source: TransferPeer,
+    deadline: Instant,
 ) -> Result<Loaded, RpcError> {
     let reservation = kv
         .engine
@@ -196,12 +204,12 @@ async fn pull(
         kv,
         source: &source,
         spec: prefix,
-        context: &Context::new(RequestId(rand::random()), PREFETCH_TIMEOUT),
+        context: &Context::new(RequestId(rand::random()), LOAD_TIMEOUT),
         first_block: reservation.cached.block_ids().len(),
         max_blocks: blocks.num_full,
         migrating_attempt: None,
         choice: Some(0),
-        deadline: Some(Instant::now() + LOAD_TIMEOUT),
+        deadline: Some(deadline),
     };
 
     let (received, outcome) = match reservation.reserved.block_ids() {

@@ -17,8 +17,9 @@ const MAX_TOKENS: usize = 1 << 22;
 /// A session that has been quiet for this long is not worth a transfer.
 const MAX_AGE: Duration = Duration::from_secs(600);
 
-/// The next turn may rewrite this fraction of a prompt's end, as chat templates do with reasoning.
-const REWRITTEN_FRACTION: usize = 16;
+/// The next turn may rewrite this much of a prompt's end, such as the generation prompt. A longer
+/// difference may be all that tells two sessions with one system prompt apart.
+const MAX_REWRITTEN_TOKENS: usize = 64;
 
 const MAX_SHARED_PREFIXES: usize = 8;
 /// Keeps the list of shared prefixes within one message.
@@ -64,7 +65,7 @@ impl RecentPrompts {
             return None;
         }
 
-        // Requests that differ only in a short question would otherwise look like one session.
+        // A turn is longer than the one before it. A repeated prompt is no session.
         let is_predecessor = |earlier: &GenerateSpec| {
             earlier.prompt.len() < spec.prompt.len() && extends(spec, earlier)
         };
@@ -95,8 +96,10 @@ impl RecentPrompts {
     /// Removes the prompts that have no running request. Returns the recent ones, sessions first
     /// and then the latest first.
     pub(super) fn take_idle(&mut self, now: Instant) -> Vec<IdlePrompt> {
-        let is_idle = |entry: &mut Entry| entry.running.strong_count() == 0;
-        let idle: Vec<_> = self.entries.extract_if(.., is_idle).collect();
+        let idle: Vec<_> = self
+            .entries
+            .extract_if(.., |entry| entry.is_idle())
+            .collect();
         self.num_tokens -= idle
             .iter()
             .map(|entry| entry.spec.prompt.len())
@@ -111,6 +114,10 @@ impl RecentPrompts {
             is_session: entry.is_session,
         });
         prompts.sorted_by_key(|prompt| !prompt.is_session).collect()
+    }
+
+    pub(super) fn has_idle(&self) -> bool {
+        self.entries.iter().any(Entry::is_idle)
     }
 
     pub(super) fn prompts(&self) -> Vec<Arc<GenerateSpec>> {
@@ -140,6 +147,10 @@ impl RecentPrompts {
 }
 
 impl Entry {
+    fn is_idle(&self) -> bool {
+        self.running.strong_count() == 0
+    }
+
     fn is_expired(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.used_at) > MAX_AGE
     }
@@ -153,7 +164,7 @@ fn cache_scope(spec: &GenerateSpec) -> [Option<&String>; 3] {
 /// Returns whether the prompt of `later` repeats that of `earlier`, except perhaps for its end.
 fn extends(later: &GenerateSpec, earlier: &GenerateSpec) -> bool {
     let length = earlier.prompt.len();
-    let stable = &earlier.prompt[..length - length.div_ceil(REWRITTEN_FRACTION)];
+    let stable = &earlier.prompt[..length.saturating_sub(MAX_REWRITTEN_TOKENS)];
     // Sessions tend to start alike, so the end tells them apart sooner.
     let tail = stable.len().saturating_sub(16)..stable.len();
 
@@ -223,6 +234,18 @@ mod tests {
         let expected = [(1_180, true), (1_500, false)];
         assert_eq!(idle_lengths(&mut recent, now), expected);
         assert_eq!(recent.num_tokens, 0);
+    }
+
+    #[test]
+    fn sessions_with_a_long_system_prompt_stay_apart() {
+        let now = Instant::now();
+        let mut recent = RecentPrompts::default();
+
+        recent.record(&prompt(&[0..20_000, 30_000..30_200]), false, now);
+        recent.record(&prompt(&[0..20_000, 40_000..40_300]), false, now);
+
+        let expected = [(20_300, false), (20_200, false)];
+        assert_eq!(idle_lengths(&mut recent, now), expected);
     }
 
     #[test]
