@@ -93,6 +93,7 @@ impl Settings {
                 .map(|names| names.aliases.clone())
                 .unwrap_or_default(),
             stall: self.stall_config(),
+            ..EngineOptions::default()
         }
     }
 

@@ -247,7 +247,10 @@ impl Node {
                 bundle,
                 &agent,
                 options.tiers.clone(),
-                options.engine.clone(),
+                EngineOptions {
+                    expects_peers: options.expects_peers,
+                    ..options.engine.clone()
+                },
             );
             self.workers.push(shared.clone());
             register_endpoints(&shared);

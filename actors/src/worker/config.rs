@@ -36,4 +36,6 @@ pub struct EngineOptions {
     pub aliases: ModelAliases,
     /// Stall detection thresholds.
     pub stall: StallConfig,
+    /// Set by the node from its own option of this name.
+    pub expects_peers: bool,
 }

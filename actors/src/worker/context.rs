@@ -99,6 +99,8 @@ pub struct WorkerContext {
     pub(super) engine_permits: Arc<Semaphore>,
     pub(super) recent_prompts: Mutex<RecentPrompts>,
     pub(super) prefetch_permits: Semaphore,
+    /// Whether the node has seeds, and so may not know its peers yet.
+    pub(super) expects_peers: bool,
     /// Locked while cached prompts are handed to peers.
     pub(super) handover: tokio::sync::Mutex<Option<HandoverBudget>>,
 }
@@ -174,6 +176,7 @@ impl WorkerContext {
             engine_permits: Arc::new(Semaphore::new(MAX_ENGINES)),
             recent_prompts: Mutex::default(),
             prefetch_permits: Semaphore::new(MAX_CONCURRENT_PREFETCHES),
+            expects_peers: options.expects_peers,
             handover: tokio::sync::Mutex::default(),
         })
     }

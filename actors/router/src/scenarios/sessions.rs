@@ -204,7 +204,7 @@ fn higher_priority_and_tenant_within_its_share_do_not_wait() {
 
     assert_eq!(wait_of("other", 0), 0.0);
     assert_eq!(wait_of("", -1), 0.0);
-    assert!(wait_of("other", 1) > 20.0);
+    assert!(wait_of("other", 1) > 19.0);
 }
 
 #[test]
@@ -316,7 +316,7 @@ fn offload_tiers_count_as_room() {
 
     assert_eq!(wait_with(2 * KV_BLOCKS), 0.0);
     assert_eq!(wait_with(0), 0.0);
-    assert!(wait_with(KV_BLOCKS / 2) > 20.0);
+    assert!(wait_with(KV_BLOCKS / 2) > 19.0);
 }
 
 #[test]

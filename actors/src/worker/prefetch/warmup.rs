@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use itertools::Itertools;
+use starling_cluster::discovery::Snapshot;
+use tokio::time::timeout;
 
 use super::commands::{self, PrefetchReason, PrefetchRequest};
 use super::load::prefetch;
 use super::peers::{query_peers, sample_peers};
-use crate::transfer::{KvPoolHandle, TransferPeer};
+use crate::transfer::KvPoolHandle;
 use crate::worker::context::WorkerContext;
 
 const MAX_PEERS: usize = 8;
@@ -17,18 +19,32 @@ const MAX_PEERS: usize = 8;
 /// The longest that the worker's start is delayed.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How much of [`TIMEOUT`] a node that has just started may take to discover its peers.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The warm-up fills at most this fraction of the pool. The rest is for sessions.
 const POOL_FRACTION: u64 = 4;
 
 /// Returns the warm-up, or `None` if the worker has no KV pool or no peers.
 pub(crate) fn prepare(worker: &Arc<WorkerContext>) -> Option<impl Future<Output = ()> + use<>> {
     let kv = worker.kv_pool.get()?;
-    let peers = sample_peers(worker, MAX_PEERS);
-    (!peers.is_empty()).then(|| load_shared(worker.clone(), kv, peers))
+    let may_have_peers =
+        !knows_peers(worker, &worker.mesh.snapshot()) || !sample_peers(worker, 1).is_empty();
+    may_have_peers.then(|| load_shared(worker.clone(), kv))
 }
 
-async fn load_shared(worker: Arc<WorkerContext>, kv: Arc<KvPoolHandle>, peers: Vec<TransferPeer>) {
+fn knows_peers(worker: &WorkerContext, snapshot: &Snapshot) -> bool {
+    let is_isolated = worker.expects_peers && snapshot.nodes.len() < 2;
+    !is_isolated && snapshot.nodes.iter().all(|node| node.record.version > 0)
+}
+
+async fn load_shared(worker: Arc<WorkerContext>, kv: Arc<KvPoolHandle>) {
     let deadline = Instant::now() + TIMEOUT;
+    let mut directory = worker.mesh.watch();
+    let discovery = directory.wait_for(|snapshot| knows_peers(&worker, snapshot));
+    drop(timeout(DISCOVERY_TIMEOUT, discovery).await);
+
+    let peers = sample_peers(&worker, MAX_PEERS);
     let lists = query_peers(&worker.mesh, peers, commands::shared_prefixes).await;
 
     // Every peer's first prefix comes before any second one.
