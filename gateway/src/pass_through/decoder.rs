@@ -4,16 +4,15 @@ use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::pass_through::TextLogprobs;
 use starling_protocol::sampling::{FinishReason, SampledToken, TokenLogprob};
 
+use super::tool_calls::{DeclaredTools, ToolCallChecker};
 use crate::postprocess::aggregator::FrameError;
-use crate::postprocess::delta::{
-    ChoiceDelta, ChoiceFinishReason, LogprobEntry, PromptDetails, ToolCallDelta,
-};
+use crate::postprocess::delta::{ChoiceDelta, ChoiceFinishReason, LogprobEntry, PromptDetails};
 use crate::postprocess::usage::Usage;
 
 #[derive(Debug, Clone, Default)]
 struct ChoiceState {
     is_finished: bool,
-    has_tool_calls: bool,
+    tool_calls: ToolCallChecker,
     /// Total length of the tokens that have logprobs, in characters.
     char_offset: usize,
 }
@@ -22,14 +21,20 @@ struct ChoiceState {
 #[derive(Debug)]
 pub(crate) struct PassThroughDecoder {
     choices: Vec<ChoiceState>,
+    tools: DeclaredTools,
     usage: Usage,
 }
 
 impl PassThroughDecoder {
     /// Creates a decoder. The prompt length is an estimate until the engine reports it.
     pub(crate) fn new(spec: &GenerateSpec) -> Self {
+        let body = spec
+            .pass_through
+            .as_ref()
+            .map(|request| request.body.clone());
         Self {
             choices: vec![ChoiceState::default(); spec.choices as usize],
+            tools: DeclaredTools::new(body.unwrap_or_default()),
             usage: Usage {
                 prompt_tokens: spec.num_prompt_tokens() as u64,
                 ..Usage::default()
@@ -59,20 +64,15 @@ impl PassThroughDecoder {
             usage.cached_tokens = cached.into();
         }
 
-        choice.has_tool_calls |= !output.tool_calls.is_empty();
         choice.is_finished = frame.finish.is_some();
 
         out.text = output.text;
         out.reasoning = output.reasoning;
         out.token_ids = output.token_ids;
         out.stop_reason = output.stop_string;
-        out.tool_calls
-            .extend(output.tool_calls.into_iter().map(|call| ToolCallDelta {
-                index: call.index,
-                id: call.id,
-                name: call.name,
-                arguments: call.arguments,
-            }));
+        for chunk in output.tool_calls {
+            choice.tool_calls.push(chunk, &self.tools, out);
+        }
 
         for logprobs in output.logprobs {
             let num_chars = logprobs.sampled.token.chars().count();
@@ -90,10 +90,10 @@ impl PassThroughDecoder {
 
         out.finish_reason = match frame.finish {
             None => None,
-            Some(FinishReason::Stop) if choice.has_tool_calls => {
-                Some(ChoiceFinishReason::ToolCalls)
-            }
-            Some(FinishReason::Stop) => Some(ChoiceFinishReason::Stop),
+            Some(FinishReason::Stop) => match choice.tool_calls.finish(out) {
+                true => Some(ChoiceFinishReason::ToolCalls),
+                false => Some(ChoiceFinishReason::Stop),
+            },
             Some(FinishReason::Length) => Some(ChoiceFinishReason::Length),
             Some(FinishReason::Error) => return Err(FrameError::EngineFailed),
             Some(FinishReason::Cancelled) => return Err(FrameError::Cancelled),

@@ -10,5 +10,6 @@ pub(crate) mod request;
 mod routing_key;
 #[cfg(test)]
 mod tests;
+mod tool_calls;
 
 pub(crate) use preprocess::{preprocess, should_fall_back};

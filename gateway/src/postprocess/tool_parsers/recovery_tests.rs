@@ -133,6 +133,27 @@ fn value_without_its_closing_tag_ends_at_the_next_tag() {
 }
 
 #[test]
+fn missing_closing_tag_never_drops_an_argument() {
+    let closing_tag = Regex::new(r"(\]<\]minimax\[>\[)?</[^<>]*>\n?").unwrap();
+    let mut failures = Vec::new();
+
+    for format in ToolFormat::VARIANTS {
+        let text = call(*format).repeat(2);
+        for tag in closing_tag.find_iter(&text).map(Result::unwrap) {
+            let damaged = [&text[..tag.start()], &text[tag.end()..]].concat();
+            let parsed = parse(*format, &damaged);
+
+            let mut runnable = parsed.calls.iter().filter_map(|(_, call)| call.as_ref());
+            if runnable.any(|call| *call != arguments()) {
+                failures.push(format!("{format}: {damaged:?} gave {parsed:?}"));
+            }
+        }
+    }
+
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
 fn value_without_its_opening_tag_is_not_dropped_from_a_finished_call() {
     let opening_tag = Regex::new("<｜DSML｜ ?parameter [^>]*>").unwrap();
     for format in [ToolFormat::DeepseekV32, ToolFormat::DeepseekV41] {
