@@ -197,7 +197,7 @@ fn worker(index: usize) -> WorkerId {
     }
 }
 
-fn full_overlap(blocks: usize) -> Overlap {
+pub(crate) fn full_overlap(blocks: usize) -> Overlap {
     static OWNER: LazyLock<CacheOwner> = LazyLock::new(|| {
         let index = PrefixIndex::new(IndexLimits::default());
         index.add_worker(worker(0), Incarnation(1)).unwrap();

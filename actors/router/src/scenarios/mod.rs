@@ -2,7 +2,7 @@
 //! virtual time. The router is the production one; the engines and the clients are scripted.
 
 mod fairness;
-mod fleet;
+pub(crate) mod fleet;
 mod overload;
 mod poison;
 mod sessions;
