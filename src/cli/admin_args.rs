@@ -48,7 +48,9 @@ impl AdminArgs {
                 explicit_key.unwrap_or(file.key_file),
             )),
             (Some(node), Ok(file)) => Ok((node.clone(), file.key_file)),
-            (None, Err(error)) => Err(error),
+            (None, Err(error)) => Err(CliError::Unreachable(format!(
+                "{error}; for a remote node, pass --node ADDR and --key-file FILE"
+            ))),
             (Some(_), Err(_)) => Err(CliError::Usage(
                 "--node requires --key-file FILE when no local node is running".into(),
             )),

@@ -65,7 +65,9 @@ impl GatewayArgs {
             return Ok((url, client));
         }
 
-        let node = find_local_node(self.data_dir.clone())?;
+        let node = find_local_node(self.data_dir.clone()).map_err(|error| {
+            CliError::Unreachable(format!("{error}; for a remote gateway, pass --url URL"))
+        })?;
         let http = node.http.ok_or_else(|| {
             CliError::Unreachable(format!(
                 "node {} has no gateway; pass --url or the --data-dir of a gateway node",

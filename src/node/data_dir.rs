@@ -73,9 +73,7 @@ pub enum DataDirError {
     )]
     NoKey,
     /// No node is running under this directory.
-    #[error(
-        "no running node found in {0}; start one with `starling up`, or pass --node ADDR and --key-file FILE"
-    )]
+    #[error("no running node found in {0}; start one with `starling up`, or pass its --data-dir")]
     NoNode(PathBuf),
 }
 
