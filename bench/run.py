@@ -81,6 +81,7 @@ GROUPS = {
         "to-gguf": script("convert a Hugging Face model to GGUF", "tools.to_gguf"),
         "golden-outputs": script("regenerate the reference greedy outputs", "tools.golden_outputs"),
         "golden-tokens": script("regenerate the reference token IDs", "tools.golden_tokens"),
+        "plot-sessions": script("redraw the plot of agent sessions", "tools.plot_sessions"),
     },
 }
 

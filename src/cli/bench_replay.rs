@@ -719,8 +719,10 @@ fn print_results(points: &[SweepPoint]) {
 
     for point in points {
         let summary = &point.summary;
+        let load = point.load.map(|load| format!("{load:.2}"));
+        let clients = point.concurrency.map(|count| format!("{count} clients"));
         let mut row = vec![
-            table::or_dash(point.load.map(|load| format!("{load:.2}"))),
+            table::or_dash(load.or(clients)),
             point.policy.clone(),
             format!("{:.1}", point.rate),
         ];
@@ -729,12 +731,12 @@ fn print_results(points: &[SweepPoint]) {
         row.extend(format_quantiles(&summary.itl, 1));
         row.extend(format_quantiles(&summary.e2e, 0));
         let ratios = [
-            summary.goodput,
-            summary.hit_rate,
-            summary.follow_up_share,
-            summary.load_cov,
+            Some(summary.goodput),
+            Some(summary.hit_rate),
+            (summary.follow_up_ideal > 0.0).then_some(summary.follow_up_share),
+            Some(summary.load_cov),
         ];
-        row.extend(ratios.map(|ratio| format!("{ratio:.3}")));
+        row.extend(ratios.map(|ratio| table::or_dash(ratio.map(|ratio| format!("{ratio:.3}")))));
         row.push(format!("{:.1}", summary.regret.mean));
         row.extend([summary.fallbacks, summary.failed].map(|count| count.to_string()));
         out.add_row(row);
