@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::admin_endpoints::SCALE_DOWN_LABEL;
 use super::config::{EngineOptions, WorkerConfig};
-use super::prefetch::handover::HandoverBudget;
+use super::prefetch::budget::HandoverBudget;
 use super::prefetch::recent_prompts::{RecentPrompts, RunningPrompt};
 use crate::catalog::instance_registration::{
     deregister_instance, register_instance, replace_labels, set_lifecycle,

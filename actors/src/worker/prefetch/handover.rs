@@ -13,6 +13,7 @@ use starling_protocol::generate::GenerateSpec;
 use starling_router::disagg::MIN_TRANSFER_TOKENS;
 use tokio::time::timeout_at;
 
+use super::budget::HandoverBudget;
 use super::commands::{self, PrefetchReason, PrefetchRequest};
 use super::load::PrefixBlocks;
 use super::peers::{query_peers, sample_peers};
@@ -30,13 +31,6 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How often a draining worker that has no peers looks for one.
 const PEER_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The time and room that are left to one drain.
-#[derive(Debug)]
-pub(crate) struct HandoverBudget {
-    deadline: Instant,
-    placement: Placement<TransferPeer>,
-}
 
 /// Hands over prompts whenever the worker is draining, and again as its requests finish.
 pub(crate) async fn run(worker: Arc<WorkerContext>) {
