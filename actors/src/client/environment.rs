@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{Either, select};
+use futures::future::{BoxFuture, Either, select};
 use starling_cluster::transport::stream::{Context, OpenedStream, StreamError, StreamRx, StreamTx};
 use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
 use starling_protocol::generate::GenerateSpec;
@@ -50,8 +50,9 @@ pub(crate) trait Environment: Debug + Send + Sync + Sized + 'static {
     /// Returns the incarnation of `node`, or `None` if it is not a member.
     fn incarnation(&self, node: &NodeId) -> Option<Incarnation>;
 
-    /// Has a worker load the blocks of the prompt of `spec`, without waiting for them.
-    fn start_prefetch(&self, plan: PrefetchPlan, spec: &GenerateSpec);
+    /// Has a worker load the blocks of the prompt of `spec`. A load that has begun goes on if the
+    /// future is dropped.
+    fn prefetch(&self, plan: PrefetchPlan, spec: &GenerateSpec) -> BoxFuture<'static, ()>;
 
     /// Opens a stream and waits until it is accepted.
     fn open(
@@ -132,7 +133,7 @@ impl Environment for Arc<CatalogCache> {
         snapshot.node(node).map(|view| view.record.incarnation)
     }
 
-    fn start_prefetch(&self, plan: PrefetchPlan, spec: &GenerateSpec) {
+    fn prefetch(&self, plan: PrefetchPlan, spec: &GenerateSpec) -> BoxFuture<'static, ()> {
         let mesh = self.mesh().clone();
         let request = PrefetchRequest {
             prefix: spec.to_prefix(usize::MAX),
@@ -145,7 +146,7 @@ impl Environment for Arc<CatalogCache> {
         };
 
         // The worker counts the outcome, and the request does not depend on it.
-        tokio::spawn(async move { drop(request.send(&mesh, &plan.target).await) });
+        Box::pin(async move { drop(request.send(&mesh, &plan.target).await) })
     }
 
     async fn open(

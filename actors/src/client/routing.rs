@@ -4,10 +4,13 @@
 //! The shard reserves capacity on the selected worker for as long as the stream to the shard stays
 //! open. Dropping the [`WorkerAssignment`] closes the stream.
 
+use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Fuse};
 use starling_balance::{InFlightGuard, PickStrategy};
 use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind, StreamError};
 use starling_ids::{Incarnation, NodeId, WorkerId};
@@ -77,9 +80,15 @@ impl<E: Environment> RouteStream<E> {
     /// Waits for a queued request's reply, and starts the prefetches that the shard asks for. Fails if
     /// keepalives stop.
     async fn wait_for_reply(&mut self, env: &E, spec: &GenerateSpec) -> Result<Bytes, StreamError> {
+        let mut prefetch = Fuse::<BoxFuture<'static, ()>>::terminated();
         loop {
             let deadline = E::now() + QUEUE_KEEPALIVE_TIMEOUT;
-            let frame = timeout_at::<E, _>(deadline, pin!(self.rx.recv())).await;
+            let mut next_frame = pin!(self.rx.recv());
+            let next_frame = poll_fn(|cx| {
+                _ = prefetch.poll_unpin(cx);
+                next_frame.as_mut().poll(cx)
+            });
+            let frame = timeout_at::<E, _>(deadline, pin!(next_frame)).await;
             let timed_out = StreamError::Inactive(QUEUE_KEEPALIVE_TIMEOUT.as_millis() as u64);
             let closed = || {
                 StreamError::Broken("the router shard closed the stream without a reply".to_owned())
@@ -88,7 +97,7 @@ impl<E: Environment> RouteStream<E> {
 
             if let Some(plan) = frame.strip_prefix(PREFETCH_TAG) {
                 let plan = starling_codec::decode(plan).map_err(|error| codec_error(&error))?;
-                env.start_prefetch(plan, spec);
+                prefetch = env.prefetch(plan, spec).fuse();
             } else if !frame.is_empty() {
                 return Ok(frame);
             }

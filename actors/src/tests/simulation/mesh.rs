@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use starling_cluster::transport::stream::{Context, StreamError};
 use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
 use starling_protocol::generate::GenerateSpec;
@@ -44,7 +45,9 @@ impl Environment for SimulatedMesh {
     }
 
     /// Simulated workers have no KV pool.
-    fn start_prefetch(&self, _plan: PrefetchPlan, _spec: &GenerateSpec) {}
+    fn prefetch(&self, _plan: PrefetchPlan, _spec: &GenerateSpec) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
 
     fn random() -> u64 {
         executor::random(0..u64::MAX)
