@@ -12,7 +12,7 @@ use super::fleet::{BLOCK_SIZE, Fleet, KV_BLOCKS, Request, secs};
 /// Four prompts fill a worker.
 const PROMPT_BLOCKS: u32 = KV_BLOCKS / 4 - 16;
 
-/// A worker fills its cache in 3.3 s, so a session waits for at most 20 s.
+/// A worker fills its cache in 3.3 s, so a session waits for at most 23 s.
 const PREFILL_MS_PER_TOKEN: f64 = 0.05;
 
 const ROUND: Duration = Duration::from_millis(500);
@@ -154,7 +154,7 @@ fn wait_ends_before_any_timeout() {
     let learned = timeout.map(|min| TimeoutRange { min, max: secs(20) });
 
     let unlimited = wait_with(none);
-    assert!((19.5..20.5).contains(&unlimited), "{unlimited}");
+    assert!((22.5..23.5).contains(&unlimited), "{unlimited}");
     for timeouts in [
         ClientTimeouts {
             total: timeout,
@@ -204,7 +204,7 @@ fn higher_priority_and_tenant_within_its_share_do_not_wait() {
 
     assert_eq!(wait_of("other", 0), 0.0);
     assert_eq!(wait_of("", -1), 0.0);
-    assert!(wait_of("other", 1) > 19.0);
+    assert!(wait_of("other", 1) > 20.0);
 }
 
 #[test]
@@ -316,7 +316,7 @@ fn offload_tiers_count_as_room() {
 
     assert_eq!(wait_with(2 * KV_BLOCKS), 0.0);
     assert_eq!(wait_with(0), 0.0);
-    assert!(wait_with(KV_BLOCKS / 2) > 19.0);
+    assert!(wait_with(KV_BLOCKS / 2) > 20.0);
 }
 
 #[test]

@@ -33,7 +33,7 @@ const LONG_PROMPT_TOKENS: u32 = 16_384;
 
 /// The longest wait, in multiples of the time that a worker takes to fill its cache. A lower limit
 /// admits so many sessions that the caches thrash again; a higher one lengthens the slowest turns.
-const MAX_WAIT_IN_FILL_TIMES: u32 = 6;
+const MAX_WAIT_IN_FILL_TIMES: u32 = 7;
 
 /// How long an admitted session holds its place before it is dispatched.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
