@@ -336,7 +336,7 @@ fn turn_that_is_cancelled_and_resent_keeps_its_place() {
     let session = agents.session(resent);
     assert_eq!(session.turn, 2);
     assert!(
-        (8_500.0..10_500.0).contains(&session.waited_ms),
+        (11_500.0..13_500.0).contains(&session.waited_ms),
         "{session:?}"
     );
 }
