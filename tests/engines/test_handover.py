@@ -12,7 +12,7 @@ from harness.kv_connector import (
     prompt_tokens,
     random_prompt,
 )
-from harness.tiny_models import TinyGptOss, TinyQwen35
+from harness.tiny_models import TinyGptOss, TinyNemotronH, TinyQwen35
 
 NUM_SESSIONS = 4
 # Rounding depends on how a prompt is split into steps.
@@ -28,7 +28,8 @@ def check_turn(deployment: Deployment, worker: Worker, prompt: list[int], num_lo
     assert prompt_tokens(worker.engine, "external_kv_transfer") - before == num_loaded
 
     cold = worker.engine.complete(prompt, cache_salt=f"cold-{hash(tuple(prompt))}", **params)
-    assert logprobs(actual) == pytest.approx(logprobs(cold), abs=LOGPROB_TOLERANCE)
+    tolerance = max(LOGPROB_TOLERANCE, getattr(worker.engine, "logprob_tolerance", 0))
+    assert logprobs(actual) == pytest.approx(logprobs(cold), abs=tolerance)
 
 
 @pytest.mark.parametrize(
@@ -37,6 +38,7 @@ def check_turn(deployment: Deployment, worker: Worker, prompt: list[int], num_lo
         SimulatedVllm,
         pytest.param(Vllm, marks=pytest.mark.vllm),
         pytest.param(TinyGptOss, marks=pytest.mark.vllm),
+        pytest.param(TinyNemotronH, marks=pytest.mark.vllm),
         pytest.param(TinyQwen35, marks=pytest.mark.vllm),
     ],
 )
