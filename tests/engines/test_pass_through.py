@@ -75,6 +75,23 @@ def test_model_without_files_is_served(gateway: Node, server: ScriptedServer, st
     assert (sent["model"], sent["messages"], sent["top_k"]) == ("theirs", HI, 5)
 
 
+@pytest.mark.parametrize(
+    ("name", "arguments", "calls"),
+    [("functions.F", "{}", ["f"]), ("undeclared", "{}", []), ("f", '{"a": ', None)],
+)
+def test_finishes_with_tool_calls_only_if_they_can_be_run(
+    gateway: Node, server: ScriptedServer, name: str, arguments: str, calls: list[str] | None
+) -> None:
+    call = {"index": 0, "id": "call", "function": {"name": name, "arguments": arguments}}
+    server.script.append(Reply([chunk(tool_calls=[call]), chunk("tool_calls")]))
+
+    (choice,) = gateway.chat("Hi", tools=TOOLS).choices
+    assert (choice["finish_reason"] == "tool_calls") == bool(calls)
+    if calls is not None:
+        returned = choice["message"].get("tool_calls") or []
+        assert [call["function"]["name"] for call in returned] == calls
+
+
 def test_reasoning_tool_calls_and_logprobs_survive(gateway: Node, server: ScriptedServer) -> None:
     token = {"token": "\ufffd", "logprob": -0.5, "bytes": [226]}
     entries = [{**token, "top_logprobs": [token]}]

@@ -11,6 +11,7 @@ use starling_protocol::pass_through::ToolCallChunk;
 
 use crate::fallback::Fallback;
 use crate::postprocess::delta::{ChoiceDelta, ToolCallDelta};
+use crate::postprocess::tool_parsers::find_tool;
 
 /// The function names in a request. The body is parsed at the first call.
 #[derive(Debug)]
@@ -27,7 +28,8 @@ impl DeclaredTools {
         }
     }
 
-    fn contains(&self, name: &str) -> bool {
+    /// Returns the declared name that `name` stands for.
+    fn resolve(&self, name: &str) -> Option<&str> {
         #[derive(Deserialize)]
         struct Body {
             tools: Vec<Tool>,
@@ -46,7 +48,7 @@ impl DeclaredTools {
             let functions = tools.into_iter().flatten().filter_map(|tool| tool.function);
             functions.map(|function| function.name).collect()
         });
-        names.iter().any(|declared| declared == name)
+        find_tool(names.iter().map(String::as_str), name)
     }
 }
 
@@ -67,8 +69,9 @@ impl ToolCallChecker {
         tools: &DeclaredTools,
         out: &mut ChoiceDelta,
     ) {
+        let declared = chunk.name.as_deref().and_then(|name| tools.resolve(name));
         match &chunk.name {
-            Some(name) if tools.contains(name) => {
+            Some(_) if declared.is_some() => {
                 self.indices.push(Some(self.arguments.len() as u32));
                 self.arguments.push(String::new());
             }
@@ -87,7 +90,7 @@ impl ToolCallChecker {
         out.tool_calls.push(ToolCallDelta {
             index,
             id: chunk.id,
-            name: chunk.name,
+            name: declared.map(str::to_owned),
             arguments: chunk.arguments,
         });
     }

@@ -33,6 +33,7 @@ use std::sync::Arc;
 
 pub use format::ToolFormat;
 pub use parser::Tool;
+pub(crate) use parser::find_tool;
 use parser::{ToolCallSink, ToolCallState, ToolParser, is_filler};
 
 use super::ChoiceDelta;

@@ -129,7 +129,8 @@ impl ToolCallSink<'_> {
             return None;
         }
 
-        let Some(declared) = find_tool(&self.calls.tools, name).map(str::to_owned) else {
+        let names = self.calls.tools.iter().map(|tool| tool.name.as_str());
+        let Some(declared) = find_tool(names, name).map(str::to_owned) else {
             self.record(Fallback::ToolUndeclared);
             return None;
         };
@@ -233,11 +234,13 @@ impl ToolCallSink<'_> {
 
 /// Returns `name` if it is declared, or else the only declared name that differs from it in case or
 /// by the namespace `functions.`.
-fn find_tool<'a>(tools: &'a [Tool], name: &str) -> Option<&'a str> {
-    let names = || tools.iter().map(|tool| tool.name.as_str());
-    names().find(|declared| *declared == name).or_else(|| {
+pub(crate) fn find_tool<'a>(
+    names: impl Iterator<Item = &'a str> + Clone,
+    name: &str,
+) -> Option<&'a str> {
+    names.clone().find(|declared| *declared == name).or_else(|| {
         let name = name.strip_prefix("functions.").unwrap_or(name);
-        let similar = names().filter(|declared| declared.eq_ignore_ascii_case(name));
+        let similar = names.filter(|declared| declared.eq_ignore_ascii_case(name));
         similar.exactly_one().ok()
     })
 }
