@@ -160,9 +160,10 @@ class Handler(BaseHTTPRequestHandler):
         self._respond("application/json", json.dumps(models))
 
     def do_POST(self) -> None:
-        request = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        body = self.rfile.read(int(self.headers["content-length"]))
         if self.path != "/v1/completions":
             return self.send_error(404)
+        request = json.loads(body)
         tokens = self.server.generate(request)
         self._respond("text/event-stream", "".join(stream_events(request, tokens)))
 
