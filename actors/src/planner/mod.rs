@@ -185,6 +185,8 @@ pub(crate) struct PlannerState {
 struct ModelState {
     autoscaler: Autoscaler,
     tracker: DeltaTracker,
+    /// The `can_scale` and `initial_replicas` that `autoscaler` was created with.
+    abilities: (bool, ReplicaCounts),
 }
 
 impl Actor for Planner {
@@ -275,6 +277,7 @@ impl PlannerState {
             let Some(ModelState {
                 autoscaler,
                 tracker,
+                ..
             }) = self.models.get_mut(&model)
             else {
                 continue;
@@ -329,13 +332,16 @@ impl PlannerState {
             .retain(|request| owned.contains(&request.model));
 
         for model in owned {
-            if !self.models.contains_key(&model) {
+            let config = self.shared.options.model_config(&model);
+            // What the scaler can do changes when the first node with a profile for the model joins.
+            let abilities = (config.can_scale, config.initial_replicas);
+            if self.models.get(&model).map(|state| state.abilities) != Some(abilities) {
                 tracing::info!(%model, mode = %self.shared.options.config.mode, "acquired planner leadership");
-                let config = self.shared.options.model_config(&model);
                 status.add_model(&model, config, now);
                 let state = ModelState {
                     autoscaler: Autoscaler::new(config, now),
                     tracker: DeltaTracker::default(),
+                    abilities,
                 };
                 self.models.insert(model, state);
             }

@@ -35,6 +35,15 @@ impl CallInfo {
         })
     }
 
+    /// Returns the same call with a new deadline.
+    pub(crate) fn renewed(&self, time_left: Duration) -> Arc<Self> {
+        let context = Context {
+            time_left,
+            ..self.child()
+        };
+        Self::new(self.peer.clone(), context)
+    }
+
     /// Returns the time until the deadline, or `None` if there is no deadline.
     pub fn time_left(&self) -> Option<Duration> {
         self.deadline

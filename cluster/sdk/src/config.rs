@@ -1,5 +1,6 @@
 //! Builder for the configuration passed to [`crate::Mesh::join`], which validates it.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -28,6 +29,7 @@ pub struct JoinConfig {
     bind: SocketAddr,
     advertise: Option<SocketAddr>,
     data_dir: Option<PathBuf>,
+    labels: BTreeMap<String, String>,
     software: String,
     timings: LinkTimeouts,
 }
@@ -46,6 +48,7 @@ impl JoinConfig {
             bind: SocketAddr::from(([0, 0, 0, 0], 0)),
             advertise: None,
             data_dir: None,
+            labels: BTreeMap::new(),
             software: "sdk".to_owned(),
             timings: LinkTimeouts::default(),
         }
@@ -103,6 +106,13 @@ impl JoinConfig {
         self
     }
 
+    /// Adds a node label, by which callers can place actors.
+    #[must_use]
+    pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.labels.insert(key.into(), value.into());
+        self
+    }
+
     /// Sets the application name and version shown in node listings.
     #[must_use]
     pub fn software(mut self, software: impl Into<String>) -> Self {
@@ -138,6 +148,7 @@ impl TryFrom<JoinConfig> for ClusterConfig {
             advertise: config.advertise,
             seeds: config.seeds,
             data_dir: config.data_dir.unwrap_or(defaults.data_dir),
+            labels: config.labels,
             software: config.software,
             timeouts: config.timings,
             ..defaults

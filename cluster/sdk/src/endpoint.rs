@@ -174,14 +174,17 @@ where
         F: Fn(Req) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Resp, RpcError>> + Send + 'static,
     {
-        let handler = DrainState::from_mesh(&self.mesh).endpoint_handler(
-            &self.mesh,
-            ConcurrencyLimiter::new(self.max_in_flight),
-            handlers::unary(handler),
-        );
-        self.mesh
-            .endpoints()
-            .serve(self.name.clone(), Arc::new(handler));
+        self.register_unlisted(handlers::unary(handler));
+    }
+
+    /// Like [`Self::serve_unlisted`], for server-streaming calls.
+    pub fn serve_stream_unlisted<F, Fut, S>(&self, handler: F)
+    where
+        F: Fn(Req) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<S, RpcError>> + Send + 'static,
+        S: Stream<Item = Result<Resp, RpcError>> + Send + 'static,
+    {
+        self.register_unlisted(handlers::streaming(handler));
     }
 
     /// Serves server-streaming calls. An error from the future rejects the request, and an error
@@ -264,6 +267,15 @@ where
                 Ok(responses.map_err(RpcError::from))
             }
         })
+    }
+
+    fn register_unlisted(&self, handler: Arc<HandlerFn>) {
+        let limiter = ConcurrencyLimiter::new(self.max_in_flight);
+        let drain = DrainState::from_mesh(&self.mesh);
+        let handler = drain.endpoint_handler(&self.mesh, limiter, handler);
+        self.mesh
+            .endpoints()
+            .serve(self.name.clone(), Arc::new(handler));
     }
 
     fn register(&self, handler: Arc<HandlerFn>) -> Result<ServedEndpoint, ServeError> {

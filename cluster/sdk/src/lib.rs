@@ -1,11 +1,14 @@
-//! The Starling SDK: typed endpoints, clients, actors, process groups and pipelines on a [`Mesh`].
-//!
-//! Adds serialization, load balancing, retries and supervision to the cluster's streams and service
-//! directory. Applications use it through the `starling` crate.
+//! The Starling SDK: actors, typed endpoints and model calls for a program that joins a cluster as
+//! a node. It contains no engine, router or gateway.
 //!
 //! | Task | API |
 //! |---|---|
 //! | Join a cluster | [`Mesh::join`], [`JoinConfig`] |
+//! | Host actors that are activated by key | [`Actor`], [`Mesh::host`] |
+//! | Call a keyed actor | [`Mesh::actors`], then [`KeyedActor::call`] or [`KeyedActor::stream`] |
+//! | Save an actor's state | `Durable` and `StateStore`, with the feature `durable` or `s3` |
+//! | Call a model | [`Mesh::model`], [`ActorContext::model`] |
+//! | Start and stop workers | [`Mesh::launcher`] |
 //! | Serve requests | [`Endpoint::serve`], [`Endpoint::serve_stream`], [`Endpoint::serve_duplex`], [`Endpoint::serve_actor`] |
 //! | Call an endpoint | [`Endpoint::client`], then [`Client::unary`], [`Client::stream`] or [`Client::duplex`] |
 //! | Spawn a supervised actor | [`Mesh::spawn`], [`Actor`] |
@@ -26,10 +29,15 @@ mod client;
 mod codec;
 mod config;
 mod discovery;
+#[cfg(feature = "durable")]
+mod durable;
 mod endpoint;
 mod error;
+mod keyed;
+mod launcher;
 mod mesh;
 mod middleware;
+mod model;
 mod process_group;
 mod server;
 mod typed_stream;
@@ -37,8 +45,9 @@ mod typed_stream;
 #[cfg(test)]
 mod tests;
 
+pub use actor::definition::{Actor, ActorContext, ActorSender, Replies, Timer};
 pub use actor::lifecycle::StopReason;
-pub use actor::local::{Actor, ActorHandle};
+pub use actor::local::ActorHandle;
 pub use actor::monitor::{ActorEvent, Monitor};
 pub use actor::outbox::SendError;
 pub use actor::remote::{Lifetime, RemoteActor, SpawnOptions};
@@ -50,12 +59,41 @@ pub use client::response_stream::{Duplex, ResponseStream};
 pub use config::JoinConfig;
 pub use discovery::instances::{InstanceEvent, InstanceId, InstanceView};
 pub use discovery::watch::InstanceWatch;
+#[cfg(feature = "durable")]
+pub use durable::{Durable, StateStore, StoreError};
 pub use endpoint::{Component, Endpoint, Namespace};
 pub use error::{CallError, DirectoryError, RequestError};
+pub use keyed::client::{KeyedActor, KeyedActors};
+pub use keyed::host::{HostBuilder, KeyedHost};
+pub use launcher::{
+    LaunchedWorker, LauncherRequest, LauncherStatus, ProfileStatus, WorkerLauncher, WorkerState,
+};
 pub use mesh::Mesh;
 pub use middleware::{InnerService, Operator, Pipeline, Service, ServiceFn, service_fn};
+pub use model::protocol::{ModelApi, ModelCall};
+pub use model::types::{Choice, Completion, FunctionCall, Message, TokenLogprob, ToolCall, Usage};
+pub use model::{ModelClient, ModelRequest};
+#[cfg(feature = "durable")]
+pub use object_store;
 pub use process_group::{Group, GroupMember};
 pub use server::duplex::IncomingDuplex;
 pub use server::registration::{ServeError, ServedEndpoint};
 pub use server::stream_generator::{Emitter, emit};
+pub use starling_cluster::config::{ClusterConfig, ConfigError, LinkTimeouts};
+pub use starling_cluster::discovery::{
+    Instance, InstanceKind, Lifecycle, NodeRecord, NodeState, NodeView, PublishError, Snapshot,
+};
+pub use starling_cluster::mesh::{ClusterError, FatalError, LEAVE_TIMEOUT, Mesh as CoreMesh};
+pub use starling_cluster::security::{ClusterKey, KeyFileError, KeyRing};
+pub use starling_cluster::supervision::{self, Restart};
+pub use starling_cluster::transport::stream::{
+    Acceptor, Context, Endpoints, ErrorLayer, IncomingStream, OpenedStream, RetryAdvice, RpcError,
+    RpcErrorKind, StreamError, StreamHandler, StreamRx, StreamTx,
+};
+pub use starling_ids::baggage::{Baggage, BaggageError};
+pub use starling_ids::{
+    AttemptId, EndpointName, Incarnation, LabelSelector, ModelId, NameError, NodeId, RequestId,
+    SelectorError, WorkerId,
+};
 pub use typed_stream::{Receiver, Sender};
+pub use {bytes, futures, ractor};

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use rand::seq::SliceRandom;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_bytes::ByteBuf;
@@ -11,19 +12,25 @@ use starling_cluster::config::ClusterConfig;
 use starling_cluster::mesh::{ClusterError, Mesh as CoreMesh};
 use starling_cluster::supervision::Restart;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
-use starling_ids::{EndpointName, NameError, NodeId};
+use starling_ids::{EndpointName, LabelSelector, NameError, NodeId};
 use tokio::time::Instant;
 
+use crate::actor::definition::Actor;
 use crate::actor::link_owners::Owner;
-use crate::actor::local::{Actor, ActorHandle};
+use crate::actor::local::ActorHandle;
 use crate::actor::registry::SdkRegistry;
 use crate::actor::remote::{Lifetime, RemoteActor, SpawnOptions};
 use crate::actor::spawn::{SpawnParams, install, spawn_named};
 use crate::actor::spawn_protocol::{OP_SPAWN, SpawnError, SpawnRequest, actor_endpoint};
 use crate::codec::{decode_request, encode_reply};
+use crate::discovery::initial_sync::InitialSync;
 use crate::discovery::instances::{self, InstanceView, RESERVED_NAMESPACE};
 use crate::discovery::watch::InstanceWatch;
 use crate::endpoint::Namespace;
+use crate::keyed::client::KeyedActors;
+use crate::keyed::host::HostBuilder;
+use crate::launcher::WorkerLauncher;
+use crate::model::ModelClient;
 use crate::process_group::Group;
 use crate::server::drain::DrainState;
 
@@ -59,7 +66,13 @@ impl Mesh {
         C: TryInto<ClusterConfig>,
         ClusterError: From<C::Error>,
     {
-        Ok(Self::attach(&CoreMesh::start(config.try_into()?).await?))
+        let config = config.try_into()?;
+        let has_seeds = !config.seeds.is_empty();
+        let core = CoreMesh::start(config).await?;
+        if has_seeds {
+            InitialSync::expect_peers(&core);
+        }
+        Ok(Self::attach(&core))
     }
 
     /// Returns a namespace. Names have 1 to 48 characters from `a-z 0-9 . _ -`; `starling` is
@@ -94,6 +107,35 @@ impl Mesh {
     pub fn group<Req, Resp>(&self, name: &str) -> Result<Group<Req, Resp>, NameError> {
         EndpointName::new(&format!("group/{name}/e"))?;
         Ok(Group::new(self, name))
+    }
+
+    /// Prepares to host the keyed actors of `kind` on this node; call [`HostBuilder::start`] next.
+    ///
+    /// `constructor` receives the key, and runs whenever an actor is activated here.
+    pub fn host<A: Actor>(
+        &self,
+        kind: &str,
+        constructor: impl Fn(&str) -> A + Send + Sync + 'static,
+    ) -> HostBuilder<A> {
+        HostBuilder::new(self, kind, Box::new(constructor))
+    }
+
+    /// Returns a client for the keyed actors of `kind`, wherever they are hosted. Kinds have 1 to
+    /// 48 characters from `a-z 0-9 . _ -`.
+    ///
+    /// Only the message types of `A` are used, so the host may be written in Python.
+    pub fn actors<A: Actor>(&self, kind: &str) -> Result<KeyedActors<A>, NameError> {
+        KeyedActors::new(self, kind)
+    }
+
+    /// Returns a client for a model that the cluster's gateways serve.
+    pub fn model(&self, name: &str) -> ModelClient {
+        ModelClient::new(self, name)
+    }
+
+    /// Returns a client that starts and stops workers from the nodes' profiles.
+    pub fn launcher(&self) -> WorkerLauncher {
+        WorkerLauncher::new(self)
     }
 
     /// Spawns an actor under the `sdk` supervisor, calling `constructor` on every start and
@@ -206,6 +248,36 @@ impl Mesh {
                 Err(error) => return Err(error.into()),
             }
         }
+    }
+
+    /// Like [`Self::spawn_on_with`], on a random node that has the factory and whose labels match
+    /// `selector`. Fails with `NotFound` if there is none.
+    pub async fn spawn_matching<A: Actor>(
+        &self,
+        selector: &LabelSelector,
+        factory: &str,
+        args: &(impl Serialize + Sync),
+        options: SpawnOptions,
+    ) -> Result<RemoteActor<A>, SpawnError> {
+        InitialSync::wait(self).await;
+        let mut nodes = self.snapshot().nodes.clone();
+        nodes.retain(|view| selector.matches(&view.record.labels));
+        nodes.shuffle(&mut rand::rng());
+        nodes.sort_by_key(|view| view.state);
+
+        for view in nodes {
+            let node = &view.record.node;
+            match self
+                .spawn_on_with(node, factory, args, options.clone())
+                .await
+            {
+                Err(SpawnError::Rejected(error))
+                    if matches!(error.kind, RpcErrorKind::NotFound | RpcErrorKind::Draining) => {}
+                result => return result,
+            }
+        }
+        let message = format!("no node with matching labels has the factory {factory:?}");
+        Err(RpcError::not_found(message).into())
     }
 
     /// Waits until `node` is a cluster member. Fails with `NotFound` on timeout.

@@ -13,7 +13,8 @@ use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
 
-use crate::actor::local::{Actor, ActorHandle};
+use crate::actor::definition::Actor;
+use crate::actor::local::ActorHandle;
 use crate::actor::registry::{SdkRegistry, unpublish_actor};
 use crate::actor::spawn_protocol::{ACTOR_ENDPOINT_PREFIX, actor_endpoint};
 use crate::client::Client;

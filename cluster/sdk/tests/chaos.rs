@@ -18,8 +18,8 @@ use starling_cluster::security::ClusterKey;
 use starling_cluster::supervision::Restart;
 use starling_cluster::transport::stream::RpcError;
 use starling_sdk::{
-    Actor, CallError, Endpoint, JoinConfig, Lifetime, Mesh, Receiver, RemoteActor, SendError,
-    Sender, ServedEndpoint, SpawnOptions, current_call, emit,
+    Actor, ActorContext, CallError, Endpoint, JoinConfig, Lifetime, Mesh, Receiver, RemoteActor,
+    SendError, Sender, ServedEndpoint, SpawnOptions, current_call, emit,
 };
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -83,7 +83,7 @@ impl Actor for Sum {
     type Request = u64;
     type Reply = u64;
 
-    async fn handle(&mut self, amount: u64) -> Result<u64, RpcError> {
+    async fn handle(&mut self, amount: u64, _: &mut ActorContext<Self>) -> Result<u64, RpcError> {
         assert!(amount > 0, "injected panic");
         self.0 += amount;
         Ok(self.0)

@@ -89,9 +89,19 @@ pub(crate) fn permanent_child<A: Actor>(
     child(name, name, Restart::Permanent, handle, factory)
 }
 
-/// Creates the spec for a child actor that runs `task` and is restarted if the task panics.
+/// Like [`supervised_task`], with `name` as the kind.
 pub(crate) fn task_child<F: Future<Output = ()> + Send + 'static>(
     name: &'static str,
+    task: impl Fn() -> F + Clone + Send + Sync + 'static,
+) -> ChildSpec {
+    supervised_task(name, name, task)
+}
+
+/// Creates the spec for a child actor that runs `task`. A panic restarts the task, and stopping the
+/// actor aborts it.
+pub fn supervised_task<F: Future<Output = ()> + Send + 'static>(
+    name: impl Into<String>,
+    kind: &'static str,
     task: impl Fn() -> F + Clone + Send + Sync + 'static,
 ) -> ChildSpec {
     let actor = PassiveActor(move |myself: &ActorCell| {
@@ -99,7 +109,8 @@ pub(crate) fn task_child<F: Future<Output = ()> + Send + 'static>(
         tasks.spawn(FailureSignal::new(myself).monitor(task()));
         tasks
     });
-    permanent_child(name, &Handle::new(), move || (actor.clone(), ()))
+    let factory = move || (actor.clone(), ());
+    child(name, kind, Restart::Permanent, &Handle::new(), factory)
 }
 
 /// An actor without messages. It owns the state that the closure creates on start.

@@ -17,7 +17,7 @@ mod task_set;
 #[cfg(test)]
 mod tests;
 
-pub use child::{ChildSpec, Restart, child};
+pub use child::{ChildSpec, Restart, child, supervised_task};
 pub(crate) use child::{PassiveActor, permanent_child, task_child};
 pub use handle::{ActorUnavailable, Handle};
 pub use panic_propagation::FailureSignal;

@@ -6,6 +6,7 @@
 pub mod baggage;
 mod block;
 mod endpoint;
+mod label_selector;
 mod model;
 mod name;
 mod node;
@@ -14,6 +15,7 @@ pub mod suggest;
 
 pub use block::{BlockHash, TokenId};
 pub use endpoint::EndpointName;
+pub use label_selector::{LabelSelector, SelectorError};
 pub use model::ModelId;
 pub use name::NameError;
 pub use node::{Incarnation, NodeId, WorkerId};

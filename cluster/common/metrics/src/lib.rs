@@ -48,6 +48,8 @@ metrics! {
     GatewayPermitsInUse Gauge "starling_gateway_permits_in_use" "Admission permits in use."
     GatewayResponseStoreBytes Gauge "starling_gateway_response_store_bytes" "Memory used by responses stored for the Responses API."
     GatewayResponseStoreEvictions Counter "starling_gateway_response_store_evictions_total" "Stored responses evicted before they expired."
+    GatewayResponseStoreUnreplicated Counter "starling_gateway_response_store_unreplicated_total" "Writes to a stored response that no second gateway confirmed, although there was one."
+    GatewayResponseTakeovers Counter "starling_gateway_response_takeovers_total" "Background responses that this gateway continued after another one stopped."
     GatewayTtftSeconds Histogram "starling_gateway_ttft_seconds" "Time to first token (TTFT) by `model`, measured from request arrival."
     GatewayItlSeconds Histogram "starling_gateway_itl_seconds" "Inter-token latency (ITL) by `model`."
     GatewayPromptTokens Counter "starling_gateway_prompt_tokens_total" "Prompt tokens of requests that produced output, by `model` and `tenant`."
@@ -153,6 +155,9 @@ metrics! {
     ActorRestarts Counter "starling_actor_restarts_total" "Supervised actor restarts by `kind`."
     SdkRetries Counter "starling_sdk_retries_total" "SDK endpoint calls retried on another instance."
     SdkRequestsInFlight Gauge "starling_sdk_requests_in_flight" "Requests in progress in SDK endpoint handlers."
+    SdkActivations Gauge "starling_sdk_activations" "Keyed actors that are active on this node, by `kind`."
+    SdkDeactivations Counter "starling_sdk_deactivations_total" "Keyed actors that stopped, by `kind` and `reason`."
+    SdkHandoversSkipped Counter "starling_sdk_handovers_skipped_total" "Keyed actors activated without an answer from a node that may have hosted them, by `kind`."
     SdkMessagesDropped Counter "starling_sdk_messages_dropped_total" "Undelivered messages to remote actors, by `reason`."
 }
 

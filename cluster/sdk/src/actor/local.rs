@@ -1,4 +1,4 @@
-//! The [`Actor`] trait and handles to local actors.
+//! Runs spawned actors, and provides handles to them on their own node.
 //!
 //! [`ActorHost`] adapts an [`Actor`] to ractor and runs under the `sdk` supervisor. A restart
 //! constructs a new actor value: its state and queued messages are lost, and pending calls fail.
@@ -8,59 +8,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::{ActorProcessingErr, ActorRef};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use starling_cluster::mesh::Mesh;
+use starling_cluster::mesh::{Mesh, WeakMesh};
 use starling_cluster::supervision::Handle;
 use starling_cluster::transport::stream::RpcError;
-use starling_ids::NodeId;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::definition::{Actor, ActorContext, ActorSender, Replies};
+use super::envelope::{Envelope, MAILBOX_CAPACITY, mailbox_full};
 use super::lifecycle::{ActorStatus, StopReason};
 use super::link_owners::{ActorIdentity, with_actor_identity};
 use crate::actor::monitor::Monitor;
 use crate::actor::registry::SdkRegistry;
 use crate::call_context::{CallInfo, current_call};
 
-const MAILBOX_CAPACITY: usize = 1_024;
-/// Timeout of [`ActorHandle::call`], capped by the deadline of the inbound request being handled.
+/// Timeout of [`ActorHandle::call`] outside a handler.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A stateful actor that handles one request at a time, like an OTP `gen_server`.
-pub trait Actor: Send + 'static {
-    /// The message type that the actor accepts.
-    type Request: Serialize + DeserializeOwned + Send + Sync + 'static;
-    /// The value returned to callers.
-    type Reply: Serialize + DeserializeOwned + Send + 'static;
-
-    /// Runs on every start and restart, before the first request. An error fails the start.
-    fn started(&mut self) -> impl Future<Output = Result<(), RpcError>> + Send {
-        async { Ok(()) }
-    }
-
-    /// Handles one request. An error is returned to the caller and leaves the actor running. A
-    /// panic crashes the actor, and the supervisor applies its restart policy.
-    fn handle(
-        &mut self,
-        request: Self::Request,
-    ) -> impl Future<Output = Result<Self::Reply, RpcError>> + Send;
-
-    /// Runs after the last request on a graceful stop.
-    fn stopped(&mut self) -> impl Future<Output = ()> + Send {
-        async {}
-    }
-}
-
-/// A queued request with its reply channel and call context.
-pub(crate) struct Envelope<A: Actor> {
-    request: A::Request,
-    /// `None` for fire-and-forget messages.
-    reply: Option<oneshot::Sender<Result<A::Reply, RpcError>>>,
-    call: Option<Arc<CallInfo>>,
+/// A message that holds its place in the mailbox until it is dropped.
+pub(crate) struct QueuedMessage<A: Actor> {
+    envelope: Envelope<A>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl<A: Actor> ractor::Message for Envelope<A> {}
+impl<A: Actor> ractor::Message for QueuedMessage<A> {}
 
 /// The ractor actor that wraps a user's [`Actor`].
 pub(crate) struct ActorHost<A>(pub(crate) PhantomData<fn() -> A>);
@@ -70,15 +40,17 @@ pub(crate) type ActorConstructor<A> = Arc<dyn Fn() -> Result<A, RpcError> + Send
 
 /// Start arguments. The constructor runs in `pre_start`, so that its panics cannot crash the
 /// supervisor.
-pub(crate) struct HostArgs<A> {
+pub(crate) struct HostArgs<A: Actor> {
     pub(crate) constructor: ActorConstructor<A>,
     pub(crate) status: Arc<watch::Sender<ActorStatus>>,
-    pub(crate) node: NodeId,
+    pub(crate) mesh: WeakMesh,
+    pub(crate) mailbox: Mailbox<A>,
     pub(crate) name: Arc<str>,
 }
 
-pub(crate) struct HostState<A> {
+pub(crate) struct HostState<A: Actor> {
     actor: A,
+    context: ActorContext<A>,
     identity: Arc<ActorIdentity>,
     epoch_guard: EpochGuard,
 }
@@ -116,28 +88,33 @@ impl Drop for EpochGuard {
 }
 
 impl<A: Actor> ractor::Actor for ActorHost<A> {
-    type Msg = Envelope<A>;
+    type Msg = QueuedMessage<A>;
     type State = HostState<A>;
     type Arguments = HostArgs<A>;
 
     async fn pre_start(
         &self,
-        _myself: ActorRef<Envelope<A>>,
+        _myself: ActorRef<QueuedMessage<A>>,
         args: HostArgs<A>,
     ) -> Result<HostState<A>, ActorProcessingErr> {
         let epoch_guard = EpochGuard::begin(args.status);
+        let mesh = args.mesh.upgrade().ok_or("the node has shut down")?;
         let identity = Arc::new(ActorIdentity {
-            node: args.node,
-            name: args.name,
+            node: mesh.node().clone(),
+            name: args.name.clone(),
             epoch: epoch_guard.epoch,
         });
+        let sender = ActorSender::new(move |request| args.mailbox.send(request));
+        let mut context = ActorContext::new(mesh, args.name, sender);
+
         let actor = with_actor_identity(identity.clone(), async {
             let mut actor = (args.constructor)()?;
-            actor.started().await?;
+            actor.started(&mut context).await?;
             Ok::<A, RpcError>(actor)
         });
         Ok(HostState {
             actor: actor.await?,
+            context,
             identity,
             epoch_guard,
         })
@@ -145,44 +122,27 @@ impl<A: Actor> ractor::Actor for ActorHost<A> {
 
     async fn handle(
         &self,
-        _myself: ActorRef<Envelope<A>>,
-        message: Envelope<A>,
+        myself: ActorRef<QueuedMessage<A>>,
+        message: QueuedMessage<A>,
         state: &mut HostState<A>,
     ) -> Result<(), ActorProcessingErr> {
-        let Envelope {
-            request,
-            reply,
-            call,
-            _permit,
-        } = message;
-
-        if reply.as_ref().is_some_and(oneshot::Sender::is_closed) {
+        if message.envelope.is_abandoned() {
             return Ok(());
         }
 
-        let handler = with_actor_identity(state.identity.clone(), state.actor.handle(request));
-        let result = match call {
-            Some(call) => call.scope(handler).await,
-            None => handler.await,
-        };
+        let (turn, responder) = message.envelope.open();
+        let running = turn.run(&mut state.actor, &mut state.context);
+        responder.respond(with_actor_identity(state.identity.clone(), running).await);
 
-        match (reply, result) {
-            (Some(reply), result) => {
-                if reply.send(result).is_err() {
-                    tracing::debug!("caller dropped before the actor replied");
-                }
-            }
-            (None, Err(error)) => {
-                tracing::warn!(%error, "actor failed to handle a one-way message")
-            }
-            (None, Ok(_)) => {}
+        if state.context.is_stopping() {
+            myself.stop(None);
         }
         Ok(())
     }
 
     async fn post_stop(
         &self,
-        _myself: ActorRef<Envelope<A>>,
+        _myself: ActorRef<QueuedMessage<A>>,
         state: &mut HostState<A>,
     ) -> Result<(), ActorProcessingErr> {
         with_actor_identity(state.identity.clone(), state.actor.stopped()).await;
@@ -217,7 +177,8 @@ impl<A: Actor> ActorHandle<A> {
         &self.name
     }
 
-    /// Sends a request and waits up to 60 s for the reply.
+    /// Sends a request and waits for the reply: inside a handler until its deadline, otherwise for
+    /// 60 s.
     ///
     /// # Errors
     /// Returns the handler's error, or one of these kinds:
@@ -233,7 +194,13 @@ impl<A: Actor> ActorHandle<A> {
     /// Sends a message without waiting for a reply, like OTP's `cast`. `Ok` means that the message
     /// is in the mailbox of a running actor.
     pub fn send(&self, request: A::Request) -> Result<(), RpcError> {
-        self.mailbox.try_enqueue(request, None)
+        self.mailbox.send(request)
+    }
+
+    /// Sends a request and returns the replies that the handler [emits](ActorContext::emit). Fails
+    /// like [`Self::call`], but has no timeout.
+    pub fn stream(&self, request: A::Request) -> Result<Replies<A::Reply>, RpcError> {
+        self.mailbox.stream(request)
     }
 
     /// Subscribes to the actor's lifecycle events.
@@ -253,7 +220,7 @@ impl<A: Actor> ActorHandle<A> {
 
 /// Bounds ractor's unbounded mailbox with a semaphore.
 pub(crate) struct Mailbox<A: Actor> {
-    pub(super) handle: Handle<Envelope<A>>,
+    pub(super) handle: Handle<QueuedMessage<A>>,
     permits: Arc<Semaphore>,
 }
 
@@ -287,47 +254,37 @@ impl<A: Actor> Mailbox<A> {
             .acquire_owned()
             .await
             .map_err(closed_error)?;
-        self.handle.cast(Envelope {
-            request,
-            reply: None,
-            call,
+        self.handle.cast(QueuedMessage {
+            envelope: Envelope::one_way(request, call),
             _permit: permit,
         })?;
         Ok(())
     }
 
-    fn try_enqueue(
-        &self,
-        request: A::Request,
-        reply: Option<oneshot::Sender<Result<A::Reply, RpcError>>>,
-    ) -> Result<(), RpcError> {
-        let full_error = |_| RpcError::overloaded("actor mailbox is full").retry_after_ms(100);
-        let permit = self
-            .permits
-            .clone()
-            .try_acquire_owned()
-            .map_err(full_error)?;
-        self.handle.cast(Envelope {
-            request,
-            reply,
-            call: current_call(),
-            _permit: permit,
+    fn try_enqueue(&self, envelope: Envelope<A>) -> Result<(), RpcError> {
+        let permit = self.permits.clone().try_acquire_owned();
+        self.handle.cast(QueuedMessage {
+            envelope,
+            _permit: permit.map_err(|_| mailbox_full())?,
         })?;
         Ok(())
+    }
+
+    fn send(&self, request: A::Request) -> Result<(), RpcError> {
+        self.try_enqueue(Envelope::one_way(request, current_call()))
     }
 
     pub(crate) async fn call(&self, request: A::Request) -> Result<A::Reply, RpcError> {
-        let remaining = current_call()
-            .and_then(|call| call.time_left())
-            .map_or(CALL_TIMEOUT, |remaining| remaining.min(CALL_TIMEOUT));
-        let (reply, reply_rx) = oneshot::channel();
-        self.try_enqueue(request, Some(reply))?;
-        match tokio::time::timeout(remaining, reply_rx).await {
-            Ok(Ok(result)) => result,
-            // `Unavailable` would invite a retry, but the request may already have had side
-            // effects.
-            Ok(Err(_)) => Err(RpcError::internal("actor exited before replying")),
-            Err(_) => Err(RpcError::deadline_exceeded("actor call timed out")),
-        }
+        let remaining = current_call().and_then(|call| call.time_left());
+        let (envelope, reply) = Envelope::call(request);
+        self.try_enqueue(envelope)?;
+        let reply = tokio::time::timeout(remaining.unwrap_or(CALL_TIMEOUT), reply).await;
+        reply.map_err(|_| RpcError::deadline_exceeded("actor call timed out"))?
+    }
+
+    pub(crate) fn stream(&self, request: A::Request) -> Result<Replies<A::Reply>, RpcError> {
+        let (envelope, replies) = Envelope::stream(request);
+        self.try_enqueue(envelope)?;
+        Ok(replies)
     }
 }

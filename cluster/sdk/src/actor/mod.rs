@@ -1,5 +1,7 @@
 //! Supervised user actors: local and remote spawning, messaging, monitoring and linked lifetimes.
 
+pub(crate) mod definition;
+pub(crate) mod envelope;
 pub(crate) mod lifecycle;
 pub(crate) mod link_owners;
 pub(crate) mod local;

@@ -26,7 +26,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::lifecycle::ActorStatus;
-use crate::actor::local::{Actor, Mailbox};
+use crate::actor::definition::Actor;
+use crate::actor::local::Mailbox;
 use crate::call_context::{CallInfo, current_call};
 use crate::codec::{decode_request, encode};
 use crate::discovery::instances::InstanceId;

@@ -11,13 +11,14 @@ use starling_cluster::supervision::Restart;
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::{Incarnation, NodeId};
 
-use super::spawn_protocol::{OP_STOP, actor_endpoint};
-use crate::actor::local::Actor;
+use super::spawn_protocol::{OP_STOP, STREAM_MARKER, actor_endpoint};
+use crate::actor::definition::Actor;
 use crate::actor::monitor::Monitor;
 use crate::actor::outbox::{Outbox, SendError};
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
-use crate::codec::{decode_request, encode_reply};
+use crate::client::response_stream::ResponseStream;
+use crate::codec::{decode_request, encode, encode_reply};
 use crate::discovery::instances::{InstanceId, node_incarnation};
 use crate::error::CallError;
 
@@ -122,6 +123,23 @@ impl<A: Actor> RemoteActor<A> {
         self.client.unary(request).await
     }
 
+    /// Sends a request and streams the replies that the handler
+    /// [emits](crate::ActorContext::emit), for up to 30 s.
+    pub async fn stream(
+        &self,
+        request: &A::Request,
+    ) -> Result<ResponseStream<A::Reply>, CallError> {
+        let body = [&[STREAM_MARKER][..], &encode(request)?].concat();
+        Ok(self.client.stream_raw(body.into()).await?.decode())
+    }
+
+    /// Replaces the 30 s that [`Self::call`] and [`Self::stream`] allow.
+    #[must_use]
+    pub fn deadline(mut self, timeout: Duration) -> Self {
+        self.client = self.client.deadline(timeout).idle_timeout(timeout);
+        self
+    }
+
     /// Queues a message without waiting for a reply, like OTP's `cast`.
     ///
     /// Messages sent through one handle and its clones arrive in order and at most once: they can
@@ -135,7 +153,7 @@ impl<A: Actor> RemoteActor<A> {
         self.outbox.push(&self.mesh, request)
     }
 
-    /// Returns a client pinned to this actor, for example to set a different deadline.
+    /// Returns a client pinned to this actor, for example to set the tenant.
     pub fn client(&self) -> Client<A::Request, A::Reply> {
         self.client.clone()
     }

@@ -1,9 +1,10 @@
 //! Spawns SDK actors on this node and handles remote spawn and stop requests.
 
+use std::future::ready;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures::FutureExt;
 use parking_lot::Mutex;
 use starling_cluster::mesh::{Mesh, WeakMesh};
@@ -16,9 +17,10 @@ use super::lifecycle::{ActorStatus, StopReason};
 use super::link_owners::Owner;
 use super::owner_watch::watch_owners;
 use super::spawn_protocol::{
-    MAX_ACTORS, OP_SPAWN, OP_STOP, SpawnError, SpawnRequest, actor_endpoint,
+    MAX_ACTORS, OP_SPAWN, OP_STOP, STREAM_MARKER, SpawnError, SpawnRequest, actor_endpoint,
 };
-use crate::actor::local::{Actor, ActorConstructor, ActorHandle, ActorHost, HostArgs, Mailbox};
+use crate::actor::definition::Actor;
+use crate::actor::local::{ActorConstructor, ActorHandle, ActorHost, HostArgs, Mailbox};
 use crate::actor::registry::{ActorEntry, SdkRegistry};
 use crate::actor::{monitor, outbox};
 use crate::codec::{decode_request, encode_reply};
@@ -84,7 +86,8 @@ pub(crate) async fn spawn_named<A: Actor>(
     let constructor: ActorConstructor<A> = Arc::new(move || {
         constructor().inspect_err(|error| *error_slot.lock() = Some(error.clone()))
     });
-    let node: NodeId = mesh.node().clone();
+    let weak = mesh.downgrade();
+    let own_mailbox = mailbox.clone();
     let actor_name: Arc<str> = name.into();
 
     // Publish the start only once the mailbox is open, so that the actor can be called as soon as a
@@ -103,7 +106,8 @@ pub(crate) async fn spawn_named<A: Actor>(
         let args = HostArgs {
             constructor: constructor.clone(),
             status: status.clone(),
-            node: node.clone(),
+            mesh: weak.clone(),
+            mailbox: own_mailbox.clone(),
             name: actor_name.clone(),
         };
         (ActorHost::<A>(PhantomData), args)
@@ -138,8 +142,8 @@ fn register_actor(registry: &SdkRegistry, name: &str, entry: ActorEntry) -> Resu
     Ok(())
 }
 
-/// Builds the actor's endpoint handler. A stream opened with a body is a request that expects a
-/// reply; one opened without a body carries one-way messages.
+/// Builds the actor's endpoint handler. A stream opened with a body is a request that expects
+/// replies; one opened without a body carries one-way messages.
 fn actor_handler<A: Actor>(
     mailbox: &Mailbox<A>,
     status: &Arc<watch::Sender<ActorStatus>>,
@@ -150,13 +154,19 @@ fn actor_handler<A: Actor>(
         async move { mailbox.call(request).await }
     });
     let send_handler = outbox::receive_handler(mailbox.clone(), status.clone());
-    Arc::new(move |request: AdmittedRequest| {
-        if request.body.is_empty() {
-            send_handler(request)
-        } else {
-            call_handler(request)
-        }
-    })
+    let mailbox = mailbox.clone();
+    let stream_handler = handlers::streaming(move |request| ready(mailbox.stream(request)));
+
+    Arc::new(
+        move |mut request: AdmittedRequest| match request.body.first() {
+            None => send_handler(request),
+            Some(&STREAM_MARKER) => {
+                request.body.advance(1);
+                stream_handler(request)
+            }
+            Some(_) => call_handler(request),
+        },
+    )
 }
 
 fn shutdown_error() -> RpcError {

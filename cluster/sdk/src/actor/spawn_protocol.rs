@@ -16,6 +16,9 @@ pub(crate) const OP_STOP: &str = "sdk/stop";
 /// An actor's endpoint is this prefix followed by its name.
 pub(crate) const ACTOR_ENDPOINT_PREFIX: &str = "starling/program/";
 
+/// Precedes a request whose replies are streamed. No MessagePack value starts with this byte.
+pub(crate) const STREAM_MARKER: u8 = 0xc1;
+
 /// Maximum number of SDK actors per node.
 pub(super) const MAX_ACTORS: usize = 16_384;
 

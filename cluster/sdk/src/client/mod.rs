@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::discovery::Snapshot;
@@ -187,7 +186,7 @@ impl<Req, Resp> Client<Req, Resp> {
         matches!(result, Ok(Ok(_)))
     }
 
-    fn build_context(&self) -> Context {
+    pub(crate) fn build_context(&self) -> Context {
         let mut context = outgoing_context(self.timeout);
         if let Some(context_hook) = &self.context_hook {
             let max_time_left = context.time_left;
@@ -218,10 +217,7 @@ where
 
     /// Starts a server-streaming call. Resolves once an instance accepts the request.
     pub async fn stream(&self, request: &Req) -> Result<ResponseStream<Resp>, CallError> {
-        let frames = self.stream_raw(encode(request)?).await?;
-        Ok(ResponseStream::new(
-            frames.map(|frame| Ok(decode(&frame?)?)),
-        ))
+        Ok(self.stream_raw(encode(request)?).await?.decode())
     }
 
     /// Like [`Self::stream`], for proxies: the request and the responses are encoded MessagePack

@@ -11,8 +11,9 @@ use serde::de::DeserializeOwned;
 use starling_cluster::transport::stream::StreamRx;
 
 use crate::client::balancer::InFlight;
+use crate::codec::decode;
 use crate::discovery::instances::InstanceId;
-use crate::error::CallError;
+use crate::error::{CallError, RequestError};
 use crate::typed_stream::{Receiver, Sender};
 
 /// A [`Stream`] of responses that ends after the first error. Dropping it cancels the call.
@@ -41,9 +42,21 @@ impl<T: Send + 'static> ResponseStream<T> {
         StreamExt::next(self).await
     }
 
+    /// Returns the response of a stream that has exactly one.
+    pub(crate) async fn single(mut self) -> Result<T, CallError> {
+        let missing = || RequestError::Decode("response stream is empty".to_owned()).into();
+        self.next().await.unwrap_or_else(|| Err(missing()))
+    }
+
     /// Collects all responses, stopping at the first error.
     pub async fn collect_all(self) -> Result<Vec<T>, CallError> {
         self.try_collect().await
+    }
+}
+
+impl ResponseStream<Bytes> {
+    pub(crate) fn decode<T: DeserializeOwned + Send + 'static>(self) -> ResponseStream<T> {
+        ResponseStream::new(self.map(|frame| Ok(decode(&frame?)?)))
     }
 }
 

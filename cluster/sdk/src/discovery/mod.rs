@@ -1,4 +1,5 @@
 //! Service discovery: lists and watches the instances of endpoints.
 
+pub(crate) mod initial_sync;
 pub(crate) mod instances;
 pub(crate) mod watch;

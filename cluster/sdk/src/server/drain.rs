@@ -15,7 +15,8 @@ use super::handlers::{EndpointHandler, HandlerFn};
 pub(crate) struct DrainState {
     /// Requests running in handlers. Closed when the node starts to leave.
     limiter: Arc<ConcurrencyLimiter>,
-    /// Counts the send queues that still hold messages for remote actors.
+    /// Counts the send queues that still hold messages for remote actors, and the activations of
+    /// keyed actors.
     pub(crate) outgoing: Arc<ConcurrencyLimiter>,
 }
 

@@ -203,7 +203,7 @@ impl Actor for HangsOnStop {
     type Request = ();
     type Reply = ();
 
-    async fn handle(&mut self, (): ()) -> Result<(), RpcError> {
+    async fn handle(&mut self, (): (), _: &mut ActorContext<Self>) -> Result<(), RpcError> {
         Ok(())
     }
 

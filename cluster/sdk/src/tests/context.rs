@@ -127,7 +127,7 @@ impl Actor for LastHop {
     type Request = ();
     type Reply = u32;
 
-    async fn handle(&mut self, (): ()) -> Result<u32, RpcError> {
+    async fn handle(&mut self, (): (), _: &mut ActorContext<Self>) -> Result<u32, RpcError> {
         record_call(&self.0);
         Ok(42)
     }

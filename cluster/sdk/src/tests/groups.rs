@@ -116,7 +116,11 @@ impl Actor for EchoActor {
     type Request = String;
     type Reply = String;
 
-    async fn handle(&mut self, message: String) -> Result<String, RpcError> {
+    async fn handle(
+        &mut self,
+        message: String,
+        _: &mut ActorContext<Self>,
+    ) -> Result<String, RpcError> {
         assert!(message != "die", "injected panic");
         Ok(format!("{} received {message}", self.0))
     }

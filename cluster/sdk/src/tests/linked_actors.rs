@@ -225,7 +225,11 @@ impl Actor for Parent {
     type Request = ParentCommand;
     type Reply = String;
 
-    async fn handle(&mut self, command: ParentCommand) -> Result<String, RpcError> {
+    async fn handle(
+        &mut self,
+        command: ParentCommand,
+        _: &mut ActorContext<Self>,
+    ) -> Result<String, RpcError> {
         let ParentCommand::Spawn(node) = command else {
             panic!("injected panic")
         };

@@ -6,6 +6,7 @@ mod context;
 mod discovery;
 mod golden;
 mod groups;
+mod keyed_actors;
 mod linked_actors;
 mod load_balancing;
 mod pipelines;
@@ -14,10 +15,6 @@ mod shutdown;
 
 use std::path::Path;
 use std::time::Duration;
-
-use starling_cluster::security::ClusterKey;
-use starling_cluster::supervision::Restart;
-use starling_cluster::transport::stream::{RetryAdvice, RpcError, RpcErrorKind};
 
 use super::*;
 
@@ -154,7 +151,7 @@ impl Actor for Counter {
     type Request = i64;
     type Reply = i64;
 
-    async fn handle(&mut self, number: i64) -> Result<i64, RpcError> {
+    async fn handle(&mut self, number: i64, _: &mut ActorContext<Self>) -> Result<i64, RpcError> {
         assert!(number >= 0, "injected panic");
         self.sum += number;
         Ok(self.sum)

@@ -16,7 +16,11 @@ impl Actor for SlowActor {
     type Request = u32;
     type Reply = Option<String>;
 
-    async fn handle(&mut self, number: u32) -> Result<Option<String>, RpcError> {
+    async fn handle(
+        &mut self,
+        number: u32,
+        _: &mut ActorContext<Self>,
+    ) -> Result<Option<String>, RpcError> {
         assert!(number != u32::MAX, "injected panic");
         if let Ok(permit) = self.permits.acquire().await {
             permit.forget();
@@ -224,7 +228,7 @@ impl Actor for Listener {
     type Request = ();
     type Reply = ();
 
-    async fn handle(&mut self, (): ()) -> Result<(), RpcError> {
+    async fn handle(&mut self, (): (), _: &mut ActorContext<Self>) -> Result<(), RpcError> {
         let user =
             current_call().and_then(|call| call.context.baggage.get("user").map(str::to_owned));
         *self.0.lock().unwrap() = Some(user);

@@ -1,0 +1,217 @@
+//! The [`Actor`] trait, and the context that its methods receive.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::transport::stream::RpcError;
+use starling_metrics::Metric;
+use tokio::sync::mpsc;
+use tokio::task::{AbortHandle, JoinSet};
+
+use crate::call_context::current_call;
+use crate::model::ModelClient;
+
+const MAX_TIMERS: usize = 1_024;
+/// How long a caller that has stopped reading may hold up an actor.
+const EMIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The streamed replies to one request. The stream ends after the first error.
+pub type Replies<T> = BoxStream<'static, Result<T, RpcError>>;
+
+/// A stateful actor that handles one request at a time, like an OTP `gen_server`.
+///
+/// An actor is either [spawned](crate::Mesh::spawn) under a name on one node, or
+/// [hosted](crate::Mesh::host) and then activated by key.
+pub trait Actor: Sized + Send + 'static {
+    /// The message type that the actor accepts.
+    type Request: Serialize + DeserializeOwned + Send + Sync + 'static;
+    /// The value returned to callers.
+    type Reply: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Runs on every start, before the first request. An error fails the start.
+    fn started(
+        &mut self,
+        _context: &mut ActorContext<Self>,
+    ) -> impl Future<Output = Result<(), RpcError>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Handles one request. An error is returned to the caller and leaves the actor running. A
+    /// panic crashes the actor, which then starts again from its constructor.
+    ///
+    /// The next request waits until this one returns, so an actor must not call itself. It can
+    /// [send](ActorContext::myself) itself a message instead.
+    fn handle(
+        &mut self,
+        request: Self::Request,
+        context: &mut ActorContext<Self>,
+    ) -> impl Future<Output = Result<Self::Reply, RpcError>> + Send;
+
+    /// Runs after the last request on a graceful stop.
+    fn stopped(&mut self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+}
+
+type SendFn<Request> = dyn Fn(Request) -> Result<(), RpcError> + Send + Sync;
+
+/// Sends one-way messages to an actor from its own node. Cheap to clone.
+#[derive(derive_more::Debug)]
+#[debug("ActorSender")]
+pub struct ActorSender<A: Actor>(Arc<SendFn<A::Request>>);
+
+impl<A: Actor> Clone for ActorSender<A> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<A: Actor> ActorSender<A> {
+    pub(crate) fn new(
+        send: impl Fn(A::Request) -> Result<(), RpcError> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Arc::new(send))
+    }
+
+    /// Adds a message to the mailbox.
+    ///
+    /// # Errors
+    /// `Overloaded` if the mailbox is full, and `Unavailable` if the actor has stopped or a spawned
+    /// actor is still starting.
+    pub fn send(&self, request: A::Request) -> Result<(), RpcError> {
+        (self.0)(request)
+    }
+}
+
+/// A pending message of [`ActorContext::send_after`]. Dropping it does not cancel the timer.
+#[derive(Debug)]
+pub struct Timer(AbortHandle);
+
+impl Timer {
+    /// Cancels the timer, unless its message is already in the mailbox.
+    pub fn cancel(self) {
+        self.0.abort();
+    }
+}
+
+/// An actor's access to itself, its node and the caller of the current request.
+#[derive(derive_more::Debug)]
+#[debug("ActorContext({key})")]
+pub struct ActorContext<A: Actor> {
+    mesh: Mesh,
+    key: Arc<str>,
+    myself: ActorSender<A>,
+    timers: JoinSet<()>,
+    is_stopping: bool,
+    /// Set while a handler runs whose caller streams.
+    pub(crate) emitted: Option<mpsc::Sender<A::Reply>>,
+    /// The mutex only makes the context `Sync`.
+    pub(crate) continuation: Mutex<Option<Replies<A::Reply>>>,
+}
+
+impl<A: Actor> ActorContext<A> {
+    pub(crate) fn new(mesh: Mesh, key: Arc<str>, myself: ActorSender<A>) -> Self {
+        Self {
+            mesh,
+            key,
+            myself,
+            timers: JoinSet::new(),
+            is_stopping: false,
+            emitted: None,
+            continuation: Mutex::default(),
+        }
+    }
+
+    /// Returns the key of a keyed actor, or the name of a spawned one.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Returns a handle to this actor's mailbox.
+    pub fn myself(&self) -> &ActorSender<A> {
+        &self.myself
+    }
+
+    /// Returns a client for a model, with this actor's key as its session.
+    pub fn model(&self, name: &str) -> ModelClient {
+        ModelClient::new(&self.mesh, name).session(&*self.key)
+    }
+
+    /// Sends `request` to this actor after `delay`, with the tenant and trace of the current call. A
+    /// pending timer keeps a keyed actor active, but is lost when the actor stops, crashes or moves.
+    ///
+    /// # Errors
+    /// `Overloaded` if 1,024 timers are pending.
+    pub fn send_after(&mut self, delay: Duration, request: A::Request) -> Result<Timer, RpcError> {
+        if self.num_timers() >= MAX_TIMERS {
+            let message = format!("an actor may have at most {MAX_TIMERS} pending timers");
+            return Err(RpcError::overloaded(message));
+        }
+
+        let myself = self.myself.clone();
+        let origin = current_call();
+        Ok(Timer(self.timers.spawn(async move {
+            tokio::time::sleep(delay).await;
+            let sent = match origin {
+                Some(call) => call.scope(async { myself.send(request) }).await,
+                None => myself.send(request),
+            };
+            if let Err(error) = sent {
+                tracing::warn!(%error, "failed to deliver the message of a timer");
+                metrics::counter!(Metric::SdkMessagesDropped.name(), "reason" => "timer")
+                    .increment(1);
+            }
+        })))
+    }
+
+    /// Stops the actor after the current request. A keyed actor is activated again by its next
+    /// request, and a spawned one restarts if its policy is `Permanent`.
+    pub fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
+    /// Returns whether the current request came from `stream` rather than `call` or `send`.
+    pub fn is_streaming(&self) -> bool {
+        self.emitted.is_some()
+    }
+
+    /// Sends a reply to a caller that streams, waiting under backpressure. Does nothing for other
+    /// callers.
+    ///
+    /// A stream consists of the emitted replies, and ends when the handler returns. The handler's
+    /// return value goes only to callers of `call`.
+    ///
+    /// # Errors
+    /// Fails if the caller has gone, or has read nothing for 30 s.
+    pub async fn emit(&self, reply: A::Reply) -> Result<(), RpcError> {
+        let Some(emitted) = &self.emitted else {
+            return Ok(());
+        };
+        let sent = emitted.send_timeout(reply, EMIT_TIMEOUT).await;
+        sent.map_err(|_| RpcError::unavailable("the caller stopped reading the replies"))
+    }
+
+    /// Continues the caller's stream with `replies` once the handler has returned. They do not hold
+    /// up the actor's next request, which suits subscriptions.
+    pub fn continue_with(
+        &mut self,
+        replies: impl Stream<Item = Result<A::Reply, RpcError>> + Send + 'static,
+    ) {
+        *self.continuation.get_mut() = Some(replies.boxed());
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    pub(crate) fn num_timers(&mut self) -> usize {
+        while self.timers.try_join_next().is_some() {}
+        self.timers.len()
+    }
+}

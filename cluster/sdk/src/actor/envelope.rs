@@ -1,0 +1,173 @@
+//! A queued request, and the channels that return its replies.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use starling_cluster::transport::stream::RpcError;
+use tokio::sync::{mpsc, oneshot};
+
+use super::definition::{Actor, ActorContext, Replies};
+use crate::call_context::{CallInfo, current_call};
+
+pub(crate) const MAILBOX_CAPACITY: usize = 1_024;
+/// Emitted replies that may wait for the caller.
+const EMIT_BUFFER: usize = 16;
+/// The time that a one-way message has for the calls that it makes.
+const ONE_WAY_DEADLINE: Duration = Duration::from_secs(600);
+
+pub(crate) fn mailbox_full() -> RpcError {
+    RpcError::overloaded("actor mailbox is full").retry_after_ms(100)
+}
+
+/// What a successful handler leaves for its caller.
+pub(crate) struct Outcome<Reply> {
+    reply: Reply,
+    continuation: Option<Replies<Reply>>,
+}
+
+impl<Reply: 'static> Outcome<Reply> {
+    /// Converts the errors of the continuation.
+    pub(crate) fn map_errors(mut self, convert: fn(RpcError) -> RpcError) -> Self {
+        self.continuation = self
+            .continuation
+            .map(|replies| replies.map_err(convert).boxed());
+        self
+    }
+}
+
+type TurnResult<Reply> = Result<Outcome<Reply>, RpcError>;
+
+pub(crate) struct Envelope<A: Actor> {
+    turn: Turn<A>,
+    responder: Responder<A::Reply>,
+    /// Set if the message is dropped once the activation that sent it has ended.
+    activation: Option<Weak<()>>,
+}
+
+/// The handling of one request.
+pub(crate) struct Turn<A: Actor> {
+    request: A::Request,
+    call: Option<Arc<CallInfo>>,
+    emitted: Option<mpsc::Sender<A::Reply>>,
+}
+
+/// Ends a call. Holds nothing for a one-way message.
+pub(crate) struct Responder<Reply>(Option<oneshot::Sender<TurnResult<Reply>>>);
+
+impl<A: Actor> Envelope<A> {
+    pub(crate) fn one_way(request: A::Request, call: Option<Arc<CallInfo>>) -> Self {
+        Self {
+            turn: Turn {
+                request,
+                call,
+                emitted: None,
+            },
+            responder: Responder(None),
+            activation: None,
+        }
+    }
+
+    /// A message of an activation to itself. Its successor would otherwise continue a periodic
+    /// timer, in addition to the one that it sets in `started`.
+    pub(crate) fn to_self(request: A::Request, activation: Weak<()>) -> Self {
+        Self {
+            activation: Some(activation),
+            ..Self::one_way(request, current_call())
+        }
+    }
+
+    pub(crate) fn call(
+        request: A::Request,
+    ) -> (
+        Self,
+        impl Future<Output = Result<A::Reply, RpcError>> + Send + use<A>,
+    ) {
+        let (envelope, outcome) = Self::with_outcome(request);
+        (envelope, outcome.map_ok(|outcome| outcome.reply))
+    }
+
+    pub(crate) fn stream(request: A::Request) -> (Self, Replies<A::Reply>) {
+        let (mut envelope, outcome) = Self::with_outcome(request);
+        let (sender, mut receiver) = mpsc::channel(EMIT_BUFFER);
+        envelope.turn.emitted = Some(sender);
+
+        let emitted = stream::poll_fn(move |cx| receiver.poll_recv(cx)).map(Ok);
+        let continuation = outcome.map_ok(|outcome| stream::iter(outcome.continuation).flatten());
+        let replies = emitted.chain(continuation.try_flatten_stream());
+        (envelope, replies.boxed())
+    }
+
+    fn with_outcome(
+        request: A::Request,
+    ) -> (
+        Self,
+        impl Future<Output = TurnResult<A::Reply>> + Send + use<A>,
+    ) {
+        let (sender, receiver) = oneshot::channel();
+        let mut envelope = Self::one_way(request, current_call());
+        envelope.responder = Responder(Some(sender));
+
+        // `Unavailable` would invite a retry, but the request may already have had side effects.
+        let exited = |_| Err(RpcError::internal("actor exited before replying"));
+        (envelope, receiver.unwrap_or_else(exited))
+    }
+
+    /// Returns whether the sender has gone.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        let sender = self.responder.0.as_ref();
+        let activation = self.activation.as_ref();
+        sender.is_some_and(oneshot::Sender::is_closed)
+            || activation.is_some_and(|activation| activation.strong_count() == 0)
+    }
+
+    pub(crate) fn open(mut self) -> (Turn<A>, Responder<A::Reply>) {
+        if self.responder.0.is_none() {
+            self.turn.call = self.turn.call.map(|call| call.renewed(ONE_WAY_DEADLINE));
+        }
+        (self.turn, self.responder)
+    }
+
+    /// Fails the request without running it.
+    pub(crate) fn reject(self, error: RpcError) {
+        self.responder.respond(Err(error));
+    }
+}
+
+impl<A: Actor> Turn<A> {
+    pub(crate) async fn run(
+        self,
+        actor: &mut A,
+        context: &mut ActorContext<A>,
+    ) -> TurnResult<A::Reply> {
+        context.emitted = self.emitted;
+        let handler = actor.handle(self.request, context);
+        let result = match self.call {
+            Some(call) => call.scope(handler).await,
+            None => handler.await,
+        };
+
+        context.emitted = None;
+        let continuation = context.continuation.get_mut().take();
+        result.map(|reply| Outcome {
+            reply,
+            continuation,
+        })
+    }
+}
+
+impl<Reply> Responder<Reply> {
+    pub(crate) fn respond(self, result: TurnResult<Reply>) {
+        match (self.0, result) {
+            (Some(sender), result) => {
+                if sender.send(result).is_err() {
+                    tracing::debug!("caller dropped before the actor replied");
+                }
+            }
+            (None, Err(error)) => {
+                tracing::warn!(%error, "actor failed to handle a one-way message");
+            }
+            (None, Ok(_)) => {}
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! Keyed actors, which are addressed by kind and key and activated on first use. They follow the
+//! virtual actors of Orleans (Bernstein et al., MSR-TR-2014-41), without its directory.
+//!
+//! Every node that hosts a kind says so in service discovery, and rendezvous hashing over those
+//! nodes gives each key's owner. A host refuses keys that it does not own in its own view, and the
+//! caller retries until their views agree. The sides of a partition can each activate a key.
+
+mod activation;
+mod activation_table;
+pub(crate) mod client;
+pub(crate) mod host;
+pub(crate) mod persistence;
+mod placement;
+pub(crate) mod protocol;

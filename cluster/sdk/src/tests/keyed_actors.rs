@@ -1,0 +1,377 @@
+//! Tests for keyed actors: placement, deactivation, handover, contexts and durable state.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use futures::future::join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+
+use super::*;
+
+const KIND: &str = "tally";
+
+#[derive(Serialize, Deserialize)]
+enum Request {
+    Add(u64),
+    /// Adds, and then returns an error.
+    AddAndFail(u64),
+    /// Emits once, and adds when the gate opens.
+    AddAfterGate(u64),
+    AddLater(u64),
+    CountTo(u64),
+    Stop,
+    Panic,
+}
+
+/// The total, and the node that holds it.
+type Reply = (u64, String);
+
+struct Tally {
+    total: u64,
+    node: String,
+    gate: Arc<Semaphore>,
+}
+
+impl Actor for Tally {
+    type Request = Request;
+    type Reply = Reply;
+
+    async fn handle(
+        &mut self,
+        request: Request,
+        context: &mut ActorContext<Self>,
+    ) -> Result<Reply, RpcError> {
+        match request {
+            Request::Add(amount) => self.total += amount,
+            Request::AddAndFail(amount) => {
+                self.total += amount;
+                // The kind that a client would retry if it came from the host.
+                return Err(RpcError::new(RpcErrorKind::StaleIncarnation, "injected"));
+            }
+            Request::AddAfterGate(amount) => {
+                context.emit((self.total, self.node.clone())).await?;
+                self.gate.acquire().await.unwrap().forget();
+                self.total += amount;
+            }
+            Request::AddLater(amount) => {
+                context
+                    .send_after(Duration::from_millis(1), Request::Add(1_000))?
+                    .cancel();
+                context.send_after(Duration::from_millis(100), Request::Add(amount))?;
+            }
+            Request::CountTo(last) => {
+                for number in 0..last {
+                    context.emit((number, String::new())).await?;
+                }
+                context.continue_with(stream::iter([Ok((last, String::new()))]));
+            }
+            Request::Stop => context.stop(),
+            Request::Panic => panic!("injected panic"),
+        }
+        Ok((self.total, self.node.clone()))
+    }
+}
+
+fn tally(mesh: &Mesh, gate: &Arc<Semaphore>) -> impl Fn() -> Tally + use<> {
+    let node = mesh.node().to_string();
+    let gate = gate.clone();
+    move || Tally {
+        total: 0,
+        node: node.clone(),
+        gate: gate.clone(),
+    }
+}
+
+fn closed_gate() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(0))
+}
+
+fn builder(mesh: &Mesh, gate: &Arc<Semaphore>) -> HostBuilder<Tally> {
+    let construct = tally(mesh, gate);
+    mesh.host(KIND, move |_| construct())
+}
+
+fn actors(mesh: &Mesh) -> KeyedActors<Tally> {
+    mesh.actors(KIND).unwrap().deadline(TEST_TIMEOUT)
+}
+
+async fn wait_for_hosts(nodes: &[Mesh], count: usize) {
+    let agree = || {
+        nodes
+            .iter()
+            .all(|mesh| actors(mesh).hosts("").len() == count)
+    };
+    wait_until("all nodes see the hosts", agree).await;
+}
+
+async fn total(actor: &KeyedActor<Tally>) -> u64 {
+    actor.call(&Request::Add(0)).await.unwrap().0
+}
+
+#[tokio::test]
+async fn concurrent_callers_on_all_nodes_reach_one_actor_per_key() {
+    let cluster = TestCluster::new(3).await;
+    for mesh in &cluster.nodes {
+        builder(mesh, &closed_gate()).start().await.unwrap();
+    }
+    wait_for_hosts(&cluster.nodes, 3).await;
+
+    let add_everywhere = async |key: u32| {
+        let add = async |mesh| {
+            actors(mesh)
+                .get(key.to_string())
+                .call(&Request::Add(1))
+                .await
+        };
+        let replies = join_all(cluster.nodes.iter().map(add)).await;
+        replies.into_iter().map(Result::unwrap).max().unwrap()
+    };
+    let replies = join_all((0..60).map(add_everywhere)).await;
+
+    assert!(replies.iter().all(|(total, _)| *total == 3));
+    let nodes: HashSet<_> = replies.iter().map(|(_, node)| node).collect();
+    assert_eq!(nodes.len(), 3);
+    cluster.leave().await;
+}
+
+#[tokio::test]
+async fn actor_starts_afresh_after_a_stop_a_panic_or_a_stuck_handler_but_not_an_error() {
+    let cluster = TestCluster::new(1).await;
+    let host = builder(cluster.a(), &closed_gate()).handler_timeout(Duration::from_millis(200));
+    host.start().await.unwrap();
+    let actor = actors(cluster.a()).get("k");
+
+    let error = actor.call(&Request::AddAndFail(1)).await.unwrap_err();
+    assert!(error.may_have_executed());
+    assert_eq!(total(&actor).await, 1, "the request must run once");
+
+    for request in [Request::Stop, Request::Panic, Request::AddAfterGate(1)] {
+        actor.call(&Request::Add(5)).await.unwrap();
+        // The second request is queued behind the first, and must not be lost with the actor.
+        actor.send(&request).await.unwrap();
+        assert_eq!(total(&actor).await, 0);
+    }
+    cluster.leave().await;
+}
+
+#[tokio::test]
+async fn idle_actor_stops_once_its_timers_have_fired_and_makes_room() {
+    let cluster = TestCluster::new(1).await;
+    let gate = closed_gate();
+    let host = builder(cluster.a(), &gate).idle_timeout(Duration::from_millis(20));
+    let host = host.max_activations(1).start().await.unwrap();
+    let [first, second] = ["1", "2"].map(|key| actors(cluster.a()).get(key));
+
+    let mut held = first.stream(&Request::AddAfterGate(1)).await.unwrap();
+    let error = second.call(&Request::Add(1)).await.unwrap_err();
+    assert_eq!(error.rpc_error().unwrap().kind, RpcErrorKind::Overloaded);
+    gate.add_permits(1);
+    while held.next().await.is_some() {}
+
+    wait_until("the actor stops", || host.num_activations() == 0).await;
+    let started = tokio::time::Instant::now();
+    second.call(&Request::AddLater(1)).await.unwrap();
+    wait_until("the actor stops", || host.num_activations() == 0).await;
+    assert!(started.elapsed() >= Duration::from_millis(100));
+    cluster.leave().await;
+}
+
+#[tokio::test]
+async fn keyed_spawned_and_remote_actors_stream_and_set_timers() {
+    let cluster = TestCluster::new(2).await;
+    let gate = closed_gate();
+    builder(cluster.a(), &gate).start().await.unwrap();
+    let keyed = actors(cluster.b()).get("k");
+    let spawning = cluster
+        .a()
+        .spawn("t", Restart::Permanent, tally(cluster.a(), &gate));
+    let local = spawning.await.unwrap();
+    let remote = cluster
+        .b()
+        .actor_on::<Tally>(cluster.a().node(), "t")
+        .unwrap();
+
+    // More than the buffers and the stream window hold.
+    let count = || Request::CountTo(500);
+    let streams = [
+        keyed
+            .stream(&count())
+            .await
+            .unwrap()
+            .map_err(RpcError::from)
+            .boxed(),
+        local.stream(count()).unwrap(),
+        remote
+            .stream(&count())
+            .await
+            .unwrap()
+            .map_err(RpcError::from)
+            .boxed(),
+    ];
+    for replies in streams {
+        let numbers: Vec<_> = replies.map_ok(|reply| reply.0).try_collect().await.unwrap();
+        assert_eq!(numbers, Vec::from_iter(0..=500));
+    }
+
+    keyed.call(&Request::AddLater(7)).await.unwrap();
+    local.call(Request::AddLater(7)).await.unwrap();
+    let fired = async {
+        while total(&keyed).await != 7 || remote.call(&Request::Add(0)).await.unwrap().0 != 7 {}
+    };
+    with_timeout("only the timers that were not canceled fire", fired).await;
+    cluster.leave().await;
+}
+
+#[tokio::test]
+async fn selector_places_actors_on_nodes_with_the_label() {
+    let mut cluster = TestCluster::new(1).await;
+    let config = JoinConfig::new("north")
+        .key(cluster.key.clone())
+        .data_dir(cluster.dir.path().join("north"))
+        .seed(cluster.a().address().to_string());
+    cluster
+        .nodes
+        .push(Mesh::join(config.label("zone", "north")).await.unwrap());
+    for mesh in &cluster.nodes {
+        builder(mesh, &closed_gate()).start().await.unwrap();
+        let construct = tally(mesh, &closed_gate());
+        mesh.register_factory("tally", move |(): ()| Ok(construct()));
+    }
+
+    let selector: LabelSelector = "zone=north".parse().unwrap();
+    let in_north = actors(cluster.a()).select(selector.clone());
+    for key in 0..10 {
+        let reply = in_north.get(key.to_string()).call(&Request::Add(0)).await;
+        assert_eq!(reply.unwrap().1, "north");
+
+        let spawning =
+            cluster
+                .a()
+                .spawn_matching::<Tally>(&selector, "tally", &(), Default::default());
+        assert_eq!(spawning.await.unwrap().node().as_str(), "north");
+    }
+
+    let misspelled = cluster
+        .a()
+        .actors::<Tally>("taly")
+        .unwrap()
+        .deadline(Duration::from_millis(50));
+    let error = misspelled.get("k").call(&Request::Stop).await.unwrap_err();
+    assert!(error.to_string().contains("did you mean"), "{error}");
+    cluster.leave().await;
+}
+
+#[cfg(feature = "durable")]
+mod durable {
+    use super::*;
+
+    impl Durable for Tally {
+        type State = u64;
+
+        fn state(&mut self) -> &mut u64 {
+            &mut self.total
+        }
+    }
+
+    async fn host(cluster: &TestCluster, mesh: &Mesh, gate: &Arc<Semaphore>) -> KeyedHost {
+        let dir = cluster.dir.path().join("store");
+        let store = StateStore::open(dir.to_str().unwrap()).await.unwrap();
+        builder(mesh, gate).durable(&store).start().await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn state_survives_its_node_and_a_failed_request_changes_nothing() {
+        let cluster = TestCluster::new(3).await;
+        host(&cluster, cluster.b(), &closed_gate()).await;
+        host(&cluster, cluster.c(), &closed_gate()).await;
+        wait_for_hosts(&cluster.nodes, 2).await;
+        let actor = actors(cluster.a()).idempotent().get("k");
+
+        let (_, node) = actor.call(&Request::Add(2)).await.unwrap();
+        actor.call(&Request::AddAndFail(10)).await.unwrap_err();
+        assert_eq!(total(&actor).await, 2);
+
+        kill(if node == "b" {
+            cluster.b()
+        } else {
+            cluster.c()
+        })
+        .await;
+        let (total, new_node) = actor.call(&Request::Add(0)).await.unwrap();
+        assert_eq!((total, new_node == node), (2, false));
+        cluster.leave().await;
+    }
+
+    #[tokio::test]
+    async fn running_request_finishes_before_its_key_moves_on_a_join_or_a_drain() {
+        let cluster = TestCluster::new(2).await;
+        let gate = closed_gate();
+        let first_host = host(&cluster, cluster.a(), &gate).await;
+        let all = (0..20).map(|key| actors(cluster.a()).get(key.to_string()));
+        let all: Vec<_> = all.collect();
+
+        for (round, drains) in [(1, false), (2, true)] {
+            let hold = |actor| KeyedActor::stream(actor, &Request::AddAfterGate(1));
+            let running = join_all(all.iter().map(hold)).await;
+            let change = async {
+                if drains {
+                    first_host.drain().await;
+                } else {
+                    host(&cluster, cluster.b(), &gate).await;
+                }
+            };
+            let read = async {
+                wait_for_hosts(&cluster.nodes, if drains { 1 } else { 2 }).await;
+                for actor in &all {
+                    actor.send(&Request::Add(10)).await.unwrap();
+                }
+                // Time for a new owner to overtake the running request, if it does not wait.
+                tokio::time::sleep(Duration::from_millis(200)).await;
+                gate.add_permits(all.len());
+                for replies in running {
+                    replies.unwrap().collect_all().await.unwrap();
+                }
+            };
+            with_timeout("the keys move", futures::future::join(change, read)).await;
+
+            for actor in &all {
+                assert_eq!(total(actor).await, 11 * round);
+            }
+        }
+        assert_eq!(first_host.num_activations(), 0);
+        cluster.leave().await;
+    }
+
+    /// Two clusters with one store are the two sides of a partition.
+    #[tokio::test]
+    async fn stale_activation_neither_answers_from_old_state_nor_overwrites_new() {
+        let mut cluster = TestCluster::new(1).await;
+        cluster
+            .nodes
+            .push(join(&cluster.key, "b", cluster.dir.path(), None).await);
+        let gate = closed_gate();
+        host(&cluster, cluster.a(), &gate).await;
+        host(&cluster, cluster.b(), &gate).await;
+        let [left, right] = [cluster.a(), cluster.b()].map(|mesh| actors(mesh).get("k"));
+
+        for expected in 1..=4 {
+            let side = if expected % 2 == 0 { &left } else { &right };
+            assert_eq!(side.call(&Request::Add(1)).await.unwrap().0, expected);
+        }
+
+        let overtaken = left.stream(&Request::AddAfterGate(100)).await.unwrap();
+        right.call(&Request::Add(1)).await.unwrap();
+        gate.add_permits(1);
+        assert!(
+            overtaken
+                .collect_all()
+                .await
+                .unwrap_err()
+                .may_have_executed()
+        );
+        assert_eq!([total(&left).await, total(&right).await], [5, 5]);
+        cluster.leave().await;
+    }
+}
