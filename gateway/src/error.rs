@@ -75,11 +75,19 @@ pub(crate) enum HttpError {
     /// Holds the field that refers to the response or item.
     #[error(
         "`{0}` was not found: the response was not stored, has expired, or was deleted, evicted or \
-         lost with its gateway; to continue the conversation, send all of it in `input`"
+         lost with its gateways; to continue the conversation, send all of it in `input`"
     )]
     NotStored(String),
-    #[error("the gateway that stores the response is unreachable; retry later")]
+    #[error("a gateway that stores the response is unreachable; retry later")]
     StoreUnreachable,
+    #[error(
+        "the tenant's share of --response-store-size is full; retry when other background responses have ended"
+    )]
+    StoreFull,
+    #[error(
+        "the response's gateway was lost, and no other could continue the response; send the request again"
+    )]
+    NotResumable,
 }
 
 /// Any error that fails a request.
@@ -230,6 +238,8 @@ fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
         }
         HttpError::NotStored(_) => (StatusCode::NOT_FOUND, "not_found"),
         HttpError::StoreUnreachable => (StatusCode::SERVICE_UNAVAILABLE, "store_unreachable"),
+        HttpError::StoreFull => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
+        HttpError::NotResumable => (StatusCode::INTERNAL_SERVER_ERROR, "gateway_lost"),
         HttpError::Draining => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
     }
 }

@@ -26,6 +26,8 @@ pub(crate) enum Fallback {
     ThinkingBudgetDropped,
     /// The output limit exceeded the remaining context.
     MaxTokensLowered,
+    /// A response was returned with `"store": false`, although the request asked to store it.
+    ResponseNotStored,
 }
 
 impl Fallback {

@@ -17,7 +17,6 @@ use axum::{Router, middleware};
 use futures::future::OptionFuture;
 use hyper::header::{CONNECTION, CONTENT_TYPE, ORIGIN};
 use hyper::{Method, Request, StatusCode, Uri};
-use starling_metrics::Metric;
 use starling_protocol::pass_through::EngineApi;
 use thiserror::Error;
 use tokio::net::TcpListener;
@@ -29,9 +28,11 @@ use crate::error::HttpError;
 use crate::http::connection::Connections;
 use crate::http::tls::{ServerTls, TlsError};
 use crate::http::{connection, json_response, origin_policy};
+use crate::in_process::InProcessClient;
 use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
+use crate::responses::background::takeover;
 use crate::responses::{self, ResponseStorage};
 use crate::routes::{audio, dispatch, invocations, json_endpoint, messages, models, openapi};
 use crate::startup::{self, StartingBackend};
@@ -45,8 +46,6 @@ use crate::{Backend, ConfigError, GatewayConfig, Readiness, anthropic, ui};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check for new models and load their tokenizers.
 const PRELOAD_INTERVAL: Duration = Duration::from_millis(500);
-/// How often to free expired responses.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A gateway startup error.
 #[derive(Debug, Error)]
@@ -142,6 +141,14 @@ impl Gateway {
         Self { storage, ..self }
     }
 
+    /// Returns a client for the requests of cluster members.
+    pub fn in_process_client(&self) -> InProcessClient {
+        InProcessClient {
+            app: self.app.clone(),
+            router: (self.routes)(self.app.clone(), self.storage.clone()),
+        }
+    }
+
     /// Returns the bound address.
     pub fn local_addr(&self) -> SocketAddr {
         self.address
@@ -150,6 +157,7 @@ impl Gateway {
     /// Serves until `shutdown` resolves, then drains. Returns when the last connection is closed.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> DrainReport {
         let Self { listener, app, .. } = self;
+        let _jobs = self.storage.abort_jobs_on_drop();
         let acceptor = self.tls.as_ref().map(ServerTls::acceptor);
         let routes = (self.routes)(app.clone(), self.storage.clone());
         let mut connections = Connections::new(routes, app.config.limits, acceptor);
@@ -159,7 +167,7 @@ impl Gateway {
             () = connections.accept(&listener) => {}
             Some(()) = OptionFuture::from(self.tls.as_ref().map(ServerTls::reload_on_change)) => {}
             () = preload_tokenizers(&app) => {}
-            () = expire_responses(&self.storage) => {}
+            () = takeover::maintain(&app, &self.storage) => {}
         }
 
         app.admission.drain();
@@ -197,17 +205,6 @@ async fn preload_tokenizers(app: &AppState) {
                 tracing::debug!(model = %served.card.id, error = %error, "failed to preload tokenizer");
             }
         }
-    }
-}
-
-async fn expire_responses(storage: &ResponseStorage) {
-    let Some(store) = &storage.local else {
-        return std::future::pending().await;
-    };
-    loop {
-        let bytes = store.remove_expired(Instant::now());
-        metrics::gauge!(Metric::GatewayResponseStoreBytes.name()).set(bytes as f64);
-        tokio::time::sleep(EXPIRY_INTERVAL).await;
     }
 }
 

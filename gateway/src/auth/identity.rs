@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use hyper::HeaderMap;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use strum::{EnumString, IntoStaticStr};
 
@@ -21,7 +21,7 @@ const PUBLIC_CACHE_GROUP: &str = "public";
 const MAX_TOKENS_PER_MINUTE: u64 = 1_000_000_000_000;
 
 /// A permission beyond inference requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, EnumString, IntoStaticStr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, EnumString, IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum Scope {
@@ -34,7 +34,7 @@ pub enum Scope {
 }
 
 /// The identity and permissions of an API key.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Caller {
     /// Tenant name of at most 64 bytes. Keys without a tenant share the empty name.
@@ -106,6 +106,21 @@ impl Caller {
             min_priority: MIN_PRIORITY,
             ..Self::default()
         }
+    }
+
+    /// Returns the caller for a cluster member that names its tenant: that of the tenant's first
+    /// key. Returns `None` for a name that no key has, which would escape the intended limits.
+    pub(crate) fn for_tenant(tenant: &str, keys: &[ApiKey]) -> Option<Self> {
+        if let Some(key) = keys.iter().find(|key| key.caller.tenant == tenant) {
+            return Some(key.caller.clone());
+        }
+
+        let caller = Self {
+            tenant: tenant.to_owned(),
+            ..Self::anonymous()
+        };
+        let is_allowed = keys.is_empty() || tenant.is_empty();
+        (is_allowed && caller.violated_constraint().is_none()).then_some(caller)
     }
 
     /// Resolves the request's priority (the body overrides the header) and checks that the key

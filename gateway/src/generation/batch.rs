@@ -25,6 +25,7 @@ use starling_protocol::generate::{BatchPart, GenerateError, GenerateFrame, NO_DE
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::read_ahead::{BufferBudget, ReadAhead};
+use super::recording::Recorder;
 use crate::error::RequestError;
 use crate::postprocess::FrameError;
 use crate::{Backend, BackendRequest};
@@ -64,6 +65,7 @@ struct InFlightCall {
 /// The calls of one HTTP request.
 pub(crate) struct BatchDispatcher {
     backend: Arc<dyn Backend>,
+    recorder: Option<Arc<Recorder>>,
     /// One request per prompt, covering all `n` choices. Calls are cloned from these.
     prompts: Vec<BackendRequest>,
     deadline: Option<Instant>,
@@ -105,6 +107,7 @@ impl BatchDispatcher {
         Self {
             unsent: unsent.collect(),
             backend,
+            recorder: None,
             prompts,
             deadline,
             buffer,
@@ -117,6 +120,10 @@ impl BatchDispatcher {
             unavailable_retries: 0,
             retry_timer: None,
         }
+    }
+
+    pub(crate) fn with_recorder(self, recorder: Option<Arc<Recorder>>) -> Self {
+        Self { recorder, ..self }
     }
 
     /// Ready once a worker has accepted the first call.
@@ -250,9 +257,11 @@ impl BatchDispatcher {
             deadline.saturating_duration_since(Instant::now())
         });
 
-        let mut events: CallStream = self
-            .backend
-            .generate(call)
+        let generating = match self.recorder.clone() {
+            Some(recorder) => recorder.generate(self.backend.clone(), call),
+            None => self.backend.generate(call),
+        };
+        let mut events: CallStream = generating
             .map_ok(|frames| {
                 stream::iter([Ok(CallEvent::Accepted)]).chain(frames.map_ok(CallEvent::Frame))
             })

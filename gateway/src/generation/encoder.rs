@@ -1,7 +1,10 @@
 //! The interface between the output stream and the response format of each API.
 
+use std::sync::Arc;
+
 use bytes::BytesMut;
 
+use super::recording::Recorder;
 use crate::error::ApiError;
 use crate::openai::completion_writer::{ResponseMetadata, ResponseWriter};
 use crate::postprocess::{AggregatedOutput, ChoiceDelta, Usage};
@@ -39,6 +42,11 @@ pub(crate) trait ResponseEncoder: Send {
 pub(crate) trait ApiAdapter: Send + Sync {
     /// Creates the encoder for one attempt at the request.
     fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder>;
+
+    /// Returns the recorder of a request that another gateway may have to continue.
+    fn recorder(&self) -> Option<Arc<Recorder>> {
+        None
+    }
 }
 
 impl ResponseEncoder for ResponseWriter {

@@ -4,5 +4,6 @@ pub(crate) mod batch;
 pub(crate) mod encoder;
 pub(crate) mod output_stream;
 pub(crate) mod read_ahead;
+pub(crate) mod recording;
 pub(crate) mod respond;
 pub(crate) mod sse;

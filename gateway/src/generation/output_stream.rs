@@ -182,7 +182,8 @@ impl OutputStream {
         let mut stream = Self {
             prompts,
             choices_per_prompt,
-            batch: BatchDispatcher::new(backend, calls, deadline, buffer, meta.capacity),
+            batch: BatchDispatcher::new(backend, calls, deadline, buffer, meta.capacity)
+                .with_recorder(meta.api_adapter.and_then(ApiAdapter::recorder)),
             timeouts: Timeouts::new(expiry, idle_timeout),
             prompt_field: params.prompt_field,
             record: meta.context.record.clone(),

@@ -28,6 +28,8 @@ use crate::state::response_buffer;
 /// Coalescing stops once the buffer reaches this size.
 const MAX_WRITE_BYTES: usize = 32 * 1024;
 
+pub(crate) const KEEP_ALIVE_COMMENT: &[u8] = b": keep-alive\n\n";
+
 /// A streaming response body. Dropping it cancels generation and releases the admission permit.
 pub(crate) struct SseBody {
     stream: OutputStream,
@@ -73,6 +75,16 @@ pub(crate) fn event_stream_response(body: Body) -> Response {
     // Disable nginx response buffering.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
+}
+
+/// Splits a chunk of an [`SseBody`] into its events, without the comments.
+pub(crate) fn split_events(chunk: &Bytes) -> impl Iterator<Item = Bytes> + use<> {
+    let mut rest = chunk.clone();
+    let blocks = std::iter::from_fn(move || {
+        let end = rest.windows(2).position(|pair| pair == b"\n\n")?;
+        Some(rest.split_to(end + 2))
+    });
+    blocks.filter(|block| !block.starts_with(b":"))
 }
 
 impl SseBody {
@@ -143,7 +155,7 @@ impl SseBody {
             let now = Instant::now();
             if due <= now {
                 self.keep_alive_timer.as_mut().reset(now + self.keep_alive);
-                self.buffer.extend_from_slice(b": keep-alive\n\n");
+                self.buffer.extend_from_slice(KEEP_ALIVE_COMMENT);
                 return Poll::Ready(());
             }
             // The timer is reset lazily here instead of on every write.

@@ -4,6 +4,7 @@
 //! ignored.
 
 use hyper::HeaderMap;
+use serde::{Deserialize, Serialize};
 use starling_ids::{NodeId, WorkerId};
 use starling_protocol::constraints::{LabelSelector, RoutingConstraints};
 use starling_protocol::session::{SharedTurnEnding, TurnEnding};
@@ -29,12 +30,13 @@ pub(crate) const DECISION_RECORD_HEADER: &str = "x-starling-receipt";
 const MAX_NAME_BYTES: usize = 128;
 const MAX_TOLERATIONS: usize = 16;
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RoutingHeaders {
     pub(crate) session: Option<String>,
     is_final_turn: bool,
     pub(crate) constraints: RoutingConstraints,
     pub(crate) adapter: Option<String>,
+    #[serde(skip)]
     pub(crate) timeouts: TimeoutHeaders,
 }
 

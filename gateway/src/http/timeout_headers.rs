@@ -8,7 +8,7 @@ use starling_protocol::routing::ClientTimeouts;
 use crate::error::HttpError;
 
 /// A deadline for the whole request, which the gateway enforces.
-const TIMEOUT_HEADER: &str = "x-starling-timeout-ms";
+pub(crate) const TIMEOUT_HEADER: &str = "x-starling-timeout-ms";
 /// llm-d's objective for the time to the first token.
 const TTFT_HEADER: &str = "x-llm-d-slo-ttft-ms";
 /// The OpenAI and Anthropic SDKs send their timeout in seconds. It applies to the wait for the first

@@ -1,53 +1,172 @@
-//! Encodes the output as a response object or its event stream, and stores the response.
+//! Encodes the output as a response object or its event stream.
 
 use std::mem::take;
 use std::sync::Arc;
-use std::time::Instant;
 
 use async_openai::types::responses::{
     InputTokenDetails, LogProb, OutputStatus, OutputTokenDetails, ResponseUsage, TopLogProb,
 };
-use bytes::BytesMut;
-use serde_json::json;
+use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
 
 use super::output_item::{EventSequence, ItemKind, OutputItem};
-use super::store::{ItemLog, ResponseId, ResponseStore, StoredResponse};
+use super::store::ResponseId;
 use super::tools::ToolTable;
 use crate::error::ApiError;
 use crate::generation::encoder::{ApiAdapter, ResponseEncoder};
+use crate::generation::recording::{Recorder, Recording};
 use crate::openai::completion_writer::ResponseMetadata;
 use crate::postprocess::{AggregatedOutput, ChoiceDelta, ChoiceFinishReason, Usage};
 use crate::state::unix_time_secs;
 use crate::translate::blocks::{Block, BlockEvent, BlockSplitter, into_delta};
 use crate::translate::object_writer::ObjectWriter;
 
-/// The ID of a new response and where to store it.
+/// The events that a background response has before a worker takes it.
+const QUEUED_EVENTS: [&str; 2] = ["response.created", "response.queued"];
+pub(super) const NUM_QUEUED_EVENTS: usize = QUEUED_EVENTS.len();
+
+/// The identity of a new response.
 pub(crate) struct ResponseTarget {
     pub(crate) id: ResponseId,
-    pub(crate) tenant: String,
-    pub(crate) store: Option<Arc<ResponseStore>>,
+    pub(crate) is_stored: bool,
+    /// Unix time in seconds.
+    pub(crate) created_s: u64,
+    /// Set for a background response, to the output from earlier gateways.
+    pub(crate) earlier_output: Option<Recording>,
+}
+
+/// What remains to be stored once a response has ended.
+pub(super) struct FinishedResponse {
+    pub(super) document: Bytes,
+    /// Without logprobs, as input for later requests.
+    pub(super) output_items: Vec<Bytes>,
 }
 
 /// The parts of a request that its response depends on.
-pub(super) struct ResponseContext {
+pub(crate) struct ResponseContext {
     pub(super) target: ResponseTarget,
+    pub(super) model: String,
     pub(super) echoed_fields: Vec<(&'static str, BytesMut)>,
     /// Empty if the response is not stored.
-    pub(super) input_items: ItemLog,
+    pub(super) input_items: Vec<Bytes>,
     pub(super) tools: ToolTable,
     pub(super) reasoning_as_summary: bool,
+    /// Set for a background response.
+    pub(super) recorder: Option<Arc<Recorder>>,
+    pub(super) finished: Mutex<Option<FinishedResponse>>,
 }
 
 impl ResponseContext {
     pub(super) fn memory_bytes(&self) -> usize {
         let echoed: usize = self.echoed_fields.iter().map(|(_, json)| json.len()).sum();
+        let input: usize = self
+            .input_items
+            .iter()
+            .map(|item| size_of_val(item) + item.len())
+            .sum();
         // The first write of a stream holds two more copies of the echoed fields.
-        3 * echoed + self.input_items.heap_bytes() + self.tools.heap_bytes()
+        3 * echoed + input + self.tools.heap_bytes()
+    }
+
+    pub(super) fn is_background(&self) -> bool {
+        self.recorder.is_some()
+    }
+
+    /// Returns the result of a response to store, once its last bytes have been encoded.
+    pub(super) fn take_finished(&self) -> Option<FinishedResponse> {
+        self.finished.lock().take()
+    }
+
+    pub(super) fn queued_document(&self) -> Bytes {
+        self.document(Status::Queued, &[], None)
+    }
+
+    pub(super) fn in_progress_document(&self) -> Bytes {
+        self.document(Status::InProgress, &[], None)
+    }
+
+    pub(super) fn queued_events(&self) -> [Bytes; NUM_QUEUED_EVENTS] {
+        let document = self.queued_document();
+        let mut events = EventSequence::starting_at(0);
+        QUEUED_EVENTS.map(|name| {
+            let mut out = BytesMut::new();
+            events
+                .event(&mut out, name)
+                .raw_field("response", &document);
+            out.freeze()
+        })
+    }
+
+    /// Only a background response is stored if it fails.
+    fn is_stored(&self, status: Status<'_>) -> bool {
+        self.target.is_stored && (self.is_background() || !matches!(status, Status::Failed(_)))
+    }
+
+    fn document(&self, status: Status<'_>, output: &[BytesMut], usage: Option<&Usage>) -> Bytes {
+        let error = match status {
+            Status::Failed(error) => Some(failure(error)),
+            _ => None,
+        };
+        let incomplete =
+            matches!(status, Status::Incomplete).then(|| json!({"reason": "max_output_tokens"}));
+        let completed_at = matches!(status, Status::Completed).then(unix_time_secs);
+
+        let mut out = BytesMut::new();
+        let mut object = ObjectWriter::new(&mut out, "id", &self.target.id.to_string())
+            .field("object", "response")
+            .field("created_at", self.target.created_s)
+            .field("completed_at", completed_at)
+            .field("model", &self.model)
+            .field("status", <&str>::from(status))
+            .field("error", error)
+            .field("incomplete_details", incomplete)
+            .raw_list("output", output)
+            .field("usage", usage.map(convert_usage))
+            .field("background", self.is_background())
+            .field("truncation", "disabled");
+        for (field, json) in &self.echoed_fields {
+            object = object.raw_field(field, json);
+        }
+        // Last, for `mark_not_stored`.
+        object.field("store", self.is_stored(status));
+
+        out.freeze()
     }
 }
 
+/// Clears `store` in the response object with which `output` ends.
+pub(super) fn mark_not_stored(output: &[u8]) -> Bytes {
+    const STORED: &[u8] = br#""store":true"#;
+    let Some(start) = output
+        .windows(STORED.len())
+        .rposition(|window| window == STORED)
+    else {
+        return Bytes::copy_from_slice(output);
+    };
+    [
+        &output[..start],
+        br#""store":false"#,
+        &output[start + STORED.len()..],
+    ]
+    .concat()
+    .into()
+}
+
+/// Reads the field `background` of a response object.
+pub(super) fn is_background(document: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Document {
+        background: bool,
+    }
+    serde_json::from_slice(document).is_ok_and(|document: Document| document.background)
+}
+
 impl ApiAdapter for Arc<ResponseContext> {
-    fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder> {
+    fn encoder(&self, mut metadata: ResponseMetadata) -> Box<dyn ResponseEncoder> {
+        // A gateway that continues the response must give its calls the same IDs.
+        metadata.tool_call_id_seed = self.target.id.seed();
         Box::new(ResponsesApiEncoder {
             context: self.clone(),
             metadata,
@@ -58,14 +177,18 @@ impl ApiAdapter for Arc<ResponseContext> {
             history: Vec::new(),
             logprobs: Vec::new(),
             truncated: false,
-            store: self.target.store.clone(),
         })
+    }
+
+    fn recorder(&self) -> Option<Arc<Recorder>> {
+        self.recorder.clone()
     }
 }
 
 #[derive(Clone, Copy, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 enum Status<'a> {
+    Queued,
     InProgress,
     Completed,
     Incomplete,
@@ -82,11 +205,10 @@ struct ResponsesApiEncoder {
     /// The finished items.
     output: Vec<BytesMut>,
     /// The finished items without logprobs, as input for later requests.
-    history: Vec<BytesMut>,
+    history: Vec<Bytes>,
     /// Logprobs that wait for the next text delta.
     logprobs: Vec<LogProb>,
     truncated: bool,
-    store: Option<Arc<ResponseStore>>,
 }
 
 impl ResponsesApiEncoder {
@@ -154,60 +276,22 @@ impl ResponsesApiEncoder {
             item.write_done(out, events, &json);
         }
         self.output.push(json);
-        if self.store.is_some() {
-            self.history.push(item.to_json(status, Vec::new()));
+        if self.context.target.is_stored {
+            self.history.push(item.to_json(status, Vec::new()).freeze());
         }
     }
 
-    /// Stores the response, if requested. Returns false if it does not fit.
-    fn save(&mut self, document: &[u8]) -> bool {
-        let Some(store) = &self.store else {
-            return true;
-        };
-        let ResponseContext {
-            target,
-            input_items,
-            ..
-        } = &*self.context;
-        let mut items = input_items.clone();
-        for json in self.history.drain(..) {
-            items.push(&json);
+    /// Returns the final response object, and hands it to the code that stores it.
+    fn finish(&mut self, status: Status<'_>, usage: &Usage) -> Bytes {
+        let context = &self.context;
+        let document = context.document(status, &self.output, Some(usage));
+        if context.is_stored(status) {
+            *context.finished.lock() = Some(FinishedResponse {
+                document: document.clone(),
+                output_items: take(&mut self.history),
+            });
         }
-        let response = StoredResponse::new(document, items, input_items.len());
-        store.insert(&target.tenant, target.id, response, Instant::now())
-    }
-
-    fn document(&self, status: Status<'_>, usage: Option<&Usage>) -> BytesMut {
-        let error = match status {
-            Status::Failed(error) => {
-                Some(json!({"code": failure_code(error), "message": error.message}))
-            }
-            _ => None,
-        };
-        let incomplete =
-            matches!(status, Status::Incomplete).then(|| json!({"reason": "max_output_tokens"}));
-        let completed_at = matches!(status, Status::Completed).then(unix_time_secs);
-
-        let mut out = BytesMut::new();
-        let mut object = ObjectWriter::new(&mut out, "id", &self.context.target.id.to_string())
-            .field("object", "response")
-            .field("created_at", self.metadata.created_s)
-            .field("completed_at", completed_at)
-            .field("model", &self.metadata.model)
-            .field("status", <&str>::from(status))
-            .field("error", error)
-            .field("incomplete_details", incomplete)
-            .raw_list("output", &self.output)
-            .field("usage", usage.map(convert_usage))
-            .field("store", self.store.is_some())
-            .field("background", false)
-            .field("truncation", "disabled");
-        for (field, json) in &self.context.echoed_fields {
-            object = object.raw_field(field, json);
-        }
-        drop(object);
-
-        out
+        document
     }
 
     /// Writes the response object, as the event `name` if the response is streamed.
@@ -227,9 +311,13 @@ impl ResponseEncoder for ResponsesApiEncoder {
     }
 
     fn write_start(&mut self, out: &mut BytesMut, _usage: &Usage) {
-        self.events = Some(EventSequence::default());
-        let document = self.document(Status::InProgress, None);
-        self.write_document(out, "response.created", &document);
+        let document = self.context.in_progress_document();
+        if self.context.is_background() {
+            self.events = Some(EventSequence::starting_at(NUM_QUEUED_EVENTS));
+        } else {
+            self.events = Some(EventSequence::starting_at(0));
+            self.write_document(out, "response.created", &document);
+        }
         self.write_document(out, "response.in_progress", &document);
     }
 
@@ -254,37 +342,20 @@ impl ResponseEncoder for ResponsesApiEncoder {
             self.close_item(out, OutputStatus::Completed);
             (Status::Completed, "response.completed")
         };
-        let mut document = self.document(status, Some(usage));
-        // Store the response before the client can refer to it.
-        if !self.save(&document) {
-            self.store = None;
-            document = self.document(status, Some(usage));
-        }
+        let document = self.finish(status, usage);
         self.write_document(out, event, &document);
     }
 
     fn write_error(&mut self, out: &mut BytesMut, error: &ApiError, usage: &Usage) {
-        self.store = None;
         // The open item gets no `done` event, on which a client would run a partial tool call.
         if let Some(item) = self.open.take() {
             self.output
                 .push(item.to_json(OutputStatus::Incomplete, Vec::new()));
         }
         if let Some(events) = &mut self.events {
-            // The API documents the flat fields, but OpenAI's SDKs raise only on a nested `error`.
-            let nested = json!({
-                "type": error.error_type(),
-                "code": error.code,
-                "message": error.message,
-            });
-            events
-                .event(out, "error")
-                .field("code", error.code)
-                .field("message", &error.message)
-                .raw_field("param", b"null")
-                .field("error", nested);
+            write_error_event(out, events, error);
         }
-        let document = self.document(Status::Failed(error), Some(usage));
+        let document = self.finish(Status::Failed(error), usage);
         self.write_document(out, "response.failed", &document);
     }
 
@@ -294,13 +365,29 @@ impl ResponseEncoder for ResponsesApiEncoder {
     }
 }
 
-/// Maps an error to the codes that clients act on in a failed response.
-fn failure_code(error: &ApiError) -> &'static str {
-    match error.code {
+pub(super) fn write_error_event(out: &mut BytesMut, events: &mut EventSequence, error: &ApiError) {
+    // The API documents the flat fields, but OpenAI's SDKs raise only on a nested `error`.
+    let nested = json!({
+        "type": error.error_type(),
+        "code": error.code,
+        "message": error.message,
+    });
+    events
+        .event(out, "error")
+        .field("code", error.code)
+        .field("message", &error.message)
+        .raw_field("param", b"null")
+        .field("error", nested);
+}
+
+/// Returns the `error` of a failed response, with one of the codes that clients act on.
+pub(super) fn failure(error: &ApiError) -> Value {
+    let code = match error.code {
         code @ ("rate_limit_exceeded" | "context_length_exceeded") => code,
         _ if error.status == 400 => "invalid_prompt",
         _ => "server_error",
-    }
+    };
+    json!({"code": code, "message": error.message})
 }
 
 fn convert_usage(usage: &Usage) -> ResponseUsage {

@@ -1,12 +1,15 @@
 //! OpenAI's Responses API, translated to and from Chat Completions.
 
+pub(crate) mod background;
 mod encoder;
 mod input;
 mod input_items;
 mod output_item;
 mod request;
 pub(crate) mod routes;
+mod save;
+mod storage;
 pub mod store;
 mod tools;
 
-pub use store::ResponseStorage;
+pub use storage::ResponseStorage;

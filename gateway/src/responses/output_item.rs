@@ -13,10 +13,13 @@ use super::tools::{CUSTOM_INPUT, ClientTool};
 use crate::translate::object_writer::{ObjectWriter, to_json};
 
 /// Numbers the events of one stream.
-#[derive(Default)]
-pub(super) struct EventSequence(u64);
+pub(super) struct EventSequence(usize);
 
 impl EventSequence {
+    pub(super) fn starting_at(number: usize) -> Self {
+        Self(number)
+    }
+
     pub(super) fn event<'a>(&mut self, out: &'a mut BytesMut, name: &str) -> ObjectWriter<'a> {
         let number = self.0;
         self.0 += 1;

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use super::encoder::{ResponseContext, ResponseTarget};
 use super::input::translate_item;
-use super::store::ItemLog;
 use super::tools::ToolTable;
 use crate::RequestLimits;
+use crate::generation::recording::Recorder;
 use crate::openai::field_reader::{FieldReader, type_error};
 use crate::openai::json_parser::{ValueBudget, heap_bytes};
 use crate::openai::validate::{ValidationError, invalid_value};
@@ -22,8 +22,7 @@ use crate::translate::{Result, Translation, reject_field};
 
 pub(crate) const PREVIOUS_RESPONSE_ID: &str = "previous_response_id";
 
-const UNSUPPORTED_FIELDS: [(&str, &str); 5] = [
-    ("background", "; use `stream`"),
+const UNSUPPORTED_FIELDS: [(&str, &str); 4] = [
     ("conversation", "; use `previous_response_id`"),
     ("prompt", "; use `instructions`"),
     ("messages", " on this endpoint; use `input`"),
@@ -44,9 +43,17 @@ enum Input {
     Reference(Reference),
 }
 
+/// A request for Chat Completions, and what its response is encoded with.
+pub(crate) struct TranslatedRequest {
+    pub(crate) translation: Translation,
+    pub(crate) response: Arc<ResponseContext>,
+}
+
 /// A parsed request whose references may still be unresolved.
 pub(crate) struct ResponsesRequest {
     pub(crate) store: bool,
+    pub(crate) background: bool,
+    pub(crate) streams: bool,
     pub(crate) heap_bytes: usize,
     fields: FieldReader,
     inputs: Vec<Input>,
@@ -103,6 +110,8 @@ impl ResponsesRequest {
 
         Ok(Self {
             store: fields.boolean("store")?.unwrap_or(true),
+            background: fields.boolean("background")?.unwrap_or(false),
+            streams: *fields.peek("stream") == true,
             heap_bytes,
             fields,
             inputs,
@@ -118,8 +127,19 @@ impl ResponsesRequest {
         references.collect()
     }
 
-    pub(crate) fn translate(self, target: ResponseTarget) -> Result<Translation> {
+    /// Replaces the input and its references by `items`, in JSON Lines format.
+    pub(crate) fn with_input(mut self, items: Vec<u8>) -> Self {
+        self.inputs = vec![Input::Reference(Reference {
+            param: "input".to_owned(),
+            id: String::new(),
+            items,
+        })];
+        self
+    }
+
+    pub(crate) fn translate(self, mut target: ResponseTarget) -> Result<TranslatedRequest> {
         let mut fields = self.fields;
+        let model = fields.peek("model").as_str().unwrap_or_default().to_owned();
         let echoed_fields = echoed_fields(&fields);
         let reasoning_as_summary = fields.peek("reasoning")["summary"].is_string();
 
@@ -131,10 +151,10 @@ impl ResponsesRequest {
             chat.add_part(Role::System, text_part(text), "instructions");
         }
 
-        let mut input_items = ItemLog::default();
+        let mut input_items = Vec::new();
         let mut add_item = |path: &str, item: Value| {
-            if target.store.is_some() {
-                input_items.push(&to_json(&item));
+            if target.is_stored {
+                input_items.push(to_json(&item).freeze());
             }
             translate_item(FieldReader::new(path, item)?, &mut tools, &mut chat)
         };
@@ -154,20 +174,31 @@ impl ResponsesRequest {
             chat.set_tool_choice(tools.translate_choice(choice)?);
         }
         translate_params(&mut fields, &mut chat)?;
+        if self.background {
+            fields.boolean("stream")?;
+            chat.set("stream", true, "background");
+        }
         let (body, paths) = chat.finish(fields)?;
 
-        let context = ResponseContext {
+        let response = Arc::new(ResponseContext {
+            recorder: target.earlier_output.take().map(Recorder::new),
             target,
+            model,
             echoed_fields,
             input_items,
             tools,
             reasoning_as_summary,
-        };
-        Ok(Translation {
+            finished: Default::default(),
+        });
+        let translation = Translation {
             body,
             paths,
-            adapter_bytes: context.memory_bytes(),
-            adapter: Box::new(Arc::new(context)),
+            adapter_bytes: response.memory_bytes(),
+            adapter: Box::new(response.clone()),
+        };
+        Ok(TranslatedRequest {
+            translation,
+            response,
         })
     }
 }

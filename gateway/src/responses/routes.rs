@@ -1,39 +1,56 @@
-//! `POST /v1/responses`, and the routes that read and delete stored responses.
+//! `POST /v1/responses`, and the routes that read, cancel and delete stored responses.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
-use axum::routing::{get, post};
+use axum::routing::{MethodFilter, MethodRouter, on, post};
 use axum::{Extension, Router};
 use bytes::Bytes;
-use futures::TryStreamExt;
+use futures::FutureExt;
 use hyper::Request;
 use serde_json::json;
+use tokio::sync::oneshot;
 
-use super::encoder::ResponseTarget;
+use super::background::follow::EventFollower;
+use super::background::start::{self, BackgroundRequest};
+use super::background::terminate::cancel;
+use super::encoder::{ResponseTarget, is_background};
 use super::input_items::PageQuery;
-use super::request::{PREVIOUS_RESPONSE_ID, Reference, ResponsesRequest};
-use super::store::{ResponseId, ResponseStorage, StoreOperation, StoreRequest};
+use super::request::{PREVIOUS_RESPONSE_ID, Reference, ResponsesRequest, TranslatedRequest};
+use super::save::save_before_end;
+use super::storage::{ResponseStorage, read_all, to_http_error, to_lines};
+use super::store::{LogHandle, ResponseId, Section, Selection};
 use crate::admission::AdmissionPermit;
 use crate::error::{HttpError, RequestError};
+use crate::generation::recording::Recording;
 use crate::http::json_response;
 use crate::metrics::Route;
 use crate::openai::validate::invalid_value;
 use crate::routes::dispatch::ReceivedRequest;
 use crate::routes::translated;
-use crate::state::{AppState, RequestContext};
-use crate::translate::Translation;
+use crate::state::{AppState, RequestContext, unix_time_secs};
+
+/// The name that errors give the ID in a path.
+const RESPONSE_ID: &str = "response_id";
 
 type Storage = Extension<ResponseStorage>;
 
 pub(crate) fn routes(storage: ResponseStorage) -> Router<Arc<AppState>> {
+    let by_id = on_stored(MethodFilter::GET, Operation::Retrieve)
+        .merge(on_stored(MethodFilter::DELETE, Operation::Delete));
     Router::new()
         .route("/v1/responses", post(create))
-        .route("/v1/responses/{id}", get(retrieve).delete(delete))
-        .route("/v1/responses/{id}/input_items", get(input_items))
+        .route("/v1/responses/{id}", by_id)
+        .route(
+            "/v1/responses/{id}/cancel",
+            on_stored(MethodFilter::POST, Operation::Cancel),
+        )
+        .route(
+            "/v1/responses/{id}/input_items",
+            on_stored(MethodFilter::GET, Operation::ListInput),
+        )
         .route_layer(Extension(storage))
 }
 
@@ -46,12 +63,47 @@ async fn create(
     let mut permit = app.admission.begin_request(Route::Responses);
     let arrived_at = permit.arrived_at();
     let work = translate(&app, &storage, &mut permit, request);
-    match app.with_timeout(arrived_at, work).await {
-        Ok((received, translation)) => {
-            translated::generate(&app, &context, permit, received, translation).await
+    let NewResponse {
+        received,
+        translated,
+        log,
+        streams,
+    } = match app.with_timeout(arrived_at, work).await {
+        Ok(new) => new,
+        Err(error) => return json_response::reject(&error, permit),
+    };
+
+    match log {
+        Some(log) if translated.response.is_background() => {
+            let request = BackgroundRequest {
+                received,
+                translated,
+                log,
+                streams,
+            };
+            Box::pin(start::start(app, &storage, context, permit, request)).await
         }
-        Err(error) => json_response::reject(&error, permit),
+        log => {
+            let TranslatedRequest {
+                translation,
+                response: encoding,
+            } = translated;
+            let response =
+                translated::generate(&app, &context, permit, received, translation).await;
+            match log {
+                Some(log) => save_before_end(response, encoding, log).await,
+                None => response,
+            }
+        }
     }
+}
+
+struct NewResponse {
+    received: ReceivedRequest,
+    translated: TranslatedRequest,
+    /// `None` if the response is not stored.
+    log: Option<LogHandle>,
+    streams: bool,
 }
 
 async fn translate(
@@ -59,9 +111,9 @@ async fn translate(
     storage: &ResponseStorage,
     permit: &mut AdmissionPermit,
     request: Request<Body>,
-) -> Result<(ReceivedRequest, Translation), RequestError> {
+) -> Result<NewResponse, RequestError> {
     let received = ReceivedRequest::receive(app, permit, request).await?;
-    let tenant = received.caller.tenant.clone();
+    let tenant = &received.caller.tenant;
     let limits = app.config.limits;
 
     let body = received.body.clone();
@@ -71,7 +123,7 @@ async fn translate(
     permit.set_memory(request.heap_bytes)?;
 
     for reference in request.references_mut() {
-        reference.items = resolve(storage, permit, &tenant, reference).await?;
+        reference.items = resolve(storage, permit, tenant, reference).await?;
         bytes += reference.items.len();
         let max = limits.max_body_size;
         if bytes > max {
@@ -79,11 +131,28 @@ async fn translate(
             return Err(invalid_value(&reference.param, rule).into());
         }
     }
-    let store = storage.local.clone().filter(|_| request.store);
-    let id = ResponseId::new(store.as_ref().map(|store| store.node()), rand::random());
-    let translate = move || request.translate(ResponseTarget { id, tenant, store });
-    let translation = app.pool.run(permit.tenant(), bytes, translate).await??;
-    Ok((received, translation))
+
+    let log = request.store.then(|| storage.create(tenant)).flatten();
+    if request.background && log.is_none() {
+        let rule = "requires `store: true`, and a gateway whose --response-store-size is not 0";
+        return Err(invalid_value("background", rule).into());
+    }
+    let target = ResponseTarget {
+        id: log.as_ref().map_or_else(ResponseId::random, |log| log.id),
+        is_stored: log.is_some(),
+        created_s: unix_time_secs(),
+        earlier_output: request.background.then(Recording::default),
+    };
+
+    let streams = request.streams;
+    let translate = move || request.translate(target);
+    let translated = app.pool.run(permit.tenant(), bytes, translate).await??;
+    Ok(NewResponse {
+        received,
+        translated,
+        log,
+        streams,
+    })
 }
 
 /// Fetches the items that `reference` stands for.
@@ -93,131 +162,175 @@ async fn resolve(
     tenant: &str,
     reference: &Reference,
 ) -> Result<Vec<u8>, RequestError> {
-    let target = if reference.param == PREVIOUS_RESPONSE_ID {
-        ResponseId::parse(&reference.id).map(|id| (id, StoreOperation::GetConversation))
+    let param = &reference.param;
+    let target = if param == PREVIOUS_RESPONSE_ID {
+        ResponseId::parse(&reference.id).map(|id| (id, Selection::Conversation))
     } else {
         ResponseId::parse_item_id(&reference.id)
-            .map(|(id, position)| (id, StoreOperation::GetItem(position)))
+            .map(|(id, position)| (id, Selection::Item(position)))
     };
-    let not_stored = || RequestError::from(HttpError::NotStored(reference.param.clone()));
-    let (id, operation) = target.ok_or_else(not_stored)?;
-    let request = StoreRequest {
-        id,
-        tenant: tenant.to_owned(),
-        operation,
-    };
-    execute(storage, permit, request)
-        .await?
-        .ok_or_else(not_stored)
-}
+    let not_stored = || HttpError::NotStored(param.clone());
+    let (id, selection) = target.ok_or_else(not_stored)?;
 
-/// Runs `request` on the gateway that owns the response, and charges the result to `permit`.
-async fn execute(
-    storage: &ResponseStorage,
-    permit: &mut AdmissionPermit,
-    request: StoreRequest,
-) -> Result<Option<Vec<u8>>, RequestError> {
-    if let Some(store) = &storage.local
-        && request.id.is_owned_by(store.node())
-    {
-        let result = store.execute(&request, Instant::now());
-        permit.add_memory(result.as_ref().map_or(0, Bytes::len))?;
-        return Ok(result.map(Vec::from));
+    let mut reader = storage
+        .open(id, tenant)
+        .ok_or_else(not_stored)?
+        .reader(selection);
+    let items = read_all(&mut reader, permit, param).await?;
+    if !reader.is_ended() {
+        let rule = "names a response that is still being generated; wait until it has ended";
+        return Err(invalid_value(param, rule).into());
     }
-
-    let Some(call_remote) = &storage.remote else {
-        return Ok(None);
-    };
-    let unreachable = |error: std::io::Error| {
-        tracing::warn!(%error, "failed to reach the gateway that stores a response");
-        HttpError::StoreUnreachable
-    };
-    let reply = call_remote(request).await;
-    let Some(mut chunks) = reply.map_err(unreachable)? else {
-        return Ok(None);
-    };
-    let mut result = Vec::new();
-    while let Some(chunk) = chunks.try_next().await.map_err(unreachable)? {
-        permit.add_memory(chunk.len())?;
-        result.extend_from_slice(&chunk);
+    if items.is_empty() {
+        return Err(not_stored().into());
     }
-    Ok(Some(result))
+    Ok(to_lines(items.iter().map(|(_, item)| item)))
 }
 
-async fn retrieve(app: State<Arc<AppState>>, storage: Storage, request: Request<Body>) -> Response {
-    serve_stored(&app, &storage, request, StoreOperation::GetResponse).await
+/// An operation on the response that a path names.
+#[derive(Clone, Copy)]
+enum Operation {
+    Retrieve,
+    ListInput,
+    Cancel,
+    Delete,
 }
 
-async fn delete(app: State<Arc<AppState>>, storage: Storage, request: Request<Body>) -> Response {
-    serve_stored(&app, &storage, request, StoreOperation::Delete).await
+fn on_stored(method: MethodFilter, operation: Operation) -> MethodRouter<Arc<AppState>> {
+    on(
+        method,
+        move |State(app): State<Arc<AppState>>, storage: Storage, request: Request<Body>| async move {
+            let mut permit = app.admission.begin_request(Route::StoredResponses);
+            let query = request.uri().query().unwrap_or_default().to_owned();
+            let opened = open(&app, &storage, &mut permit, request)
+                .and_then(|log| Ok((log, first_event(&query)?)));
+
+            match (opened, operation) {
+                (Err(error), _) => json_response::reject(&error, permit),
+                (Ok((log, Some(first))), Operation::Retrieve) => {
+                    stream(&app, &log, first, permit).await
+                }
+                (Ok((log, _)), _) => {
+                    let arrived_at = permit.arrived_at();
+                    let work = run_operation(&app, &storage, &log, &mut permit, &query, operation);
+                    match app.with_timeout(arrived_at, Box::pin(work)).await {
+                        Ok(document) => json_response::ok(document, permit),
+                        Err(error) => json_response::reject(&error, permit),
+                    }
+                }
+            }
+        },
+    )
 }
 
-async fn input_items(
-    app: State<Arc<AppState>>,
-    storage: Storage,
-    request: Request<Body>,
-) -> Response {
-    serve_stored(&app, &storage, request, StoreOperation::GetInputItems).await
-}
-
-async fn serve_stored(
+/// Admits a request, and returns the log that its path names.
+fn open(
     app: &AppState,
     storage: &ResponseStorage,
+    permit: &mut AdmissionPermit,
     request: Request<Body>,
-    operation: StoreOperation,
-) -> Response {
-    let mut permit = app.admission.begin_request(Route::StoredResponses);
-    let arrived_at = permit.arrived_at();
-    let work = run_operation(app, storage, &mut permit, request, operation);
-    match app.with_timeout(arrived_at, work).await {
-        Ok(document) => json_response::ok(document, permit),
-        Err(error) => json_response::reject(&error, permit),
+) -> Result<LogHandle, RequestError> {
+    let caller = app.authenticate(request.headers())?;
+    app.admit(permit, &caller, &request)?;
+
+    let id = request.uri().path().split('/').find_map(ResponseId::parse);
+    let log = id.and_then(|id| storage.open(id, &caller.tenant));
+    Ok(log.ok_or_else(|| HttpError::NotStored(RESPONSE_ID.into()))?)
+}
+
+/// Returns the sequence number at which to start, if `query` asks for a stream.
+fn first_event(query: &str) -> Result<Option<usize>, RequestError> {
+    let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    if !pairs
+        .clone()
+        .any(|(name, value)| name == "stream" && value.eq_ignore_ascii_case("true"))
+    {
+        return Ok(None);
     }
+    let Some((name, value)) = pairs.find(|(name, _)| *name == "starting_after") else {
+        return Ok(Some(0));
+    };
+
+    let first = value
+        .parse::<isize>()
+        .ok()
+        .and_then(|last| usize::try_from(last.checked_add(1)?).ok());
+    let invalid = || invalid_value(name, "must be the sequence number of an event");
+    Ok(Some(first.ok_or_else(invalid)?))
+}
+
+async fn stream(
+    app: &AppState,
+    log: &LogHandle,
+    first: usize,
+    permit: AdmissionPermit,
+) -> Response {
+    let mut follower = EventFollower::new(log, first, permit);
+    let error = match follower.read(false).await {
+        Ok(1..) => return follower.into_response(app.config.limits.sse_keep_alive),
+        Ok(0) => invalid_value(
+            "stream",
+            "requires a response that was created with `background: true`",
+        )
+        .into(),
+        Err(error) => to_http_error(error, RESPONSE_ID).into(),
+    };
+    json_response::reject(&error, follower.into_permit())
 }
 
 async fn run_operation(
     app: &AppState,
     storage: &ResponseStorage,
+    log: &LogHandle,
     permit: &mut AdmissionPermit,
-    request: Request<Body>,
-    operation: StoreOperation,
+    query: &str,
+    operation: Operation,
 ) -> Result<Bytes, RequestError> {
-    let caller = app.authenticate(request.headers())?;
-    app.admit(permit, &caller, &request)?;
-
-    let uri = request.uri().clone();
-    let query = uri.query().unwrap_or_default();
-    if query.split('&').any(|pair| pair == "stream=true") {
-        return Err(invalid_value("stream", "must be false: events are not stored").into());
-    }
-
-    let not_stored = || HttpError::NotStored("response_id".into());
-    let id = uri
-        .path()
-        .split('/')
-        .find_map(ResponseId::parse)
-        .ok_or_else(not_stored)?;
-
-    let store_request = StoreRequest {
-        id,
-        tenant: caller.tenant,
-        operation,
-    };
-    let result = execute(storage, permit, store_request)
-        .await?
-        .ok_or_else(not_stored)?;
-
+    let id = log.id;
+    let to_error = |error| to_http_error(error, RESPONSE_ID);
     match operation {
-        StoreOperation::Delete => {
+        Operation::Retrieve => read_document(log, permit).await,
+        Operation::ListInput => {
+            let page = PageQuery::parse(query)?;
+            let mut reader = log.reader(Selection::Only(Section::InputItem));
+            let items = read_all(&mut reader, permit, RESPONSE_ID).await?;
+            let lines = to_lines(items.iter().map(|(_, item)| item));
+            let bytes = lines.len();
+            let select = move || page.select(id, &lines).to_string().into();
+            app.pool.run(permit.tenant(), bytes, select).await
+        }
+        Operation::Cancel => {
+            // Runs to its end even if the client disconnects, because it first stops the job.
+            let (sender, cancelled) = oneshot::channel();
+            storage
+                .spawn(cancel(log.clone()).map(|result| sender.send(result).unwrap_or_default()));
+            cancelled
+                .await
+                .map_err(|_| HttpError::Draining)?
+                .map_err(to_error)?;
+
+            let document = read_document(log, permit).await?;
+            if !is_background(&document) {
+                let rule = "must name a response that was created with `background: true`";
+                return Err(invalid_value(RESPONSE_ID, rule).into());
+            }
+            Ok(document)
+        }
+        Operation::Delete => {
+            log.delete().await.map_err(to_error)?;
             let deleted = json!({"id": id.to_string(), "object": "response", "deleted": true});
             Ok(deleted.to_string().into())
         }
-        StoreOperation::GetInputItems => {
-            let page = PageQuery::parse(query)?;
-            let bytes = result.len();
-            let select = move || page.select(id, &result).to_string().into();
-            app.pool.run(permit.tenant(), bytes, select).await
-        }
-        _ => Ok(result.into()),
     }
+}
+
+async fn read_document(
+    log: &LogHandle,
+    permit: &mut AdmissionPermit,
+) -> Result<Bytes, RequestError> {
+    let mut reader = log.reader(Selection::Only(Section::Document));
+    let latest = read_all(&mut reader, permit, RESPONSE_ID).await?.pop();
+    Ok(latest
+        .ok_or_else(|| HttpError::NotStored(RESPONSE_ID.into()))?
+        .1)
 }

@@ -43,7 +43,7 @@ use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, RequestContext};
 
 /// The response header that names the model version.
-const MODEL_VERSION_HEADER: &str = "x-starling-model-version";
+pub(crate) const MODEL_VERSION_HEADER: &str = "x-starling-model-version";
 const MAX_VERSIONS_TRIED: usize = 8;
 
 /// The request type of one generation endpoint.
@@ -66,10 +66,10 @@ pub(crate) trait ApiRequest: ParsedRequest + Send + 'static {
 /// An authenticated request whose body has been read but not parsed.
 pub(crate) struct ReceivedRequest {
     pub(crate) caller: Caller,
-    pub(super) routing: RoutingHeaders,
+    pub(crate) routing: RoutingHeaders,
     pub(crate) body: Bytes,
     pub(super) api_adapter: Option<Box<dyn ApiAdapter>>,
-    pub(super) priority: Option<i32>,
+    pub(crate) priority: Option<i32>,
 }
 
 /// An admitted request, independent of any model version.
@@ -114,24 +114,37 @@ pub(crate) async fn serve<R: ApiRequest>(
 }
 
 impl ReceivedRequest {
-    pub(crate) async fn receive(
-        app: &AppState,
-        permit: &mut AdmissionPermit,
-        request: Request<Body>,
-    ) -> Result<Self, RequestError> {
-        let caller = app.authenticate(request.headers())?;
-        let priority = header_priority(request.headers())?;
-        let routing = app.parse_routing_headers(request.headers(), &caller)?;
-        app.admit(permit, &caller, &request)?;
-        let body = Bytes::from(app.read_body(permit, request).await?);
-        permit.retain_body(body.len());
-        Ok(Self {
+    pub(crate) fn new(
+        caller: Caller,
+        routing: RoutingHeaders,
+        priority: Option<i32>,
+        body: Bytes,
+    ) -> Self {
+        Self {
             caller,
             routing,
             body,
             api_adapter: None,
             priority,
-        })
+        }
+    }
+
+    pub(crate) async fn receive(
+        app: &AppState,
+        permit: &mut AdmissionPermit,
+        request: Request<Body>,
+    ) -> Result<Self, RequestError> {
+        // Only an in-process request has this extension.
+        let caller = match request.extensions().get::<Caller>() {
+            Some(caller) => caller.clone(),
+            None => app.authenticate(request.headers())?,
+        };
+        let priority = header_priority(request.headers())?;
+        let routing = app.parse_routing_headers(request.headers(), &caller)?;
+        app.admit(permit, &caller, &request)?;
+        let body = Bytes::from(app.read_body(permit, request).await?);
+        permit.retain_body(body.len());
+        Ok(Self::new(caller, routing, priority, body))
     }
 
     /// Parses the body as an `R` and responds to it.

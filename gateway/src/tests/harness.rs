@@ -118,7 +118,8 @@ impl TestResponse {
 /// A gateway whose axum router is called directly, without a socket.
 pub(super) struct TestGateway {
     pub(super) app: Arc<AppState>,
-    router: Router,
+    pub(super) storage: ResponseStorage,
+    pub(super) router: Router,
 }
 
 impl TestGateway {
@@ -127,13 +128,12 @@ impl TestGateway {
     }
 
     pub(super) fn with_config(cluster: &Arc<MockCluster>, config: GatewayConfig) -> Self {
-        let storage = ResponseStorage {
-            local: Some(cluster.store.clone()),
-            remote: None,
-        };
+        let storage =
+            ResponseStorage::new(cluster.store.clone(), Some(cluster.store.table.clone()));
         let app = server::build_state(config, cluster.clone(), Arc::new(|| "metrics\n".into()));
         Self {
-            router: server::router(app.clone(), storage),
+            router: server::router(app.clone(), storage.clone()),
+            storage,
             app,
         }
     }

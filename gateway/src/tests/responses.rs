@@ -195,7 +195,7 @@ async fn errors_name_the_fields_of_the_responses_api() {
         (json!({"tools": tools}), "tools[1].name"),
         (json!({"tool_choice": {"type": "mcp"}}), "tool_choice.type"),
         (json!({"text": {"format": format}}), "text.format.schema"),
-        (json!({"background": true}), "background"),
+        (json!({"background": true, "store": false}), "background"),
     ] {
         let response = create(&gateway, fields).await;
         assert_eq!(response.error_param().as_deref(), Some(param));

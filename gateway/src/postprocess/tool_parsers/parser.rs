@@ -238,9 +238,12 @@ pub(crate) fn find_tool<'a>(
     names: impl Iterator<Item = &'a str> + Clone,
     name: &str,
 ) -> Option<&'a str> {
-    names.clone().find(|declared| *declared == name).or_else(|| {
-        let name = name.strip_prefix("functions.").unwrap_or(name);
-        let similar = names.filter(|declared| declared.eq_ignore_ascii_case(name));
-        similar.exactly_one().ok()
-    })
+    names
+        .clone()
+        .find(|declared| *declared == name)
+        .or_else(|| {
+            let name = name.strip_prefix("functions.").unwrap_or(name);
+            let similar = names.filter(|declared| declared.eq_ignore_ascii_case(name));
+            similar.exactly_one().ok()
+        })
 }

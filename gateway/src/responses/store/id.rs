@@ -1,35 +1,28 @@
-//! Response and item IDs, which identify the gateway that stores the response.
+//! Response and item IDs.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
-use starling_ids::NodeId;
 
-const OWNER_BYTES: usize = 8;
-const ID_BYTES: usize = OWNER_BYTES + size_of::<u128>();
+const ID_BYTES: usize = 24;
 
-/// A hash of the owning node's name, followed by 128 random bits.
+/// The random ID of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ResponseId([u8; ID_BYTES]);
 
 impl ResponseId {
-    /// Creates an ID. A response that is not stored has no owner.
-    pub(crate) fn new(owner: Option<&NodeId>, random: u128) -> Self {
-        let mut bytes = [0; ID_BYTES];
-        if let Some(owner) = owner {
-            bytes[..OWNER_BYTES].copy_from_slice(&Sha256::digest(owner.as_str())[..OWNER_BYTES]);
-        }
-        bytes[OWNER_BYTES..].copy_from_slice(&random.to_le_bytes());
-        Self(bytes)
+    /// Creates an ID that cannot be guessed.
+    pub fn random() -> Self {
+        Self(rand::random())
     }
 
-    /// Whether `node` created the response.
-    pub fn is_owned_by(&self, node: &NodeId) -> bool {
-        Sha256::digest(node.as_str()).starts_with(&self.0[..OWNER_BYTES])
+    /// Returns 64 of the random bits.
+    pub(crate) fn seed(&self) -> u64 {
+        u64::from_le_bytes(std::array::from_fn(|index| self.0[index]))
     }
 
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    /// Parses `resp_` followed by the hexadecimal digits.
+    pub fn parse(text: &str) -> Option<Self> {
         Self::from_hex(text.strip_prefix("resp_")?)
     }
 

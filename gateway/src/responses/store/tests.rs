@@ -1,70 +1,240 @@
-//! Tests for expiry and fair eviction.
+//! Tests for appends, copies, expiry and fair eviction, and a store with a single copy.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use starling_ids::{Incarnation, NodeId};
 
 use super::*;
 
 const TTL: Duration = Duration::from_secs(60);
 
-struct Fixture {
-    store: ResponseStore,
-    now: Instant,
+/// Keeps the only copy of each log. Raising `incarnation` stands for a gateway's restart.
+pub(crate) struct SingleCopy {
+    pub(crate) table: Arc<ResponseTable>,
+    pub(crate) incarnation: AtomicU64,
 }
 
-impl Fixture {
-    /// A store with room for ten responses of 10 kB.
-    fn new() -> Self {
-        Self {
-            store: ResponseStore::new(NodeId::new("n").unwrap(), 105_000, TTL),
-            now: Instant::now(),
+impl SingleCopy {
+    pub(crate) fn new(capacity: usize) -> Arc<Self> {
+        Arc::new(Self {
+            table: Arc::new(ResponseTable::new(capacity, TTL)),
+            incarnation: AtomicU64::new(1),
+        })
+    }
+}
+
+impl ResponseLogs for SingleCopy {
+    fn new_id(&self) -> ResponseId {
+        ResponseId::random()
+    }
+
+    fn local_writer(&self) -> Writer {
+        Writer {
+            node: NodeId::new("n").unwrap(),
+            incarnation: Incarnation(self.incarnation.load(Ordering::SeqCst)),
         }
     }
 
-    fn insert(&mut self, tenant: &str, number: u128, bytes: usize) -> bool {
-        self.now += Duration::from_millis(1);
-        let response = StoredResponse::new(&vec![0; bytes], ItemLog::default(), 0);
-        self.store
-            .insert(tenant, ResponseId::new(None, number), response, self.now)
+    fn should_take_over(&self, _: ResponseId, writer: &Writer) -> bool {
+        *writer != self.local_writer()
     }
 
-    fn stored(&self, tenant: &str) -> Vec<u128> {
-        let is_stored = |number: &u128| {
-            let request = StoreRequest {
-                id: ResponseId::new(None, *number),
-                tenant: tenant.into(),
-                operation: StoreOperation::GetResponse,
-            };
-            self.store.execute(&request, self.now).is_some()
-        };
-        (0..100).filter(is_stored).collect()
+    fn write(&self, id: ResponseId, write: LogWrite) -> BoxFuture<'_, Result<Position, LogError>> {
+        Box::pin(async move {
+            let batch = self.table.prepare(id, &write, Instant::now())?;
+            self.table.apply(batch, Instant::now())
+        })
+    }
+
+    fn read(&self, id: ResponseId, read: LogRead) -> BoxFuture<'_, Result<Page, LogError>> {
+        Box::pin(async move {
+            let (page, changed) = self.table.read(id, &read, Instant::now())?;
+            if let Some(mut changed) = changed {
+                changed.changed().await.ok();
+            }
+            Ok(page)
+        })
     }
 }
 
-#[test]
-fn responses_expire_and_free_their_memory() {
-    let mut fixture = Fixture::new();
-    fixture.insert("a", 0, 10_000);
-    assert!(fixture.store.remove_expired(fixture.now) > 10_000);
-    fixture.now += TTL;
-    assert!(fixture.stored("a").is_empty());
-    assert_eq!(fixture.store.remove_expired(fixture.now), 0);
-}
-
-#[test]
-fn the_largest_tenant_loses_its_oldest_responses() {
-    let mut fixture = Fixture::new();
-    fixture.insert("quiet", 0, 10_000);
-    for number in 1..50 {
-        assert!(fixture.insert("noisy", number, 10_000));
+fn new_log(logs: &Arc<SingleCopy>, tenant: &str) -> LogHandle {
+    LogHandle {
+        logs: logs.clone(),
+        id: logs.new_id(),
+        tenant: tenant.to_owned(),
     }
-    fixture.insert("quiet", 50, 10_000);
-    assert_eq!(fixture.stored("quiet"), [0, 50]);
-    assert_eq!(fixture.stored("noisy"), Vec::from_iter(42..50));
 }
 
-#[test]
-fn an_oversized_response_evicts_nothing() {
-    let mut fixture = Fixture::new();
-    fixture.insert("a", 0, 10_000);
-    fixture.insert("b", 1, 10_000);
-    assert!(!fixture.insert("b", 2, 100_000));
-    assert_eq!([fixture.stored("a"), fixture.stored("b")], [[0], [1]]);
+async fn store(logs: &Arc<SingleCopy>, tenant: &str, bytes: usize) -> Result<LogHandle, LogError> {
+    let mut writer = new_log(logs, tenant).writer(Position::default());
+    writer.push(Section::Document, vec![0; bytes].into());
+    writer.end();
+    writer.flush().await.map(|()| writer.log)
+}
+
+async fn start(log: &LogHandle, event: &[u8]) -> Result<LogWriter, LogError> {
+    let mut writer = log.writer(Position::default());
+    writer.begin();
+    writer.push(Section::Event, Bytes::copy_from_slice(event));
+    writer.commit();
+    writer.flush().await.map(|()| writer)
+}
+
+async fn values(log: &LogHandle, selection: Selection) -> Result<Vec<Bytes>, LogError> {
+    let mut reader = log.reader(selection);
+    let mut values = Vec::new();
+    while reader.has_more() {
+        values.extend(
+            reader
+                .next_page(false)
+                .await?
+                .into_iter()
+                .map(|(_, value)| value),
+        );
+    }
+    Ok(values)
+}
+
+async fn is_stored(log: &LogHandle) -> bool {
+    values(log, Selection::All).await.is_ok()
+}
+
+/// Copies until `to` is no longer behind.
+fn copy(id: ResponseId, from: &SingleCopy, to: &SingleCopy) {
+    while let Some(batch) = from.table.export(id, to.table.head(id), Instant::now()) {
+        to.table.apply(batch, Instant::now()).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn values_longer_than_a_message_are_read_whole() {
+    let log = new_log(&SingleCopy::new(1 << 30), "a");
+    let items = [1, 2_000_000, 3].map(|len| Bytes::from_iter((0..len).map(|n| (n % 251) as u8)));
+    let mut writer = log.writer(Position::default());
+    for item in &items {
+        writer.push(Section::InputItem, item.clone());
+    }
+    writer.end();
+    writer.flush().await.unwrap();
+
+    assert!(values(&log, Selection::Conversation).await.unwrap() == items);
+    for (position, item) in items.iter().enumerate() {
+        assert!(values(&log, Selection::Item(position)).await.unwrap() == [item]);
+    }
+}
+
+#[tokio::test]
+async fn a_claim_fences_the_writer_and_discards_what_it_has_not_committed() {
+    let log = new_log(&SingleCopy::new(1 << 20), "a");
+    let mut old = start(&log, b"0").await.unwrap();
+    old.push(Section::Event, "uncommitted".into());
+    old.flush().await.unwrap();
+
+    let mut new = log.claim().await.unwrap();
+    assert_eq!(old.flush().await, Err(LogError::Conflict));
+    new.push(Section::Event, "1".into());
+    new.end();
+    new.flush().await.unwrap();
+
+    assert_eq!(values(&log, Selection::All).await.unwrap(), ["0", "1"]);
+    assert!(matches!(log.claim().await, Err(LogError::Conflict)));
+}
+
+#[tokio::test]
+async fn a_repeated_append_has_no_effect() {
+    let log = new_log(&SingleCopy::new(1 << 20), "a");
+    for _ in 0..2 {
+        let mut writer = log.writer(Position::default());
+        writer.push(Section::Event, "0".into());
+        writer.commit();
+        writer.flush().await.unwrap();
+    }
+
+    assert_eq!(values(&log, Selection::All).await.unwrap(), ["0"]);
+}
+
+#[tokio::test]
+async fn copies_that_have_diverged_converge_and_a_deletion_wins() {
+    let [left, right] = [(); 2].map(|()| SingleCopy::new(1 << 30));
+    let on_left = new_log(&left, "a");
+    let on_right = LogHandle {
+        logs: right.clone(),
+        ..on_left.clone()
+    };
+    let id = on_left.id;
+    start(&on_left, &[1; 2_000_000]).await.unwrap();
+    start(&on_right, b"other").await.unwrap();
+
+    copy(id, &right, &left);
+    copy(id, &left, &right);
+    assert!(values(&on_right, Selection::All).await.unwrap() == [&[1; 2_000_000][..]]);
+
+    on_right.delete().await.unwrap();
+    copy(id, &left, &right);
+    copy(id, &right, &left);
+    assert!(!is_stored(&on_left).await && !is_stored(&on_right).await);
+    assert!(left.table.remove_expired(Instant::now()) < 1_000);
+}
+
+#[tokio::test]
+async fn responses_expire_and_free_their_memory() {
+    let logs = SingleCopy::new(1 << 20);
+    let log = store(&logs, "a", 10_000).await.unwrap();
+
+    assert!(logs.table.remove_expired(Instant::now()) > 10_000);
+    assert_eq!(logs.table.remove_expired(Instant::now() + TTL), 0);
+    assert!(!is_stored(&log).await);
+}
+
+#[tokio::test]
+async fn the_largest_tenant_loses_its_oldest_responses() {
+    // Room for ten responses.
+    let logs = SingleCopy::new(110_000);
+    let mut all = Vec::new();
+    for number in 0..=50 {
+        let tenant = if number % 50 == 0 { "quiet" } else { "noisy" };
+        all.push(store(&logs, tenant, 10_000).await.unwrap());
+    }
+
+    for (number, log) in all.iter().enumerate() {
+        assert_eq!(
+            is_stored(log).await,
+            number == 0 || number >= 42,
+            "{number}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_oversized_response_evicts_nothing() {
+    let logs = SingleCopy::new(1_050_000);
+    let first = store(&logs, "a", 100_000).await.unwrap();
+    let second = store(&logs, "b", 500_000).await.unwrap();
+
+    assert!(matches!(
+        store(&logs, "b", 1_000_000).await,
+        Err(LogError::Full)
+    ));
+    assert!(is_stored(&first).await && is_stored(&second).await);
+}
+
+#[tokio::test]
+async fn a_running_response_is_evicted_only_for_another_tenant() {
+    let logs = SingleCopy::new(100_000);
+    let running = [(); 2].map(|()| new_log(&logs, "a"));
+    for log in &running {
+        start(log, &[0; 45_000]).await.unwrap();
+    }
+
+    assert!(matches!(
+        store(&logs, "a", 20_000).await,
+        Err(LogError::Full)
+    ));
+    assert!(is_stored(&running[0]).await);
+    store(&logs, "b", 20_000).await.unwrap();
+    assert!(!is_stored(&running[0]).await && is_stored(&running[1]).await);
 }

@@ -1,0 +1,130 @@
+//! Records a sequence's frames, so that another gateway can continue the request.
+//!
+//! That gateway replays the frames, which restores the state of its detokenizer and parsers, and
+//! asks a worker for the rest, as after a failover.
+
+use std::mem::take;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec, PartialOutput};
+use starling_protocol::model::ModelVersion;
+use starling_protocol::sampling::FinishReason;
+
+use crate::{Backend, BackendRequest, GenerationStream};
+
+/// Consecutive frames of a request with one choice.
+#[derive(derive_more::Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Recording {
+    version: Option<ModelVersion>,
+    seed: u64,
+    #[debug(skip)]
+    frames: Vec<GenerateFrame>,
+}
+
+impl Recording {
+    pub(crate) fn extend(&mut self, later: Self) {
+        self.version = later.version;
+        self.seed = later.seed;
+        self.frames.extend(later.frames);
+    }
+
+    /// Turns `spec` into a request for the rest of the output. Returns false if none remains.
+    fn resume(&self, spec: &mut GenerateSpec) -> Result<bool, GenerateError> {
+        let refuse = |reason: &str| GenerateError::Invalid {
+            message: format!(
+                "the response's gateway was lost, and {reason}; send the request again"
+            ),
+            param: None,
+        };
+        if spec.version != self.version {
+            return Err(refuse("its model version is no longer served"));
+        }
+        if self.frames.iter().any(|frame| frame.finish.is_some()) {
+            return Ok(false);
+        }
+        if self.frames.iter().any(|frame| frame.pass_through.is_some()) {
+            return Err(refuse(
+                "the output of a pass-through request cannot be continued",
+            ));
+        }
+
+        let tokens = self.frames.iter().flat_map(|frame| &frame.tokens);
+        spec.sampling.seed = self.seed;
+        spec.partial_outputs = vec![PartialOutput {
+            tokens: tokens.map(|token| token.id).collect(),
+            finished: false,
+        }];
+        Ok(spec.unfinished_choices().next().is_some())
+    }
+}
+
+/// Replays earlier frames and records new ones.
+#[derive(Debug)]
+pub(crate) struct Recorder {
+    earlier: Recording,
+    unsaved: Mutex<Recording>,
+}
+
+impl Recorder {
+    pub(crate) fn new(earlier: Recording) -> Arc<Self> {
+        Arc::new(Self {
+            earlier,
+            unsaved: Mutex::default(),
+        })
+    }
+
+    /// Returns the frames since the last call, if there are any.
+    pub(crate) fn take_unsaved(&self) -> Option<Recording> {
+        let mut unsaved = self.unsaved.lock();
+        (!unsaved.frames.is_empty()).then(|| take(&mut *unsaved))
+    }
+
+    /// Like [`Backend::generate`].
+    pub(super) fn generate(
+        self: Arc<Self>,
+        backend: Arc<dyn Backend>,
+        mut call: BackendRequest,
+    ) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
+        Box::pin(async move {
+            let is_resumed = !self.earlier.frames.is_empty();
+            let replayed = stream::iter(self.earlier.frames.clone()).map(Ok);
+            if is_resumed && !self.earlier.resume(&mut call.spec)? {
+                // Read only if the recording reaches `max_tokens` without a finish reason.
+                return Ok(replayed
+                    .chain(stream::iter([Ok(length_limit_frame())]))
+                    .boxed());
+            }
+            call.part.prompt_charged |= is_resumed;
+
+            let version = call.spec.version;
+            let seed = call.spec.sampling.seed;
+            let recorded = backend.generate(call).await?.map_ok(move |mut frame| {
+                // The worker's count would include blocks that this request computed itself.
+                frame.cached_tokens.take_if(|_| is_resumed);
+                let frames = vec![frame.clone()];
+                self.unsaved.lock().extend(Recording {
+                    version,
+                    seed,
+                    frames,
+                });
+                frame
+            });
+            Ok(replayed.chain(recorded).boxed())
+        })
+    }
+}
+
+fn length_limit_frame() -> GenerateFrame {
+    GenerateFrame {
+        choice: 0,
+        tokens: Vec::new(),
+        cached_tokens: None,
+        finish: Some(FinishReason::Length),
+        prompt_logprobs: Vec::new(),
+        pass_through: None,
+    }
+}

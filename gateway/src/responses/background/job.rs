@@ -1,0 +1,188 @@
+//! Generates one background response into its log.
+
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::response::Response;
+use bytes::Bytes;
+use futures::StreamExt;
+use serde::{Deserialize, Serialize};
+use starling_protocol::generate::GenerateError;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::terminate::{Ending, terminate};
+use crate::auth::identity::Caller;
+use crate::error::{ApiError, HttpError, RequestError};
+use crate::generation::sse::split_events;
+use crate::http::routing_headers::RoutingHeaders;
+use crate::responses::encoder::{NUM_QUEUED_EVENTS, ResponseContext};
+use crate::responses::store::{LogError, LogWriter, Section};
+
+/// How often an idle job shows that it is alive, and learns that it was canceled.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// A job that has not written for this long counts as lost, even if its node is a member.
+pub(super) const LEASE: Duration = Duration::from_secs(30);
+/// Events gather for this long, because each append costs a round trip to another gateway.
+const BATCH_INTERVAL: Duration = Duration::from_millis(25);
+/// A job that writes this much at once is behind, and does not wait.
+const LARGE_BATCH_BYTES: usize = 16 << 10;
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What another gateway needs to run the request again. The input items are stored separately.
+#[derive(Serialize, Deserialize)]
+pub(super) struct SavedRequest {
+    pub(super) body: Bytes,
+    pub(super) caller: Caller,
+    pub(super) routing: RoutingHeaders,
+    pub(super) priority: Option<i32>,
+    pub(super) trace_parent: Option<String>,
+    pub(super) baggage: String,
+    pub(super) created_s: u64,
+}
+
+/// Why a job ends before its response does.
+pub(super) enum JobError {
+    Log(LogError),
+    Request(ApiError),
+}
+
+impl From<LogError> for JobError {
+    fn from(error: LogError) -> Self {
+        Self::Log(error)
+    }
+}
+
+impl From<RequestError> for JobError {
+    fn from(error: RequestError) -> Self {
+        Self::Request(error.to_api_error())
+    }
+}
+
+pub(super) struct Job {
+    pub(super) writer: LogWriter,
+    /// Events of an earlier writer, which the replay of its frames must produce again.
+    replayed_events: VecDeque<Bytes>,
+}
+
+impl Job {
+    /// `logged_events` are all events so far.
+    pub(super) fn new(writer: LogWriter, logged_events: impl Iterator<Item = Bytes>) -> Self {
+        Self {
+            writer,
+            replayed_events: logged_events.skip(NUM_QUEUED_EVENTS).collect(),
+        }
+    }
+
+    /// Runs `work` while it keeps the log.
+    pub(super) async fn keep_alive<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, LogError> {
+        let mut work = pin!(work);
+        loop {
+            match timeout(HEARTBEAT_INTERVAL, &mut work).await {
+                Ok(output) => return Ok(output),
+                Err(_) => self.flush().await?,
+            }
+        }
+    }
+
+    /// Writes the events of `response` until it ends.
+    pub(super) async fn write_events(
+        &mut self,
+        response: Response,
+        context: &Arc<ResponseContext>,
+    ) -> Result<(), JobError> {
+        if let Some(error) = response.extensions().get::<ApiError>() {
+            return Err(JobError::Request(error.clone()));
+        }
+        let mut chunks = response.into_body().into_data_stream();
+        self.writer
+            .push(Section::Document, context.in_progress_document());
+
+        while let Some(Ok(chunk)) = self.keep_alive(chunks.next()).await? {
+            if let Some(frames) = context
+                .recorder
+                .as_ref()
+                .and_then(|recorder| recorder.take_unsaved())
+            {
+                self.writer.push(Section::Frames, encode(&frames)?);
+            }
+            for event in split_events(&chunk) {
+                match self.replayed_events.pop_front() {
+                    None => self.writer.push(Section::Event, event),
+                    Some(logged) if logged == event => {}
+                    Some(_) => return Err(not_resumable()),
+                }
+            }
+
+            if let Some(finished) = context.take_finished() {
+                for item in finished.output_items {
+                    self.writer.push(Section::OutputItem, item);
+                }
+                self.writer.push(Section::Document, finished.document);
+                self.writer.end();
+                return Ok(self.flush().await?);
+            }
+
+            self.writer.commit();
+            self.flush().await?;
+            if chunk.len() < LARGE_BATCH_BYTES {
+                sleep(BATCH_INTERVAL).await;
+            }
+        }
+        Err(not_resumable())
+    }
+
+    /// Ends the response if `result` leaves it to this job.
+    pub(super) async fn finish(mut self, result: Result<(), JobError>) {
+        let error = match result {
+            // After a conflict, the response was canceled or has another writer. After a long
+            // outage, it will get one.
+            Ok(()) | Err(JobError::Log(LogError::Conflict | LogError::NotFound)) => return,
+            Err(JobError::Log(error @ LogError::Unreachable)) => {
+                return tracing::warn!(%error, "gave up a background response");
+            }
+            Err(JobError::Log(LogError::Full)) => {
+                RequestError::from(HttpError::StoreFull).to_api_error()
+            }
+            Err(JobError::Request(error)) => error,
+        };
+
+        tracing::warn!(code = error.code, "background response failed");
+        // A job that was fenced while it waited must not end its successor's response.
+        let failed = async {
+            self.writer.reclaim().await?;
+            terminate(self.writer, Ending::Failed(&error)).await
+        };
+        if let Err(error @ (LogError::Full | LogError::Unreachable)) = failed.await {
+            tracing::warn!(%error, "failed to end a background response");
+        }
+    }
+
+    /// Appends the pending entries, and retries while a gateway that stores them is replaced.
+    pub(super) async fn flush(&mut self) -> Result<(), LogError> {
+        let deadline = Instant::now() + LEASE;
+        loop {
+            match self.writer.flush().await {
+                Err(LogError::Unreachable) if Instant::now() < deadline => {
+                    sleep(RETRY_INTERVAL).await
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+pub(super) fn not_resumable() -> JobError {
+    RequestError::from(HttpError::NotResumable).into()
+}
+
+pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, RequestError> {
+    let encoded = rmp_serde::to_vec_named(value);
+    Ok(encoded
+        .map_err(|error| GenerateError::Internal(error.to_string()))?
+        .into())
+}

@@ -1,0 +1,189 @@
+//! Continues the background responses of lost gateways, and frees expired responses.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::response::Response;
+use bytes::Bytes;
+use hyper::Request;
+use parking_lot::Mutex;
+use starling_ids::baggage::Baggage;
+use starling_metrics::Metric;
+use tokio::time::sleep;
+
+use super::job::{Job, JobError, LEASE, SavedRequest, not_resumable};
+use crate::error::{ApiError, RequestError};
+use crate::generation::recording::Recording;
+use crate::metrics::Route;
+use crate::responses::encoder::{ResponseContext, ResponseTarget};
+use crate::responses::request::{ResponsesRequest, TranslatedRequest};
+use crate::responses::storage::{ResponseStorage, to_lines};
+use crate::responses::store::{LogError, LogHandle, Orphan, ResponseId, Section, Selection};
+use crate::routes::dispatch::ReceivedRequest;
+use crate::routes::translated;
+use crate::state::{AppState, RequestContext};
+
+const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+/// A request that crashes gateways must not go on to crash all of them.
+const MAX_WRITERS: usize = 8;
+/// How long a response that was already accepted waits for capacity.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Runs until dropped.
+pub(crate) async fn maintain(app: &Arc<AppState>, storage: &ResponseStorage) {
+    let (Some(table), Some(logs)) = (&storage.table, &storage.logs) else {
+        return std::future::pending().await;
+    };
+    let claiming = Arc::new(Mutex::new(HashSet::<ResponseId>::new()));
+
+    loop {
+        let bytes = table.remove_expired(Instant::now());
+        metrics::gauge!(Metric::GatewayResponseStoreBytes.name()).set(bytes as f64);
+
+        let is_lost =
+            |id, writer: &_, silence| silence > LEASE || logs.should_take_over(id, writer);
+        for orphan in table.orphans(Instant::now(), is_lost) {
+            if let Some(log) = storage.open(orphan.id, &orphan.tenant)
+                && claiming.lock().insert(orphan.id)
+            {
+                storage.spawn(take_over(app.clone(), log, orphan, claiming.clone()));
+            }
+        }
+        sleep(SCAN_INTERVAL).await;
+    }
+}
+
+async fn take_over(
+    app: Arc<AppState>,
+    log: LogHandle,
+    orphan: Orphan,
+    claiming: Arc<Mutex<HashSet<ResponseId>>>,
+) {
+    // After the lease, every gateway with a copy tries this, and one succeeds.
+    let mut writer = log.writer(orphan.position);
+    let claimed = writer.reclaim().await;
+    claiming.lock().remove(&orphan.id);
+    if let Err(error) = claimed {
+        return tracing::debug!(%error, "did not take over a background response");
+    }
+    metrics::counter!(Metric::GatewayResponseTakeovers.name()).increment(1);
+
+    let history = match History::read(&log).await {
+        Ok(history) => history,
+        // The lease runs out, and the response is taken over again.
+        Err(error) => return tracing::warn!(%error, "failed to read a background response"),
+    };
+    let mut job = Job::new(writer, history.values(Section::Event).cloned());
+    let result = if orphan.num_writers < MAX_WRITERS {
+        Box::pin(resume(&app, &mut job, history)).await
+    } else {
+        Err(not_resumable())
+    };
+    job.finish(result).await;
+}
+
+async fn resume(app: &AppState, job: &mut Job, history: History) -> Result<(), JobError> {
+    let deadline = Instant::now() + ADMISSION_TIMEOUT;
+    let id = job.writer.log.id;
+    loop {
+        let error = match job.keep_alive(Box::pin(history.generate(app, id))).await? {
+            Ok((response, context)) => {
+                drop(history);
+                return job.write_events(response, &context).await;
+            }
+            Err(error) => error,
+        };
+
+        // A gateway that shuts down leaves the response to the next one.
+        if app.admission.is_draining() {
+            return Ok(());
+        }
+        match &error {
+            JobError::Request(ApiError {
+                retry_after: Some(delay),
+                ..
+            }) if Instant::now() < deadline => {
+                job.keep_alive(sleep(*delay)).await?;
+            }
+            _ => return Err(error),
+        }
+    }
+}
+
+/// The committed values of a log.
+struct History(Vec<(Section, Bytes)>);
+
+impl History {
+    async fn read(log: &LogHandle) -> Result<Self, LogError> {
+        let mut reader = log.reader(Selection::All);
+        let mut values = Vec::new();
+        while reader.has_more() {
+            values.extend(reader.next_page(false).await?);
+        }
+        Ok(Self(values))
+    }
+
+    fn values(&self, wanted: Section) -> impl Iterator<Item = &Bytes> {
+        let values = self.0.iter();
+        values.filter_map(move |(section, value)| (*section == wanted).then_some(value))
+    }
+
+    fn decode(&self) -> Option<(SavedRequest, Recording)> {
+        let saved = starling_codec::decode(self.values(Section::Request).next()?).ok()?;
+        let mut recording = Recording::default();
+        for frames in self.values(Section::Frames) {
+            recording.extend(starling_codec::decode(frames).ok()?);
+        }
+        Some((saved, recording))
+    }
+
+    /// Admits the request again, and returns its event stream from the start.
+    async fn generate(
+        &self,
+        app: &AppState,
+        id: ResponseId,
+    ) -> Result<(Response, Arc<ResponseContext>), JobError> {
+        let (saved, recording) = self.decode().ok_or_else(not_resumable)?;
+        let blank = Request::new(Body::empty());
+        let mut permit = app.admission.begin_request(Route::Responses);
+        app.admit(&mut permit, &saved.caller, &blank)
+            .map_err(RequestError::from)?;
+
+        let target = ResponseTarget {
+            id,
+            is_stored: true,
+            created_s: saved.created_s,
+            earlier_output: Some(recording),
+        };
+        let body = saved.body.clone();
+        let items = to_lines(self.values(Section::InputItem));
+        let bytes = body.len() + items.len();
+        let limits = app.config.limits.request;
+        let translate = move || {
+            ResponsesRequest::parse(&body, &limits)?
+                .with_input(items)
+                .translate(target)
+        };
+        let translated = app.pool.run(permit.tenant(), bytes, translate).await?;
+        let TranslatedRequest {
+            translation,
+            response: context,
+        } = translated.map_err(RequestError::from)?;
+
+        let request_context = RequestContext {
+            trace_parent: saved.trace_parent,
+            baggage: Baggage::from_header(&saved.baggage).0,
+            ..RequestContext::new(&blank, &app.config)
+        };
+        let received =
+            ReceivedRequest::new(saved.caller, saved.routing, saved.priority, saved.body);
+        let response =
+            translated::generate(app, &request_context, permit, received, translation).await;
+        match response.extensions().get::<ApiError>() {
+            Some(error) => Err(JobError::Request(error.clone())),
+            None => Ok((response, context)),
+        }
+    }
+}

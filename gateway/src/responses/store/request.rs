@@ -1,0 +1,76 @@
+//! Reads and writes of a response's log, and the interface that performs them.
+
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use super::id::ResponseId;
+use super::log::{Entry, Page, Position, Selection, Writer};
+
+/// A change to a log.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct LogWrite {
+    pub(crate) tenant: String,
+    pub(crate) operation: WriteOperation,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum WriteOperation {
+    /// Without entries, only shows that the writer is alive and still the latest one.
+    Append {
+        after: Position,
+        entries: Vec<Entry>,
+        /// The size that the log is known to reach.
+        final_size: usize,
+    },
+    /// Appends a `Begin` entry at the end, wherever that is.
+    Claim(Entry),
+    Delete,
+}
+
+/// A request for one page of a log.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct LogRead {
+    pub(crate) tenant: String,
+    pub(crate) selection: Selection,
+    pub(crate) after: Position,
+    /// Whether to wait briefly at the end of a log that can still grow.
+    pub(crate) follows: bool,
+}
+
+/// Why a read or write failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error, Serialize, Deserialize)]
+pub enum LogError {
+    /// The tenant has no such response.
+    #[error("the response is not stored")]
+    NotFound,
+    /// The log has ended, or is not at the given position.
+    #[error("another writer has changed the response")]
+    Conflict,
+    /// The response exceeds its tenant's share of the memory.
+    #[error("the response store is full")]
+    Full,
+    /// A write may or may not have happened, and can be repeated.
+    #[error("a gateway that stores the response is unreachable")]
+    Unreachable,
+}
+
+/// The cluster's stored responses. Each operation has a deadline.
+pub trait ResponseLogs: Send + Sync + 'static {
+    /// Returns the ID for a new response.
+    fn new_id(&self) -> ResponseId;
+
+    /// Identifies this gateway's process.
+    fn local_writer(&self) -> Writer;
+
+    /// Returns whether `writer` has left the cluster and this gateway owns the response. Ownership
+    /// spreads a lost gateway's responses over the others.
+    fn should_take_over(&self, id: ResponseId, writer: &Writer) -> bool;
+
+    /// Writes to the owner and, if one is reachable and has room, to a backup. Returns the new end
+    /// of the log.
+    fn write(&self, id: ResponseId, write: LogWrite) -> BoxFuture<'_, Result<Position, LogError>>;
+
+    /// Reads one page.
+    fn read(&self, id: ResponseId, read: LogRead) -> BoxFuture<'_, Result<Page, LogError>>;
+}

@@ -1,0 +1,389 @@
+//! The copies of response logs that one gateway holds, bounded in size and age.
+//!
+//! A full table evicts the oldest response of the tenant that holds the most bytes (longest queue
+//! drop), so no tenant is pushed below an equal share.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use starling_metrics::Metric;
+use tokio::sync::watch;
+
+use super::id::ResponseId;
+use super::log::{Entry, Head, Log, LogState, Page, Position, Writer};
+use super::request::{LogError, LogRead, LogWrite, WriteOperation};
+
+/// The memory of a record and its index entries.
+const RECORD_OVERHEAD_BYTES: usize = 768;
+
+/// Entries to add to a copy of a log.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Batch {
+    id: ResponseId,
+    tenant: String,
+    after: Position,
+    entries: Vec<Entry>,
+    /// The size that the log is known to reach.
+    final_size: usize,
+    /// Applies if the batch creates the copy.
+    expires_in: Duration,
+    /// A diverged copy that the batch replaces.
+    replaces: Option<Head>,
+}
+
+/// A background response whose writer has stopped.
+pub(crate) struct Orphan {
+    pub(crate) id: ResponseId,
+    pub(crate) tenant: String,
+    pub(crate) position: Position,
+    pub(crate) num_writers: usize,
+}
+
+struct Record {
+    tenant: String,
+    log: Log,
+    size: usize,
+    expires_at: Instant,
+    written_at: Instant,
+    /// Created by the first reader that waits.
+    changed: Option<watch::Sender<()>>,
+}
+
+#[derive(Default)]
+struct TenantUsage {
+    by_expiry: BTreeSet<(Instant, ResponseId)>,
+    bytes: usize,
+}
+
+#[derive(Default)]
+struct Records {
+    by_id: HashMap<ResponseId, Record>,
+    tenants: HashMap<String, TenantUsage>,
+    running: BTreeSet<ResponseId>,
+}
+
+/// One gateway's copies of responses.
+#[derive(derive_more::Debug)]
+pub struct ResponseTable {
+    capacity: usize,
+    ttl: Duration,
+    #[debug(skip)]
+    records: Mutex<Records>,
+}
+
+impl ResponseTable {
+    /// Creates a table that holds up to `capacity` bytes.
+    pub fn new(capacity: usize, ttl: Duration) -> Self {
+        Self {
+            capacity,
+            ttl,
+            records: Mutex::default(),
+        }
+    }
+
+    /// Checks a write against this copy, and returns the batch that performs it on any equal copy.
+    pub fn prepare(
+        &self,
+        id: ResponseId,
+        write: &LogWrite,
+        now: Instant,
+    ) -> Result<Batch, LogError> {
+        let records = self.records.lock();
+        let record = records.find(id, &write.tenant, now);
+        let mut batch = Batch {
+            id,
+            tenant: write.tenant.clone(),
+            after: Position::default(),
+            entries: Vec::new(),
+            final_size: 0,
+            expires_in: record.map_or(self.ttl, |record| record.expires_at - now),
+            replaces: None,
+        };
+
+        match &write.operation {
+            WriteOperation::Append {
+                after,
+                entries,
+                final_size,
+            } => {
+                batch.after = *after;
+                batch.entries.clone_from(entries);
+                batch.final_size = *final_size;
+            }
+            WriteOperation::Claim(entry) => {
+                batch.after = record?.log.head().position;
+                batch.entries.push(entry.clone());
+            }
+            WriteOperation::Delete => {
+                batch.replaces = Some(record?.log.head());
+                batch.entries.push(Entry::Deleted);
+            }
+        }
+
+        if !records.is_applied(&batch)? {
+            self.check_share(&records, &batch)?;
+        }
+        Ok(batch)
+    }
+
+    /// Adds a batch, and returns the position of its end.
+    pub fn apply(&self, batch: Batch, now: Instant) -> Result<Position, LogError> {
+        let mut records = self.records.lock();
+        if records.is_applied(&batch)? {
+            return Ok(batch.end());
+        }
+        self.check_share(&records, &batch)?;
+
+        if batch.replaces.is_some() {
+            records.remove(batch.id);
+        }
+        let added = records.added_size(&batch);
+        while records.size() + added > self.capacity {
+            let Some(victim) = records.victim(&batch, added) else {
+                if records.may_overdraw(&batch) {
+                    break;
+                }
+                return Err(LogError::Full);
+            };
+            records.remove(victim);
+            metrics::counter!(Metric::GatewayResponseStoreEvictions.name()).increment(1);
+        }
+        Ok(records.append(batch, added, now))
+    }
+
+    /// Returns the head of this copy, if there is one.
+    pub fn head(&self, id: ResponseId) -> Option<Head> {
+        Some(self.records.lock().by_id.get(&id)?.log.head())
+    }
+
+    /// Returns the next batch for a copy that is at `other`, or `None` unless this one is ahead.
+    pub fn export(&self, id: ResponseId, other: Option<Head>, now: Instant) -> Option<Batch> {
+        let records = self.records.lock();
+        let record = records
+            .by_id
+            .get(&id)
+            .filter(|record| Some(record.log.head()) > other)?;
+        let prefix = other.filter(|other| record.log.has_prefix(other.position));
+        let after = prefix.map(|head| head.position).unwrap_or_default();
+
+        Some(Batch {
+            id,
+            tenant: record.tenant.clone(),
+            after,
+            entries: record.log.export(after),
+            final_size: record.size,
+            expires_in: record.expires_at.saturating_duration_since(now),
+            replaces: other.filter(|_| prefix.is_none()),
+        })
+    }
+
+    /// Returns the next page of a read. If the read follows the log and has reached its end, also
+    /// returns a receiver that changes when there is more.
+    pub fn read(
+        &self,
+        id: ResponseId,
+        read: &LogRead,
+        now: Instant,
+    ) -> Result<(Page, Option<watch::Receiver<()>>), LogError> {
+        let mut records = self.records.lock();
+        let log = &records.find(id, &read.tenant, now)?.log;
+        if !log.has_prefix(read.after) {
+            return Err(LogError::Conflict);
+        }
+        let page = log
+            .read(read.after, read.selection)
+            .ok_or(LogError::NotFound)?;
+
+        let must_wait = read.follows && page.entries.is_empty() && !page.is_ended;
+        let record = records.by_id.get_mut(&id).filter(|_| must_wait);
+        let changed = record.map(|record| record.changed.get_or_insert_default().subscribe());
+        Ok((page, changed))
+    }
+
+    /// Lists the responses of which there is a copy.
+    pub fn ids(&self) -> Vec<ResponseId> {
+        self.records.lock().by_id.keys().copied().collect()
+    }
+
+    /// Drops this copy.
+    pub fn release(&self, id: ResponseId) {
+        self.records.lock().remove(id);
+    }
+
+    /// Returns whether the response is a background one that has started and not ended.
+    pub fn is_running(&self, id: ResponseId) -> bool {
+        self.records.lock().running.contains(&id)
+    }
+
+    /// Lists the running responses for which `is_lost` holds, given the ID, the writer and the time since
+    /// its last write.
+    pub(crate) fn orphans(
+        &self,
+        now: Instant,
+        is_lost: impl Fn(ResponseId, &Writer, Duration) -> bool,
+    ) -> Vec<Orphan> {
+        let records = self.records.lock();
+        let orphan = |id: &ResponseId| {
+            let record = records.by_id.get(id)?;
+            is_lost(*id, record.log.running_writer()?, now - record.written_at).then(|| Orphan {
+                id: *id,
+                tenant: record.tenant.clone(),
+                position: record.log.head().position,
+                num_writers: record.log.num_writers(),
+            })
+        };
+        records.running.iter().filter_map(orphan).collect()
+    }
+
+    /// Frees the expired responses and returns the bytes still in use.
+    pub(crate) fn remove_expired(&self, now: Instant) -> usize {
+        let mut records = self.records.lock();
+        let expired = records.tenants.values().flat_map(|usage| {
+            let oldest_first = usage.by_expiry.iter();
+            oldest_first.take_while(|(expires_at, _)| *expires_at <= now)
+        });
+        for id in expired.map(|(_, id)| *id).collect::<Vec<_>>() {
+            records.remove(id);
+        }
+        records.size()
+    }
+
+    /// Eviction stops once a tenant holds no more than the log, so checks that the log can fit
+    /// before anything is evicted.
+    fn check_share(&self, records: &Records, batch: &Batch) -> Result<(), LogError> {
+        let held = records
+            .by_id
+            .get(&batch.id)
+            .filter(|_| batch.replaces.is_none());
+        let size = held.map_or(0, |record| record.size) + records.added_size(batch);
+        let size = size.max(batch.final_size);
+
+        let others = records
+            .tenants
+            .iter()
+            .filter(|(name, _)| **name != batch.tenant);
+        let protected: usize = others.map(|(_, other)| other.bytes.min(size)).sum();
+        if protected + size > self.capacity && !records.may_overdraw(batch) {
+            return Err(LogError::Full);
+        }
+        Ok(())
+    }
+}
+
+impl Batch {
+    /// Returns whether the batch deletes its response.
+    pub fn is_deletion(&self) -> bool {
+        self.entries == [Entry::Deleted]
+    }
+
+    fn end(&self) -> Position {
+        self.entries.iter().fold(self.after, Position::after)
+    }
+}
+
+impl Records {
+    fn find(&self, id: ResponseId, tenant: &str, now: Instant) -> Result<&Record, LogError> {
+        let is_visible = |record: &&Record| {
+            record.tenant == tenant
+                && record.expires_at > now
+                && record.log.head().state != LogState::Deleted
+        };
+        self.by_id
+            .get(&id)
+            .filter(is_visible)
+            .ok_or(LogError::NotFound)
+    }
+
+    /// Returns whether the copy already has `batch`, or an error if the batch does not follow it.
+    fn is_applied(&self, batch: &Batch) -> Result<bool, LogError> {
+        let Some(record) = self.by_id.get(&batch.id) else {
+            let creates = batch.after == Position::default();
+            return creates.then_some(false).ok_or(LogError::NotFound);
+        };
+
+        let head = record.log.head();
+        if batch.replaces == Some(head) || (head.is_open() && head.position == batch.after) {
+            Ok(false)
+        } else if !batch.entries.is_empty() && record.log.has_prefix(batch.end()) {
+            Ok(true)
+        } else {
+            Err(LogError::Conflict)
+        }
+    }
+
+    /// A running response may exceed the capacity by one batch in order to end, so that its client
+    /// learns the outcome.
+    fn may_overdraw(&self, batch: &Batch) -> bool {
+        let is_ending = matches!(batch.entries[..], [Entry::Begin(..)] | [.., Entry::End]);
+        is_ending && self.running.contains(&batch.id)
+    }
+
+    fn added_size(&self, batch: &Batch) -> usize {
+        let creates = batch.after == Position::default();
+        let entries: usize = batch.entries.iter().map(Entry::size).sum();
+        entries + if creates { RECORD_OVERHEAD_BYTES } else { 0 }
+    }
+
+    fn size(&self) -> usize {
+        self.tenants.values().map(|usage| usage.bytes).sum()
+    }
+
+    /// Chooses a response to evict for `batch`. A running one is evicted only for another tenant.
+    fn victim(&self, batch: &Batch, added: usize) -> Option<ResponseId> {
+        let size = |name: &String| if *name == batch.tenant { added } else { 0 };
+        let tenants = self.tenants.iter();
+        let (name, largest) = tenants.max_by_key(|(name, usage)| usage.bytes + size(name))?;
+
+        let mut ids = largest
+            .by_expiry
+            .iter()
+            .map(|(_, id)| *id)
+            .filter(|id| *id != batch.id);
+        let idle = ids.clone().find(|id| !self.running.contains(id));
+        idle.or_else(|| ids.next().filter(|_| *name != batch.tenant))
+    }
+
+    fn append(&mut self, batch: Batch, added: usize, now: Instant) -> Position {
+        let record = self.by_id.entry(batch.id).or_insert_with(|| Record {
+            tenant: batch.tenant,
+            log: Log::default(),
+            size: 0,
+            expires_at: now + batch.expires_in,
+            written_at: now,
+            changed: None,
+        });
+        let usage = self.tenants.entry(record.tenant.clone()).or_default();
+        usage.by_expiry.insert((record.expires_at, batch.id));
+        usage.bytes += added;
+        record.size += added;
+        record.written_at = now;
+
+        // Dropping the sender wakes the readers.
+        record.changed.take_if(|_| !batch.entries.is_empty());
+        for entry in batch.entries {
+            record.log.push(entry);
+        }
+
+        if record.log.running_writer().is_some() {
+            self.running.insert(batch.id);
+        } else {
+            self.running.remove(&batch.id);
+        }
+        record.log.head().position
+    }
+
+    fn remove(&mut self, id: ResponseId) {
+        self.running.remove(&id);
+        if let Some(record) = self.by_id.remove(&id)
+            && let Some(usage) = self.tenants.get_mut(&record.tenant)
+        {
+            usage.bytes -= record.size;
+            usage.by_expiry.remove(&(record.expires_at, id));
+            if usage.by_expiry.is_empty() {
+                self.tenants.remove(&record.tenant);
+            }
+        }
+    }
+}
