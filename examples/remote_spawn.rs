@@ -12,7 +12,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use starling::{Actor, JoinConfig, Mesh, NodeId, RpcError};
+use starling::{Actor, ActorContext, JoinConfig, Mesh, NodeId, RpcError};
 
 /// An actor that tracks a balance.
 struct Account {
@@ -30,7 +30,11 @@ impl Actor for Account {
     type Request = AccountRequest;
     type Reply = i64;
 
-    async fn handle(&mut self, request: AccountRequest) -> Result<i64, RpcError> {
+    async fn handle(
+        &mut self,
+        request: AccountRequest,
+        _: &mut ActorContext<Self>,
+    ) -> Result<i64, RpcError> {
         match request {
             AccountRequest::Deposit(amount) => self.balance += amount,
             AccountRequest::Corrupt => panic!("this account is corrupt"),

@@ -5,7 +5,6 @@ use starling_actors::planner::status::ModelScalingStatus;
 use starling_actors::rate_limit::quota::{LeaseRequest, QuotaLease};
 use starling_cluster::membership::boot_counter;
 use starling_engine::identity::KvIdentity;
-use starling_gateway::responses::store::StoreRequest;
 use starling_golden::{Fixtures, json};
 use starling_ids::{Incarnation, ModelId};
 use starling_kv::hash::{SetDigest, block_hashes};
@@ -44,11 +43,6 @@ fn control_messages() {
         "tenant": "a", "per_minute": 1, "requested": 2, "debt": 3,
         "debt_age": {"secs": 4, "nanos": 5},
     });
-    let operations =
-        json!(["GetResponse", "GetInputItems", "GetConversation", {"GetItem": 1}, "Delete"]);
-    let operations = operations.as_array().unwrap().iter();
-    let store_requests = operations
-        .map(|operation| json!({"id": (vec![7; 24]), "tenant": "a", "operation": operation}));
 
     Fixtures::check("operations", |fixtures| {
         fixtures.named::<NodeRow>("node", node);
@@ -61,7 +55,6 @@ fn control_messages() {
         fixtures.named::<LeaseRequest>("quota_request", quota_request);
         let lease = json!({"tokens": 1, "retry_after_ms": 2, "remaining": 3});
         fixtures.named::<QuotaLease>("quota_lease", lease);
-        fixtures.positional::<Vec<StoreRequest>>("store_requests", store_requests.collect());
     });
 }
 

@@ -22,7 +22,7 @@
 //! ```
 //!
 //! To start a new cluster, omit the seed and generate a key with [`JoinConfig::key_file_or_new`].
-//! An application depends on `starling`, `tokio` (feature `full`) and, for custom message types,
+//! An application depends on `starling-sdk`, which this crate re-exports, `tokio` (feature `full`) and, for custom message types,
 //! `serde` (feature `derive`).
 //!
 //! ## Serving and calling endpoints
@@ -182,7 +182,7 @@
 //!     type Request = u64;
 //!     type Reply = u64;
 //!
-//!     async fn handle(&mut self, amount: u64) -> Result<u64, RpcError> {
+//!     async fn handle(&mut self, amount: u64, _: &mut starling::ActorContext<Self>) -> Result<u64, RpcError> {
 //!         self.0 += amount;
 //!         Ok(self.0)
 //!     }
@@ -196,6 +196,9 @@
 //! # }
 //! ```
 //!
+//! A *keyed* actor is instead addressed by kind and key, and moves when its node does: see
+//! [`Mesh::host`], [`Mesh::actors`] and [`Durable`]. [`Mesh::model`] calls a model.
+//!
 //! An actor can also be spawned on a remote node that has registered a factory for it. Any node can
 //! then call or monitor the actor. It stops with the actor or node that spawned it, unless it is
 //! [`Lifetime::Detached`].
@@ -205,7 +208,7 @@
 //! # impl starling::Actor for Counter {
 //! #     type Request = u64;
 //! #     type Reply = u64;
-//! #     async fn handle(&mut self, more: u64) -> Result<u64, starling::RpcError> { self.0 += more; Ok(self.0) }
+//! #     async fn handle(&mut self, more: u64, _: &mut starling::ActorContext<Self>) -> Result<u64, starling::RpcError> { self.0 += more; Ok(self.0) }
 //! # }
 //! # async fn example(mesh: starling::Mesh, remote: starling::NodeId) -> Result<(), Box<dyn std::error::Error>> {
 //! use starling::{ActorEvent, Lifetime, SpawnOptions};
@@ -315,8 +318,8 @@
 //!
 //! ## Examples
 //!
-//! [`examples`] contains complete, tested applications: an echo service, a streaming word count, a
-//! remote actor, a custom model and a custom routing scorer.
+//! [`examples`] contains complete, tested applications: keyed counters, a durable agent, an echo
+//! service, a streaming word count, a remote actor, a custom model and a custom routing scorer.
 //!
 //! ## Low-level API
 //!
@@ -341,41 +344,21 @@ mod engines;
 #[cfg(test)]
 mod golden_tests;
 mod gpu_check;
+mod launcher;
 pub mod node;
+mod process_group;
 pub mod routing;
 pub mod worker;
 
-/// Re-exported because its types appear in the public API.
-pub use bytes;
-/// Re-exported because its types appear in the public API.
-pub use futures;
-/// Re-exported because its types appear in the public API.
-pub use ractor;
-pub use starling_cluster::config::{ClusterConfig, ConfigError, LinkTimeouts};
-pub use starling_cluster::discovery::{
-    Instance, InstanceKind, Lifecycle, NodeRecord, NodeState, NodeView, Snapshot,
-};
-pub use starling_cluster::mesh::{ClusterError, FatalError, LEAVE_TIMEOUT};
-pub use starling_cluster::security::{ClusterKey, KeyFileError, KeyRing};
-pub use starling_cluster::supervision;
-pub use starling_cluster::transport::stream::{
-    Acceptor, Context, Endpoints, ErrorLayer, IncomingStream, OpenedStream, RetryAdvice, RpcError,
-    RpcErrorKind, StreamError, StreamHandler, StreamRx, StreamTx,
-};
-pub use starling_ids::baggage::{Baggage, BaggageError};
-pub use starling_ids::{EndpointName, Incarnation, ModelId, NodeId, RequestId, WorkerId};
-pub use starling_sdk::{
-    Actor, ActorEvent, ActorHandle, CallError, CallInfo, Candidate, Client, Component,
-    DirectoryError, Duplex, Emitter, Endpoint, Group, GroupMember, IncomingDuplex, InnerService,
-    InstanceEvent, InstanceId, InstanceView, InstanceWatch, JoinConfig, Lifetime, Mesh, Monitor,
-    Namespace, Operator, Picker, Pipeline, Receiver, RemoteActor, RequestError, ResponseStream,
-    SendError, Sender, ServeError, ServedEndpoint, Service, SpawnError, SpawnOptions, StopReason,
-    current_call, emit, service_fn,
-};
+pub use starling_sdk::*;
 
 /// Source listings of the `examples/` directory.
 #[cfg(doc)]
 pub mod examples {
+    #[doc = concat!("```rust,ignore\n", include_str!("../examples/counter.rs"), "```")]
+    pub mod counter {}
+    #[doc = concat!("```rust,ignore\n", include_str!("../examples/agent.rs"), "```")]
+    pub mod agent {}
     #[doc = concat!("```rust,ignore\n", include_str!("../examples/echo.rs"), "```")]
     pub mod echo {}
     #[doc = concat!("```rust,ignore\n", include_str!("../examples/word_count.rs"), "```")]

@@ -33,6 +33,7 @@ use super::responses::{
     merge_worker_stats, node_rows, request_row,
 };
 use crate::engines::managed::group;
+use crate::launcher::command::LauncherCommand;
 
 const MAX_CONCURRENT_CALLS: usize = 16;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -88,6 +89,12 @@ pub fn serve(mesh: &Mesh, client: ClusterClient) {
     });
     register(mesh, op::FAULT, async |mesh, body| {
         encode(&forward_to_worker(&mesh, admin_endpoints::inject_fault(&mesh), &body).await?)
+    });
+
+    register(mesh, op::LAUNCHER, async |mesh, body| {
+        let command: LauncherCommand = starling_codec::decode(&body)
+            .map_err(|_| RpcError::invalid("the body must be a launcher command"))?;
+        encode(&command.execute(&starling_sdk::Mesh::attach(&mesh)).await?)
     });
 
     register(mesh, op::KEYS, async |mesh, body| {

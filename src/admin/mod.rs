@@ -58,6 +58,8 @@ pub mod op {
     /// Lists or rotates cluster keys. Takes a [`super::KeysRequest`] and returns a
     /// [`super::KeysResponse`].
     pub const KEYS: &str = "node/keys";
+    /// Lists, starts or stops the workers of launchers.
+    pub const LAUNCHER: &str = "node/launcher";
     /// Makes the actor at the given path panic. Returns whether the actor exists.
     pub const PANIC: &str = "node/panic";
 }

@@ -27,6 +27,7 @@ mod instances;
 mod join;
 mod keys;
 mod kv;
+mod launcher;
 mod node_flags;
 mod nodes;
 mod plan;
@@ -109,6 +110,9 @@ enum CliCommand {
     Keys(keys::KeysArgs),
     Kv(kv::KvArgs),
     Plan(plan::PlanArgs),
+    Profiles(launcher::ProfilesArgs),
+    StartWorker(launcher::StartWorkerArgs),
+    StopWorker(launcher::StopWorkerArgs),
     #[command(hide = true)]
     Debug(debug_panic::DebugArgs),
 }
@@ -162,6 +166,9 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Keys(keys) => keys.run().await,
         CliCommand::Kv(kv) => kv.run().await,
         CliCommand::Plan(plan) => plan.run().await,
+        CliCommand::Profiles(profiles) => profiles.run().await,
+        CliCommand::StartWorker(start) => start.run().await,
+        CliCommand::StopWorker(stop) => stop.run().await,
         CliCommand::Debug(debug) => debug.run().await,
     }
 }

@@ -23,8 +23,8 @@ of worker time for prefill, and of the largest batch within the target for decod
 Aggregated workers show prefill + decode. TTFT and ITL are shown as p50/p99.
 
 --planner advise (the default) only reports decisions. --planner act switches
-workers between prefill and decode, and scales them through --planner-deployments
-(Kubernetes) or --planner-hook.
+workers between prefill and decode, and scales them through the nodes that have
+--worker-profiles, or else --planner-deployments (Kubernetes) or --planner-hook.
 Scale-down drains a worker first and only stops nodes that were started with
 `--role worker --workers 1`.
 

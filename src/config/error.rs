@@ -19,6 +19,9 @@ pub enum ConfigError {
     /// The configuration file is unreadable or malformed.
     #[error("{0}: {1}")]
     File(PathBuf, ConfigFileError),
+    /// The file of `--worker-profiles` is invalid, for this reason.
+    #[error("{0}: {1}")]
+    WorkerProfiles(PathBuf, String),
     /// An environment variable and its alias have different values.
     #[error("{0} conflicts with its alias {1}; unset {1}")]
     AliasConflict(String, String),

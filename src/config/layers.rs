@@ -105,14 +105,19 @@ pub(super) fn parse_setting<T>(
 
 /// Parses a TOML file into settings, rejecting unknown keys.
 fn parse_file(text: &str) -> Result<Vec<(Key, String)>, ConfigFileError> {
-    let table = text.parse::<toml::Table>().map_err(|error| {
-        let before = text.bytes().take(error.span().unwrap_or_default().start);
-        let line = before.filter(|byte| *byte == b'\n').count() + 1;
-        ConfigFileError::Syntax(line, error.message().to_owned())
-    })?;
+    parse_table(&text.parse().map_err(|error| syntax_error(text, &error))?)
+}
 
+/// Names the line without quoting it, because it may hold a secret.
+pub(super) fn syntax_error(text: &str, error: &toml::de::Error) -> ConfigFileError {
+    let before = text.bytes().take(error.span().unwrap_or_default().start);
+    let line = before.filter(|byte| *byte == b'\n').count() + 1;
+    ConfigFileError::Syntax(line, error.message().to_owned())
+}
+
+pub(super) fn parse_table(table: &toml::Table) -> Result<Vec<(Key, String)>, ConfigFileError> {
     let mut values = Vec::with_capacity(table.len());
-    for (name, value) in &table {
+    for (name, value) in table {
         let setting = setting(name).ok_or_else(|| match suggest(name) {
             Some(suggestion) => ConfigFileError::MisspelledKey(name.clone(), suggestion),
             None => ConfigFileError::UnknownKey(name.clone()),

@@ -17,6 +17,7 @@ pub mod settings;
 pub(crate) mod simulated_timing;
 mod telemetry;
 mod values;
+mod worker_profiles;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -39,6 +40,7 @@ pub use values::{
     ConnectorMode, DeploymentTarget, EngineKind, HttpListener, LogFormat, ModelSource, NodeRoles,
     ServedNames, WorkloadKind,
 };
+pub use worker_profiles::{WorkerProfile, WorkerProfiles};
 
 /// The default model: a small chat model under the Apache-2.0 license.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
@@ -75,6 +77,8 @@ pub struct Config {
     pub policy: PolicyConfig,
     /// Where spans are exported. `None` disables tracing.
     pub otlp_traces_endpoint: Option<TraceEndpoint>,
+    /// The workers that this node starts on request.
+    pub worker_profiles: Option<WorkerProfiles>,
 }
 
 impl Config {
@@ -146,6 +150,11 @@ impl Config {
             workers,
             policy,
             otlp_traces_endpoint: telemetry::select_endpoint(traces_url, env_var),
+            worker_profiles: settings
+                .worker_profiles
+                .as_deref()
+                .map(WorkerProfiles::load)
+                .transpose()?,
             settings,
         })
     }

@@ -206,10 +206,11 @@ pub(super) const TRANSPORTS: Choice<Option<TransportKind>> = Choice(&[
     ("tcp-plaintext", Some(TransportKind::TcpPlaintext)),
 ]);
 
-pub(super) const ROLES: Custom<NodeRoles> =
-    Custom("one or more of worker, router, gateway, all", |text| {
+pub(super) const ROLES: Custom<NodeRoles> = Custom(
+    "one or more of worker, router, gateway, all; or none",
+    |text| {
         let mut roles = NodeRoles::default();
-        for name in text.split(',').map(str::trim) {
+        for name in text.split(',').map(str::trim).filter(|_| text != "none") {
             if !matches!(name, "worker" | "router" | "gateway" | "all") {
                 return None;
             }
@@ -218,7 +219,8 @@ pub(super) const ROLES: Custom<NodeRoles> =
             roles.gateway |= matches!(name, "gateway" | "all");
         }
         Some(roles)
-    });
+    },
+);
 
 /// The last value of a repeated key wins.
 pub(super) const LABELS: Described<BTreeMap<String, String>> = Described(

@@ -11,7 +11,7 @@ use starling_actors::planner::scaling_hook::ScalingHook;
 use super::{ConfigError, Settings, require};
 
 impl Settings {
-    /// Returns the planner's options, without a Kubernetes scaler.
+    /// Returns the planner's options, with no scaler other than a hook.
     pub(crate) fn planner_options(&self) -> PlannerOptions {
         let config = AutoscalerConfig {
             mode: self.planner,
@@ -69,9 +69,9 @@ pub(super) fn validate(settings: &Settings) -> Result<(), ConfigError> {
     )?;
 
     let can_cold_start = settings.planner == PlannerMode::Act
-        && (!deployments.is_empty() || (has_hook && !settings.planner_models.is_empty()));
+        && (!deployments.is_empty() || !settings.planner_models.is_empty());
     require(
         settings.planner_min_replicas > 0 || can_cold_start,
-        "--planner-min-replicas 0 requires --planner act, and either --planner-deployments or --planner-hook with --planner-models",
+        "--planner-min-replicas 0 requires --planner act, and either --planner-deployments or --planner-models",
     )
 }

@@ -169,7 +169,7 @@ settings! {
         /// Unique, stable name of this node in the cluster
         name: Option<NodeId> = "name" "NAME", Optional(Described(NodeId::rule, from_str)),
             Unset("the host name"), join Unset("the host name plus a random suffix, stored in the data directory");
-        /// Components to run: worker, router, gateway or all; comma-separated or repeated
+        /// Components to run: worker, router, gateway, all or none; comma-separated or repeated
         roles: NodeRoles = "role" "ROLE", ROLES, Fixed("all"), join Fixed("worker");
         /// Node labels for routing constraints; comma-separated or repeated
         labels: BTreeMap<String, String> = "label" "KEY=VALUE", LABELS, Unset("none");
@@ -179,6 +179,12 @@ settings! {
         /// Unix socket for Python workers and clients that run as the node's user
         python_socket: Option<PathBuf> = "python-socket" "PATH", optional("a path of at most 107 bytes", path),
             Unset("python.sock in the data directory");
+        /// Where durable Python actors keep their state; all nodes that host a kind must share it
+        actor_store: Option<String> = "actor-store" "LOCATION",
+            optional("a directory, or s3://BUCKET/PREFIX", from_str), Unset("none");
+        /// Workers that the planner, the CLI and programs may start on this machine
+        worker_profiles: Option<PathBuf> = "worker-profiles" "FILE", optional("a path to a TOML file", path),
+            Unset("none");
         /// Grace period for in-flight requests after Ctrl-C or SIGTERM
         drain_timeout: Duration = "drain-timeout-secs" "SECS" alias "drain-secs", Seconds(0..=86_400), Fixed("30");
         /// Format of the log on standard error
@@ -466,7 +472,7 @@ settings! {
         /// Executable that starts and stops workers; receives the desired state as JSON on standard
         /// input
         planner_hook: Option<PathBuf> = "planner-hook" "FILE", optional("a path to an executable file", executable),
-            Unset("none: the worker count is not changed");
+            Unset("none: the planner uses the nodes' --worker-profiles");
         /// Time after which the planner hook is killed and later retried
         planner_hook_timeout: Duration = "planner-hook-timeout-secs" "SECS" alias "planner-hook-secs",
             Seconds(1..=3600), Fixed("60");
@@ -521,7 +527,7 @@ settings! {
         request_memory: u64 = "request-memory" "BYTES", Bytes(MIB..=TIB), Fixed("256MiB");
         /// Total memory for output buffered for slow clients
         stream_buffer_size: u64 = "stream-buffer-size" "BYTES", Bytes(0..=TIB), Fixed("64MiB");
-        /// Memory for conversations stored by /v1/responses; 0 disables storage
+        /// Memory for this gateway's copies of stored responses; 0 disables storage
         response_store_size: u64 = "response-store-size" "BYTES", Bytes(0..=TIB), Fixed("256MiB");
         /// Time for which /v1/responses stores a response
         response_store_ttl: Duration = "response-store-ttl-secs" "SECS", Seconds(1..=2_592_000), Fixed("86400");

@@ -17,10 +17,11 @@ use starling_gateway::responses::ResponseStorage;
 use starling_gateway::{
     Backend, DrainReport, Gateway, GatewayConfig, GatewayError, MetricsRenderer,
 };
+use starling_sdk::Mesh;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::api_keys_file;
+use super::{api_keys_file, model_calls};
 
 #[derive(Clone)]
 pub(crate) struct HttpSettings {
@@ -31,6 +32,7 @@ pub(crate) struct HttpSettings {
     pub(crate) render_metrics: MetricsRenderer,
     /// `None` on a node that serves only health and metrics.
     pub(crate) response_storage: Option<ResponseStorage>,
+    pub(crate) mesh: Mesh,
 }
 
 impl HttpSettings {
@@ -40,7 +42,9 @@ impl HttpSettings {
         let render_metrics = self.render_metrics.clone();
         if let Some(storage) = &self.response_storage {
             let gateway = Gateway::bind(config, backend, render_metrics).await?;
-            Ok(gateway.with_response_storage(storage.clone()))
+            let gateway = gateway.with_response_storage(storage.clone());
+            model_calls::serve(&self.mesh, gateway.in_process_client());
+            Ok(gateway)
         } else {
             Gateway::bind_admin(config, backend, render_metrics).await
         }

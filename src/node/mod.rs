@@ -15,6 +15,7 @@ pub(crate) mod http_server;
 mod kubernetes;
 pub mod load_progress;
 pub mod logging;
+mod model_calls;
 pub(crate) mod model_loader;
 pub(crate) mod open_file_limit;
 pub mod prometheus;
@@ -34,12 +35,15 @@ use std::time::{Duration, Instant, SystemTime};
 use api_keys_file::ApiKeysError;
 use data_dir::{DataDir, DataDirError, NodeFile};
 pub use engine_discovery::EngineSetupError;
+use futures::future::OptionFuture;
 use gateway_backend::{AdminBackend, ClusterBackend};
 pub use http_server::HttpError;
 use http_server::{HttpServer, HttpSettings};
 pub use kubernetes::KubernetesError;
 use metrics_exporter_prometheus::PrometheusHandle;
+use response_store::ResponseStore;
 use shutdown_signals::ShutdownSignals;
+use starling_actors::planner::PlannerOptions;
 use starling_actors::supervision_tree;
 use starling_actors::supervision_tree::NodeOptions;
 use starling_actors::worker::config::WorkerConfig;
@@ -54,10 +58,9 @@ use starling_cluster::supervision::{RestartPolicy, SupervisorError};
 use starling_engine::{LoadError, LoadedModel};
 use starling_gateway::{Backend, GatewayConfig, Limits};
 use starling_hub::HubError;
-use starling_ids::EndpointName;
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
 use starling_kv_transport::{TransportPreference, UcxConfig};
-use starling_sdk::Mesh;
+use starling_sdk::{Mesh, ModelCall, SpawnError, StateStore, StoreError};
 use startup_server::StartupServer;
 use startup_summary::StartupSummary;
 use thiserror::Error;
@@ -65,6 +68,8 @@ use thiserror::Error;
 use crate::admin;
 use crate::config::Config;
 use crate::engines::managed::group::{EngineGroup, GroupRole};
+use crate::launcher::scaler::ProfileScaler;
+use crate::launcher::{Launcher, ParentNode};
 
 /// Interval for aggregating histogram samples, which otherwise accumulate between scrapes.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -107,6 +112,12 @@ pub enum StartError {
     /// A supervised actor failed to start.
     #[error(transparent)]
     Actor(#[from] SupervisorError),
+    /// The response store or the launcher failed to start.
+    #[error(transparent)]
+    Service(#[from] SpawnError),
+    /// The store of durable actors is unusable.
+    #[error("actor-store: {0}")]
+    ActorStore(#[from] StoreError),
     /// The directory for offloading KV blocks to disk could not be created.
     #[error("kv-disk-dir: {0}: {1}")]
     Disk(PathBuf, std::io::Error),
@@ -151,13 +162,21 @@ pub struct Node {
     summary: StartupSummary,
     data_dir: DataDir,
     mesh: Mesh,
-    actors: supervision_tree::Node,
+    services: Services,
     group: Option<EngineGroup>,
-    http: Option<HttpServer>,
     metrics: PrometheusHandle,
     traffic: admin::TrafficRecorder,
     _api_key_watch: tokio::task::JoinSet<()>,
     drain_timeout: Duration,
+}
+
+/// What runs on a node once it has joined the cluster.
+#[derive(Debug)]
+struct Services {
+    actors: supervision_tree::Node,
+    http: Option<HttpServer>,
+    responses: Option<ResponseStore>,
+    launcher: Option<Launcher>,
 }
 
 impl Node {
@@ -221,19 +240,24 @@ impl Node {
         let started = Box::pin(starting).await;
 
         match started {
-            Ok((actors, http)) => {
+            Ok(services) => {
                 if let Some(group) = &group {
-                    group.attach_workers(actors.workers());
+                    group.attach_workers(services.actors.workers());
                 }
-                let summary = startup_summary(&config, &data_dir, &mesh, model_name, http.as_ref());
+                let summary = startup_summary(
+                    &config,
+                    &data_dir,
+                    &mesh,
+                    model_name,
+                    services.http.as_ref(),
+                );
                 data_dir.write_node_file(&node_file(&summary, &data_dir))?;
                 Ok(Self {
                     summary,
                     data_dir,
                     mesh,
-                    actors,
+                    services,
                     group,
-                    http,
                     metrics,
                     traffic,
                     _api_key_watch: api_key_watch,
@@ -256,7 +280,7 @@ impl Node {
     }
 
     pub(crate) fn workers(&self) -> &[Arc<WorkerContext>] {
-        self.actors.workers()
+        self.services.actors.workers()
     }
 
     /// Returns the node's handle to the cluster, through which applications can spawn their own
@@ -292,18 +316,31 @@ impl Node {
     /// Drains in-flight requests, stops the actors and leaves the cluster.
     pub async fn shutdown(self) {
         let deadline = Instant::now() + self.drain_timeout;
-        publish_gateway(&self.mesh, self.http.as_ref(), Lifecycle::Draining);
-        if let Some(http) = &self.http {
+        let Services {
+            actors,
+            http,
+            responses,
+            launcher,
+        } = self.services;
+        publish_gateway(&self.mesh, http.as_ref(), Lifecycle::Draining);
+        if let Some(http) = &http {
             http.drain().await;
         }
+        if let Some(responses) = responses {
+            responses.hand_over().await;
+        }
+        if let Some(launcher) = launcher {
+            launcher.shut_down().await;
+        }
+
         let remaining = deadline.saturating_duration_since(Instant::now());
-        if !self.actors.drain(remaining).await {
+        if !actors.drain(remaining).await {
             tracing::warn!("drain timed out with sequences still running");
         }
         if let Some(group) = &self.group {
             group.leave(deadline).await;
         }
-        self.actors.stop().await;
+        actors.stop().await;
         self.mesh.leave().await;
         tracing::info!(name = %self.data_dir.name, "node stopped");
     }
@@ -334,7 +371,7 @@ impl Node {
         metrics: &PrometheusHandle,
         startup_server: StartupServer,
         gateway: Option<GatewayConfig>,
-    ) -> Result<(supervision_tree::Node, Option<HttpServer>), StartError> {
+    ) -> Result<Services, StartError> {
         let worker = model.map(|model| WorkerConfig {
             model,
             engine: model_loader::engine_label(config.engine).to_owned(),
@@ -361,20 +398,29 @@ impl Node {
             },
             queue: config.queue_config(),
             partitioning: config.partition_config(),
-            planner: kubernetes::planner_options(config, mesh).await?,
+            planner: planner_options(config, mesh).await?,
             expects_peers: !config.seeds.is_empty(),
         };
 
         let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;
         admin::serve(mesh, actors.client().clone());
         admin::serve_debug_commands(mesh, config.enable_debug_commands);
-        crate::engines::python::start(config, &data_dir.dir, mesh, actors.dynamic_workers())
-            .await
-            .map_err(StartError::PythonSocket)?;
+        let actor_store = OptionFuture::from(config.actor_store.as_deref().map(StateStore::open));
+        let actor_store = Box::pin(actor_store).await.transpose()?;
+        crate::engines::python::start(
+            config,
+            &data_dir.dir,
+            mesh,
+            actors.dynamic_workers(),
+            actor_store,
+        )
+        .await
+        .map_err(StartError::PythonSocket)?;
 
         let ready = Arc::new(AtomicBool::new(false));
         startup_server.stop().await;
-        let http = start_http(config, gateway, mesh, &actors, metrics, ready.clone()).await?;
+        let (http, responses) =
+            start_http(config, gateway, mesh, &actors, metrics, ready.clone()).await?;
 
         tokio::select! {
             () = timed_step("workers", actors.ready()) => {}
@@ -383,8 +429,42 @@ impl Node {
 
         ready.store(true, Ordering::Release);
         publish_gateway(mesh, http.as_ref(), Lifecycle::Serving);
-        Ok((actors, http))
+        Ok(Services {
+            actors,
+            http,
+            responses,
+            launcher: start_launcher(config, data_dir, mesh).await?,
+        })
     }
+}
+
+/// Without a hook or Deployments, the planner scales through the launchers.
+async fn planner_options(config: &Config, mesh: &Mesh) -> Result<PlannerOptions, StartError> {
+    let mut options = kubernetes::planner_options(config, mesh).await?;
+    options.scaler.get_or_insert_with(|| {
+        Arc::new(ProfileScaler {
+            mesh: mesh.clone(),
+            expected_models: options.models.clone(),
+        })
+    });
+    Ok(options)
+}
+
+async fn start_launcher(
+    config: &Config,
+    data_dir: &DataDir,
+    mesh: &Mesh,
+) -> Result<Option<Launcher>, SpawnError> {
+    let Some(profiles) = config.worker_profiles.clone() else {
+        return Ok(None);
+    };
+    let parent = ParentNode {
+        address: mesh.address(),
+        key_file: data_dir.key_file.clone(),
+        data_dir: data_dir.dir.clone(),
+        labels: config.labels.clone(),
+    };
+    Launcher::start(mesh, profiles, parent).await.map(Some)
 }
 
 /// Waits until the engine group has formed. Only its leader loads the model and runs workers.
@@ -577,9 +657,9 @@ async fn start_http(
     actors: &supervision_tree::Node,
     metrics: &PrometheusHandle,
     ready: Arc<AtomicBool>,
-) -> Result<Option<HttpServer>, StartError> {
+) -> Result<(Option<HttpServer>, Option<ResponseStore>), StartError> {
     let Some(gateway) = gateway else {
-        return Ok(None);
+        return Ok((None, None));
     };
 
     let serve_api = config.roles.gateway;
@@ -604,15 +684,20 @@ async fn start_http(
         .supervisor()
         .child_supervisor("gateway", RestartPolicy::default())
         .await?;
+    let limits = config.gateway_limits();
+    let responses = serve_api.then(|| ResponseStore::start(mesh, &supervisor, &limits));
+    let responses = OptionFuture::from(responses).await.transpose()?;
+
     let settings = HttpSettings {
         config: gateway,
         keys_file: config.api_keys_file.clone(),
         backend,
         render_metrics: Arc::new(move || metrics.render()),
-        response_storage: serve_api.then(|| response_store::start(mesh, &config.gateway_limits())),
+        response_storage: responses.as_ref().map(|store| store.storage.clone()),
+        mesh: mesh.clone(),
     };
     let server = timed_step("http", HttpServer::start(&supervisor, settings)).await?;
-    Ok(Some(server))
+    Ok((Some(server), responses))
 }
 
 /// Publishes the node's HTTP address to service discovery. A gateway node also registers its
@@ -621,9 +706,7 @@ fn publish_gateway(mesh: &Mesh, http: Option<&HttpServer>, lifecycle: Lifecycle)
     let Some(http) = http.map(HttpServer::address) else {
         return;
     };
-    let Ok(endpoint) = EndpointName::new("starling/gateway/http") else {
-        return;
-    };
+    let endpoint = ModelCall::endpoint();
     let result = mesh.publish(|record| {
         record.http = Some(http);
         record

@@ -12,7 +12,6 @@ mod hang;
 mod log;
 mod plan;
 mod process;
-mod process_group;
 mod resources;
 
 use std::io::ErrorKind;

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::log::EngineLog;
-use super::process_group::ProcessGroup;
+use crate::process_group::ProcessGroup;
 
 /// Time between SIGTERM and SIGKILL at shutdown.
 pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
@@ -66,7 +66,7 @@ impl RunningEngine {
         failure: &FailureSignal,
         on_exit: impl FnOnce(String) + Send + 'static,
     ) -> io::Result<Self> {
-        let group = ProcessGroup::new(&spec.runtime_dir)?;
+        let group = ProcessGroup::new(Some(&spec.runtime_dir))?;
         let (reader, writer) = io::pipe()?;
         let mut output = pipe::Receiver::from_owned_fd(reader.into())?;
         let child = group.spawn(

@@ -14,7 +14,7 @@ use tokio::io::{BufReader, Interest};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 
-use super::wire::{CallContext, Frame, disconnected, encode};
+use super::wire::{Frame, InboundCall, disconnected, encode};
 
 /// The encoded values that a generator yields. Dropping the stream cancels the generator.
 pub(super) type Responses = BoxStream<'static, Result<Bytes, RpcError>>;
@@ -33,28 +33,39 @@ impl PythonHandler {
     }
 
     /// Returns a stream that starts the call when first polled.
-    pub(super) fn call(&self, context: Option<CallContext>, request: Bytes) -> Responses {
+    pub(super) fn call(&self, context: Option<InboundCall>, request: Bytes) -> Responses {
         let handler = self.clone();
         emit(|out| async move {
             tokio::select! {
                 biased;
                 result = handler.relay(context, request, out) => result,
-                () = handler.0.closed() => Err(deregistered()),
+                error = handler.deregistered() => Err(error),
             }
         })
         .boxed()
     }
 
-    async fn relay(
-        &self,
-        context: Option<CallContext>,
-        request: Bytes,
-        out: Emitter<Bytes>,
-    ) -> Result<(), RpcError> {
+    /// Opens a new socket to the process.
+    pub(super) async fn connect(&self) -> Result<BufReader<UnixStream>, RpcError> {
         let (local, remote) = socket_pair()
             .map_err(|error| RpcError::unavailable(format!("failed to open a socket: {error}")))?;
         self.0.send(remote).await.map_err(|_| deregistered())?;
-        let mut socket = BufReader::new(local);
+        Ok(BufReader::new(local))
+    }
+
+    /// Resolves when the process is lost or has drained.
+    pub(super) async fn deregistered(&self) -> RpcError {
+        self.0.closed().await;
+        deregistered()
+    }
+
+    async fn relay(
+        &self,
+        context: Option<InboundCall>,
+        request: Bytes,
+        out: Emitter<Bytes>,
+    ) -> Result<(), RpcError> {
+        let mut socket = self.connect().await?;
         Frame::Message(encode(&context)?).write(&mut socket).await?;
         Frame::Message(request).write(&mut socket).await?;
         loop {

@@ -10,9 +10,11 @@ use std::time::Duration;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_actors::supervision_tree::DynamicWorkers;
 use starling_cluster::supervision::{Handle, Restart, RestartPolicy, TaskOwner, child};
-use starling_sdk::Mesh;
+use starling_sdk::{Mesh, StateStore};
 use tokio::net::{UnixListener, UnixStream};
 
+use super::actors::ActorTable;
+use super::calls::Caller;
 use super::endpoints::EndpointTable;
 use super::session::SessionContext;
 use crate::config::Config;
@@ -30,6 +32,7 @@ pub(crate) async fn start(
     data_dir: &Path,
     mesh: &Mesh,
     workers: &DynamicWorkers,
+    actor_store: Option<StateStore>,
 ) -> io::Result<()> {
     let configured = config.python_socket.clone();
     let path = configured.unwrap_or_else(|| data_dir.join(DEFAULT_SOCKET));
@@ -50,6 +53,8 @@ pub(crate) async fn start(
     let context = Arc::new(SessionContext {
         config: config.clone(),
         endpoints: EndpointTable::new(mesh),
+        actors: ActorTable::new(mesh, actor_store),
+        caller: Caller::new(mesh),
         outbound_calls: mesh.extension(),
         workers: workers.clone(),
         supervisor: supervisor.clone(),

@@ -1,10 +1,12 @@
-//! Serves endpoints and models for Python processes, which connect to the node's Unix socket.
+//! Serves endpoints, models and actors for Python processes, which connect to the node's Unix socket.
 //!
-//! A connection either makes one call or registers one handler, which stays registered until the
+//! A connection either makes calls, one at a time, or registers one handler, which stays registered until the
 //! connection closes. For each request to a handler, the node passes the process one end of a new
 //! socket pair. Every call thus has its own socket: the kernel's buffer provides backpressure, and
 //! closing the socket cancels the call.
 
+mod actors;
+mod calls;
 mod endpoints;
 mod engine;
 mod handler;

@@ -1,27 +1,32 @@
-//! Serves one connection from a Python process: a call, or a handler's registration.
+//! Serves one connection from a Python process: calls, or a handler's registration.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use starling_actors::supervision_tree::DynamicWorkers;
 use starling_actors::worker::config::{EngineOptions, WorkerConfig};
 use starling_cluster::mesh::{Extension, Mesh};
 use starling_cluster::supervision::SupervisorHandle;
 use starling_cluster::transport::stream::RpcError;
 use starling_protocol::disagg::WorkerRole;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter};
 use tokio::net::UnixStream;
 use tokio::net::unix::ReadHalf;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::actors::ActorTable;
+use super::calls::Caller;
 use super::endpoints::EndpointTable;
 use super::engine::ENGINE_NAME;
 use super::handler::{CallQueue, PythonHandler};
 use super::model::PythonModel;
-use super::wire::{Call, Frame, Hello, ServeEndpoint, ServeModel, VERSION, decode};
+use super::wire::{
+    Call, Frame, Hello, ServeActor, ServeEndpoint, ServeModel, VERSION, decode, disconnected,
+};
 use crate::config::Config;
 
 /// Time allowed for reading each opening message and for writing an error.
@@ -48,42 +53,96 @@ impl Extension for OutboundCalls {
 pub(super) struct SessionContext {
     pub(super) config: Config,
     pub(super) endpoints: Arc<EndpointTable>,
+    pub(super) actors: ActorTable,
+    pub(super) caller: Caller,
     pub(super) outbound_calls: Arc<OutboundCalls>,
     pub(super) workers: DynamicWorkers,
     pub(super) supervisor: SupervisorHandle,
 }
 
 impl SessionContext {
-    pub(super) async fn serve(self: Arc<Self>, mut socket: UnixStream) {
-        let result = match read_hello(&mut socket).await {
-            Ok(Hello::Call(call)) => Box::pin(self.relay_call(call, &mut socket)).await,
-            Ok(Hello::ServeEndpoint(spec)) => self.serve_endpoint(spec, &mut socket).await,
-            Ok(Hello::ServeModel(spec)) => Box::pin(self.serve_model(spec, &mut socket)).await,
-            Err(error) => Err(error),
-        };
-        if let Err(error) = result {
+    pub(super) async fn serve(self: Arc<Self>, socket: UnixStream) {
+        let mut socket = BufReader::new(socket);
+        if let Err(error) = Box::pin(self.serve_requests(&mut socket)).await {
             // If the write fails, the process still sees the socket close without an `End` frame.
             drop(timeout(IO_TIMEOUT, Frame::Error(error).write(&mut socket)).await);
         }
     }
 
-    async fn relay_call(&self, call: Call, socket: &mut UnixStream) -> Result<(), RpcError> {
+    async fn serve_requests(&self, socket: &mut BufReader<UnixStream>) -> Result<(), RpcError> {
+        loop {
+            // A process sends nothing after a registration until it is confirmed, so the buffer is
+            // empty.
+            match read_hello(socket).await? {
+                Hello::Call(call) => {
+                    if !self.relay_call(call, socket).await? {
+                        return Ok(());
+                    }
+                }
+                Hello::ServeEndpoint(spec) => {
+                    return self.serve_endpoint(spec, socket.get_mut()).await;
+                }
+                Hello::ServeModel(spec) => {
+                    return Box::pin(self.serve_model(spec, socket.get_mut())).await;
+                }
+                Hello::ServeActor(spec) => return self.serve_actor(spec, socket.get_mut()).await,
+            }
+        }
+    }
+
+    /// Returns whether the call has ended in a way that lets the socket carry another.
+    async fn relay_call(
+        &self,
+        call: Call,
+        socket: &mut BufReader<UnixStream>,
+    ) -> Result<bool, RpcError> {
         let _in_flight = self.outbound_calls.0.subscribe();
         let request = read_message(socket).await?;
         let time_limit = Duration::from_millis(call.timeout_ms.into()) + IO_TIMEOUT;
-        let (mut reader, mut writer) = socket.split();
+        let (mut reader, writer) = socket.get_mut().split();
+
         let relay = async {
-            let mut responses = self.endpoints.call(call, request).await?;
-            while let Some(response) = responses.next().await {
-                Frame::Message(response?).write(&mut writer).await?;
+            let mut responses = self.caller.call(call, request).await?;
+            // Flushes only before a wait, so a single response and its `End` take one write.
+            let mut writer = BufWriter::new(writer);
+            loop {
+                let next = match responses.next().now_or_never() {
+                    Some(next) => next,
+                    None => {
+                        writer.flush().await.map_err(disconnected)?;
+                        responses.next().await
+                    }
+                };
+                let is_complete = next.is_none();
+                let frame = next.map_or(Frame::End, |result| {
+                    result.map_or_else(Frame::Error, Frame::Message)
+                });
+                let is_last = !matches!(frame, Frame::Message(_));
+                frame.write(&mut writer).await?;
+                if is_last {
+                    writer.flush().await.map_err(disconnected)?;
+                    return Ok(is_complete);
+                }
             }
-            Frame::End.write(&mut writer).await
         };
         tokio::select! {
+            biased;
             // The timeout can interrupt a frame mid-write, so close without an error frame.
-            result = timeout(time_limit, relay) => result.unwrap_or(Ok(())),
-            _closed = reader.read_u8() => Ok(()),
+            result = timeout(time_limit, relay) => result.unwrap_or(Ok(false)),
+            _closed = reader.read_u8() => Ok(false),
         }
+    }
+
+    async fn serve_actor(&self, spec: ServeActor, socket: &mut UnixStream) -> Result<(), RpcError> {
+        let (handler, calls) = PythonHandler::new();
+        let process = self.actors.register(&spec, handler).await?;
+        let remove = || self.actors.remove(&spec.name, &process);
+        tokio::select! {
+            () = self.run_handler(&spec.name, socket, calls, remove()) => {}
+            () = process.abort_abandoned() => {}
+        }
+        remove().await;
+        Ok(())
     }
 
     async fn serve_endpoint(
@@ -173,7 +232,7 @@ impl SessionContext {
     }
 }
 
-async fn read_hello(socket: &mut UnixStream) -> Result<Hello, RpcError> {
+async fn read_hello(socket: &mut BufReader<UnixStream>) -> Result<Hello, RpcError> {
     let version: u32 = decode(&read_message(socket).await?)?;
     if version != VERSION {
         return Err(RpcError::invalid(format!(
@@ -183,7 +242,7 @@ async fn read_hello(socket: &mut UnixStream) -> Result<Hello, RpcError> {
     decode(&read_message(socket).await?)
 }
 
-async fn read_message(socket: &mut UnixStream) -> Result<Bytes, RpcError> {
+async fn read_message(socket: &mut BufReader<UnixStream>) -> Result<Bytes, RpcError> {
     let frame = timeout(IO_TIMEOUT, Frame::read(socket)).await;
     match frame.map_err(|_| RpcError::unavailable("timed out reading the request"))?? {
         Frame::Message(payload) => Ok(payload),

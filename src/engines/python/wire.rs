@@ -4,21 +4,24 @@
 //!
 //! | Socket | Opening messages | Then |
 //! |---|---|---|
-//! | Call from Python | [`VERSION`], [`Hello`], request | Responses, then `End` or `Error` |
-//! | Call to Python | [`CallContext`] or nil, request | Responses, then `End` or `Error` |
+//! | Call from Python | [`VERSION`], [`Hello`], request | Responses, then `End` or `Error`. After `End`, another call may follow. |
+//! | Call to an actor | [`ActorMessage`] | [`ActorOutput`]s up to `Return`, or `Error`. Another message may follow. |
+//! | Call to Python | [`InboundCall`] or nil, request | Responses, then `End` or `Error` |
 //! | Registration | [`VERSION`], [`Hello`] | The node replies `End` or `Error`, then sends one byte with a descriptor per call. Python sends empty messages as heartbeats, and `End` to drain. |
 
 use std::io;
 
 use bytes::Bytes;
+use rmpv::Value;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_cluster::limits::MAX_FRAME_PAYLOAD;
 use starling_cluster::transport::stream::{Context, RpcError};
 use starling_ids::baggage::Baggage;
+use starling_sdk::{ModelApi, current_call};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-pub(super) const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 2;
 
 const MESSAGE: u8 = 0;
 const END: u8 = 1;
@@ -73,6 +76,7 @@ impl Frame {
 pub(super) enum Hello {
     ServeEndpoint(ServeEndpoint),
     ServeModel(ServeModel),
+    ServeActor(ServeActor),
     Call(Call),
 }
 
@@ -92,12 +96,118 @@ pub(super) struct ServeModel {
     pub(super) revision: Option<String>,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub(super) struct ServeActor {
+    pub(super) name: String,
+    pub(super) durable: bool,
+    pub(super) idle_timeout_ms: u64,
+}
+
 #[derive(Debug, Deserialize)]
 pub(super) struct Call {
-    pub(super) name: String,
+    pub(super) target: Target,
     pub(super) timeout_ms: u32,
-    pub(super) wait_for_ready: bool,
     pub(super) context: Option<CallContext>,
+    /// Replaces the tenant of `context`.
+    pub(super) tenant: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(tag = "type")]
+pub(super) enum Target {
+    Endpoint {
+        name: String,
+        wait_for_ready: bool,
+    },
+    Actor(ActorTarget),
+    Model {
+        api: ModelApi,
+        session: Option<String>,
+    },
+    /// The request is a `LauncherCommand`.
+    Launcher,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ActorTarget {
+    pub(super) kind: String,
+    pub(super) key: String,
+    pub(super) selector: Option<String>,
+    pub(super) mode: ActorMode,
+}
+
+#[derive(Debug, Clone, Copy, Deserialize)]
+pub(super) enum ActorMode {
+    Call,
+    Stream,
+    Send,
+}
+
+#[derive(Clone, Copy, Serialize)]
+pub(super) enum ActorCommand {
+    /// Create the instance, and run its `started` method.
+    Start,
+    Handle,
+    /// Run its `stopped` method, and forget it.
+    Stop,
+    /// Cancel its running method, and forget it.
+    Abort,
+}
+
+/// A command for an instance of an actor class.
+#[derive(Serialize)]
+pub(super) struct ActorMessage<'a> {
+    pub(super) command: ActorCommand,
+    pub(super) instance: u64,
+    pub(super) key: &'a str,
+    pub(super) request: &'a Value,
+    /// The durable state, or nil for that of the constructor.
+    pub(super) state: &'a Value,
+    pub(super) streams: bool,
+    pub(super) call: Option<InboundCall>,
+}
+
+impl<'a> ActorMessage<'a> {
+    pub(super) fn new(command: ActorCommand, instance: u64, key: &'a str) -> Self {
+        Self {
+            command,
+            instance,
+            key,
+            request: &Value::Nil,
+            state: &Value::Nil,
+            streams: false,
+            call: None,
+        }
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) enum ActorOutput {
+    Yield(Value),
+    Return(TurnEnd),
+}
+
+/// The result of a method, and what it has asked of its context.
+#[derive(Deserialize)]
+pub(super) struct TurnEnd {
+    pub(super) reply: Value,
+    /// Set if the durable state has changed.
+    pub(super) state: Option<Value>,
+    /// Delays in milliseconds, with their requests.
+    pub(super) timers: Vec<(u64, Value)>,
+    pub(super) stop: bool,
+}
+
+/// The context of a call to Python, and the milliseconds until its deadline.
+#[derive(Debug, Serialize)]
+pub(super) struct InboundCall(CallContext, u64);
+
+impl InboundCall {
+    pub(super) fn current() -> Option<Self> {
+        let context = current_call()?.child();
+        let time_left_ms = u64::try_from(context.time_left.as_millis()).unwrap_or(u64::MAX);
+        Some(Self(CallContext::new(&context), time_left_ms))
+    }
 }
 
 /// The part of a [`Context`] that a Python handler sees and passes on to its own calls.
@@ -111,7 +221,7 @@ pub(super) struct CallContext {
 }
 
 impl CallContext {
-    pub(super) fn new(context: &Context) -> Self {
+    fn new(context: &Context) -> Self {
         Self {
             request_id: context.request.to_string(),
             tenant: context.tenant.clone(),

@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 const WATCHDOG: &str = r#"trap '' HUP INT TERM; read -r _; rm -rf -- "$1"; kill -KILL 0"#;
 
 /// Kills all its members when dropped.
-pub(super) struct ProcessGroup {
+pub(crate) struct ProcessGroup {
     id: Pid,
     /// Not reaped before the drop, so the kernel cannot reuse `id`.
     _watchdog: Child,
@@ -21,9 +21,14 @@ pub(super) struct ProcessGroup {
 
 impl ProcessGroup {
     /// Creates a group whose watchdog also removes `runtime_dir` if the node dies.
-    pub(super) fn new(runtime_dir: &str) -> io::Result<Self> {
+    pub(crate) fn new(runtime_dir: Option<&str>) -> io::Result<Self> {
         let watchdog = Command::new("/bin/sh")
-            .args(["-c", WATCHDOG, "engine-watchdog", runtime_dir])
+            .args([
+                "-c",
+                WATCHDOG,
+                "engine-watchdog",
+                runtime_dir.unwrap_or_default(),
+            ])
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -37,13 +42,13 @@ impl ProcessGroup {
         })
     }
 
-    pub(super) fn spawn(&self, command: &mut Command) -> io::Result<Child> {
+    pub(crate) fn spawn(&self, command: &mut Command) -> io::Result<Child> {
         command
             .process_group(self.id.as_raw_nonzero().get())
             .spawn()
     }
 
-    pub(super) fn signal(&self, signal: Signal) {
+    pub(crate) fn signal(&self, signal: Signal) {
         if let Err(error) = kill_process_group(self.id, signal) {
             tracing::warn!(%error, "failed to signal the engine's process group");
         }

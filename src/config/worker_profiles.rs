@@ -1,0 +1,206 @@
+//! The file of `--worker-profiles`: the workers that other nodes may ask this one to start.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use itertools::Itertools;
+use serde::Deserialize;
+use starling_ids::{ModelId, NodeId};
+use starling_protocol::disagg::WorkerRole;
+
+use super::{ConfigError, ConfigFileError, Key, Settings, layers};
+
+/// The launcher gives each worker its own value of these settings.
+const RESERVED_SETTINGS: [Key; 7] = [
+    Key::name,
+    Key::roles,
+    Key::data_dir,
+    Key::key_file,
+    Key::seeds,
+    Key::python_socket,
+    Key::worker_profiles,
+];
+const MAX_WORKERS: usize = 64;
+
+/// A node's profiles, and the room that their workers share.
+#[derive(Debug, Clone, PartialEq)]
+pub struct WorkerProfiles {
+    /// The GPUs to divide among the workers, as `CUDA_VISIBLE_DEVICES` names them.
+    pub gpus: Vec<String>,
+    /// Limit on the workers of all profiles.
+    pub max_workers: usize,
+    /// The profiles by name.
+    pub profiles: BTreeMap<String, WorkerProfile>,
+}
+
+/// How to start one kind of worker. `Debug` omits the values, which may hold keys.
+#[derive(derive_more::Debug, Clone, PartialEq)]
+#[debug("WorkerProfile({model})")]
+pub struct WorkerProfile {
+    /// The name that the worker serves.
+    pub model: ModelId,
+    /// Its role in disaggregated serving.
+    pub role: WorkerRole,
+    /// How many of the node's GPUs it takes.
+    pub num_gpus: usize,
+    /// Its `--drain-timeout-secs`.
+    pub drain_timeout: Duration,
+    /// Its settings, in flag syntax.
+    pub settings: Vec<(Key, String)>,
+    /// Further environment variables.
+    pub env: BTreeMap<String, String>,
+    /// The engine command, or nothing.
+    pub command: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+struct FileContents {
+    #[serde(default)]
+    gpus: Vec<toml::Value>,
+    max_workers: Option<usize>,
+    profiles: BTreeMap<String, ProfileTable>,
+}
+
+#[derive(Deserialize)]
+struct ProfileTable {
+    gpus: Option<usize>,
+    #[serde(default)]
+    env: BTreeMap<String, String>,
+    #[serde(default)]
+    command: Vec<String>,
+    #[serde(flatten)]
+    settings: toml::Table,
+}
+
+impl WorkerProfiles {
+    pub(super) fn load(path: &Path) -> Result<Self, ConfigError> {
+        let text = std::fs::read_to_string(path);
+        let text =
+            text.map_err(|error| ConfigError::File(path.into(), ConfigFileError::Read(error)))?;
+        Self::parse(path, &text)
+    }
+
+    fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
+        let invalid = |reason: String| ConfigError::WorkerProfiles(path.into(), reason);
+        let contents: FileContents = toml::from_str(text)
+            .map_err(|error| ConfigError::File(path.into(), layers::syntax_error(text, &error)))?;
+
+        let name = |gpu: &toml::Value| gpu.as_str().map_or_else(|| gpu.to_string(), str::to_owned);
+        let gpus = contents.gpus.iter().map(name).collect_vec();
+        if !gpus.iter().all_unique() {
+            return Err(invalid("`gpus` must list each GPU once".to_owned()));
+        }
+        let max_workers = contents.max_workers.unwrap_or(gpus.len().max(1));
+        if !(1..=MAX_WORKERS).contains(&max_workers) {
+            return Err(invalid(format!("`max-workers` must be 1 to {MAX_WORKERS}")));
+        }
+
+        let mut profiles = BTreeMap::new();
+        for (name, table) in contents.profiles {
+            let profile = WorkerProfile::parse(path, &name, table, gpus.len());
+            let profile = profile.map_err(|error| invalid(format!("profile {name:?}: {error}")))?;
+            profiles.insert(name, profile);
+        }
+        Ok(Self {
+            gpus,
+            max_workers,
+            profiles,
+        })
+    }
+}
+
+impl WorkerProfile {
+    fn parse(
+        path: &Path,
+        name: &str,
+        mut table: ProfileTable,
+        num_node_gpus: usize,
+    ) -> Result<Self, Box<dyn std::error::Error>> {
+        if NodeId::new(name).is_err() {
+            return Err(format!("the name must be {}", NodeId::rule()).into());
+        }
+        let num_gpus = table.gpus.unwrap_or(num_node_gpus.min(1));
+        if num_gpus > num_node_gpus {
+            return Err(format!(
+                "needs {num_gpus} GPUs, but the file's `gpus` lists {num_node_gpus}"
+            )
+            .into());
+        }
+
+        if num_gpus == 0 && num_node_gpus > 0 {
+            // The worker would otherwise see the GPUs of the others.
+            table
+                .env
+                .entry("CUDA_VISIBLE_DEVICES".to_owned())
+                .or_default();
+        }
+
+        let settings = layers::parse_table(&table.settings)?;
+        if let Some((key, _)) = settings
+            .iter()
+            .find(|(key, _)| RESERVED_SETTINGS.contains(key))
+        {
+            return Err(format!("remove `{key}`, which the launcher sets").into());
+        }
+        let file = (path.into(), table.settings.to_string());
+        let parsed = Settings::parse(&layers::merge(true, Some(file), &|_| None, &[])?)?;
+        let names = parsed
+            .served_model_name
+            .ok_or("`served-model-name` is required")?;
+
+        Ok(Self {
+            model: names.name,
+            role: parsed.worker_role,
+            num_gpus,
+            drain_timeout: parsed.drain_timeout,
+            settings,
+            env: table.env,
+            command: table.command,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<WorkerProfiles, String> {
+        WorkerProfiles::parse("p.toml".as_ref(), text).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn each_gpu_has_room_for_a_worker_by_default() {
+        let text = "gpus = [0, 'GPU-a']\n[profiles.a]\nserved-model-name = 'm'\ncommand = ['vllm']";
+        let file = parse(text).unwrap();
+
+        assert_eq!(
+            (&file.gpus[..], file.max_workers),
+            (&["0".into(), "GPU-a".into()][..], 2)
+        );
+        assert_eq!(file.profiles["a"].num_gpus, 1);
+    }
+
+    #[test]
+    fn errors_name_the_profile_and_the_key() {
+        for (line, expected) in [
+            ("gpus = 1", "needs 1 GPUs"),
+            ("seeds = 'a:1'", "remove `seeds`"),
+            ("worker = 1", "`workers`"),
+            ("worker-role = 'x'", "worker-role = \"x\""),
+        ] {
+            let error =
+                parse(&format!("[profiles.a]\nserved-model-name = 'm'\n{line}")).unwrap_err();
+            assert!(
+                error.contains("profile \"a\"") && error.contains(expected),
+                "{error}"
+            );
+        }
+        assert!(
+            parse("[profiles.a]")
+                .unwrap_err()
+                .contains("`served-model-name` is required")
+        );
+    }
+}

@@ -1,0 +1,222 @@
+//! Runs one worker's process, and restarts it when it crashes.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use itertools::Itertools;
+use rustix::process::{Pid, Signal, kill_process};
+use starling_cluster::supervision::RestartPolicy;
+use starling_ids::NodeId;
+use starling_sdk::{Mesh, WorkerState};
+use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
+use tokio::process::Command;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use super::labels;
+use super::slots::Slot;
+use crate::config::{Key, WorkerProfile};
+use crate::process_group::ProcessGroup;
+
+/// Time for a worker to stop its engine after the drain.
+const SHUTDOWN_MARGIN: Duration = Duration::from_secs(30);
+/// A ready worker that is not a member for this long is frozen, and is killed.
+const MAX_ABSENCE: Duration = Duration::from_secs(20);
+const MAX_CONSECUTIVE_FAILURES: u32 = 3;
+/// The exit code of a configuration error, which a restart cannot fix.
+const USAGE_ERROR: i32 = 2;
+
+/// What a worker takes from the launcher's node.
+#[derive(Debug, Clone)]
+pub(crate) struct ParentNode {
+    pub(crate) address: SocketAddr,
+    pub(crate) key_file: PathBuf,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) labels: BTreeMap<String, String>,
+}
+
+pub(super) struct WorkerProcess {
+    pub(super) mesh: Mesh,
+    pub(super) parent: ParentNode,
+    pub(super) slot: Slot,
+    pub(super) profile: WorkerProfile,
+    /// Becomes true when the worker must stop.
+    pub(super) stop: watch::Receiver<bool>,
+}
+
+impl WorkerProcess {
+    /// Returns once the worker has stopped or failed for good.
+    pub(super) async fn supervise(mut self, report: impl Fn(WorkerState)) {
+        let policy = RestartPolicy {
+            min_backoff: Duration::from_secs(1),
+            ..RestartPolicy::default()
+        };
+        let mut failures = 0;
+
+        loop {
+            let mut ready_at = None;
+            let on_ready = || {
+                ready_at = Some(Instant::now());
+                report(WorkerState::Ready);
+            };
+            let (code, reason) = match self.run(on_ready).await {
+                Ok((status, _)) if status.success() => return,
+                Ok((status, last_line)) => (status.code(), format!("{status}: {last_line}")),
+                Err(error) => (None, error.to_string()),
+            };
+            if *self.stop.borrow() {
+                return;
+            }
+
+            let was_healthy = ready_at.is_some_and(|at| at.elapsed() > policy.healthy_after);
+            failures = if was_healthy { 1 } else { failures + 1 };
+            tracing::warn!(worker = %self.slot.worker.node, reason, "launched worker exited");
+            if code == Some(USAGE_ERROR) || failures >= MAX_CONSECUTIVE_FAILURES {
+                return report(WorkerState::Failed(reason));
+            }
+
+            report(WorkerState::Starting);
+            tokio::select! {
+                () = sleep(policy.delay(failures)) => {}
+                _ = self.stop.changed() => return,
+            }
+        }
+    }
+
+    /// Runs the process once. Returns its exit status and the last line of its log.
+    async fn run(&mut self, mut on_ready: impl FnMut()) -> io::Result<(ExitStatus, String)> {
+        let group = ProcessGroup::new(None)?;
+        let mut child = group.spawn(&mut self.command())?;
+        let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+        let worker = &self.slot.worker.node;
+        tracing::info!(%worker, profile = self.slot.worker.profile, pid = child.id(), "launched a worker");
+
+        let is_ready = Notify::new();
+        let mut last_line = String::new();
+        let stdout = for_each_line(child.stdout.take(), |line| {
+            if line.starts_with("ready ") {
+                is_ready.notify_one();
+                on_ready();
+            }
+        });
+        let stderr = for_each_line(child.stderr.take(), |line| {
+            tracing::info!(%worker, "{line}");
+            last_line = line;
+        });
+        let frozen = async {
+            is_ready.notified().await;
+            wait_for_absence(&self.mesh, worker).await;
+            tracing::warn!(%worker, "killing a launched worker that the cluster has lost");
+        };
+        let exited = async {
+            let signal = tokio::select! {
+                status = child.wait() => return status,
+                () = frozen => Signal::KILL,
+                _ = self.stop.wait_for(|stop| *stop) => Signal::TERM,
+            };
+            if let Some(pid) = pid {
+                kill_process(pid, signal)?;
+            }
+            if timeout(self.profile.drain_timeout + SHUTDOWN_MARGIN, child.wait())
+                .await
+                .is_err()
+            {
+                child.start_kill()?;
+            }
+            child.wait().await
+        };
+
+        // A descendant that outlives the worker would keep the pipes open.
+        let exited = exited.inspect(|_| drop(group));
+        let (status, (), ()) = tokio::join!(exited, stdout, stderr);
+        Ok((status?, last_line))
+    }
+
+    fn command(&self) -> Command {
+        // The same release as this node, even if the file has been replaced.
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg0("starling")
+            .args(["join", &self.parent.address.to_string()]);
+        if !self.profile.command.is_empty() {
+            command.arg("--").args(&self.profile.command);
+        }
+
+        // The launcher's own settings, such as its ports, must not apply to the worker.
+        let inherited = std::env::vars_os().map(|(name, _)| name);
+        for name in inherited.filter(|name| name.as_encoded_bytes().starts_with(b"STARLING_")) {
+            command.env_remove(name);
+        }
+        command.envs(&self.profile.env).env("NO_COLOR", "1");
+        command.envs(
+            self.settings()
+                .into_iter()
+                .map(|(key, value)| (key.setting().env_var(), value)),
+        );
+        if !self.slot.gpus.is_empty() {
+            command.env("CUDA_VISIBLE_DEVICES", self.slot.gpus.join(","));
+        }
+
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        command
+    }
+
+    fn settings(&self) -> BTreeMap<Key, OsString> {
+        let worker = &self.slot.worker;
+        let configured = self.profile.settings.iter();
+        let mut settings: BTreeMap<_, _> =
+            configured.map(|(key, text)| (*key, text.into())).collect();
+
+        let mut labels = self.parent.labels.clone();
+        labels.insert(labels::LAUNCHER.to_owned(), worker.launcher.to_string());
+        let inherited = labels.iter().map(|(key, value)| format!("{key}={value}"));
+        let own = settings
+            .remove(&Key::labels)
+            .map(|text: OsString| text.to_string_lossy().into_owned());
+
+        let data_dir = self
+            .parent
+            .data_dir
+            .join("workers")
+            .join(self.slot.number.to_string());
+        settings.extend([
+            (Key::name, worker.node.as_str().into()),
+            (Key::labels, inherited.chain(own).join(",").into()),
+            (Key::data_dir, data_dir.into()),
+            (Key::key_file, self.parent.key_file.clone().into()),
+        ]);
+        settings
+    }
+}
+
+async fn wait_for_absence(mesh: &Mesh, node: &NodeId) {
+    let mut absence = Duration::ZERO;
+    // Counts checks rather than elapsed time, which would include a pause of the whole machine.
+    let interval = Duration::from_secs(1);
+    while absence < MAX_ABSENCE {
+        sleep(interval).await;
+        absence = match mesh.snapshot().node(node) {
+            Some(_) => Duration::ZERO,
+            None => absence + interval,
+        };
+    }
+}
+
+async fn for_each_line(pipe: Option<impl AsyncRead + Unpin>, mut handle: impl FnMut(String)) {
+    let Some(pipe) = pipe else {
+        return;
+    };
+    let mut lines = BufReader::new(pipe).split(b'\n');
+    while let Ok(Some(line)) = lines.next_segment().await {
+        handle(String::from_utf8_lossy(&line).into_owned());
+    }
+}

@@ -1,0 +1,164 @@
+//! Serves the launcher's endpoint, and owns the tasks of its workers.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use starling_cluster::supervision::{TaskOwner, TaskSpawner, supervised_task};
+use starling_ids::NodeId;
+use starling_sdk::{
+    Endpoint, LauncherRequest, LauncherStatus, Mesh, RpcError, ServedEndpoint, SpawnError,
+    WorkerState,
+};
+use tokio::sync::watch;
+
+use super::labels;
+use super::process::{ParentNode, WorkerProcess};
+use super::slots::Slots;
+use crate::config::WorkerProfiles;
+
+/// A node's launcher. Its workers are killed when the node stops or dies.
+#[derive(Debug)]
+pub(crate) struct Launcher {
+    workers: Arc<Workers>,
+    endpoint: ServedEndpoint,
+}
+
+#[derive(Debug)]
+struct Workers {
+    mesh: Mesh,
+    parent: ParentNode,
+    slots: Mutex<Slots>,
+    /// By slot. Closed once the slot's process has exited.
+    stop_signals: Mutex<HashMap<usize, watch::Sender<bool>>>,
+    tasks: TaskSpawner,
+}
+
+impl Launcher {
+    pub(crate) async fn start(
+        mesh: &Mesh,
+        config: WorkerProfiles,
+        parent: ParentNode,
+    ) -> Result<Self, SpawnError> {
+        let offers = config
+            .profiles
+            .iter()
+            .map(|(name, profile)| labels::offer(name, profile));
+        let endpoint = offers.fold(
+            Endpoint::new(mesh, LauncherRequest::endpoint()),
+            |endpoint, (key, value)| endpoint.label(key, value),
+        );
+
+        let tasks = TaskSpawner::closed(usize::MAX);
+        let owned = tasks.clone();
+        let own_tasks = move || {
+            let owner = TaskOwner::open(&owned);
+            async move {
+                let _owner = owner;
+                std::future::pending().await
+            }
+        };
+        mesh.supervisor()
+            .add(supervised_task("launcher", "launcher", own_tasks))
+            .await?;
+
+        let workers = Arc::new(Workers {
+            mesh: mesh.clone(),
+            parent,
+            slots: Mutex::new(Slots::new(mesh.node().clone(), config)),
+            stop_signals: Mutex::default(),
+            tasks,
+        });
+        let served = workers.clone();
+        let endpoint = endpoint.serve(move |request| std::future::ready(served.handle(request)));
+        let endpoint = endpoint.map_err(|error| RpcError::unavailable(error.to_string()))?;
+        Ok(Self { workers, endpoint })
+    }
+
+    /// Drains and stops all workers.
+    pub(crate) async fn shut_down(self) {
+        self.endpoint.drain().await;
+        let signals: Vec<_> = self.workers.stop_signals.lock().values().cloned().collect();
+        for signal in &signals {
+            signal.send_replace(true);
+        }
+        join_all(signals.iter().map(watch::Sender::closed)).await;
+    }
+}
+
+impl Workers {
+    fn handle(self: &Arc<Self>, request: LauncherRequest) -> Result<LauncherStatus, RpcError> {
+        match request {
+            LauncherRequest::Status => {}
+            LauncherRequest::Start { profile, id } => self.start(&profile, id)?,
+            LauncherRequest::Stop(node) => self.stop(&node),
+        }
+
+        let slots = self.slots.lock();
+        Ok(LauncherStatus {
+            node: self.mesh.node().clone(),
+            labels: self.parent.labels.clone(),
+            profiles: slots.profiles(),
+            workers: slots.workers(),
+        })
+    }
+
+    fn start(self: &Arc<Self>, profile: &str, id: u64) -> Result<(), RpcError> {
+        let mut slots = self.slots.lock();
+        if slots.occupied().any(|slot| slot.worker.id == id) {
+            return Ok(());
+        }
+        let (slot, profile) = slots.allocate(profile, id)?;
+        let (signal, stop) = watch::channel(false);
+        self.stop_signals.lock().insert(slot.number, signal);
+        drop(slots);
+
+        let guard = SlotGuard {
+            workers: self.clone(),
+            number: slot.number,
+        };
+        let process = WorkerProcess {
+            mesh: self.mesh.clone(),
+            parent: self.parent.clone(),
+            slot,
+            profile,
+            stop,
+        };
+        if !self.tasks.spawn(Box::pin(
+            process.supervise(move |state| guard.set_state(state)),
+        )) {
+            return Err(RpcError::draining("the launcher has stopped"));
+        }
+        Ok(())
+    }
+
+    fn stop(&self, node: &NodeId) {
+        let mut slots = self.slots.lock();
+        let slot = slots.occupied().find(|slot| slot.worker.node == *node);
+        if let Some(number) = slot.map(|slot| slot.number)
+            && let Some(signal) = self.stop_signals.lock().get(&number)
+        {
+            slots.set_state(number, WorkerState::Stopping);
+            signal.send_replace(true);
+        }
+    }
+}
+
+/// Frees a slot when dropped.
+struct SlotGuard {
+    workers: Arc<Workers>,
+    number: usize,
+}
+
+impl SlotGuard {
+    fn set_state(&self, state: WorkerState) {
+        self.workers.slots.lock().set_state(self.number, state);
+    }
+}
+
+impl Drop for SlotGuard {
+    fn drop(&mut self) {
+        self.workers.slots.lock().release(self.number);
+    }
+}

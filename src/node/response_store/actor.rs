@@ -1,0 +1,142 @@
+//! The keyed actor of one response, which orders its writes.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use starling_gateway::responses::store::{LogError, LogRead, LogWrite, Page, Position, ResponseId};
+use starling_sdk::{Actor, ActorContext, RpcError};
+use tokio::time::timeout;
+
+use super::replicas::Replicas;
+
+/// A follower asks again after this time, and so finds a response that has moved.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
+/// A write is prepared again each time that a copy turns out to differ.
+const MAX_WRITE_ATTEMPTS: usize = 4;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    Write(LogWrite),
+    Read(LogRead),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Reply {
+    Written(Position),
+    /// The return value of a read, whose only streamed item is the page.
+    Streamed,
+    Page(Page),
+}
+
+/// Its state is the node's copy of the log, which outlives the activation.
+pub(super) struct ResponseActor {
+    id: Option<ResponseId>,
+    replicas: Arc<Replicas>,
+    /// Whether this activation has compared its copy with those of the other hosts.
+    has_fetched: bool,
+}
+
+impl ResponseActor {
+    pub(super) fn new(key: &str, replicas: Arc<Replicas>) -> Self {
+        Self {
+            id: ResponseId::parse(key),
+            replicas,
+            has_fetched: false,
+        }
+    }
+
+    async fn write(&self, id: ResponseId, write: &LogWrite) -> Result<Position, LogError> {
+        let table = &self.replicas.table;
+        let mut has_fetched = false;
+
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            let batch = match table.prepare(id, write, Instant::now()) {
+                Err(LogError::NotFound | LogError::Conflict) if !has_fetched => {
+                    self.replicas.fetch_latest(id).await?;
+                    has_fetched = true;
+                    continue;
+                }
+                prepared => prepared?,
+            };
+
+            if batch.is_deletion() {
+                let position = table.apply(batch, Instant::now())?;
+                self.replicas.repair(id, &Mutex::default()).await;
+                return Ok(position);
+            }
+            // Readers use this node's copy, so it is written last.
+            match self.replicas.back_up(id, &batch).await {
+                Ok(()) => return table.apply(batch, Instant::now()),
+                Err(LogError::Conflict) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Err(LogError::Unreachable)
+    }
+
+    /// Returns the rest of the read, which may wait for the next write.
+    async fn read(
+        &mut self,
+        id: ResponseId,
+        read: LogRead,
+    ) -> Result<impl Future<Output = Result<Page, LogError>> + use<>, LogError> {
+        let table = self.replicas.table.clone();
+        let may_be_behind = table.head(id).is_none_or(|head| head.is_open())
+            || self.replicas.pauses.tick(Instant::now());
+        if may_be_behind && !self.has_fetched {
+            self.replicas.fetch_latest(id).await?;
+            self.has_fetched = true;
+        }
+
+        let (page, changed) = table.read(id, &read, Instant::now())?;
+        Ok(async move {
+            let Some(mut changed) = changed else {
+                return Ok(page);
+            };
+            drop(timeout(FOLLOW_TIMEOUT, changed.changed()).await);
+            match table.read(id, &read, Instant::now()) {
+                Ok((page, _)) => Ok(page),
+                // The copy may have moved to another host, which the next read reaches.
+                Err(_) => Ok(page),
+            }
+        })
+    }
+}
+
+impl Actor for ResponseActor {
+    type Request = Request;
+    type Reply = Result<Reply, LogError>;
+
+    async fn handle(
+        &mut self,
+        request: Request,
+        context: &mut ActorContext<Self>,
+    ) -> Result<Self::Reply, RpcError> {
+        let id = self
+            .id
+            .ok_or_else(|| RpcError::invalid("the key is not a response ID"))?;
+        let reply = match request {
+            Request::Write(write) => self.write(id, &write).await.map(Reply::Written),
+            Request::Read(read) => {
+                // Streamed, so that a follower waits outside the mailbox.
+                let reading = self.read(id, read).await;
+                let page = async { reading?.await.map(Reply::Page) };
+                context.continue_with(stream::once(page).map(Ok));
+                Ok(Reply::Streamed)
+            }
+        };
+
+        if !self
+            .replicas
+            .table
+            .head(id)
+            .is_some_and(|head| head.is_open())
+        {
+            context.stop();
+        }
+        Ok(reply)
+    }
+}
