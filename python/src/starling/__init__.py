@@ -1,25 +1,41 @@
-"""Python workers and the vLLM KV connector for Starling.
+"""Python actors, workers and clients for Starling, and its vLLM KV connector.
 
-Decorate an async generator with `endpoint` or `model` and pass it to `run`. The local node
-publishes it to the cluster. `call` invokes an endpoint on any node.
+Decorate a class with `actor`, or an async generator with `endpoint` or `model`, and pass it to
+`run`. The local node publishes it to the cluster. `get_actor`, `call` and `ModelClient` reach
+actors, endpoints and models on any node.
 """
 
-from starling._client import call, current_context
+from starling._actor_client import ActorCall, ActorRef, get_actor
+from starling._actors import ActorContext, actor, current_actor
+from starling._client import Call, call, current_context, time_left
 from starling._handlers import Handler, endpoint, model
+from starling._launcher import start_worker, stop_worker
+from starling._model_client import ModelClient
 from starling._server import run, serve
 from starling._types import CallError, Context, GenerateRequest, InvalidRequest, SamplingParams
 
 __all__ = [
+    "ActorCall",
+    "ActorContext",
+    "ActorRef",
+    "Call",
     "CallError",
     "Context",
     "GenerateRequest",
     "Handler",
     "InvalidRequest",
+    "ModelClient",
     "SamplingParams",
+    "actor",
     "call",
+    "current_actor",
     "current_context",
     "endpoint",
+    "get_actor",
     "model",
     "run",
     "serve",
+    "start_worker",
+    "stop_worker",
+    "time_left",
 ]

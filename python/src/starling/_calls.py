@@ -8,9 +8,9 @@ from typing import cast
 
 import msgspec
 
-from starling._client import inbound_context
+from starling._client import InboundCall, set_inbound
 from starling._handlers import Handler
-from starling._types import CallError, Context, InvalidRequest
+from starling._types import CallError, InvalidRequest
 from starling._wire import END, ERROR, MESSAGE, Connection, encode
 
 logger = logging.getLogger("starling")
@@ -26,7 +26,7 @@ async def serve_call(handler: Handler, connection: Connection) -> None:
             payload = await connection.receive()
         except CallError:
             return
-        inbound_context.set(msgspec.msgpack.decode(context, type=Context | None))
+        set_inbound(msgspec.msgpack.decode(context, type=InboundCall | None))
         canceled = asyncio.Event()
         tasks = [
             asyncio.create_task(_respond(handler, payload, connection, canceled)),
@@ -59,9 +59,8 @@ async def _respond(
         # A handler can also raise `CancelledError` by awaiting a canceled task.
         if isinstance(exception, asyncio.CancelledError) and canceled.is_set():
             raise
-        error = _to_call_error(handler, exception)
-        message = error.message[:_MAX_ERROR_CHARS].encode(errors="replace").decode()
-        await connection.send(ERROR, encode({"kind": error.kind, "message": message}))
+        is_model = handler.model_options is not None
+        await send_error(connection, handler.name, exception, hides_text=is_model)
     else:
         await connection.send(END)
 
@@ -74,13 +73,29 @@ def _create_generator(handler: Handler, payload: bytes) -> AsyncGenerator[object
     return cast(AsyncGenerator[object, None], handler(request))
 
 
-def _to_call_error(handler: Handler, exception: BaseException) -> CallError:
+async def send_error(
+    connection: Connection,
+    name: str,
+    exception: BaseException,
+    *,
+    hides_text: bool = False,
+    has_effects: bool = False,
+) -> None:
+    """With `has_effects`, a nested call's error loses its kind, which could invite a retry."""
+    error = _to_call_error(name, exception, hides_text)
+    if has_effects and error is exception and error.kind != "DeadlineExceeded":
+        error = CallError("Internal", f"a call that {name} made failed: {error}")
+    message = error.message[:_MAX_ERROR_CHARS].encode(errors="replace").decode()
+    await connection.send(ERROR, encode({"kind": error.kind, "message": message}))
+
+
+def _to_call_error(name: str, exception: BaseException, hides_text: bool) -> CallError:
     """Logs an unexpected exception, and returns the error for the caller."""
     if isinstance(exception, InvalidRequest):
         return CallError("Invalid", str(exception))
-    logger.error("%s raised an exception", handler.name, exc_info=exception)
-    summary = f"{handler.name} raised {type(exception).__name__}"
-    if handler.model_options is not None:
+    logger.error("%s raised an exception", name, exc_info=exception)
+    summary = f"{name} raised {type(exception).__name__}"
+    if hides_text:
         # HTTP clients are untrusted, and the exception's text may contain secrets.
         return CallError("Internal", f"{summary}; see the log of the Python process")
     if isinstance(exception, CallError):

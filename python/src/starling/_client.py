@@ -1,65 +1,138 @@
-"""Calls endpoints through the local node."""
+"""Makes calls through the local node."""
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import closing
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any
 
 from msgspec import msgpack
 
+from starling._pool import POOL
 from starling._types import CallError, Context
-from starling._wire import Connection, StrPath, default_socket
+from starling._wire import Disconnected, StrPath, default_socket
 
 # The node enforces the timeout. The client waits this many extra seconds in case the node hangs.
 _TIMEOUT_GRACE = 5.0
 
-inbound_context: ContextVar[Context | None] = ContextVar("inbound_context", default=None)
+# A call's context and the milliseconds until its deadline, as the node sends them.
+InboundCall = tuple[Context, int]
+
+# The call being handled, and its deadline on the monotonic clock.
+_inbound: ContextVar[tuple[Context, float] | None] = ContextVar("inbound", default=None)
 serving_socket: ContextVar[StrPath | None] = ContextVar("serving_socket", default=None)
 
 
 def current_context() -> Context | None:
-    """Returns the metadata of the call being handled, or None outside an endpoint handler."""
-    return inbound_context.get()
+    """Returns the metadata of the call being handled, or None outside an endpoint or actor."""
+    inbound = _inbound.get()
+    return inbound[0] if inbound else None
 
 
-async def call(
+def time_left() -> float | None:
+    """Returns the seconds until the deadline of the call being handled, or None outside one."""
+    inbound = _inbound.get()
+    return max(inbound[1] - time.monotonic(), 0) if inbound else None
+
+
+def set_inbound(call: InboundCall | None) -> None:
+    _inbound.set((call[0], time.monotonic() + call[1] / 1000) if call else None)
+
+
+@dataclass(frozen=True)
+class Channel:
+    """The options that all kinds of call share."""
+
+    timeout: float
+    socket: StrPath | None = None
+    tenant: str | None = None
+
+    async def stream(self, target: dict[str, object], request: object) -> AsyncGenerator[Any, None]:
+        context, inherited_deadline = _inbound.get() or (None, float("inf"))
+        timeout = min(self.timeout, inherited_deadline - time.monotonic())
+        hello = {
+            "type": "Call",
+            "target": target,
+            "timeout_ms": int(min(max(timeout * 1000, 0), 2**32 - 1)),
+            "context": context,
+            "tenant": self.tenant,
+        }
+
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        with POOL.connection(self.socket or serving_socket.get() or default_socket()) as connection:
+            watchdog = loop.call_at(deadline + _TIMEOUT_GRACE, connection.shutdown)
+            try:
+                await connection.send_hello(hello, request)
+                while response := await connection.receive():
+                    yield msgpack.decode(response)
+                    if not connection.is_at_end():
+                        await asyncio.sleep(0)  # Reading available data yields to no other task.
+            except CallError as error:
+                if error.kind == "Unavailable" and loop.time() >= deadline:
+                    raise CallError("DeadlineExceeded", "deadline exceeded") from None
+                if isinstance(error, Disconnected) and target["type"] == "Actor":
+                    message = f"the request may have run: {error.message}"
+                    raise CallError("Internal", message) from None
+                raise
+            finally:
+                watchdog.cancel()
+
+    async def unary(self, target: dict[str, object], request: object) -> Any:
+        responses = [response async for response in self.stream(target, request)]
+        if len(responses) != 1:
+            message = f"expected one response, but got {len(responses)}; use `async for`"
+            raise CallError("Invalid", message)
+        return responses[0]
+
+
+class Call:
+    """A request that has not been sent. Await it for one response, or iterate over it for a stream.
+
+    Either raises `CallError` on failure; a broken stream never ends normally.
+    """
+
+    def __init__(
+        self,
+        unary: Callable[[], Awaitable[Any]],
+        stream: Callable[[], AsyncGenerator[Any, None]],
+    ) -> None:
+        self._unary = unary
+        self._stream = stream
+        self._responses: AsyncGenerator[Any, None] | None = None
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._unary().__await__()
+
+    def __aiter__(self) -> "Call":
+        return self
+
+    def __anext__(self) -> Awaitable[Any]:
+        self._responses = self._responses or self._stream()
+        return anext(self._responses)
+
+    async def aclose(self) -> None:
+        """Cancels the stream."""
+        if self._responses is not None:
+            await self._responses.aclose()
+
+
+def call(
     name: str,
     request: object = None,
     *,
     timeout: float = 30.0,
     wait_for_ready: bool = False,
     socket: StrPath | None = None,
-) -> AsyncGenerator[Any, None]:
-    """Yields the responses of the endpoint `name`. Closing the generator cancels the call.
+) -> Call:
+    """Calls the endpoint `name`.
 
     Args:
-        timeout: Seconds allowed for the whole call.
+        timeout: Seconds allowed for the whole call. Inside a handler, its deadline applies too.
         wait_for_ready: Wait for an instance to appear instead of failing.
         socket: The node's socket. Inside a handler, defaults to the handler's socket.
-
-    Raises:
-        CallError: The call failed. A broken stream never ends normally.
     """
-    hello = {
-        "type": "Call",
-        "name": name,
-        "timeout_ms": int(min(max(timeout * 1000, 0), 2**32 - 1)),
-        "wait_for_ready": wait_for_ready,
-        "context": current_context(),
-    }
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + timeout
-    with closing(Connection.open(socket or serving_socket.get() or default_socket())) as connection:
-        watchdog = loop.call_at(deadline + _TIMEOUT_GRACE, connection.shutdown)
-        try:
-            await connection.send_hello(hello, request)
-            while response := await connection.receive():
-                yield msgpack.decode(response)
-                await asyncio.sleep(0)  # Reading available data does not yield to other tasks.
-        except CallError as error:
-            if error.kind == "Unavailable" and loop.time() >= deadline:
-                raise CallError("DeadlineExceeded", "deadline exceeded") from None
-            raise
-        finally:
-            watchdog.cancel()
+    channel = Channel(timeout, socket)
+    target = {"type": "Endpoint", "name": name, "wait_for_ready": wait_for_ready}
+    return Call(lambda: channel.unary(target, request), lambda: channel.stream(target, request))

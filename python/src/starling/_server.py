@@ -3,8 +3,12 @@
 import asyncio
 import logging
 import signal
+from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
+from functools import partial
 
+from starling._actor_host import ActorHost
+from starling._actors import ActorClass, declared_actor
 from starling._calls import serve_call
 from starling._client import serving_socket
 from starling._handlers import Handler
@@ -20,7 +24,9 @@ _REGISTRATION_TIMEOUT = 600.0  # The node may have to download a tokenizer.
 _CLEANUP_TIMEOUT = 5.0
 
 
-def run(*handlers: Handler, socket: StrPath | None = None, drain_timeout: float = 30.0) -> None:
+def run(
+    *handlers: Handler | type, socket: StrPath | None = None, drain_timeout: float = 30.0
+) -> None:
     """Runs `serve` until SIGINT or SIGTERM, then drains. A second signal ends the drain."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
 
@@ -35,7 +41,7 @@ def run(*handlers: Handler, socket: StrPath | None = None, drain_timeout: float 
 
 
 async def serve(
-    *handlers: Handler, socket: StrPath | None = None, drain_timeout: float = 30.0
+    *handlers: Handler | type, socket: StrPath | None = None, drain_timeout: float = 30.0
 ) -> None:
     """Serves until cancelled, then drains. Waits for the node, and reconnects if it restarts.
 
@@ -46,9 +52,11 @@ async def serve(
     Raises:
         CallError: The node rejected a handler, for example because of its name.
     """
-    if not handlers or not all(isinstance(handler, Handler) for handler in handlers):
-        raise TypeError("pass functions decorated with @starling.endpoint or @starling.model")
-    registrations = [_Registration(handler, socket or default_socket()) for handler in handlers]
+    declared = [each if isinstance(each, Handler) else declared_actor(each) for each in handlers]
+    if not declared or not all(declared):
+        raise TypeError("pass what @starling.actor, @starling.endpoint or @starling.model returns")
+    path = socket or default_socket()
+    registrations = [_Registration(handler, path) for handler in declared if handler]
     tasks = [registration.task for registration in registrations]
     try:
         failed, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -65,10 +73,26 @@ async def serve(
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
+def _hello(handler: Handler | ActorClass) -> dict[str, object]:
+    if isinstance(handler, ActorClass):
+        return {
+            "type": "ServeActor",
+            "name": handler.name,
+            "durable": handler.durable,
+            "idle_timeout_ms": int(handler.idle_timeout * 1000),
+        }
+    return {
+        "type": "ServeEndpoint" if handler.model_options is None else "ServeModel",
+        "name": handler.name,
+        "max_concurrency": handler.max_concurrency,
+        **(handler.model_options or {}),
+    }
+
+
 class _Registration:
     """One handler's connection to the node, and its running calls."""
 
-    def __init__(self, handler: Handler, path: StrPath) -> None:
+    def __init__(self, handler: Handler | ActorClass, path: StrPath) -> None:
         self._handler = handler
         self._path = path
         self._calls: dict[asyncio.Task[None], Connection] = {}
@@ -104,15 +128,9 @@ class _Registration:
 
     async def _register(self, connection: Connection) -> None:
         handler = self._handler
-        hello = {
-            "type": "ServeEndpoint" if handler.model_options is None else "ServeModel",
-            "name": handler.name,
-            "max_concurrency": handler.max_concurrency,
-            **(handler.model_options or {}),
-        }
         watchdog = asyncio.get_running_loop().call_later(_REGISTRATION_TIMEOUT, connection.shutdown)
         try:
-            await connection.send_hello(hello)
+            await connection.send_hello(_hello(handler))
             await connection.receive()
         finally:
             watchdog.cancel()
@@ -121,15 +139,26 @@ class _Registration:
     async def _accept_calls(self, connection: Connection) -> None:
         self._registered = True
         heartbeats = asyncio.create_task(self._send_heartbeats(connection))
+        handler = self._handler
+        host = None
+        serve_socket: Callable[[Connection], Coroutine[None, None, None]]
+        if isinstance(handler, ActorClass):
+            host = ActorHost(handler)
+            serve_socket = host.serve
+        else:
+            serve_socket = partial(serve_call, handler)
         try:
-            while call := await connection.accept():
-                task = asyncio.create_task(serve_call(self._handler, call))
+            while call := await connection.accept(buffered=host is not None):
+                task = asyncio.create_task(serve_socket(call))
                 self._calls[task] = call
                 task.add_done_callback(self._calls.pop)
         finally:
             heartbeats.cancel()
             for open_connection in (connection, *self._calls.values()):
                 open_connection.shutdown()
+            # The node has given up on the actors' requests, and they do not watch their sockets.
+            for task in self._calls if host else ():
+                task.cancel()
             await asyncio.wait([heartbeats, *self._calls], timeout=_CLEANUP_TIMEOUT)
             self._registered = False
 

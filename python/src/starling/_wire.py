@@ -11,12 +11,15 @@ from msgspec import msgpack
 
 from starling._types import CallError
 
-VERSION = 1
+VERSION = 2
 MAX_PAYLOAD = 8 << 20
 MESSAGE, END, ERROR = range(3)
 
+_READ_BYTES = 1 << 16
 _HEADER = struct.Struct(">BI")
 _PEER_CREDENTIALS = struct.Struct("iII")
+
+_END_FRAME = _HEADER.pack(END, 0)
 
 StrPath = str | os.PathLike[str]
 
@@ -34,22 +37,30 @@ def encode(value: object) -> bytes:
     return payload
 
 
-class Connection:
-    """A framed socket without buffers of its own, so that backpressure reaches the caller."""
+class Disconnected(CallError):
+    """The socket closed without a response."""
 
-    def __init__(self, sock: socket.socket) -> None:
-        sock.setblocking(False)
-        sock.set_inheritable(False)
-        self._socket = sock
+
+class Connection:
+    """A framed, non-blocking socket. It reads only on demand, so backpressure reaches the sender.
+
+    A socket that receives descriptors must not be `buffered`, because reading ahead loses them.
+    """
+
+    def __init__(self, sock: socket.socket, *, buffered: bool = False) -> None:
+        self.socket = sock
+        self._buffered = buffered
+        self._buffer = bytearray()
         self._loop = asyncio.get_running_loop()
 
     @classmethod
-    def open(cls, path: StrPath) -> "Connection":
+    def open(cls, path: StrPath, *, buffered: bool = False) -> "Connection":
         try:
             sock = socket.socket(socket.AF_UNIX)
         except OSError as error:
             raise CallError("Unavailable", f"cannot create a socket: {error}") from None
-        connection = cls(sock)
+        sock.setblocking(False)
+        connection = cls(sock, buffered=buffered)
         try:
             # A non-blocking Unix socket connects or fails at once.
             sock.connect(os.fspath(path))
@@ -64,24 +75,24 @@ class Connection:
 
     def close(self) -> None:
         self.shutdown()
-        self._socket.close()
+        self.socket.close()
 
     def shutdown(self) -> None:
         """Ends the stream for both sides, even if a forked process holds the descriptor."""
         with contextlib.suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)
+            self.socket.shutdown(socket.SHUT_RDWR)
 
     async def send(self, kind: int, payload: bytes = b"") -> bool:
         """Returns False if the connection is closed. `receive` then reports the reason."""
-        try:
-            await self._loop.sock_sendall(self._socket, _HEADER.pack(kind, len(payload)) + payload)
-        except OSError:
-            return False
-        return True
+        return await self._write(_frame(kind, payload))
 
     async def send_hello(self, *messages: object) -> None:
-        for message in (VERSION, *messages):
-            await self.send(MESSAGE, encode(message))
+        frames = (_frame(MESSAGE, encode(message)) for message in (VERSION, *messages))
+        await self._write(b"".join(frames))
+
+    def is_at_end(self) -> bool:
+        """Returns whether the next frame has arrived and is `END`."""
+        return self._buffer == _END_FRAME
 
     async def receive(self) -> bytes:
         """Returns the payload, which is empty for `END`. Raises `CallError` on `ERROR` or EOF."""
@@ -92,12 +103,12 @@ class Connection:
             raise CallError(error["kind"], error["message"])
         return payload
 
-    async def accept(self) -> "Connection | None":
+    async def accept(self, *, buffered: bool) -> "Connection | None":
         """Returns the socket of the next call, or None once the registration has ended."""
         while True:
             await self.wait_readable()
             try:
-                data, fds, _, _ = socket.recv_fds(self._socket, 1, 1)
+                data, fds, _, _ = socket.recv_fds(self.socket, 1, 1)
             except BlockingIOError:
                 continue
             except ConnectionError:
@@ -106,24 +117,41 @@ class Connection:
                 return None
             # At the open file limit, the kernel closes the descriptor, which fails the call.
             if fds:
-                return Connection(socket.socket(fileno=fds[0]))
+                sock = socket.socket(fileno=fds[0])
+                sock.setblocking(False)
+                sock.set_inheritable(False)
+                return Connection(sock, buffered=buffered)
 
     async def wait_readable(self) -> None:
         readable = asyncio.Event()
-        self._loop.add_reader(self._socket.fileno(), readable.set)
+        self._loop.add_reader(self.socket.fileno(), readable.set)
         try:
             await readable.wait()
         finally:
-            self._loop.remove_reader(self._socket.fileno())
+            self._loop.remove_reader(self.socket.fileno())
+
+    async def _write(self, data: bytes) -> bool:
+        try:
+            await self._loop.sock_sendall(self.socket, data)
+        except OSError:
+            return False
+        return True
 
     async def _read(self, length: int) -> bytes:
-        data = bytearray()
-        while len(data) < length:
+        while (missing := length - len(self._buffer)) > 0:
+            size = max(missing, _READ_BYTES) if self._buffered else missing
             try:
-                chunk = await self._loop.sock_recv(self._socket, length - len(data))
+                chunk = await self._loop.sock_recv(self.socket, size)
             except ConnectionError:
                 chunk = b""
             if not chunk:
-                raise CallError("Unavailable", "the node closed the connection")
-            data += chunk
-        return bytes(data)
+                raise Disconnected("Unavailable", "the node closed the connection")
+            self._buffer += chunk
+
+        data = bytes(self._buffer[:length])
+        del self._buffer[:length]
+        return data
+
+
+def _frame(kind: int, payload: bytes) -> bytes:
+    return _HEADER.pack(kind, len(payload)) + payload

@@ -45,6 +45,20 @@ class Node:
         file = self.data_dir / "node.json"
         wait_until(lambda: file.exists() and self.info()["pid"] == self.process.pid)
 
+    def join(self, name: str, *flags: str) -> "Node":
+        """Starts another node, whose own default paths are under `home/name`."""
+        node = Node(self.home / name, self._cleanup)
+        node.data_dir.mkdir(parents=True, mode=0o700)
+        paths = ["--data-dir", node.data_dir, "--key-file", self.data_dir / "cluster.key"]
+        arguments = [self.info()["address"], "--name", name, "--role=none", *paths, *flags]
+        node.process = node.spawn(BINARY, "join", *arguments)
+        wait_until((node.data_dir / "node.json").exists)
+        return node
+
+    def num_hosts(self, kind: str) -> int:
+        rows = json.loads(self.instances())
+        return sum(row["endpoint"] == f"starling/actors/{kind}" for row in rows)
+
     def info(self) -> Any:
         return json.loads((self.data_dir / "node.json").read_text())
 

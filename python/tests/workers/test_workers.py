@@ -6,11 +6,9 @@ import os
 import signal
 import stat
 import sys
-import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from contextlib import suppress
 from urllib.error import HTTPError
 
 import pytest
@@ -23,19 +21,6 @@ EXAMPLES = ROOT / "python/examples"
 
 OpenStream = Callable[[Node, str], Iterator[str]]
 endpoint_and_model = pytest.mark.parametrize("open_stream", [Node.call, Node.generate])
-
-
-@pytest.fixture
-def stopped_node() -> Iterator[Node]:
-    # pytest's own temporary paths can be too long for a socket.
-    with tempfile.TemporaryDirectory() as home, ExitStack() as cleanup:
-        yield Node(Path(home), cleanup)
-
-
-@pytest.fixture
-def node(stopped_node: Node) -> Node:
-    stopped_node.start()
-    return stopped_node
 
 
 def hold(stream: Iterator[str]) -> Iterator[str]:

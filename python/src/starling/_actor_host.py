@@ -1,0 +1,161 @@
+"""Holds the instances of an actor class, and runs the requests that the node sends them."""
+
+import asyncio
+import inspect
+from contextlib import aclosing, closing
+from typing import Any, Literal
+
+import msgspec
+
+from starling._actors import ActorClass, ActorContext, running_actor
+from starling._calls import send_error
+from starling._client import InboundCall, set_inbound
+from starling._types import CallError
+from starling._wire import ERROR, MESSAGE, Connection, encode
+
+_NIL = msgspec.Raw(encode(None))
+
+
+class _Message(msgspec.Struct):
+    command: Literal["Start", "Handle", "Stop", "Abort"]
+    instance: int
+    key: str
+    request: msgspec.Raw
+    # Nil for the constructor's state.
+    state: msgspec.Raw
+    streams: bool
+    call: InboundCall | None
+
+
+_DECODER = msgspec.msgpack.Decoder(_Message)
+
+
+class _Instance:
+    def __init__(self) -> None:
+        self.object: Any = None
+        self.initial_state = b""
+        # The node sends one request at a time, but may give up on one that is still running.
+        self.lock = asyncio.Lock()
+        self.task: asyncio.Task[Any] | None = None
+
+
+class ActorHost:
+    """Lives as long as one registration with the node."""
+
+    def __init__(self, actor_class: ActorClass) -> None:
+        self._class = actor_class
+        self._instances: dict[int, _Instance] = {}
+
+    async def serve(self, connection: Connection) -> None:
+        """Runs one command after another until the socket closes."""
+        with closing(connection):
+            while True:
+                try:
+                    message = _DECODER.decode(await connection.receive())
+                except CallError:
+                    return
+                context = ActorContext(self._class.name, message.key)
+                running_actor.set(context)
+                set_inbound(message.call)
+
+                try:
+                    await _send_return(connection, context, *await self._run(message, connection))
+                except asyncio.CancelledError:
+                    # Unless the method awaited a canceled task, the socket has closed.
+                    error = {"kind": "Internal", "message": "the method was canceled"}
+                    await connection.send(ERROR, encode(error))
+                except Exception as exception:
+                    await send_error(connection, self._class.name, exception, has_effects=True)
+
+    async def _run(
+        self, message: _Message, connection: Connection
+    ) -> tuple[object, msgspec.Raw | None]:
+        """Returns the reply, and the durable state if it has changed."""
+        if message.command == "Abort":
+            aborted = self._instances.pop(message.instance, None)
+            if aborted and aborted.task:
+                aborted.task.cancel()
+            return None, None
+
+        if message.command == "Start":
+            self._instances[message.instance] = _Instance()
+        instance = self._instances[message.instance]
+        async with instance.lock:
+            instance.task = asyncio.current_task()
+            try:
+                if message.command != "Stop":
+                    return await self._run_turn(instance, message, connection)
+                del self._instances[message.instance]
+                await _call_hook(instance.object, "stopped")
+                return None, None
+            finally:
+                instance.task = None
+
+    async def _run_turn(
+        self, instance: _Instance, message: _Message, connection: Connection
+    ) -> tuple[object, msgspec.Raw | None]:
+        kind = self._class
+        if message.command == "Start":
+            instance.object = kind.cls()
+            instance.initial_state = kind.encode_state(instance.object)
+            if kind.durable:
+                kind.check_state(instance.object.state, instance.initial_state)
+        target = instance.object
+
+        # The node decides whether the previous request counts, so its copy replaces the object's.
+        if kind.durable:
+            is_initial = message.state == _NIL
+            target.state = kind.decode_state(
+                instance.initial_state if is_initial else message.state
+            )
+        before = kind.encode_state(target)
+
+        reply = None
+        if message.command == "Start":
+            await _call_hook(target, "started")
+        else:
+            name, arguments = kind.resolve(msgspec.msgpack.decode(message.request))
+            reply = await _reply(getattr(target, name)(**arguments), message.streams, connection)
+
+        after = kind.encode_state(target)
+        if after == before:
+            return reply, None
+        kind.check_state(target.state, after)
+        return reply, msgspec.Raw(after)
+
+
+async def _reply(result: Any, streams: bool, connection: Connection) -> object:
+    """A stream of a plain method has its return value, and a call of a generator gets a list."""
+    if inspect.isasyncgen(result):
+        async with aclosing(result) as values:
+            if not streams:
+                return [value async for value in values]
+            async for value in values:
+                await _send_value(value, connection)
+        return None
+
+    if inspect.isawaitable(result):
+        result = await result
+    if not streams:
+        return result
+    await _send_value(result, connection)
+    return None
+
+
+async def _send_return(
+    connection: Connection, context: ActorContext, reply: object = None, state: object = None
+) -> None:
+    end = {"reply": reply, "state": state, "timers": context.timers, "stop": context.is_stopping}
+    await connection.send(MESSAGE, encode({"Return": end}))
+
+
+async def _send_value(value: object, connection: Connection) -> None:
+    if not await connection.send(MESSAGE, encode({"Yield": value})):
+        raise asyncio.CancelledError
+    await asyncio.sleep(0)  # A generator that never awaits must not starve the others.
+
+
+async def _call_hook(target: object, name: str) -> None:
+    result = getattr(target, name, lambda: None)()
+    if inspect.isawaitable(result):
+        await result

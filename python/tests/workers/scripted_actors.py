@@ -1,0 +1,115 @@
+"""Usage: scripted_actors.py [durable]. Hosts the actors that the tests call."""
+
+import asyncio
+import os
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import starling
+
+
+@dataclass
+class Totals:
+    amounts: list[int] = field(default_factory=list)
+
+
+@starling.actor("tally", durable="durable" in sys.argv)
+class Tally:
+    state: Totals
+
+    def __init__(self) -> None:
+        self.state = Totals()
+
+    async def stopped(self) -> None:
+        Path(f"stopped-{starling.current_actor().key}").touch()
+
+    async def add(self, amount: int) -> int:
+        # Loses updates unless the requests run one at a time.
+        amounts = [*self.state.amounts, amount]
+        await asyncio.sleep(0)
+        self.state.amounts = amounts
+        return sum(amounts)
+
+    def scale(self, *, by: int, plus: int = 0) -> int:
+        return sum(self.state.amounts) * by + plus
+
+    def pid(self) -> int:
+        return os.getpid()
+
+    def add_and_fail(self) -> None:
+        self.state.amounts.append(1_000)
+        raise ValueError("injected")
+
+    def add_later(self, amount: int) -> None:
+        context = starling.current_actor()
+        context.send_after(0.01, context.myself.add(amount))
+
+    def write_tenant(self, *, later: bool) -> None:
+        context = starling.current_actor()
+        if later:
+            context.send_after(0.01, context.myself.write_tenant(later=False))
+        else:
+            Path(f"tenant-{starling.current_context().tenant}").touch()
+
+    def add_with_too_many_timers(self) -> None:
+        self.state.amounts.append(1_000)
+        context = starling.current_actor()
+        for _ in range(1_100):
+            context.send_after(60, context.myself.pid())
+
+    def add_unchecked(self, amount):  # type: ignore[no-untyped-def]
+        self.state.amounts.append(amount)
+
+    async def fail_nested(self) -> None:
+        await starling.call("missing")
+
+    async def await_canceled(self) -> None:
+        future = asyncio.get_running_loop().create_future()
+        future.cancel()
+        await future
+
+    async def write_time_left(self) -> None:
+        Path("time-left").write_text(str(starling.time_left()))
+
+    def stop(self) -> None:
+        starling.current_actor().stop()
+
+    async def count(self, end: int) -> AsyncIterator[int]:
+        for number in range(end):
+            yield number
+
+    async def hold(self) -> AsyncIterator[str]:
+        yield "held"
+        while not Path("release").exists():
+            await asyncio.sleep(0.01)
+        self.state.amounts.append(1)
+
+    async def context_of(self, key: str) -> Any:
+        if key == starling.current_actor().key:
+            return starling.current_context(), starling.time_left()
+        return await starling.get_actor("tally", key).context_of(key)
+
+
+@starling.actor("ticker")
+class Ticker:
+    """Its timer fires without a pause, so there is always one in flight."""
+
+    def started(self) -> None:
+        self._arm(os.getpid())
+
+    def tick(self, armed_by: int) -> None:
+        Path(f"tick-{armed_by}-{os.getpid()}").touch()
+        self._arm(armed_by)
+
+    def fail(self) -> None:
+        raise ValueError("injected")
+
+    def _arm(self, armed_by: int) -> None:
+        context = starling.current_actor()
+        context.send_after(0, context.myself.tick(armed_by))
+
+
+starling.run(Tally, Ticker)
