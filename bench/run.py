@@ -55,6 +55,7 @@ GROUPS = {
         "accuracy": native("greedy outputs against the f32 reference", "microbench", "accuracy"),
         "selection": native("worker selection latency", "microbench", "selection"),
         "links": native("node-to-node streams against raw TCP", "microbench", "links"),
+        "activations": native("memory and call rate of keyed actors", "microbench", "activations"),
         "index": native("prefix index throughput and memory", "prefix-index"),
         "transfer": native("KV transfer bandwidth and failure detection", "transfer"),
     },
@@ -64,6 +65,7 @@ GROUPS = {
     },
     "Comparisons": {
         "routers": script("latency against load beside sglang-router", "routers.compare", "starling"),
+        "compare-actors": script("Python actor calls against Ray", "peers.compare_actors", "starling"),
         "compare-engine": script("CPU engine against llama.cpp", "peers.compare_engine", "microbench"),
         "compare-index": script("prefix index against Dynamo", "peers.compare_index", "prefix-index", "dynamo-index"),
         "compare-selection": script(
