@@ -71,7 +71,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "engine",
         ],
     ),
-    ("gateway", &["ids", "metrics", "telemetry", "protocol"]),
+    (
+        "gateway",
+        &["ids", "codec", "metrics", "telemetry", "protocol"],
+    ),
     (
         "replay",
         &["ids", "balance", "kv", "protocol", "router", "engine"],
@@ -116,6 +119,7 @@ const IO_FREE: &[&str] = &[
     "cluster/sdk/src/client/picker.rs",
     "cluster/sdk/src/discovery/instances.rs",
     "cluster/sdk/src/error.rs",
+    "cluster/sdk/src/keyed/placement.rs",
     "cluster/src/error.rs",
     "cluster/src/key_rotation/preconditions.rs",
     "cluster/src/key_rotation/status.rs",
@@ -129,6 +133,7 @@ const IO_FREE: &[&str] = &[
     "gateway/src/pass_through/decoder.rs",
     "gateway/src/postprocess",
     "gateway/src/preprocess",
+    "gateway/src/responses/store/log.rs",
     "gateway/src/translate",
     "kv/direct/src/plan",
     "kv/src",

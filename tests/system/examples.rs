@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use starling::{Actor, ActorEvent, CallError, DirectoryError, JoinConfig, Mesh, NodeId, RpcError};
+use starling::{
+    Actor, ActorContext, ActorEvent, CallError, DirectoryError, JoinConfig, Mesh, NodeId, RpcError,
+};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
@@ -176,7 +178,11 @@ impl Actor for Account {
     type Request = AccountRequest;
     type Reply = i64;
 
-    async fn handle(&mut self, _request: AccountRequest) -> Result<i64, RpcError> {
+    async fn handle(
+        &mut self,
+        _request: AccountRequest,
+        _: &mut ActorContext<Self>,
+    ) -> Result<i64, RpcError> {
         unreachable!("the actor runs on the remote node")
     }
 }

@@ -120,7 +120,7 @@ async fn workers_keep_serving_while_a_gateway_is_frozen() {
     })
     .await;
     wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
-        net.observer.check_instances(&all, 6)
+        net.observer.check_instances(&all, 8)
     })
     .await;
 
@@ -158,7 +158,7 @@ async fn workers_keep_serving_while_a_gateway_is_frozen() {
     );
 
     wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
-        net.observer.check_instances(&all, 6)
+        net.observer.check_instances(&all, 8)
     })
     .await;
     assert_serves_for(&g1, &w1.model, Duration::from_secs(1)).await;

@@ -289,7 +289,7 @@ async fn twenty_nodes_converge_after_simultaneous_restart() {
     );
 
     wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
-        net.observer.check_instances(&all, COUNT - 3 + 6)
+        net.observer.check_instances(&all, COUNT - 3 + 9)
     })
     .await;
     net.finish();

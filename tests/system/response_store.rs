@@ -1,4 +1,4 @@
-//! Stored responses across two gateways.
+//! Stored responses across several gateways.
 
 use reqwest::RequestBuilder;
 use serde_json::{Value, json};
@@ -26,8 +26,16 @@ fn url(gateway: &Node, response: &Value) -> String {
     gateway.url(&format!("/v1/responses/{id}"))
 }
 
+/// Counts the gateways that `observer` knows to store responses.
+async fn num_hosts(cluster: &Cluster, observer: &Node) -> usize {
+    let rows = cluster.inspect("instances", observer).await;
+    let rows = rows.as_array().into_iter().flatten();
+    rows.filter(|row| row["endpoint"] == "starling/actors/starling.response")
+        .count()
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tenant_reaches_its_responses_through_any_gateway_until_the_owner_stops() {
+async fn a_tenant_reaches_its_responses_through_any_gateway() {
     let cluster = Cluster::new().await;
     let keys = cluster.path().join("api-keys");
     let lines = format!("{KEY} tenant=search\n{OTHER_KEY} tenant=ads\n");
@@ -39,7 +47,8 @@ async fn a_tenant_reaches_its_responses_through_any_gateway_until_the_owner_stop
     let owner = cluster.join("owner", &[&peer.address], &owner_args).await;
     wait_until("the gateways see each other", WAIT_TIMEOUT, async || {
         create(&owner, KEY, json!({"input": "hi"})).await["error"].is_null()
-            && cluster.lists_instances_of("owner", &peer).await
+            && num_hosts(&cluster, &owner).await == 2
+            && num_hosts(&cluster, &peer).await == 2
     })
     .await;
 
@@ -66,12 +75,66 @@ async fn a_tenant_reaches_its_responses_through_any_gateway_until_the_owner_stop
         let reply = send(client().delete(url(&owner, &third)), key).await;
         assert_eq!(reply["deleted"] == true, deleted, "{reply}");
     }
+}
 
-    owner.signal("TERM").await;
-    wait_until("the owner's response is gone", WAIT_TIMEOUT, async || {
-        is_not_found(create(&peer, KEY, chained.clone()).await)
-    })
-    .await;
-    let body = json!({"input": "hi", "previous_response_id": second["id"]});
-    assert!(input_tokens(&create(&peer, KEY, body).await) > input_tokens(&second));
+#[tokio::test(flavor = "multi_thread")]
+async fn responses_outlive_every_gateway_that_was_running_when_they_were_stored() {
+    let cluster = Cluster::new().await;
+    let worker = cluster
+        .up(
+            "worker",
+            &["--role", "router,worker", "--served-model-name", "m"],
+        )
+        .await;
+    let start = async |name: &str| {
+        let gateway = cluster
+            .join(name, &[&worker.address], &["--role", "gateway"])
+            .await;
+        wait_until("the gateway serves", WAIT_TIMEOUT, async || {
+            create(&gateway, KEY, json!({"input": "hi", "store": false})).await["error"].is_null()
+        })
+        .await;
+        gateway
+    };
+    let stored_bytes = async |gateway: &Node| {
+        gateway
+            .metric("starling_gateway_response_store_bytes", "")
+            .await
+    };
+
+    let mut old = start("g0").await;
+    let mut responses = Vec::new();
+    for number in 0..20 {
+        responses.push(create(&old, KEY, json!({"input": format!("question {number}")})).await);
+    }
+    let deleted = responses.pop().unwrap();
+    send(client().delete(url(&old, &deleted)), KEY).await;
+
+    // Nothing reads the responses in between, so only the repair can move them.
+    for (name, signal) in [("g1", "KILL"), ("g2", "TERM"), ("g0", "KILL")] {
+        let new = start(name).await;
+        wait_until("the new gateway has the copies", WAIT_TIMEOUT, async || {
+            let bytes = stored_bytes(&new).await;
+            num_hosts(&cluster, &old).await == 2
+                && bytes > 20_000.0
+                && bytes == stored_bytes(&old).await
+        })
+        .await;
+        old.signal(signal).await;
+        old.child.wait().await.unwrap();
+        old = new;
+    }
+
+    for response in &responses {
+        assert_eq!(
+            send(client().get(url(&old, response)), KEY).await,
+            *response
+        );
+        let body = json!({"input": "hi", "previous_response_id": response["id"]});
+        assert!(create(&old, KEY, body).await["error"].is_null());
+    }
+    assert_eq!(
+        send(client().get(url(&old, &deleted)), KEY).await["error"]["code"],
+        "not_found"
+    );
 }

@@ -27,6 +27,10 @@ pub(crate) struct VirtualHost {
 }
 
 impl VirtualHost {
+    pub(crate) fn namespace(&self) -> &str {
+        self.namespace.name()
+    }
+
     pub(crate) fn mesh_address(&self) -> String {
         format!("{}:{MESH_PORT}", self.ip)
     }
@@ -113,6 +117,12 @@ impl NetworkCluster {
             ip: address,
         });
         Ok(index)
+    }
+
+    /// Returns the address at which the hosts reach this process's machine.
+    pub(crate) fn harness_ip(&self) -> Ipv4Addr {
+        let [a, b, c] = self.subnet;
+        Ipv4Addr::new(a, b, c, HARNESS_OCTET)
     }
 
     pub(crate) fn host(&self, index: usize) -> &VirtualHost {
