@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs the tests. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate valgrind miri model bench lint fmt doc docs-reference ci help test-dashboard test-upgrade golden-fixtures dist test-deploy
+.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate valgrind miri model bench lint fmt doc docs docs-reference ci help test-dashboard test-durable test-sdk-package test-upgrade golden-fixtures dist test-deploy
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -30,6 +30,12 @@ qualify-vllm:   ## install the vLLM release VERSION=0.N.0, and test the KV conne
 
 test-deploy:    ## install pinned Kubernetes tools, and test the Helm chart and the other files in deploy/; needs root
 	@scripts/test_deploy.sh $(ARGS)
+
+test-durable:   ## run durable actors through 100 faults, on a directory and on SeaweedFS; needs root; ARGS=s3 selects one
+	@scripts/test_durable.sh $(ARGS)
+
+test-sdk-package: ## package the SDK, and build the README's example from it outside the workspace
+	@scripts/test_sdk_package.sh
 
 record-engines: ## record the vLLM and SGLang traffic that `make test` replays
 	@scripts/test_engines.sh --record -k test_conformance -m "vllm or sglang"
@@ -92,8 +98,11 @@ fmt:            ## format the Rust and Python code
 	cargo fmt --all
 	"$$(scripts/venv.sh)" -m ruff format
 
-doc:            ## build the documentation; warnings are errors
+doc:            ## build the Rust API documentation; warnings are errors
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
+
+docs:           ## build the documentation site in target/site; a broken link is an error; ARGS=serve serves it
+	@scripts/docs.sh $(ARGS)
 
 docs-reference: ## regenerate the settings and metrics references
 	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --test reference_docs

@@ -28,7 +28,7 @@ CARGO_ARGUMENTS = ["--locked", "--workspace"]
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 # The rest of tests/clients needs the packages that `make test-clients` installs.
-SDK_TESTS = [f"tests/clients/test_{name}.py" for name in ("anthropic", "openai", "openai_real_model")]
+SDK_TESTS = [f"tests/clients/test_{name}.py" for name in ("anthropic", "openai", "openai_background", "openai_real_model")]
 
 # Sessions spend part of their time waiting for processes, so three keep two cores busy.
 CONCURRENT_PYTEST_SESSIONS = 3
@@ -84,7 +84,7 @@ OPTIONAL_IN_CI = {"IPv6"}
 
 # The only tests that may be marked #[ignore].
 IGNORED = {
-    "peer_process": "child process of the transport tests",
+    "peer_process": "child process of another test",
     "consumer_process": "child process of the transport tests",
     "join_with_500_workers_of_20_models": "manual benchmark",
     "update_cost_at_10_000_nodes": "manual benchmark",
