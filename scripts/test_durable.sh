@@ -21,6 +21,7 @@ run_on_s3() (
     data=$(mktemp -d)
     AWS_SECRET_ACCESS_KEY=$(python3 -c 'import secrets; print(secrets.token_hex())')
     export AWS_ACCESS_KEY_ID=starling AWS_SECRET_ACCESS_KEY AWS_ALLOW_HTTP=true STARLING_TEST_S3_PORT=8333
+    export AWS_ENDPOINT="http://127.0.0.1:$STARLING_TEST_S3_PORT"
     "$prefix/bin/weed" server -dir "$data" -ip 127.0.0.1 -ip.bind 127.0.0.1 -master.volumeSizeLimitMB 64 \
         -s3 -s3.ip.bind 0.0.0.0 -s3.port.iceberg 0 >"$data/log" 2>&1 &
     server=$!
