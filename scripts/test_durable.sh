@@ -1,6 +1,6 @@
 #!/bin/sh
 # Usage: test_durable.sh [directory|s3]...
-# Runs 1,000 durable counters through STARLING_FAULTS faults (default 100) on each store. Needs root and micromamba.
+# Runs 1,000 durable counters through STARLING_FAULTS faults (default 100) on each store. Needs root, curl and micromamba.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -30,6 +30,12 @@ run_on_s3() (
     echo "s3.bucket.create -name starling" >"$data/commands"
     timeout 120 sh -c 'until "$0" shell -master 127.0.0.1:9333 <"$1" 2>&1 | grep -q "created bucket"; do sleep 1; done' \
         "$prefix/bin/weed" "$data/commands"
+
+    # The first object makes the server allocate volumes. On a new server, that stalls writes for 15 s.
+    timeout 120 sh -c 'until curl --silent --fail --max-time 20 --upload-file "$0" --aws-sigv4 aws:amz:us-east-1:s3 \
+        --header "x-amz-content-sha256: UNSIGNED-PAYLOAD" --user "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" \
+        "$AWS_ENDPOINT/starling/ready"; do sleep 1; done' Cargo.lock
+    timeout 120 sh -c 'until grep -q "Registered Volume 2" "$0"; do sleep 1; done' "$data/log"
     run_test --features s3
 )
 
