@@ -1,6 +1,7 @@
 //! The file of `--worker-profiles`: the workers that other nodes may ask this one to start.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::path::Path;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ const RESERVED_SETTINGS: [Key; 7] = [
     Key::worker_profiles,
 ];
 const MAX_WORKERS: usize = 64;
+const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// A node's profiles, and the room that their workers share.
 #[derive(Debug, Clone, PartialEq)]
@@ -44,6 +46,8 @@ pub struct WorkerProfile {
     pub role: WorkerRole,
     /// How many of the node's GPUs it takes.
     pub num_gpus: usize,
+    /// The time from its start until it must be ready.
+    pub start_timeout: Duration,
     /// Its `--drain-timeout-secs`.
     pub drain_timeout: Duration,
     /// Its settings, in flag syntax.
@@ -64,8 +68,10 @@ struct FileContents {
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
 struct ProfileTable {
     gpus: Option<usize>,
+    start_timeout_secs: Option<NonZeroU32>,
     #[serde(default)]
     env: BTreeMap<String, String>,
     #[serde(default)]
@@ -154,6 +160,11 @@ impl WorkerProfile {
             model: names.name,
             role: parsed.worker_role,
             num_gpus,
+            start_timeout: table
+                .start_timeout_secs
+                .map_or(DEFAULT_START_TIMEOUT, |secs| {
+                    Duration::from_secs(secs.get().into())
+                }),
             drain_timeout: parsed.drain_timeout,
             settings,
             env: table.env,

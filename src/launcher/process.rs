@@ -89,7 +89,8 @@ impl WorkerProcess {
         }
     }
 
-    /// Runs the process once. Returns its exit status and the last line of its log.
+    /// Runs the process once. Returns its exit status and the last line of its log, or an error if it
+    /// was stuck and has been killed.
     async fn run(&mut self, mut on_ready: impl FnMut()) -> io::Result<(ExitStatus, String)> {
         let group = ProcessGroup::new(None)?;
         let mut child = group.spawn(&mut self.command())?;
@@ -109,19 +110,27 @@ impl WorkerProcess {
             tracing::info!(%worker, "{line}");
             last_line = line;
         });
-        let frozen = async {
-            is_ready.notified().await;
+        let stuck = async {
+            let limit = self.profile.start_timeout;
+            if timeout(limit, is_ready.notified()).await.is_err() {
+                return format!("not ready within the profile's `start-timeout-secs` ({limit:?})");
+            }
             wait_for_absence(&self.mesh, worker).await;
-            tracing::warn!(%worker, "killing a launched worker that the cluster has lost");
+            format!("not a member of the cluster for {MAX_ABSENCE:?}")
         };
         let exited = async {
-            let signal = tokio::select! {
+            let stuck = tokio::select! {
                 status = child.wait() => return status,
-                () = frozen => Signal::KILL,
-                _ = self.stop.wait_for(|stop| *stop) => Signal::TERM,
+                reason = stuck => Some(reason),
+                _ = self.stop.wait_for(|stop| *stop) => None,
             };
+            if let Some(reason) = stuck {
+                child.kill().await?;
+                return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
+            }
+
             if let Some(pid) = pid {
-                kill_process(pid, signal)?;
+                kill_process(pid, Signal::TERM)?;
             }
             if timeout(self.profile.drain_timeout + SHUTDOWN_MARGIN, child.wait())
                 .await

@@ -140,6 +140,7 @@ mod tests {
             model: ModelId::new("m").unwrap(),
             role: Default::default(),
             num_gpus,
+            start_timeout: Default::default(),
             drain_timeout: Default::default(),
             settings: Vec::new(),
             env: BTreeMap::new(),

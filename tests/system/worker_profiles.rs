@@ -25,6 +25,12 @@ engine = "simulated"
 [profiles.broken]
 served-model-name = "c"
 model = "./no-such-model"
+
+[profiles.hung]
+served-model-name = "d"
+engine = "llama.cpp"
+command = ["python3", "-c", "import time; time.sleep(600)"]
+start-timeout-secs = 1
 "#;
 
 /// Starts one idle node per zone, and waits until `front` sees them.
@@ -69,6 +75,16 @@ async fn launched(cluster: &Cluster, front: &Node) -> Vec<String> {
 
 async fn status(front: &Node, model: &str) -> u16 {
     front.chat(&fixed_length_request(model, "Hi", 16)).await.0
+}
+
+/// Runs a command against the node `front`, and returns all that it prints.
+async fn run_cli(cluster: &Cluster, command: &str) -> String {
+    let dir = cluster.data_dir("front");
+    let args = command
+        .split(' ')
+        .chain(["--data-dir", dir.to_str().unwrap()]);
+    let output = cluster.run(&Vec::from_iter(args)).await;
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
 /// Returns the PID from a launched worker's `node.json`.
@@ -180,14 +196,7 @@ async fn cli_starts_and_stops_a_worker() {
     let cluster = Cluster::new().await;
     let front = cluster.up("front", &["--role", "router,gateway"]).await;
     let _nodes = idle_nodes(&cluster, &front, &["north", "south"]).await;
-    let dir = cluster.data_dir("front");
-    let run = async |command: &str| {
-        let args = command
-            .split(' ')
-            .chain(["--data-dir", dir.to_str().unwrap()]);
-        let output = cluster.run(&Vec::from_iter(args)).await;
-        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
-    };
+    let run = async |command: &str| run_cli(&cluster, command).await;
 
     assert!(run("start-worker larger").await.contains("did you mean"));
     assert!(
@@ -204,4 +213,17 @@ async fn cli_starts_and_stops_a_worker() {
     assert!(run("stop-worker south-w0").await.contains("draining"));
     let has_none = async || launched(&cluster, &front).await.is_empty();
     wait_until("the worker exits", WAIT_TIMEOUT, has_none).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_that_never_becomes_ready_gives_up_its_room() {
+    let cluster = Cluster::new().await;
+    let front = cluster.up("front", &["--role", "router,gateway"]).await;
+    let _nodes = idle_nodes(&cluster, &front, &["north"]).await;
+
+    let output = run_cli(&cluster, "start-worker hung --wait 60").await;
+    assert!(output.contains("`start-timeout-secs` (1s)"), "{output}");
+
+    let output = run_cli(&cluster, "start-worker large").await;
+    assert!(output.contains("north-w0 is ready"), "{output}");
 }
