@@ -87,6 +87,11 @@ class Tally:
             await asyncio.sleep(0.01)
         self.state.amounts.append(1)
 
+    async def add_to(self, *, key: str, amount: int) -> Any:
+        # Gives the other callers time to fill the process.
+        await asyncio.sleep(0.5)
+        return await starling.get_actor("tally", key).add(amount)
+
     async def context_of(self, key: str) -> Any:
         if key == starling.current_actor().key:
             return starling.current_context(), starling.time_left()

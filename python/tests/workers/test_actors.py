@@ -2,12 +2,13 @@
 
 import asyncio
 import os
+import resource
 import shutil
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any
@@ -100,6 +101,47 @@ def test_nested_call_inherits_the_tenant_and_the_deadline(node: Node) -> None:
     context, time_left = run(tally(node, "outer", tenant="search", timeout=20).context_of("inner"))
     assert context["tenant"] == "search"
     assert 0 < time_left < 20
+
+
+@pytest.fixture
+def many_open_files() -> Iterator[None]:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@pytest.mark.usefixtures("many_open_files")
+def test_actors_that_call_each_other_do_not_deadlock_a_full_process(node: Node) -> None:
+    host(node)
+    run(tally(node).pid())
+
+    async def call(number: int) -> str:
+        try:
+            await tally(node, f"outer-{number}").add_to(key=f"inner-{number}", amount=1)
+        except CallError as error:
+            return str(error)
+        return "added"
+
+    async def call_all() -> list[str]:
+        return await asyncio.gather(*map(call, range(600)))
+
+    failures = [result for result in run(call_all()) if result != "added"]
+    assert failures
+    assert [text for text in failures if "is running 512 requests" not in text] == []
+    assert run(tally(node).add(1)) == 1
+
+
+@pytest.mark.usefixtures("many_open_files")
+def test_call_beyond_the_limit_of_the_node_is_overloaded(node: Node) -> None:
+    async def wait_for_endpoint() -> None:
+        await starling.call("test/missing/endpoint", wait_for_ready=True, socket=node.socket)
+
+    async def call_all() -> None:
+        await asyncio.gather(*(wait_for_endpoint() for _ in range(4_097)))
+
+    with pytest.raises(CallError, match="Overloaded: the node has 4096 calls"):
+        run(call_all())
 
 
 def test_durable_state_survives_failed_requests_and_processes(stopped_node: Node) -> None:

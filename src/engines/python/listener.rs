@@ -16,13 +16,13 @@ use tokio::net::{UnixListener, UnixStream};
 use super::actors::ActorTable;
 use super::calls::Caller;
 use super::endpoints::EndpointTable;
-use super::session::SessionContext;
+use super::session::{MAX_CALLS, SessionContext};
 use crate::config::Config;
 
 /// Name of the socket in the data directory.
 const DEFAULT_SOCKET: &str = "python.sock";
-/// Limit on registrations plus calls from Python.
-const MAX_CONNECTIONS: usize = 4_096;
+/// Leaves room for registrations, idle connections, and calls that are being rejected.
+const MAX_CONNECTIONS: usize = 4 * MAX_CALLS;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Listens until the node leaves the cluster. A node that cannot bind the default path, which may

@@ -29,6 +29,9 @@ use super::wire::{
 };
 use crate::config::Config;
 
+/// Limit on the calls in flight from all Python processes.
+pub(super) const MAX_CALLS: usize = 4_096;
+
 /// Time allowed for reading each opening message and for writing an error.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -98,6 +101,12 @@ impl SessionContext {
     ) -> Result<bool, RpcError> {
         let _in_flight = self.outbound_calls.0.subscribe();
         let request = read_message(socket).await?;
+        if self.outbound_calls.0.receiver_count() > MAX_CALLS {
+            return Err(RpcError::overloaded(format!(
+                "the node has {MAX_CALLS} calls from Python in flight; make fewer at once"
+            )));
+        }
+
         let time_limit = Duration::from_millis(call.timeout_ms.into()) + IO_TIMEOUT;
         let (mut reader, writer) = socket.get_mut().split();
 
