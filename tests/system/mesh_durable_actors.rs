@@ -8,12 +8,14 @@
 //! - `STARLING_TEST_S3_PORT`: use the bucket `starling` of the S3 server on this port, with the
 //!   credentials in `AWS_*`, instead of a directory.
 
+use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap};
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use futures::{StreamExt, stream};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -97,33 +99,46 @@ async fn peer_process() {
 /// Prints the number of hosts, after the time that the keys of a lost one took to answer again.
 #[expect(clippy::print_stdout, reason = "the parent reads it")]
 async fn report_hosts(mesh: &Mesh, counters: &KeyedActors<Counter>) {
-    let owner = |key: u32| {
-        counters
-            .hosts(&key.to_string())
-            .first()
-            .map(|host| host.record.node.clone())
+    // For each key that has not answered since: when its first and its latest host were declared
+    // down. They differ if a partition has also cut off the host that was to take over.
+    let outages = RefCell::new(HashMap::<u32, (Instant, Instant)>::new());
+    let probe = async |key: u32| {
+        while counters.get(key.to_string()).call(&0).await.is_err() {}
+        let (first, latest) = outages.borrow_mut().remove(&key).unwrap();
+        println!(
+            "recovered {} {}",
+            first.elapsed().as_millis(),
+            latest.elapsed().as_millis()
+        );
     };
-    let mut snapshots = mesh.watch();
-    let mut owners = Vec::new();
-    loop {
-        let snapshot = snapshots.borrow_and_update().clone();
-        let declared_down = Instant::now();
-        let current = Vec::from_iter((10..60).map(|key| (key, owner(key))));
-        let previous = std::mem::replace(&mut owners, current).into_iter();
 
-        let lost = previous.filter(|(_, node)| {
-            node.as_ref()
-                .is_some_and(|node| snapshot.node(node).is_none())
-        });
-        let probe = async |(key, _): (u32, _)| {
-            while counters.get(key.to_string()).call(&0).await.is_err() {}
-        };
-        if !join_all(lost.map(probe)).await.is_empty() {
-            println!("recovered 0 {}", declared_down.elapsed().as_millis());
+    let mut snapshots = mesh.watch();
+    let mut owners = HashMap::new();
+    let mut probes = FuturesUnordered::new();
+    loop {
+        let now = Instant::now();
+        for key in 10..60 {
+            let hosts = counters.hosts(&key.to_string());
+            let owner = hosts.first().map(|host| host.record.node.clone());
+            if let Some(Some(previous)) = owners.insert(key, owner)
+                && mesh.snapshot().node(&previous).is_none()
+            {
+                let mut outages = outages.borrow_mut();
+                let outage = outages.entry(key).or_insert_with(|| {
+                    probes.push(probe(key));
+                    (now, now)
+                });
+                outage.1 = now;
+            }
         }
 
-        println!("hosts 0 {}", counters.hosts("").len());
-        snapshots.changed().await.unwrap();
+        if probes.is_empty() {
+            println!("hosts 0 {}", counters.hosts("").len());
+        }
+        tokio::select! {
+            changed = snapshots.changed() => changed.unwrap(),
+            Some(()) = probes.next() => {}
+        }
     }
 }
 
@@ -132,7 +147,8 @@ async fn report_hosts(mesh: &Mesh, counters: &KeyedActors<Counter>) {
 struct History {
     acknowledged: HashMap<u64, BTreeSet<u64>>,
     repeated: Vec<(u64, u64)>,
-    recoveries_ms: Vec<u64>,
+    /// Milliseconds until a key answered, since its first and since its latest host was declared down.
+    recoveries: Vec<(u64, u64)>,
     num_hosts: [usize; NUM_NODES],
 }
 
@@ -219,7 +235,7 @@ impl History {
             "added" if !self.acknowledged.entry(key).or_default().insert(value) => {
                 self.repeated.push((key, value))
             }
-            "recovered" => self.recoveries_ms.push(value),
+            "recovered" => self.recoveries.push((key, value)),
             "hosts" => self.num_hosts[node] = value as usize,
             _ => {}
         }
@@ -313,16 +329,25 @@ async fn no_acknowledged_update_is_lost() {
     check_final_counts(&peers, &history).await;
 
     let num_updates: usize = history.acknowledged.values().map(BTreeSet::len).sum();
-    let mut recoveries = history.recoveries_ms;
-    recoveries.sort_unstable();
     eprintln!(
-        "{num_updates} acknowledged updates of {} keys; {} recoveries, median {} ms, longest {} ms",
-        history.acknowledged.len(),
-        recoveries.len(),
-        recoveries[recoveries.len() / 2],
-        recoveries[recoveries.len() - 1],
+        "{num_updates} acknowledged updates of {} keys",
+        history.acknowledged.len()
     );
+    report_recoveries(&history.recoveries);
     assert!(num_updates > 100 * num_faults);
+}
+
+fn report_recoveries(recoveries: &[(u64, u64)]) {
+    let (since_first, since_latest): (Vec<_>, Vec<_>) = recoveries.iter().copied().unzip();
+    for (host, mut times) in [("first", since_first), ("latest", since_latest)] {
+        times.sort_unstable();
+        let [median, p99, longest] =
+            [50, 99, 100].map(|rank| times[(times.len() - 1) * rank / 100]);
+        eprintln!(
+            "{} recoveries, since the key's {host} host was declared down: median {median} ms, p99 {p99} ms, longest {longest} ms",
+            times.len()
+        );
+    }
 }
 
 /// Reads every counter on a new cluster, which has only the store to go by.
