@@ -5,6 +5,8 @@
 //! `repair` moves the copies along with the keys.
 
 mod actor;
+#[cfg(test)]
+mod golden_tests;
 mod pause;
 mod repair;
 mod replicas;

@@ -25,7 +25,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 type RankHosts = dyn Fn(&str) -> Vec<NodeView> + Send + Sync;
 
 #[derive(Debug, Serialize, Deserialize)]
-enum Request {
+pub(super) enum Request {
     Head(ResponseId),
     /// Asks for the next batch for a copy at this head.
     Export(ResponseId, Option<Head>),
@@ -34,7 +34,7 @@ enum Request {
 
 /// Describes the responding node's copy after the request.
 #[derive(Debug, Serialize, Deserialize)]
-struct Reply {
+pub(super) struct Reply {
     head: Option<Head>,
     exported: Option<Batch>,
     error: Option<LogError>,

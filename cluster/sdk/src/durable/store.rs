@@ -171,6 +171,7 @@ async fn with_timeout<T>(operation: StoreFuture<'_, T>) -> Result<T, StoreError>
 mod tests {
     use futures::future::join_all;
     use object_store::memory::InMemory;
+    use starling_golden::Fixtures;
 
     use super::*;
 
@@ -225,6 +226,23 @@ mod tests {
             assert!(matches!(opened, Err(StoreError::Unconditional)));
         }
         assert!(StateStore::new(Arc::new(InMemory::new())).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn golden_state() {
+        let objects = Arc::new(InMemory::new());
+        let store = StateStore::new(objects.clone()).await.unwrap();
+        let path = state_path("kind", "key");
+        store.save(&path, None, "state".into()).await.unwrap();
+
+        let (_, object) = ConditionalPut(objects).load(&path).await.unwrap().unwrap();
+        Fixtures::check("actor_state", |fixtures| {
+            fixtures.exact("path", path.to_string());
+            fixtures.exact(
+                "without_random_bytes",
+                [&object[..1], &object[17..]].concat(),
+            );
+        });
     }
 
     #[tokio::test]

@@ -141,6 +141,7 @@ impl PlacementCache {
 #[cfg(test)]
 mod tests {
     use starling_cluster::discovery::NodeRecord;
+    use starling_golden::Fixtures;
     use starling_ids::Incarnation;
 
     use super::*;
@@ -168,6 +169,14 @@ mod tests {
 
     fn keys() -> impl Iterator<Item = String> {
         (0..5_000).map(|number| format!("user-{number}"))
+    }
+
+    #[test]
+    fn golden_weights() {
+        let weight = placement("a", "").0[0].weight("key");
+        Fixtures::check("placement", |fixtures| {
+            fixtures.exact("weight", weight.to_be_bytes())
+        });
     }
 
     #[test]

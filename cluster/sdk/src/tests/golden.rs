@@ -1,10 +1,12 @@
-//! Golden fixtures of the messages that spawn, monitor and address remote actors.
+//! Golden fixtures of the messages to remote actors, keyed actors and launchers.
 
 use starling_golden::{Fixtures, json};
 
 use crate::actor::lifecycle::{ActorStatus, StopReason};
 use crate::actor::outbox::WireMessage;
 use crate::actor::spawn_protocol::SpawnRequest;
+use crate::keyed::protocol::KeyedRequest;
+use crate::{LauncherRequest, LauncherStatus};
 
 #[test]
 fn actor_messages() {
@@ -34,5 +36,38 @@ fn actor_messages() {
         ]);
         fixtures.named::<Vec<StopReason>>("stop_reasons", reasons);
         fixtures.named::<WireMessage>("message", json!({"context": context, "body": [4]}));
+    });
+}
+
+#[test]
+fn keyed_actor_messages() {
+    let selector = json!({"terms": [{"key": "b", "values": ["c"], "negated": true}]});
+    let request = |mode: &str| json!({"key": "a", "selector": selector, "mode": mode, "body": [1]});
+
+    Fixtures::check("keyed_actors", |fixtures| {
+        let requests = json!(["Call", "Stream", "Send"].map(request));
+        fixtures.named::<Vec<KeyedRequest>>("requests", requests);
+    });
+}
+
+#[test]
+fn launcher_messages() {
+    let requests = json!(["Status", {"Start": {"profile": "a", "id": 1}}, {"Stop": "b"}]);
+    let worker =
+        |state| json!({"id": 2, "node": "c", "launcher": "d", "profile": "e", "state": state});
+    let states = [
+        json!("Starting"),
+        json!("Ready"),
+        json!("Stopping"),
+        json!({"Failed": "f"}),
+    ];
+    let status = json!({
+        "node": "g", "labels": {"h": "i"}, "workers": states.map(worker),
+        "profiles": [{"name": "j", "model": "k", "role": "both", "available": 3}],
+    });
+
+    Fixtures::check("launcher", |fixtures| {
+        fixtures.named::<Vec<LauncherRequest>>("requests", requests);
+        fixtures.named::<LauncherStatus>("status", status);
     });
 }

@@ -186,3 +186,44 @@ pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, RequestError> {
         .map_err(|error| GenerateError::Internal(error.to_string()))?
         .into())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::responses::store::Selection;
+    use crate::responses::store::tests::{SingleCopy, new_log, start, values};
+
+    #[tokio::test]
+    async fn fenced_job_does_not_fail_the_response_of_its_successor() {
+        let log = new_log(&SingleCopy::new(1 << 20), "a");
+        let job = Job::new(start(&log, b"0").await.unwrap(), std::iter::empty());
+        let mut successor = log.claim().await.unwrap();
+
+        job.finish(Err(not_resumable())).await;
+
+        successor.push(Section::Event, "1".into());
+        successor.end();
+        successor.flush().await.unwrap();
+        assert_eq!(values(&log, Selection::All).await.unwrap(), ["0", "1"]);
+    }
+
+    #[tokio::test]
+    async fn response_that_fills_the_store_ends_as_failed() {
+        let log = new_log(&SingleCopy::new(4 << 10), "a");
+        let mut job = Job::new(start(&log, b"0").await.unwrap(), std::iter::empty());
+        let error = loop {
+            job.writer.push(Section::Event, "1".into());
+            job.writer.commit();
+            if let Err(error) = job.flush().await {
+                break error;
+            }
+        };
+        assert_eq!(error, LogError::Full);
+
+        job.finish(Err(error.into())).await;
+
+        let documents = values(&log, Selection::Only(Section::Document)).await;
+        let document: serde_json::Value = serde_json::from_slice(&documents.unwrap()[0]).unwrap();
+        assert_eq!(document["status"], "failed");
+    }
+}

@@ -20,7 +20,7 @@ pub(crate) enum WriteOperation {
     Append {
         after: Position,
         entries: Vec<Entry>,
-        /// The size that the log is known to reach.
+        /// A lower bound on the log's bytes after the whole write, which may take several messages.
         final_size: usize,
     },
     /// Appends a `Begin` entry at the end, wherever that is.

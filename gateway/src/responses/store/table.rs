@@ -25,7 +25,7 @@ pub struct Batch {
     tenant: String,
     after: Position,
     entries: Vec<Entry>,
-    /// The size that the log is known to reach.
+    /// A lower bound on the log's bytes after the whole write, which may take several messages.
     final_size: usize,
     /// Applies if the batch creates the copy.
     expires_in: Duration,

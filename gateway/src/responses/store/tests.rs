@@ -61,7 +61,7 @@ impl ResponseLogs for SingleCopy {
     }
 }
 
-fn new_log(logs: &Arc<SingleCopy>, tenant: &str) -> LogHandle {
+pub(crate) fn new_log(logs: &Arc<SingleCopy>, tenant: &str) -> LogHandle {
     LogHandle {
         logs: logs.clone(),
         id: logs.new_id(),
@@ -76,7 +76,7 @@ async fn store(logs: &Arc<SingleCopy>, tenant: &str, bytes: usize) -> Result<Log
     writer.flush().await.map(|()| writer.log)
 }
 
-async fn start(log: &LogHandle, event: &[u8]) -> Result<LogWriter, LogError> {
+pub(crate) async fn start(log: &LogHandle, event: &[u8]) -> Result<LogWriter, LogError> {
     let mut writer = log.writer(Position::default());
     writer.begin();
     writer.push(Section::Event, Bytes::copy_from_slice(event));
@@ -84,7 +84,7 @@ async fn start(log: &LogHandle, event: &[u8]) -> Result<LogWriter, LogError> {
     writer.flush().await.map(|()| writer)
 }
 
-async fn values(log: &LogHandle, selection: Selection) -> Result<Vec<Bytes>, LogError> {
+pub(crate) async fn values(log: &LogHandle, selection: Selection) -> Result<Vec<Bytes>, LogError> {
     let mut reader = log.reader(selection);
     let mut values = Vec::new();
     while reader.has_more() {
