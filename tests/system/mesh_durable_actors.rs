@@ -30,6 +30,7 @@ use crate::support::network::cluster::NetworkCluster;
 
 const NUM_NODES: usize = 5;
 const NUM_KEYS: u32 = 1_000;
+const RECOVERY_TARGET_MS: u64 = 2_000;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Tells [`peer_process`] its name, address, seeds, directory and store, on separate lines.
 const PEER_VARIABLE: &str = "STARLING_TEST_PEER";
@@ -235,7 +236,13 @@ impl History {
             "added" if !self.acknowledged.entry(key).or_default().insert(value) => {
                 self.repeated.push((key, value))
             }
-            "recovered" => self.recoveries.push((key, value)),
+            "recovered" => {
+                // Appears among the faults, which shows whether the next one had begun.
+                if value > RECOVERY_TARGET_MS {
+                    eprintln!("node {node} waited {value} ms for a key");
+                }
+                self.recoveries.push((key, value));
+            }
             "hosts" => self.num_hosts[node] = value as usize,
             _ => {}
         }
