@@ -49,7 +49,9 @@ def make_prompt(seed: int) -> list[int]:
 
 
 @pytest.fixture(scope="module")
-def servers(module_cluster: Cluster) -> tuple[Vllm, Vllm]:
+def servers(module_cluster: Cluster, request: pytest.FixtureRequest) -> tuple[Vllm, Vllm]:
+    """The parameter is the number of KV blocks of the prefill server."""
+
     def start(*flags: object) -> Vllm:
         env = {
             "UCX_TLS": "all" if Vllm.custom_python else "tcp,sm,self",
@@ -60,8 +62,8 @@ def servers(module_cluster: Cluster) -> tuple[Vllm, Vllm]:
         flags += ("--max-model-len", 320, "--kv-transfer-config", json.dumps(NIXL_CONFIG))
         return module_cluster.vllm(*flags, env=env, wait=False)
 
-    # The prefill server has room for one prompt, so the next one overwrites released blocks.
-    pair = start("--num-gpu-blocks-override", 12), start()
+    # By default there is room for one prompt, so the next one overwrites released blocks.
+    pair = start("--num-gpu-blocks-override", getattr(request, "param", 12)), start()
     module_cluster.wait_ready()
     return pair
 
@@ -83,6 +85,8 @@ def deployment(cluster: Cluster, servers: tuple[Vllm, Vllm]) -> Iterator[Deploym
     assert decode.is_ready()
 
 
+# The router's view of KV usage is up to a second old, and it bypasses a server that looks full.
+@pytest.mark.parametrize("servers", [32], indirect=True)
 def test_output_is_unchanged_and_decode_server_skips_the_prefill(deployment: Deployment) -> None:
     decode = deployment.decode
     loaded = decode.metric(TOKENS_BY_SOURCE, source="external_kv_transfer")
