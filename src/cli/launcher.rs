@@ -47,7 +47,8 @@ pub(super) struct StartWorkerArgs {
     #[arg(long, value_name = "SELECTOR")]
     select: Option<String>,
     /// Maximum time to wait for the worker to be ready; 0 returns once its process runs
-    #[arg(long, default_value_t = 1800, value_name = "SECS")]
+    // Outlasts the default `start-timeout-secs`, so that the caller learns why a worker failed.
+    #[arg(long, default_value_t = 1900, value_name = "SECS")]
     wait: u64,
     #[command(flatten)]
     admin: AdminArgs,

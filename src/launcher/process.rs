@@ -41,6 +41,27 @@ pub(crate) struct ParentNode {
     pub(crate) labels: BTreeMap<String, String>,
 }
 
+/// How a worker's process ended.
+#[derive(derive_more::Display)]
+enum Exit {
+    Status(ExitStatus),
+    #[display("killed because it was not ready within `start-timeout-secs` ({_0:?})")]
+    StartTimeout(Duration),
+    #[display("killed because it was not a member of the cluster for {MAX_ABSENCE:?}")]
+    Absent,
+}
+
+impl Exit {
+    fn can_restart(&self) -> bool {
+        match self {
+            Self::Status(status) => status.code() != Some(USAGE_ERROR),
+            // Another attempt would hold the GPUs for as long again.
+            Self::StartTimeout(_) => false,
+            Self::Absent => true,
+        }
+    }
+}
+
 pub(super) struct WorkerProcess {
     pub(super) mesh: Mesh,
     pub(super) parent: ParentNode,
@@ -65,10 +86,10 @@ impl WorkerProcess {
                 ready_at = Some(Instant::now());
                 report(WorkerState::Ready);
             };
-            let (code, reason) = match self.run(on_ready).await {
-                Ok((status, _)) if status.success() => return,
-                Ok((status, last_line)) => (status.code(), format!("{status}: {last_line}")),
-                Err(error) => (None, error.to_string()),
+            let (can_restart, reason) = match self.run(on_ready).await {
+                Ok((Exit::Status(status), _)) if status.success() => return,
+                Ok((exit, last_line)) => (exit.can_restart(), format!("{exit}: {last_line}")),
+                Err(error) => (true, error.to_string()),
             };
             if *self.stop.borrow() {
                 return;
@@ -77,7 +98,7 @@ impl WorkerProcess {
             let was_healthy = ready_at.is_some_and(|at| at.elapsed() > policy.healthy_after);
             failures = if was_healthy { 1 } else { failures + 1 };
             tracing::warn!(worker = %self.slot.worker.node, reason, "launched worker exited");
-            if code == Some(USAGE_ERROR) || failures >= MAX_CONSECUTIVE_FAILURES {
+            if !can_restart || failures >= MAX_CONSECUTIVE_FAILURES {
                 return report(WorkerState::Failed(reason));
             }
 
@@ -89,9 +110,8 @@ impl WorkerProcess {
         }
     }
 
-    /// Runs the process once. Returns its exit status and the last line of its log, or an error if it
-    /// was stuck and has been killed.
-    async fn run(&mut self, mut on_ready: impl FnMut()) -> io::Result<(ExitStatus, String)> {
+    /// Runs the process once. Returns how it ended and the last line of its log.
+    async fn run(&mut self, mut on_ready: impl FnMut()) -> io::Result<(Exit, String)> {
         let group = ProcessGroup::new(None)?;
         let mut child = group.spawn(&mut self.command())?;
         let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
@@ -113,20 +133,20 @@ impl WorkerProcess {
         let stuck = async {
             let limit = self.profile.start_timeout;
             if timeout(limit, is_ready.notified()).await.is_err() {
-                return format!("not ready within the profile's `start-timeout-secs` ({limit:?})");
+                return Exit::StartTimeout(limit);
             }
             wait_for_absence(&self.mesh, worker).await;
-            format!("not a member of the cluster for {MAX_ABSENCE:?}")
+            Exit::Absent
         };
         let exited = async {
             let stuck = tokio::select! {
-                status = child.wait() => return status,
-                reason = stuck => Some(reason),
+                status = child.wait() => return status.map(Exit::Status),
+                exit = stuck => Some(exit),
                 _ = self.stop.wait_for(|stop| *stop) => None,
             };
-            if let Some(reason) = stuck {
+            if let Some(exit) = stuck {
                 child.kill().await?;
-                return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
+                return Ok(exit);
             }
 
             if let Some(pid) = pid {
@@ -138,13 +158,13 @@ impl WorkerProcess {
             {
                 child.start_kill()?;
             }
-            child.wait().await
+            child.wait().await.map(Exit::Status)
         };
 
         // A descendant that outlives the worker would keep the pipes open.
         let exited = exited.inspect(|_| drop(group));
-        let (status, (), ()) = tokio::join!(exited, stdout, stderr);
-        Ok((status?, last_line))
+        let (exit, (), ()) = tokio::join!(exited, stdout, stderr);
+        Ok((exit?, last_line))
     }
 
     fn command(&self) -> Command {

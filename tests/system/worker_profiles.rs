@@ -29,14 +29,15 @@ model = "./no-such-model"
 [profiles.hung]
 served-model-name = "d"
 engine = "llama.cpp"
-command = ["python3", "-c", "import time; time.sleep(600)"]
-start-timeout-secs = 1
+command = ["python3", "-c", "import time; time.sleep(600)  # CLUSTER_DIR"]
+start-timeout-secs = 3
 "#;
 
 /// Starts one idle node per zone, and waits until `front` sees them.
 async fn idle_nodes(cluster: &Cluster, front: &Node, zones: &[&str]) -> Vec<Node> {
     let file = cluster.path().join("profiles.toml");
-    std::fs::write(&file, PROFILES).unwrap();
+    let profiles = PROFILES.replace("CLUSTER_DIR", cluster.path().to_str().unwrap());
+    std::fs::write(&file, profiles).unwrap();
     let start = async |zone: &&str| {
         let label = format!("zone={zone}");
         let args = [
@@ -219,10 +220,22 @@ async fn cli_starts_and_stops_a_worker() {
 async fn worker_that_never_becomes_ready_gives_up_its_room() {
     let cluster = Cluster::new().await;
     let front = cluster.up("front", &["--role", "router,gateway"]).await;
-    let _nodes = idle_nodes(&cluster, &front, &["north"]).await;
+    let nodes = idle_nodes(&cluster, &front, &["north"]).await;
 
     let output = run_cli(&cluster, "start-worker hung --wait 60").await;
-    assert!(output.contains("`start-timeout-secs` (1s)"), "{output}");
+    assert!(output.contains("`start-timeout-secs` (3s)"), "{output}");
+    let log = nodes[0].log_tail();
+    assert_eq!(log.matches("launched worker exited").count(), 1, "{log}");
+
+    let marker = format!("# {}", cluster.path().display());
+    wait_until("the engine exits", WAIT_TIMEOUT, async || {
+        let mut processes = std::fs::read_dir("/proc").unwrap().flatten();
+        !processes.any(|process| {
+            std::fs::read_to_string(process.path().join("cmdline"))
+                .is_ok_and(|command| command.contains(&marker))
+        })
+    })
+    .await;
 
     let output = run_cli(&cluster, "start-worker large").await;
     assert!(output.contains("north-w0 is ready"), "{output}");

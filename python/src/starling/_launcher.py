@@ -8,7 +8,7 @@ _CALL_TIMEOUT = 30.0
 
 
 async def start_worker(
-    profile: str, *, select: str | None = None, wait: float = 1800.0, socket: StrPath | None = None
+    profile: str, *, select: str | None = None, wait: float = 1900.0, socket: StrPath | None = None
 ) -> str:
     """Starts a worker on the node with the most room for `profile`, and returns its node name.
 
