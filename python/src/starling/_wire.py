@@ -67,6 +67,10 @@ class Connection:
             peer = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
             if _PEER_CREDENTIALS.unpack(peer)[1] != os.geteuid():
                 raise PermissionError("the node runs as another user")
+        except BlockingIOError:
+            sock.close()
+            message = f"the listen backlog of the node at {path} is full; make fewer calls at once"
+            raise CallError("Overloaded", message) from None
         except OSError as error:
             sock.close()
             remedy = "run `starling up` as this user, or set STARLING_PYTHON_SOCKET"

@@ -10,6 +10,9 @@ from typing import Any
 
 import starling
 
+MAX_RUNNING = 512
+process_is_full = asyncio.Event()
+
 
 @dataclass
 class Totals:
@@ -19,6 +22,7 @@ class Totals:
 @starling.actor("tally", durable="durable" in sys.argv)
 class Tally:
     state: Totals
+    num_adding = 0
 
     def __init__(self) -> None:
         self.state = Totals()
@@ -88,8 +92,10 @@ class Tally:
         self.state.amounts.append(1)
 
     async def add_to(self, *, key: str, amount: int) -> Any:
-        # Gives the other callers time to fill the process.
-        await asyncio.sleep(0.5)
+        Tally.num_adding += 1
+        if Tally.num_adding == MAX_RUNNING:
+            process_is_full.set()
+        await process_is_full.wait()
         return await starling.get_actor("tally", key).add(amount)
 
     async def context_of(self, key: str) -> Any:

@@ -5,6 +5,7 @@ import os
 import resource
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -134,14 +135,38 @@ def test_actors_that_call_each_other_do_not_deadlock_a_full_process(node: Node) 
 
 @pytest.mark.usefixtures("many_open_files")
 def test_call_beyond_the_limit_of_the_node_is_overloaded(node: Node) -> None:
-    async def wait_for_endpoint() -> None:
-        await starling.call("test/missing/endpoint", wait_for_ready=True, socket=node.socket)
+    async def wait_for_endpoint(request: bytes = b"") -> None:
+        await starling.call("test/missing/name", request, wait_for_ready=True, socket=node.socket)
 
-    async def call_all() -> None:
-        await asyncio.gather(*(wait_for_endpoint() for _ in range(4_097)))
+    async def call_when_full() -> None:
+        # A short listen backlog refuses some calls before the node is full. They are made again.
+        calls: set[asyncio.Task[None]] = set()
+        while True:
+            calls |= {asyncio.create_task(wait_for_endpoint()) for _ in range(4_100 - len(calls))}
+            done, calls = await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+            if "4096 calls" in str([call.exception() for call in done]):
+                break
+
+        try:
+            # The node refuses this one while it is still being written.
+            await wait_for_endpoint(bytes(4 << 20))
+        finally:
+            for call in calls:
+                call.cancel()
 
     with pytest.raises(CallError, match="Overloaded: the node has 4096 calls"):
-        run(call_all())
+        run(call_when_full())
+
+
+def test_call_that_finds_the_listen_backlog_full_is_overloaded(stopped_node: Node) -> None:
+    path = str(stopped_node.home / "busy.sock")
+    with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as waiting:
+        listener.bind(path)
+        listener.listen(0)
+        waiting.connect(path)
+
+        with pytest.raises(CallError, match="Overloaded: the listen backlog"):
+            run(starling.call("test/any/name", socket=path))
 
 
 def test_durable_state_survives_failed_requests_and_processes(stopped_node: Node) -> None:

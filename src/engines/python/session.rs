@@ -100,13 +100,13 @@ impl SessionContext {
         socket: &mut BufReader<UnixStream>,
     ) -> Result<bool, RpcError> {
         let _in_flight = self.outbound_calls.0.subscribe();
-        let request = read_message(socket).await?;
         if self.outbound_calls.0.receiver_count() > MAX_CALLS {
             return Err(RpcError::overloaded(format!(
                 "the node has {MAX_CALLS} calls from Python in flight; make fewer at once"
             )));
         }
 
+        let request = read_message(socket).await?;
         let time_limit = Duration::from_millis(call.timeout_ms.into()) + IO_TIMEOUT;
         let (mut reader, writer) = socket.get_mut().split();
 
