@@ -49,7 +49,7 @@ def make_prompt(seed: int) -> list[int]:
 
 
 @pytest.fixture(scope="module")
-def servers(module_cluster: Cluster, request: pytest.FixtureRequest) -> tuple[Vllm, Vllm]:
+def servers(request: pytest.FixtureRequest) -> Iterator[tuple[Vllm, Vllm]]:
     """The parameter is the number of KV blocks of the prefill server."""
 
     def start(*flags: object) -> Vllm:
@@ -60,12 +60,13 @@ def servers(module_cluster: Cluster, request: pytest.FixtureRequest) -> tuple[Vl
             "VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port()),
         }
         flags += ("--max-model-len", 320, "--kv-transfer-config", json.dumps(NIXL_CONFIG))
-        return module_cluster.vllm(*flags, env=env, wait=False)
+        return cluster.vllm(*flags, env=env, wait=False)
 
-    # By default there is room for one prompt, so the next one overwrites released blocks.
-    pair = start("--num-gpu-blocks-override", getattr(request, "param", 12)), start()
-    module_cluster.wait_ready()
-    return pair
+    with Cluster() as cluster:
+        # By default there is room for one prompt, so the next one overwrites released blocks.
+        pair = start("--num-gpu-blocks-override", getattr(request, "param", 12)), start()
+        cluster.wait_ready()
+        yield pair
 
 
 @pytest.fixture

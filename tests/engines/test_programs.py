@@ -1,6 +1,7 @@
 """The model client and background responses in front of vLLM, compared with vLLM's own API."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -64,12 +65,14 @@ def test_background_responses_continue_after_their_gateway_is_killed(
         for node in (lost, front)
     )
 
-    params: dict[str, Any] = {"model": SERVED_NAME, "max_output_tokens": NUM_TOKENS}
-    streams = [
-        first.create(input=question, temperature=0, background=True, stream=True, **params)
-        for question in QUESTIONS
-    ]
-    received: list[list[Any]] = [[next(stream) for _ in range(10)] for stream in streams]
+    def start(question: str) -> list[Any]:
+        params: dict[str, Any] = {"model": SERVED_NAME, "max_output_tokens": NUM_TOKENS}
+        stream = first.create(input=question, temperature=0, background=True, stream=True, **params)
+        return [next(stream) for _ in range(10)]
+
+    # They start together, so that none has finished when the gateway dies.
+    with ThreadPoolExecutor(len(QUESTIONS)) as executor:
+        received = list(executor.map(start, QUESTIONS))
     lost.kill()
 
     for question, events in zip(QUESTIONS, received, strict=True):
