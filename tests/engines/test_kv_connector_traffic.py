@@ -8,6 +8,7 @@ without that prefix load it.
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import ClassVar
 
 import pytest
 
@@ -39,6 +40,12 @@ class IndexedSimulatedVllm(SimulatedVllm):
     @property
     def node_flags(self) -> list[str]:
         return [*super().node_flags, "--kv-events-endpoint", f"tcp://127.0.0.1:{self.events_port}"]
+
+
+class WideLlama(TinyLlama):
+    """`TinyLlama` prefills the prefix in 13 ms, so little noise makes the router forgo a pull."""
+
+    config: ClassVar = {**TinyLlama.config, "intermediate_size": 16384}
 
 
 @dataclass
@@ -78,7 +85,9 @@ def load_all(gateway: Node, worker: Worker, trials: list[Trial], source: str) ->
     largest_error = 0.0
     for trial in trials:
         loaded = gateway.complete(trial.prompt, worker.node.pin, max_tokens=2, **FORCED_OUTPUT)
-        assert loaded.cached_tokens == trial.num_blocks * BLOCK_SIZE, (source, trial.traffic)
+        assert loaded.cached_tokens == trial.num_blocks * BLOCK_SIZE, (
+            f"{trial.traffic} from {source}\n{gateway.cli('why', loaded.headers['x-request-id'])}"
+        )
         pairs = zip(logprobs(loaded), trial.cold_logprobs, strict=True)
         errors = [abs(actual - expected) for actual, expected in pairs]
         largest_error = max(largest_error, *errors)
@@ -97,7 +106,7 @@ def load_all(gateway: Node, worker: Worker, trials: list[Trial], source: str) ->
     ("kind", "flags", "rounds"),
     [
         pytest.param(IndexedSimulatedVllm, [], 2, id="simulated"),
-        pytest.param(TinyLlama, ["--max-model-len", 512], 20, id="vllm", marks=pytest.mark.vllm),
+        pytest.param(WideLlama, ["--max-model-len", 512], 20, id="vllm", marks=pytest.mark.vllm),
     ],
 )
 def test_loaded_blocks_give_the_logprobs_of_a_cold_run(
