@@ -43,7 +43,7 @@ class IndexedSimulatedVllm(SimulatedVllm):
 
 
 class WideLlama(TinyLlama):
-    """`TinyLlama` prefills the prefix in 13 ms, so little noise makes the router forgo a pull."""
+    """Prefills slowly enough that the router prefers a peer pull despite timing noise."""
 
     config: ClassVar = {**TinyLlama.config, "intermediate_size": 16384}
 
