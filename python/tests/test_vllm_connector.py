@@ -281,9 +281,9 @@ def test_node_that_stops_reading_does_not_block_the_engine(fixture: Fixture) -> 
     assert fixture.session.aborted
 
 
-@pytest.mark.parametrize("version", ["0.31.1", "0.36.0", "0.320.0", "dev"])
+@pytest.mark.parametrize("version", ["0.31.1", "0.37.0", "0.320.0", "dev"])
 def test_unsupported_version_names_the_supported_ones(version: str) -> None:
-    with pytest.raises(UnsupportedEngineError, match=r"install 0\.32 to 0\.35"):
+    with pytest.raises(UnsupportedEngineError, match=r"install 0\.32 to 0\.36"):
         Release.parse(version)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from starling.vllm.errors import UnsupportedEngineError
-from starling.vllm.groups import CacheGroup, CheckpointSelector, combine_groups
+from starling.vllm.groups import CacheGroup, CheckpointSelector, GroupBlock, combine_groups
 from starling.vllm.layout import Layer, PageFormat, describe_groups
 
 FULL = CacheGroup("full", 4, reach=1 << 40, tables=[0])
@@ -53,7 +53,7 @@ def select(
         for end in range(4, 40, 4)
     ]
     selector = CheckpointSelector([FULL, group], 22, is_speculative)
-    return [block.index for end in step_ends for block in selector.select([[], pages], end)]
+    return [block.index for end in step_ends for block in selector.select([[], pages], end, {})]
 
 
 def test_window_is_saved_from_the_end_of_the_prompt_and_where_vllm_keeps_it() -> None:
@@ -65,6 +65,17 @@ def test_state_is_saved_only_where_a_step_ends_or_vllm_keeps_it() -> None:
     assert select(STATE, [22]) == []
     assert select(STATE, [22], cached=20) == [4]
     assert select(STATE, [8, 20, 22, 23, 24]) == [4, 5]
+
+
+@pytest.mark.parametrize(("position", "indexes"), [(20, [4]), (18, []), (None, [])])
+def test_detached_checkpoint_is_saved_if_it_ends_a_block(
+    position: int | None, indexes: list[int]
+) -> None:
+    table: Any = [SimpleNamespace(is_null=False, block_hash_num_tokens=None)] * 6
+    page: Any = SimpleNamespace(block_hash_num_tokens=position)
+
+    blocks = CheckpointSelector([FULL, STATE], 22, False).select([[], table], 22, {1: page})
+    assert blocks == [GroupBlock(1, index, [page]) for index in indexes]
 
 
 def test_state_is_not_saved_after_draft_tokens() -> None:

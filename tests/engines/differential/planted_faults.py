@@ -21,7 +21,7 @@ FAULTS = {
         ("scheduler.py", "pages = _pages(blocks)", "pages = _pages(blocks) * (len(message) == 1)"),
     ],
     "sparse blocks are not referenced until they are saved": [
-        ("scheduler.py", "self._manager.block_pool.touch(_pages(blocks))", "pass"),
+        ("scheduler.py", "pool.touch(_pages(blocks))", "pass"),
         ("scheduler.py", "self._release(_pages(state.pending_blocks))", "pass"),
         ("scheduler.py", "self._release(_pages(filled))", "pass"),
     ],

@@ -235,7 +235,8 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepMetadata:
         if self._scheduler is None:
             return StepMetadata(None)
-        loads = self._scheduler.step(scheduler_output.num_scheduled_tokens)
+        checkpoints = releases.detached_checkpoints(scheduler_output)
+        loads = self._scheduler.step(scheduler_output.num_scheduled_tokens, checkpoints)
         return StepMetadata(loads if loads.finished_requests else None, self._scheduler.step_number)
 
     def request_finished_all_groups(self, request: Request, block_ids: object) -> tuple[bool, None]:

@@ -6,7 +6,7 @@ See "KV blocks" in ARCHITECTURE.md. `kv/src/groups.rs` has the node's side of th
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -117,17 +117,37 @@ class CheckpointSelector:
         self._max_state_tokens = num_prompt_tokens if is_speculative else math.inf
         self.num_scheduled_tokens = 0
 
-    def select(self, tables: BlockTables, step_end: int) -> list[GroupBlock]:
-        """Returns the blocks that are full after a step that was just scheduled, each once."""
+    def select(
+        self, tables: BlockTables, step_end: int, detached: Mapping[int, KVCacheBlock]
+    ) -> list[GroupBlock]:
+        """Returns the blocks that are full after a step that was just scheduled, each once.
+
+        `detached` has, by table, the pages of a checkpoint that is in no block table.
+        """
         selected = []
         for number, group in enumerate(self._groups[1:], start=1):
             size = group.block_size
             indexes = range(self.num_scheduled_tokens // size, step_end // size)
-            blocks = find_blocks(self._groups, tables, number, indexes)
-            selected += [block for block in blocks if self._is_useful(group, block, step_end)]
+            blocks = [
+                *self._find_detached_block(number, indexes, detached),
+                *find_blocks(self._groups, tables, number, indexes),
+            ]
+            useful = {each.index: each for each in blocks if self._is_useful(group, each, step_end)}
+            selected += [useful[index] for index in sorted(useful)]
 
         self.num_scheduled_tokens = max(self.num_scheduled_tokens, step_end)
         return selected
+
+    def _find_detached_block(
+        self, number: int, indexes: range, detached: Mapping[int, KVCacheBlock]
+    ) -> Iterator[GroupBlock]:
+        """Yields a group's detached checkpoint if it is at the end of a block in `indexes`."""
+        group = self._groups[number]
+        if all(table in detached for table in group.tables):
+            pages = [detached[table] for table in group.tables]
+            num_blocks, remainder = divmod(pages[0].block_hash_num_tokens or 0, group.block_size)
+            if remainder == 0 and num_blocks - 1 in indexes:
+                yield GroupBlock(number, num_blocks - 1, pages)
 
     def _is_useful(self, group: CacheGroup, block: GroupBlock, step_end: int) -> bool:
         end = (block.index + 1) * group.block_size

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any
 from .errors import UnsupportedEngineError
 
 if TYPE_CHECKING:
+    from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.kv_cache_interface import KVCacheSpec, MambaSpec
 
 # The N of vLLM 0.N.
-SUPPORTED = range(32, 36)
+SUPPORTED = range(32, 37)
 
 
 @dataclass(frozen=True)
@@ -35,7 +36,7 @@ class Release:
 
     def layer_specs(self, group: Any) -> dict[str, KVCacheSpec]:
         """Returns the cache spec of each layer of one of vLLM's KV cache groups."""
-        if self.minor >= 35:
+        if hasattr(group, "kv_cache_specs"):
             return dict(group.kv_cache_specs)
         if type(group.kv_cache_spec).__name__ == "UniformTypeKVCacheSpecs":
             return dict(group.kv_cache_spec.kv_cache_specs)
@@ -43,11 +44,24 @@ class Release:
 
     def state_alignment(self, spec: MambaSpec) -> int:
         """Returns the alignment in bytes of the states within a recurrent layer's page."""
-        return int(spec.state_alignment) if self.minor >= 34 else 1
+        # 0.34 added `state_alignment`, and 0.36 renamed it.
+        return int(getattr(spec, "component_alignment", getattr(spec, "state_alignment", 1)))
 
     def caches_stale_states(self, spec: MambaSpec) -> bool:
         """Returns whether the state of a hit within a block can be cached as that block's last."""
         return self.minor < 35 and spec.num_prefill_checkpoint_blocks > 0
+
+
+def detached_checkpoints(step: SchedulerOutput) -> dict[str, dict[int, int]]:
+    """Returns the IDs of the pages that get a state from within a prefill, by request and table.
+
+    From 0.36, these pages are in no block table.
+    """
+    pages: dict[str, dict[int, int]] = {}
+    for table, requests in (getattr(step, "mamba_prefill_checkpoints", None) or {}).items():
+        for request_id, (_, block_id) in requests.items():
+            pages.setdefault(request_id, {})[table] = block_id
+    return pages
 
 
 def legacy_ipc_access() -> Any:

@@ -226,7 +226,11 @@ class ConnectorScheduler:
             self._drop_pending_blocks(state)
             state.session.send({"type": "finish", "sequence": state.sequence})
 
-    def step(self, num_scheduled_tokens: Mapping[str, int]) -> LoadResults:
+    def step(
+        self,
+        num_scheduled_tokens: Mapping[str, int],
+        detached_checkpoints: Mapping[str, Mapping[int, int]] | None = None,
+    ) -> LoadResults:
         """Collects finished jobs and saves the blocks that earlier steps have filled.
 
         Call this once vLLM has scheduled a step, and before it counts those tokens as computed.
@@ -249,7 +253,9 @@ class ConnectorScheduler:
                 state.steps_in_flight.append((self.step_number, num_scheduled_tokens[request_id]))
                 if state.num_tokens_at_start is None:
                     state.num_tokens_at_start = num_computed
-                self._hold_sparse_blocks(state, num_computed + num_scheduled_tokens[request_id])
+                step_end = num_computed + num_scheduled_tokens[request_id]
+                detached_ids = (detached_checkpoints or {}).get(request_id, {})
+                self._hold_sparse_blocks(state, step_end, detached_ids)
             elif num_computed == 0:
                 # The request was preempted, to free its blocks.
                 self._drop_pending_blocks(state)
@@ -283,11 +289,16 @@ class ConnectorScheduler:
         found = (find_blocks(self._groups, tables, *each) for each in enumerate(indexes))
         return list(itertools.chain.from_iterable(found))
 
-    def _hold_sparse_blocks(self, state: _RequestState, step_end: int) -> None:
+    def _hold_sparse_blocks(
+        self, state: _RequestState, step_end: int, detached_ids: Mapping[int, int]
+    ) -> None:
         if len(self._groups) > 1:
             tables = self._manager.get_blocks(state.request.request_id).blocks
-            blocks = state.checkpoints.select(tables, step_end)
-            self._manager.block_pool.touch(_pages(blocks))
+            pool = self._manager.block_pool
+            # vLLM may have freed these pages already, but cannot reuse them before the next step.
+            detached = {table: pool.blocks[block_id] for table, block_id in detached_ids.items()}
+            blocks = state.checkpoints.select(tables, step_end, detached)
+            pool.touch(_pages(blocks))
             state.pending_blocks += blocks
 
     def _drop_pending_blocks(self, state: _RequestState) -> None:
