@@ -156,7 +156,9 @@ class EngineFactory:
             block_size=sizes.get("full") or sizes["mla"],
             mamba_block_size=sizes.get("recurrent"),
             enable_prefix_caching=True,
-            prefix_cache_retention_interval=settings.prefix_cache_retention_interval,
+            prefix_cache_retention_interval=releases.retention_interval(
+                settings.prefix_cache_retention_interval, "recurrent" in sizes
+            ),
             **(recurrent if "recurrent" in sizes else {}),
         )
 

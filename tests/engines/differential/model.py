@@ -95,7 +95,7 @@ class StandInModel:
                 self._attend(group, chunks)
                 continue
             for chunk in chunks:
-                self._advance_state(group, chunk)
+                self._advance_state(step, group, chunk)
 
         return {chunk.row.sequence.name: self._sample(chunk) for chunk in chunks}
 
@@ -201,7 +201,7 @@ class StandInModel:
                 what = f"token {positions[wrong]} in block {slots[wrong] // size}"
                 raise _wrong_page(chunk, pages.layer, what)
 
-    def _advance_state(self, group: _Group, chunk: _Chunk) -> None:
+    def _advance_state(self, step: Any, group: _Group, chunk: _Chunk) -> None:
         """Follows vLLM's `align` mode: the state moves to the block of the step's last token."""
         row, positions, values = chunk.row, chunk.positions, chunk.values
         size = group.layer.block_size
@@ -209,26 +209,44 @@ class StandInModel:
         index = (positions.stop - 1) // size
         # The states after the last real token and after each draft occupy consecutive blocks.
         num_real = positions.stop - chunk.num_drafts
-        writes = [(num_real + offset, index + offset) for offset in range(chunk.num_drafts + 1)]
+        writes = [
+            (num_real + offset, table[index + offset]) for offset in range(chunk.num_drafts + 1)
+        ]
 
-        if self._model.has_prefill_checkpoints and not chunk.num_drafts:
-            checkpoint = releases.prefill_checkpoint(self._cache, size, positions)
-            if checkpoint and table[checkpoint[1]]:
-                self._history.counts["prefill checkpoints"] += 1
-                writes.insert(0, checkpoint)
+        if checkpoint := self._find_prefill_checkpoint(step, group, chunk):
+            self._history.counts["prefill checkpoints"] += 1
+            writes.insert(0, checkpoint)
 
         # If accepted tokens complete a block, their state is copied back into that block.
         boundary = (num_real + chunk.num_accepted) // size * size
         if boundary >= num_real:
-            writes.append((boundary, boundary // size - 1))
+            writes.append((boundary, table[boundary // size - 1]))
 
         for pages in group.pages:
             if row.state_index is not None:
                 source = table[row.state_index + row.state_offset]
                 if not pages.holds_block(source, values[: positions.start]):
                     raise _wrong_page(chunk, pages.layer, f"the state in block {source}")
-            for num_tokens, target in writes:
-                pages.write(table[target], values[num_tokens - 1])
+            for num_tokens, block in writes:
+                pages.write(block, values[num_tokens - 1])
+
+    def _find_prefill_checkpoint(
+        self, step: Any, group: _Group, chunk: _Chunk
+    ) -> tuple[int, int] | None:
+        """Returns the token count and block of the state that a prefill writes on its way."""
+        if not self._model.has_prefill_checkpoints or chunk.num_drafts:
+            return None
+
+        if releases.HAS_DETACHED_CHECKPOINTS:
+            planned = (step.mamba_prefill_checkpoints or {}).get(group.table, {})
+            offset, block = planned.get(chunk.row.sequence.name, (0, 0))
+            return (chunk.positions.start + offset, block) if block else None
+
+        table = chunk.row.tables[group.table]
+        match releases.prefill_checkpoint(self._cache, group.layer.block_size, chunk.positions):
+            case (num_tokens, index) if table[index]:
+                return num_tokens, table[index]
+        return None
 
     def _sample(self, chunk: _Chunk) -> list[int]:
         row = chunk.row

@@ -3,12 +3,15 @@
 from typing import Any
 
 import vllm
-from vllm.model_executor.layers.mamba.checkpoint import compute_mamba_prefill_checkpoints
+from vllm.model_executor.layers.mamba import checkpoint
 from vllm.v1 import kv_cache_interface as specs
 from vllm.v1.core import single_type_kv_cache_manager as managers
+from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.outputs import ModelRunnerOutput
 
 MINOR = int(vllm.__version__.split(".")[1])
+# Whether the scheduler names the block for a state from within a prefill, outside the block table.
+HAS_DETACHED_CHECKPOINTS = "mamba_prefill_checkpoints" in SchedulerOutput.__dataclass_fields__
 
 
 def can_overlap_steps(pipeline_parallel_size: int) -> bool:
@@ -22,6 +25,11 @@ def recurrent_cache_options(has_checkpoints: bool, prefix_match_unit: int | None
     # With both, vLLM itself caches wrong states, and the connector refuses the engine.
     unit = None if has_checkpoints else prefix_match_unit
     return {"mamba_cache_mode": "align", "prefix_match_unit": unit}
+
+
+def retention_interval(interval: int | None, is_recurrent: bool) -> int | None:
+    """From 0.36, recurrent states cannot be retained periodically."""
+    return None if interval and is_recurrent and MINOR >= 36 else interval
 
 
 def attention_layer(window: int | None, is_mla: bool, **page: Any) -> Any:
@@ -60,7 +68,7 @@ def page_bytes(layer: Any) -> int:
 def prefill_checkpoint(cache: Any, block_size: int, positions: range) -> tuple[int, int] | None:
     """Returns the token count and table index of the state that a prefill writes on its way."""
     drafter = {"drop_eagle_block": False} if MINOR < 35 else {"num_hash_lookahead_tokens": 0}
-    [offset], [index] = compute_mamba_prefill_checkpoints(
+    [offset], [index] = checkpoint.compute_mamba_prefill_checkpoints(
         [positions.stop],
         [len(positions)],
         hash_block_size=cache.hash_block_size,

@@ -16,6 +16,7 @@ __all__ = [
     "apply_logit_bias_cpu",
     "combine_sampled_and_draft_tokens_cpu",
     "compute_slot_mapping_cpu",
+    "cpu_topk_topp_exact",
     "gather_block_table_cpu",
     "gumbel_sample_cpu",
     "post_update_cpu",
@@ -179,6 +180,12 @@ def apply_logit_bias_cpu(
         logits[row, biased_ids[slot, :count]] += biases[slot, :count]
         if positions[row] + 1 < min_lens[slot]:
             logits[row, stop_ids[slot, : num_stop_ids[slot]]] = -torch.inf
+
+
+def cpu_topk_topp_exact(logits: Tensor, k: Tensor | None, p: Tensor | None) -> None:
+    from vllm.v1.sample.ops.topk_topp_sampler import apply_top_k_top_p_pytorch
+
+    logits.copy_(apply_top_k_top_p_pytorch(logits, k, p))
 
 
 def gumbel_sample_cpu(

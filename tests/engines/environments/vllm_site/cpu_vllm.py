@@ -43,6 +43,18 @@ def repair_slot_mapping() -> None:
     cpu_triton_utils._compute_slot_mapping_kernel_impl = compute_slot_mapping
 
 
+def adapt_prefill_checkpoints() -> None:
+    """Recurrent layers promise checkpoints from within a step, which the kernels cannot export."""
+    if vllm.__version_tuple__ >= (0, 36):
+        import cpu_checkpoints
+
+        cpu_checkpoints.install()
+    elif vllm.__version_tuple__ >= (0, 35):
+        del MambaMixer2.get_cache_checkpoint_alignment
+    else:
+        del MambaMixer2.get_kv_cache_spec
+
+
 def keep_gpu_defaults() -> None:
     update_config = CpuPlatform.check_and_update_config
     not_x86 = mock.patch.object(CpuPlatform, "get_cpu_architecture", lambda: CpuArchEnum.OTHER)
@@ -73,12 +85,8 @@ if __name__ == "__main__":
     elif vllm.__version_tuple__ < (0, 33):
         repair_slot_mapping()
     keep_gpu_defaults()
+    adapt_prefill_checkpoints()
 
-    # Mamba-2 promises checkpoints from within a step, which the CPU's scan cannot export.
-    if vllm.__version_tuple__ >= (0, 35):
-        del MambaMixer2.get_cache_checkpoint_alignment
-    else:
-        del MambaMixer2.get_kv_cache_spec
     # The subprocess only keeps CUDA from being initialized.
     registry._run_in_subprocess = lambda function: function()
 
