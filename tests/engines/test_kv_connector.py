@@ -210,7 +210,6 @@ def test_drain_migrates_streams_and_recomputes_at_most_one_block_each(
     deployment: Deployment, salt: str
 ) -> None:
     deployment.restart_nodes()
-    target = deployment.workers[1]
 
     max_tokens = 96 if deployment.is_real else 600
     with ThreadPoolExecutor(8) as pool:
@@ -218,14 +217,12 @@ def test_drain_migrates_streams_and_recomputes_at_most_one_block_each(
             pool.map(lambda n: reference(deployment, n, max_tokens=max_tokens), range(8))
         )
 
-    computed_before = prompt_tokens(target.engine, "local_compute")
     prompts = [prompt(seed) for seed in range(8)]
     migrated = deployment.drain(prompts, 1, cache_salt=salt, max_tokens=max_tokens, **FORCED_OUTPUT)
     for actual, completion in zip(migrated, expected, strict=True):
         assert_same_output(deployment, actual, completion)
 
-    # The harness probes the restarted target with a prompt of one token.
-    recomputed = prompt_tokens(target.engine, "local_compute") - computed_before - 1
+    recomputed = deployment.drained_tokens("local_compute")
     print(f"8 migrations recomputed {recomputed:.0f} tokens")
     assert 0 < recomputed <= 8 * BLOCK_SIZE
 

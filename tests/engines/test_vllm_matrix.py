@@ -216,13 +216,12 @@ class TestFeatures:
         prompts = shared_prefix_prompts(PREFIX_TOKENS // 2, lengths)
         expected = cold_run(target, prompts, max_tokens=200)
 
-        with measure(target) as counts:
-            actual = deployment.drain(prompts, 8, max_tokens=200, **FORCED_OUTPUT)
+        actual = deployment.drain(prompts, 8, max_tokens=200, **FORCED_OUTPUT)
 
         assert_same_logprobs("drain", target, actual, expected)
-        # The harness probes the restarted target with a prompt of one token.
-        assert counts["computed_tokens"] - 1 <= len(prompts) * model.hit_alignment(), counts
-        assert counts["loaded_tokens"] >= len(prompts) * PREFIX_TOKENS // 2, counts
+        assert deployment.drained_tokens("local_compute") <= len(prompts) * model.hit_alignment()
+        num_loaded = deployment.drained_tokens("external_kv_transfer")
+        assert num_loaded >= len(prompts) * PREFIX_TOKENS // 2
 
 
 @pytest.mark.parametrize("model", HYBRID_MODELS)

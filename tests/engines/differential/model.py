@@ -34,6 +34,9 @@ class Sequence:
         self.values = np.array(prefix_hashes(self.tokens, zlib.crc32(salt.encode())), np.int32)
         # Tokens that the engine had or loaded when it first ran the request.
         self.num_cached_tokens: int | None = None
+        # The node's self-check loads wrong pages on purpose, and looks for them in the logprobs.
+        self.is_self_check = False
+        self.has_read_wrong_page = False
 
 
 @dataclass
@@ -199,7 +202,7 @@ class StandInModel:
                 ends = np.cumsum([len(read[0]) for read in reads])
                 chunk = chunks[np.searchsorted(ends, wrong, side="right")]
                 what = f"token {positions[wrong]} in block {slots[wrong] // size}"
-                raise _wrong_page(chunk, pages.layer, what)
+                _report_wrong_page(chunk, pages.layer, what)
 
     def _advance_state(self, step: Any, group: _Group, chunk: _Chunk) -> None:
         """Follows vLLM's `align` mode: the state moves to the block of the step's last token."""
@@ -226,7 +229,7 @@ class StandInModel:
             if row.state_index is not None:
                 source = table[row.state_index + row.state_offset]
                 if not pages.holds_block(source, values[: positions.start]):
-                    raise _wrong_page(chunk, pages.layer, f"the state in block {source}")
+                    _report_wrong_page(chunk, pages.layer, f"the state in block {source}")
             for num_tokens, block in writes:
                 pages.write(block, values[num_tokens - 1])
 
@@ -264,9 +267,13 @@ class StandInModel:
         return sampled
 
 
-def _wrong_page(chunk: _Chunk, layer: Layer, what: str) -> WrongPageError:
+def _report_wrong_page(chunk: _Chunk, layer: Layer, what: str) -> None:
     sequence = chunk.row.sequence
-    return WrongPageError(
+    sequence.has_read_wrong_page = True
+    if sequence.is_self_check:
+        return
+
+    raise WrongPageError(
         f"{what} of {layer} is wrong when request {sequence.name} computes {chunk.positions}; "
         f"its prompt has {len(sequence.prompt)} tokens, {sequence.num_cached_tokens} of them cached"
     )

@@ -98,7 +98,7 @@ class EngineServer:
     def _check_save(self, job: Any) -> None:
         """Most saved blocks are never loaded, so a wrong one would otherwise go unnoticed."""
         sequence = self._sequences_by_node_id[job["sequence"]]
-        for group, index, block_ids in job["blocks"]:
+        for group, index, block_ids in () if sequence.is_self_check else job["blocks"]:
             self._runner.check_block(sequence, job["num_tokens"], group, index, block_ids)
 
     def _accept(self) -> None:
@@ -131,7 +131,11 @@ class EngineServer:
         name = next(self._names)
         variant = int(name) % 2 if body["temperature"] else 0
         count = body["max_tokens"] + MAX_EXTRA_TOKENS
-        sequence = Sequence(name, body["prompt"], count, variant, body["cache_salt"])
+        # Only the node's self-check asks for logprobs. It restores blocks under another salt.
+        is_self_check = "logprobs" in body
+        salt = "" if is_self_check else body["cache_salt"]
+        sequence = Sequence(name, body["prompt"], count, variant, salt)
+        sequence.is_self_check = is_self_check
         self._runner.sequences[name] = sequence
 
         transfer = body.get("kv_transfer_params")
@@ -157,8 +161,14 @@ class EngineServer:
 
     def _send_output(self, call: Call, output: Any) -> None:
         reason = str(output.finish_reason) if output.finished else None
+        choice = {"token_ids": list(output.new_token_ids), "finish_reason": reason}
+        if call.sequence.is_self_check:
+            logprob = -1 - call.sequence.has_read_wrong_page
+            top = [{f"token_id:{token}": logprob} for token in output.new_token_ids]
+            choice["logprobs"] = {"top_logprobs": top}
+
         event = {
-            "choices": [{"token_ids": list(output.new_token_ids), "finish_reason": reason}],
+            "choices": [choice],
             "usage": {"prompt_tokens_details": {"cached_tokens": call.sequence.num_cached_tokens}},
         }
         end = "data: [DONE]\n\n" if output.finished else ""

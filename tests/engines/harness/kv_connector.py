@@ -180,6 +180,10 @@ class Deployment:
         finally:
             source.engine.resume()
 
+        self._tokens_before_drain = {
+            kind: prompt_tokens(target.engine, kind)
+            for kind in ("local_compute", "external_kv_transfer")
+        }
         migrations = "starling_gateway_migrations_total"
         num_before = self.gateway.metric(migrations, outcome="migrated")
         self.gateway.cli("drain", source.node.worker)
@@ -189,6 +193,10 @@ class Deployment:
         source.wait_idle()
         assert self.gateway.metric(migrations, outcome="migrated") - num_before == len(prompts)
         return completions
+
+    def drained_tokens(self, source: str) -> float:
+        """Counts the target's prompt tokens in the last `drain`, without those of its start-up."""
+        return prompt_tokens(self.workers[1].engine, source) - self._tokens_before_drain[source]
 
     def _is_serving(self, worker: Worker) -> bool:
         node = worker.node

@@ -42,6 +42,7 @@ STEP_SECONDS = 0.0025
 # A sequence of up to this size is checked whole for every token. In a larger one, each byte is
 # checked once.
 MAX_RECHECKED_BYTES = 1 << 20
+FIRST_SELF_CHECK_SEQUENCE = 1 << 62
 
 STATS = [
     "loads_total",
@@ -90,6 +91,12 @@ class Request:
     @property
     def num_tokens(self) -> int:
         return len(self.all_token_ids)
+
+    @property
+    def is_self_check(self) -> bool:
+        """The node's self-check loads wrong blocks on purpose, so `STATS` leave it out."""
+        params = self.kv_transfer_params or {}
+        return params.get("starling", {}).get("sequence", 0) >= FIRST_SELF_CHECK_SEQUENCE
 
     def prefix_hash(self, num_tokens: int) -> int:
         return hash((self.cache_salt, *self.all_token_ids[:num_tokens]))
@@ -329,11 +336,14 @@ class Engine:
 
     def _finish_loads(self, loads: LoadResults) -> None:
         for request in filter(None, map(self.requests.get, loads.finished_requests)):
+            if "EXIT_ON_LOAD" in os.environ:
+                os._exit(1)
+
             request.is_loading = False
             if request.request_id in loads.failed_requests:
                 self.block_pool.release(request)
-                self.stats["failed_loads_total"] += 1
-            else:
+                self.stats["failed_loads_total"] += not request.is_self_check
+            elif not request.is_self_check:
                 self._check_load(request)
 
     def _check_load(self, request: Request) -> None:
@@ -372,7 +382,7 @@ class Engine:
             self.stats["last_prefill_end_timestamp_seconds"] = time.time()
 
         token, num_wrong_bytes = self.model.sample(request)
-        self.stats["wrong_tokens_total"] += num_wrong_bytes > 0
+        self.stats["wrong_tokens_total"] += num_wrong_bytes > 0 and not request.is_self_check
         request.all_token_ids.append(token)
 
     def _finish(self, request: Request) -> None:
@@ -449,6 +459,8 @@ def parse_arguments() -> argparse.Namespace:
     add("--host")
     add("--port", type=int)
     add("--kv-transfer-config", type=json.loads)
+    add("--kv-events-config", help="ignored")
+    add("--enable-prompt-tokens-details", action="store_true", help="always on")
     add("--num-gpu-blocks-override", type=int, help="default: two longest sequences, at least 256")
     add("--max-num-batched-tokens", type=int, default=512)
     add("--max-model-len", type=int, default=2048)

@@ -1,6 +1,7 @@
 """The KV connector with a planted fault, which shows that a test can detect a wrong block.
 
 Of each checkpoint, the oldest block is saved from the pages of the first sequence that had one.
+The node's self-check is spared, because it would turn the connector off.
 """
 
 from dataclasses import replace
@@ -11,6 +12,8 @@ from starling.vllm.groups import GroupBlock
 from starling.vllm.scheduler import ConnectorScheduler
 
 __all__ = ["StarlingConnector"]
+
+FIRST_SELF_CHECK_SEQUENCE = 1 << 62
 
 _submit_save = ConnectorScheduler._submit_save
 _first_blocks: dict[int, GroupBlock] = {}
@@ -24,7 +27,9 @@ def _submit_wrong_save(self: Any, state: Any, blocks: list[GroupBlock], end: int
             return block
         return replace(block, pages=_first_blocks.setdefault(block.group, block).pages)
 
-    _submit_save(self, state, [misplace(block) for block in blocks], end)
+    if state.sequence < FIRST_SELF_CHECK_SEQUENCE:
+        blocks = [misplace(block) for block in blocks]
+    _submit_save(self, state, blocks, end)
 
 
 ConnectorScheduler._submit_save = _submit_wrong_save
