@@ -12,6 +12,8 @@ from .process import Process, free_port
 
 SERVED_NAME = "smol"
 CONTEXT_LENGTH = 2048
+# Without cached bytecode, most of the start-up time goes to compiling modules.
+BYTECODE_CACHE = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(ENGINES / "bytecode")}
 
 
 class Engine(Process, Client, ABC):
@@ -109,9 +111,7 @@ class Vllm(Engine):
             env["VLLM_CPU_OMP_THREADS_BIND"] = "nobind"
             # Otherwise the first request for log probabilities compiles a kernel.
             env["TORCHDYNAMO_DISABLE"] = "1"
-            # Without cached bytecode, most of the start-up time goes to compiling modules.
-            env["PYTHONDONTWRITEBYTECODE"] = ""
-            env["PYTHONPYCACHEPREFIX"] = str(ENGINES / "bytecode")
+            env |= BYTECODE_CACHE
         return env
 
     def event_flags(self) -> list[str]:
@@ -151,7 +151,7 @@ class Sglang(Engine):
     def base_env(cls) -> dict[str, str]:
         env = super().base_env()
         if not cls.custom_python:
-            env |= {"SGLANG_USE_CPU_ENGINE": "1", "TORCHDYNAMO_DISABLE": "1"}
+            env |= {"SGLANG_USE_CPU_ENGINE": "1", "TORCHDYNAMO_DISABLE": "1", **BYTECODE_CACHE}
         return env
 
     def event_flags(self) -> list[str]:
