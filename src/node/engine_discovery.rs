@@ -65,6 +65,11 @@ pub(super) async fn discover(
         data_parallel_size = metadata.ranks.len(),
         "discovered the engine"
     );
+    if metadata.is_stream_cumulative && !metadata.is_pooling {
+        tracing::warn!(
+            "SGLang repeats the whole output in each event, so a response costs CPU time quadratic in its length; start SGLang with --incremental-streaming-output"
+        );
+    }
 
     apply(config, &metadata)?;
     Ok(Some(metadata))

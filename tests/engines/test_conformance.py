@@ -6,7 +6,9 @@ After changing a request here or in a protocol, run `make record-engines`.
 import contextlib
 import json
 import re
+import signal
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from typing import Any
 
@@ -48,6 +50,10 @@ GREETING = "Hi"
 COMMA_ID = 28
 
 CACHED_TOKENS = 64
+
+# The duty cycle of a lagging server. A pause spans several decode steps.
+PAUSE_S = 1.0
+RUN_S = 0.05
 
 
 @dataclass
@@ -192,6 +198,34 @@ def test_chat_equals_the_engines_own(backend: Backend, node: Node) -> None:
     routed = node.chat(GREETING, max_tokens=3)
     assert routed.text == direct.text
     assert routed.usage["prompt_tokens"] == direct.usage["prompt_tokens"]
+
+
+@pytest.mark.backends(REMOTE)
+def test_concurrent_output_equals_the_engines_own_while_it_lags(
+    backend: Backend, node: Node
+) -> None:
+    engine = backend.engine
+    if not isinstance(engine, Engine) or backend.server is not engine:
+        pytest.skip("recordings do not reproduce timing")
+    # SGLang's events fall behind only in batches of more than 16. llama.cpp is a single process,
+    # so a longer pause builds no backlog.
+    num_requests, pause_s = (4, RUN_S) if isinstance(engine, LlamaCpp) else (24, PAUSE_S)
+    prompts = [COUNT, f"{COUNT} 5,"] * (num_requests // 2)
+    expected = {prompt: engine.complete(prompt, max_tokens=16).text for prompt in prompts[:2]}
+    failures = node.metric("starling_engine_requests_total", outcome="gone")
+
+    with ThreadPoolExecutor(num_requests) as pool:
+        futures = [pool.submit(node.complete, prompt, max_tokens=16) for prompt in prompts]
+        while wait(futures, RUN_S).not_done:
+            # Only the HTTP process stops, so the scheduler's output queues up.
+            engine.child.send_signal(signal.SIGSTOP)
+            try:
+                wait(futures, pause_s)
+            finally:
+                engine.resume()
+
+    assert [future.result().text for future in futures] == [expected[prompt] for prompt in prompts]
+    assert node.metric("starling_engine_requests_total", outcome="gone") == failures
 
 
 def test_streaming_equals_non_streaming(node: Node) -> None:

@@ -19,7 +19,10 @@ from harness import (
     Vllm,
     wait_until,
 )
+from harness.kv_connector import random_prompt
+from harness.paths import MODEL
 from harness.process import START_TIMEOUT_S
+from harness.tiny_models import TinyVllm
 
 ENGINE_KEY = "engine-secret"
 PROMPT = ", ".join(map(str, range(25)))
@@ -58,6 +61,9 @@ def test_one_command_serves_and_drains_on_ctrl_c(cluster: Cluster, engine: type[
     assert node.model == SERVED_NAME
     if engine is Vllm:
         wait_until(lambda: node.metric("starling_kv_connector_up"), "the KV connector")
+    if engine is Sglang:
+        assert "--incremental-streaming-output" in node.log()
+        assert "repeats the whole output" not in node.log()
     assert node.complete(PROMPT, max_tokens=2).text
     if engine is not LlamaCpp:
         wait_until(lambda: node.metric("starling_index_events_total"), "KV events")
@@ -70,6 +76,39 @@ def test_one_command_serves_and_drains_on_ctrl_c(cluster: Cluster, engine: type[
     assert node.child.wait() == 0
     assert "crashed" not in node.log()
     assert ENGINE_KEY not in node.log()
+
+
+@pytest.mark.vllm
+def test_vllm_passes_the_self_check_and_restores_a_chat_from_the_host_tier(
+    cluster: Cluster, release: str
+) -> None:
+    kind = TinyVllm.on_release(release)
+    launcher = cluster.dir / "vllm"
+    launcher.write_text(
+        f"#!{kind.python()}\nimport runpy\nif __name__ == '__main__':\n"
+        f"    runpy.run_module('{kind.main_module()}', run_name='__main__', alter_sys=True)\n"
+    )
+    launcher.chmod(0o700)
+    flags = ["--enforce-eager", "--gpu-memory-utilization", 0.05, "--kv-cache-memory-bytes", 10**8]
+    # The pool is so small that two other prompts evict the chat.
+    flags += ["--max-model-len", 512, "--block-size", 32, "--num-gpu-blocks-override", 18]
+    flags += ["--enable-prompt-tokens-details"]
+    node = cluster.up(
+        "--kv-host-size", "128MiB", "--", launcher, "serve", MODEL, *flags, env=kind.base_env()
+    )
+    wait_until(lambda: node.metric("starling_kv_connector_up"), "the KV connector")
+    print(*re.findall("self-check.*", node.log()))
+
+    question = f"My name is Ada. I can count: {PROMPT}. What is my name?"
+    assert "Ada" in node.chat(question, max_tokens=12).text
+    for seed in range(2):
+        node.complete(random_prompt(seed, 300), max_tokens=1)
+
+    restored = node.chat(question, max_tokens=12)
+    assert "Ada" in restored.text
+    assert restored.cached_tokens == (restored.usage["prompt_tokens"] - 1) // 32 * 32
+    fetched = "starling_kv_tier_fetched_blocks_total"
+    wait_until(lambda: node.metric(fetched, tier="host") * 32 == restored.cached_tokens, fetched)
 
 
 @pytest.mark.llama_cpp

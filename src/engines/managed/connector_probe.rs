@@ -1,11 +1,7 @@
 //! Checks that the engine's environment can run Starling's KV connector.
 
-use std::process::Stdio;
-use std::time::Duration;
-
-use tokio::process::Command;
-
 use super::plan::EngineCommand;
+use super::python_probe::run_probe;
 
 /// Reports an obstacle through its exit code. Does not import vLLM, which is slow.
 const PROBE: &str = "
@@ -24,8 +20,6 @@ for name in ('PYTORCH_CUDA_ALLOC_CONF', 'PYTORCH_ALLOC_CONF'):
     if 'expandable_segments:True' in os.environ.get(name, ''):
         sys.exit(5)
 ";
-/// Allows for wrappers such as `uv run`, which first update the environment.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns a warning with the remedy unless the connector is installed and usable.
 pub(super) async fn find_obstacle(command: &EngineCommand) -> Option<&'static str> {
@@ -35,7 +29,7 @@ pub(super) async fn find_obstacle(command: &EngineCommand) -> Option<&'static st
         );
     }
 
-    match run_probe(command).await {
+    match run_probe(command, PROBE).await {
         Some(0) => None,
         Some(3) => Some(
             "KV transfer and offloading are unavailable: vLLM's environment lacks the `starling` Python package; run `pip install` with Starling's wheel in that environment, or pass --kv-connector off",
@@ -50,22 +44,4 @@ pub(super) async fn find_obstacle(command: &EngineCommand) -> Option<&'static st
             "KV transfer and offloading are unavailable: cannot run vLLM's Python interpreter to look for the `starling` package; pass --kv-connector on if the package is installed",
         ),
     }
-}
-
-async fn run_probe(command: &EngineCommand) -> Option<i32> {
-    let interpreter = command.interpreter()?;
-    let (program, args) = interpreter.split_first()?;
-    let status = Command::new(program)
-        .args(args)
-        .args(["-c", PROBE])
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .kill_on_drop(true)
-        .status();
-    tokio::time::timeout(PROBE_TIMEOUT, status)
-        .await
-        .ok()?
-        .ok()?
-        .code()
 }

@@ -12,7 +12,9 @@ mod hang;
 mod log;
 mod plan;
 mod process;
+mod python_probe;
 mod resources;
+mod streaming_probe;
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
@@ -71,12 +73,16 @@ impl EngineLaunch {
             (ConnectorMode::Auto, false) | (ConnectorMode::Off, _) => false,
         };
 
+        let incremental_streaming = plan::accepts_incremental_streaming(&command)
+            && streaming_probe::supports_incremental_streaming(&command).await;
+
         let runtime_dir = RuntimeDir::create()?;
         let port = PortReservation::acquire()?;
         let resources = LaunchResources {
             runtime_dir: &runtime_dir.path,
             free_port: port.port,
             connector,
+            incremental_streaming,
         };
         let mut plan = LaunchPlan::new(&command, settings, &resources)?;
         plan.warnings.extend(obstacle);

@@ -26,8 +26,8 @@ use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 
 /// Timeout for reading the body of an error response.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Upper bound on the size of one prompt logprob in an event.
-const LOGPROB_JSON_BYTES: usize = 128;
+/// Upper bound on the size of one token or logprob in an event.
+const ENTRY_JSON_BYTES: usize = 128;
 
 /// Runs a request. If the server finished generating, returns the response for draining.
 pub(crate) async fn run(
@@ -170,8 +170,8 @@ async fn stream_response(
         return Ok(not_started(parse_error_response(response).await));
     }
 
-    let logprob_bytes = request.parser.num_prompt_logprobs() * LOGPROB_JSON_BYTES;
-    let mut decoder = SseDecoder::with_extra_bytes(logprob_bytes);
+    let entry_bytes = request.parser.max_event_entries() * ENTRY_JSON_BYTES;
+    let mut decoder = SseDecoder::with_extra_bytes(entry_bytes);
     let mut events = Vec::new();
     // Batching starts after the first token, so that it does not add to TTFT.
     let mut is_decoding = false;

@@ -62,6 +62,8 @@ pub struct ServerMetadata {
     pub is_speech_only: bool,
     /// Whether the server is known to run without prefix caching.
     pub is_prefix_cache_disabled: bool,
+    /// Whether the server is known to repeat the whole output in each event of a stream.
+    pub is_stream_cumulative: bool,
 }
 
 impl ServerMetadata {
@@ -124,6 +126,7 @@ impl ServerMetadata {
             is_pooling: false,
             is_speech_only: false,
             is_prefix_cache_disabled: false,
+            is_stream_cumulative: false,
         };
 
         match metadata.protocol {
@@ -150,6 +153,7 @@ impl ServerMetadata {
                 metadata.is_pooling = model["is_generation"] == false;
                 metadata.block_size = routing_block_size(positive(&server["page_size"]));
                 metadata.is_prefix_cache_disabled = server["disable_radix_cache"] == true;
+                metadata.is_stream_cumulative = server["incremental_streaming_output"] == false;
                 let count = positive(&server["dp_size"]).max(positive(&server["attn_dp_size"]));
                 metadata.ranks = (0..count.unwrap_or(1).min(MAX_RANKS + 1)).collect();
             }
@@ -334,6 +338,7 @@ mod tests {
             is_pooling: false,
             is_speech_only: false,
             is_prefix_cache_disabled: false,
+            is_stream_cumulative: false,
         }
     }
 
@@ -397,6 +402,16 @@ mod tests {
             ..metadata(EngineProtocol::Sglang)
         };
         assert_eq!(fetch(app, None).await, Ok(expected));
+    }
+
+    #[tokio::test]
+    async fn sglang_reports_whether_its_streams_are_cumulative() {
+        for is_incremental in [false, true] {
+            let info = json!({"incremental_streaming_output": is_incremental});
+            let app = models("sglang").route("/server_info", get(info.to_string()));
+            let metadata = fetch(app, None).await.unwrap();
+            assert_eq!(metadata.is_stream_cumulative, !is_incremental);
+        }
     }
 
     #[tokio::test]

@@ -23,6 +23,8 @@ pub(super) const API_KEY_FILE: &str = "api-key";
 const DEFAULT_NIXL_LEASE_SECS: u64 = 30;
 /// Default `--native-disaggregation` of an engine group.
 const NIXL_GROUP: &str = "nixl";
+/// Makes SGLang send only the new tokens in each event.
+const INCREMENTAL_STREAMING_FLAG: &str = "incremental-streaming-output";
 
 /// Local resources reserved for the engine.
 pub(super) struct LaunchResources<'a> {
@@ -32,6 +34,8 @@ pub(super) struct LaunchResources<'a> {
     pub(super) free_port: u16,
     /// Whether to load Starling's KV connector.
     pub(super) connector: bool,
+    /// Whether to enable SGLang's incremental streaming.
+    pub(super) incremental_streaming: bool,
 }
 
 /// How to start an engine and connect to it. Not `Debug`, because it may contain API keys.
@@ -65,6 +69,12 @@ pub(super) fn accepts_connector(command: &EngineCommand) -> bool {
         && !command.flags.contains("kv-offloading-size")
 }
 
+/// Whether the engine is SGLang and the user has not chosen its streaming mode.
+pub(super) fn accepts_incremental_streaming(command: &EngineCommand) -> bool {
+    command.protocol == EngineProtocol::Sglang
+        && !command.flags.contains(INCREMENTAL_STREAMING_FLAG)
+}
+
 impl LaunchPlan {
     pub(super) fn new(
         command: &EngineCommand,
@@ -88,6 +98,10 @@ impl LaunchPlan {
         plan.configure_connector(command, resources);
         plan.configure_lease(command)?;
 
+        if resources.incremental_streaming {
+            plan.added_args
+                .push(format!("--{INCREMENTAL_STREAMING_FLAG}"));
+        }
         if command.disables_prefix_cache() {
             plan.warnings.push("the engine's prefix cache is off, so every prompt is recomputed; remove --no-enable-prefix-caching or --disable-radix-cache");
         }

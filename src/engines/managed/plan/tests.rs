@@ -19,6 +19,7 @@ fn try_plan(line: &str, yaml: &str, settings: &[(Key, &str)]) -> Result<LaunchPl
         runtime_dir: "/run/s",
         free_port: 9000,
         connector: accepts_connector(&command) && !is_group,
+        incremental_streaming: accepts_incremental_streaming(&command),
     };
     LaunchPlan::new(&command, settings.collect(), &resources)
 }
@@ -98,6 +99,23 @@ fn engine_config_file_is_not_overridden() {
         plan.settings[&Key::kv_events_endpoint].text,
         "tcp://127.0.0.1:5557"
     );
+}
+
+#[test]
+fn sglang_streams_incrementally_unless_the_user_chose_a_mode() {
+    for (line, yaml, is_added) in [
+        ("sglang serve", "", true),
+        ("sglang serve --incremental-streaming-output", "", false),
+        ("sglang serve", "incremental-streaming-output: false", false),
+        ("vllm serve a/b", "", false),
+    ] {
+        let added = flags::EngineFlags::parse(&try_plan(line, yaml, &[]).unwrap().added_args);
+        assert_eq!(
+            added.contains(INCREMENTAL_STREAMING_FLAG),
+            is_added,
+            "{line}"
+        );
+    }
 }
 
 #[test]

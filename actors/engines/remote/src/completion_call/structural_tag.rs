@@ -219,6 +219,10 @@ impl ResponseParser for ReasoningGuard {
         Ok(self.check(chunk))
     }
 
+    fn max_event_entries(&self) -> usize {
+        self.inner.max_event_entries()
+    }
+
     fn finish(&mut self) -> ResponseChunk {
         let chunk = self.inner.finish();
         self.check(chunk)

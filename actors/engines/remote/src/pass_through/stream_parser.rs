@@ -7,7 +7,9 @@ use starling_protocol::pass_through::{
     PassThroughOutput, TextLogprob, TextLogprobs, ToolCallChunk,
 };
 
-use crate::protocol::json_fields::{array_items, parse_count, parse_error_event, parse_token_ids};
+use crate::protocol::json_fields::{
+    array_items, check_list_length, parse_count, parse_error_event, parse_optional_token_ids,
+};
 use crate::protocol::types::{ResponseChunk, ResponseError, ResponseParser, StreamEnd};
 
 /// Holds back the finish reason until the trailing usage event has arrived. Events without output,
@@ -36,12 +38,15 @@ impl ResponseParser for StreamParser {
         }
 
         let choice = &data["choices"][0];
+        let num_scored = array_items(&choice["logprobs"]["tokens"]).len();
+        check_list_length(&choice["logprobs"], "token_logprobs", num_scored)?;
+
         let delta = &choice["delta"];
         let mut output = PassThroughOutput {
             text: first_text([&delta["content"], &choice["text"]]).unwrap_or_default(),
             reasoning: first_text([&delta["reasoning"], &delta["reasoning_content"]])
                 .unwrap_or_default(),
-            token_ids: parse_token_ids(&choice["token_ids"]).unwrap_or_default(),
+            token_ids: parse_optional_token_ids(&choice["token_ids"])?,
             logprobs: parse_logprobs(&choice["logprobs"])
                 .ok_or(ResponseError::Malformed("malformed logprobs"))?,
             ..PassThroughOutput::default()
@@ -54,8 +59,7 @@ impl ResponseParser for StreamParser {
         self.output_tokens = self.output_tokens.saturating_add(has_output.into());
         self.record_usage(&data["usage"]);
         for ids in [&data["prompt_token_ids"], &choice["prompt_token_ids"]] {
-            self.prompt_token_ids
-                .extend(parse_token_ids(ids).unwrap_or_default());
+            self.prompt_token_ids.extend(parse_optional_token_ids(ids)?);
         }
 
         self.prompt_text = self

@@ -63,12 +63,45 @@ pub(super) fn num_top_logprobs(request: &SequenceRequest) -> Option<u8> {
 }
 
 /// Returns how many logprobs the server reports for the prompt, counting the alternatives.
-pub(super) fn num_prompt_logprobs(request: &SequenceRequest) -> usize {
+fn num_prompt_logprobs(request: &SequenceRequest) -> usize {
     let top = request
         .sampling
         .prompt_logprobs
         .and(num_top_logprobs(request));
     top.map_or(0, |top| request.prompt.len() * (usize::from(top) + 1))
+}
+
+/// Returns how many tokens and logprobs one event may hold. A cumulative event, or one that
+/// coalesces a backlog, can span the whole output.
+pub(super) fn max_event_entries(request: &SequenceRequest) -> usize {
+    let logprobs_per_token = num_top_logprobs(request).map_or(0, |top| usize::from(top) + 1);
+    num_prompt_logprobs(request) + request.stop.max_tokens as usize * (1 + logprobs_per_token)
+}
+
+/// Compares the number of tokens received with the count in `usage`, if there is one.
+pub(super) fn check_token_count(usage: &Value, received: usize) -> Result<(), ResponseError> {
+    match parse_count(&usage["completion_tokens"]).map(|count| count as usize) {
+        Some(reported) if reported != received => {
+            Err(ResponseError::TokenCount { reported, received })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that the list `field` of `object`, if there is one, has `expected` entries.
+pub(crate) fn check_list_length(
+    object: &Value,
+    field: &'static str,
+    expected: usize,
+) -> Result<(), ResponseError> {
+    match object[field].as_array().map(Vec::len) {
+        Some(actual) if actual != expected => Err(ResponseError::ListLength {
+            field,
+            expected,
+            actual,
+        }),
+        _ => Ok(()),
+    }
 }
 
 /// The minimum output length, less the output tokens that a resumed prompt already contains.
@@ -96,6 +129,14 @@ pub(super) fn parse_token_id(value: &Value) -> Result<TokenId, ResponseError> {
 pub(crate) fn parse_token_ids(value: &Value) -> Result<Vec<TokenId>, ResponseError> {
     let list = value.as_array().ok_or(ResponseError::TokenIdList)?;
     list.iter().map(parse_token_id).collect()
+}
+
+/// Like [`parse_token_ids`], but treats null as an empty list.
+pub(crate) fn parse_optional_token_ids(value: &Value) -> Result<Vec<TokenId>, ResponseError> {
+    match value {
+        Value::Null => Ok(Vec::new()),
+        list => parse_token_ids(list),
+    }
 }
 
 pub(crate) fn without_logprobs(ids: Vec<TokenId>) -> Vec<SampledToken> {

@@ -90,11 +90,21 @@ impl LlamaCppParser {
         let text = data["content"].as_str().unwrap_or_default();
         let total = parse_count(&data["tokens_predicted"])
             .ok_or(ResponseError::Missing("tokens_predicted"))?;
-        let num_new = total.saturating_sub(self.num_received) as usize;
+        let num_new = total
+            .checked_sub(self.num_received)
+            .ok_or(ResponseError::TokenCount {
+                reported: total as usize,
+                received: self.num_received as usize,
+            })? as usize;
         self.num_received = total;
-        if ids.len() < num_new && !text.is_empty() {
+
+        // With speculative decoding, the first event of a step may count all of the step's tokens.
+        // The count then cannot reveal a multi-token character in the step's other events.
+        let may_omit_tokens = ids.len() < num_new || (num_new == 0 && !text.is_ascii());
+        if may_omit_tokens && !text.is_empty() {
             return Ok(without_logprobs(self.codec.encode(text)?));
         }
+
         let probs = &data["completion_probabilities"];
         ids.iter()
             .enumerate()

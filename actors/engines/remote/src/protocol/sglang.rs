@@ -1,9 +1,13 @@
 //! SGLang protocol: `/generate` with `input_ids` and `output_ids`.
 //!
 //! Each event carries all output tokens so far, or only the new ones with
-//! `--incremental-streaming-output`. In both modes, the increase in `completion_tokens` gives the
-//! number of new tokens. Priority is not sent because servers without priority scheduling reject
-//! it.
+//! `--incremental-streaming-output`. In both modes, `completion_tokens` gives the position of the
+//! new tokens. A cumulative list can extend beyond that count, because a lagging server appends to
+//! the list until it serializes the event.
+//!
+//! Priority is not sent because servers without priority scheduling reject it.
+
+use std::ops::Range;
 
 use serde_json::{Value, json};
 use starling_engine::{SequenceError, SequenceRequest};
@@ -11,13 +15,16 @@ use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_fields::{
-    add_extended_sampling, array_items, cache_salt, classify_error, num_prompt_logprobs,
-    num_top_logprobs, parse_count, parse_error_event, parse_token_id, parse_token_ids,
+    add_extended_sampling, array_items, cache_salt, check_list_length, classify_error,
+    max_event_entries, num_top_logprobs, parse_count, parse_error_event, parse_token_id,
     remaining_min_tokens,
 };
 use super::types::{
     HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
 };
+
+/// Number of prompt tokens with which some old releases start `output_ids`.
+const DETOKENIZER_CONTEXT_TOKENS: usize = 5;
 
 pub(super) fn build_request(
     request: &SequenceRequest,
@@ -66,73 +73,138 @@ pub(super) fn build_request(
 #[derive(Debug)]
 pub(super) struct SglangParser {
     num_received: usize,
+    last_token: Option<TokenId>,
+    prompt_suffix: Vec<TokenId>,
     cached_reported: bool,
     logprobs: Option<u8>,
-    num_prompt_logprobs: usize,
+    scores_prompt: bool,
+    max_event_entries: usize,
 }
 
 impl SglangParser {
     pub(super) fn new(request: &SequenceRequest) -> Self {
+        let suffix_start = request
+            .prompt
+            .len()
+            .saturating_sub(DETOKENIZER_CONTEXT_TOKENS);
         Self {
             num_received: 0,
+            last_token: None,
+            prompt_suffix: request.prompt[suffix_start..].to_vec(),
             cached_reported: false,
             logprobs: request.logprobs,
-            num_prompt_logprobs: num_prompt_logprobs(request),
+            scores_prompt: request.sampling.prompt_logprobs.is_some(),
+            max_event_entries: max_event_entries(request),
         }
     }
 
-    /// Returns the new tokens and their logprobs, which are the tail of each list.
+    /// Returns the tokens from `num_received` up to `total`, with their logprobs.
     fn parse_new_tokens(
         &mut self,
         data: &Value,
         total: usize,
     ) -> Result<Vec<SampledToken>, ResponseError> {
-        let ids = parse_token_ids(&data["output_ids"]).map_err(|_| ResponseError::OldSglang)?;
-
-        let num_new = total
-            .checked_sub(self.num_received)
-            .filter(|num_new| *num_new <= ids.len());
-        let num_new = num_new.ok_or(ResponseError::TokenCount(
-            total,
-            ids.len(),
-            self.num_received,
-        ))?;
-        self.num_received = total;
+        self.check_alignment(data, total)?;
 
         let meta = &data["meta_info"];
-        let tail = |key: &str| {
-            let list = array_items(&meta[key]);
-            &list[list.len().saturating_sub(num_new)..]
+        let positions = self.num_received..total;
+        let ids = select_entries(data, "output_ids", &positions)?;
+        let chosen = match self.logprobs {
+            Some(_) => select_entries(meta, "output_token_logprobs", &positions)?,
+            None => &[],
         };
-        let chosen = tail("output_token_logprobs");
-        let top = tail("output_top_logprobs");
+        let top = match self.logprobs {
+            Some(1..) => select_entries(meta, "output_top_logprobs", &positions)?,
+            _ => &[],
+        };
+        let tokens = ids
+            .iter()
+            .enumerate()
+            .map(|(index, id)| parse_sampled_token(id, chosen.get(index), top.get(index)))
+            .collect::<Result<Vec<_>, _>>()?;
 
-        let new_ids = ids[ids.len() - num_new..].iter().enumerate();
-        new_ids
-            .map(|(index, id)| self.parse_sampled_token(*id, chosen.get(index), top.get(index)))
-            .collect()
+        self.num_received = total;
+        self.last_token = tokens.last().map(|token| token.id).or(self.last_token);
+        Ok(tokens)
     }
 
-    fn parse_sampled_token(
-        &self,
-        id: TokenId,
-        chosen: Option<&Value>,
-        top: Option<&Value>,
-    ) -> Result<SampledToken, ResponseError> {
-        if self.logprobs.is_none() {
-            return Ok(SampledToken::without_logprobs(id));
+    /// Checks that an event continues the output received so far.
+    fn check_alignment(&self, data: &Value, total: usize) -> Result<(), ResponseError> {
+        let meta = &data["meta_info"];
+        let ids = data["output_ids"]
+            .as_array()
+            .ok_or(ResponseError::OldSglang)?;
+        if total < self.num_received {
+            return Err(ResponseError::TokenCount {
+                reported: total,
+                received: self.num_received,
+            });
         }
-        let top = top.map(array_items).unwrap_or_default();
-        let top = top.iter().map(parse_logprob).collect::<Result<_, _>>()?;
-        let chosen = chosen.map(parse_logprob).transpose()?;
-        let logprob = chosen.map(|chosen| chosen.logprob);
-        Ok(SampledToken { id, logprob, top })
+        let Some(num_uncounted) = ids.len().checked_sub(total) else {
+            // The list is incremental.
+            return Ok(());
+        };
+
+        // The releases that prepend prompt tokens predate `reasoning_tokens`.
+        if self.num_received == 0
+            && meta["reasoning_tokens"].is_null()
+            && ids[..num_uncounted] == self.prompt_suffix[..]
+        {
+            return Err(ResponseError::OldSglang);
+        }
+        if self
+            .last_token
+            .is_some_and(|last| ids[self.num_received - 1] != last)
+        {
+            return Err(ResponseError::Malformed(
+                "output_ids that contradict an earlier event",
+            ));
+        }
+        if !meta["finish_reason"].is_null() {
+            check_list_length(data, "output_ids", total)?;
+        }
+        Ok(())
     }
 }
 
+/// Returns the entries for the output `positions` from a cumulative or an incremental list, or none
+/// if `field` is absent. Some releases mix both kinds of list in one event.
+fn select_entries<'a>(
+    object: &'a Value,
+    field: &'static str,
+    positions: &Range<usize>,
+) -> Result<&'a [Value], ResponseError> {
+    let list = array_items(&object[field]);
+    if let Some(entries) = list.get(positions.clone()) {
+        return Ok(entries);
+    }
+
+    check_list_length(object, field, positions.len())?;
+    Ok(list)
+}
+
+fn parse_sampled_token(
+    id: &Value,
+    chosen: Option<&Value>,
+    top: Option<&Value>,
+) -> Result<SampledToken, ResponseError> {
+    let id = parse_token_id(id)?;
+    let chosen = chosen.map(parse_logprob).transpose()?;
+    if chosen.as_ref().is_some_and(|chosen| chosen.id != id) {
+        return Err(ResponseError::Malformed("the logprob of another token"));
+    }
+
+    let top = top.map(array_items).unwrap_or_default();
+    Ok(SampledToken {
+        id,
+        logprob: chosen.map(|chosen| chosen.logprob),
+        top: top.iter().map(parse_logprob).collect::<Result<_, _>>()?,
+    })
+}
+
 impl ResponseParser for SglangParser {
-    fn num_prompt_logprobs(&self) -> usize {
-        self.num_prompt_logprobs
+    fn max_event_entries(&self) -> usize {
+        self.max_event_entries
     }
 
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
@@ -149,7 +221,7 @@ impl ResponseParser for SglangParser {
         let total = parse_count(&meta["completion_tokens"])
             .ok_or(ResponseError::Missing("completion_tokens"))?;
         // Later events repeat the prompt's logprobs.
-        let prompt_logprobs = if self.num_prompt_logprobs > 0 && self.num_received == 0 {
+        let prompt_logprobs = if self.scores_prompt && self.num_received == 0 {
             parse_prompt_logprobs(meta)?
         } else {
             Vec::new()

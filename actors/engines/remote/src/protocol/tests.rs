@@ -14,6 +14,7 @@ use super::types::{ResponseChunk, StreamEnd};
 use super::*;
 use crate::tests::{request, simulated};
 
+mod alignment;
 mod extensions;
 
 const SEED: HashSeed = HashSeed(5);

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
 
 use super::json_fields::{
-    add_extended_sampling, parse_count, parse_error_event, parse_token_ids, remaining_min_tokens,
-    without_logprobs,
+    add_extended_sampling, check_token_count, parse_count, parse_error_event, parse_token_ids,
+    remaining_min_tokens, without_logprobs,
 };
 use super::types::{
     HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
@@ -44,6 +44,7 @@ pub(super) fn build_request(
 
 pub(super) struct TrtllmParser {
     codec: Arc<TextCodec>,
+    num_received: usize,
     cached_reported: bool,
 }
 
@@ -51,6 +52,7 @@ impl TrtllmParser {
     pub(super) fn new(codec: Arc<TextCodec>) -> Self {
         Self {
             codec,
+            num_received: 0,
             cached_reported: false,
         }
     }
@@ -66,6 +68,8 @@ impl ResponseParser for TrtllmParser {
             return Ok(ResponseChunk::default());
         };
         let ids = parse_token_ids(&choice["token_ids"])?;
+        self.num_received += ids.len();
+        check_token_count(&data["usage"], self.num_received)?;
 
         let end = match choice["finish_reason"].as_str() {
             None => None,

@@ -39,9 +39,15 @@ pub(crate) enum ResponseError {
     FinishReason(String),
     #[error("unexpected stop_type {0:?}")]
     StopType(Option<String>),
-    #[error("completion_tokens is {0}, but received {1} output_ids after {2} tokens")]
-    TokenCount(usize, usize, usize),
-    #[error("response has no output_ids; upgrade SGLang")]
+    #[error("the server sent {actual} entries in {field} instead of {expected}")]
+    ListLength {
+        field: &'static str,
+        expected: usize,
+        actual: usize,
+    },
+    #[error("the server counts {reported} output tokens but has sent {received}")]
+    TokenCount { reported: usize, received: usize },
+    #[error("output_ids is missing or includes prompt tokens; upgrade SGLang")]
     OldSglang,
     #[error("response has no token_ids; vLLM 0.10.2 or later is required")]
     OldVllm,
@@ -105,8 +111,8 @@ impl ResponseChunk {
 pub(crate) trait ResponseParser: Send {
     /// Parses the JSON payload of one server-sent event.
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError>;
-    /// Returns how many prompt logprobs an event may hold, which raises its size limit.
-    fn num_prompt_logprobs(&self) -> usize {
+    /// Returns how many tokens and logprobs an event may hold, which raises its size limit.
+    fn max_event_entries(&self) -> usize {
         0
     }
     /// Flushes buffered output at `[DONE]` or the end of the stream.

@@ -5,13 +5,14 @@
 //! scheduling reject it.
 
 use serde_json::{Value, json};
-use starling_engine::SequenceRequest;
+use starling_engine::{SequenceError, SequenceRequest};
 use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_fields::{
-    add_extended_sampling, cache_salt, num_prompt_logprobs, num_top_logprobs, parse_count,
-    parse_error_event, parse_token_ids, remaining_min_tokens,
+    add_extended_sampling, cache_salt, check_list_length, check_token_count, max_event_entries,
+    num_top_logprobs, parse_count, parse_error_event, parse_optional_token_ids, parse_token_ids,
+    remaining_min_tokens,
 };
 use super::types::{
     HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
@@ -64,8 +65,9 @@ pub(super) fn build_request(
 pub(super) struct VllmParser {
     final_chunk: Option<ResponseChunk>,
     cached: Option<u32>,
-    /// 0 unless the prompt is echoed.
-    num_prompt_logprobs: usize,
+    num_received: usize,
+    echoes_prompt: bool,
+    max_event_entries: usize,
 }
 
 impl VllmParser {
@@ -73,8 +75,26 @@ impl VllmParser {
         Self {
             final_chunk: None,
             cached: None,
-            num_prompt_logprobs: num_prompt_logprobs(request),
+            num_received: 0,
+            echoes_prompt: request.sampling.prompt_logprobs.is_some(),
+            max_event_entries: max_event_entries(request),
         }
+    }
+
+    /// Checks the trailing usage event, which may count a stop token that the server did not send.
+    fn check_usage(&self, usage: &Value) -> Result<(), ResponseError> {
+        let end = self
+            .final_chunk
+            .as_ref()
+            .and_then(|chunk| chunk.end.as_ref());
+        let omits_stop_token = end
+            == Some(&StreamEnd::Stop {
+                has_stop_token: false,
+            });
+        if omits_stop_token && usage["completion_tokens"] == self.num_received + 1 {
+            return Ok(());
+        }
+        check_token_count(usage, self.num_received)
     }
 }
 
@@ -87,23 +107,29 @@ impl ResponseParser for VllmParser {
         self.cached =
             parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]).or(self.cached);
         let Some(choice) = data["choices"].get(0) else {
-            return Ok(ResponseChunk::default());
+            return Ok(match self.check_usage(&data["usage"]) {
+                Ok(()) => ResponseChunk::default(),
+                // The output already forwarded is in doubt, so a failover must not resume from it.
+                Err(error) => ResponseChunk::error(SequenceError::rejected(error)),
+            });
         };
 
         let ids = &choice["token_ids"];
         if ids.is_null() && choice["text"].as_str().is_some_and(|text| !text.is_empty()) {
             return Err(ResponseError::OldVllm);
         }
-        let ids = if ids.is_null() {
-            Vec::new()
-        } else {
-            parse_token_ids(ids)?
-        };
+        let ids = parse_optional_token_ids(ids)?;
+        if self.final_chunk.is_some() && !ids.is_empty() {
+            return Err(ResponseError::Malformed("tokens after the finish reason"));
+        }
+        self.num_received += ids.len();
 
         let echoed_ids = match &choice["prompt_token_ids"] {
-            ids @ Value::Array(_) if self.num_prompt_logprobs > 0 => parse_token_ids(ids)?,
+            ids @ Value::Array(_) if self.echoes_prompt => parse_token_ids(ids)?,
             _ => Vec::new(),
         };
+        let num_scored = echoed_ids.len() + ids.len();
+        check_list_length(&choice["logprobs"], "token_logprobs", num_scored)?;
         let prompt_logprobs = attach_logprobs(&echoed_ids, &choice["logprobs"], 0)?;
         let sampled = attach_logprobs(&ids, &choice["logprobs"], echoed_ids.len())?;
 
@@ -131,8 +157,8 @@ impl ResponseParser for VllmParser {
         Ok(ResponseChunk::default())
     }
 
-    fn num_prompt_logprobs(&self) -> usize {
-        self.num_prompt_logprobs
+    fn max_event_entries(&self) -> usize {
+        self.max_event_entries
     }
 
     fn finish(&mut self) -> ResponseChunk {

@@ -1,0 +1,44 @@
+//! Checks that the installed SGLang release supports `--incremental-streaming-output`.
+
+use super::plan::EngineCommand;
+use super::python_probe::run_probe;
+
+/// Reads SGLang's sources, because importing them is slow. Looks in the OpenAI endpoints, which
+/// garbled their streams in the first releases with the flag.
+const PROBE: &str = "
+import pathlib, sys
+from importlib import util
+api = pathlib.Path(util.find_spec('sglang').origin).parent / 'srt/entrypoints/openai'
+sources = [(api / name).read_bytes() for name in ('serving_chat.py', 'serving_completions.py')]
+sys.exit(not all(b'incremental_streaming_output' in source for source in sources))
+";
+
+/// Returns `false` if the release cannot be inspected, because SGLang exits on an unknown flag.
+pub(super) async fn supports_incremental_streaming(command: &EngineCommand) -> bool {
+    run_probe(command, PROBE).await == Some(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn incremental_streaming_needs_support_in_both_openai_endpoints() {
+        let site = tempfile::tempdir().unwrap();
+        let api = site.path().join("sglang/srt/entrypoints/openai");
+        fs::create_dir_all(&api).unwrap();
+        fs::write(site.path().join("sglang/__init__.py"), "").unwrap();
+        fs::write(api.join("serving_completions.py"), "").unwrap();
+
+        let path = format!("PYTHONPATH={}", site.path().display());
+        let argv = ["env", &path, "python3", "-m", "sglang.launch_server"];
+        let command = EngineCommand::parse(argv.map(str::to_owned).to_vec(), None).unwrap();
+        for endpoint in ["serving_chat.py", "serving_completions.py"] {
+            assert!(!supports_incremental_streaming(&command).await);
+            fs::write(api.join(endpoint), "args.incremental_streaming_output").unwrap();
+        }
+        assert!(supports_incremental_streaming(&command).await);
+    }
+}
