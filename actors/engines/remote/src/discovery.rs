@@ -213,7 +213,7 @@ fn select_protocol(
     owner: Option<&str>,
 ) -> Result<EngineProtocol, DiscoveryError> {
     let detected = match owner {
-        Some("vllm") => EngineProtocol::Vllm,
+        Some("vllm" | "vllm-frontend-rs") => EngineProtocol::Vllm,
         Some("sglang") => EngineProtocol::Sglang,
         Some("tensorrt_llm") => EngineProtocol::Trtllm,
         Some("llamacpp") => EngineProtocol::LlamaCpp,
@@ -424,6 +424,12 @@ mod tests {
             ..metadata(EngineProtocol::LlamaCpp)
         };
         assert_eq!(fetch(app, None).await, Ok(expected));
+    }
+
+    #[test]
+    fn vllms_rust_frontend_is_detected() {
+        let detected = select_protocol(None, Some("vllm-frontend-rs"));
+        assert_eq!(detected, Ok(EngineProtocol::Vllm));
     }
 
     #[test]
