@@ -104,6 +104,10 @@ pub const QUARANTINE_PARAM: &str = "quarantine";
 /// Error `param` marking the failure of a request that the engine never began to run.
 pub const NOT_STARTED_PARAM: &str = "not_started";
 
+/// Error `param` marking a request that was ended or refused because of a pause, or a change of
+/// weights or adapter.
+pub const INTERRUPTED_PARAM: &str = "interrupted";
+
 /// Error `param` marking an invalid request according to the engine, rather than to the worker.
 pub const ENGINE_PARAM: &str = "engine";
 

@@ -3,6 +3,7 @@
 use starling_cluster::transport::stream::RpcError;
 use starling_engine::SubmitError;
 use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
+use starling_protocol::routing::INTERRUPTED_PARAM;
 
 use super::context::WorkerContext;
 
@@ -18,6 +19,7 @@ pub(crate) fn admission_error(error: &SubmitError) -> RpcError {
         | SubmitError::UnknownToken { .. } => invalid(error.to_string(), "prompt"),
         SubmitError::StructuredOutput(_) => invalid(error.to_string(), STRUCTURED_OUTPUT_PARAM),
         SubmitError::Unsupported { param, .. } => invalid(error.to_string(), param),
+        SubmitError::Interrupted(reason) => interrupted(reason),
         SubmitError::Unavailable(_)
         | SubmitError::UnsupportedTransfer(_)
         | SubmitError::MigrationMismatch { .. } => RpcError::unavailable(error.to_string()),
@@ -28,6 +30,13 @@ pub(super) fn invalid(message: String, param: &str) -> RpcError {
     RpcError {
         param: Some(param.to_owned()),
         ..RpcError::invalid(message)
+    }
+}
+
+pub(super) fn interrupted(message: &str) -> RpcError {
+    RpcError {
+        param: Some(INTERRUPTED_PARAM.to_owned()),
+        ..RpcError::draining(message)
     }
 }
 

@@ -62,6 +62,10 @@ pub enum SubmitError {
     /// The engine is temporarily unreachable or out of memory.
     #[error("engine is unavailable: {0}")]
     Unavailable(String),
+    /// The engine is paused, or no longer has the request's weights or adapter. Neither the worker
+    /// nor the prompt is at fault.
+    #[error("{0}")]
+    Interrupted(String),
     /// The engine cannot run this phase of a disaggregated or migrated sequence.
     #[error("engine is unavailable: {0} is not supported")]
     UnsupportedTransfer(&'static str),
@@ -87,9 +91,18 @@ pub enum UnavailableError {
     /// The server passes health checks, but produced nothing for this long.
     #[error("the server made no progress within --engine-stall-timeout-secs ({0:?})")]
     Stalled(Duration),
-    /// The server's KV connector may still register.
+    /// The server's KV connector may still register, or is running its self-check.
     #[error("waiting for the KV connector to register")]
     ConnectorPending,
+    /// Generation was paused through the engine's API.
+    #[error("the engine is paused")]
+    Paused,
+    /// The engine was put to sleep through its API.
+    #[error("the engine is asleep")]
+    Asleep,
+    /// The engine's weights are being replaced or identified.
+    #[error("the engine is updating its weights")]
+    Updating,
 }
 
 impl From<StructuredOutputError> for SubmitError {
@@ -111,6 +124,10 @@ pub enum SequenceError {
     /// Like [`Self::Unavailable`], before the engine began to run the sequence.
     #[error("{0}")]
     NotStarted(String),
+    /// A pause, or a change of weights or adapter, ended the sequence. Neither the worker nor the
+    /// prompt is at fault.
+    #[error("{0}")]
+    Interrupted(String),
     /// The engine is at capacity.
     #[error("{0}")]
     Busy(String),

@@ -119,10 +119,40 @@ pub struct StepOutput {
     /// Step timings of a remote server, for estimating its speed. `None` for an in-process engine,
     /// whose steps the caller can time directly.
     pub measurements: Option<Vec<StepMeasurement>>,
-    /// All of the engine's LoRA adapters, if they may have changed since the last step.
-    pub adapters: Option<LoraAdapters>,
+    /// The engine's identity, if it may have changed since the last step.
+    pub identity: Option<EngineIdentity>,
+    /// The status of the KV connector, if it changed in this step.
+    pub connector: Option<ConnectorStatus>,
     /// What KV events have shown of a remote server's cache, if that changed in this step.
     pub remote_cache: Option<RemoteCacheInfo>,
+}
+
+/// Short digests of what determines an engine's output. A digest is empty if unknown.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EngineIdentity {
+    /// Identifies the weights that are loaded now.
+    pub weights_epoch: String,
+    /// Identifies the model configuration.
+    pub configuration: String,
+    /// All of the engine's LoRA adapters.
+    pub adapters: LoraAdapters,
+}
+
+/// Whether an engine's KV connector is in use, and on what evidence.
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+pub enum ConnectorStatus {
+    /// The self-check has not finished.
+    #[display("checking")]
+    Checking,
+    /// The engine's release is qualified, and passed the self-check.
+    #[display("qualified")]
+    Qualified,
+    /// The engine's release is not qualified, but passed the self-check.
+    #[display("self-checked")]
+    SelfChecked,
+    /// The engine serves without the connector, for this reason.
+    #[display("off: {_0}")]
+    Off(String),
 }
 
 /// The structure of a remote server's KV cache.
@@ -183,8 +213,8 @@ pub struct CacheInventory {
 /// A single thread drives the engine. While serving, only [`Engine::step`] blocks. No method has a
 /// default, so a wrapper cannot forget to forward one.
 pub trait Engine: Send {
-    /// Returns the model card, KV layout digest and limits. A remote engine updates them from its
-    /// server.
+    /// Returns the model card, KV layout digest and limits. Any step may change them, including the
+    /// hash seed and the model version.
     fn capabilities(&self) -> &Capabilities;
     /// Validates and queues a sequence.
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError>;

@@ -26,8 +26,9 @@ pub mod structured_output;
 pub use error::{EngineError, LoadError, SequenceError, SubmitError, UnavailableError};
 pub use identity::{IdentityOptions, KvIdentity};
 pub use interface::{
-    BlockSink, CacheInventory, DisaggPhase, Engine, RemoteCacheInfo, SequenceDelta, SequenceId,
-    SequenceRequest, StepMeasurement, StepOutput, Waker,
+    BlockSink, CacheInventory, ConnectorStatus, DisaggPhase, Engine, EngineIdentity,
+    RemoteCacheInfo, SequenceDelta, SequenceId, SequenceRequest, StepMeasurement, StepOutput,
+    Waker,
 };
 pub use kv_cache::{IncomingBlocks, KvCache, MigratedSequence};
 pub use model::{CacheIsolation, LoadedModel, ModelOptions, ProgressUpdate, TransferSupport};

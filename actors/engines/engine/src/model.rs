@@ -59,7 +59,7 @@ pub struct ProgressUpdate {
 
 /// Loaded weights and tokenizer, shared between engines.
 pub trait LoadedModel: Send + Sync {
-    /// Returns the model card.
+    /// Returns the model card at start-up. [`Engine::capabilities`] has the current one.
     fn card(&self) -> &ModelCard;
     /// Returns the tokenizer and chat template.
     fn bundle(&self) -> &TokenizerBundle;

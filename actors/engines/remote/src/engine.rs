@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use starling_engine::{
-    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, RemoteCacheInfo, SequenceDelta,
-    SequenceError, SequenceId, SequenceRequest, StepMeasurement, StepOutput, SubmitError,
-    UnavailableError, Waker,
+    CacheInventory, DisaggPhase, Engine, EngineError, EngineIdentity, KvCache, RemoteCacheInfo,
+    SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepMeasurement, StepOutput,
+    SubmitError, UnavailableError, Waker,
 };
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
@@ -250,7 +250,10 @@ impl RemoteEngine {
             self.fail(id, SequenceError::Busy(reason.to_owned()), output);
         }
         self.adapters.clone_from(&adapters);
-        output.adapters = Some(adapters);
+        output.identity = Some(EngineIdentity {
+            adapters,
+            ..EngineIdentity::default()
+        });
     }
 
     fn check_for_stall(&mut self, now: Instant, output: &mut StepOutput) {

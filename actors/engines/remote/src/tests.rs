@@ -172,8 +172,8 @@ impl Fixture {
     fn step(&mut self) {
         let output = self.engine.step().expect("step should succeed");
         self.errors.extend(output.errors);
-        if let Some(adapters) = output.adapters {
-            self.adapters = adapters;
+        if let Some(identity) = output.identity {
+            self.adapters = identity.adapters;
         }
         self.deltas.extend(output.deltas);
         self.events.extend(output.events);
@@ -457,6 +457,7 @@ fn server_failures_map_to_typed_errors() {
             SequenceError::Busy(_) => 1,
             SequenceError::Unavailable(_) | SequenceError::NotStarted(_) => 2,
             SequenceError::Failed(_) => 3,
+            SequenceError::Interrupted(_) => 4,
         };
         assert!(
             error.to_string().contains(text) && found == kind,

@@ -29,7 +29,7 @@ use starling_kv::offload::{OffloadOptions, OffloadStats};
 use starling_kv_transport::EngineCache;
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::{Capabilities, EngineLimits, LoraAdapters};
-use starling_protocol::routing::{ENGINE_PARAM, NOT_STARTED_PARAM};
+use starling_protocol::routing::{ENGINE_PARAM, INTERRUPTED_PARAM, NOT_STARTED_PARAM};
 use tokio::sync::{mpsc, watch};
 
 use super::kv_event_publisher::KvEventPublisher;
@@ -257,8 +257,8 @@ impl<'a> EngineLoop<'a> {
     /// Runs a step and publishes its KV events.
     pub(crate) fn start_step(&mut self, now: Instant) -> Result<StepOutput, EngineError> {
         let mut output = self.engine.step()?;
-        if let Some(adapters) = output.adapters.take() {
-            (self.args.notify)(EngineLoopEvent::Adapters(adapters));
+        if let Some(identity) = output.identity.take() {
+            (self.args.notify)(EngineLoopEvent::Adapters(identity.adapters));
         }
         if let Some(info) = output.remote_cache.take() {
             self.load_metrics.remote_cache = Some(info);
@@ -588,6 +588,7 @@ fn to_rpc_error(error: &SequenceError) -> RpcError {
     let (kind, param) = match error {
         SequenceError::Unavailable(_) => (RpcErrorKind::Unavailable, None),
         SequenceError::NotStarted(_) => (RpcErrorKind::Unavailable, Some(NOT_STARTED_PARAM)),
+        SequenceError::Interrupted(_) => (RpcErrorKind::Draining, Some(INTERRUPTED_PARAM)),
         SequenceError::Failed(_) => (RpcErrorKind::Internal, None),
         SequenceError::Busy(_) => (RpcErrorKind::Overloaded, None),
         SequenceError::Rejected(_) => (RpcErrorKind::Invalid, Some(ENGINE_PARAM)),

@@ -1,0 +1,72 @@
+//! The weights that produce a response.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::model::ModelVersion;
+
+/// Identifies the base model's and the adapter's weights.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WeightsId {
+    /// The version of the base model.
+    pub version: ModelVersion,
+    /// The digest of the LoRA adapter, if the request has one.
+    pub adapter_digest: Option<String>,
+}
+
+/// What the gateway and the sub-requests of one API request know about the engines that answer it.
+/// The first output fixes the weights for the whole response. Clones share the value.
+#[derive(Debug, Clone, Default)]
+pub struct ResponseOrigin(Arc<Mutex<OriginState>>);
+
+#[derive(Debug, Default)]
+struct OriginState {
+    weights: Option<WeightsId>,
+    is_committed: bool,
+    was_paused: bool,
+}
+
+impl ResponseOrigin {
+    /// Returns the weights of the output or, before any, of the last worker to accept a sub-request.
+    pub fn weights(&self) -> Option<WeightsId> {
+        self.lock().weights.clone()
+    }
+
+    /// Records that a worker with `weights` has accepted a sub-request.
+    pub fn record_admission(&self, weights: WeightsId) {
+        let mut state = self.lock();
+        if !state.is_committed {
+            state.weights = Some(weights);
+        }
+    }
+
+    /// Records output of `weights`. Returns `false` if the response has output of other weights.
+    pub fn commit(&self, weights: WeightsId) -> bool {
+        let mut state = self.lock();
+        if std::mem::replace(&mut state.is_committed, true) {
+            return state.weights == Some(weights);
+        }
+
+        state.weights = Some(weights);
+        true
+    }
+
+    /// Returns whether the response has output of `weights`.
+    pub fn is_committed_to(&self, weights: &WeightsId) -> bool {
+        let state = self.lock();
+        state.is_committed && state.weights.as_ref() == Some(weights)
+    }
+
+    /// Records that a sub-request is waiting for a paused engine.
+    pub fn record_pause(&self) {
+        self.lock().was_paused = true;
+    }
+
+    /// Returns whether a pause was recorded since the last call.
+    pub fn take_pause(&self) -> bool {
+        std::mem::take(&mut self.lock().was_paused)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, OriginState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
