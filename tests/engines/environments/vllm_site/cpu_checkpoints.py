@@ -5,6 +5,7 @@ one chunk at a time, and gated DeltaNet takes them only between steps.
 """
 
 import bisect
+import inspect
 import itertools
 from typing import Any
 
@@ -13,6 +14,8 @@ from torch import Tensor
 from vllm import _cpu_ops
 from vllm.model_executor.layers.mamba.checkpoint import MambaPrefillCheckpointExporter
 from vllm.model_executor.layers.mamba.gdn.qwen_gdn_linear_attn import QwenGatedDeltaNetAttention
+
+DELTA_RULE_SIGNATURE = inspect.signature(_cpu_ops.chunk_gated_delta_rule_cpu)
 
 
 def scan_chunks(*arguments: Any) -> None:
@@ -52,11 +55,16 @@ def export_checkpoints(
             recurrent_state[block] = recurrent_checkpoint[recurrent_rows[row]]
 
 
+def apply_delta_rule(*arguments: Any, **keywords: Any) -> Any:
+    """Omits the last two arguments, which locate the checkpoints."""
+    call = DELTA_RULE_SIGNATURE.bind(*arguments, **keywords)
+    call.apply_defaults()
+    return torch.ops._C.chunk_gated_delta_rule_cpu(*call.args[:-2])
+
+
 def install() -> None:
     _cpu_ops.mamba_chunk_scan_fwd_cpu = scan_chunks
     MambaPrefillCheckpointExporter.export = export_checkpoints
 
-    # The last two arguments locate the checkpoints.
-    delta_rule = torch.ops._C.chunk_gated_delta_rule_cpu
-    torch.ops._C.chunk_gated_delta_rule_cpu = lambda *arguments: delta_rule(*arguments[:-2])
+    _cpu_ops.chunk_gated_delta_rule_cpu = apply_delta_rule
     del QwenGatedDeltaNetAttention.get_cache_checkpoint_alignment
