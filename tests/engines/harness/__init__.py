@@ -9,7 +9,7 @@ def test_output_is_unchanged(cluster: Cluster) -> None:
 
 from .client import Client, Completion, HttpError, Stream
 from .cluster import Cluster
-from .engines import CONTEXT_LENGTH, SERVED_NAME, Engine, LlamaCpp, Sglang, Vllm
+from .engines import CONTEXT_LENGTH, SERVED_NAME, Engine, ForkedVllm, LlamaCpp, Sglang, Vllm
 from .node import Node
 from .paths import MODEL, ROOT, gguf_file, model_dir, starling_binary
 from .process import Process, free_port, wait_until
@@ -23,6 +23,7 @@ __all__ = [
     "Cluster",
     "Completion",
     "Engine",
+    "ForkedVllm",
     "HttpError",
     "LlamaCpp",
     "Node",

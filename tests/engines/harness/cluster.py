@@ -11,7 +11,7 @@ from .client import API_KEY
 from .engines import LlamaCpp, Sglang, Vllm
 from .node import Node
 from .paths import starling_binary
-from .process import Process, wait_until
+from .process import Process, release_port, wait_until
 
 P = TypeVar("P", bound=Process)
 Env = Mapping[str, str] | None
@@ -45,6 +45,10 @@ class Cluster:
             if error_type:
                 print(f"{process.log_file.name}:\n{process.log_tail()}")
             process.close()
+
+        for process in self.processes:
+            for port in process.reserved_ports:
+                release_port(port)
         shutil.rmtree(self.dir)
 
     def vllm(self, *flags: object, env: Env = None, wait: bool = True) -> Vllm:

@@ -5,10 +5,13 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import ClassVar, TypeVar
 
 from .client import Client, HttpError
 from .paths import ENGINES, MODEL, ROOT, gguf_file, installed, model_dir
 from .process import Process, free_port
+
+F = TypeVar("F", bound="ForkedVllm")
 
 SERVED_NAME = "smol"
 CONTEXT_LENGTH = 2048
@@ -28,6 +31,7 @@ class Engine(Process, Client, ABC):
         Client.__init__(self, free_port())
         self.events_port = free_port()
         self.replay_port = free_port()
+        self.reserved_ports = [self.port, self.events_port, self.replay_port]
         command = [*self.base_command(), "--host", "127.0.0.1", "--port", self.port]
         command += [*self.event_flags(), *flags]
         Process.__init__(self, command, {**self.base_env(), **env}, log_file)
@@ -116,6 +120,30 @@ class Vllm(Engine):
 
     def event_flags(self) -> list[str]:
         return self._zmq_flags(enable_kv_cache_events=True)
+
+
+class ForkedVllm(Vllm):
+    """Starts faster, and has vLLM's GPU defaults, such as async scheduling: see `cpu_vllm.py`."""
+
+    # The version of an official wheel. None selects the vLLM of the environment itself.
+    release: ClassVar[str | None] = None
+
+    @classmethod
+    def on_release(cls: type[F], release: str) -> type[F]:
+        """Needs `scripts/install_engine.sh vllm-RELEASE`."""
+        return type(cls.__name__, (cls,), {"release": release})
+
+    @classmethod
+    def main_module(cls) -> str:
+        return super().main_module() if cls.custom_python else "cpu_vllm"
+
+    @classmethod
+    def base_env(cls) -> dict[str, str]:
+        env = super().base_env()
+        if cls.release and not cls.custom_python:
+            env["PYTHONPATH"] += f":{installed(f'vllm-{cls.release}', 'ready').parent}"
+            env["VLLM_TARGET_DEVICE"] = "cpu"
+        return env
 
 
 class Sglang(Engine):

@@ -21,7 +21,9 @@ class Node(Process, Client):
         Client.__init__(self, free_port())
         self.name = log_file.stem
         self.worker = f"{self.name}/0"
-        self.address = f"127.0.0.1:{free_port()}"
+        mesh_port = free_port()
+        self.reserved_ports = [self.port, mesh_port]
+        self.address = f"127.0.0.1:{mesh_port}"
         self.data_dir = log_file.with_suffix("")
         self.key_file = log_file.with_name("cluster.key")
         # Defaults go in the environment, so that flags override them.

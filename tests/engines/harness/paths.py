@@ -1,13 +1,30 @@
 """Locations of the binary, the model and the installed engines."""
 
+import contextlib
+import fcntl
 import functools
 import os
+import re
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ROOT = Path(__file__).resolve().parents[3]
 ENGINES = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "starling/engines"
+
+_VLLM_PINS = (ROOT / "tests/engines/environments/vllm_releases.txt").read_text()
+VLLM_RELEASES: list[str] = re.findall(r"^vllm==(\S+)", _VLLM_PINS, re.MULTILINE)
+NEWEST_VLLM = VLLM_RELEASES[-1]
+
+
+@contextlib.contextmanager
+def build_lock(path: Path) -> Iterator[None]:
+    """Keeps concurrent test processes from building `path` twice, or reading it half-built."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.with_suffix(".lock").open("w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 def starling_binary() -> Path:
@@ -33,11 +50,12 @@ def installed(engine: str, file: str) -> Path:
 def gguf_file() -> Path:
     """Returns the test model in GGUF format, converting the model on first use."""
     path = ENGINES / "llama.cpp/model.gguf"
-    if not path.exists():
-        python = installed("llama.cpp", "bin/python")
-        subprocess.run(
-            [python, "-m", "tools.to_gguf", model_dir(), path], cwd=ROOT / "bench", check=True
-        )
+    python = installed("llama.cpp", "bin/python")
+    with build_lock(path):
+        if not path.exists():
+            subprocess.run(
+                [python, "-m", "tools.to_gguf", model_dir(), path], cwd=ROOT / "bench", check=True
+            )
     return path
 
 

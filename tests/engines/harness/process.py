@@ -17,7 +17,7 @@ WAIT_TIMEOUT_S = 120
 PORT_RANGE_SIZE = 8
 LOG_TAIL_LINES = 60
 
-_port_locks: list[socket.socket] = []
+_port_locks: dict[int, socket.socket] = {}
 
 
 def wait_until(
@@ -48,13 +48,20 @@ def free_port() -> int:
         except OSError:
             lock.close()
             continue
-        _port_locks.append(lock)
+        _port_locks[first] = lock
         return first
     raise OSError("no free port")
 
 
+def release_port(first: int) -> None:
+    _port_locks.pop(first).close()
+
+
 class Process:
     """A process group whose output goes to a log file. `env` extends this process's environment."""
+
+    # Results of `free_port` that the process's cluster releases when it ends.
+    reserved_ports: Sequence[int] = ()
 
     def __init__(self, command: Sequence[object], env: Mapping[str, str], log_file: Path) -> None:
         self.command = [str(argument) for argument in command]

@@ -9,8 +9,8 @@ import tempfile
 from pathlib import Path
 from typing import Any, ClassVar
 
-from .engines import Vllm
-from .paths import ENGINES, installed, model_dir
+from .engines import ForkedVllm, Vllm
+from .paths import ENGINES, build_lock, model_dir
 
 # The vocabulary is the test model's. The weights are large enough for every KV block to affect
 # the log probabilities.
@@ -46,21 +46,14 @@ model.save_pretrained(sys.argv[2])
 """
 
 
-class TinyVllm(Vllm):
-    """Runs with vLLM's GPU defaults, such as async scheduling: see `cpu_vllm.py`."""
+class TinyVllm(ForkedVllm):
+    """Serves a model whose `config` overrides `BASE_CONFIG`."""
 
     config: ClassVar[dict[str, Any]]
     # What the model needs in order to run on a CPU.
     model_flags: ClassVar[list[str]] = []
     # How far rounding can move a log probability when a prompt is split into other steps.
     logprob_tolerance = 1e-4
-    # The version of an official wheel. None selects the vLLM of the environment itself.
-    release: ClassVar[str | None] = None
-
-    @classmethod
-    def on_release(cls, release: str) -> type["TinyVllm"]:
-        """Needs `scripts/install_engine.sh vllm-RELEASE`."""
-        return type(cls.__name__, (cls,), {"release": release})
 
     @classmethod
     def hit_alignment(cls) -> int:
@@ -68,20 +61,8 @@ class TinyVllm(Vllm):
         return cls.block_size
 
     @classmethod
-    def main_module(cls) -> str:
-        return super().main_module() if cls.custom_python else "cpu_vllm"
-
-    @classmethod
     def base_command(cls) -> list[str]:
         return [*super().base_command(), *cls.model_flags]
-
-    @classmethod
-    def base_env(cls) -> dict[str, str]:
-        env = super().base_env()
-        if cls.release and not cls.custom_python:
-            env["PYTHONPATH"] += f":{installed(f'vllm-{cls.release}', 'ready').parent}"
-            env["VLLM_TARGET_DEVICE"] = "cpu"
-        return env
 
     @classmethod
     def checkpoint(cls) -> str:
@@ -89,20 +70,29 @@ class TinyVllm(Vllm):
         config = json.dumps(BASE_CONFIG | cls.config)
         digest = hashlib.sha256((WRITE_CHECKPOINT + config).encode()).hexdigest()
         directory = ENGINES / "tiny-models" / digest[:16]
-        if directory.exists():
-            return str(directory)
+        with build_lock(directory):
+            if not directory.exists():
+                cls._write_checkpoint(config, directory)
+        return str(directory)
 
-        directory.parent.mkdir(parents=True, exist_ok=True)
+    @classmethod
+    def _write_checkpoint(cls, config: str, directory: Path) -> None:
         partial = Path(tempfile.mkdtemp(dir=directory.parent))
         command = [cls.python(), "-c", WRITE_CHECKPOINT, config, partial]
         subprocess.run(command, env={**os.environ, **Vllm.base_env()}, check=True)
         for name in ["tokenizer.json", "tokenizer_config.json"]:
             shutil.copyfile(model_dir() / name, partial / name)
-        return str(partial.rename(directory))
+        partial.rename(directory)
 
 
 class TinyLlama(TinyVllm):
     config: ClassVar = {"model_type": "llama"}
+
+
+class WideLlama(TinyLlama):
+    """Prefills slowly enough that the router prefers a peer pull despite timing noise."""
+
+    config: ClassVar = {**TinyLlama.config, "intermediate_size": 16384}
 
 
 class TinyLlama4(TinyVllm):
