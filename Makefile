@@ -19,7 +19,7 @@ test-clients:   ## install pinned SDKs, agent frameworks and tools, and run them
 test-dashboard: ## install Playwright and drive the dashboard in Chromium; ARGS is passed to pytest
 	@scripts/test_dashboard.sh $(ARGS)
 
-test-engines:   ## install pinned vLLM, SGLang and llama.cpp, and test against them; ARGS="-m vllm" is passed to pytest
+test-engines:   ## install pinned vLLM, SGLang and llama.cpp, and test against them; ARGS is passed to pytest; ARGS=--full runs every model and release
 	@scripts/test_engines.sh $(ARGS)
 
 test-differential: ## test the KV connector against the scheduler of each vLLM release; takes VERSION, SEEDS, SEED and ARGS

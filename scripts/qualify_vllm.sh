@@ -4,7 +4,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-version=${1:?"name a release, as in: make qualify-vllm VERSION=0.35.0"}
+version=${1:?"name a release, as in: make qualify-vllm VERSION=0.36.0"}
 shift
 scripts/install_engine.sh "vllm-$version"
 
@@ -15,4 +15,4 @@ if [ -z "${STARLING_TEST_BINARY:-}" ]; then
 fi
 VERSION=$version scripts/test_differential.sh --seeds 2000
 python=$(scripts/venv.sh)
-exec "$python" -m pytest tests/engines/test_vllm_matrix.py --vllm-release "$version" --capture=no "$@"
+exec "$python" -m pytest tests/engines/test_vllm_matrix.py --full --vllm-release "$version" --capture=no "$@"

@@ -16,4 +16,4 @@ export STARLING_TEST_VLLM_PYTHON="${STARLING_TEST_VLLM_PYTHON:-python3}"
 cargo build --locked --release --bin starling
 export STARLING_TEST_BINARY="${CARGO_TARGET_DIR:-target}/release/starling"
 python=$(scripts/venv.sh)
-exec "$python" -m pytest tests/engines/test_kv_connector.py "$@"
+exec "$python" -m pytest tests/engines/test_kv_connector.py --full "$@"

@@ -1,33 +1,33 @@
-"""Cluster fixtures, and process logs in failure reports."""
+"""Test selection, cluster fixtures, and process logs in failure reports."""
 
-import re
 from collections.abc import Generator, Iterator
 
 import pytest
 
-from harness import ROOT, Cluster
+from harness import Cluster
+from harness.paths import NEWEST_VLLM, VLLM_RELEASES
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--full", action="store_true", help="run every model, release and round")
     parser.addoption("--record", action="store_true", help="rewrite recordings/ from real engines")
     parser.addoption(
         "--vllm-release",
         action="append",
-        help="the official wheel for tests that take `release`; repeatable; default: the newest",
+        help="the official wheel for tests that take `release`; repeatable",
     )
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "release" in metafunc.fixturenames:
-        pins = (ROOT / "tests/engines/environments/vllm_releases.txt").read_text()
-        newest = re.findall(r"^vllm==(\S+)", pins, re.MULTILINE)[-1]
-        releases = metafunc.config.getoption("--vllm-release") or [newest]
+        default = VLLM_RELEASES if metafunc.config.getoption("--full") else [NEWEST_VLLM]
+        releases = metafunc.config.getoption("--vllm-release") or default
         metafunc.parametrize("release", releases, scope="module")
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Drops each conformance test for the backends that its `backends` marker omits."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
+    """Applies the markers `backends` and `full`."""
 
     def applies(item: pytest.Function) -> bool:
         marker = item.get_closest_marker("backends")
@@ -36,6 +36,12 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
         return str(item.callspec.params["backend"]).removesuffix("-replay") in marker.args[0]
 
     items[:] = filter(applies, items)
+
+    if not config.getoption("--full"):
+        config.hook.pytest_deselected(
+            items=[item for item in items if item.get_closest_marker("full")]
+        )
+        items[:] = [item for item in items if not item.get_closest_marker("full")]
 
 
 @pytest.fixture

@@ -128,6 +128,7 @@ def test_two_ranks_serve_as_one_worker_and_survive_the_death_of_either(
         wait_for_group(starts)
 
 
+@pytest.mark.full
 def test_groups_disaggregate_through_nixl(network: Network, cluster: Cluster) -> None:
     seed = f"{network.subnet}.254:{free_port()}"
     gateway = cluster.up(f"--bind={seed}", "--role=gateway,router")

@@ -8,6 +8,7 @@ import pytest
 from harness import Cluster
 from harness.hit_prediction import Request, check_predictions, run_mixed_requests, send
 from harness.kv_connector import random_prompt
+from harness.selection import full_only
 from harness.tiny_models import TinyGptOss, TinyLlama, TinyVllm
 
 pytestmark = pytest.mark.vllm
@@ -28,7 +29,9 @@ def offloading_flags(spec: str, device_blocks: int, **extra_config: Any) -> list
     ("name", "model", "device_blocks", "extra_config"),
     [
         ("offloading_chunks", TinyLlama, 36, {"block_size": 96}),
-        ("offloading_self_describing", TinyGptOss, 70, {"self_describing_kv_events": True}),
+        full_only(
+            "offloading_self_describing", TinyGptOss, 70, {"self_describing_kv_events": True}
+        ),
     ],
 )
 def test_host_tier_hits_are_predicted(

@@ -12,7 +12,9 @@ from harness.kv_connector import (
     prompt_tokens,
     random_prompt,
 )
-from harness.tiny_models import TinyGptOss, TinyNemotronH, TinyQwen35
+from harness.paths import NEWEST_VLLM
+from harness.selection import full_only
+from harness.tiny_models import TinyGptOss, TinyNemotronH, TinyQwen35, WideLlama
 
 NUM_SESSIONS = 4
 # Rounding depends on how a prompt is split into steps.
@@ -36,10 +38,10 @@ def check_turn(deployment: Deployment, worker: Worker, prompt: list[int], num_lo
     "kind",
     [
         SimulatedVllm,
-        pytest.param(Vllm, marks=pytest.mark.vllm),
-        pytest.param(TinyGptOss, marks=pytest.mark.vllm),
-        pytest.param(TinyNemotronH, marks=pytest.mark.vllm),
-        pytest.param(TinyQwen35, marks=pytest.mark.vllm),
+        full_only(Vllm),
+        full_only(TinyGptOss),
+        pytest.param(TinyNemotronH.on_release(NEWEST_VLLM), marks=pytest.mark.vllm),
+        full_only(TinyQwen35),
     ],
 )
 def test_sessions_continue_from_the_blocks_of_a_stopped_worker(
@@ -63,7 +65,14 @@ def test_sessions_continue_from_the_blocks_of_a_stopped_worker(
         check_turn(deployment, staying, prompt + random_prompt(100 + seed, 20), num_cached)
 
 
-@pytest.mark.parametrize("kind", [SimulatedVllm, pytest.param(Vllm, marks=pytest.mark.vllm)])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        SimulatedVllm,
+        pytest.param(WideLlama.on_release(NEWEST_VLLM), marks=pytest.mark.vllm),
+        full_only(Vllm),
+    ],
+)
 def test_new_worker_loads_the_shared_prefix_of_a_peer(cluster: Cluster, kind: type[Vllm]) -> None:
     deployment = Deployment(cluster, kind)
     old, new = deployment.workers

@@ -1,5 +1,6 @@
 """KV-aware routing for a model with several KV cache groups, from a real vLLM server's events."""
 
+import itertools
 from typing import ClassVar
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from harness import Cluster, wait_until
 from harness.hit_prediction import check_predictions, run_mixed_requests
 from harness.kv_connector import connector_flags, random_prompt
+from harness.selection import full_only
 from harness.tiny_models import TinyGemma4, TinyGptOss, TinyNemotronH, TinyQwen35
 
 NUM_PROMPTS = 16
@@ -15,6 +17,7 @@ NUM_BLOCKS = 21
 
 
 @pytest.mark.vllm
+@pytest.mark.full
 def test_repeats_and_questions_about_a_document_are_routed_to_their_cache(cluster: Cluster) -> None:
     engines = [cluster.start(TinyGptOss, wait=False) for _ in range(2)]
     gateway, nodes = cluster.serve(engines)
@@ -59,11 +62,14 @@ MODELS = {
     "qwen3_5": TinyQwen35,
     "nemotron_h": TinyNemotronH,
 }
+CASES = list(itertools.product(MODELS, ["device", "connector"]))
+DEFAULT_CASES = [("gpt_oss", "device"), ("nemotron_h", "connector")]
 
 
 @pytest.mark.vllm
-@pytest.mark.parametrize("tiers", ["device", "connector"])
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize(
+    ("name", "tiers"), [case if case in DEFAULT_CASES else full_only(*case) for case in CASES]
+)
 def test_predicted_hits_equal_cached_tokens(
     cluster: Cluster, name: str, tiers: str, release: str, pytestconfig: pytest.Config
 ) -> None:

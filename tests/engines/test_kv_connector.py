@@ -25,6 +25,8 @@ from harness.kv_connector import (
     prompt_tokens,
     random_prompt,
 )
+from harness.selection import full_only
+from harness.tiny_models import WideLlama
 
 # Every prompt has this prefix in full blocks. The router transfers nothing shorter.
 PREFIX_TOKENS = 256
@@ -34,15 +36,22 @@ TRAILER_BYTES = 64
 LOGPROB_TOLERANCE = 2e-3
 
 
-@pytest.fixture(scope="module", params=[SimulatedVllm, pytest.param(Vllm, marks=pytest.mark.vllm)])
+@pytest.fixture(
+    scope="module",
+    params=[SimulatedVllm, pytest.param(WideLlama, marks=pytest.mark.vllm), full_only(Vllm)],
+)
 def deployment(request: pytest.FixtureRequest) -> Iterator[Deployment]:
     with Cluster() as cluster:
         yield Deployment(cluster, request.param, disk=True)
 
 
+def has_real_model(deployment: Deployment) -> bool:
+    return type(deployment.workers[0].engine) is Vllm
+
+
 @pytest.fixture
 def seeds(deployment: Deployment) -> range:
-    return range(20 if deployment.is_real else 3)
+    return range(20 if has_real_model(deployment) else 3)
 
 
 @pytest.fixture
@@ -211,7 +220,9 @@ def test_drain_migrates_streams_and_recomputes_at_most_one_block_each(
 ) -> None:
     deployment.restart_nodes()
 
-    max_tokens = 96 if deployment.is_real else 600
+    # The streams must outlast the drain, so a faster engine generates more.
+    kind = type(deployment.workers[0].engine)
+    max_tokens = {Vllm: 96, WideLlama: 200, SimulatedVllm: 600}[kind]
     with ThreadPoolExecutor(8) as pool:
         expected = list(
             pool.map(lambda n: reference(deployment, n, max_tokens=max_tokens), range(8))
@@ -242,6 +253,7 @@ def test_host_cache_is_dropped_when_the_engine_restarts_with_other_numerics(
 
 
 @pytest.mark.vllm
+@pytest.mark.full
 def test_tensor_parallel_engine_loads_every_rank(cluster: Cluster) -> None:
     # The test model has three KV heads.
     socket = cluster.dir / "kv.sock"
@@ -277,7 +289,8 @@ def test_faults_cause_no_wrong_token_crash_or_leak(deployment: Deployment) -> No
     # Starting a real engine is slow, so it is killed less often.
     rounds = {"kill engine": 2, "kill node": 6, "freeze engine": 4, "freeze node": 7}
     rounds["corrupt cache"] = 6
-    faults = [name for name, n in rounds.items() for _ in range(n if deployment.is_real else 1)]
+    is_full = has_real_model(deployment)
+    faults = [name for name, n in rounds.items() for _ in range(n if is_full else 1)]
     schedule = list(itertools.product(faults, deployment.workers))
     rng.shuffle(schedule)
 
@@ -289,7 +302,7 @@ def test_faults_cause_no_wrong_token_crash_or_leak(deployment: Deployment) -> No
         is_cached = rng.random() < 0.7
         if is_cached:
             fill_cache(deployment, seed, salt, deployment.workers[0])
-        delay = rng.uniform(0, 0.15 if is_cached else 1.0) * (1 if deployment.is_real else 0.2)
+        delay = rng.uniform(0, 0.15 if is_cached else 1.0) * (1 if is_full else 0.2)
         print(f"{index + 1}/{len(schedule)}: {fault} of {victim.node.name} after {delay:.3f} s")
 
         with ThreadPoolExecutor(1) as pool:

@@ -8,7 +8,6 @@ without that prefix load it.
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import ClassVar
 
 import pytest
 
@@ -22,7 +21,9 @@ from harness.kv_connector import (
     logprobs,
     prompt_tokens,
 )
-from harness.tiny_models import TinyLlama
+from harness.paths import NEWEST_VLLM
+from harness.selection import full_only
+from harness.tiny_models import WideLlama
 from harness.traffic import Traffic
 
 LOGPROB_TOLERANCE = 1e-4
@@ -40,12 +41,6 @@ class IndexedSimulatedVllm(SimulatedVllm):
     @property
     def node_flags(self) -> list[str]:
         return [*super().node_flags, "--kv-events-endpoint", f"tcp://127.0.0.1:{self.events_port}"]
-
-
-class WideLlama(TinyLlama):
-    """Prefills slowly enough that the router prefers a peer pull despite timing noise."""
-
-    config: ClassVar = {**TinyLlama.config, "intermediate_size": 16384}
 
 
 @dataclass
@@ -106,7 +101,14 @@ def load_all(gateway: Node, worker: Worker, trials: list[Trial], source: str) ->
     ("kind", "flags", "rounds"),
     [
         pytest.param(IndexedSimulatedVllm, [], 2, id="simulated"),
-        pytest.param(WideLlama, ["--max-model-len", 512], 20, id="vllm", marks=pytest.mark.vllm),
+        pytest.param(
+            WideLlama.on_release(NEWEST_VLLM),
+            ["--max-model-len", 512],
+            3,
+            id="vllm",
+            marks=pytest.mark.vllm,
+        ),
+        full_only(WideLlama, ["--max-model-len", 512], 20),
     ],
 )
 def test_loaded_blocks_give_the_logprobs_of_a_cold_run(

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from harness import Cluster, Node, Vllm, free_port, wait_until
+from harness import Cluster, ForkedVllm, Node, Vllm, free_port, wait_until
 
 pytestmark = pytest.mark.vllm
 
@@ -60,7 +60,7 @@ def servers(request: pytest.FixtureRequest) -> Iterator[tuple[Vllm, Vllm]]:
             "VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port()),
         }
         flags += ("--max-model-len", 320, "--kv-transfer-config", json.dumps(NIXL_CONFIG))
-        return cluster.vllm(*flags, env=env, wait=False)
+        return cluster.start(ForkedVllm, *flags, env=env, wait=False)
 
     with Cluster() as cluster:
         # By default there is room for one prompt, so the next one overwrites released blocks.
@@ -88,11 +88,14 @@ def deployment(cluster: Cluster, servers: tuple[Vllm, Vllm]) -> Iterator[Deploym
 
 # The router's view of KV usage is up to a second old, and it bypasses a server that looks full.
 @pytest.mark.parametrize("servers", [32], indirect=True)
-def test_output_is_unchanged_and_decode_server_skips_the_prefill(deployment: Deployment) -> None:
+def test_output_is_unchanged_and_decode_server_skips_the_prefill(
+    deployment: Deployment, pytestconfig: pytest.Config
+) -> None:
+    seeds = WIDE_MARGIN_SEEDS if pytestconfig.getoption("--full") else WIDE_MARGIN_SEEDS[:4]
     decode = deployment.decode
     loaded = decode.metric(TOKENS_BY_SOURCE, source="external_kv_transfer")
     computed = decode.metric(TOKENS_BY_SOURCE, source="local_compute")
-    prompts = [make_prompt(seed) for seed in WIDE_MARGIN_SEEDS]
+    prompts = [make_prompt(seed) for seed in seeds]
     outputs = [deployment.gateway.complete(prompt).text for prompt in prompts]
     loaded = decode.metric(TOKENS_BY_SOURCE, source="external_kv_transfer") - loaded
     computed = decode.metric(TOKENS_BY_SOURCE, source="local_compute") - computed
@@ -102,6 +105,7 @@ def test_output_is_unchanged_and_decode_server_skips_the_prefill(deployment: Dep
     assert outputs == [deployment.reference(prompt) for prompt in prompts]
 
 
+@pytest.mark.full
 def test_lease_that_expires_inside_the_decode_server_is_not_used(deployment: Deployment) -> None:
     prefill, decode, gateway = deployment.prefill, deployment.decode, deployment.gateway
     prompt = make_prompt(100)
@@ -126,8 +130,9 @@ def test_lease_that_expires_inside_the_decode_server_is_not_used(deployment: Dep
     assert repeated.cached_tokens > 0
 
 
+@pytest.mark.parametrize("servers", [32], indirect=True)
 def test_dead_prefill_server_falls_back_to_local_prefill(deployment: Deployment) -> None:
-    """Runs last, because it kills the module's prefill server."""
+    """Runs last of the tests that share its servers, because it kills one."""
     prompt = make_prompt(200)
     expected = deployment.reference(prompt)
     deployment.prefill.freeze()

@@ -107,7 +107,7 @@ def test_rerank(cluster: Cluster) -> None:
     "kind",
     [
         pytest.param(Vllm, marks=pytest.mark.vllm),
-        pytest.param(Sglang, marks=pytest.mark.sglang),
+        pytest.param(Sglang, marks=[pytest.mark.sglang, pytest.mark.full]),
         pytest.param(LlamaCpp, marks=pytest.mark.llama_cpp),
     ],
 )

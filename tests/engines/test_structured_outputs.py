@@ -9,6 +9,7 @@ import pytest
 
 from harness import Cluster, HttpError, LlamaCpp, Node, Sglang, Vllm, model_dir
 from harness.scripted_server import Reply, ScriptedServer, chunk, usage
+from harness.selection import full_only
 
 # Unused special tokens of the test model, which `reasoning_model` renames.
 THINK_ID = 3
@@ -94,7 +95,9 @@ def reasoning_model(cluster: Cluster) -> Path:
 
 
 @pytest.mark.vllm
-@pytest.mark.parametrize("flags", [[], ["--reasoning-parser", "qwen3"]], ids=["plain", "parser"])
+@pytest.mark.parametrize(
+    "flags", [full_only([]), ["--reasoning-parser", "qwen3"]], ids=["plain", "parser"]
+)
 def test_grammar_begins_after_reasoning(cluster: Cluster, flags: list[str]) -> None:
     model = reasoning_model(cluster)
     engine = cluster.vllm("--tokenizer", model, *flags)

@@ -28,6 +28,7 @@ from harness.kv_connector import (
     prompt_tokens,
     random_prompt,
 )
+from harness.selection import full_only
 from harness.tiny_models import (
     TinyDeepSeekV3,
     TinyGemma4,
@@ -43,8 +44,9 @@ from harness.traffic import Traffic
 
 pytestmark = pytest.mark.vllm
 
-HYBRID_MODELS = [TinyGptOss, TinyGemma4, TinyQwen35, TinyNemotronH]
-MODELS = [TinyLlama, *HYBRID_MODELS, TinyDeepSeekV3]
+# By default, one model each for sliding windows, recurrent state and MLA.
+MODELS = [TinyGptOss, TinyNemotronH, TinyDeepSeekV3]
+MODELS += map(full_only, [TinyLlama, TinyGemma4, TinyQwen35])
 # A block boundary in every model. It is five windows long, and takes two steps to prefill.
 PREFIX_TOKENS = 640
 NODE_ENV = {"STARLING_KV_HOST_SIZE": "128MiB"}
@@ -224,7 +226,9 @@ class TestFeatures:
         assert num_loaded >= len(prompts) * PREFIX_TOKENS // 2
 
 
-@pytest.mark.parametrize("model", HYBRID_MODELS)
+@pytest.mark.parametrize(
+    "model", [TinyNemotronH, *map(full_only, [TinyGptOss, TinyGemma4, TinyQwen35])]
+)
 def test_one_wrong_window_block_or_state_exceeds_the_tolerance(
     cluster: Cluster, release: str, model: type[TinyVllm]
 ) -> None:
@@ -246,12 +250,12 @@ def test_one_wrong_window_block_or_state_exceeds_the_tolerance(
 @pytest.mark.parametrize(
     ("model", "num_ranks"),
     [
-        (TinyLlama, 2),
-        (TinyLlama, 4),
-        (TinyQwen35, 2),
+        full_only(TinyLlama, 2),
+        full_only(TinyLlama, 4),
+        full_only(TinyQwen35, 2),
         (TinyNemotronH, 2),
-        (TinyNemotronHOneGroup, 2),
-        (TinyDeepSeekV3, 2),
+        full_only(TinyNemotronHOneGroup, 2),
+        full_only(TinyDeepSeekV3, 2),
     ],
 )
 def test_prefill_and_decode_differ_in_tensor_parallel_size(
@@ -290,6 +294,7 @@ def bytes_to_disaggregate(deployment: Deployment, num_tokens: int) -> float:
     return counts["received_bytes"]
 
 
+@pytest.mark.full
 def test_sliding_window_layers_move_only_their_window(release: str) -> None:
     def count_bytes(*flags: str) -> float:
         with Cluster() as cluster:
@@ -306,8 +311,8 @@ def test_sliding_window_layers_move_only_their_window(release: str) -> None:
     ("model", "flags", "message"),
     [
         (TinyLlama, ["--scheduling-policy", "priority"], "remove --scheduling-policy priority"),
-        (TinyQwen35, ["--no-enable-prefix-caching"], "pass --enable-prefix-caching"),
-        (TinyLlama4, [], "pass --disable-hybrid-kv-cache-manager"),
+        full_only(TinyQwen35, ["--no-enable-prefix-caching"], "pass --enable-prefix-caching"),
+        full_only(TinyLlama4, [], "pass --disable-hybrid-kv-cache-manager"),
     ],
     ids=["priority", "state-without-prefix-caching", "chunked-attention"],
 )
