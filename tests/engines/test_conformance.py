@@ -208,19 +208,20 @@ def test_concurrent_output_equals_the_engines_own_while_it_lags(
     if not isinstance(engine, Engine) or backend.server is not engine:
         pytest.skip("recordings do not reproduce timing")
     # SGLang's events fall behind only in batches of more than 16. llama.cpp is a single process,
-    # so a longer pause builds no backlog.
-    num_requests, pause_s = (4, RUN_S) if isinstance(engine, LlamaCpp) else (24, PAUSE_S)
-    prompts = [COUNT, f"{COUNT} 5,"] * (num_requests // 2)
-    expected = {prompt: engine.complete(prompt, max_tokens=16).text for prompt in prompts[:2]}
+    # so no load or pause builds a backlog.
+    has_backlog = not isinstance(engine, LlamaCpp)
+    prompts = [COUNT, f"{COUNT} 5,"] * (12 if has_backlog else 1)
+    length = 16 if has_backlog else 3
+    expected = {prompt: engine.complete(prompt, max_tokens=length).text for prompt in prompts[:2]}
     failures = node.metric("starling_engine_requests_total", outcome="gone")
 
-    with ThreadPoolExecutor(num_requests) as pool:
-        futures = [pool.submit(node.complete, prompt, max_tokens=16) for prompt in prompts]
+    with ThreadPoolExecutor(len(prompts)) as pool:
+        futures = [pool.submit(node.complete, prompt, max_tokens=length) for prompt in prompts]
         while wait(futures, RUN_S).not_done:
             # Only the HTTP process stops, so the scheduler's output queues up.
             engine.child.send_signal(signal.SIGSTOP)
             try:
-                wait(futures, pause_s)
+                wait(futures, PAUSE_S if has_backlog else RUN_S)
             finally:
                 engine.resume()
 
