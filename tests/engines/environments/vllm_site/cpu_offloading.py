@@ -28,6 +28,8 @@ class NoCopyWorker(OffloadingWorker):
     def wait(self, job_ids: set[int]) -> None:
         pass
 
+    make_compute_wait = wait
+
 
 class HostSpec(CPUOffloadingSpec):
     def get_worker(self, _: Any) -> OffloadingWorker:
