@@ -518,6 +518,7 @@ impl TestNode {
             tokens_per_minute: None,
             session: None,
             ending: Default::default(),
+            origin: Default::default(),
             constraints: Default::default(),
             trace: None,
         }

@@ -12,6 +12,7 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateFrame, GenerateSpec};
 use starling_protocol::model::{ModelCard, ServedModel};
+use starling_protocol::origin::ResponseOrigin;
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::routing::ClientTimeouts;
 use starling_protocol::session::SharedTurnEnding;
@@ -23,7 +24,7 @@ use crate::auth::identity::RequestIdentity;
 /// for the stream to end before every choice has finished. Dropping it cancels the request.
 pub type GenerationStream = BoxStream<'static, Result<GenerateFrame, GenerateError>>;
 
-/// Resolves once a model that was scaled to zero can serve requests.
+/// Resolves once a model that was scaled to zero can serve requests, or a pause has ended.
 pub type ColdStart = BoxFuture<'static, ()>;
 
 /// One prompt to complete.
@@ -50,6 +51,8 @@ pub struct BackendRequest {
     pub session: Option<String>,
     /// How the response ends, which the gateway records while it parses the output.
     pub ending: SharedTurnEnding,
+    /// The weights that answer. Until there is output, they may replace those that `spec` names.
+    pub origin: ResponseOrigin,
     /// Constraints on worker selection.
     pub constraints: RoutingConstraints,
     /// Collects the router's explanations of its worker choices, if the client requested them.
@@ -90,7 +93,7 @@ pub enum InspectionQuery {
 
 /// Cluster operations that the gateway depends on. Synchronous methods use only local state.
 pub trait Backend: Send + Sync + 'static {
-    /// Returns every routable model version, sorted by model name.
+    /// Returns every routable or paused model version, sorted by model name.
     fn models(&self) -> Vec<ServedModel>;
 
     /// Returns the versions of `model` that a request with these routing constraints should try.
@@ -132,7 +135,8 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     /// Waits a few seconds for a model whose workers are temporarily unreachable. If the model is
-    /// scaled to zero, requests a worker and returns the pending cold start.
+    /// scaled to zero, requests a worker and returns the pending cold start. A paused model is
+    /// waited for in the same way.
     fn activate_model(&self, _model: &ModelId) -> BoxFuture<'static, Option<ColdStart>> {
         Box::pin(std::future::ready(None))
     }

@@ -30,7 +30,7 @@ use super::op;
 use super::responses::{
     ActorRow, ActorsResponse, CachesResponse, ExplainResponse, NodeFailure, NodeRow, PlansResponse,
     QuarantineResponse, RequestRow, RequestsResponse, WorkersResponse, actor_rows, instance_rows,
-    merge_worker_stats, node_rows, request_row,
+    node_rows, request_row, worker_rows,
 };
 use crate::engines::managed::group;
 use crate::launcher::command::LauncherCommand;
@@ -178,7 +178,10 @@ pub(super) async fn collect_plans(mesh: &Mesh) -> PlansResponse {
 pub(super) async fn collect_workers(mesh: &Mesh) -> WorkersResponse {
     let nodes = nodes_hosting(mesh, InstanceKind::Router);
     let (rows, missing) = fan_out(mesh, nodes, OP_WORKER_STATS, Bytes::new()).await;
-    let workers = merge_worker_stats(rows.into_iter().map(|(_, row)| row).collect());
+    let workers = worker_rows(
+        &mesh.snapshot(),
+        rows.into_iter().map(|(_, row)| row).collect(),
+    );
     WorkersResponse { workers, missing }
 }
 

@@ -14,7 +14,7 @@ pub use key_rotation::{KeyRow, KeysRequest, KeysResponse};
 pub use responses::{
     ActorRow, ActorsResponse, CachesResponse, ExplainResponse, InstanceRow, KvTransferRow,
     NodeFailure, NodeRow, PlansResponse, QuarantineResponse, RequestRow, RequestsResponse,
-    WorkersResponse,
+    WorkerRow, WorkersResponse,
 };
 pub(crate) use traffic::TrafficRecorder;
 pub(crate) use ui_data::dashboard_json;

@@ -9,7 +9,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use starling_actors::kv_cache_stats::CacheTierStats;
 use starling_actors::planner::status::ModelScalingStatus;
-use starling_cluster::discovery::{Instance, InstanceKind, NodeView, Routability, Snapshot};
+use starling_cluster::discovery::{
+    Instance, InstanceKind, NodeState, NodeView, Routability, Snapshot,
+};
 use starling_cluster::supervision;
 use starling_cluster::transport::wire::{PROTOCOL, common_version};
 use starling_ids::{ModelId, NodeId, WorkerId};
@@ -18,6 +20,9 @@ use starling_protocol::decision::{AttemptStatus, DecisionRecord, RequestOutcome}
 use starling_protocol::disagg::DirectPath;
 use starling_protocol::endpoints;
 use starling_protocol::health::{QuarantinedRequest, WorkerStats};
+use starling_protocol::phase::{
+    KV_CONNECTOR_LABEL, PHASE_LABEL, PHASE_REASON_LABEL, WEIGHTS_EPOCH_LABEL, WorkerPhase,
+};
 use starling_protocol::session::SessionRecord;
 use starling_router::catalog::{Catalog, MODEL_VERSION_LABEL};
 
@@ -83,18 +88,89 @@ pub struct InstanceRow {
     pub worker: Option<String>,
 }
 
-/// The routers' view of the routable workers.
+/// A worker's published state, with the routers' view of it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct WorkerRow {
+    /// Counters are zero unless `is_routed`.
+    #[serde(flatten)]
+    pub stats: WorkerStats,
+    /// Whether a router lists the worker.
+    #[serde(default)]
+    pub is_routed: bool,
+    /// `serving`, `paused`, `asleep`, `updating`, `draining` or `down`.
+    pub phase: Option<String>,
+    /// Why the worker is not serving.
+    pub phase_reason: Option<String>,
+    /// Identifies the weights that the engine has loaded.
+    pub weights_epoch: Option<String>,
+    /// `checking`, `qualified`, `self-checked` or `off: REASON`.
+    pub kv_connector: Option<String>,
+}
+
+/// All workers, whether or not they are serving.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WorkersResponse {
     /// One row per worker, sorted by name.
-    pub workers: Vec<WorkerStats>,
+    pub workers: Vec<WorkerRow>,
     /// Routers that failed to respond.
     pub missing: Vec<NodeFailure>,
 }
 
+/// Describes each worker in `snapshot`. `routed` has the rows of all routers.
+pub(super) fn worker_rows(snapshot: &Snapshot, routed: Vec<WorkerStats>) -> Vec<WorkerRow> {
+    let routed = merge_worker_stats(routed);
+    let describe = |(view, instance): (&NodeView, &Instance)| {
+        let index = endpoints::worker_index(&instance.endpoint)?;
+        let worker = format!("{}/{index}", view.record.node);
+        let position = routed.binary_search_by(|stats| stats.worker.cmp(&worker));
+        let stats = match position {
+            Ok(position) => routed[position].clone(),
+            Err(_) => WorkerStats {
+                worker,
+                model: instance.model.clone()?,
+                requests: 0,
+                errors: 0,
+                ttft_ms: None,
+                itl_ms: None,
+                running: 0,
+                waiting: 0,
+                kv_usage: None,
+                is_slow: false,
+                ejection: None,
+            },
+        };
+
+        let label = |key| instance.labels.get(key).cloned();
+        let (phase, phase_reason) = match view.state {
+            NodeState::Alive | NodeState::Suspect => {
+                (label(PHASE_LABEL), label(PHASE_REASON_LABEL))
+            }
+            state => (
+                Some(WorkerPhase::Down.to_string()),
+                Some(format!("the node is {}", state.label())),
+            ),
+        };
+        Some(WorkerRow {
+            stats,
+            is_routed: position.is_ok(),
+            phase,
+            phase_reason,
+            weights_epoch: label(WEIGHTS_EPOCH_LABEL),
+            kv_connector: label(KV_CONNECTOR_LABEL),
+        })
+    };
+
+    let mut rows: Vec<_> = snapshot
+        .instances(InstanceKind::Worker)
+        .filter_map(describe)
+        .collect();
+    rows.sort_by(|a, b| a.stats.worker.cmp(&b.stats.worker));
+    rows
+}
+
 /// Combines the routers' views of each worker. Latencies are those of the router that sent it the
 /// most requests.
-pub(super) fn merge_worker_stats(mut rows: Vec<WorkerStats>) -> Vec<WorkerStats> {
+fn merge_worker_stats(mut rows: Vec<WorkerStats>) -> Vec<WorkerStats> {
     rows.sort_by(|a, b| a.worker.cmp(&b.worker).then(b.requests.cmp(&a.requests)));
     rows.dedup_by(|other, first| {
         let is_same = other.worker == first.worker;
@@ -460,7 +536,10 @@ mod tests {
     }
 
     fn rows_with_card(card: &CardState) -> Vec<InstanceRow> {
-        instance_rows(&snapshot(), &build_catalog(&snapshot(), |_| card.clone()))
+        instance_rows(
+            &snapshot(),
+            &build_catalog(&snapshot(), &Catalog::default(), |_| card.clone()),
+        )
     }
 
     #[test]

@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use starling_protocol::phase::WorkerPhase;
 
 use super::finding::Finding;
-use crate::admin::{self, ActorRow, InstanceRow, NodeRow, QuarantineResponse, WorkersResponse, op};
+use crate::admin::{
+    self, ActorRow, InstanceRow, NodeRow, QuarantineResponse, WorkerRow, WorkersResponse, op,
+};
 use crate::node::data_dir::NodeFile;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -86,26 +89,33 @@ fn check_instances(instances: Vec<InstanceRow>) -> Vec<Finding> {
     let problems = workers
         .filter(|row| row.routable != "yes")
         .filter_map(|row| {
-            let reason = row.excluded.unwrap_or(row.lifecycle);
+            let phase = WorkerPhase::from_labels(&row.labels).filter(|phase| phase.is_deliberate());
+            let reason = row
+                .excluded
+                .or(phase.map(|phase| phase.to_string()))
+                .unwrap_or(row.lifecycle);
             Some(format!("{} gets no requests: {reason}", row.worker?))
         });
     report("workers", problems, "all workers are routable")
 }
 
 fn check_workers(response: WorkersResponse) -> Vec<Finding> {
-    let problems = response.workers.into_iter().filter_map(|stats| {
-        let slow = stats
-            .is_slow
-            .then(|| "less than half as fast as its peers".to_owned());
-        let state = stats
-            .ejection
-            .map(|ejection| ejection.to_string())
-            .or(slow)?;
-        Some(format!(
-            "{} is {state}; see `starling workers` and its engine's log",
-            stats.worker
-        ))
-    });
+    let problems = response
+        .workers
+        .into_iter()
+        .filter_map(|WorkerRow { stats, .. }| {
+            let slow = stats
+                .is_slow
+                .then(|| "less than half as fast as its peers".to_owned());
+            let state = stats
+                .ejection
+                .map(|ejection| ejection.to_string())
+                .or(slow)?;
+            Some(format!(
+                "{} is {state}; see `starling workers` and its engine's log",
+                stats.worker
+            ))
+        });
     report("outliers", problems, "no worker is ejected or slow")
 }
 

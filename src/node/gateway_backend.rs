@@ -19,6 +19,7 @@ use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ServedModel};
+use starling_protocol::phase::WorkerPhase;
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 use starling_router::catalog::Catalog;
@@ -46,7 +47,7 @@ impl Backend for ClusterBackend {
 
     fn adapters(&self, model: &ModelId) -> Vec<String> {
         let catalog = self.client.catalog();
-        let versions = catalog.versions(model);
+        let versions = catalog.live_versions(model);
         let names: BTreeSet<_> = versions.flat_map(|(_, model)| model.adapters()).collect();
         names.into_iter().map(str::to_owned).collect()
     }
@@ -117,6 +118,7 @@ impl Backend for ClusterBackend {
             tokens_per_minute: call.identity.tokens_per_minute,
             session: call.session,
             ending: call.ending,
+            origin: call.origin,
             constraints: call.constraints,
             trace: call.decision_trace,
         };
@@ -227,7 +229,10 @@ impl Backend for AdminBackend {
             .into_iter()
             .flat_map(|node| &node.record.instances);
         match instances.find(|instance| {
-            instance.kind == InstanceKind::Worker && instance.lifecycle == Lifecycle::Warming
+            instance.kind == InstanceKind::Worker
+                && instance.lifecycle == Lifecycle::Warming
+                && !WorkerPhase::from_labels(&instance.labels)
+                    .is_some_and(WorkerPhase::is_deliberate)
         }) {
             Some(worker) => {
                 Readiness::NotReady(format!("the engine of {} is unavailable", worker.endpoint))

@@ -55,7 +55,10 @@ impl Fleet {
 
     async fn worker_stats(&self) -> Vec<Value> {
         let response = self.cluster.inspect("workers", &self.gateway).await;
-        response["workers"].as_array().cloned().unwrap_or_default()
+        let rows = response["workers"].as_array().into_iter().flatten();
+        rows.filter(|row| row["is_routed"] == true)
+            .cloned()
+            .collect()
     }
 
     /// Returns a request whose prompt shares no block with that of another `id`.
@@ -285,6 +288,11 @@ async fn undrained_worker_serves_again() {
 
     fleet.run(&["drain", "w0/0"]).await;
     wait_for_workers(0).await;
+    let listed = fleet.cluster.inspect("workers", &fleet.gateway).await;
+    assert_eq!(listed["workers"][0]["phase"], "draining", "{listed}");
+    let table = fleet.run(&["workers"]).await;
+    assert!(table.contains("w0/0: until `starling undrain`"), "{table}");
+
     fleet.run(&["undrain", "w0/0"]).await;
     wait_for_workers(1).await;
 

@@ -79,7 +79,7 @@ pub struct CatalogModel {
     /// The tokenizer bundle advertised by the first worker. Workers with the same card have the
     /// same tokenizer.
     pub bundle: Option<Sha256Digest>,
-    /// The routable workers, sorted by ID; never empty.
+    /// The workers, sorted by ID; never empty.
     pub workers: Vec<CatalogWorker>,
 }
 
@@ -107,7 +107,7 @@ impl CatalogModel {
 
     /// Returns whether the workers can run both phases of a request. A single-phase decode worker
     /// needs a prefill worker in its native disaggregation group.
-    fn can_serve(&self) -> bool {
+    pub fn can_serve(&self) -> bool {
         let has_prefill_partner = |decode: &CatalogWorker| {
             self.workers.iter().any(|other| {
                 other.id != decode.id
@@ -118,6 +118,12 @@ impl CatalogModel {
         self.workers.iter().any(|worker| {
             !worker.is_single_phase() || (worker.role.can_decode() && has_prefill_partner(worker))
         })
+    }
+
+    /// Returns whether a worker satisfies `constraints`.
+    pub fn has_eligible_worker(&self, constraints: &RoutingConstraints) -> bool {
+        let mut workers = self.workers.iter();
+        workers.any(|worker| constraints.allows(&worker.id, &worker.labels))
     }
 
     /// Returns the LoRA adapters that at least one worker has loaded.
@@ -157,6 +163,9 @@ impl CatalogModel {
 pub struct Catalog {
     /// Model versions with at least one routable worker.
     pub models: BTreeMap<VersionedModel, CatalogModel>,
+    /// Workers that are not routable because they are paused, asleep or updating, by version.
+    /// Requests wait for them.
+    pub paused: BTreeMap<VersionedModel, CatalogModel>,
     /// Serving workers excluded from the catalog, with the reason.
     pub rejected: Vec<(WorkerId, String)>,
     /// Nodes with a live router shard.
@@ -196,17 +205,38 @@ impl Catalog {
         &self,
         name: &ModelId,
     ) -> impl Iterator<Item = (ModelVersion, &CatalogModel)> + use<'_> {
-        let bound = |version| VersionedModel {
-            name: name.clone(),
-            version: ModelVersion(version),
-        };
-        self.models
-            .range(bound(0)..=bound(u64::MAX))
-            .map(|(key, model)| (key.version, model))
+        versions_in(&self.models, name)
     }
 
-    /// Returns the versions of a model that have a worker satisfying `constraints`. If none has,
-    /// returns all versions, so that the router can report which constraint failed.
+    /// Iterates over the versions of a model that have [paused](Self::paused) workers.
+    pub fn paused_versions(
+        &self,
+        name: &ModelId,
+    ) -> impl Iterator<Item = (ModelVersion, &CatalogModel)> + use<'_> {
+        versions_in(&self.paused, name)
+    }
+
+    /// Iterates over the routable and then the paused versions of a model. A version may be both.
+    pub fn live_versions(
+        &self,
+        name: &ModelId,
+    ) -> impl Iterator<Item = (ModelVersion, &CatalogModel)> + use<'_> {
+        self.versions(name).chain(self.paused_versions(name))
+    }
+
+    /// Iterates over the [paused](Self::paused) workers.
+    pub fn paused_workers(&self) -> impl Iterator<Item = &CatalogWorker> {
+        self.paused.values().flat_map(|model| &model.workers)
+    }
+
+    /// Returns whether a model cannot serve until a [paused](Self::paused) worker resumes.
+    pub fn is_paused(&self, name: &ModelId) -> bool {
+        self.paused_versions(name).next().is_some() && !self.serves(name)
+    }
+
+    /// Returns the versions of a model that have a routable worker satisfying `constraints`, or else
+    /// a paused one. If none has, returns all versions, so that the router can report which
+    /// constraint failed.
     pub fn eligible_versions(
         &self,
         name: &ModelId,
@@ -219,8 +249,15 @@ impl Catalog {
             .collect();
         if versions.iter().any(|served| served.workers > 0) {
             versions.retain(|served| served.workers > 0);
+            return versions;
         }
-        versions
+
+        let paused: Vec<_> = self
+            .paused_versions(name)
+            .map(|(version, model)| model.summarize(version, is_eligible))
+            .filter(|served| served.workers > 0)
+            .collect();
+        if paused.is_empty() { versions } else { paused }
     }
 
     /// Returns whether any version of a model has a routable worker.
@@ -263,4 +300,17 @@ impl Catalog {
     pub fn is_pending(&self, model: &ModelId) -> bool {
         !self.serves(model) && (self.is_syncing || self.pending_models.contains(model))
     }
+}
+
+fn versions_in<'a>(
+    models: &'a BTreeMap<VersionedModel, CatalogModel>,
+    name: &ModelId,
+) -> impl Iterator<Item = (ModelVersion, &'a CatalogModel)> + use<'a> {
+    let bound = |version| VersionedModel {
+        name: name.clone(),
+        version: ModelVersion(version),
+    };
+    models
+        .range(bound(0)..=bound(u64::MAX))
+        .map(|(key, model)| (key.version, model))
 }

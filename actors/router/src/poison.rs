@@ -279,8 +279,9 @@ impl PoisonTracker {
             return Vec::new();
         }
 
-        let workers = catalog.workers().map(|(_, worker)| (&worker.id, worker));
-        let workers: HashMap<_, _> = workers.collect();
+        let routable = catalog.workers().map(|(_, worker)| worker);
+        let alive = routable.chain(catalog.paused_workers());
+        let workers: HashMap<_, _> = alive.map(|worker| (&worker.id, worker)).collect();
         for record in self.records.values_mut() {
             record.strikes.retain_mut(|strike| {
                 let worker = workers.get(&strike.engine.worker);
@@ -365,8 +366,11 @@ fn describe(key: &RequestKey, record: &Record, now: Duration) -> QuarantinedRequ
 #[cfg(test)]
 mod tests {
     use starling_ids::NodeId;
+    use starling_kv::hash::HashSeed;
+    use starling_protocol::model::{EngineLimits, ModelCard, VersionedModel};
 
     use super::*;
+    use crate::catalog::CatalogModel;
 
     fn engine(index: u16) -> EngineRun {
         let node = NodeId::new("n").unwrap();
@@ -389,6 +393,56 @@ mod tests {
             dispatched_at: Duration::from_secs(10 * u64::from(index)),
             first_token_at: None,
         }
+    }
+
+    #[test]
+    fn pause_does_not_confirm_a_strike() {
+        let card = ModelCard {
+            id: ModelId::new("m").unwrap(),
+            architecture: String::new(),
+            checkpoint: String::new(),
+            context_length: 64,
+            vocab_size: 64,
+            block_size: 16,
+            bundle_digest: String::new(),
+            eos_ids: Vec::new(),
+            hash_seed: HashSeed(0),
+            processing: Default::default(),
+        };
+        let key = VersionedModel::from_card(&card);
+        let workers = vec![CatalogWorker {
+            id: engine(0).worker,
+            incarnation: engine(0).incarnation,
+            limits: EngineLimits {
+                max_num_seqs: 1,
+                max_waiting: 1,
+                max_num_batched_tokens: 1,
+                kv_blocks: 1,
+            },
+            role: Default::default(),
+            suspect: false,
+            labels: Arc::default(),
+        }];
+        let mut catalog = Catalog::default();
+        catalog.paused.insert(
+            key.clone(),
+            CatalogModel {
+                card,
+                bundle: None,
+                workers,
+            },
+        );
+
+        let mut tracker = PoisonTracker::default();
+        tracker.record_loss(
+            &attempt(0),
+            FailureKind::EngineLost,
+            &key.name,
+            Duration::ZERO,
+        );
+        tracker.review(&catalog, CONFIRMATION_TIMEOUT);
+
+        assert!(tracker.records.is_empty());
     }
 
     #[test]

@@ -12,9 +12,10 @@ use starling_cluster::discovery::{
 use starling_ids::{ModelId, WorkerId};
 use starling_protocol::constraints::{Labels, advertised_adapters};
 use starling_protocol::endpoints;
-use starling_protocol::model::{Capabilities, VersionedModel};
+use starling_protocol::model::{Capabilities, ModelVersion, VersionedModel};
+use starling_protocol::phase::WorkerPhase;
 use starling_router::catalog::{
-    Catalog, CatalogModel, CatalogWorker, EPOCH_LABEL, ON_DEMAND_LABEL_PREFIX,
+    Catalog, CatalogModel, CatalogWorker, EPOCH_LABEL, MODEL_VERSION_LABEL, ON_DEMAND_LABEL_PREFIX,
     PARTITIONS_LABEL_PREFIX,
 };
 use starling_router::sharding::partitioning::MAX_PARTITIONS;
@@ -30,14 +31,17 @@ pub enum CardState {
     Unreadable,
 }
 
-/// Builds a catalog from `snapshot`, looking up model cards with `cards`.
-pub fn build_catalog(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> CardState) -> Catalog {
+/// Builds a catalog from `snapshot`, looking up model cards with `cards`. While a worker's new card
+/// is being fetched, its card in the `previous` catalog stands in.
+pub fn build_catalog(
+    snapshot: &Snapshot,
+    previous: &Catalog,
+    cards: impl Fn(BlobDigest) -> CardState,
+) -> Catalog {
     let mut catalog = Catalog::default();
-    for (view, instance, routable) in snapshot.routable(InstanceKind::Worker) {
-        add_worker(&mut catalog, view, instance, routable, &cards);
-    }
-
     for (view, instance) in snapshot.instances(InstanceKind::Worker) {
+        add_worker(&mut catalog, previous, view, instance, &cards);
+
         catalog.announced.extend(instance.model.clone());
         for (name, _) in advertised_adapters(&instance.labels) {
             let parents = catalog.adapter_parents.entry(name.to_owned()).or_default();
@@ -100,11 +104,19 @@ fn add_partition_counts(catalog: &mut Catalog, router: &Instance) {
 
 fn add_worker(
     catalog: &mut Catalog,
+    previous: &Catalog,
     view: &NodeView,
     instance: &Instance,
-    routable: Routability,
     cards: impl Fn(BlobDigest) -> CardState,
 ) {
+    let routable = view.routable(instance);
+    let phase = WorkerPhase::from_labels(&instance.labels);
+    let is_reachable = matches!(view.state, NodeState::Alive | NodeState::Suspect);
+    let mut is_paused = is_reachable && phase.is_some_and(WorkerPhase::is_deliberate);
+    if routable == Routability::No && !is_paused {
+        return;
+    }
+
     let Some(id) = worker_id(view, instance) else {
         return;
     };
@@ -118,7 +130,14 @@ fn add_worker(
         CardState::Missing => {
             catalog.missing_cards.insert(digest.0);
             catalog.pending_models.extend(instance.model.clone());
-            return;
+            let Some(known) = previous_capabilities(previous, &id, view) else {
+                return;
+            };
+
+            // Requests for a new version need its hash seed, so the worker is still updating.
+            let version = ModelVersion::from_card(&known.card).to_string();
+            is_paused |= instance.labels.get(MODEL_VERSION_LABEL) != Some(&version);
+            Arc::new(known)
         }
         CardState::Unreadable => {
             let reason = "unreadable model card; run the same Starling release on every node";
@@ -140,13 +159,34 @@ fn add_worker(
 
     let card = &capabilities.card;
     let key = VersionedModel::from_card(card);
-    let model = catalog.models.entry(key).or_insert_with(|| CatalogModel {
+    let models = if is_paused {
+        &mut catalog.paused
+    } else {
+        &mut catalog.models
+    };
+    let model = models.entry(key).or_insert_with(|| CatalogModel {
         card: card.clone(),
         bundle: None,
         workers: Vec::new(),
     });
     model.bundle = model.bundle.or(instance.bundle.map(|digest| digest.0));
     model.workers.push(worker);
+}
+
+fn previous_capabilities(
+    previous: &Catalog,
+    id: &WorkerId,
+    view: &NodeView,
+) -> Option<Capabilities> {
+    let mut models = previous.models.values().chain(previous.paused.values());
+    models.find_map(|model| {
+        let worker = model.workers.iter().find(|worker| worker.id == *id)?;
+        (worker.incarnation == view.record.incarnation).then(|| Capabilities {
+            card: model.card.clone(),
+            layout_digest: None,
+            limits: worker.limits.clone(),
+        })
+    })
 }
 
 /// Overlays the worker's labels on its node's labels. Omits `epoch`, the worker actor's start

@@ -101,8 +101,13 @@ impl CatalogCache {
             return read(cached);
         }
 
+        let previous = self.cached.load_full();
+        let known = previous
+            .as_ref()
+            .map(|cached| cached.catalog.clone())
+            .unwrap_or_default();
         let blobs = self.mesh.blobs();
-        let catalog = Arc::new(build_catalog(&snapshot, |digest| {
+        let catalog = Arc::new(build_catalog(&snapshot, &known, |digest| {
             self.cards.get(&blobs, digest)
         }));
         for digest in &catalog.missing_cards {
@@ -111,7 +116,6 @@ impl CatalogCache {
 
         // Remember removed models before publishing the new catalog. Otherwise `is_known_model`
         // could briefly find them in neither place.
-        let previous = self.cached.load_full();
         if let Some(previous) = &previous {
             for model in previous.catalog.announced.difference(&catalog.announced) {
                 let now = Instant::now().into_std();

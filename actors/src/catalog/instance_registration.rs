@@ -1,22 +1,16 @@
 //! Registers this node's service instances, such as workers and routers, with service discovery.
 
-use starling_cluster::discovery::{Instance, Lifecycle};
+use starling_cluster::discovery::Instance;
 use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
-use starling_protocol::constraints::Labels;
 
-/// Adds or updates an instance, keeping its previous card, bundle, capacity, layout and labels
-/// where unset.
+/// Adds or updates an instance, keeping its previous labels where unset.
 pub(crate) fn register_instance(mesh: &Mesh, mut instance: Instance) {
     let published = mesh.publish(move |record| {
         let instances = &mut record.instances;
         match instances.binary_search_by(|existing| existing.endpoint.cmp(&instance.endpoint)) {
             Ok(index) => {
                 let existing = &mut instances[index];
-                instance.card = instance.card.or(existing.card);
-                instance.bundle = instance.bundle.or(existing.bundle);
-                instance.capacity = instance.capacity.or(existing.capacity);
-                instance.layout = instance.layout.or(existing.layout);
                 for (key, value) in std::mem::take(&mut existing.labels) {
                     instance.labels.entry(key).or_insert(value);
                 }
@@ -28,25 +22,12 @@ pub(crate) fn register_instance(mesh: &Mesh, mut instance: Instance) {
     log_publish_error(published);
 }
 
-/// Replaces the labels of a registered instance that start with `prefix`.
-pub(crate) fn replace_labels(mesh: &Mesh, endpoint: &EndpointName, prefix: &str, labels: Labels) {
-    let published = mesh.publish(|record| {
-        let mut instances = record.instances.iter_mut();
-        if let Some(instance) = instances.find(|instance| instance.endpoint == *endpoint) {
-            instance.labels.retain(|key, _| !key.starts_with(prefix));
-            instance.labels.extend(labels);
-        }
-    });
-    log_publish_error(published);
-}
-
-/// Changes the lifecycle state of a registered instance.
-pub(crate) fn set_lifecycle(mesh: &Mesh, endpoint: &EndpointName, lifecycle: Lifecycle) {
-    let published = mesh.publish(|record| {
-        let mut instances = record.instances.iter_mut();
-        if let Some(instance) = instances.find(|instance| instance.endpoint == *endpoint) {
-            instance.lifecycle = lifecycle;
-        }
+/// Adds an instance, or replaces the one with its endpoint.
+pub(crate) fn replace_instance(mesh: &Mesh, instance: Instance) {
+    let published = mesh.publish(move |record| {
+        let instances = &mut record.instances;
+        instances.retain(|other| other.endpoint != instance.endpoint);
+        instances.push(instance);
     });
     log_publish_error(published);
 }

@@ -37,8 +37,14 @@ impl ModelActivator {
     }
 
     /// If `model` is scaled to zero, requests a worker and returns a future that repeats the
-    /// request until the model can serve. The caller must bound that wait.
+    /// request until the model can serve. If it is paused, the future waits for the pause to end. The
+    /// caller must bound either wait.
     pub async fn activate(self: Arc<Self>, model: ModelId) -> Option<BoxFuture<'static, ()>> {
+        if self.catalog_cache.catalog().is_paused(&model) {
+            return Some(Box::pin(
+                async move { self.wait_while_paused(&model).await },
+            ));
+        }
         if !self.catalog_cache.catalog().needs_cold_start(&model) {
             return None;
         }
@@ -49,6 +55,11 @@ impl ModelActivator {
                 never = self.keep_notifying(&model) => match never {},
             }
         }))
+    }
+
+    async fn wait_while_paused(&self, model: &ModelId) {
+        let mut changes = self.catalog_cache.watch();
+        while self.catalog_cache.catalog().is_paused(model) && changes.changed().await.is_ok() {}
     }
 
     /// Keeps waiting if the model is no longer advertised, because its router may be restarting.

@@ -4,13 +4,17 @@
 //! client's retry budget. If a worker fails mid-stream, another resumes from the prompt and the
 //! tokens received so far. Sampling depends only on the seed and position, so the output is
 //! unchanged. A preempted request resumes in the same way.
+//!
+//! A pause or a change of weights is no failure, and uses up no retries. The request waits for a
+//! paused worker, and switches to new weights as long as its response has no output.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{Either, select};
 use serde::Serialize;
-use starling_cluster::transport::stream::{Context, RpcErrorKind, StreamError};
+use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind, StreamError};
 use starling_ids::{AttemptId, Incarnation, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::constraints::REVISION_LABEL;
@@ -21,9 +25,11 @@ use starling_protocol::generate::{
     Admission, AdmissionAck, GenerateError, GenerateFrame, GenerateSpec, MigrationSource,
     PartialOutput,
 };
+use starling_protocol::model::ModelCard;
+use starling_protocol::origin::{ResponseOrigin, WeightsId};
 use starling_protocol::routing::{
-    AttemptFailure, BlamedWorker, ClientTimeouts, FailureKind, RequestProgress, RouteReply,
-    RouteRequest,
+    AttemptFailure, BlamedWorker, CONSTRAINTS_PARAM, ClientTimeouts, FailureKind, RequestProgress,
+    RouteReply, RouteRequest,
 };
 use starling_protocol::session::SharedTurnEnding;
 use tokio::time::Instant;
@@ -31,11 +37,13 @@ use tokio::time::Instant;
 use super::attempt::Attempt;
 use super::environment::{ClientStream, Environment, FrameSender, timeout_at};
 use super::error_classification::{
-    AttemptHistory, failure_kind, is_prefill_failure, is_worker_failure, to_generate_error,
+    AttemptHistory, failure_kind, is_interruption, is_prefill_failure, is_worker_failure,
+    to_generate_error,
 };
-use super::route_request::RouteRequestBuilder;
+use super::route_request::{RouteRequestBuilder, selection_key};
 use super::routing::{ReservationGuard, WorkerAssignment, route};
 use super::state::ClientState;
+use super::weights_pin::{PinStatus, WeightsPin};
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 
 /// Maximum number of workers tried per dispatch.
@@ -60,6 +68,13 @@ const MAX_FAILOVERS: u32 = 16;
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 const FAILOVER_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Limits consecutive interruptions without a new token.
+const MAX_INTERRUPTIONS: u32 = 50;
+/// How long a dispatch waits for paused workers, unless their own pause deadline ends the wait.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How often a waiting request checks the catalog for changes to its workers.
+const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Approximate encoded size of a request, excluding the prompt.
 const REQUEST_OVERHEAD_BYTES: usize = 512;
 
@@ -69,6 +84,7 @@ pub(super) struct RequestDispatcher<E> {
     pub(super) client: Arc<ClientState<E>>,
     pub(super) route_request: RouteRequest,
     route_builder: RouteRequestBuilder,
+    card: ModelCard,
     pub(super) spec: GenerateSpec,
     pub(super) context: Context,
     pub(super) deadline: Instant,
@@ -76,6 +92,13 @@ pub(super) struct RequestDispatcher<E> {
     pub(super) num_failovers: u32,
     pub(super) trace: Option<DecisionTrace>,
     pub(super) ending: SharedTurnEnding,
+    pub(super) origin: ResponseOrigin,
+    /// Whether the request may switch to other weights while it has no output. After admission only
+    /// an interruption allows that, because the response headers may have named the version.
+    may_switch_weights: bool,
+    /// Whether the last dispatch failed because nodes disagreed about a worker's state.
+    saw_stale_state: bool,
+    interruptions_without_progress: u32,
     errors_without_progress: u32,
     losses_without_progress: u32,
     num_untracked_losses: u32,
@@ -101,6 +124,7 @@ impl<E: Environment> RequestDispatcher<E> {
         client: Arc<ClientState<E>>,
         route_request: RouteRequest,
         route_builder: RouteRequestBuilder,
+        card: ModelCard,
         spec: GenerateSpec,
         context: Context,
         deadline: Instant,
@@ -109,6 +133,7 @@ impl<E: Environment> RequestDispatcher<E> {
             client,
             route_request,
             route_builder,
+            card,
             spec,
             context,
             deadline,
@@ -116,6 +141,10 @@ impl<E: Environment> RequestDispatcher<E> {
             num_failovers: 0,
             trace: None,
             ending: SharedTurnEnding::default(),
+            origin: ResponseOrigin::default(),
+            may_switch_weights: true,
+            saw_stale_state: false,
+            interruptions_without_progress: 0,
             errors_without_progress: 0,
             losses_without_progress: 0,
             num_untracked_losses: 0,
@@ -141,7 +170,7 @@ impl<E: Environment> RequestDispatcher<E> {
     async fn dispatch_or_wait(&mut self) -> Result<Attempt<E>, GenerateError> {
         let wait_deadline = E::now() + MODEL_WAIT_TIMEOUT;
         loop {
-            let dispatched = self.dispatch_with_retries(AttemptHistory::default()).await;
+            let dispatched = self.dispatch_across_changes(None).await;
             let is_unavailable = matches!(dispatched, Err(GenerateError::Unavailable(_)));
             let env = &self.client.env;
             if !is_unavailable
@@ -160,6 +189,150 @@ impl<E: Environment> RequestDispatcher<E> {
         }
     }
 
+    /// Dispatches the request, waiting out pauses and following changes of weights.
+    async fn dispatch_across_changes(
+        &mut self,
+        failed: Option<&WorkerId>,
+    ) -> Result<Attempt<E>, GenerateError> {
+        let mut gossip_deadline = None;
+        let pause_deadline = E::now() + PAUSE_TIMEOUT;
+        loop {
+            match self.pin_status() {
+                PinStatus::Paused if E::now() < pause_deadline => {
+                    gossip_deadline = None;
+                    self.origin.record_pause();
+                    E::sleep(CATALOG_POLL_INTERVAL).await;
+                    continue;
+                }
+                PinStatus::Paused => {
+                    let reason = format!("the workers did not resume within {PAUSE_TIMEOUT:?}");
+                    return Err(GenerateError::Unavailable(reason));
+                }
+                PinStatus::Moved(card, weights) => {
+                    self.switch_weights(*card, weights);
+                }
+                PinStatus::Routable | PinStatus::Replaced | PinStatus::Missing => {}
+            }
+
+            let mut history = AttemptHistory::default();
+            history.failed.extend(failed.cloned());
+            let dispatched = self.dispatch_with_retries(history).await;
+            let is_transient = matches!(
+                dispatched,
+                Err(GenerateError::Unavailable(_) | GenerateError::Overloaded { .. })
+            );
+            if !is_transient || !(self.saw_stale_state || self.must_reroute()) || self.is_stranded()
+            {
+                return dispatched;
+            }
+
+            // Each change that the catalog shows gets its own time to reach the other nodes.
+            if self.must_reroute() && E::now() < pause_deadline {
+                gossip_deadline = None;
+                continue;
+            }
+            if E::now() >= *gossip_deadline.get_or_insert(E::now() + MODEL_WAIT_TIMEOUT) {
+                return dispatched;
+            }
+            E::sleep(CATALOG_POLL_INTERVAL).await;
+        }
+    }
+
+    fn pin_status(&self) -> PinStatus {
+        let request = &self.route_request;
+        let pin = WeightsPin {
+            model: &request.model,
+            constraints: &request.constraints,
+            card: &self.card,
+            key: selection_key(
+                request.request,
+                &self.context.tenant,
+                request.session.as_deref(),
+            ),
+            is_movable: self.may_switch_weights
+                && self.spec.partial_outputs.is_empty()
+                && !self.origin.is_committed_to(&self.weights()),
+        };
+        pin.status(&self.client.env.catalog())
+    }
+
+    /// Returns whether routing for the current weights is futile because of a change.
+    fn must_reroute(&self) -> bool {
+        matches!(self.pin_status(), PinStatus::Paused | PinStatus::Moved(..))
+    }
+
+    /// Returns whether an interrupted request's weights are gone. A failed worker may restart with
+    /// them, but an updated one does not.
+    fn is_stranded(&self) -> bool {
+        self.interruptions_without_progress > 0 && self.pin_status() == PinStatus::Replaced
+    }
+
+    /// Returns the weights that the request is pinned to.
+    pub(super) fn weights(&self) -> WeightsId {
+        WeightsId {
+            version: self.route_request.model.version,
+            adapter_digest: self.spec.adapter_digest.clone(),
+        }
+    }
+
+    fn switch_weights(&mut self, card: ModelCard, weights: WeightsId) {
+        tracing::debug!(request = %self.route_request.request, ?weights, "request switches to new weights");
+        metrics::counter!(Metric::GatewayRetries.name()).increment(1);
+
+        self.spec.version = Some(weights.version);
+        self.spec.adapter_digest = weights.adapter_digest;
+        self.route_builder = RouteRequestBuilder::new(&self.spec, &card);
+        self.route_builder
+            .update_weights(&mut self.route_request, &self.spec);
+        self.card = card;
+    }
+
+    /// Selects a worker, but leaves the router's queue if the eligible workers pause or change.
+    async fn route_until_changed(&mut self) -> Result<WorkerAssignment<E>, RpcError> {
+        let routed = {
+            let routing = pin!(route(
+                &self.client,
+                &self.route_request,
+                &self.spec,
+                &self.context
+            ));
+            let changed = pin!(async {
+                loop {
+                    E::sleep(CATALOG_POLL_INTERVAL).await;
+                    if self.must_reroute() || self.is_stranded() {
+                        break;
+                    }
+                }
+            });
+            match select(routing, changed).await {
+                Either::Left((routed, _)) => Some(routed),
+                Either::Right(_) => None,
+            }
+        };
+
+        self.saw_stale_state |= match &routed {
+            Some(Ok(_)) => false,
+            // The router's catalog is ahead of this node's, or behind it.
+            Some(Err(rejection)) => {
+                rejection.param.as_deref() == Some(CONSTRAINTS_PARAM)
+                    && self.route_request.exclude.is_empty()
+                    && self.has_eligible_decoder()
+            }
+            None => true,
+        };
+        routed.unwrap_or_else(|| Err(RpcError::unavailable("the workers are updating; retry")))
+    }
+
+    fn has_eligible_decoder(&self) -> bool {
+        let request = &self.route_request;
+        let catalog = self.client.env.catalog();
+        let model = catalog.models.get(&request.model);
+        let mut workers = model.into_iter().flat_map(|model| &model.workers);
+        workers.any(|worker| {
+            worker.role.can_decode() && request.constraints.allows(&worker.id, &worker.labels)
+        })
+    }
+
     /// Records received tokens so that another worker can resume from them.
     pub(super) fn record_output(&mut self, frame: &GenerateFrame) {
         let outputs = &mut self.spec.partial_outputs;
@@ -172,6 +345,7 @@ impl<E: Environment> RequestDispatcher<E> {
             output.finished |= frame.finish.is_some();
             self.errors_without_progress = 0;
             self.losses_without_progress = 0;
+            self.interruptions_without_progress = 0;
         }
         // The router has now counted these failures.
         self.route_request.blamed.retain(|blamed| blamed.had_output);
@@ -236,6 +410,7 @@ impl<E: Environment> RequestDispatcher<E> {
         let request = self.route_request.request;
         let resumed = match failure_kind(&error) {
             _ if !self.can_resume(&error) => None,
+            _ if is_interruption(&error) => self.resume_interrupted().await,
             Some(FailureKind::Invalid) => self.retry_rejected(worker).await.map(Ok),
             kind if self.try_count_failover(kind) => {
                 tracing::info!(%request, %worker, %error, "worker lost; failing over request");
@@ -259,6 +434,26 @@ impl<E: Environment> RequestDispatcher<E> {
                 Err(to_generate_error(worker, error))
             }
         }
+    }
+
+    /// Resumes the request on any worker with its weights, including the one that interrupted it.
+    async fn resume_interrupted(&mut self) -> Option<Result<Attempt<E>, GenerateError>> {
+        self.interruptions_without_progress += 1;
+        if self.interruptions_without_progress > MAX_INTERRUPTIONS {
+            count_failover("exhausted");
+            return None;
+        }
+        if self.interruptions_without_progress > 1 {
+            // The worker has yet to notice its engine's change.
+            E::sleep(CATALOG_POLL_INTERVAL).await;
+        }
+
+        tracing::debug!(request = %self.route_request.request, "request interrupted; resuming");
+        self.route_request.is_resumed = true;
+        self.may_switch_weights = true;
+        let resumed = self.resume(None).await;
+        count_failover(resumed.as_ref().map_or("failed", |_| "resumed"));
+        Some(resumed)
     }
 
     /// Counts a failover and returns whether it is within the limits.
@@ -309,14 +504,12 @@ impl<E: Environment> RequestDispatcher<E> {
         let mut retry_until = E::now() + FAILOVER_TIMEOUT;
         let resume = pin!(async {
             loop {
-                let mut history = AttemptHistory::default();
-                history.failed.extend(failed.cloned());
-                match self.dispatch_with_retries(history).await {
+                match self.dispatch_across_changes(failed).await {
                     Err(GenerateError::Overloaded { .. }) if self.route_request.is_preempted => {
                         retry_until = E::now() + FAILOVER_TIMEOUT;
                     }
                     Err(GenerateError::Unavailable(_) | GenerateError::Overloaded { .. })
-                        if E::now() < retry_until => {}
+                        if E::now() < retry_until && !self.is_stranded() => {}
                     dispatched => return dispatched,
                 }
                 E::sleep(FAILOVER_RETRY_INTERVAL).await;
@@ -341,6 +534,8 @@ impl<E: Environment> RequestDispatcher<E> {
             migrate_from: Some(migrate_from),
             trace: self.trace.clone(),
             ending: self.ending.clone(),
+            origin: self.origin.clone(),
+            card: self.card.clone(),
             ..*self
         };
         self.reserve_attempt_ids(MAX_ATTEMPTS + MAX_REQUEUES);
@@ -376,6 +571,7 @@ impl<E: Environment> RequestDispatcher<E> {
     ) -> Result<Attempt<E>, GenerateError> {
         let mut attempt = 0;
         let mut num_requeues = 0;
+        self.saw_stale_state = false;
         self.route_builder
             .update_for_resume(&mut self.route_request, &self.spec);
 
@@ -388,14 +584,13 @@ impl<E: Environment> RequestDispatcher<E> {
             self.context.time_left = self.deadline.saturating_duration_since(E::now());
             self.route_request.exclude.clone_from(&history.exclude);
             self.route_request.failed.clone_from(&history.failed);
-            let WorkerAssignment { reply, reservation } =
-                match route(&self.client, &self.route_request, &self.spec, &self.context).await {
-                    Ok(assignment) => assignment,
-                    Err(rejection) => {
-                        history.record_router_rejection(rejection);
-                        break;
-                    }
-                };
+            let WorkerAssignment { reply, reservation } = match self.route_until_changed().await {
+                Ok(assignment) => assignment,
+                Err(rejection) => {
+                    history.record_router_rejection(rejection);
+                    break;
+                }
+            };
 
             let worker = &reply.worker;
             // A request must not migrate to its own source.
@@ -425,13 +620,19 @@ impl<E: Environment> RequestDispatcher<E> {
                     .record_failure(worker, reply.incarnation);
                 self.blame(worker, false);
             }
-            // If a router shard picked an overloaded worker, its view of the load was stale. Queue
-            // at the router again without using up an attempt.
-            if let StreamError::Rejected(rejection) = &error
-                && rejection.kind == RpcErrorKind::Overloaded
-                && reservation.is_from_shard()
-                && num_requeues < MAX_REQUEUES
+
+            let is_interrupted = is_interruption(&error);
+            self.saw_stale_state |= is_interrupted;
+            if is_interrupted && (history.exclude.contains(worker) || num_requeues == MAX_REQUEUES)
             {
+                break;
+            }
+
+            // If a router shard picked an overloaded or changed worker, its view was stale. Queue at
+            // the router again without using up an attempt.
+            let is_overloaded = reservation.is_from_shard()
+                && matches!(&error, StreamError::Rejected(error) if error.kind == RpcErrorKind::Overloaded);
+            if (is_interrupted || is_overloaded) && num_requeues < MAX_REQUEUES {
                 num_requeues += 1;
             } else {
                 attempt += 1;
@@ -455,6 +656,9 @@ impl<E: Environment> RequestDispatcher<E> {
         reservation: ReservationGuard<E>,
     ) -> Attempt<E> {
         self.pin_revision(&routed.worker);
+        self.may_switch_weights = false;
+        self.origin.record_admission(self.weights());
+
         let predicted_cached_tokens = self.predict_cached_tokens(&routed).unwrap_or(0);
         if let (Some(trace), Some(record)) = (&self.trace, routed.record) {
             trace.push(record);

@@ -4,8 +4,8 @@ use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamError};
 use starling_ids::WorkerId;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::routing::{
-    ENGINE_PARAM, FailureKind, NOT_STARTED_PARAM, PREFILL_WORKER_PARAM, QUARANTINE_PARAM,
-    TENANT_PARAM,
+    ENGINE_PARAM, FailureKind, INTERRUPTED_PARAM, NOT_STARTED_PARAM, PREFILL_WORKER_PARAM,
+    QUARANTINE_PARAM, TENANT_PARAM,
 };
 
 const DEFAULT_RETRY_AFTER_MS: u64 = 1_000;
@@ -123,6 +123,14 @@ fn has_param(error: &StreamError, param: &str) -> bool {
     matches!(error, StreamError::Failed(error) if error.param.as_deref() == Some(param))
 }
 
+/// Returns whether a pause, or a change of weights or adapter, ended or refused the attempt.
+pub(super) fn is_interruption(error: &StreamError) -> bool {
+    let (StreamError::Rejected(error) | StreamError::Failed(error)) = error else {
+        return false;
+    };
+    error.param.as_deref() == Some(INTERRUPTED_PARAM)
+}
+
 fn is_engine_busy(error: &StreamError) -> bool {
     matches!(error, StreamError::Failed(error) if error.kind == RpcErrorKind::Overloaded && error.param.is_none())
 }
@@ -193,6 +201,9 @@ pub(super) fn to_generate_error(worker: &WorkerId, error: StreamError) -> Genera
         // The engine's reason may concern the request, such as media that cannot be fetched.
         StreamError::Failed(ref rpc_error) if is_engine_busy(&error) => {
             GenerateError::Unavailable(rpc_error.message.clone())
+        }
+        StreamError::Failed(ref rpc_error) if is_interruption(&error) => {
+            GenerateError::Unavailable(format!("{}; retry", rpc_error.message))
         }
         other => GenerateError::WorkerLost {
             worker: worker.clone(),

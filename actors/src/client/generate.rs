@@ -11,13 +11,12 @@ use starling_protocol::generate::{GenerateError, NO_DEADLINE};
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::version_selection;
 use starling_router::catalog::Catalog;
-use twox_hash::XxHash3_64;
 
 use super::dispatcher::RequestDispatcher;
 use super::environment::{Environment, timeout_at};
 use super::generate_call::GenerateCall;
 use super::response_stream::GenerateStream;
-use super::route_request::{RouteRequestBuilder, session_key};
+use super::route_request::{RouteRequestBuilder, selection_key};
 use super::state::ClientState;
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 use crate::rate_limit::limiter::{ChargeRequest, RateLimiter};
@@ -70,12 +69,14 @@ pub(crate) async fn generate<E: Environment>(
         client.clone(),
         route_request,
         route_builder,
+        card,
         call.spec,
         context,
         deadline,
     );
     dispatcher.trace = call.trace;
     dispatcher.ending = call.ending;
+    dispatcher.origin = call.origin;
 
     let attempt = dispatcher.dispatch().await?;
     let stream = GenerateStream::new(attempt, dispatcher, charge);
@@ -92,6 +93,12 @@ fn pin_version<E: Environment>(
     client: &ClientState<E>,
     call: &mut GenerateCall,
 ) -> Result<ModelCard, GenerateError> {
+    // All sub-requests of an API request use the same weights.
+    let shared = call.origin.weights();
+    if let Some(weights) = &shared {
+        call.spec.version = Some(weights.version);
+    }
+
     let spec = &call.spec;
     let name = &spec.model;
     let catalog = client.env.catalog();
@@ -117,10 +124,7 @@ fn pin_version<E: Environment>(
         check_adapter(&catalog, name, adapter)?;
     }
 
-    let key = match &call.session {
-        Some(session) => XxHash3_64::oneshot(session_key(&call.tenant, session).as_bytes()),
-        None => call.request.0 as u64,
-    };
+    let key = selection_key(call.request, &call.tenant, call.session.as_deref());
     version_selection::rank(&mut candidates, key);
     let prompt_len = spec.prompt.len();
     let ServedModel { card, version, .. } = candidates
@@ -131,19 +135,22 @@ fn pin_version<E: Environment>(
             context: max_context_length,
         })?;
 
-    call.spec.adapter_digest = catalog
-        .versions(name)
-        .find(|(other, _)| *other == version)
-        .and_then(|(_, model)| model.select_adapter_digest(&constraints, key))
-        .map(str::to_owned);
+    call.spec.adapter_digest = match shared {
+        Some(weights) => weights.adapter_digest,
+        None => catalog
+            .live_versions(name)
+            .filter(|(other, _)| *other == version)
+            .find_map(|(_, model)| model.select_adapter_digest(&constraints, key))
+            .map(str::to_owned),
+    };
     call.spec.version = Some(version);
     Ok(card)
 }
 
-/// Checks that a routable worker of `model` has `adapter`.
+/// Checks that a routable or paused worker of `model` has `adapter`.
 fn check_adapter(catalog: &Catalog, model: &ModelId, adapter: &str) -> Result<(), GenerateError> {
     let mut workers = catalog
-        .versions(model)
+        .live_versions(model)
         .flat_map(|(_, version)| &version.workers);
     let label = format!("{ADAPTER_LABEL_PREFIX}{adapter}");
     if workers.any(|worker| worker.labels.contains_key(&label)) {

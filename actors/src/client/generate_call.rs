@@ -7,6 +7,7 @@ use starling_ids::baggage::Baggage;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::{BatchPart, GenerateSpec};
+use starling_protocol::origin::ResponseOrigin;
 use starling_protocol::routing::ClientTimeouts;
 use starling_protocol::session::SharedTurnEnding;
 
@@ -40,6 +41,8 @@ pub struct GenerateCall {
     pub session: Option<String>,
     /// How the response ends, which the caller may set until it has read the last frame.
     pub ending: SharedTurnEnding,
+    /// The weights that answer. Until there is output, they may replace those that `spec` names.
+    pub origin: ResponseOrigin,
     /// Restrictions on worker selection.
     pub constraints: RoutingConstraints,
     /// If set, collects the request's routing decisions.

@@ -20,7 +20,9 @@ mod route_request;
 mod routing;
 pub(crate) mod state;
 mod tokenizer_cache;
+mod weights_pin;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use cold_start::ModelActivator;
@@ -59,13 +61,20 @@ impl ClusterClient {
         }
     }
 
-    /// Returns every routable model version, sorted by name.
+    /// Returns every model version with routable or paused workers, sorted by name.
     pub fn models(&self) -> Vec<ServedModel> {
-        self.catalog()
+        let catalog = self.catalog();
+        let paused = catalog
+            .paused
+            .iter()
+            .map(|(key, model)| (key, model.summarize(key.version, |_| false)));
+        let routable = catalog
             .models
             .iter()
-            .map(|(key, model)| model.summarize(key.version, |_| true))
-            .collect()
+            .map(|(key, model)| (key, model.summarize(key.version, |_| true)));
+
+        let versions: BTreeMap<_, _> = paused.chain(routable).collect();
+        versions.into_values().collect()
     }
 
     /// Returns this node's current view of the routable workers.
@@ -112,10 +121,10 @@ impl ClusterClient {
         ModelActivator::new(self.inner.env.clone())
     }
 
-    /// Returns whether at least one model is routable or started on demand.
+    /// Returns whether at least one model is routable, paused or started on demand.
     pub fn is_ready(&self) -> bool {
         let catalog = self.catalog();
-        !catalog.models.is_empty() || !catalog.on_demand.is_empty()
+        !catalog.models.is_empty() || !catalog.paused.is_empty() || !catalog.on_demand.is_empty()
     }
 
     /// Fetches a model's tokenizer and chat template. Results are cached by digest, and concurrent

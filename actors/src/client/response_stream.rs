@@ -145,7 +145,10 @@ impl<E: Environment> ResponseReader<E> {
 
             let item = match received {
                 // Keepalive.
-                Some(Ok(bytes)) if bytes.is_empty() => continue,
+                Some(Ok(bytes)) if bytes.is_empty() => {
+                    self.record_pause_if_any();
+                    continue;
+                }
                 Some(Ok(bytes)) => match self.handle_message(&bytes).await {
                     Some(item) => item,
                     None => continue,
@@ -168,6 +171,28 @@ impl<E: Environment> ResponseReader<E> {
             return Some(item);
         }
         None
+    }
+
+    /// Keeps the gateway's stream idle timeout from ending a stream whose engine is paused.
+    fn record_pause_if_any(&self) {
+        let catalog = self.dispatcher.client.env.catalog();
+        if catalog
+            .paused_workers()
+            .any(|worker| worker.id == self.attempt.worker)
+        {
+            self.dispatcher.origin.record_pause();
+        }
+    }
+
+    /// Fails if another sub-request of the response has output of other weights.
+    fn commit_weights(&self) -> Result<(), GenerateError> {
+        let dispatcher = &self.dispatcher;
+        if self.attempt.has_first_token || dispatcher.origin.commit(dispatcher.weights()) {
+            return Ok(());
+        }
+
+        let reason = "the weights changed between the choices or prompts of the request; retry";
+        Err(GenerateError::Unavailable(reason.to_owned()))
     }
 
     async fn handle_command(&mut self, command: ShardCommand) -> Result<(), GenerateError> {
@@ -197,7 +222,9 @@ impl<E: Environment> ResponseReader<E> {
         let decode_error = |error| self.worker_lost(&format!("failed to decode frame: {error}"));
         match WorkerMessage::decode(bytes).map_err(decode_error) {
             Err(error) => Some(Err(error)),
-            Ok(WorkerMessage::Frame(frame)) => Some(Ok(self.handle_frame(frame))),
+            Ok(WorkerMessage::Frame(frame)) => {
+                Some(self.commit_weights().map(|()| self.handle_frame(frame)))
+            }
             Ok(WorkerMessage::Migration(MigrationEvent::Requested)) => {
                 if self.num_unfinished > 0 {
                     self.migration.start(&mut self.dispatcher, &self.attempt);

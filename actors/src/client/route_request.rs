@@ -5,11 +5,13 @@
 
 use std::borrow::Cow;
 
+use starling_ids::RequestId;
 use starling_kv::hash::{HashSeed, block_hash, block_hashes};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{ModelCard, ModelVersion, PYTHON_ARCHITECTURE, VersionedModel};
 use starling_protocol::routing::RouteRequest;
+use twox_hash::XxHash3_64;
 
 use super::fingerprint::fingerprint;
 use super::generate_call::GenerateCall;
@@ -74,6 +76,19 @@ impl RouteRequestBuilder {
         }
     }
 
+    /// Points a request without output at this builder's weights.
+    pub(super) fn update_weights(self, request: &mut RouteRequest, spec: &GenerateSpec) {
+        request.model.version = self.version;
+        request
+            .constraints
+            .adapter_digest
+            .clone_from(&spec.adapter_digest);
+        // The hashes of a pass-through request are only a routing key.
+        if spec.pass_through.is_none() {
+            request.hashes = block_hashes(self.seed, &spec.prompt, self.block_size);
+        }
+    }
+
     /// Extends `request` with the output of the longest unfinished choice. Does nothing if there is
     /// no output yet.
     pub(super) fn update_for_resume(self, request: &mut RouteRequest, spec: &GenerateSpec) {
@@ -109,6 +124,14 @@ fn is_preemptible(spec: &GenerateSpec) -> bool {
         && spec.sampling.extra.is_empty()
 }
 
+/// Returns the key that selects among model versions and adapter digests.
+pub(super) fn selection_key(request: RequestId, tenant: &str, session: Option<&str>) -> u64 {
+    match session {
+        Some(session) => XxHash3_64::oneshot(session_key(tenant, session).as_bytes()),
+        None => request.0 as u64,
+    }
+}
+
 /// Qualifies a session's name with its tenant, because different tenants may choose the same name.
 pub(super) fn session_key<'a>(tenant: &str, session: &'a str) -> Cow<'a, str> {
     if tenant.is_empty() {
@@ -124,7 +147,7 @@ fn saturating_u32(count: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use starling_ids::{ModelId, RequestId, TokenId};
+    use starling_ids::{ModelId, TokenId};
     use starling_protocol::generate::PartialOutput;
 
     use super::*;
@@ -145,6 +168,7 @@ mod tests {
             tokens_per_minute: None,
             session: None,
             ending: Default::default(),
+            origin: Default::default(),
             constraints: RoutingConstraints::default(),
             trace: None,
         })

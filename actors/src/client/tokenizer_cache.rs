@@ -67,6 +67,7 @@ async fn fetch(
     let digest = catalog
         .models
         .values()
+        .chain(catalog.paused.values())
         .filter(|model| model.card.bundle_digest == card.bundle_digest)
         .find_map(|model| model.bundle)
         .ok_or_else(|| unavailable(&"no node serves it"))?;

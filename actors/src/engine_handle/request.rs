@@ -7,6 +7,7 @@ use starling_engine::{DisaggPhase, SubmitError};
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
+use starling_protocol::model::ModelVersion;
 use starling_protocol::pass_through::PassThroughRequest;
 use starling_protocol::sampling::{SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
@@ -35,7 +36,10 @@ pub(crate) enum RequestOutput {
 #[derive(Debug)]
 pub(crate) struct EngineRequest {
     pub(crate) key: EngineRequestId,
+    /// The model version that `hash_seed` belongs to.
+    pub(crate) version: Option<ModelVersion>,
     pub(crate) adapter: Option<String>,
+    pub(crate) adapter_digest: Option<String>,
     pub(crate) hash_seed: HashSeed,
     /// The unfinished choices.
     pub(crate) choices: Vec<ChoiceInput>,
@@ -72,7 +76,9 @@ impl EngineRequest {
         let (admission, admission_rx) = oneshot::channel();
         let engine_request = Self {
             key,
+            version: spec.version,
             adapter: spec.adapter,
+            adapter_digest: spec.adapter_digest,
             hash_seed,
             choices,
             phases: Vec::new(),

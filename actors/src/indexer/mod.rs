@@ -168,11 +168,17 @@ impl IndexerState {
             .map(|(_, worker)| (&worker.id, worker))
             .collect();
 
+        let paused: HashMap<_, _> = catalog
+            .paused_workers()
+            .map(|worker| (&worker.id, worker.incarnation))
+            .collect();
+
         self.subscriptions.retain(|id, subscription| {
             // Keep an unreachable worker's blocks in the index: within seconds it either reconnects
             // or is declared dead.
             let incarnation = subscription.incarnation;
             let keep = routable.get(id).map(|worker| worker.incarnation) == Some(incarnation)
+                || paused.get(id) == Some(&incarnation)
                 || catalog.disconnected.contains(&(id.clone(), incarnation));
             if !keep {
                 self.writer.remove_worker(id);

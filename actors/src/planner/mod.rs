@@ -309,6 +309,7 @@ impl PlannerState {
         draining.retain(|(_, worker)| worker.state != DrainState::External);
         let mut names: BTreeSet<&ModelId> =
             catalog.models.keys().map(|model| &model.name).collect();
+        names.extend(catalog.paused.keys().map(|model| &model.name));
         names.extend(&self.shared.options.models);
         names.extend(draining.iter().map(|(model, _)| model));
         let owned: Vec<ModelId> = names

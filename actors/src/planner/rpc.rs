@@ -117,10 +117,14 @@ pub(super) async fn build_snapshot(
     };
     let workers = workers.iter().copied().zip(statuses).map(worker).collect();
 
+    let paused = catalog
+        .paused_versions(model)
+        .flat_map(|(_, version)| &version.workers);
     CounterSnapshot {
         routers: routers.collect(),
         workers,
         draining,
+        paused: paused.map(|worker| worker.id.clone()).collect(),
         has_held_requests: shared.take_held_requests(model),
         block_size: largest.map_or(1, |(_, served)| served.card.block_size),
     }

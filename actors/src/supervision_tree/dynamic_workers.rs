@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use starling_cluster::discovery::Lifecycle;
@@ -19,6 +18,7 @@ use crate::transfer::TransferAgentHandle;
 use crate::worker::admin::register_admin_ops;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 use crate::worker::context::WorkerContext;
+use crate::worker::state::StateEvent;
 use crate::worker::{Worker, register_endpoints, wait_drained};
 
 /// Limit on a node's running workers, including the configured ones.
@@ -122,7 +122,7 @@ impl DynamicWorkers {
         let mut table = self.table.lock();
         let (index, epoch) = table.allocate(&config.model.card().id)?;
         let context = WorkerContext::new(mesh, index, config, bundle, &agent, tiers, options);
-        context.epoch.store(epoch, Ordering::Relaxed);
+        context.apply(StateEvent::InheritEpoch(epoch));
         table.running.push(context.clone());
         register_admin_ops(mesh, &table.running);
         Ok(context)
@@ -130,7 +130,7 @@ impl DynamicWorkers {
 
     fn remove(&self, context: &WorkerContext) {
         let model = context.model.card().id.clone();
-        let epoch = context.epoch.load(Ordering::Relaxed);
+        let epoch = context.state().epoch;
         let mut table = self.table.lock();
         table.running.retain(|other| other.id != context.id);
         table.stopped.insert(context.id.index, (model, epoch));
@@ -150,7 +150,7 @@ impl DynamicWorker {
     /// Stops admitting requests and waits, without a timeout, for the running ones.
     pub async fn drain(&self) {
         self.context.drain();
-        if *self.context.lifecycle.borrow() < Lifecycle::Drained {
+        if self.context.state().lifecycle() < Lifecycle::Drained {
             wait_drained(&self.context).await;
         }
     }

@@ -1,3 +1,5 @@
 //! Tests that span several actors.
 
+mod engine_changes;
+mod scripted_engine;
 mod simulation;

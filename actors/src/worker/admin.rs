@@ -16,6 +16,7 @@ use super::admin_endpoints;
 use super::admin_endpoints::WorkerCommand;
 use super::context::WorkerContext;
 use super::prefetch::{commands, handlers, handover};
+use super::state::{DrainStage, StateEvent};
 
 /// Registers the control operations for this node's workers.
 pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
@@ -49,22 +50,22 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     });
 
     serve(&admin_endpoints::drain(mesh), workers, |worker, ()| {
-        worker.drain_reversibly();
+        worker.apply(StateEvent::Drain(DrainStage::Reversible));
         Ok(worker.num_in_flight())
     });
 
     serve(&admin_endpoints::undrain(mesh), workers, |worker, ()| {
         let message =
             "the worker is draining because its node is stopping or the planner is removing it";
-        worker
-            .undrain()
+        worker.apply(StateEvent::Undrain);
+        (!worker.is_draining())
             .then_some(())
             .ok_or_else(|| RpcError::invalid(message))
     });
 
     let drain_for_removal = admin_endpoints::drain_for_removal(mesh);
     serve(&drain_for_removal, workers, |worker, ()| {
-        worker.drain_for_removal();
+        worker.apply(StateEvent::DrainForRemoval);
         Ok(worker.num_in_flight() + u64::from(handover::is_pending(worker)))
     });
 

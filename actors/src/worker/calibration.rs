@@ -51,7 +51,11 @@ pub(super) async fn refresh_periodically(worker: Arc<WorkerContext>, engine: Arc
         tokio::time::sleep(REFRESH_INTERVAL).await;
 
         let is_unused = num_prefilled().saturating_sub(before) < MAX_PROMPT_TOKENS.into();
-        if is_unused && is_needed(&worker) && worker.num_in_flight() == 0 && !worker.is_warming() {
+        if is_unused
+            && is_needed(&worker)
+            && worker.num_in_flight() == 0
+            && worker.state().is_engine_available()
+        {
             calibrate(&worker, &engine).await;
         }
     }
@@ -89,7 +93,8 @@ async fn run_prompt(
     engine: &Arc<EngineHandle>,
     num_tokens: u32,
 ) -> Option<Vec<StepMeasurement>> {
-    let card = worker.model.card();
+    let capabilities = worker.state().capabilities()?.clone();
+    let card = &capabilities.card;
     // Special tokens are at either end of a vocabulary.
     let token = |_| rand::random_range(card.vocab_size / 4..=card.vocab_size / 2);
 
@@ -98,7 +103,9 @@ async fn run_prompt(
     let (admission, admitted) = oneshot::channel();
     let request = EngineRequest {
         key,
+        version: Some(capabilities.version),
         adapter: None,
+        adapter_digest: None,
         hash_seed: card.hash_seed,
         choices: vec![ChoiceInput {
             choice: 0,

@@ -1,12 +1,10 @@
-//! Worker state that survives restarts: identity, model, role, drain status and the discovery
+//! What survives a worker actor's restarts: identity, model, [`WorkerState`] and the discovery
 //! record.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use starling_cluster::blobs::BlobDigest;
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
@@ -15,23 +13,19 @@ use starling_engine::simulated::faults::{FaultSwitch, InjectedFault};
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::OffloadOptions;
 use starling_protocol::aliases::{ALIASES_LABEL, ModelAliases};
-use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
-use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
-use starling_router::catalog::{
-    EPOCH_LABEL, KV_EVENTS_LABEL, MODEL_VERSION_LABEL, NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL,
-};
+use starling_protocol::phase::WorkerPhase;
+use starling_router::catalog::{KV_EVENTS_LABEL, NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL};
 use tokio::sync::{Semaphore, watch};
 
 use super::admin_endpoints::SCALE_DOWN_LABEL;
 use super::config::{EngineOptions, WorkerConfig};
 use super::prefetch::budget::HandoverBudget;
 use super::prefetch::recent_prompts::{RecentPrompts, RunningPrompt};
-use crate::catalog::instance_registration::{
-    deregister_instance, register_instance, replace_labels, set_lifecycle,
-};
+use super::state::{DrainStage, StateEvent, VersionedCapabilities, WorkerState};
+use crate::catalog::instance_registration::{deregister_instance, replace_instance};
 use crate::catalog::model_cards;
 use crate::engine_handle::handle::EngineHandle;
 use crate::handle_slot::HandleSlot;
@@ -56,9 +50,8 @@ pub struct WorkerContext {
     pub(crate) incarnation: Incarnation,
     pub(crate) mesh: Mesh,
     pub(crate) model: Arc<dyn LoadedModel>,
-    /// The published [`ModelVersion`]. It changes if an external engine restarts with another model
-    /// or context length.
-    version: AtomicU64,
+    /// Changed only by [`Self::apply`].
+    state: watch::Sender<Arc<WorkerState>>,
     /// Digest of the tokenizer bundle.
     bundle: BlobDigest,
     /// For example `embedded`, `simulated` or `vllm`.
@@ -67,8 +60,6 @@ pub struct WorkerContext {
     pub(super) tiers: OffloadOptions,
     pub(super) kv_events_disabled: bool,
     pub(super) allow_fault_injection: bool,
-    /// Available LoRA adapters. The lock is held while publishing, to keep updates in order.
-    adapters: RwLock<LoraAdapters>,
     aliases: ModelAliases,
     /// Fault injection; `None` unless the engine is simulated.
     pub(super) faults: Option<FaultSwitch>,
@@ -77,23 +68,9 @@ pub struct WorkerContext {
     /// Set while an external engine is connected.
     pub(crate) direct: Arc<HandleSlot<DirectTransfers>>,
     pub(super) device_actors: Arc<DeviceActors>,
-    pub(crate) draining: AtomicBool,
-    /// Whether an operator began the drain. The lock is held while publishing, to keep updates in
-    /// order.
-    can_undrain: Mutex<bool>,
-    /// The capabilities of the engine while it is ready, even during a drain.
-    pub(super) ready_engine: Mutex<Option<Box<Capabilities>>>,
-    /// See [`Self::set_suspended`]. The lock is held while publishing, to keep updates in order.
-    suspended: RwLock<bool>,
-    /// Whether running requests should migrate to other workers.
-    pub(crate) should_migrate: watch::Sender<bool>,
     pub(crate) agent: Arc<TransferAgentHandle>,
-    role: watch::Sender<WorkerRole>,
     /// Number of requests admitted or being admitted.
     pub(crate) in_flight: watch::Sender<usize>,
-    pub(crate) lifecycle: watch::Sender<Lifecycle>,
-    /// Number of times the actor has started in this process.
-    pub(crate) epoch: AtomicU64,
     pub(super) stall_timeout: Duration,
     /// Bounds the memory held by abandoned engine threads.
     pub(super) engine_permits: Arc<Semaphore>,
@@ -145,13 +122,12 @@ impl WorkerContext {
             incarnation: mesh.incarnation(),
             mesh: mesh.clone(),
             model: config.model.clone(),
-            version: AtomicU64::new(ModelVersion::from_card(config.model.card()).0),
+            state: watch::Sender::new(Arc::new(WorkerState::new(config.role, adapters))),
             bundle,
             engine_name: config.engine.clone(),
             tiers,
             kv_events_disabled: options.kv_events_disabled,
             allow_fault_injection: options.allow_fault_injection,
-            adapters: RwLock::new(adapters),
             aliases: options.aliases,
             faults,
             engine_handle: Arc::default(),
@@ -162,16 +138,8 @@ impl WorkerContext {
                 format!("transfer-{index}-"),
                 &agent.transports,
             ),
-            draining: AtomicBool::new(false),
-            can_undrain: Mutex::new(false),
-            ready_engine: Mutex::default(),
-            suspended: RwLock::new(false),
-            should_migrate: watch::Sender::new(false),
             agent: agent.clone(),
-            role: watch::Sender::new(config.role),
             in_flight: watch::Sender::new(0),
-            lifecycle: watch::Sender::new(Lifecycle::Joining),
-            epoch: AtomicU64::new(0),
             stall_timeout: options.stall.timeout,
             engine_permits: Arc::new(Semaphore::new(MAX_ENGINES)),
             recent_prompts: Mutex::default(),
@@ -186,9 +154,47 @@ impl WorkerContext {
         &self.id
     }
 
+    /// Returns a snapshot of the state.
+    pub(crate) fn state(&self) -> Arc<WorkerState> {
+        self.state.borrow().clone()
+    }
+
+    /// Returns whether the engine is healthy, but the worker still checks or calibrates it.
+    pub fn is_preparing(&self) -> bool {
+        let state = self.state();
+        state.is_warming_up() || state.is_connector_pending()
+    }
+
+    pub(super) fn watch_state(&self) -> watch::Receiver<Arc<WorkerState>> {
+        self.state.subscribe()
+    }
+
+    /// Applies `event` and publishes the state if it changed. Unlike a message to the actor, this
+    /// also works while the actor restarts.
+    pub(crate) fn apply(&self, event: StateEvent) {
+        // Publishing within the update keeps the discovery record in the order of the events.
+        self.state.send_if_modified(|state| {
+            let mut next = WorkerState::clone(state);
+            next.apply(event);
+            // A closed worker's index may already belong to its successor.
+            if next == **state || state.lifecycle() == Lifecycle::Gone {
+                return false;
+            }
+
+            self.publish(state, &next);
+            *state = Arc::new(next);
+            true
+        });
+    }
+
+    /// Returns the current phase.
+    pub fn phase(&self) -> WorkerPhase {
+        self.state.borrow().phase()
+    }
+
     /// Returns the current role.
     pub fn role(&self) -> WorkerRole {
-        *self.role.borrow()
+        self.state.borrow().role
     }
 
     /// Returns whether the engine was started for either prefill or decode, and cannot do both.
@@ -201,12 +207,7 @@ impl WorkerContext {
     /// Changes the role and publishes it to service discovery. If the new role does not decode,
     /// running requests migrate as soon as another worker can take them.
     pub fn set_role(&self, role: WorkerRole) {
-        if self.role.send_replace(role) != role {
-            tracing::info!(worker = %self.id, %role, "worker role changed");
-            let lifecycle = *self.lifecycle.borrow();
-            self.publish(lifecycle, None);
-            self.update_should_migrate();
-        }
+        self.apply(StateEvent::SetRole(role));
     }
 
     /// Injects a fault and returns the previous one, or `None` if the engine is not simulated.
@@ -216,45 +217,12 @@ impl WorkerContext {
         Some(previous)
     }
 
-    pub(super) fn version(&self) -> ModelVersion {
-        ModelVersion(self.version.load(Ordering::SeqCst))
-    }
-
-    /// Returns whether `spec` is for this worker's model version and adapters. A client with stale
-    /// discovery data may request a different one.
-    pub(crate) fn serves(&self, spec: &GenerateSpec) -> bool {
-        spec.model == self.model.card().id
-            && spec.version.is_none_or(|version| version == self.version())
-            && self.has_adapter(spec)
-    }
-
-    /// Returns whether the engine has the adapter weights that `spec` requires, if any.
-    fn has_adapter(&self, spec: &GenerateSpec) -> bool {
-        let Some(name) = &spec.adapter else {
-            return true;
-        };
-        let adapters = self.adapters.read();
-        adapters
-            .get(name)
-            .is_some_and(|digest| spec.adapter_digest.as_ref() == Some(digest))
-    }
-
-    /// Replaces the LoRA adapters and publishes them to service discovery.
-    pub(super) fn set_adapters(&self, adapters: LoraAdapters) {
-        let mut current = self.adapters.write();
-        if *current == adapters {
-            return;
-        }
-        tracing::info!(worker = %self.id, ?adapters, "LoRA adapters changed");
-        *current = adapters;
-        let endpoint = endpoints::worker_generate(self.id.index);
-        let labels = adapter_labels(&current);
-        replace_labels(&self.mesh, &endpoint, ADAPTER_LABEL_PREFIX, labels);
-    }
-
-    fn update_should_migrate(&self) {
-        self.should_migrate
-            .send_replace(!self.admits_requests() || !self.role().can_decode());
+    /// See [`WorkerState::capabilities_for`].
+    pub(super) fn capabilities_for(
+        &self,
+        spec: &GenerateSpec,
+    ) -> Option<Arc<VersionedCapabilities>> {
+        self.state.borrow().capabilities_for(spec)
     }
 
     /// Returns the KV pool of `engine`, if that engine is running and supports KV transfer.
@@ -276,83 +244,18 @@ impl WorkerContext {
 
     /// Stops admitting requests. Running requests migrate if possible and otherwise finish locally.
     pub(crate) fn drain(&self) {
-        let mut can_undrain = self.can_undrain.lock();
-        *can_undrain = false;
-        self.start_draining();
-    }
-
-    /// Like [`Self::drain`], until [`Self::undrain`].
-    pub(super) fn drain_reversibly(&self) {
-        let mut can_undrain = self.can_undrain.lock();
-        *can_undrain |= self.start_draining();
-    }
-
-    /// Returns `false` if the worker was draining already.
-    fn start_draining(&self) -> bool {
-        let was_draining = self.draining.swap(true, Ordering::SeqCst);
-        if !was_draining {
-            self.publish(Lifecycle::Draining, None);
-            self.update_should_migrate();
-        }
-        !was_draining
-    }
-
-    /// Admits requests again. Returns `false` if the worker is draining in order to stop.
-    pub(super) fn undrain(&self) -> bool {
-        let mut can_undrain = self.can_undrain.lock();
-        if !std::mem::take(&mut *can_undrain) {
-            return !self.draining.load(Ordering::SeqCst);
-        }
-
-        // An instance cannot leave the draining state, so a new one takes its place.
-        let ready_engine = self.ready_engine.lock();
-        deregister_instance(&self.mesh, &endpoints::worker_generate(self.id.index));
-        self.draining.store(false, Ordering::SeqCst);
-        match ready_engine.as_deref() {
-            Some(capabilities) => self.publish(Lifecycle::Serving, Some(capabilities)),
-            None => self.publish(Lifecycle::Warming, None),
-        }
-        self.update_should_migrate();
-        true
+        self.apply(StateEvent::Drain(DrainStage::Stopping));
     }
 
     /// Starts or ends a suspension: a drain during which service discovery lists the worker as
     /// warming.
     pub fn set_suspended(&self, suspended: bool) {
-        let mut current = self.suspended.write();
-        if std::mem::replace(&mut *current, suspended) == suspended {
-            return;
-        }
-
-        let lifecycle = listed_lifecycle(*self.lifecycle.borrow(), suspended);
-        let endpoint = endpoints::worker_generate(self.id.index);
-        set_lifecycle(&self.mesh, &endpoint, lifecycle);
-        drop(current);
-
-        self.update_should_migrate();
-    }
-
-    /// Returns whether the worker is neither draining nor suspended.
-    pub(crate) fn admits_requests(&self) -> bool {
-        !self.is_draining() && !*self.suspended.read()
+        self.apply(StateEvent::SetSuspended(suspended));
     }
 
     /// Returns whether the worker is draining or drained.
     pub fn is_draining(&self) -> bool {
-        self.draining.load(Ordering::SeqCst)
-    }
-
-    /// Returns whether the worker is waiting for its engine to start or recover.
-    pub fn is_warming(&self) -> bool {
-        *self.lifecycle.borrow() < Lifecycle::Serving
-    }
-
-    /// Labels the worker as selected for scale-down, then drains it.
-    pub(super) fn drain_for_removal(&self) {
-        let endpoint = endpoints::worker_generate(self.id.index);
-        let labels = Labels::from([(SCALE_DOWN_LABEL.to_owned(), "yes".to_owned())]);
-        replace_labels(&self.mesh, &endpoint, SCALE_DOWN_LABEL, labels);
-        self.drain();
+        self.state.borrow().is_draining()
     }
 
     /// Returns the number of requests that are admitted or being admitted.
@@ -375,29 +278,63 @@ impl WorkerContext {
         registry.remove(&endpoints::worker_kv(self.id.index));
         registry.remove(&endpoints::worker_direct_kv(self.id.index));
         registry.remove(&endpoints::worker_native_prefill(self.id.index));
-        deregister_instance(&self.mesh, &endpoints::worker_generate(self.id.index));
+        self.apply(StateEvent::Drain(DrainStage::Closed));
         // An injected hang would prevent the engine from stopping.
         if let Some(switch) = &self.faults {
             switch.set(InjectedFault::None);
         }
-        self.lifecycle.send_replace(Lifecycle::Gone);
     }
 
-    /// Updates the worker's service discovery entry. If `capabilities` is `None`, the previously
-    /// published capabilities are kept.
-    pub(super) fn publish(&self, lifecycle: Lifecycle, capabilities: Option<&Capabilities>) {
-        let mut labels = BTreeMap::new();
-        labels.insert("engine".to_owned(), self.engine_name.clone());
-        labels.insert("role".to_owned(), self.role().to_string());
-        let epoch = self.epoch.load(Ordering::Relaxed);
-        labels.insert(EPOCH_LABEL.to_owned(), epoch.to_string());
-        let adapters = self.adapters.read();
-        labels.extend(adapter_labels(&adapters));
+    fn publish(&self, previous: &WorkerState, state: &WorkerState) {
+        // An instance cannot leave the draining state, so a new one takes its place.
+        let is_undrained = previous.is_draining() && !state.is_draining();
+        let is_closed = state.lifecycle() == Lifecycle::Gone;
+        if is_undrained || is_closed {
+            deregister_instance(&self.mesh, &endpoints::worker_generate(self.id.index));
+        }
+        if !is_closed {
+            replace_instance(&self.mesh, self.describe(state));
+            self.log_change(previous, state);
+        }
+    }
 
-        if let Some(capabilities) = capabilities {
-            let version = ModelVersion::from_card(&capabilities.card);
-            self.version.store(version.0, Ordering::SeqCst);
-            labels.insert(MODEL_VERSION_LABEL.to_owned(), version.to_string());
+    fn log_change(&self, previous: &WorkerState, state: &WorkerState) {
+        let worker = &self.id;
+        if state.role != previous.role {
+            tracing::info!(%worker, role = %state.role, "worker role changed");
+        }
+        if state.adapters() != previous.adapters() {
+            tracing::info!(%worker, adapters = ?state.adapters(), "LoRA adapters changed");
+        }
+
+        let reason = state.reason();
+        if reason == previous.reason() && state.version() == previous.version() {
+            return;
+        }
+        match (state.phase(), state.capabilities()) {
+            (WorkerPhase::Serving, Some(current)) => tracing::info!(
+                %worker,
+                model = %current.card.id,
+                version = %current.version,
+                checkpoint = current.card.checkpoint,
+                tokenizer = current.card.bundle_digest.get(..12),
+                context_length = current.card.context_length,
+                "worker is serving"
+            ),
+            (WorkerPhase::Down, _) if state.is_warming_up() => {}
+            (WorkerPhase::Down, _) => {
+                tracing::info!(%worker, reason, "worker is waiting for its engine")
+            }
+            (phase, _) => tracing::info!(%worker, reason, "worker is {phase}"),
+        }
+    }
+
+    /// Builds the worker's service discovery entry.
+    fn describe(&self, state: &WorkerState) -> Instance {
+        let mut labels = state.labels();
+        labels.insert("engine".to_owned(), self.engine_name.clone());
+        if state.is_scaling_down {
+            labels.insert(SCALE_DOWN_LABEL.to_owned(), "yes".to_owned());
         }
         if let Some(support) = self.model.native_disagg() {
             labels.insert(NATIVE_GROUP_LABEL.to_owned(), support.group);
@@ -413,9 +350,8 @@ impl WorkerContext {
         }
 
         let endpoint = endpoints::worker_generate(self.id.index);
-        let suspended = self.suspended.read();
-        let listed = listed_lifecycle(lifecycle, *suspended);
-        let instance = Instance {
+        let capabilities = state.capabilities().map(|current| &current.capabilities);
+        Instance {
             model: Some(self.model.card().id.clone()),
             labels,
             card: capabilities
@@ -423,25 +359,9 @@ impl WorkerContext {
             bundle: Some(self.bundle),
             capacity: capabilities.map(|capabilities| capabilities.limits.max_num_seqs),
             layout: capabilities.and_then(|capabilities| capabilities.layout_digest),
-            ..Instance::new(endpoint, InstanceKind::Worker, listed)
-        };
-        register_instance(&self.mesh, instance);
-        self.lifecycle.send_replace(lifecycle);
+            ..Instance::new(endpoint, InstanceKind::Worker, state.lifecycle())
+        }
     }
-}
-
-fn listed_lifecycle(lifecycle: Lifecycle, is_suspended: bool) -> Lifecycle {
-    match lifecycle {
-        Lifecycle::Serving if is_suspended => Lifecycle::Warming,
-        other => other,
-    }
-}
-
-fn adapter_labels(adapters: &LoraAdapters) -> Labels {
-    adapters
-        .iter()
-        .map(|(name, digest)| (format!("{ADAPTER_LABEL_PREFIX}{name}"), digest.clone()))
-        .collect()
 }
 
 /// Counts a request as in flight until dropped.

@@ -10,6 +10,8 @@ use super::context::WorkerContext;
 /// Retry delay suggested to clients on overload.
 const RETRY_AFTER_MS: u64 = 1_000;
 
+pub(super) const WEIGHTS_CHANGED: &str = "the weights of the model or its adapter have changed";
+
 pub(crate) fn admission_error(error: &SubmitError) -> RpcError {
     match error {
         SubmitError::QueueFull { .. } => overloaded(&error.to_string()),
@@ -44,8 +46,17 @@ pub(crate) fn overloaded(message: &str) -> RpcError {
     RpcError::overloaded(message).retry_after_ms(RETRY_AFTER_MS)
 }
 
-pub(super) fn draining(worker: &WorkerContext) -> RpcError {
-    RpcError::draining(format!("worker {} is draining", worker.id))
+/// Fails if the worker is draining or suspended, or its engine is in a deliberate phase.
+pub(super) fn check_admitting(worker: &WorkerContext) -> Result<(), RpcError> {
+    let state = worker.state();
+    match state.phase() {
+        _ if state.is_leaving() => Err(RpcError::draining(format!(
+            "worker {} is draining",
+            worker.id
+        ))),
+        phase if phase.is_deliberate() => Err(interrupted(&format!("the engine is {phase}"))),
+        _ => Ok(()),
+    }
 }
 
 pub(crate) fn restarting() -> RpcError {

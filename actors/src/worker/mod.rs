@@ -22,11 +22,12 @@ pub(crate) mod prefetch;
 pub(crate) mod remote_kv;
 mod request_spans;
 mod request_table;
+pub(crate) mod state;
 mod structured_output;
 #[cfg(test)]
 mod tests;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -41,12 +42,11 @@ use handlers::kv_transfer::KvTransferHandler;
 use handlers::native_prefill::NativePrefillHandler;
 use prefetch::{handover, warmup};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_cluster::discovery::Lifecycle;
 use starling_cluster::supervision::TaskOwner;
 use starling_kv_transport::EngineCache;
 use starling_protocol::endpoints;
 use starling_protocol::load::{EngineLoad, LoadReport};
-use starling_protocol::model::{Capabilities, ModelVersion};
+use state::{DrainStage, EngineReport, StateEvent};
 use tokio::sync::watch;
 
 use crate::engine_handle::block_guards::BlockReleaser;
@@ -92,7 +92,7 @@ pub(crate) fn register_endpoints(worker: &Arc<WorkerContext>) {
 pub(crate) async fn wait_drained(worker: &WorkerContext) {
     worker.wait_idle().await;
     handover::hand_over_idle_prompts(worker).await;
-    worker.publish(Lifecycle::Drained, None);
+    worker.apply(StateEvent::Drain(DrainStage::Drained));
 }
 
 #[derive(Debug)]
@@ -111,17 +111,15 @@ impl ractor::Message for WorkerMsg {}
 
 pub(crate) struct Worker;
 
-/// The worker actor's state. Field order sets the drop order: the shared handles are withdrawn
+/// What one actor run owns. Field order sets the drop order: the shared handles are withdrawn
 /// first, then stopping the engine closes the requests' output channels, and finally the remaining
 /// tasks and response streams are aborted.
-pub(crate) struct WorkerState {
+pub(crate) struct WorkerResources {
     _handle_guard: SlotGuard<EngineHandle>,
     _kv_pool: Option<SlotGuard<KvPoolHandle>>,
     direct: Option<DirectTransfersGuard>,
     calibration: Calibration,
     is_warming_cache: bool,
-    /// Set while the engine is ready, but the worker waits for its calibration or cache warm-up.
-    unpublished: Option<Box<Capabilities>>,
     engine: Arc<EngineHandle>,
     _engine_thread: EngineThread,
     _tasks: TaskOwner,
@@ -138,7 +136,7 @@ enum Calibration {
     Finished,
 }
 
-impl WorkerState {
+impl WorkerResources {
     fn set_engine_cache(&mut self, cache: Option<Arc<EngineCache>>) {
         let worker = &self.routing_guard.0;
         let actors = &worker.device_actors;
@@ -152,8 +150,7 @@ impl WorkerState {
 
     fn calibrate_if_ready(&mut self, myself: ActorRef<WorkerMsg>) {
         let worker = self.routing_guard.0.clone();
-        let is_serving = *worker.lifecycle.borrow() == Lifecycle::Serving;
-        if self.calibration != Calibration::Pending || !(is_serving || self.unpublished.is_some()) {
+        if self.calibration != Calibration::Pending || !worker.state().is_engine_available() {
             return;
         }
 
@@ -168,15 +165,24 @@ impl WorkerState {
         });
     }
 
-    fn warm_cache(&mut self, capabilities: &Capabilities, myself: ActorRef<WorkerMsg>) {
+    fn apply_report(&mut self, report: EngineReport, myself: ActorRef<WorkerMsg>) {
         let worker = &self.routing_guard.0;
-        // An external engine may have restarted with another model.
-        let is_same_model = ModelVersion::from_card(&capabilities.card) == worker.version();
-        if self.is_warming_cache || !is_same_model {
-            return;
-        }
+        let was_warming_up = worker.state().is_warming_up();
+        worker.apply(StateEvent::Engine(report));
 
-        if let Some(warmup) = warmup::prepare(worker) {
+        let state = worker.state();
+        let is_served = |spec: &_| state.capabilities_for(spec).is_some();
+        worker.recent_prompts.lock().retain(is_served);
+
+        if state.is_warming_up() && !was_warming_up && !self.is_warming_cache {
+            self.warm_cache(myself.clone());
+        }
+        self.calibrate_if_ready(myself);
+        self.finish_warmup_if_idle();
+    }
+
+    fn warm_cache(&mut self, myself: ActorRef<WorkerMsg>) {
+        if let Some(warmup) = warmup::prepare(&self.routing_guard.0) {
             self.is_warming_cache = self.engine.tasks.spawn(async move {
                 warmup.await;
                 myself.send_message(WorkerMsg::CacheWarmed).ok();
@@ -185,58 +191,33 @@ impl WorkerState {
     }
 
     /// Lists the worker as serving once its engine is ready and calibrated, and its cache is warm.
-    fn publish_if_ready(&mut self) {
-        let is_busy = self.calibration == Calibration::Running || self.is_warming_cache;
-        let Some(capabilities) = self.unpublished.take_if(|_| !is_busy) else {
-            return;
-        };
-
-        let worker = &self.routing_guard.0;
-        *worker.ready_engine.lock() = Some(capabilities.clone());
-        if !worker.draining.load(Ordering::SeqCst) {
-            worker.publish(Lifecycle::Serving, Some(&capabilities));
+    fn finish_warmup_if_idle(&self) {
+        if self.calibration != Calibration::Running && !self.is_warming_cache {
+            self.routing_guard.0.apply(StateEvent::WarmedUp);
         }
-
-        let card = &capabilities.card;
-        tracing::info!(
-            worker = %worker.id,
-            model = %card.id,
-            version = %ModelVersion::from_card(card),
-            checkpoint = card.checkpoint,
-            tokenizer = card.bundle_digest.get(..12),
-            context_length = card.context_length,
-            "worker is serving"
-        );
     }
 }
 
-/// Marks a serving worker as warming on drop, which removes it from routing until its engine is
-/// rebuilt.
+/// Marks the worker as down on drop, which removes it from routing until its engine is rebuilt.
 struct RoutingGuard(Arc<WorkerContext>);
 
 impl Drop for RoutingGuard {
     fn drop(&mut self) {
-        *self.0.ready_engine.lock() = None;
-        if *self.0.lifecycle.borrow() == Lifecycle::Serving {
-            self.0.publish(Lifecycle::Warming, None);
-        }
+        self.0.apply(StateEvent::ActorStopped);
     }
 }
 
 impl Actor for Worker {
     type Msg = WorkerMsg;
-    type State = WorkerState;
+    type State = WorkerResources;
     type Arguments = Arc<WorkerContext>;
 
     async fn pre_start(
         &self,
         myself: ActorRef<WorkerMsg>,
         worker: Arc<WorkerContext>,
-    ) -> Result<WorkerState, ActorProcessingErr> {
-        worker.epoch.fetch_add(1, Ordering::Relaxed);
-        if !worker.draining.load(Ordering::SeqCst) {
-            worker.publish(Lifecycle::Warming, None);
-        }
+    ) -> Result<WorkerResources, ActorProcessingErr> {
+        worker.apply(StateEvent::ActorStarted);
 
         let tasks = TaskOwner::new(MAX_TASKS, &myself);
         let (commands, inbox) = sync_channel(MAX_QUEUED_COMMANDS);
@@ -273,7 +254,7 @@ impl Actor for Worker {
             limits: engine.limits.clone(),
             tiers: worker.tiers.clone(),
             tier_stats_tx,
-            epoch: worker.epoch.load(Ordering::Relaxed),
+            epoch: worker.state().epoch,
             kv_events_disabled: worker.kv_events_disabled,
             faults: worker.faults.clone(),
             release_queue: engine.release_queue.clone(),
@@ -282,13 +263,12 @@ impl Actor for Worker {
         };
         let engine_thread = EngineThread::start(args, commands, worker.engine_permits.clone())?;
 
-        Ok(WorkerState {
+        Ok(WorkerResources {
             _handle_guard: worker.engine_handle.install(engine.clone()),
             _kv_pool: None,
             direct: None,
             calibration: Calibration::NotNeeded,
             is_warming_cache: false,
-            unpublished: None,
             engine,
             _engine_thread: engine_thread,
             _tasks: tasks,
@@ -300,7 +280,7 @@ impl Actor for Worker {
         &self,
         myself: ActorRef<WorkerMsg>,
         message: WorkerMsg,
-        state: &mut WorkerState,
+        state: &mut WorkerResources,
     ) -> Result<(), ActorProcessingErr> {
         let worker = &state.routing_guard.0;
 
@@ -328,36 +308,18 @@ impl Actor for Worker {
                 state.calibrate_if_ready(myself);
                 Ok(())
             }
-            WorkerMsg::Engine(EngineLoopEvent::Ready(capabilities)) => {
-                state.warm_cache(&capabilities, myself.clone());
-                state.unpublished = Some(capabilities);
-                state.calibrate_if_ready(myself);
-                state.publish_if_ready();
+            WorkerMsg::Engine(EngineLoopEvent::Report(report)) => {
+                state.apply_report(*report, myself);
                 Ok(())
             }
             WorkerMsg::Calibrated => {
                 state.calibration = Calibration::Finished;
-                state.publish_if_ready();
+                state.finish_warmup_if_idle();
                 Ok(())
             }
             WorkerMsg::CacheWarmed => {
                 state.is_warming_cache = false;
-                state.publish_if_ready();
-                Ok(())
-            }
-            WorkerMsg::Engine(EngineLoopEvent::Unavailable(reason)) => {
-                state.unpublished = None;
-                *worker.ready_engine.lock() = None;
-                // Stop routing to the worker until the engine recovers. Its requests have already
-                // failed.
-                if *worker.lifecycle.borrow() == Lifecycle::Serving {
-                    worker.publish(Lifecycle::Warming, None);
-                }
-                tracing::info!(worker = %worker.id, %reason, "worker is waiting for its engine");
-                Ok(())
-            }
-            WorkerMsg::Engine(EngineLoopEvent::Adapters(adapters)) => {
-                worker.set_adapters(adapters);
+                state.finish_warmup_if_idle();
                 Ok(())
             }
             WorkerMsg::Stalled => {

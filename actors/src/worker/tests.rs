@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use starling_cluster::discovery::Lifecycle;
 use starling_cluster::transport::stream::{
     Context, IncomingStream, RpcErrorKind, StreamError, StreamHandler,
 };
@@ -510,7 +511,7 @@ async fn drain_finishes_running_requests_and_rejects_new_ones() {
         (100, 100)
     );
     for worker in harness.node.workers() {
-        assert_eq!(*worker.lifecycle.borrow(), Lifecycle::Drained);
+        assert_eq!(worker.state().lifecycle(), Lifecycle::Drained);
     }
 
     harness.shutdown().await;

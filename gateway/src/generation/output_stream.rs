@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
+use starling_protocol::origin::ResponseOrigin;
 use starling_protocol::routing::ClientTimeouts;
 use starling_protocol::session::{SharedTurnEnding, TurnEnding};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -94,6 +95,7 @@ pub(crate) struct RequestMeta<'a> {
     pub(crate) routing: &'a RoutingHeaders,
     /// Maximum concurrent sequences over all workers of the selected model version.
     pub(crate) capacity: u32,
+    pub(crate) origin: &'a ResponseOrigin,
     /// Set if the request was translated from another API.
     pub(crate) api_adapter: Option<&'a dyn ApiAdapter>,
 }
@@ -168,6 +170,7 @@ impl OutputStream {
                 identity: meta.identity.clone(),
                 session: meta.routing.session.clone(),
                 ending: ending.clone(),
+                origin: meta.origin.clone(),
                 constraints,
                 decision_trace,
             });
@@ -184,7 +187,7 @@ impl OutputStream {
             choices_per_prompt,
             batch: BatchDispatcher::new(backend, calls, deadline, buffer, meta.capacity)
                 .with_recorder(meta.api_adapter.and_then(ApiAdapter::recorder)),
-            timeouts: Timeouts::new(expiry, idle_timeout),
+            timeouts: Timeouts::new(expiry, idle_timeout, meta.origin.clone()),
             prompt_field: params.prompt_field,
             record: meta.context.record.clone(),
             permit,
@@ -383,15 +386,18 @@ struct Timeouts {
     /// Fires no later than either timeout. Tokens do not reset it, which saves a timer update per
     /// token; if it fires too early, it is rearmed.
     timer: Pin<Box<Sleep>>,
+    /// A pause of the engine restarts the idle timeout.
+    origin: ResponseOrigin,
 }
 
 impl Timeouts {
-    fn new(deadline: Option<Instant>, idle_timeout: Duration) -> Self {
+    fn new(deadline: Option<Instant>, idle_timeout: Duration, origin: ResponseOrigin) -> Self {
         let idle_at = Instant::now() + idle_timeout;
         Self {
             deadline,
             idle_timeout,
             idle_since: None,
+            origin,
             timer: Box::pin(sleep_until(deadline.map_or(idle_at, |at| at.min(idle_at)))),
         }
     }
@@ -401,6 +407,10 @@ impl Timeouts {
         let due = self.deadline.map_or(idle_at, |at| at.min(idle_at));
         while self.timer.as_mut().poll(cx).is_ready() {
             if self.timer.deadline() >= due {
+                if due == idle_at && self.origin.take_pause() {
+                    self.idle_since = None;
+                    return self.poll_expired(cx);
+                }
                 return Poll::Ready(if due == idle_at {
                     RequestError::StreamIdle(self.idle_timeout)
                 } else {
@@ -446,9 +456,24 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn pause_restarts_the_idle_timeout() {
+        let idle_timeout = Duration::from_millis(20);
+        let origin = ResponseOrigin::default();
+        let started_at = Instant::now();
+        let mut timeouts = Timeouts::new(None, idle_timeout, origin.clone());
+
+        origin.record_pause();
+        let error = poll_fn(|cx| timeouts.poll_expired(cx)).await;
+
+        assert_eq!(error, RequestError::StreamIdle(idle_timeout));
+        assert!(started_at.elapsed() >= 2 * idle_timeout);
+    }
+
+    #[tokio::test]
     async fn progress_postpones_the_idle_timeout_but_not_the_deadline() {
         let now = tokio::time::Instant::now();
-        let mut timeouts = Timeouts::new(None, Duration::from_secs(3_600));
+        let mut timeouts =
+            Timeouts::new(None, Duration::from_secs(3_600), ResponseOrigin::default());
         // Simulate a stale idle timer firing after a new token has arrived.
         timeouts.timer.as_mut().reset(now);
         timeouts.timer.as_mut().await;
@@ -457,7 +482,11 @@ mod tests {
                 .await
                 .is_pending()
         );
-        let mut timeouts = Timeouts::new(Some(now), Duration::from_secs(3_600));
+        let mut timeouts = Timeouts::new(
+            Some(now),
+            Duration::from_secs(3_600),
+            ResponseOrigin::default(),
+        );
         assert_eq!(
             poll_fn(|cx| timeouts.poll_expired(cx)).await,
             GenerateError::Deadline.into()

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec, PartialOutput};
 use starling_protocol::model::ModelVersion;
+use starling_protocol::origin::WeightsId;
 use starling_protocol::sampling::FinishReason;
 
 use crate::{Backend, BackendRequest, GenerationStream};
@@ -23,11 +24,14 @@ pub(crate) struct Recording {
     seed: u64,
     #[debug(skip)]
     frames: Vec<GenerateFrame>,
+    #[serde(default)]
+    adapter_digest: Option<String>,
 }
 
 impl Recording {
     pub(crate) fn extend(&mut self, later: Self) {
         self.version = later.version;
+        self.adapter_digest = later.adapter_digest;
         self.seed = later.seed;
         self.frames.extend(later.frames);
     }
@@ -99,15 +103,24 @@ impl Recorder {
                     .boxed());
             }
             call.part.prompt_charged |= is_resumed;
+            if let Some(version) = self.earlier.version {
+                call.origin.commit(WeightsId {
+                    version,
+                    adapter_digest: self.earlier.adapter_digest.clone(),
+                });
+            }
 
+            let origin = call.origin.clone();
             let version = call.spec.version;
             let seed = call.spec.sampling.seed;
             let recorded = backend.generate(call).await?.map_ok(move |mut frame| {
                 // The worker's count would include blocks that this request computed itself.
                 frame.cached_tokens.take_if(|_| is_resumed);
                 let frames = vec![frame.clone()];
+                let weights = origin.weights();
                 self.unsaved.lock().extend(Recording {
-                    version,
+                    version: weights.as_ref().map(|weights| weights.version).or(version),
+                    adapter_digest: weights.and_then(|weights| weights.adapter_digest),
                     seed,
                     frames,
                 });

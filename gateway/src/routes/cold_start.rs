@@ -1,4 +1,4 @@
-//! Holds requests for a model that is scaled to zero until it can serve them.
+//! Holds requests for a model that is scaled to zero or paused until it can serve them.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::admission::AdmissionPermit;
 use crate::error::{HttpError, RequestError};
 use crate::state::AppState;
 
-/// Waits until `model` can serve, if it is starting. Must not run within
+/// Waits until `model` can serve, if it is starting or paused. Must not run within
 /// [`AppState::with_timeout`], because a cold start may outlast the stream idle timeout.
 pub(super) async fn wait_for_model(
     app: &AppState,
@@ -38,7 +38,7 @@ pub(super) async fn wait_for_model(
         () = sleep(total.saturating_sub(arrived_at.elapsed())) => Err(GenerateError::Deadline.into()),
         () = sleep(timeout) => {
             let message = format!(
-                "model `{model}` did not start within {timeout:?} (--cold-start-timeout-secs)"
+                "model `{model}` did not start or resume within {timeout:?} (--cold-start-timeout-secs)"
             );
             Err(GenerateError::Unavailable(message).into())
         }

@@ -20,6 +20,7 @@ use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
+use starling_protocol::origin::ResponseOrigin;
 use starling_telemetry::request_span;
 
 use super::cold_start;
@@ -229,9 +230,14 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         {
             let version = served_model.version;
             let context_length = served_model.card.context_length;
-            let result = self.try_version(app, context, permit, served_model).await;
+            let origin = ResponseOrigin::default();
+            let result = self
+                .try_version(app, context, permit, served_model, &origin)
+                .await;
             match result {
                 Ok(mut response) => {
+                    // The request may have followed a change of weights.
+                    let version = origin.weights().map_or(version, |weights| weights.version);
                     app.version_affinity
                         .lock()
                         .record(self.conversation, version);
@@ -267,6 +273,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         context: &RequestContext,
         mut permit: AdmissionPermit,
         served_model: ServedModel,
+        origin: &ResponseOrigin,
     ) -> Result<Response, FailedRequest> {
         let arrived_at = permit.arrived_at();
         let mode = served_model.card.processing;
@@ -295,6 +302,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 identity: &self.identity,
                 routing: &self.routing,
                 capacity: served_model.capacity,
+                origin,
                 api_adapter: self.api_adapter.as_deref(),
             };
             let result = match job {

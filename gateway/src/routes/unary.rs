@@ -115,6 +115,7 @@ pub(super) fn build_call(
         identity,
         session: routing.session,
         ending,
+        origin: Default::default(),
         constraints: routing.constraints,
         decision_trace: None,
     }

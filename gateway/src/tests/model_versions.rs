@@ -3,6 +3,7 @@
 use serde_json::json;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelVersion;
+use starling_protocol::origin::WeightsId;
 use starling_protocol::sampling::FinishReason;
 
 use super::harness::TestGateway;
@@ -77,6 +78,28 @@ async fn overloaded_version_spills_over_but_never_turns_into_a_client_error() {
                 .await
                 .status,
             503
+        );
+    }
+}
+
+#[tokio::test]
+async fn header_names_the_version_that_the_request_moved_to() {
+    let version = ModelVersion(7);
+    let gateway = TestGateway::new(&MockCluster::new(move |call| {
+        call.origin.record_admission(WeightsId {
+            version,
+            adapter_digest: None,
+        });
+        MockResponse::text("ok", FinishReason::Stop)
+    }));
+
+    for stream in [false, true] {
+        let response = gateway
+            .completions(json!({"prompt": "hi", "stream": stream}))
+            .await;
+        assert_eq!(
+            response.headers["x-starling-model-version"],
+            version.to_string()
         );
     }
 }

@@ -57,13 +57,15 @@ fn digest(capabilities: &Capabilities) -> BlobDigest {
 }
 
 fn catalog_with_cards(nodes: Vec<NodeView>, cards: &[&Capabilities]) -> Catalog {
-    build_catalog(&Snapshot { nodes }, |requested| {
-        match cards.iter().find(|card| digest(card) == requested) {
+    build_catalog(
+        &Snapshot { nodes },
+        &Catalog::default(),
+        |requested| match cards.iter().find(|card| digest(card) == requested) {
             Some(card) => CardState::Loaded(Arc::new((*card).clone())),
             None if requested == BlobDigest([9; 32]) => CardState::Unreadable,
             None => CardState::Missing,
-        }
-    })
+        },
+    )
 }
 
 fn node(name: &str, state: NodeState, instances: Vec<Instance>) -> NodeView {

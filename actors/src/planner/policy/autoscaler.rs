@@ -322,6 +322,10 @@ impl Autoscaler {
         if let Some(removal) = self.remove_drained(observation, now) {
             return removal;
         }
+        // A replacement would start with the original weights, and the load is not representative.
+        if let Some(worker) = observation.paused.first() {
+            return ScalingDecision::hold(format!("waiting for {worker} to resume"));
+        }
         if self.config.min_replicas == 0
             && (observation.workers.is_empty() || self.needs_cold_start)
         {

@@ -74,6 +74,8 @@ pub struct CounterSnapshot {
     pub workers: Vec<WorkerObservation>,
     /// Workers that no longer accept requests.
     pub draining: Vec<DrainingWorker>,
+    /// Workers that are paused, asleep or updating.
+    pub paused: Vec<WorkerId>,
     /// Whether a gateway has held a request for a cold start since the previous snapshot.
     pub has_held_requests: bool,
     /// Tokens in a KV block, at least 1.
@@ -93,6 +95,8 @@ pub struct Observation {
     pub workers: Vec<WorkerObservation>,
     /// Workers that no longer accept requests.
     pub draining: Vec<DrainingWorker>,
+    /// Workers that are paused, asleep or updating.
+    pub paused: Vec<WorkerId>,
     /// Whether a gateway held a request for a cold start.
     pub has_held_requests: bool,
     /// Tokens in a KV block, at least 1.
@@ -181,6 +185,7 @@ impl DeltaTracker {
             missing,
             workers: snapshot.workers,
             draining: snapshot.draining,
+            paused: snapshot.paused,
             has_held_requests: snapshot.has_held_requests,
             block_size: snapshot.block_size.max(1),
         })

@@ -274,6 +274,7 @@ async fn every_decision_can_be_explained() {
         tokens_per_minute: None,
         session: None,
         ending: Default::default(),
+        origin: Default::default(),
         constraints: Default::default(),
         trace: Some(trace.clone()),
     };

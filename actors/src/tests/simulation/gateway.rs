@@ -82,6 +82,7 @@ async fn read_response(client: &Client, request: &Request) -> Result<(), Generat
         tokens_per_minute: None,
         session: None,
         ending: Default::default(),
+        origin: Default::default(),
         constraints: Default::default(),
         trace: None,
     };

@@ -18,7 +18,7 @@ use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateSpec, WorkerRequest};
-use starling_protocol::routing::PREFILL_WORKER_PARAM;
+use starling_protocol::routing::{INTERRUPTED_PARAM, PREFILL_WORKER_PARAM};
 use tokio::time::timeout;
 
 use crate::engine_handle::command::EngineCommand;
@@ -174,6 +174,7 @@ fn to_rpc_error(error: StreamError) -> RpcError {
 fn relay_error(error: RpcError) -> RpcError {
     let kind = match error.kind {
         RpcErrorKind::Invalid => return error,
+        _ if error.param.as_deref() == Some(INTERRUPTED_PARAM) => return error,
         RpcErrorKind::Overloaded | RpcErrorKind::Draining => error.kind,
         _ => RpcErrorKind::Unavailable,
     };

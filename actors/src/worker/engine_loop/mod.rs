@@ -22,19 +22,21 @@ use starling_engine::simulated::faults::{FaultSwitch, FaultyEngine};
 use starling_engine::stall::report_progress;
 use starling_engine::{
     CacheInventory, Engine, EngineError, IncomingBlocks, LoadedModel, SequenceDelta, SequenceError,
-    SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError,
+    SequenceId, SequenceRequest, StepOutput, SubmitError,
 };
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::{OffloadOptions, OffloadStats};
 use starling_kv_transport::EngineCache;
 use starling_protocol::load::LoadReport;
-use starling_protocol::model::{Capabilities, EngineLimits, LoraAdapters};
+use starling_protocol::model::EngineLimits;
 use starling_protocol::routing::{ENGINE_PARAM, INTERRUPTED_PARAM, NOT_STARTED_PARAM};
 use tokio::sync::{mpsc, watch};
 
+use super::errors::WEIGHTS_CHANGED;
 use super::kv_event_publisher::KvEventPublisher;
 use super::migration::outbound::OutboundMigrations;
 use super::request_table::{DeltaOutcome, RequestTable};
+use super::state::{EngineReport, VersionedCapabilities, has_adapter};
 use crate::engine_handle::block_guards::{BlockGuard, BlockReleaser, KvPoolInfo};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::CancelQueue;
@@ -59,12 +61,8 @@ pub(crate) enum EngineLoopEvent {
     KvPool(Box<KvPoolInfo>),
     /// An external engine has connected with this cache, or has disconnected.
     EngineCache(Option<Arc<EngineCache>>),
-    /// The engine has started or recovered and accepts requests.
-    Ready(Box<Capabilities>),
-    /// The engine's current LoRA adapters.
-    Adapters(LoraAdapters),
-    /// The remote engine is unavailable.
-    Unavailable(UnavailableError),
+    /// The engine has started, or its availability, capabilities, identity or connector changed.
+    Report(Box<EngineReport>),
     /// The thread failed or panicked.
     Exited(EngineError),
 }
@@ -119,8 +117,9 @@ pub(crate) struct EngineLoop<'a> {
     paused_at: HashMap<EngineRequestId, Instant>,
     /// Total number of admitted requests.
     admitted: u64,
-    /// The availability last reported to the actor.
-    reported_available: Option<bool>,
+    /// The engine as of its last step.
+    report: EngineReport,
+    is_report_sent: bool,
     reported_kv_pool: bool,
     reported_cache: Option<Arc<EngineCache>>,
 }
@@ -142,6 +141,13 @@ impl<'a> EngineLoop<'a> {
             args.epoch,
             args.kv_events_disabled,
         );
+        let report = EngineReport {
+            availability: engine.check_available(),
+            capabilities: VersionedCapabilities::new(engine.capabilities().clone()),
+            identity: None,
+            connector: None,
+        };
+
         Self {
             args,
             engine,
@@ -151,7 +157,8 @@ impl<'a> EngineLoop<'a> {
             outbound: OutboundMigrations::new(args.release_queue.clone()),
             paused_at: HashMap::new(),
             admitted: 0,
-            reported_available: None,
+            report,
+            is_report_sent: false,
             reported_kv_pool: false,
             reported_cache: None,
         }
@@ -196,20 +203,50 @@ impl<'a> EngineLoop<'a> {
         }
     }
 
-    /// Notifies the actor when the engine's availability changes.
-    fn report_availability(&mut self) {
-        let available = self.engine.check_available();
-        if self.reported_available.replace(available.is_ok()) == Some(available.is_ok()) {
+    /// Notifies the actor of all of a step's changes at once, so that the worker never publishes a
+    /// mix of old and new.
+    fn report_state(&mut self, output: &mut StepOutput) {
+        let report = &mut self.report;
+        let availability = self.engine.check_available();
+        let capabilities = self.engine.capabilities();
+        if self.is_report_sent
+            && availability == report.availability
+            && *capabilities == report.capabilities.capabilities
+            && output.identity.is_none()
+            && output.connector.is_none()
+        {
             return;
         }
-        (self.args.notify)(match available {
-            Ok(()) => {
-                let capabilities = self.engine.capabilities().clone();
-                self.args.limits.get_or_init(|| capabilities.limits.clone());
-                EngineLoopEvent::Ready(Box::new(capabilities))
-            }
-            Err(reason) => EngineLoopEvent::Unavailable(reason),
-        });
+
+        if availability.is_ok() {
+            self.args.limits.get_or_init(|| capabilities.limits.clone());
+        }
+        *report = EngineReport {
+            availability,
+            capabilities: VersionedCapabilities::new(capabilities.clone()),
+            identity: output.identity.take().or(report.identity.take()),
+            connector: output.connector.take().or(report.connector.take()),
+        };
+
+        self.is_report_sent = true;
+        (self.args.notify)(EngineLoopEvent::Report(Box::new(report.clone())));
+    }
+
+    /// Refuses a request that was validated for weights which the engine has since replaced. The
+    /// engine would store its blocks under the old weights' hashes.
+    fn check_weights(&self, request: &EngineRequest) -> Result<(), SubmitError> {
+        let version = self.report.capabilities.version;
+        let is_current = request.version.is_none_or(|requested| requested == version)
+            && self.report.identity.as_ref().is_none_or(|identity| {
+                has_adapter(
+                    identity,
+                    request.adapter.as_ref(),
+                    request.adapter_digest.as_ref(),
+                )
+            });
+        is_current
+            .then_some(())
+            .ok_or_else(|| SubmitError::Interrupted(WEIGHTS_CHANGED.to_owned()))
     }
 
     fn run(mut self, stop: &AtomicBool) -> Result<(), EngineError> {
@@ -218,7 +255,7 @@ impl<'a> EngineLoop<'a> {
         // Only the first engine is reported ready at once. After a restart it must complete a step
         // first, so that an engine that hangs again never becomes routable.
         if self.args.epoch == 1 {
-            self.report_availability();
+            self.report_state(&mut StepOutput::default());
         }
 
         self.step_until_stopped(stop)?;
@@ -257,15 +294,12 @@ impl<'a> EngineLoop<'a> {
     /// Runs a step and publishes its KV events.
     pub(crate) fn start_step(&mut self, now: Instant) -> Result<StepOutput, EngineError> {
         let mut output = self.engine.step()?;
-        if let Some(identity) = output.identity.take() {
-            (self.args.notify)(EngineLoopEvent::Adapters(identity.adapters));
-        }
         if let Some(info) = output.remote_cache.take() {
             self.load_metrics.remote_cache = Some(info);
         }
         self.report_kv_pool();
         self.report_engine_cache();
-        self.report_availability();
+        self.report_state(&mut output);
         self.publisher.publish(std::mem::take(&mut output.events));
         if !output.idle {
             self.publisher.mark_dirty();
@@ -457,6 +491,10 @@ impl<'a> EngineLoop<'a> {
 
     /// Admits either all choices of a request or none.
     fn submit(&mut self, mut engine_request: EngineRequest) {
+        if let Err(error) = self.check_weights(&engine_request) {
+            return self.finish_admission(engine_request, Err(error));
+        }
+
         let mut phases = std::mem::take(&mut engine_request.phases).into_iter();
         let ids = self.register_request(&engine_request);
         let result = zip(ids, &engine_request.choices).try_for_each(|(id, input)| {
@@ -510,6 +548,8 @@ impl<'a> EngineLoop<'a> {
         engine_request: &EngineRequest,
         blocks: Vec<MigratedBlocks>,
     ) -> Result<(), SubmitError> {
+        self.check_weights(engine_request)?;
+
         let ids = self.register_request(engine_request);
         if ids.len() != blocks.len() || ids.is_empty() {
             return Err(SubmitError::MigrationMismatch {

@@ -14,7 +14,7 @@ use crate::transfer::direct::pool::{self, PromptBlocks};
 use crate::transfer::direct::{DirectRequest, DirectTransfers};
 use crate::transfer::prefill::Prefill;
 use crate::worker::context::{InFlightGuard, WorkerContext};
-use crate::worker::errors::{draining, overloaded, restarting};
+use crate::worker::errors::{check_admitting, overloaded, restarting};
 
 pub(crate) struct DirectTransferHandler(pub(crate) Arc<WorkerContext>);
 
@@ -76,9 +76,15 @@ fn submit_prefill(
     context: Context,
     sink: BlockSink,
 ) -> Result<Prefill, RpcError> {
-    check_prefill(worker, spec)?;
+    let is_new = spec.choices == 1 && spec.partial_outputs.is_empty();
+    let capabilities = worker.capabilities_for(spec).filter(|_| is_new);
+    let capabilities = capabilities.ok_or_else(|| {
+        RpcError::invalid("a remote prefill requires a matching model, a new request and n=1")
+    })?;
+    check_admitting(worker)?;
+
     let kv = worker.kv_pool.get().ok_or_else(restarting)?;
-    let card = worker.model.card();
+    let card = &capabilities.card;
     let seed = spec.hash_seed(card.hash_seed);
     let submit = |spec, phase| {
         let prefill = Prefill::submit(&kv.engine, &worker.id, spec, seed, context, phase);
@@ -103,16 +109,4 @@ async fn engine_stalled(worker: &WorkerContext) {
     while !engine.as_deref().is_some_and(is_stalled) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-}
-
-fn check_prefill(worker: &WorkerContext, spec: &GenerateSpec) -> Result<(), RpcError> {
-    if spec.choices != 1 || !spec.partial_outputs.is_empty() || !worker.serves(spec) {
-        return Err(RpcError::invalid(
-            "a remote prefill requires a matching model, a new request and n=1",
-        ));
-    }
-    if !worker.admits_requests() {
-        return Err(draining(worker));
-    }
-    Ok(())
 }

@@ -35,10 +35,13 @@ use crate::transfer::KvPoolHandle;
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::disagg::native::NativeDecode;
 use crate::worker::disagg::remote_prefill;
-use crate::worker::errors::{admission_error, draining, invalid, overloaded, restarting};
+use crate::worker::errors::{
+    WEIGHTS_CHANGED, admission_error, check_admitting, interrupted, invalid, overloaded, restarting,
+};
 use crate::worker::migration::inbound;
 use crate::worker::remote_kv::RemoteKvRequest;
 use crate::worker::request_spans::RequestSpans;
+use crate::worker::state::VersionedCapabilities;
 use crate::worker::structured_output::compile_grammar;
 
 const MAX_CHOICES: u32 = 16;
@@ -152,7 +155,9 @@ async fn admit(
     let mut request: WorkerRequest = starling_codec::decode(body).map_err(|error| {
         RpcError::invalid(format!("failed to decode generate request: {error}"))
     })?;
-    let engine = validate_request(worker, &request)?;
+    let (engine, capabilities) = validate_request(worker, &request)?;
+    // The engine thread and the sources of KV blocks check the version again.
+    request.spec.version = Some(capabilities.version);
     disable_transfer_for_prompt_logprobs(worker, &mut request)?;
     if request.spec.cache_salt.is_some() {
         let isolation = worker.model.cache_isolation();
@@ -163,9 +168,7 @@ async fn admit(
     let mut in_flight = InFlightGuard::new(worker);
     // Check again now that the request counts as in flight, so that a concurrent drain either waits
     // for it or rejects it here.
-    if !worker.admits_requests() {
-        return Err(draining(worker));
-    }
+    check_admitting(worker)?;
 
     let kv = worker.kv_pool_of(&engine);
     let allow_migration = request.supports_migration
@@ -180,7 +183,7 @@ async fn admit(
     let cancel = CancelGuard::new(&engine, key);
 
     let spec = request.spec;
-    let seed = spec.hash_seed(worker.model.card().hash_seed);
+    let seed = spec.hash_seed(capabilities.card.hash_seed);
 
     let remote = |kv, spec| RemoteKvRequest {
         worker: worker.clone(),
@@ -327,11 +330,12 @@ pub(crate) fn choice_inputs(spec: &GenerateSpec) -> Vec<ChoiceInput> {
     spec.unfinished_choices().map(start).collect()
 }
 
-/// Checks that this worker can serve the request, and returns its engine handle.
+/// Checks that this worker can serve the request, and returns its engine with the capabilities
+/// that the request was checked against.
 pub(super) fn validate_request(
     worker: &WorkerContext,
     request: &WorkerRequest,
-) -> Result<Arc<EngineHandle>, RpcError> {
+) -> Result<(Arc<EngineHandle>, Arc<VersionedCapabilities>), RpcError> {
     let id = &worker.id;
     if request.worker != *id {
         let message = format!(
@@ -351,11 +355,13 @@ pub(super) fn validate_request(
     }
 
     let spec = &request.spec;
-    if !worker.serves(spec) {
-        let model = spec.adapter.as_deref().unwrap_or(spec.model.as_str());
-        let message = format!("worker {id} does not serve the requested version of `{model}`");
+    if spec.model != worker.model.card().id {
+        let message = format!("worker {id} does not serve `{}`", spec.model);
         return Err(RpcError::not_found(message));
     }
+    let capabilities = worker
+        .capabilities_for(spec)
+        .ok_or_else(|| interrupted(WEIGHTS_CHANGED))?;
 
     let choices = spec.choices;
     if !(1..=MAX_CHOICES).contains(&choices) {
@@ -372,15 +378,13 @@ pub(super) fn validate_request(
         return Err(invalid(message, "partial_outputs"));
     }
 
-    if !worker.admits_requests() {
-        return Err(draining(worker));
-    }
+    check_admitting(worker)?;
     let engine = worker.engine_handle.get().ok_or_else(restarting)?;
     let limits = engine.limits.get().ok_or_else(restarting)?;
     if engine.load.borrow().load.waiting >= limits.max_waiting {
         return Err(overloaded("the queue is full"));
     }
-    Ok(engine)
+    Ok((engine, capabilities))
 }
 
 /// Rejects a request with a `cache_salt` if the engine cannot keep its prefix cache entries

@@ -1,7 +1,6 @@
 //! The events endpoint: streams KV cache events and load reports to indexers.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -147,6 +146,6 @@ fn encode_load_report(
     if let Some(direct) = worker.direct.get() {
         report.direct_rates = direct.paths.rates();
     }
-    report.draining = worker.draining.load(Ordering::Relaxed);
+    report.draining = worker.is_draining();
     encode(&WorkerEvent::Load(report)).unwrap_or_default()
 }

@@ -11,7 +11,7 @@ use starling_metrics::Metric;
 
 use crate::transfer::{KvTransferRequest, ProducerTask, serve_lease};
 use crate::worker::context::{InFlightGuard, WorkerContext};
-use crate::worker::errors::{draining, restarting};
+use crate::worker::errors::{check_admitting, restarting};
 use crate::worker::structured_output::compile_grammar;
 
 pub(crate) struct KvTransferHandler(pub(crate) Arc<WorkerContext>);
@@ -58,23 +58,19 @@ async fn admit(
     let is_resumed =
         request.migrating_attempt.is_none() && !request.spec.partial_outputs.is_empty();
     // Only remote prefill is limited to one choice.
-    if (request.run_prefill && request.spec.choices != 1)
-        || is_resumed
-        || !worker.serves(&request.spec)
-    {
+    let is_valid = !is_resumed && (!request.run_prefill || request.spec.choices == 1);
+    let Some(capabilities) = worker.capabilities_for(&request.spec).filter(|_| is_valid) else {
         return Err(RpcError::invalid(
             "KV transfer requires a matching model, a new or migrating request, and n=1 for prefill",
         ));
-    }
+    };
 
     // Count prefills and migrations as in flight, so that a drain waits until the consumer has
     // their blocks.
     let mut in_flight = (request.run_prefill || request.migrating_attempt.is_some())
         .then(|| InFlightGuard::new(worker));
-    if request.run_prefill && !worker.admits_requests() {
-        return Err(draining(worker));
-    }
     if request.run_prefill {
+        check_admitting(worker)?;
         compile_grammar(worker, request.spec.structured_output.as_ref()).await?;
     }
 
@@ -83,6 +79,6 @@ async fn admit(
         _ => worker.recent_prompts.lock().forget(&request.spec),
     }
 
-    let (task, reply) = ProducerTask::open(kv, request, worker.model.card()).await?;
+    let (task, reply) = ProducerTask::open(kv, request, &capabilities.card).await?;
     Ok((task, in_flight, reply))
 }

@@ -86,7 +86,7 @@ async fn prefill(
 
     // Counted before validation, so that a concurrent drain either waits or rejects the request.
     let _in_flight = InFlightGuard::new(worker);
-    let engine = validate_request(worker, &request)?;
+    let (engine, capabilities) = validate_request(worker, &request)?;
 
     let spec = request.spec;
     let mut choices = choice_inputs(&spec);
@@ -98,7 +98,7 @@ async fn prefill(
     }
 
     let key = engine.allocate_request_id();
-    let seed = spec.hash_seed(worker.model.card().hash_seed);
+    let seed = spec.hash_seed(capabilities.card.hash_seed);
     let (sender, mut outbox) = mpsc::channel(outbox_capacity(&spec));
     let (mut request, admission) = EngineRequest::new(key, seed, choices, spec, context, sender);
     let (ticket_tx, ticket_rx) = oneshot::channel();

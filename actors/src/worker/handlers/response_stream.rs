@@ -4,6 +4,7 @@
 //! entire output. When a stream ends, unfinished sequences are canceled and the client receives a
 //! typed status.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use crate::engine_handle::migration::ActiveRequestGuard;
 use crate::engine_handle::request::RequestOutput;
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::request_spans::RequestSpans;
+use crate::worker::state::WorkerState;
 
 /// Must be well below the client's inactivity timeout.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -58,7 +60,7 @@ const MAX_MIGRATION_BACKOFF: Duration = Duration::from_secs(16);
 /// exponential backoff.
 #[derive(Debug)]
 pub(crate) struct MigrationTrigger {
-    should_migrate: watch::Receiver<bool>,
+    state: watch::Receiver<Arc<WorkerState>>,
     backoff: Duration,
     next_at: Instant,
 }
@@ -66,7 +68,7 @@ pub(crate) struct MigrationTrigger {
 impl MigrationTrigger {
     pub(crate) fn new(worker: &WorkerContext) -> Self {
         Self {
-            should_migrate: worker.should_migrate.subscribe(),
+            state: worker.watch_state(),
             backoff: INITIAL_MIGRATION_BACKOFF,
             next_at: Instant::now(),
         }
@@ -78,7 +80,7 @@ impl MigrationTrigger {
         let Some(trigger) = trigger else {
             return std::future::pending().await;
         };
-        let requested = trigger.should_migrate.wait_for(|migrate| *migrate);
+        let requested = trigger.state.wait_for(|state| state.should_migrate());
         if requested.await.is_err() {
             return std::future::pending().await;
         }

@@ -11,7 +11,7 @@ use super::load::{self, pool_usage};
 use super::recent_prompts::shared_prefixes;
 use crate::transfer::KvPoolHandle;
 use crate::worker::context::WorkerContext;
-use crate::worker::errors::{draining, restarting};
+use crate::worker::errors::{check_admitting, restarting};
 
 pub(crate) async fn prefetch(
     worker: Arc<WorkerContext>,
@@ -49,9 +49,7 @@ pub(crate) async fn list_shared(
 }
 
 fn admitting_pool(worker: &WorkerContext) -> Result<Arc<KvPoolHandle>, RpcError> {
-    if !worker.admits_requests() {
-        return Err(draining(worker));
-    }
+    check_admitting(worker)?;
     let kv = worker.kv_pool.get();
     kv.ok_or_else(|| RpcError::unavailable("KV transfer is unavailable on this worker"))
 }

@@ -34,19 +34,21 @@ const PEER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Hands over prompts whenever the worker is draining, and again as its requests finish.
 pub(crate) async fn run(worker: Arc<WorkerContext>) {
-    let mut lifecycle = worker.lifecycle.subscribe();
+    let mut state = worker.watch_state();
     let mut in_flight = worker.in_flight.subscribe();
 
     // The senders of both watches live in `worker`, so waiting cannot fail.
     loop {
-        let is_draining = |state: &Lifecycle| *state == Lifecycle::Draining;
-        lifecycle.wait_for(is_draining).await.ok();
+        state
+            .wait_for(|state| state.lifecycle() == Lifecycle::Draining)
+            .await
+            .ok();
         in_flight.mark_unchanged();
         hand_over_idle_prompts(&worker).await;
 
         tokio::select! {
             _ = in_flight.changed() => {}
-            _ = lifecycle.changed() => {}
+            _ = state.changed() => {}
             () = tokio::time::sleep(PEER_POLL_INTERVAL) => {}
         }
         if !worker.is_draining() {
@@ -157,7 +159,7 @@ impl HandoverPass<'_> {
     /// Returns `None` if the prompt has been evicted, or no peer has room for it.
     async fn place(&mut self, prompt: IdlePrompt) -> Option<Transfer> {
         let pool = &self.kv.pool;
-        let blocks = PrefixBlocks::new(self.worker, self.kv, &prompt.spec);
+        let blocks = PrefixBlocks::new(self.worker, self.kv, &prompt.spec)?;
         let num_cached = match pool.tier_reader {
             // The rest may be offloaded. The peer keeps what it gets.
             Some(_) => blocks.len(),

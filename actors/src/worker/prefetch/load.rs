@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use starling_cluster::transport::stream::{Context, RpcError};
 use starling_ids::{BlockHash, RequestId, TokenId};
-use starling_kv::hash::block_hashes;
+use starling_kv::hash::{HashSeed, block_hashes};
 use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::GenerateSpec;
@@ -23,6 +23,7 @@ use crate::worker::remote_kv::send_command;
 
 /// The blocks that hold a prompt, except for its last token, which an engine always computes.
 pub(super) struct PrefixBlocks {
+    seed: HashSeed,
     tokens: Arc<[TokenId]>,
     /// Those of the full blocks, then those of a hybrid model's checkpoint.
     hashes: Vec<BlockHash>,
@@ -30,19 +31,25 @@ pub(super) struct PrefixBlocks {
 }
 
 impl PrefixBlocks {
-    pub(super) fn new(worker: &WorkerContext, kv: &KvPoolHandle, prefix: &GenerateSpec) -> Self {
+    /// Returns `None` if `prefix` is for other weights than the worker has.
+    pub(super) fn new(
+        worker: &WorkerContext,
+        kv: &KvPoolHandle,
+        prefix: &GenerateSpec,
+    ) -> Option<Self> {
         let groups = &kv.pool.groups;
-        let seed = prefix.hash_seed(worker.model.card().hash_seed);
+        let seed = prefix.hash_seed(worker.capabilities_for(prefix)?.card.hash_seed);
         let reusable = &prefix.prompt[..prefix.prompt.len().saturating_sub(1)];
 
         let mut hashes = block_hashes(seed, reusable, groups.block_size);
         let num_full = hashes.len();
         groups.append_checkpoint(&mut hashes);
-        Self {
+        Some(Self {
+            seed,
             tokens: prefix.prompt.as_slice().into(),
             hashes,
             num_full,
-        }
+        })
     }
 
     pub(super) fn len(&self) -> usize {
@@ -123,14 +130,14 @@ async fn load_and_import(
         time_left,
     } = request;
     let deadline = Instant::now() + time_left.min(LOAD_TIMEOUT);
-    if !worker.serves(&prefix) || !worker.model.transfer_support(&prefix).blocks {
+    let blocks = PrefixBlocks::new(worker, kv, &prefix);
+    let Some(blocks) = blocks.filter(|_| worker.model.transfer_support(&prefix).blocks) else {
         return Err(RpcError::invalid(
             "this worker cannot cache the prompts of that model version or adapter",
         ));
-    }
+    };
     let _permit = worker.prefetch_permits.acquire().await;
 
-    let blocks = PrefixBlocks::new(worker, kv, &prefix);
     let loaded = if source.worker == worker.id {
         read_tiers(kv, &blocks, deadline).await?
     } else {
@@ -150,7 +157,7 @@ async fn load_and_import(
         first_block: loaded.cached.block_ids().len(),
         cached: Some(loaded.cached),
         received: loaded.received,
-        seed: prefix.hash_seed(worker.model.card().hash_seed),
+        seed: blocks.seed,
         tokens: blocks.tokens,
         engine_request: None,
     };

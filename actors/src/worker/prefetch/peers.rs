@@ -21,7 +21,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns a random sample of the other serving workers that get the same requests as `worker`.
 pub(super) fn sample_peers(worker: &WorkerContext, count: usize) -> Vec<TransferPeer> {
-    let version = worker.version().to_string();
+    let version = worker.state().version().map(|version| version.to_string());
     let is_decode_only = worker.role() == WorkerRole::Decode;
     let is_peer = |instance: &Instance| {
         let role = instance.labels.get("role");
@@ -29,7 +29,7 @@ pub(super) fn sample_peers(worker: &WorkerContext, count: usize) -> Vec<Transfer
         instance.lifecycle == Lifecycle::Serving
             && instance.layout.is_some()
             && instance.model.as_ref() == Some(&worker.model.card().id)
-            && instance.labels.get(MODEL_VERSION_LABEL) == Some(&version)
+            && instance.labels.get(MODEL_VERSION_LABEL) == version.as_ref()
             && role.is_some_and(|role| match is_decode_only {
                 true => role.can_decode(),
                 false => role.can_prefill(),

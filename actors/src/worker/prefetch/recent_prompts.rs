@@ -93,6 +93,13 @@ impl RecentPrompts {
         });
     }
 
+    /// Forgets the prompts that do not satisfy `keep`.
+    pub(crate) fn retain(&mut self, keep: impl Fn(&GenerateSpec) -> bool) {
+        for entry in self.entries.extract_if(.., |entry| !keep(&entry.spec)) {
+            self.num_tokens -= entry.spec.prompt.len();
+        }
+    }
+
     /// Removes the prompts that have no running request. Returns the recent ones, sessions first
     /// and then the latest first.
     pub(super) fn take_idle(&mut self, now: Instant) -> Vec<IdlePrompt> {

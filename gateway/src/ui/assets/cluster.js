@@ -47,7 +47,8 @@ export class Cluster {
 function toWorker(instance, trafficByWorker, statsByWorker) {
   const index = instance.endpoint.match(/worker-(\d+)\//)?.[1] ?? instance.endpoint;
   const id = `${instance.node}/${index}`;
-  const { role, engine, epoch: _epoch, ...labels } = instance.labels;
+  const { role, engine, epoch: _epoch, phase: _phase, ...rest } = instance.labels;
+  const { "phase-reason": phaseReason, "kv-connector": connector, ...labels } = rest;
   // The load stays undefined if the worker's node did not respond.
   const load = trafficByWorker[id] && { running: 0, waiting: 0, output_tokens: 0, ...trafficByWorker[id] };
   return {
@@ -57,16 +58,18 @@ function toWorker(instance, trafficByWorker, statsByWorker) {
     engine,
     labels,
     load,
+    phaseReason,
+    connector,
     stats: statsByWorker.get(id),
     role: role === "prefill" || role === "decode" ? role : "aggregated",
     state: workerState(instance, statsByWorker.get(id)),
   };
 }
 
-function workerState({ node_state, lifecycle, excluded }, stats) {
+function workerState({ node_state, lifecycle, excluded, labels }, stats) {
   if (node_state !== "alive") return node_state;
   if (excluded) return "excluded";
-  if (lifecycle !== "serving") return lifecycle;
+  if (lifecycle !== "serving") return lifecycle === "warming" ? (labels.phase ?? lifecycle) : lifecycle;
   if (stats?.ejection) return stats.ejection.is_recovering ? "recovering" : "ejected";
   return stats?.is_slow ? "slow" : lifecycle;
 }

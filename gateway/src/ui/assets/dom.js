@@ -96,7 +96,7 @@ const TONES = {
   good: ["alive", "serving", "running", "completed"],
   warning: [
     ...["suspect", "draining", "drained", "warming", "joining", "starting", "restarting", "stopping"],
-    ...["slow", "recovering", "preempted"],
+    ...["slow", "recovering", "preempted", "paused", "asleep", "updating"],
   ],
 };
 

@@ -9,6 +9,7 @@ use starling_actors::worker::context::WorkerContext;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::FailureSignal;
 use starling_metrics::Metric;
+use starling_protocol::phase::WorkerPhase;
 use tokio::sync::watch;
 
 use super::directory;
@@ -163,7 +164,10 @@ impl GroupActor {
         let observation = Observation {
             now: Instant::now(),
             peers,
-            is_engine_up: !workers.is_empty() && !workers.iter().any(|worker| worker.is_warming()),
+            is_engine_up: !workers.is_empty()
+                && !workers
+                    .iter()
+                    .any(|worker| worker.phase() == WorkerPhase::Down),
             in_flight: workers.iter().map(|worker| worker.num_in_flight()).sum(),
         };
         state.formation.step(&observation, &mut state.ports)

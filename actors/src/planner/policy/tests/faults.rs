@@ -184,6 +184,7 @@ fn backlog_triggers_scale_up_without_completions() {
             traffic,
             missing: Vec::new(),
             draining: Vec::new(),
+            paused: Vec::new(),
             has_held_requests: false,
             workers: vec![worker],
             block_size: 16,
@@ -433,6 +434,7 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
             routers: BTreeMap::from([(router.clone(), Some(traffic))]),
             workers: vec![worker],
             draining: Vec::new(),
+            paused: Vec::new(),
             has_held_requests: false,
             block_size: 16,
         }
@@ -536,4 +538,19 @@ fn saturated_decode_pool_grows_under_bursty_arrivals() {
         "{:?}",
         cluster.last_evaluation
     );
+}
+
+#[test]
+fn paused_workers_are_not_replaced() {
+    let mut cluster = FluidCluster::new(replicas(2, 0, 0), FluidCluster::act_config());
+    for _ in 0..100 {
+        let mut observation = cluster.simulate_interval(BUSY);
+        observation.paused = observation
+            .workers
+            .drain(..)
+            .map(|worker| worker.id)
+            .collect();
+        cluster.evaluate(&observation);
+    }
+    assert!(cluster.changes.is_empty(), "{:?}", cluster.changes);
 }

@@ -250,6 +250,7 @@ impl FluidCluster {
             missing: Vec::new(),
             workers,
             draining: draining.collect(),
+            paused: Vec::new(),
             has_held_requests: (replicas.total() == 0 || lacks_phase) && load.rate > 0.0,
             block_size: 16,
         }

@@ -233,6 +233,7 @@ impl Pool {
             missing: Vec::new(),
             workers: workers.map(Worker::observe).collect(),
             draining,
+            paused: Vec::new(),
             has_held_requests: false,
             block_size: 16,
         }

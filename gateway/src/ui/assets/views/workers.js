@@ -27,9 +27,9 @@ function cacheCell(worker) {
   ];
 }
 
-function stateCell({ state, excluded, stats }) {
-  const reason = excluded ?? (stats?.ejection && formatSymptom(stats.ejection.reason));
-  return [badge(state), reason && h("small", {}, reason)];
+function stateCell({ state, excluded, phaseReason, connector, stats }) {
+  const reason = excluded ?? phaseReason ?? (stats?.ejection && formatSymptom(stats.ejection.reason));
+  return [badge(state), reason && h("small", {}, reason), connector && h("small", {}, `KV connector ${connector}`)];
 }
 
 const modelCell = ({ model, version }) => [model, version && h("small", { class: "id" }, version)];

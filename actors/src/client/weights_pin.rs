@@ -1,0 +1,100 @@
+//! Decides what a request does when the workers with its weights pause or load other weights.
+
+use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::model::{ModelCard, VersionedModel};
+use starling_protocol::origin::WeightsId;
+use starling_protocol::version_selection;
+use starling_router::catalog::{Catalog, CatalogModel};
+
+/// A request's model version and adapter digest.
+pub(super) struct WeightsPin<'a> {
+    pub(super) model: &'a VersionedModel,
+    pub(super) constraints: &'a RoutingConstraints,
+    /// The card for which the request was tokenized and validated.
+    pub(super) card: &'a ModelCard,
+    /// Selects among several versions or adapter digests.
+    pub(super) key: u64,
+    /// Whether the request may switch to other weights.
+    pub(super) is_movable: bool,
+}
+
+/// Whether a request can run on its weights.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum PinStatus {
+    /// A routable worker has the weights.
+    Routable,
+    /// The request must wait for a paused worker.
+    Paused,
+    /// The request must switch to these weights.
+    Moved(Box<ModelCard>, WeightsId),
+    /// Only other weights are served, and the request cannot switch.
+    Replaced,
+    /// No eligible worker is left, for a reason other than a change.
+    Missing,
+}
+
+impl WeightsPin<'_> {
+    pub(super) fn status(&self, catalog: &Catalog) -> PinStatus {
+        let is_eligible = |model: &&CatalogModel| model.has_eligible_worker(self.constraints);
+        let is_paused = || catalog.paused.get(self.model).filter(is_eligible).is_some();
+        // A single-phase worker is of no use while its partner is paused.
+        let routable = catalog.models.get(self.model).filter(is_eligible);
+        if routable.is_some_and(|model| model.can_serve() || !is_paused()) {
+            return PinStatus::Routable;
+        }
+
+        let any_digest = RoutingConstraints {
+            adapter_digest: None,
+            ..self.constraints.clone()
+        };
+        if self.is_movable
+            && let Some(moved) = self.select_successor(catalog, &any_digest)
+        {
+            return moved;
+        }
+
+        let name = &self.model.name;
+        let is_successor = |(_, model)| self.is_successor(model, &any_digest);
+        if is_paused() || (self.is_movable && catalog.paused_versions(name).any(is_successor)) {
+            PinStatus::Paused
+        } else if !self.is_movable && catalog.live_versions(name).any(is_successor) {
+            PinStatus::Replaced
+        } else {
+            PinStatus::Missing
+        }
+    }
+
+    fn select_successor(
+        &self,
+        catalog: &Catalog,
+        constraints: &RoutingConstraints,
+    ) -> Option<PinStatus> {
+        let mut candidates: Vec<_> = catalog
+            .versions(&self.model.name)
+            .filter(|(_, model)| model.can_serve() && self.is_successor(model, constraints))
+            .map(|(version, model)| model.summarize(version, |_| true))
+            .collect();
+        version_selection::rank(&mut candidates, self.key);
+        let served = candidates.into_iter().next()?;
+
+        let model = catalog
+            .models
+            .get(&VersionedModel::from_card(&served.card))?;
+        let digest = model.select_adapter_digest(constraints, self.key);
+        let weights = WeightsId {
+            version: served.version,
+            adapter_digest: digest.map(str::to_owned),
+        };
+        Some(PinStatus::Moved(Box::new(served.card), weights))
+    }
+
+    /// Returns whether `model` differs only in its weights, so that preprocessing stays valid.
+    fn is_successor(&self, model: &CatalogModel, constraints: &RoutingConstraints) -> bool {
+        let expected = ModelCard {
+            checkpoint: model.card.checkpoint.clone(),
+            hash_seed: model.card.hash_seed,
+            ..self.card.clone()
+        };
+        model.card == expected && model.has_eligible_worker(constraints)
+    }
+}

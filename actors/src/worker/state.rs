@@ -1,0 +1,424 @@
+//! The state machine that decides a worker's phase, what it serves and what it publishes.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use starling_cluster::discovery::{Lifecycle, MAX_LABEL_BYTES};
+use starling_engine::{ConnectorStatus, EngineIdentity, UnavailableError};
+use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels};
+use starling_protocol::disagg::WorkerRole;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
+use starling_protocol::phase::{
+    CONFIGURATION_LABEL, KV_CONNECTOR_LABEL, PHASE_LABEL, PHASE_REASON_LABEL, WEIGHTS_EPOCH_LABEL,
+    WorkerPhase,
+};
+use starling_router::catalog::{EPOCH_LABEL, MODEL_VERSION_LABEL};
+
+/// An engine's capabilities with the version of their model card.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct VersionedCapabilities {
+    pub(crate) capabilities: Capabilities,
+    pub(crate) version: ModelVersion,
+}
+
+impl Deref for VersionedCapabilities {
+    type Target = Capabilities;
+
+    fn deref(&self) -> &Capabilities {
+        &self.capabilities
+    }
+}
+
+impl VersionedCapabilities {
+    pub(crate) fn new(capabilities: Capabilities) -> Arc<Self> {
+        Arc::new(Self {
+            version: ModelVersion::from_card(&capabilities.card),
+            capabilities,
+        })
+    }
+}
+
+/// An engine's description of itself after one step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct EngineReport {
+    pub(crate) availability: Result<(), UnavailableError>,
+    pub(crate) capabilities: Arc<VersionedCapabilities>,
+    /// `None` until the engine reports one.
+    pub(crate) identity: Option<EngineIdentity>,
+    pub(crate) connector: Option<ConnectorStatus>,
+}
+
+/// An input of [`WorkerState::apply`].
+#[derive(Debug)]
+pub(crate) enum StateEvent {
+    /// The worker takes the index of one whose actor had started this many times.
+    InheritEpoch(u64),
+    ActorStarted,
+    ActorStopped,
+    Engine(EngineReport),
+    /// Calibration and cache warm-up have ended.
+    WarmedUp,
+    SetRole(WorkerRole),
+    /// Starts or ends a drain during which service discovery lists the worker as warming.
+    SetSuspended(bool),
+    /// Advances the drain to this stage, unless it is further along.
+    Drain(DrainStage),
+    /// Drains the worker because the planner has selected it for scale-down.
+    DrainForRemoval,
+    /// Ends a [reversible](DrainStage::Reversible) drain.
+    Undrain,
+}
+
+/// How far a worker is on its way to stopping.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum DrainStage {
+    /// An operator began the drain and may end it.
+    Reversible,
+    Stopping,
+    /// No request or handover remains.
+    Drained,
+    /// The worker has left service discovery.
+    Closed,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum EngineStatus {
+    Starting,
+    /// The engine is available, and the worker calibrates it or fills its cache.
+    WarmingUp,
+    Ready,
+    Unavailable(WorkerPhase, UnavailableError),
+}
+
+/// Everything about a worker that changes at run time and that other nodes can see.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct WorkerState {
+    engine: EngineStatus,
+    /// As of the last report in which the engine was not down.
+    capabilities: Option<Arc<VersionedCapabilities>>,
+    identity: EngineIdentity,
+    connector: Option<ConnectorStatus>,
+    pub(crate) role: WorkerRole,
+    drain: Option<DrainStage>,
+    pub(crate) is_scaling_down: bool,
+    is_suspended: bool,
+    /// Number of times the actor has started in this process.
+    pub(crate) epoch: u64,
+}
+
+impl WorkerState {
+    /// `adapters` apply until the engine reports its own.
+    pub(crate) fn new(role: WorkerRole, adapters: LoraAdapters) -> Self {
+        Self {
+            engine: EngineStatus::Starting,
+            capabilities: None,
+            identity: EngineIdentity {
+                adapters,
+                ..EngineIdentity::default()
+            },
+            connector: None,
+            role,
+            drain: None,
+            is_scaling_down: false,
+            is_suspended: false,
+            epoch: 0,
+        }
+    }
+
+    pub(crate) fn apply(&mut self, event: StateEvent) {
+        match event {
+            StateEvent::InheritEpoch(epoch) => self.epoch = epoch,
+            StateEvent::ActorStarted => {
+                self.epoch += 1;
+                self.engine = EngineStatus::Starting;
+            }
+            StateEvent::ActorStopped => self.engine = EngineStatus::Starting,
+            StateEvent::Engine(report) => self.apply_report(report),
+            StateEvent::WarmedUp if self.is_warming_up() => self.engine = EngineStatus::Ready,
+            StateEvent::WarmedUp => {}
+            StateEvent::SetRole(role) => self.role = role,
+            StateEvent::SetSuspended(is_suspended) => self.is_suspended = is_suspended,
+            StateEvent::Drain(stage) => self.drain = self.drain.max(Some(stage)),
+            StateEvent::DrainForRemoval => {
+                self.is_scaling_down = true;
+                self.apply(StateEvent::Drain(DrainStage::Stopping));
+            }
+            StateEvent::Undrain => {
+                self.drain.take_if(|stage| *stage == DrainStage::Reversible);
+            }
+        }
+    }
+
+    fn apply_report(&mut self, report: EngineReport) {
+        let was_down = self.engine_phase() == WorkerPhase::Down;
+        self.engine = match report.availability {
+            Ok(()) if was_down => EngineStatus::WarmingUp,
+            // Requests are waiting for the end of a pause, so no warm-up delays it.
+            Ok(()) => EngineStatus::Ready,
+            Err(reason) => {
+                let phase = match reason {
+                    UnavailableError::Paused => WorkerPhase::Paused,
+                    UnavailableError::Asleep => WorkerPhase::Asleep,
+                    UnavailableError::Updating => WorkerPhase::Updating,
+                    // A healthy engine's connector registers again after a change.
+                    UnavailableError::ConnectorPending if !was_down => WorkerPhase::Updating,
+                    _ => WorkerPhase::Down,
+                };
+                EngineStatus::Unavailable(phase, reason)
+            }
+        };
+
+        // An engine that has not reached its server has only a provisional card.
+        if !matches!(self.engine, EngineStatus::Unavailable(WorkerPhase::Down, _)) {
+            self.capabilities = Some(report.capabilities);
+        }
+        if let Some(identity) = report.identity {
+            self.identity = identity;
+        }
+        self.connector = report.connector;
+    }
+
+    pub(crate) fn phase(&self) -> WorkerPhase {
+        match self.engine_phase() {
+            _ if self.is_draining() => WorkerPhase::Draining,
+            WorkerPhase::Down => WorkerPhase::Down,
+            _ if self.is_suspended => WorkerPhase::Draining,
+            phase => phase,
+        }
+    }
+
+    fn engine_phase(&self) -> WorkerPhase {
+        match self.engine {
+            EngineStatus::Starting | EngineStatus::WarmingUp => WorkerPhase::Down,
+            EngineStatus::Ready => WorkerPhase::Serving,
+            EngineStatus::Unavailable(phase, _) => phase,
+        }
+    }
+
+    /// Explains a phase other than serving.
+    pub(crate) fn reason(&self) -> Option<String> {
+        let reason = match (self.drain, &self.engine) {
+            (Some(DrainStage::Reversible), _) => "until `starling undrain`",
+            (Some(_), _) if self.is_scaling_down => "the planner is removing the worker",
+            (Some(_), _) => "the worker is stopping",
+            _ if self.phase() == WorkerPhase::Draining => "the engine group is stopping",
+            (_, EngineStatus::Starting) => "the engine is starting",
+            (_, EngineStatus::WarmingUp) => "the worker is warming up",
+            (_, EngineStatus::Unavailable(_, reason)) => return Some(reason.to_string()),
+            (_, EngineStatus::Ready) => return None,
+        };
+        Some(reason.to_owned())
+    }
+
+    pub(crate) fn lifecycle(&self) -> Lifecycle {
+        match self.drain {
+            Some(DrainStage::Closed) => Lifecycle::Gone,
+            Some(DrainStage::Drained) => Lifecycle::Drained,
+            Some(DrainStage::Reversible | DrainStage::Stopping) => Lifecycle::Draining,
+            None if self.phase() == WorkerPhase::Serving => Lifecycle::Serving,
+            None => Lifecycle::Warming,
+        }
+    }
+
+    pub(crate) fn is_warming_up(&self) -> bool {
+        self.engine == EngineStatus::WarmingUp
+    }
+
+    pub(crate) fn is_engine_available(&self) -> bool {
+        matches!(self.engine, EngineStatus::WarmingUp | EngineStatus::Ready)
+    }
+
+    pub(crate) fn is_connector_pending(&self) -> bool {
+        matches!(
+            self.engine,
+            EngineStatus::Unavailable(_, UnavailableError::ConnectorPending)
+        )
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.drain.is_some()
+    }
+
+    /// Returns whether the worker is draining or suspended.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.is_draining() || self.is_suspended
+    }
+
+    /// Returns whether running requests should migrate to other workers.
+    pub(crate) fn should_migrate(&self) -> bool {
+        self.is_leaving() || !self.role.can_decode()
+    }
+
+    pub(crate) fn version(&self) -> Option<ModelVersion> {
+        self.capabilities().map(|current| current.version)
+    }
+
+    pub(crate) fn adapters(&self) -> &LoraAdapters {
+        &self.identity.adapters
+    }
+
+    pub(crate) fn capabilities(&self) -> Option<&Arc<VersionedCapabilities>> {
+        self.capabilities.as_ref()
+    }
+
+    /// Returns the capabilities if `spec` is for their model version and for a current adapter. The
+    /// request's block hashes must use their seed, because a later one may stand for other weights.
+    pub(crate) fn capabilities_for(
+        &self,
+        spec: &GenerateSpec,
+    ) -> Option<Arc<VersionedCapabilities>> {
+        let current = self.capabilities.as_ref()?;
+        let is_served = spec.model == current.card.id
+            && spec
+                .version
+                .is_none_or(|version| version == current.version)
+            && has_adapter(
+                &self.identity,
+                spec.adapter.as_ref(),
+                spec.adapter_digest.as_ref(),
+            );
+        is_served.then(|| current.clone())
+    }
+
+    /// Returns the instance labels that describe the state.
+    pub(crate) fn labels(&self) -> Labels {
+        let version = self.version().map(|version| version.to_string());
+        let values = [
+            ("role", Some(self.role.to_string())),
+            (EPOCH_LABEL, Some(self.epoch.to_string())),
+            (PHASE_LABEL, Some(self.phase().to_string())),
+            (PHASE_REASON_LABEL, self.reason()),
+            (MODEL_VERSION_LABEL, version),
+            (
+                WEIGHTS_EPOCH_LABEL,
+                Some(self.identity.weights_epoch.clone()),
+            ),
+            (
+                CONFIGURATION_LABEL,
+                Some(self.identity.configuration.clone()),
+            ),
+            (
+                KV_CONNECTOR_LABEL,
+                self.connector.as_ref().map(ToString::to_string),
+            ),
+        ];
+        let known = values.into_iter().filter_map(|(key, value)| {
+            let value = value.filter(|value| !value.is_empty())?;
+            Some((key.to_owned(), truncate_label(value)))
+        });
+
+        let adapters = self.identity.adapters.iter();
+        let adapters = adapters
+            .map(|(name, digest)| (format!("{ADAPTER_LABEL_PREFIX}{name}"), digest.clone()));
+        known.chain(adapters).collect()
+    }
+}
+
+/// Returns whether the engine has the weights `digest` under the adapter `name`, if there is one.
+pub(super) fn has_adapter(
+    identity: &EngineIdentity,
+    name: Option<&String>,
+    digest: Option<&String>,
+) -> bool {
+    name.is_none_or(|name| digest.is_some() && identity.adapters.get(name) == digest)
+}
+
+/// Service discovery would refuse the whole update for one long reason.
+fn truncate_label(mut value: String) -> String {
+    while value.len() > MAX_LABEL_BYTES {
+        value.pop();
+    }
+    value
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_engine::LoadedModel;
+
+    use super::*;
+    use crate::test_harness::TestModel;
+
+    fn report(availability: Result<(), UnavailableError>) -> StateEvent {
+        let capabilities = TestModel::new().create_engine().capabilities().clone();
+        StateEvent::Engine(EngineReport {
+            availability,
+            capabilities: VersionedCapabilities::new(capabilities),
+            identity: None,
+            connector: None,
+        })
+    }
+
+    fn start(state: &mut WorkerState) {
+        state.apply(StateEvent::ActorStarted);
+        state.apply(report(Ok(())));
+        state.apply(StateEvent::WarmedUp);
+    }
+
+    fn serving() -> WorkerState {
+        let mut state = WorkerState::new(WorkerRole::Both, LoraAdapters::new());
+        start(&mut state);
+        state
+    }
+
+    #[test]
+    fn only_a_fault_makes_the_worker_register_and_warm_up_while_down() {
+        let mut state = serving();
+        for (availability, phase) in [
+            (Err(UnavailableError::Asleep), WorkerPhase::Asleep),
+            (
+                Err(UnavailableError::ConnectorPending),
+                WorkerPhase::Updating,
+            ),
+            (Ok(()), WorkerPhase::Serving),
+            (
+                Err(UnavailableError::Unhealthy("refused".into())),
+                WorkerPhase::Down,
+            ),
+            (Err(UnavailableError::ConnectorPending), WorkerPhase::Down),
+            (Ok(()), WorkerPhase::Down),
+            (Err(UnavailableError::Paused), WorkerPhase::Paused),
+        ] {
+            state.apply(report(availability));
+            assert_eq!(state.phase(), phase);
+        }
+
+        state.apply(StateEvent::WarmedUp);
+        assert_eq!(state.phase(), WorkerPhase::Paused);
+    }
+
+    #[test]
+    fn drain_and_role_survive_a_restart() {
+        let mut state = serving();
+        state.apply(StateEvent::SetRole(WorkerRole::Decode));
+        state.apply(StateEvent::Drain(DrainStage::Reversible));
+
+        state.apply(StateEvent::ActorStopped);
+        start(&mut state);
+        assert_eq!(
+            (state.phase(), state.role),
+            (WorkerPhase::Draining, WorkerRole::Decode)
+        );
+
+        state.apply(StateEvent::Undrain);
+        assert_eq!(state.lifecycle(), Lifecycle::Serving);
+    }
+
+    #[test]
+    fn operator_cannot_undo_a_scale_down() {
+        let mut state = serving();
+        state.apply(StateEvent::DrainForRemoval);
+        state.apply(StateEvent::Drain(DrainStage::Reversible));
+        state.apply(StateEvent::Undrain);
+        assert_eq!(state.lifecycle(), Lifecycle::Draining);
+    }
+
+    #[test]
+    fn long_reason_fits_in_a_label() {
+        let mut state = serving();
+        state.apply(report(Err(UnavailableError::Unhealthy(
+            "€".repeat(MAX_LABEL_BYTES),
+        ))));
+        assert!(state.labels()[PHASE_REASON_LABEL].len() <= MAX_LABEL_BYTES);
+    }
+}
