@@ -2,10 +2,8 @@
 
 import copy
 import json
-import os
 import socket
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,6 +15,7 @@ from starling.vllm.errors import UnsupportedEngineError
 from starling.vllm.groups import CacheGroup
 from starling.vllm.releases import Release
 from starling.vllm.scheduler import RELEASE_DELAY_SECONDS, ConnectorScheduler, LoadResults
+from starling.vllm.state import EngineState
 
 BLOCK_SIZE = 4
 TIMEOUT = 5.0
@@ -36,17 +35,20 @@ class Fixture:
         self.num_gpu_blocks = 20
         self.now = 0.0
 
+        self.state = EngineState(None, {})
         stand_in: Any = self
         self.scheduler = ConnectorScheduler(
-            stand_in, stand_in, [FULL], TIMEOUT - 1, clock=lambda: self.now
+            stand_in, self.state, stand_in, [FULL], TIMEOUT - 1, clock=lambda: self.now
         )
 
         self.request: Any = SimpleNamespace(
             request_id="a",
+            lora_request=None,
             kv_transfer_params={
                 "starling": {
                     "session": self.session.id,
                     "sequence": 1,
+                    "serial": 0,
                     "num_tokens": 12,
                     "prefill_only": False,
                 }
@@ -281,9 +283,15 @@ def test_node_that_stops_reading_does_not_block_the_engine(fixture: Fixture) -> 
     assert fixture.session.aborted
 
 
-@pytest.mark.parametrize("version", ["0.31.1", "0.37.0", "0.320.0", "dev"])
+def test_newer_releases_are_accepted_but_not_qualified() -> None:
+    assert Release.parse("0.32.1").is_qualified
+    assert not Release.parse("0.320.0").is_qualified
+    assert not Release.parse("1.32.0rc1").is_qualified
+
+
+@pytest.mark.parametrize("version", ["0.31.1", "0.4.0", "dev"])
 def test_unsupported_version_names_the_supported_ones(version: str) -> None:
-    with pytest.raises(UnsupportedEngineError, match=r"install 0\.32 to 0\.36"):
+    with pytest.raises(UnsupportedEngineError, match=r"install 0\.32 or newer"):
         Release.parse(version)
 
 
@@ -328,14 +336,11 @@ def test_partial_hits_are_refused_where_vllm_caches_stale_states() -> None:
         compatibility.check_cache(Release(34), config, cache)
 
 
-def test_replaced_or_random_weights_are_unidentified(tmp_path: Path) -> None:
-    weights = tmp_path / "model.safetensors"
-    weights.write_text("old")
-    os.utime(weights, (0, 0))
-    model: Any = SimpleNamespace(model=str(tmp_path), revision=None, model_weights="")
-    assert compatibility.WeightSource(model, "dummy").describe() is None
-    source = compatibility.WeightSource(model, "auto")
-    (tmp_path / "README.md").write_text("Other files may change.")
-    assert source.describe() == {"path": str(tmp_path)}
-    weights.write_text("new")
-    assert source.describe() is None
+def test_request_from_before_an_update_neither_loads_nor_saves(fixture: Fixture) -> None:
+    fixture.state.begin_update()
+    fixture.state.finish_update(None)
+
+    fixture.scheduler.add_request(fixture.request)
+    assert fixture.scheduler.count_loadable_tokens(fixture.request, 0) == 0
+    fixture.start_save(13)
+    assert fixture.saved_blocks() == []

@@ -80,7 +80,11 @@ pub(super) async fn run(
     let launch = EngineLaunch::prepare(engine_command, settings)
         .await
         .map_err(CliError::usage)?;
-    let config = Config::from_layers(join, launch.settings())?.validate()?;
+    let mut config = Config::from_layers(join, launch.settings())?;
+    if let Some(server) = &mut config.remote_engine {
+        server.launch_settings = launch.model_settings.clone();
+    }
+    let config = config.validate()?;
     EngineLaunch::check_role(&config).map_err(CliError::usage)?;
 
     let (_log, mut signals) = init_process(&config)?;
@@ -125,10 +129,18 @@ async fn run_once(
     signals: &mut ShutdownSignals,
 ) -> Result<ExitReason, CliError> {
     let show_banner = !config.join;
+    let watch_for_hang = engine
+        .as_ref()
+        .map(|engine| engine.hang_watcher(config.engine_stall_timeout));
 
     let startup = async {
         let group = engine.as_ref().and_then(|engine| engine.group());
-        let node = Box::pin(Node::start_with_group(config.clone(), group));
+        let on_workers = |workers: &[_]| {
+            if let Some(watch) = &watch_for_hang {
+                watch(workers);
+            }
+        };
+        let node = Box::pin(Node::start_with_group(config.clone(), group, on_workers));
         match &mut engine {
             Some(engine) => engine.monitor_startup(node).await,
             None => Ok(node.await),
@@ -148,10 +160,6 @@ async fn run_once(
         node => node.map_err(CliError::failed)?,
     };
 
-    if let Some(engine) = &engine {
-        engine.restart_when_hung(node.workers(), config.engine_stall_timeout);
-    }
-
     let summary = node.summary();
     if show_banner {
         println!("{}", summary.banner());
@@ -160,8 +168,8 @@ async fn run_once(
     systemd::notify_ready(&summary.ready_line());
 
     let reason = Box::pin(node.run_until(signals)).await;
-    if let Some(engine) = &engine {
-        engine.restart_when_hung(&[], config.engine_stall_timeout);
+    if let Some(watch) = &watch_for_hang {
+        watch(&[]);
     }
     if !matches!(reason, ExitReason::Forced) {
         crate::node::trace_export::flush().await;

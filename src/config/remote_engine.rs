@@ -70,6 +70,8 @@ pub(super) fn options(
         key_file: settings.engine_api_key_file.clone(),
         ca_file: settings.engine_ca_file.clone(),
         stall: settings.stall_config(),
+        pause_timeout: settings.engine_pause_timeout,
+        launch_settings: serde_json::Value::Null,
         processing: settings.processing,
     }))
 }

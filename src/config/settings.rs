@@ -290,6 +290,10 @@ settings! {
         processing: ProcessingMode = "processing" "MODE",
             Choice(&[("auto", ProcessingMode::Auto), ("gateway", ProcessingMode::Gateway), ("engine", ProcessingMode::Engine)]),
             Fixed("auto");
+        /// How long vLLM or SGLang may stay paused, asleep or updating before it counts as down;
+        /// its requests then fail over and a managed engine restarts
+        engine_pause_timeout: Duration = "engine-pause-timeout-secs" "SECS",
+            Seconds(1..=31_536_000), Fixed("3600");
         /// File containing the bearer token for the remote engine
         engine_api_key_file: Option<PathBuf> = "engine-api-key-file" "FILE" alias "engine-key-file",
             optional("a path to a file with one key", path), Unset("none");

@@ -179,16 +179,24 @@ struct Services {
     launcher: Option<Launcher>,
 }
 
+/// The server that answers during startup, and the settings of the one that replaces it.
+struct HttpStartup {
+    server: StartupServer,
+    gateway: Option<GatewayConfig>,
+}
+
 impl Node {
     /// Starts the configured roles and waits until the node is ready.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        Box::pin(Self::start_with_group(config, None)).await
+        Box::pin(Self::start_with_group(config, None, |_| {})).await
     }
 
-    /// Like [`Self::start`], for a node that may run one rank of an engine.
+    /// Like [`Self::start`], for a node that may run one rank of an engine. Calls `on_workers`
+    /// once the workers have started, which is before they are ready.
     pub(crate) async fn start_with_group(
         mut config: Config,
         group: Option<EngineGroup>,
+        on_workers: impl FnOnce(&[Arc<WorkerContext>]),
     ) -> Result<Self, StartError> {
         let metrics = prometheus::install()?;
         open_file_limit::raise();
@@ -232,8 +240,11 @@ impl Node {
                 &mesh,
                 model,
                 &metrics,
-                startup_server,
-                gateway,
+                HttpStartup {
+                    server: startup_server,
+                    gateway,
+                },
+                on_workers,
             ))
             .await
         };
@@ -277,10 +288,6 @@ impl Node {
     /// Returns the node's addresses, roles and model.
     pub fn summary(&self) -> &StartupSummary {
         &self.summary
-    }
-
-    pub(crate) fn workers(&self) -> &[Arc<WorkerContext>] {
-        self.services.actors.workers()
     }
 
     /// Returns the node's handle to the cluster, through which applications can spawn their own
@@ -369,8 +376,8 @@ impl Node {
         mesh: &Mesh,
         model: Option<Arc<dyn LoadedModel>>,
         metrics: &PrometheusHandle,
-        startup_server: StartupServer,
-        gateway: Option<GatewayConfig>,
+        http: HttpStartup,
+        on_workers: impl FnOnce(&[Arc<WorkerContext>]),
     ) -> Result<Services, StartError> {
         let worker = model.map(|model| WorkerConfig {
             model,
@@ -403,6 +410,7 @@ impl Node {
         };
 
         let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;
+        on_workers(actors.workers());
         admin::serve(mesh, actors.client().clone());
         admin::serve_debug_commands(mesh, config.enable_debug_commands);
         let actor_store = OptionFuture::from(config.actor_store.as_deref().map(StateStore::open));
@@ -418,9 +426,9 @@ impl Node {
         .map_err(StartError::PythonSocket)?;
 
         let ready = Arc::new(AtomicBool::new(false));
-        startup_server.stop().await;
+        http.server.stop().await;
         let (http, responses) =
-            start_http(config, gateway, mesh, &actors, metrics, ready.clone()).await?;
+            start_http(config, http.gateway, mesh, &actors, metrics, ready.clone()).await?;
 
         tokio::select! {
             () = timed_step("workers", actors.ready()) => {}

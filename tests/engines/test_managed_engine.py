@@ -89,10 +89,10 @@ def test_vllm_passes_the_self_check_and_restores_a_chat_from_the_host_tier(
         f"    runpy.run_module('{kind.main_module()}', run_name='__main__', alter_sys=True)\n"
     )
     launcher.chmod(0o700)
-    flags = ["--enforce-eager", "--gpu-memory-utilization", 0.05, "--kv-cache-memory-bytes", 10**8]
+    flags = ["--dtype", "float32", "--enforce-eager"]
+    flags += ["--gpu-memory-utilization", 0.05, "--kv-cache-memory-bytes", 10**8]
     # The pool is so small that two other prompts evict the chat.
     flags += ["--max-model-len", 512, "--block-size", 32, "--num-gpu-blocks-override", 18]
-    flags += ["--enable-prompt-tokens-details"]
     node = cluster.up(
         "--kv-host-size", "128MiB", "--", launcher, "serve", MODEL, *flags, env=kind.base_env()
     )
@@ -135,7 +135,11 @@ def test_frozen_engine_core_is_replaced_while_its_streams_finish_elsewhere(
     flags = ("--role", "worker", "--engine-stall-timeout-secs", 20, "--", *Vllm.base_command())
     nodes = [cluster.join(gateway, *flags, env=Vllm.base_env(), wait=False) for _ in range(2)]
     cluster.wait_ready()
-    wait_until(lambda: len(gateway.cli_json("workers")["workers"]) == 2, "both workers")
+
+    def both_are_routed() -> bool:
+        return sum(row["is_routed"] for row in gateway.cli_json("workers")["workers"]) == 2
+
+    wait_until(both_are_routed, "both workers")
 
     streams = [gateway.stream(f"{i}, {PROMPT}", max_tokens=96, ignore_eos=True) for i in range(6)]
     for stream in streams:
@@ -148,7 +152,5 @@ def test_frozen_engine_core_is_replaced_while_its_streams_finish_elsewhere(
     assert gateway.metric("starling_gateway_failovers_total", outcome="resumed") > 0
     wait_until(lambda: len(engine_pids(victim)) == 2, "the restart", START_TIMEOUT_S)
     assert not Path(f"/proc/{core}/exe").exists()
-    wait_until(
-        lambda: len(gateway.cli_json("workers")["workers"]) == 2, "the new engine", START_TIMEOUT_S
-    )
+    wait_until(both_are_routed, "the new engine", START_TIMEOUT_S)
     assert gateway.complete(PROMPT, headers=victim.pin, max_tokens=2).text

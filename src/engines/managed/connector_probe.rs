@@ -35,7 +35,7 @@ pub(super) async fn find_obstacle(command: &EngineCommand) -> Option<&'static st
             "KV transfer and offloading are unavailable: vLLM's environment lacks the `starling` Python package; run `pip install` with Starling's wheel in that environment, or pass --kv-connector off",
         ),
         Some(4) => Some(
-            "KV transfer and offloading are unavailable: the connector does not support this vLLM version; install the one in docs/engines/vllm-connector.md, or pass --kv-connector off",
+            "KV transfer and offloading are unavailable: this vLLM version is too old for the connector; install a release from docs/engines/vllm-connector.md, or pass --kv-connector off",
         ),
         Some(5) => Some(
             "KV transfer and offloading are unavailable: KV connectors do not work with expandable_segments:True; remove it from PYTORCH_CUDA_ALLOC_CONF and PYTORCH_ALLOC_CONF, or pass --kv-connector off",

@@ -36,6 +36,8 @@ use crate::config::{Config, ConnectorMode, Key, MergedSettings, connector_mode, 
 
 /// A planned engine that has not started yet.
 pub(crate) struct EngineLaunch {
+    /// The flags that are part of the model version.
+    pub(crate) model_settings: serde_json::Value,
     plan: LaunchPlan,
     secrets: Vec<String>,
     runtime_dir: RuntimeDir,
@@ -94,6 +96,7 @@ impl EngineLaunch {
 
         Ok(Self {
             plan,
+            model_settings: command.model_settings(),
             secrets: command.secrets(),
             runtime_dir,
             port,
@@ -194,16 +197,19 @@ impl ManagedEngine {
         started.map_err(|error| self.startup_failure.try_recv().unwrap_or(error.into()))
     }
 
-    /// Has the engine killed and restarted if `workers` cannot use it for several stall timeouts.
-    pub(crate) fn restart_when_hung(
+    /// Returns a function that sets the engine's workers. The engine is killed and restarted if
+    /// they cannot use it for several stall timeouts.
+    pub(crate) fn hang_watcher(
         &self,
-        workers: &[Arc<WorkerContext>],
         stall_timeout: Duration,
-    ) {
-        self.users.send_replace(EngineUsers {
-            workers: workers.to_vec(),
-            stall_timeout,
-        });
+    ) -> impl Fn(&[Arc<WorkerContext>]) + use<> {
+        let users = self.users.clone();
+        move |workers| {
+            users.send_replace(EngineUsers {
+                workers: workers.to_vec(),
+                stall_timeout,
+            });
+        }
     }
 
     /// Creates this node's member of the engine group, if the engine spans machines.
@@ -212,18 +218,26 @@ impl ManagedEngine {
         Some(EngineGroup::new(plan, self.process.clone()))
     }
 
-    /// Runs the node's `startup`, and fails if the engine exits meanwhile. Once `startup` has
-    /// finished, an engine that exits is restarted.
+    /// Runs the node's `startup`, and fails if the engine exits before its workers have started.
+    /// An engine that exits later, as in the KV connector's self-check, is restarted.
     pub(crate) async fn monitor_startup<T>(
         &mut self,
         startup: impl Future<Output = T>,
     ) -> Result<T, LaunchError> {
+        let mut users = self.users.subscribe();
+        let mut startup = std::pin::pin!(startup);
         let output = tokio::select! {
-            output = startup => output,
+            output = &mut startup => Some(output),
+            _ = users.wait_for(|users| !users.workers.is_empty()) => None,
             Some(failure) = self.startup_failure.recv() => return Err(failure),
         };
+
         self.startup_failure.close();
-        self.startup_failure.recv().await.map_or(Ok(output), Err)
+        match (self.startup_failure.recv().await, output) {
+            (Some(failure), _) => Err(failure),
+            (None, Some(output)) => Ok(output),
+            (None, None) => Ok(startup.await),
+        }
     }
 
     /// Terminates the engine and waits for its processes to exit.

@@ -121,6 +121,17 @@ class Deployment:
 
         self.run_until(is_registered, "the connectors to register")
 
+    def run_until_checked(self) -> None:
+        """A node checks only its first engine, because all engines share this process."""
+
+        def has_passed(node: Node) -> bool:
+            log = node.log()
+            assert not (failure := re.search("self-check failed.*", log)), failure[0]
+            return "self-check passed" in log
+
+        for worker in self.workers:
+            self.run_until(lambda node=worker.node: has_passed(node), "the self-check")
+
     def run_until_idle(self) -> None:
         """Fails if an engine keeps a block after its last request."""
         engines = [worker.engine for worker in self.workers]

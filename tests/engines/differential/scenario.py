@@ -12,7 +12,7 @@ from harness.client import DEFAULT_HEADERS
 from .deployment import Deployment, Worker
 from .history import History
 from .server import MAX_EXTRA_TOKENS, MODEL_NAME, Call
-from .settings import choose_engine
+from .settings import EngineSettings, choose_engine
 from .tokens import generate, is_possible_output
 from .traffic import RequestPlan, TrafficGenerator
 
@@ -22,6 +22,8 @@ FAULT_RATES = {None: 0.88, "kill": 0.03, "drain": 0.04, "disconnect": 0.025, "st
 ARRIVAL_TIMEOUT_S = 0.3
 # The connector loads a prefix only if the pool also has room to recompute it.
 MIN_POOL_SIZE_FOR_LOADS = 2.5
+# A pool for one sequence of this length has room for a node's self-check.
+SELF_CHECK_MODEL_LEN = 160
 PROBE = RequestPlan([0], "probe", worker=0)
 
 
@@ -98,6 +100,9 @@ class Scenario:
         self.engines = [choose_engine(rng, model, max_len) for _ in deployment.workers]
         if self.fault == "stall":
             self.engines[1] = dataclasses.replace(self.engines[1], timeout_seconds=0.01)
+        if self.fault in ("kill", "drain"):
+            max_len = max(max_len, SELF_CHECK_MODEL_LEN)
+            self.engines[1] = dataclasses.replace(self.engines[1], max_model_len=max_len)
 
     def __str__(self) -> str:
         parts = [self._deployment.settings, *self.engines, f"fault: {self.fault}"]
@@ -105,11 +110,12 @@ class Scenario:
 
     def run(self) -> None:
         deployment = self._deployment
-        for worker, settings in zip(deployment.workers, self.engines, strict=True):
-            rng = random.Random(self._rng.random())
-            history = History(worker.node.name, self.events, deployment.counts)
-            worker.engine.restart(settings, rng, history)
-        self._wait_until_serving()
+        if not deployment.is_routable:
+            # New nodes check their engines, for which this seed's may be too small.
+            rng = random.Random(str(self))
+            settings = choose_engine(rng, deployment.settings.model, SELF_CHECK_MODEL_LEN)
+            self._start_engines([settings] * len(self.engines), rng)
+        self._start_engines(self.engines, self._rng)
 
         # A pinned request cannot move to another worker.
         is_pinned = self.fault not in ("kill", "drain")
@@ -126,12 +132,19 @@ class Scenario:
         self._load_saved_blocks(exchanges)
         deployment.check_nodes_are_idle()
 
+    def _start_engines(self, engines: list[EngineSettings], rng: random.Random) -> None:
+        for worker, settings in zip(self._deployment.workers, engines, strict=True):
+            history = History(worker.node.name, self.events, self._deployment.counts)
+            worker.engine.restart(settings, random.Random(rng.random()), history)
+        self._wait_until_serving()
+
     def _wait_until_serving(self) -> None:
         deployment = self._deployment
         deployment.run_until_registered()
         if deployment.is_routable:
             return
 
+        deployment.run_until_checked()
         # The gateway learns of a new worker by gossip.
         for index, worker in enumerate(deployment.workers):
             deployment.run_until(

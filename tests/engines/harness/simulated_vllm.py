@@ -20,6 +20,7 @@ import math
 import os
 import queue
 import select
+import signal
 import socket
 import threading
 import time
@@ -36,6 +37,7 @@ from starling.vllm.client import NodeClient
 from starling.vllm.groups import CacheGroup
 from starling.vllm.layout import describe_groups
 from starling.vllm.scheduler import ConnectorScheduler, LoadResults
+from starling.vllm.state import EngineState
 
 # A request decodes in every other step.
 STEP_SECONDS = 0.0025
@@ -71,6 +73,7 @@ class Request:
         self.connection = connection
         self.kv_transfer_params = body.get("kv_transfer_params")
         self.cache_salt = body.get("cache_salt")
+        self.lora_request = None
         self.all_token_ids = list(body["prompt"])
         self.num_prompt_tokens = self.num_tokens
         self.max_length = self.num_tokens + body["max_tokens"]
@@ -245,14 +248,14 @@ class Engine:
         groups = [CacheGroup("full", self.block_size, reach=1 << 40, tables=[0])]
         cache = {
             "num_blocks": layout.num_blocks,
-            "weights": {"hub_commit": "test/simulated@0"},
             "format": os.environ.get("NUMERICS"),
             "ranks": self.cache.handles,
             "groups": describe_groups(groups, [layout.layers] * layout.num_ranks)[0],
         }
-        hello = {"engine": {"cache": cache}}
+        state = EngineState({"hub_commit": "test/simulated@0"}, {})
+        hello = {"engine": {"cache": cache}, "state": state.report}
         client = NodeClient(options["socket"], lambda: hello, self.cache.fds)
-        self.connector = ConnectorScheduler(client, self, groups, options["timeout_seconds"])
+        self.connector = ConnectorScheduler(client, state, self, groups, options["timeout_seconds"])
 
     def get_blocks(self, request_id: str) -> SimpleNamespace:
         return SimpleNamespace(blocks=[self.requests[request_id].blocks])
@@ -336,8 +339,8 @@ class Engine:
 
     def _finish_loads(self, loads: LoadResults) -> None:
         for request in filter(None, map(self.requests.get, loads.finished_requests)):
-            if "EXIT_ON_LOAD" in os.environ:
-                os._exit(1)
+            if name := os.environ.get("SIGNAL_ON_LOAD"):
+                signal.raise_signal(signal.Signals[name])
 
             request.is_loading = False
             if request.request_id in loads.failed_requests:

@@ -6,6 +6,7 @@
 //! socket.
 #![allow(dead_code, reason = "each test crate uses a subset")]
 
+use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -72,6 +73,8 @@ pub(crate) struct FakeEngineState {
     token_delay: Mutex<Duration>,
     /// The LoRA entries of `/v1/models`.
     adapters: Mutex<Vec<Value>>,
+    /// Further GET routes, by path.
+    routes: Mutex<HashMap<String, (StatusCode, String)>>,
     pub(crate) active_requests: AtomicUsize,
     /// Number of requests to `/health`.
     pub(crate) health_checks: AtomicUsize,
@@ -115,6 +118,12 @@ impl FakeEngine {
         Self::from_listeners([bind_free_port(), bind_free_port(), bind_free_port()])
     }
 
+    /// Sets the response of a route that the server otherwise lacks.
+    pub(crate) fn set_route(&self, path: &str, status: u16, body: &Value) {
+        let response = (StatusCode::from_u16(status).unwrap(), body.to_string());
+        lock(&self.shared.routes).insert(path.to_owned(), response);
+    }
+
     /// Starts a server on a previous instance's ports to simulate a restart.
     pub(crate) fn start_on_ports(ports: [u16; 3]) -> Self {
         Self::from_listeners(ports.map(rebind))
@@ -133,6 +142,7 @@ impl FakeEngine {
             trace_parents: Mutex::default(),
             token_delay: Mutex::default(),
             adapters: Mutex::default(),
+            routes: Mutex::default(),
             active_requests: AtomicUsize::new(0),
             health_checks: AtomicUsize::new(0),
             connections: AtomicUsize::new(0),
@@ -305,6 +315,7 @@ fn router() -> Router<Arc<FakeEngineState>> {
         .route("/health", get(health))
         .route("/metrics", get(move || async move { metrics }))
         .route("/v1/models", get(list_models))
+        .fallback(serve_added_route)
         .route(
             "/v1/completions",
             post(|state, headers, body| handle_generate(state, headers, "/v1/completions", body)),
@@ -317,6 +328,14 @@ fn router() -> Router<Arc<FakeEngineState>> {
             "/completion",
             post(|state, headers, body| handle_generate(state, headers, "/completion", body)),
         )
+}
+
+async fn serve_added_route(
+    State(shared): State<Arc<FakeEngineState>>,
+    uri: axum::http::Uri,
+) -> (StatusCode, String) {
+    let route = lock(&shared.routes).get(uri.path()).cloned();
+    route.unwrap_or((StatusCode::NOT_FOUND, String::new()))
 }
 
 async fn list_models(State(shared): State<Arc<FakeEngineState>>) -> Json<Value> {

@@ -1,15 +1,18 @@
 //! Identifies the checkpoint that a remote engine has loaded.
 //!
-//! No engine API reports a weight digest. The identity therefore combines `--model` (its hub
-//! commit, or else its content digest) with the model path that the engine reports each time it
-//! connects.
+//! No engine API reports a weight digest, so the identity is the hub commit or content digest of the
+//! files that the engine has loaded. If they are unreadable, it combines `--model` with their path.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use starling_engine::LoadError;
 use starling_engine::identity::{Checkpoint, IdentityOptions};
 use starling_engine::model_files::repo_from_snapshot;
+
+use crate::server_state::provenance::Provenance;
+use crate::server_state::report::{LoadedFiles, WeightSource};
 
 /// The local model files used to identify a remote engine's checkpoint.
 #[derive(Debug, Clone)]
@@ -61,6 +64,66 @@ impl CheckpointSource {
             return Ok(weights.unwrap_or_else(|| path.to_owned()));
         }
 
+        self.ensure_unchanged(engine_path)?;
+
+        let distinct_engine_path = engine_path
+            .filter(|path| !self.is_same_model(path))
+            .map(Path::new);
+        let weights = distinct_engine_path.unwrap_or(&self.path);
+        let is_identifiable = has_known_weights(weights);
+        if !is_identifiable && self.options.revision.is_none() {
+            tracing::warn!(
+                path = %weights.display(),
+                "cannot read the engine's weights, so changes to them go undetected; set --label revision=NAME"
+            );
+        }
+
+        match distinct_engine_path {
+            Some(path) if is_identifiable => commit_or_digest(path, &self.options, &mut |_| {}),
+            Some(path) => Ok(format!("{} {}", self.loaded_id, path.display())),
+            None => Ok(self.loaded_id.clone()),
+        }
+    }
+
+    /// Like [`Self::identify`], for an engine whose weights may have been updated.
+    pub(crate) fn identify_loaded(&self, provenance: &Provenance) -> Result<String, LoadError> {
+        let (source, update) = match provenance {
+            Provenance::Startup(path) => return self.identify(path.as_deref()),
+            Provenance::Unknown(update) => return Ok(unidentified(*update)),
+            Provenance::Declared { version, path } => {
+                let path = path.as_deref().unwrap_or_default();
+                let base = identify_weights(Path::new(path), &self.options);
+                let base = base.unwrap_or_else(|| format!("{} {path}", self.loaded_id));
+                return Ok(format!("{base} {version}"));
+            }
+            Provenance::Checkpoint { source, update } => (source, *update),
+        };
+
+        // A restart, unlike an update, can also bring another tokenizer or chat template.
+        if update == 0 && !self.loaded_id.is_empty() {
+            self.ensure_unchanged(match source {
+                WeightSource::HubCommit(commit) if *commit != self.loaded_id => {
+                    commit.split('@').next()
+                }
+                _ => None,
+            })?;
+        }
+
+        match source {
+            WeightSource::HubCommit(commit) => Ok(commit.clone()),
+            // The engine runs in another container.
+            WeightSource::Files(files) if update == 0 && !files.path.exists() => {
+                self.identify(files.path.to_str())
+            }
+            WeightSource::Files(files) => {
+                let digest = identify_weights(&files.path, &self.options);
+                let digest = digest.filter(|_| is_unmodified(files));
+                Ok(digest.unwrap_or_else(|| unidentified(rand::random())))
+            }
+        }
+    }
+
+    fn ensure_unchanged(&self, engine_path: Option<&str>) -> Result<(), LoadError> {
         if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded_id {
             let reason = "the model files changed; restart both the engine and this worker";
             return Err(LoadError::malformed(&self.path, reason));
@@ -75,28 +138,7 @@ impl CheckpointSource {
             return Err(LoadError::malformed(&self.path, reason));
         }
 
-        let distinct_engine_path = engine_path
-            .filter(|path| !self.is_same_model(path))
-            .map(Path::new);
-        let weights = distinct_engine_path.unwrap_or(&self.path);
-        let is_identifiable = has_known_weights(weights);
-        if !is_identifiable && self.options.revision.is_none() {
-            tracing::warn!(
-                path = %weights.display(),
-                "cannot read the engine's weights, so changes to them go undetected; set --label revision=NAME"
-            );
-        }
-
-        let engine_checkpoint = match distinct_engine_path {
-            Some(path) if is_identifiable => commit_or_digest(path, &self.options, &mut |_| {})?,
-            Some(path) => path.display().to_string(),
-            None => self.loaded_id.clone(),
-        };
-        Ok(if engine_checkpoint == self.loaded_id {
-            engine_checkpoint
-        } else {
-            format!("{} {engine_checkpoint}", self.loaded_id)
-        })
+        Ok(())
     }
 
     fn is_same_model(&self, engine_path: &str) -> bool {
@@ -106,9 +148,29 @@ impl CheckpointSource {
     }
 }
 
+fn unidentified(update: u64) -> String {
+    tracing::warn!(
+        "cannot identify the engine's weights, so this worker shares no KV blocks or streams with others; load a complete checkpoint that the node can read, or set --label revision=NAME and declare a weight version after each update"
+    );
+    format!("unidentified-{update:016x}")
+}
+
+/// Returns whether the files are still those that the engine read.
+pub(crate) fn is_unmodified(files: &LoadedFiles) -> bool {
+    files.stats.iter().all(|(path, loaded)| {
+        path.metadata().is_ok_and(|file| {
+            let modified = file
+                .mtime()
+                .saturating_mul(1_000_000_000)
+                .saturating_add(file.mtime_nsec());
+            (file.len(), modified) == *loaded
+        })
+    })
+}
+
 /// Returns the hub commit or content digest of the weights at `path`, or `None` if there are none
 /// that this process can read. May block.
-pub(crate) fn identify_weights(path: &Path, options: &IdentityOptions) -> Option<String> {
+fn identify_weights(path: &Path, options: &IdentityOptions) -> Option<String> {
     has_known_weights(path).then(|| commit_or_digest(path, options, &mut |_| {}).ok())?
 }
 
@@ -183,6 +245,33 @@ mod tests {
             assert_eq!(first, copy);
             assert_ne!(first, retrained);
         }
+    }
+
+    #[test]
+    fn files_overwritten_after_a_reload_do_not_identify_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("model.safetensors");
+        std::fs::write(&path, "new").unwrap();
+        let file = std::fs::File::open(&path).unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        let source = WeightSource::Files(LoadedFiles {
+            path: directory.path().to_owned(),
+            stats: [(path.clone(), (3, 0))].into(),
+        });
+        let reload = Provenance::Checkpoint { source, update: 1 };
+        let worker = CheckpointSource::without_files(&IdentityOptions::default());
+
+        assert_eq!(
+            worker.identify_loaded(&reload).unwrap(),
+            identify(directory.path(), None)
+        );
+        std::fs::write(&path, "old").unwrap();
+        assert!(
+            worker
+                .identify_loaded(&reload)
+                .unwrap()
+                .starts_with("unidentified")
+        );
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::pass_through::document;
 use crate::pass_through::request::classify_response;
 use crate::protocol::json_fields::{classify_error, error_message};
 use crate::protocol::pin_rank;
-use crate::protocol::types::{HttpRequest, ResponseChunk, StreamEnd};
+use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseError, StreamEnd};
 use crate::sse::SseDecoder;
 use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 
@@ -65,6 +65,7 @@ pub(crate) async fn run(
         }
         Some(StreamEnd::Error(SequenceError::Busy(_))) => "busy",
         Some(StreamEnd::Error(SequenceError::Rejected(_))) => "rejected",
+        Some(StreamEnd::Error(SequenceError::Interrupted(_))) => "interrupted",
         _ => "ok",
     };
     metrics::counter!(Metric::EngineRequests.name(), "engine" => context.protocol.label(), "outcome" => outcome)
@@ -121,6 +122,16 @@ async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSend
 
 fn unavailable(reason: impl ToString) -> ResponseChunk {
     ResponseChunk::error(SequenceError::Unavailable(reason.to_string()))
+}
+
+fn invalid_event(error: ResponseError) -> ResponseChunk {
+    match error {
+        ResponseError::FinishReason(reason) if reason == "abort" => {
+            let reason = "the server aborted the request, as it does for a pause";
+            ResponseChunk::error(SequenceError::Interrupted(reason.to_owned()))
+        }
+        other => unavailable(other),
+    }
 }
 
 /// Converts the error of a stream that never began. Servers send the status of a stream before they
@@ -188,7 +199,7 @@ async fn stream_response(
                 Ok(data) => request
                     .parser
                     .parse_event(&data)
-                    .unwrap_or_else(unavailable),
+                    .unwrap_or_else(invalid_event),
                 Err(_) => unavailable("the server sent an event that is not JSON"),
             };
 

@@ -150,6 +150,8 @@ impl ServerMetadata {
                 let model = get_sglang_info(client, "model_info").await?;
                 let server = get_sglang_info(client, "server_info").await?;
                 metadata.model_path = text(&model["model_path"]);
+                // A weight update renames the model in `/v1/models`.
+                metadata.served_name = text(&server["served_model_name"]).or(metadata.served_name);
                 metadata.is_pooling = model["is_generation"] == false;
                 metadata.block_size = routing_block_size(positive(&server["page_size"]));
                 metadata.is_prefix_cache_disabled = server["disable_radix_cache"] == true;
@@ -253,7 +255,10 @@ pub(crate) async fn get_json(client: &HttpClient, path: &str) -> Result<Value, D
 }
 
 /// Fetches `/NAME`, which older SGLang releases call `/get_NAME`.
-async fn get_sglang_info(client: &HttpClient, name: &str) -> Result<Value, DiscoveryError> {
+pub(crate) async fn get_sglang_info(
+    client: &HttpClient,
+    name: &str,
+) -> Result<Value, DiscoveryError> {
     match get_json(client, &format!("/{name}")).await? {
         Value::Null => get_json(client, &format!("/get_{name}")).await,
         info => Ok(info),

@@ -9,34 +9,37 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use starling_engine::identity::KvIdentity;
 use starling_engine::{
-    CacheInventory, DisaggPhase, Engine, EngineError, EngineIdentity, KvCache, RemoteCacheInfo,
-    SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepMeasurement, StepOutput,
-    SubmitError, UnavailableError, Waker,
+    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, RemoteCacheInfo, SequenceDelta,
+    SequenceError, SequenceId, SequenceRequest, StepMeasurement, StepOutput, SubmitError,
+    UnavailableError, Waker,
 };
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
-use starling_kv::hash::block_hashes;
+use starling_kv::hash::{HashSeed, block_hashes};
 use starling_kv::index::Tier;
 use starling_metrics::Metric;
 use starling_protocol::load::EngineLoad;
-use starling_protocol::model::{Capabilities, LoraAdapters};
+use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
-use tokio::sync::Notify;
 
 use crate::io_thread::{CancelGuard, IoThread};
 use crate::kv_events::cached_blocks::{BlockInventory, PrefixHit};
 use crate::native_disagg::NativeDisagg;
 use crate::pass_through::stream_parser::StreamParser;
 use crate::protocol::EngineProtocol;
+use crate::protocol::json_fields::epoch_salt;
 use crate::protocol::types::{RequestContext, RequestError, ResponseChunk};
 use crate::sent_prefixes::SentPrefixes;
-use crate::sequence::RemoteSequence;
+use crate::sequence::{RemoteSequence, is_self_check};
 use crate::server_metrics::ServerLoad;
+use crate::server_state::report::StateReport;
+use crate::server_state::{Change, ServerPhase, ServerState, StateTracker};
 use crate::task_context::{IoEvent, IoRequest, ServerInfo, TaskContext};
 use crate::tokenizer::TextCodec;
 use crate::watchdog::{PROBE_ID, ServerWatchdog, WatchdogAction};
-use crate::{RankConnection, RemoteModel, pass_through, protocol};
+use crate::{pass_through, protocol};
 
 /// Output tokens of the probe request that checks whether a stalled server has recovered: enough to
 /// exercise both prefill and decode.
@@ -80,7 +83,10 @@ pub(crate) struct RemoteEngine {
     cache_info: RemoteCacheInfo,
     /// Whether to drop the events of the server's own offload tiers.
     ignores_offload_events: bool,
-    adapters: LoraAdapters,
+    state: StateTracker,
+    /// The hash seed of requests without a cache salt: that of the weights at start-up.
+    pub(crate) unsalted_seed: HashSeed,
+    revision: Option<String>,
     /// Keyed by priority, then arrival order.
     waiting: BTreeMap<(i32, u64), SequenceRequest>,
     /// Has entries only for waiting requests.
@@ -104,28 +110,16 @@ impl RemoteEngine {
     /// Starts the I/O thread, which begins health checks immediately.
     pub(crate) fn start(
         capabilities: Capabilities,
-        model: &RemoteModel,
-        rank: &RankConnection,
+        context: TaskContext,
+        max_model_len: Option<u32>,
+        has_salted_prompts: Arc<AtomicBool>,
     ) -> Self {
-        let options = &rank.options;
+        let options = &context.options;
         let card = &capabilities.card;
-        let context = TaskContext {
-            protocol: options.protocol,
-            client: rank.client.clone(),
-            codec: model.codec.clone(),
-            hash_seed: card.hash_seed,
-            options: options.clone(),
-            expected: model.expected.clone(),
-            checkpoint: model.source.clone(),
-            health_check_trigger: Notify::new(),
-            has_new_tokens: AtomicBool::new(false),
-            defers_grammar: None.into(),
-        };
 
         Self {
             protocol: options.protocol,
-            codec: model.codec.clone(),
-            io: IoThread::start(context),
+            codec: context.codec.clone(),
             unavailable_reason: Some(UnavailableError::Starting(options.url.to_string())),
             server_info: ServerInfo::default(),
             server_load: ServerLoad::default(),
@@ -136,7 +130,9 @@ impl RemoteEngine {
                 has_offload_tiers: false,
             },
             ignores_offload_events: false,
-            adapters: LoraAdapters::new(),
+            state: StateTracker::default(),
+            unsalted_seed: card.hash_seed,
+            revision: context.checkpoint.options.revision.clone(),
             waiting: BTreeMap::new(),
             connector_params: HashMap::new(),
             arrival_counter: 0,
@@ -144,10 +140,11 @@ impl RemoteEngine {
             running: BTreeMap::new(),
             totals: EngineLoad::default(),
             last_prefill_end: None,
-            has_salted_prompts: model.has_salted_prompts.clone(),
+            has_salted_prompts,
             watchdog: ServerWatchdog::new(options.stall),
             probes: Vec::new(),
-            max_model_len: model.max_model_len.unwrap_or(u32::MAX),
+            max_model_len: max_model_len.unwrap_or(u32::MAX),
+            io: IoThread::start(context),
             capabilities,
         }
     }
@@ -172,6 +169,32 @@ impl RemoteEngine {
         self.capabilities.layout_digest = Some(digest);
     }
 
+    pub(crate) fn state(&self) -> &StateTracker {
+        &self.state
+    }
+
+    /// Records the KV connector's report; see [`StateTracker::apply_report`].
+    pub(crate) fn apply_report(
+        &mut self,
+        report: Option<Arc<StateReport>>,
+        valid_until: Option<Instant>,
+        output: &mut StepOutput,
+    ) {
+        if let Ok(io) = &self.io {
+            io.context.report.lock().clone_from(&report);
+        }
+        self.trigger_health_check();
+
+        let change = self.state.apply_report(report, valid_until);
+        self.end_affected_requests(&change, output);
+    }
+
+    fn trigger_health_check(&self) {
+        if let Ok(io) = &self.io {
+            io.context.health_check_trigger.notify_one();
+        }
+    }
+
     /// Maximum number of prompt plus output tokens.
     fn max_context(&self) -> usize {
         self.capabilities.card.context_length as usize
@@ -185,7 +208,7 @@ impl RemoteEngine {
                 self.cache_info.groups = groups;
                 output.remote_cache = Some(self.cache_info.clone());
             }
-            IoEvent::Adapters(adapters) => self.update_adapters(adapters, output),
+            IoEvent::State(state) => self.update_state(*state, now, output),
             IoEvent::Load(load) => {
                 if load.progress != self.server_load.progress {
                     self.watchdog.record_activity();
@@ -200,7 +223,6 @@ impl RemoteEngine {
                 let card = &mut self.capabilities.card;
                 let reported = server_info.context_length.unwrap_or(card.context_length);
                 card.context_length = reported.min(self.max_model_len);
-                card.checkpoint.clone_from(&server_info.checkpoint);
 
                 self.server_info = server_info;
                 self.unavailable_reason = None;
@@ -222,6 +244,8 @@ impl RemoteEngine {
         for event in &events {
             match event {
                 KvEvent::Stored { .. } => self.watchdog.record_activity(),
+                // A weight update clears the cache.
+                KvEvent::Cleared => self.trigger_health_check(),
                 KvEvent::OffloadStored { .. } if !self.cache_info.has_offload_tiers => {
                     self.cache_info.has_offload_tiers = true;
                     output.remote_cache = Some(self.cache_info.clone());
@@ -233,30 +257,76 @@ impl RemoteEngine {
         output.events.extend(events);
     }
 
-    /// Fails the requests whose adapter was replaced or unloaded. The server selects adapters by
-    /// name, so it could run them on other weights than their block hashes stand for.
-    fn update_adapters(&mut self, adapters: LoraAdapters, output: &mut StepOutput) {
-        let has_changed = |name: &String| adapters.get(name) != self.adapters.get(name);
-        let running = self.running.values().map(|entry| &entry.sequence.request);
-        let stale: Vec<_> = running
-            .chain(self.waiting.values())
-            .filter(|request| request.adapter.as_ref().is_some_and(has_changed))
-            .map(|request| request.id)
-            .collect();
-        for id in stale {
-            self.cancel(id);
-            // `Busy` fails over, and counts against the worker only if it is nearly idle.
-            let reason = "the LoRA adapter was replaced or unloaded";
-            self.fail(id, SequenceError::Busy(reason.to_owned()), output);
+    fn update_state(&mut self, state: ServerState, now: Instant, output: &mut StepOutput) {
+        count_changes(self.state.observed(), &state);
+        let identity = state.identity();
+        if identity != self.state.observed().identity() {
+            output.identity = Some(identity);
         }
-        self.adapters.clone_from(&adapters);
-        output.identity = Some(EngineIdentity {
-            adapters,
-            ..EngineIdentity::default()
-        });
+
+        let card = &mut self.capabilities.card;
+        card.checkpoint = format!("{} {}", state.weights, state.configuration)
+            .trim_end()
+            .to_owned();
+        // Another seed needs a cache salt. The other servers lose their cache with their weights.
+        if matches!(self.protocol, EngineProtocol::Vllm | EngineProtocol::Sglang) {
+            let identity = KvIdentity {
+                model: &card.id,
+                checkpoint: &state.weights,
+                numerics: self.protocol.label(),
+                bundle_digest: &card.bundle_digest,
+                revision: self.revision.as_deref(),
+            };
+            card.hash_seed = identity.hash_seed();
+        }
+
+        let change = self.state.apply_state(state, now);
+        self.end_affected_requests(&change, output);
+    }
+
+    fn end_affected_requests(&mut self, change: &Change, output: &mut StepOutput) {
+        let running = self.running.values().map(|entry| &entry.sequence);
+        let errors: Vec<_> = running
+            .map(|sequence| (&sequence.request, sequence.last_token_at))
+            .chain(self.waiting.values().map(|request| (request, None)))
+            .filter_map(|(request, last_token_at)| {
+                Some((
+                    request.id,
+                    change.error_for(request.adapter.as_deref(), last_token_at)?,
+                ))
+            })
+            .collect();
+
+        for (id, error) in errors {
+            self.cancel(id);
+            self.fail(id, error, output);
+        }
+    }
+
+    /// Fails unless the server is serving with the weights that `request` was routed to.
+    fn check_admissible(&self, request: &SequenceRequest) -> Result<(), SubmitError> {
+        self.check_available().map_err(|reason| match reason {
+            UnavailableError::Paused | UnavailableError::Asleep | UnavailableError::Updating => {
+                SubmitError::Interrupted(reason.to_string())
+            }
+            _ => SubmitError::Unavailable(reason.to_string()),
+        })?;
+
+        let adapter = request.adapter.as_deref();
+        let may_splice = request.resumed_tokens > 0 && self.state.cache_epoch(adapter).is_none();
+        if may_splice || adapter.is_some_and(|name| self.state.is_adapter_stale(name)) {
+            return Err(SubmitError::Interrupted(
+                "the LoRA adapter was replaced".to_owned(),
+            ));
+        }
+        Ok(())
     }
 
     fn check_for_stall(&mut self, now: Instant, output: &mut StepOutput) {
+        if self.state.check_serving().is_err() {
+            return self.watchdog.record_activity();
+        }
+
         let sequences = self.running.values_mut().map(|entry| &mut entry.sequence);
         match self.watchdog.check(now, sequences) {
             None => {}
@@ -324,38 +394,53 @@ impl RemoteEngine {
         let context = RequestContext {
             model: self.server_info.model.as_deref(),
             codec: &self.codec,
-            seed: self.capabilities.card.hash_seed,
+            seed: self.unsalted_seed,
             has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
         };
 
-        if let Some(payload) = &request.pass_through {
+        let adapter = request.adapter.as_deref();
+        let epoch = self.state.cache_epoch(adapter).unwrap_or_else(rand::random);
+
+        let mut native = None;
+        let mut call = if let Some(payload) = &request.pass_through {
             let http_request =
                 pass_through::request::build_request(self.protocol, request, payload, &context)?;
-            let request = IoRequest {
+            IoRequest {
                 pass_through: Some(payload.clone()),
                 constrained: None,
                 ..IoRequest::new(request, http_request, Box::<StreamParser>::default())
-            };
-            return io.try_submit(request, None).ok_or(SendError::Full);
+            }
+        } else {
+            native = self
+                .native
+                .take_call(request, epoch, || estimate_queue_delay(&self.running));
+            IoRequest::new(
+                request,
+                protocol::build_request(self.protocol, request, &context)?,
+                protocol::response_parser(self.protocol, request, &self.codec),
+            )
+        };
+
+        let body = &mut call.http_request.body;
+        // SGLang flushes its cache with an update, and keeps the loads of an adapter apart.
+        if epoch != 0 && self.protocol == EngineProtocol::Vllm {
+            body["cache_salt"] = epoch_salt(request.hash_seed, epoch).into();
+        }
+        if let Some(params) = self.connector_params.get(&request.id) {
+            body["kv_transfer_params"] = params.kv_transfer_params.clone();
         }
 
-        let native = self
-            .native
-            .take_call(request, || estimate_queue_delay(&self.running));
-        let mut request = IoRequest::new(
-            request,
-            protocol::build_request(self.protocol, request, &context)?,
-            protocol::response_parser(self.protocol, request, &self.codec),
-        );
-        if let Some(params) = self.connector_params.get(&request.id) {
-            request.http_request.body["kv_transfer_params"] = params.kv_transfer_params.clone();
-        }
-        io.try_submit(request, native).ok_or(SendError::Full)
+        let state = self.state.observed();
+        call.adapter_files = adapter.and_then(|name| state.adapters.get(name)?.files.clone());
+        let is_polled = state.are_weights_polled || (adapter.is_some() && state.report.is_none());
+        call.needs_confirmation = request.resumed_tokens > 0 && is_polled;
+        io.try_submit(call, native).ok_or(SendError::Full)
     }
 
     fn update_up_gauge(&self) {
-        metrics::gauge!(Metric::EngineUp.name(), "engine" => self.protocol.label())
-            .set(f64::from(self.check_available().is_ok()));
+        metrics::gauge!(Metric::EngineUp.name(), "engine" => self.protocol.label()).set(f64::from(
+            self.unavailable_reason.is_none() && self.watchdog.stall_reason().is_none(),
+        ));
     }
 
     /// Returns the server's KV capacity in blocks.
@@ -412,6 +497,9 @@ impl RemoteEngine {
             Ok(Some(delta)) => delta,
             Ok(None) => return,
             Err(error) => {
+                if matches!(error, SequenceError::Interrupted(_)) {
+                    self.trigger_health_check();
+                }
                 self.remove_sequence(id);
                 return self.fail(id, error, output);
             }
@@ -419,6 +507,8 @@ impl RemoteEngine {
 
         let num_tokens = match &delta.pass_through {
             Some(output) => usize::try_from(output.new_tokens).unwrap_or(0),
+            // Self-checks would distort the token counts and the step rates.
+            None if is_self_check(id) => 0,
             None => delta.tokens.len(),
         };
         self.totals.tokens_generated += num_tokens as u64;
@@ -532,7 +622,7 @@ impl RemoteEngine {
             let remaining_context = u32::try_from(remaining_context).unwrap_or(u32::MAX);
             request.stop.max_tokens = request.stop.max_tokens.min(remaining_context).max(1);
 
-            let seed = self.capabilities.card.hash_seed;
+            let seed = self.unsalted_seed;
             let id = request.id;
             let is_first_salted =
                 request.hash_seed != seed && !self.has_salted_prompts.swap(true, Ordering::Relaxed);
@@ -584,6 +674,29 @@ impl RemoteEngine {
     }
 }
 
+fn count_changes(old: &ServerState, new: &ServerState) {
+    let has_entered = |phase| new.phase == phase && old.phase != phase;
+    let has_replaced_adapter = new.adapters.iter().any(|(name, adapter)| {
+        old.adapters
+            .get(name)
+            .is_some_and(|old| old.digest != adapter.digest)
+    });
+
+    for (kind, has_changed) in [
+        (
+            "weights",
+            !old.weights.is_empty() && old.weights != new.weights,
+        ),
+        ("adapter", has_replaced_adapter),
+        ("pause", has_entered(ServerPhase::Paused)),
+        ("sleep", has_entered(ServerPhase::Asleep)),
+    ] {
+        if has_changed {
+            metrics::counter!(Metric::EngineChanges.name(), "kind" => kind).increment(1);
+        }
+    }
+}
+
 /// Estimates the server's queueing delay as the longest current wait for a first token.
 fn estimate_queue_delay(running: &BTreeMap<SequenceId, InflightRequest>) -> Duration {
     let sequences = running.values().map(|entry| &entry.sequence);
@@ -613,7 +726,7 @@ impl Engine for RemoteEngine {
             return Err(SubmitError::UnknownToken { id, vocab });
         }
 
-        let seed = self.capabilities.card.hash_seed;
+        let seed = self.unsalted_seed;
         if let Some(param) = protocol::unsupported_param(self.protocol, &request, seed) {
             return Err(SubmitError::Unsupported {
                 param,
@@ -633,8 +746,7 @@ impl Engine for RemoteEngine {
             }
         }
 
-        self.check_available()
-            .map_err(|reason| SubmitError::Unavailable(reason.to_string()))?;
+        self.check_admissible(&request)?;
         let waiting = self.waiting.len();
         let limit = self.capabilities.limits.max_waiting as usize;
         if waiting >= limit {
@@ -741,6 +853,7 @@ impl Engine for RemoteEngine {
     fn check_available(&self) -> Result<(), UnavailableError> {
         self.unavailable_reason
             .clone()
+            .or_else(|| self.state.check_serving().err())
             .or_else(|| self.watchdog.stall_reason())
             .map_or(Ok(()), Err)
     }

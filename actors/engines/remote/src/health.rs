@@ -1,4 +1,4 @@
-//! Polls the server's health and load every second, and immediately after a transport error.
+//! Polls the server's health, load and state every second, and at once on a sign of a change.
 //!
 //! A connection or authentication failure marks the server unavailable at once. Other errors do so
 //! after [`MAX_CONSECUTIVE_FAILURES`] checks or one timeout, but never while tokens arrive: a
@@ -7,27 +7,30 @@
 //! When the server comes up, its model metadata is
 //! fetched, and it is used only if its tokenizer and configuration still match the worker's.
 
+mod adapters;
+mod observer;
+mod sglang_phase;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde_json::Value;
-use starling_engine::LoadError;
+use starling_engine::SequenceError;
+use starling_engine::identity::Checkpoint;
 use starling_ids::TokenId;
 use starling_metrics::Metric;
 use tokio::time::{Instant, timeout};
 
-use crate::adapters::AdapterTracker;
+use self::observer::{ObserveError, Observer};
 use crate::discovery::{DiscoveryError, ServerMetadata};
 use crate::http::{HttpError, read_body};
 use crate::protocol::{EngineProtocol, tokenize_request};
-use crate::server_metrics;
-use crate::task_context::{EventSender, IoEvent, ServerInfo, TaskContext};
+use crate::task_context::{EventSender, IoEvent, POLL_TIMEOUT, ServerInfo, TaskContext};
 use crate::tokenizer::{CodecError, TOKENIZER_PROBE};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 /// SGLang's `/health` generates a token and waits up to 20 s for it.
 const SGLANG_HEALTH_TIMEOUT: Duration = Duration::from_secs(25);
@@ -49,9 +52,7 @@ enum ValidationError {
     #[error(transparent)]
     Discovery(#[from] DiscoveryError),
     #[error(transparent)]
-    Checkpoint(#[from] LoadError),
-    #[error(transparent)]
-    Hashing(#[from] tokio::task::JoinError),
+    Observe(#[from] ObserveError),
     #[error(transparent)]
     Codec(#[from] CodecError),
     #[error(
@@ -66,16 +67,19 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
     let mut failures = 0;
     let mut checks_while_down = 0u32;
     let mut last_reason = String::new();
-    let mut adapters = AdapterTracker::default();
+    let mut observer = Observer::new(&context, &sender);
 
     loop {
         let started_at = Instant::now();
         let result = match check_health(&context, is_up).await {
-            Ok(()) if !is_up => fetch_server_info(&context)
+            Ok(is_ready) => inspect(&context, &mut observer, is_up, is_ready)
                 .await
-                .map(Some)
                 .map_err(|error| HealthError::Unavailable(error.to_string())),
-            Ok(()) => Ok(None),
+            Err(error @ HealthError::Unavailable(_)) => {
+                // The server that comes back is another process.
+                observer = Observer::new(&context, &sender);
+                Err(error)
+            }
             Err(error) => Err(error),
         };
 
@@ -85,15 +89,6 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
             Ok(server_info) => {
                 failures = 0;
                 checks_while_down = 0;
-
-                // Send the load first, so that the KV capacity is known when the engine becomes
-                // available.
-                if let Some(load) = fetch_load(&context).await {
-                    sender.send(IoEvent::Load(load)).await;
-                }
-                if let Some(adapters) = adapters.poll(&context).await {
-                    sender.send(IoEvent::Adapters(adapters)).await;
-                }
 
                 if let Some(server_info) = server_info {
                     tracing::info!(engine = %context.protocol, url = %context.options.url, model = ?server_info.model, "remote engine is available");
@@ -120,8 +115,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                 }
                 gauge.set(0.0);
 
-                // A restarted server reads its adapters again, and may have other flags.
-                adapters = AdapterTracker::default();
+                // A restarted server may have other flags.
                 *context.defers_grammar.lock() = None;
                 failures = 0;
                 checks_while_down = checks_while_down.wrapping_add(1);
@@ -131,7 +125,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
             }
         }
 
-        let interval = if is_up {
+        let interval = if is_up && observer.is_serving() {
             CHECK_INTERVAL
         } else {
             RETRY_INTERVAL
@@ -143,7 +137,63 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
     }
 }
 
-async fn check_health(context: &TaskContext, is_up: bool) -> Result<(), HealthError> {
+/// Waits for a new health check if `is_required`, or if `adapter_files` have changed. The engine then
+/// learns of any change, and ends the request, before it sees any output.
+pub(crate) async fn confirm_weights(
+    context: &TaskContext,
+    is_required: bool,
+    adapter_files: Option<Arc<Checkpoint>>,
+) -> Result<(), SequenceError> {
+    if !is_required && adapter_files.is_none() {
+        return Ok(());
+    }
+
+    let confirm = async {
+        if !is_required && let Some(files) = adapter_files {
+            let check = tokio::task::spawn_blocking(move || files.ensure_unchanged());
+            if let Ok(Ok(())) = check.await {
+                return;
+            }
+        }
+
+        let now = Some(Instant::now().into_std());
+        context.health_check_trigger.notify_one();
+        // The sender lives in `context`, so waiting cannot fail.
+        context
+            .confirmed_at
+            .subscribe()
+            .wait_for(|at| *at >= now)
+            .await
+            .ok();
+    };
+    timeout(HEALTH_TIMEOUT, confirm).await.map_err(|_| {
+        SequenceError::Busy(context.describe_error("timed out confirming the server's weights"))
+    })
+}
+
+/// Reports the state of a healthy server. Returns its metadata if it has just come up.
+async fn inspect(
+    context: &TaskContext,
+    observer: &mut Observer,
+    is_up: bool,
+    is_ready: bool,
+) -> Result<Option<ServerInfo>, ValidationError> {
+    let mut server_info = None;
+    if !is_up {
+        let metadata = fetch_metadata(context).await?;
+        observer.connect(metadata.model_path).await?;
+        server_info = Some(ServerInfo {
+            model: metadata.served_name,
+            context_length: metadata.context_length,
+        });
+    }
+
+    observer.poll(is_ready).await?;
+    Ok(server_info)
+}
+
+/// Returns `false` for an SGLang server that is up but not ready, as in a pause.
+async fn check_health(context: &TaskContext, is_up: bool) -> Result<bool, HealthError> {
     let (path, limit) = match context.protocol {
         EngineProtocol::OpenAi => ("/v1/models", HEALTH_TIMEOUT),
         // SGLang's `/health` fails during a long prefill. The watchdog detects a real stall.
@@ -152,9 +202,10 @@ async fn check_health(context: &TaskContext, is_up: bool) -> Result<(), HealthEr
         _ => ("/health", HEALTH_TIMEOUT),
     };
     match context.client.get(path, limit).await {
-        Ok((200, _)) => Ok(()),
+        Ok((200, _)) => Ok(true),
         // Older SGLang releases lack the endpoint, but the response shows that the server is up.
-        Ok((404, _)) if path == "/ready" => Ok(()),
+        Ok((404, _)) if path == "/ready" => Ok(true),
+        Ok((503, _)) if path == "/ready" => Ok(false),
         Ok((status @ (401 | 403), _)) => Err(HealthError::Unavailable(format!(
             "{path} returned status {status}; check --engine-api-key-file"
         ))),
@@ -169,26 +220,18 @@ async fn check_health(context: &TaskContext, is_up: bool) -> Result<(), HealthEr
 }
 
 /// Fetches model metadata and verifies the server's tokenizer.
-async fn fetch_server_info(context: &TaskContext) -> Result<ServerInfo, ValidationError> {
+async fn fetch_metadata(context: &TaskContext) -> Result<ServerMetadata, ValidationError> {
     let metadata = ServerMetadata::fetch(&context.client, Some(context.protocol)).await?;
     context.expected.check_compatible(&metadata)?;
-
-    let source = context.checkpoint.clone();
-    let identify = move || source.identify(metadata.model_path.as_deref());
-    let server_info = ServerInfo {
-        model: metadata.served_name,
-        context_length: metadata.context_length,
-        checkpoint: tokio::task::spawn_blocking(identify).await??,
-    };
     if !context.options.processing.has_tokenizer() {
-        return Ok(server_info);
+        return Ok(metadata);
     }
 
-    match tokenize_on_server(context, server_info.model.as_deref()).await {
+    match tokenize_on_server(context, metadata.served_name.as_deref()).await {
         Some(server_tokens) if server_tokens != context.codec.encode(TOKENIZER_PROBE)? => {
             Err(ValidationError::TokenizerMismatch)
         }
-        _ => Ok(server_info),
+        _ => Ok(metadata),
     }
 }
 
@@ -201,21 +244,7 @@ async fn tokenize_on_server(context: &TaskContext, model: Option<&str>) -> Optio
         let response = response.ok().filter(|response| response.status() == 200)?;
         read_body(response).await.ok()
     };
-    let body = timeout(REQUEST_TIMEOUT, fetch).await.ok()??;
+    let body = timeout(POLL_TIMEOUT, fetch).await.ok()??;
     let value: Value = serde_json::from_slice(&body).ok()?;
     serde_json::from_value(value.get("tokens")?.clone()).ok()
-}
-
-/// Scrapes `/metrics`. Returns `None` if the endpoint is unavailable.
-async fn fetch_load(context: &TaskContext) -> Option<server_metrics::ServerLoad> {
-    // TensorRT-LLM's `/metrics` is a queue of iteration statistics that each request drains.
-    if matches!(
-        context.protocol,
-        EngineProtocol::Trtllm | EngineProtocol::OpenAi
-    ) {
-        return None;
-    }
-    let (status, body) = context.client.get("/metrics", REQUEST_TIMEOUT).await.ok()?;
-    let rank = context.options.rank.map(|rank| rank.id);
-    (status == 200).then(|| server_metrics::parse(&String::from_utf8_lossy(&body), rank))
 }

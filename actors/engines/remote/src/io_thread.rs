@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use crate::kv_events::{subscriber, trtllm};
 use crate::native_disagg::call::NativeCall;
 use crate::protocol::EngineProtocol;
+use crate::protocol::types::ResponseChunk;
 use crate::task_context::{EngineNotifier, EventSender, IoEvent, IoRequest, TaskContext};
 use crate::{completion_call, health, http};
 
@@ -31,6 +32,7 @@ struct Submission {
 
 /// Dropping this handle stops the thread and closes its connections.
 pub(crate) struct IoThread {
+    pub(crate) context: Arc<TaskContext>,
     requests: Option<mpsc::Sender<Submission>>,
     events: mpsc::Receiver<IoEvent>,
     notifier: Arc<EngineNotifier>,
@@ -55,8 +57,10 @@ impl IoThread {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
+        let context = Arc::new(context);
+        let task_context = context.clone();
         let work = move || {
-            runtime.block_on(serve(Arc::new(context), request_rx, event_sender));
+            runtime.block_on(serve(task_context, request_rx, event_sender));
             // Dropping the tasks closes their connections.
             runtime.shutdown_background();
         };
@@ -65,6 +69,7 @@ impl IoThread {
             .spawn(work)?;
 
         Ok(Self {
+            context,
             requests: Some(requests),
             events,
             notifier,
@@ -143,33 +148,42 @@ async fn serve(
                 Err(_) => return,
             },
         };
-        let Some(Submission {
-            request,
-            native,
-            canceled,
-        }) = received
-        else {
+        let Some(submission) = received else {
             return;
         };
+        tasks.spawn(run_request(
+            context.clone(),
+            submission,
+            event_sender.clone(),
+        ));
+    }
+}
 
-        let context = context.clone();
-        let event_sender = event_sender.clone();
-        if let Some(call) = native {
-            tasks.spawn(async move { call.run(&context, request, &event_sender, canceled).await });
-            continue;
-        }
+async fn run_request(context: Arc<TaskContext>, submission: Submission, sender: EventSender) {
+    let Submission {
+        mut request,
+        native,
+        canceled,
+    } = submission;
 
-        // Cancellation drops the request future, which closes its connection.
-        tasks.spawn(async move {
-            tokio::select! {
-                biased;
-                _ = canceled => {}
-                finished = completion_call::run(&context, request, &event_sender) => {
-                    if let Some(response) = finished {
-                        http::drain(response).await;
-                    }
-                }
+    let files = request.adapter_files.take();
+    if let Err(error) = health::confirm_weights(&context, request.needs_confirmation, files).await {
+        return sender
+            .send(IoEvent::Chunk(request.id, ResponseChunk::error(error)))
+            .await;
+    }
+    if let Some(call) = native {
+        return Box::pin(call.run(&context, request, &sender, canceled)).await;
+    }
+
+    // Cancellation drops the request future, which closes its connection.
+    tokio::select! {
+        biased;
+        _ = canceled => {}
+        finished = completion_call::run(&context, request, &sender) => {
+            if let Some(response) = finished {
+                http::drain(response).await;
             }
-        });
+        }
     }
 }

@@ -10,7 +10,6 @@
 
 #![forbid(unsafe_code)]
 
-mod adapters;
 mod checkpoint_identity;
 mod completion_call;
 mod data_parallel;
@@ -28,6 +27,7 @@ mod protocol;
 mod sent_prefixes;
 mod sequence;
 mod server_metrics;
+mod server_state;
 pub mod sse;
 mod task_context;
 #[cfg(test)]
@@ -47,6 +47,7 @@ pub use options::{
     ServerOptions, ZmqEndpoint,
 };
 pub use protocol::EngineProtocol;
+pub use server_state::configuration::MODEL_SETTINGS;
 use starling_engine::identity::KvIdentity;
 use starling_engine::model_files::{ModelMetadata, ModelOverrides};
 use starling_engine::native_disagg::NativeDisaggSupport;
@@ -59,11 +60,13 @@ use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
 pub use tokenizer::{CodecError, TextCodec};
+use tokio::sync::{Notify, watch};
 
 use self::engine::RemoteEngine;
 use self::http::HttpClient;
 use self::kv_connector::{ConnectorEngine, ConnectorSocket};
 use self::options::OptionsError;
+use self::task_context::TaskContext;
 
 /// Context length for load estimates if neither the server nor a model file gives one.
 const ASSUMED_CONTEXT_LENGTH: u32 = 32_768;
@@ -308,7 +311,27 @@ impl LoadedModel for RemoteModel {
             layout_digest: None,
             limits: self.limits.clone(),
         };
-        let engine = RemoteEngine::start(capabilities, self, rank);
+        let context = TaskContext {
+            protocol: rank.options.protocol,
+            client: rank.client.clone(),
+            codec: self.codec.clone(),
+            hash_seed: self.card.hash_seed,
+            options: rank.options.clone(),
+            expected: self.expected.clone(),
+            checkpoint: self.source.clone(),
+            health_check_trigger: Notify::new(),
+            confirmed_at: watch::Sender::new(None),
+            report: None.into(),
+            has_new_tokens: AtomicBool::new(false),
+            defers_grammar: None.into(),
+        };
+
+        let engine = RemoteEngine::start(
+            capabilities,
+            context,
+            self.max_model_len,
+            self.has_salted_prompts.clone(),
+        );
         let identity = self.source.options.clone();
         match rank.connector.clone() {
             Some(socket) => Box::new(ConnectorEngine::new(engine, index, socket, identity)),

@@ -150,6 +150,10 @@ pub struct ServerOptions {
     pub ca_file: Option<PathBuf>,
     /// Stall detection thresholds.
     pub stall: StallConfig,
+    /// How long the server may be paused, asleep or updating before it counts as down.
+    pub pause_timeout: Duration,
+    /// The [`crate::MODEL_SETTINGS`] on the command line of a managed server, or else null.
+    pub launch_settings: serde_json::Value,
     /// Which component renders prompts and parses output.
     pub processing: ProcessingMode,
 }

@@ -6,12 +6,19 @@
 use std::time::Instant;
 
 use starling_engine::stall::StallTimer;
-use starling_engine::{SequenceDelta, SequenceError, SequenceRequest, StepMeasurement};
+use starling_engine::{SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepMeasurement};
 use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::sampling::{FinishReason, SampledToken};
 
 use crate::protocol::types::{ResponseChunk, StreamEnd};
 use crate::tokenizer::TextCodec;
+
+/// The sequence IDs reserved for the KV connector's self-check.
+pub(crate) const SELF_CHECK_IDS: std::ops::Range<u64> = 1 << 62..1 << 63;
+
+pub(crate) fn is_self_check(id: SequenceId) -> bool {
+    SELF_CHECK_IDS.contains(&id.0)
+}
 
 #[derive(Debug)]
 pub(crate) struct RemoteSequence {

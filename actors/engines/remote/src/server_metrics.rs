@@ -106,6 +106,24 @@ pub(crate) fn is_vllm_prefix_cache_disabled(text: &str) -> bool {
     vllm_cache_configs(text).any(|sample| sample.labels.contains("enable_prefix_caching=\"False\""))
 }
 
+/// Returns whether vLLM is asleep, which its API does not tell apart from a pause.
+pub(crate) fn is_vllm_asleep(text: &str) -> bool {
+    text.lines().filter_map(Sample::parse).any(|sample| {
+        sample.name == "vllm:engine_sleep_state"
+            && sample.labels.contains("sleep_state=\"awake\"")
+            && sample.value == 0.0
+    })
+}
+
+/// Returns the labels and duration of SGLang's latest weight update from each source. They are its
+/// only sign of an update that changes neither the path nor the version.
+pub(crate) fn sglang_weight_loads(text: &str) -> Vec<String> {
+    let series = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("sglang:weight_load_duration_seconds"));
+    series.map(str::to_owned).sorted().collect()
+}
+
 fn vllm_cache_configs(text: &str) -> impl Iterator<Item = Sample<'_>> {
     text.lines()
         .filter_map(Sample::parse)

@@ -2,16 +2,17 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use serde_json::Value;
+use starling_engine::identity::Checkpoint;
 use starling_engine::{SequenceId, SequenceRequest, Waker};
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
-use starling_protocol::model::LoraAdapters;
 use starling_protocol::pass_through::PassThroughRequest;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::checkpoint_identity::CheckpointSource;
 use crate::discovery::ServerMetadata;
@@ -20,11 +21,16 @@ use crate::options::ServerOptions;
 use crate::protocol::EngineProtocol;
 use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseParser};
 use crate::server_metrics::ServerLoad;
+use crate::server_state::ServerState;
+use crate::server_state::report::StateReport;
 use crate::tokenizer::TextCodec;
 
 /// Minimum interval between engine wakeups for decode tokens. The tokens of one engine step arrive on
 /// separate connections; batching them amortizes the thread wakeup and the network write.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Timeout of each request that accompanies a health check.
+pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Model metadata fetched when the server becomes available.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,8 +39,6 @@ pub(crate) struct ServerInfo {
     pub(crate) model: Option<String>,
     /// Maximum number of prompt plus output tokens.
     pub(crate) context_length: Option<u32>,
-    /// See [`starling_protocol::model::ModelCard::checkpoint`].
-    pub(crate) checkpoint: String,
 }
 
 /// An event sent from the I/O thread to the engine.
@@ -44,7 +48,7 @@ pub(crate) enum IoEvent {
     /// Holds the reason the health check failed.
     Unavailable(String),
     Load(ServerLoad),
-    Adapters(LoraAdapters),
+    State(Box<ServerState>),
     /// KV events, translated to Starling block hashes.
     KvEvents(Vec<KvEvent>),
     /// The cache groups that KV events have shown, sent when they change.
@@ -55,6 +59,10 @@ pub(crate) enum IoEvent {
 pub(crate) struct IoRequest {
     pub(crate) id: SequenceId,
     pub(crate) has_adapter: bool,
+    /// The files that the adapter's digest stands for.
+    pub(crate) adapter_files: Option<Arc<Checkpoint>>,
+    /// Whether a new health check must confirm the server's weights first.
+    pub(crate) needs_confirmation: bool,
     pub(crate) http_request: HttpRequest,
     pub(crate) parser: Box<dyn ResponseParser>,
     /// Holds the client's fields, which are sent along with those of `http_request`.
@@ -75,6 +83,8 @@ impl IoRequest {
         Self {
             id: sequence.id,
             has_adapter: sequence.adapter.is_some(),
+            adapter_files: None,
+            needs_confirmation: false,
             http_request,
             parser,
             pass_through: None,
@@ -94,8 +104,12 @@ pub(crate) struct TaskContext {
     /// What the server reported when the model was loaded.
     pub(crate) expected: ServerMetadata,
     pub(crate) checkpoint: CheckpointSource,
-    /// Requests an immediate health check after a transport error.
+    /// Requests an immediate health check.
     pub(crate) health_check_trigger: Notify,
+    /// The [`ServerState::confirmed_at`] of the last state in the event channel.
+    pub(crate) confirmed_at: watch::Sender<Option<Instant>>,
+    /// The KV connector's latest report, for the health check to identify.
+    pub(crate) report: Mutex<Option<Arc<StateReport>>>,
     /// Set when a token arrives, and cleared by the health check.
     pub(crate) has_new_tokens: AtomicBool,
     /// Whether the server applies grammars only after the reasoning; `None` until probed.
@@ -103,6 +117,17 @@ pub(crate) struct TaskContext {
 }
 
 impl TaskContext {
+    /// Fetches an optional endpoint. Returns null if the server does not offer it, and `None` after
+    /// a failure that may clear up.
+    pub(crate) async fn poll_json(&self, path: &str) -> Option<Value> {
+        match self.client.get(path, POLL_TIMEOUT).await.ok()? {
+            (200, body) => Some(serde_json::from_slice(&body).unwrap_or_default()),
+            // The route is missing, or a proxy redirects or denies it.
+            (300..=405 | 501, _) => Some(Value::Null),
+            _ => None,
+        }
+    }
+
     /// Prefixes `error` with the server's protocol and URL.
     pub(crate) fn describe_error(&self, error: impl std::fmt::Display) -> String {
         format!("{} at {}: {error}", self.protocol, self.options.url)
@@ -159,8 +184,6 @@ impl EventSender {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use tokio::task::JoinSet;
 
     use super::*;

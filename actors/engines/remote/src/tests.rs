@@ -26,6 +26,7 @@ mod fake_engine;
 #[allow(dead_code, reason = "the system tests use the rest")]
 #[path = "../../../../tests/system/support/ports.rs"]
 mod ports;
+mod state_changes;
 
 use fake_engine::{FakeEngine, InjectedFault, expected_tokens};
 
@@ -100,6 +101,8 @@ pub(crate) fn server_options(protocol: EngineProtocol, url: &str) -> ServerOptio
         key_file: None,
         ca_file: None,
         stall: starling_engine::stall::StallConfig::default(),
+        pause_timeout: Duration::from_secs(3_600),
+        launch_settings: serde_json::Value::Null,
         processing: Default::default(),
     }
 }
@@ -126,7 +129,6 @@ struct Fixture {
 
 impl Fixture {
     fn new(protocol: EngineProtocol, server: &FakeEngine, events: bool, replay: bool) -> Self {
-        let folder = model_dir();
         let endpoint = |address: std::net::SocketAddr| {
             format!("tcp://{address}").parse().expect("valid endpoint")
         };
@@ -135,9 +137,13 @@ impl Fixture {
             replay: replay.then(|| endpoint(server.replay)),
             ..server_options(protocol, &server.url())
         };
+        Self::with_options(&server)
+    }
 
+    fn with_options(server: &ServerOptions) -> Self {
+        let folder = model_dir();
         let options = options(Some(folder.path().to_owned()));
-        let model = RemoteModel::load(&options, &server, &discover(&server), &mut |_| {})
+        let model = RemoteModel::load(&options, server, &discover(server), &mut |_| {})
             .expect("model should load");
 
         let mut engine = model.create_engine();

@@ -11,14 +11,18 @@ import secrets
 import socket
 import struct
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
 RECONNECT_INTERVAL_SECONDS = 0.25
 REJECTED_RETRY_SECONDS = 5.0
+POLL_INTERVAL_SECONDS = 0.001
 MAX_UNSENT_BYTES = 16 << 20
+# Lets the node tell a reconnect from a restart, after which it repeats its self-check.
+PROCESS_ID = secrets.token_hex(16)
 
 # vLLM configures a handler only for loggers under its own name.
 logger = logging.getLogger("vllm.starling")
@@ -31,7 +35,7 @@ def encode(message: Message) -> bytes:
 
 
 class Session:
-    """One connection to the node. No method blocks or raises."""
+    """One connection to the node. No method raises, and only `wait_until` blocks."""
 
     def __init__(self, connection: socket.socket) -> None:
         # The node repeats this ID in its requests. Other clients of the engine cannot know it.
@@ -41,6 +45,9 @@ class Session:
         self.aborted = False
         # Set after the node has closed the connection: it no longer accesses the KV cache.
         self.closed = False
+        self.has_sent_hello = False
+        # The serial of the last state report that the node has applied.
+        self.acknowledged = 0
         self._socket = connection
         self._unsent = bytearray()
         self._lock = threading.Lock()
@@ -67,6 +74,16 @@ class Session:
                 self.abort()
         except OSError:
             self.abort()
+
+    def wait_until(self, condition: Callable[[], bool], timeout_seconds: float) -> None:
+        """Returns when `condition` holds or the session has ended. A timeout aborts the session."""
+        deadline = time.monotonic() + timeout_seconds
+        while self.is_active and not condition():
+            if time.monotonic() > deadline:
+                logger.warning("Starling: the node timed out; serving without it until it responds")
+                self.abort()
+            self.flush()
+            time.sleep(POLL_INTERVAL_SECONDS)
 
     def abort(self) -> None:
         """Half-closes the connection. The node closes its half once its copies have ended."""
@@ -98,24 +115,36 @@ class NodeClient:
         if self.session is not None:
             self.session.abort()
 
+    def announce(self, report: Message, timeout_seconds: float) -> None:
+        """Sends a state report, and waits until the node has applied it."""
+        # The node keeps serving between two sessions.
+        deadline = time.monotonic() + 4 * RECONNECT_INTERVAL_SECONDS
+        while self.session and not self.session.is_active and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL_SECONDS)
+
+        if (session := self.session) is not None:
+            session.wait_until(lambda: session.has_sent_hello, timeout_seconds)
+            session.send({"type": "state", **report})
+            session.wait_until(lambda: session.acknowledged >= report["serial"], timeout_seconds)
+
     def _run(self) -> None:
         delay = 0.0
         while not self._stopped.wait(delay):
             delay = RECONNECT_INTERVAL_SECONDS
+            retry_at = time.monotonic() + REJECTED_RETRY_SECONDS
             try:
-                rejection = self._run_session()
+                is_rejected = self._run_session()
             except (OSError, ValueError) as error:
                 # The node creates the socket only after the engine has started.
                 level = logging.INFO if isinstance(error, FileNotFoundError) else logging.WARNING
                 self._log_once(level, f"waiting for the node at {self._path}: {error}")
                 continue
-            if rejection is not None:
-                self._log_once(logging.WARNING, f"the node rejected this engine: {rejection}")
-                delay = REJECTED_RETRY_SECONDS
+            if is_rejected:
+                delay = max(delay, retry_at - time.monotonic())
 
-    def _run_session(self) -> str | None:
-        """Reads replies until the node disconnects. Returns its reason for a rejection, if any."""
-        rejection = None
+    def _run_session(self) -> bool:
+        """Reads replies until the node disconnects. Returns whether it rejected the KV cache."""
+        is_rejected = False
         connection = socket.socket(socket.AF_UNIX)
         with contextlib.closing(Session(connection)) as session:
             connection.connect(self._path)
@@ -125,17 +154,25 @@ class NodeClient:
                 raise PermissionError(f"it runs as user {uid}; run both as the same user")
             self.session = session
             socket.send_fds(connection, [bytes([PROTOCOL_VERSION])], self._fds)
-            connection.sendall(encode({"session": session.id, **self._hello()}))
+            connection.sendall(
+                encode({"session": session.id, "process_id": PROCESS_ID, **self._hello()})
+            )
+            session.has_sent_hello = True
+
             with connection.makefile("rb") as lines:
                 for message in map(json.loads, lines):
                     if message["type"] == "rejected":
-                        rejection = str(message["reason"])
+                        is_rejected = True
+                        text = f"the node rejected this engine: {message['reason']}"
+                        self._log_once(logging.WARNING, text)
+                    elif message["type"] == "acknowledged":
+                        session.acknowledged = message["serial"]
                     elif message["type"] == "registered":
                         logger.info("Starling: registered the KV cache at %s", self._path)
                         self._last_logged = ""
                     else:
                         session.replies.append(message)
-        return rejection
+        return is_rejected
 
     def _log_once(self, level: int, text: str) -> None:
         if text != self._last_logged:

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import json
-import os
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .errors import UnsupportedEngineError
 from .releases import Release
 
 if TYPE_CHECKING:
-    from vllm.config import ModelConfig, VllmConfig
+    from vllm.config import VllmConfig
     from vllm.v1.kv_cache_interface import KVCacheConfig, MambaSpec
 
-WEIGHT_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".gguf"}
 # Specs whose pages hold one entry per token and head. `groups.py` checks how they are managed.
 ATTENTION_SPECS = {
     "AttentionSpec",
@@ -36,8 +33,6 @@ def check_config(config: VllmConfig) -> None:
         )
     if parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size > 1:
         raise UnsupportedEngineError("context parallelism is not supported")
-    if config.weight_transfer_config is not None:
-        raise UnsupportedEngineError("--weight-transfer-config changes the weights at run time")
     # That policy can preempt a request after scheduling it, which leaves unwritten blocks cached.
     if config.scheduler_config.policy == "priority":
         raise UnsupportedEngineError("remove --scheduling-policy priority, which is not supported")
@@ -84,7 +79,7 @@ def _check_recurrent_state(release: Release, config: VllmConfig, spec: MambaSpec
 def describe_numerics(config: VllmConfig, version: str) -> dict[str, Any]:
     """Returns the settings that change KV values computed from the same weights and tokens."""
     model = config.model_config
-    architecture = json.dumps(_without_paths(model.hf_config.to_dict()), default=str)
+    architecture = json.dumps(without_paths(model.hf_config.to_dict()), default=str)
     return {
         "vllm": version,
         "architecture": architecture,
@@ -97,41 +92,21 @@ def describe_numerics(config: VllmConfig, version: str) -> dict[str, Any]:
     }
 
 
-def _without_paths(value: Any) -> Any:
+def describe_configuration(config: VllmConfig) -> dict[str, Any]:
+    """Returns the settings that are part of the model version, named as the node expects."""
+    model = config.model_config
+    return {
+        "disable_sliding_window": model.disable_sliding_window,
+        "dtype": str(model.dtype),
+        "hf_overrides": json.dumps(model.hf_overrides, default=str),
+        "kv_cache_dtype": config.cache_config.cache_dtype,
+        "quantization": model.quantization,
+    }
+
+
+def without_paths(value: Any) -> Any:
     """Sorts a model configuration and removes the entries that depend on the installation."""
     if not isinstance(value, dict):
         return value
     ignored = ("_name_or_path", "transformers_version")
-    return {key: _without_paths(value[key]) for key in sorted(value, key=str) if key not in ignored}
-
-
-class WeightSource:
-    """Where the engine's weights came from. The node turns this into a content identity."""
-
-    def __init__(self, model: ModelConfig, load_format: str) -> None:
-        self._name: str = model.model
-        # vLLM replaces the revision of a model from the Hub with a string that knows its commit.
-        is_resolved = type(model.revision).__name__ == "ResolvedRevision"
-        self._commit = model.revision.resolved if is_resolved else None
-        # Random weights, or weights streamed from object storage.
-        self._is_opaque = load_format == "dummy" or bool(model.model_weights)
-        self._files_at_start = self._stat_files()
-
-    def describe(self) -> dict[str, str] | None:
-        """Returns None if the loaded weights cannot be identified."""
-        if self._is_opaque:
-            return None
-        if self._commit:
-            return {"hub_commit": f"{self._name}@{self._commit}"}
-        if self._files_at_start and self._files_at_start == self._stat_files():
-            return {"path": os.path.abspath(self._name)}
-        return None
-
-    def _stat_files(self) -> dict[Path, tuple[int, int]]:
-        root = Path(self._name)
-        try:
-            paths = root.iterdir() if root.is_dir() else [root]
-            stats = {path: path.stat() for path in paths if path.suffix in WEIGHT_SUFFIXES}
-        except OSError:
-            return {}
-        return {path: (stat.st_size, stat.st_mtime_ns) for path, stat in stats.items()}
+    return {key: without_paths(value[key]) for key in sorted(value, key=str) if key not in ignored}

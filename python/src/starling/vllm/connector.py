@@ -1,8 +1,8 @@
 """vLLM's connector hooks.
 
 Each worker exports its KV cache once. The scheduler registers all of them with the node and from
-then on exchanges only block numbers. If the engine is unsupported, the hooks do nothing and the
-reason is logged by both the engine and the node.
+then on exchanges only block numbers. If the engine is unsupported, the connector only reports
+changes of weights, and the reason is logged by both the engine and the node.
 """
 
 from __future__ import annotations
@@ -17,13 +17,17 @@ import torch
 import vllm
 from vllm.distributed.kv_transfer.kv_connector import utils as connector_utils
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
+from vllm.v1.request import RequestStatus
 
 from . import compatibility, cuda_ipc, layout, releases, shared_memory
 from .client import Message, NodeClient, logger
 from .errors import UnsupportedEngineError
+from .fence import WeightFence, wrap_engine_core
 from .groups import combine_groups
 from .releases import Release
 from .scheduler import ConnectorScheduler, LoadResults
+from .state import EngineState
+from .weights import WeightLoader
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
@@ -88,11 +92,15 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         self._metadata = StepMetadata(None)
         self._step_events: cuda_ipc.StepEvents | None = None
         self._is_disabled = False
+        # None if changes of weights cannot be seen. The node then polls for them.
+        self._state: EngineState | None = None
 
         try:
             if rank := vllm_config.parallel_config.data_parallel_index:
                 self._socket = f"{self._socket}.{rank}"
             self._release = Release.parse(vllm.__version__)
+            if role == base.KVConnectorRole.SCHEDULER:
+                self._install_fence()
             compatibility.check_config(vllm_config)
             compatibility.check_cache(self._release, vllm_config, kv_cache_config)
         except Exception as error:  # An exception in a hook stops the engine.
@@ -112,12 +120,42 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         """The node's block hashes do not cover the tokens that a draft model looks ahead to."""
         return False
 
+    def _install_fence(self) -> None:
+        # This module imports the connectors.
+        from vllm.v1.engine.core import EngineCore
+
+        wrap_engine_core(EngineCore)
+
+        config = self._vllm_config
+        loader = WeightLoader(config.model_config, config.load_config.load_format)
+        self._state = EngineState(
+            loader.startup_source, compatibility.describe_configuration(config)
+        )
+        self.weight_fence = WeightFence(self._state, loader, self._announce, self._release_blocks)
+
+    def _announce(self) -> None:
+        if self._client is not None and self._state is not None:
+            self._client.announce(self._state.report, self._timeout_seconds)
+
+    def _release_blocks(self, core: Any) -> None:
+        if self._scheduler is not None and (loaded := self._scheduler.release_blocks()):
+            # The node resubmits aborted requests.
+            aborted = core.scheduler.finish_requests(loaded, RequestStatus.FINISHED_ABORTED)
+            core._send_abort_outputs(aborted)
+
+    def _start_client(self, status: Message, fds: list[int]) -> NodeClient:
+        return NodeClient(
+            self._socket,
+            lambda: {"engine": status, "state": self._state and self._state.report},
+            fds,
+        )
+
     def _disable(self, reason: str) -> None:
         self._is_disabled = True
         if self.role == base.KVConnectorRole.SCHEDULER:
             logger.error("Starling: KV transfer and offloading are disabled: %s", reason)
             self.shutdown()
-            self._client = NodeClient(self._socket, lambda: {"engine": {"disabled": reason}}, [])
+            self._client = self._start_client({"disabled": reason}, [])
 
     def shutdown(self) -> None:
         if self._client is not None:
@@ -169,7 +207,8 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
     def set_xfer_handshake_metadata_pp_aware(
         self, metadata: dict[tuple[int, int], RankExport]
     ) -> None:
-        if self._is_disabled:
+        # vLLM repeats the handshake when it wakes up. A cache that could be exported has not moved.
+        if self._is_disabled or self._scheduler is not None:
             return
         try:
             self._connect(dict(sorted(metadata.items())))
@@ -195,16 +234,15 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             "format": [compatibility.describe_numerics(config, vllm.__version__), kernels, formats],
             "ranks": [rank.memory for rank in ranks],
             "groups": descriptions,
+            "is_qualified": self._release.is_qualified,
         }
-        weights = compatibility.WeightSource(config.model_config, config.load_config.load_format)
-
-        def hello() -> Message:
-            return {"engine": {"cache": {**cache, "weights": weights.describe()}}}
 
         fds = [os.open(rank.memfd_path, os.O_RDWR) for rank in ranks if rank.memfd_path]
-        self._client = NodeClient(self._socket, hello, fds)
+        self._client = self._start_client({"cache": cache}, fds)
+        assert self._state is not None, "a connector without a fence is disabled"
         self._scheduler = ConnectorScheduler(
             self._client,
+            self._state,
             self._kv_cache_manager,
             groups,
             self._timeout_seconds,
@@ -233,6 +271,9 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             self._scheduler.on_blocks_allocated(request, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepMetadata:
+        if self._state is not None and scheduler_output.num_scheduled_tokens:
+            self._state.record_step()
+
         if self._scheduler is None:
             return StepMetadata(None)
         checkpoints = releases.detached_checkpoints(scheduler_output)
@@ -253,7 +294,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         return self._scheduler is not None and self._scheduler.will_free_blocks
 
     def reset_cache(self) -> bool:
-        self._disable("the external cache was reset, so the weights may have changed; restart vLLM")
+        """Keeps the node's tiers, whose blocks are named by the weights that computed them."""
         return True
 
 

@@ -1,7 +1,8 @@
 """The vLLM releases that the connector supports, and everything in which they differ.
 
-The connector depends on scheduler internals that vLLM changes between minor releases. To add a
-release, extend `SUPPORTED` and run `make qualify-vllm VERSION=0.N.0`.
+The connector depends on scheduler internals that vLLM changes between minor releases. A newer
+release is used if it passes the node's self-check. To qualify it, extend `QUALIFIED` and run
+`make qualify-vllm VERSION=0.N.0`.
 """
 
 from __future__ import annotations
@@ -17,22 +18,27 @@ if TYPE_CHECKING:
     from vllm.v1.kv_cache_interface import KVCacheSpec, MambaSpec
 
 # The N of vLLM 0.N.
-SUPPORTED = range(32, 37)
+QUALIFIED = range(32, 37)
 
 
 @dataclass(frozen=True)
 class Release:
     minor: int
+    major: int = 0
 
     @classmethod
     def parse(cls, version: str) -> Release:
-        match = re.match(r"0\.(\d+)\.", version)
-        if match is None or int(match[1]) not in SUPPORTED:
+        match = re.match(r"(\d+)\.(\d+)\.", version)
+        if match is None or (int(match[1]), int(match[2])) < (0, QUALIFIED[0]):
             raise UnsupportedEngineError(
-                f"vLLM {version} is not supported; install 0.{SUPPORTED[0]} to 0.{SUPPORTED[-1]}: "
-                f"pip install 'vllm==0.{SUPPORTED[-1]}.*'"
+                f"vLLM {version} is not supported; install 0.{QUALIFIED[0]} or newer: "
+                f"pip install 'vllm==0.{QUALIFIED[-1]}.*'"
             )
-        return cls(int(match[1]))
+        return cls(major=int(match[1]), minor=int(match[2]))
+
+    @property
+    def is_qualified(self) -> bool:
+        return self.major == 0 and self.minor in QUALIFIED
 
     def layer_specs(self, group: Any) -> dict[str, KVCacheSpec]:
         """Returns the cache spec of each layer of one of vLLM's KV cache groups."""
@@ -49,7 +55,7 @@ class Release:
 
     def caches_stale_states(self, spec: MambaSpec) -> bool:
         """Returns whether the state of a hit within a block can be cached as that block's last."""
-        return self.minor < 35 and spec.num_prefill_checkpoint_blocks > 0
+        return (self.major, self.minor) < (0, 35) and spec.num_prefill_checkpoint_blocks > 0
 
 
 def detached_checkpoints(step: SchedulerOutput) -> dict[str, dict[int, int]]:

@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING
 
 from .client import Message, NodeClient, Session, logger
 from .groups import CacheGroup, CheckpointSelector, GroupBlock, find_blocks
+from .state import EngineState
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
@@ -64,6 +65,8 @@ class _RequestState:
     session: Session
     # The node's ID for the request.
     sequence: int
+    # The state report from which the node derived the request's block hashes.
+    serial: int
     # Length of the prefix that the node can load. Reset on use: vLLM would otherwise retry a
     # failing load forever.
     num_loadable_tokens: int
@@ -75,6 +78,9 @@ class _RequestState:
     num_local_tokens: int = 0
     num_saved_tokens: int = 0
     num_failed_loads: int = 0
+    # Whether the adapter's files were checked since the last admission, and have ever differed.
+    has_checked_adapter: bool = False
+    has_modified_adapter: bool = False
     # Whether the request waits for other loads to finish.
     is_deferred: bool = False
     # From the start of a load until the request runs: the most pages that its prompt can occupy.
@@ -101,6 +107,7 @@ class ConnectorScheduler:
     def __init__(
         self,
         client: NodeClient,
+        engine_state: EngineState,
         manager: KVCacheManager,
         groups: Sequence[CacheGroup],
         timeout_seconds: float,
@@ -108,6 +115,7 @@ class ConnectorScheduler:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._client = client
+        self._engine_state = engine_state
         self._manager = manager
         self._groups = groups
         self._block_size = groups[0].block_size
@@ -142,6 +150,7 @@ class ConnectorScheduler:
                     request,
                     session,
                     params["sequence"],
+                    params["serial"],
                     params["num_tokens"],
                     params["prefill_only"],
                     self._new_selector(request),
@@ -210,6 +219,7 @@ class ConnectorScheduler:
         state.num_loadable_tokens = 0
         state.num_reserved_pages = 0
         state.num_tokens_at_start = None
+        state.has_checked_adapter = False
         state.checkpoints = self._new_selector(request)
         self._drop_pending_blocks(state)
 
@@ -261,11 +271,25 @@ class ConnectorScheduler:
                 self._drop_pending_blocks(state)
         return results
 
+    def release_blocks(self) -> list[str]:
+        """Prepares for a reset of vLLM's cache, which preempts all running requests.
+
+        Returns the requests that have loaded blocks but not run, which vLLM cannot preempt.
+        """
+        for state in self._requests.values():
+            self._drop_pending_blocks(state)
+        return [name for name, state in self._requests.items() if state.num_reserved_pages]
+
     def _new_selector(self, request: Request) -> CheckpointSelector:
         return CheckpointSelector(self._groups, request.num_prompt_tokens, self._is_speculative)
 
     def _can_submit(self, state: _RequestState) -> bool:
-        return state.session.is_active and len(self._jobs) < MAX_JOBS
+        return (
+            state.session.is_active
+            and len(self._jobs) < MAX_JOBS
+            and not state.has_modified_adapter
+            and self._engine_state.is_current(state.serial, state.request.lora_request)
+        )
 
     def _missing_blocks(self, start: int, end: int) -> list[range]:
         """Returns the blocks of each group that resuming at `end` needs beyond those at `start`."""
@@ -319,6 +343,13 @@ class ConnectorScheduler:
         num_written = request.num_computed_tokens - request.num_in_flight_tokens
         if state.num_tokens_at_start is None or num_written <= state.num_tokens_at_start:
             return
+
+        # vLLM reads an evicted adapter's files again in a request's first step.
+        if not state.has_checked_adapter:
+            state.has_checked_adapter = True
+            state.has_modified_adapter |= self._engine_state.has_modified_files(
+                request.lora_request
+            )
 
         end = min(num_written, request.num_tokens - 1)
         is_hand_off = state.is_prefill_only and is_finished and end == request.num_prompt_tokens

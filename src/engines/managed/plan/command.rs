@@ -1,7 +1,8 @@
 //! Recognizes the engine in a command line, which may start with wrappers such as `uv run`.
 
 use itertools::Itertools;
-use starling_backend_remote::EngineProtocol;
+use serde_json::Value;
+use starling_backend_remote::{EngineProtocol, MODEL_SETTINGS};
 
 use super::flags::EngineFlags;
 use crate::engines::managed::LaunchError;
@@ -131,6 +132,17 @@ impl EngineCommand {
         let first = args.iter().map(String::as_str).find(|arg| *arg != "serve");
         let positional = first.filter(|arg| !arg.starts_with('-'));
         positional.or_else(|| self.flags.value(&["model", "model-path"]))
+    }
+
+    /// Returns an object with the command's value for each of the [`MODEL_SETTINGS`].
+    pub(crate) fn model_settings(&self) -> Value {
+        let read = |setting: &str| match &*setting.replace('_', "-") {
+            flag @ "hf-overrides" => self.flags.object(flag),
+            flag @ "disable-sliding-window" => self.flags.switch(flag).into(),
+            flag @ "quantization" => self.flags.value(&[flag, "q"]).into(),
+            flag => self.flags.value(&[flag]).into(),
+        };
+        Value::from_iter(MODEL_SETTINGS.map(|setting| (setting, read(setting))))
     }
 
     /// Whether the model is named like Whisper. Its architecture is unknown until the engine runs.

@@ -15,18 +15,29 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde_json::json;
+use starling_engine::SequenceId;
 use starling_kv_transport::{BlockPosition, EngineBlock, EngineCache, HeldBlocks};
 
 use super::block_copier::BlockCopier;
-use super::messages::{BlockEntry, JobRequest, NodeMessage};
+use super::messages::{BlockEntry, JobRequest, NodeMessage, RequestParams};
 use super::rejection::Rejection;
+use crate::engine::{ConnectorParams, RemoteEngine};
 
 /// Limit on unfinished jobs, which bounds all queues of the connector. The Python side's
 /// `MAX_JOBS` is lower.
 const MAX_JOBS: usize = 4_096;
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The engine at the other end of a connection.
+#[derive(Debug, Default)]
+pub(super) struct EngineProcess {
+    pub(super) id: String,
+    pub(super) is_qualified: bool,
+}
+
 pub(super) struct Connection {
+    pub(super) process: EngineProcess,
     pub(super) session: String,
     pub(super) copier: BlockCopier,
     stream: Arc<UnixStream>,
@@ -34,8 +45,14 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(session: String, copier: BlockCopier, stream: Arc<UnixStream>) -> Self {
+    pub(super) fn new(
+        process: EngineProcess,
+        session: String,
+        copier: BlockCopier,
+        stream: Arc<UnixStream>,
+    ) -> Self {
         Self {
+            process,
             session,
             copier,
             stream,
@@ -43,10 +60,57 @@ impl Connection {
         }
     }
 
+    /// Lets a request that was just submitted to `engine` save its blocks and load `num_tokens`.
+    pub(super) fn attach_request(
+        &self,
+        engine: &mut RemoteEngine,
+        id: SequenceId,
+        num_tokens: usize,
+        prefill_only: bool,
+    ) {
+        let request_params = RequestParams {
+            serial: engine.state().report().map_or(0, |report| report.serial),
+            session: &self.session,
+            sequence: id.0,
+            num_tokens,
+            prefill_only,
+        };
+
+        let params = ConnectorParams {
+            kv_transfer_params: json!({"starling": request_params}),
+            num_loadable_tokens: u32::try_from(num_tokens).unwrap_or(u32::MAX),
+        };
+        engine.set_connector_params(id, params);
+    }
+
     /// Returns false once either side has shut the connection down, even with unread messages.
     pub(super) fn is_open(&self) -> bool {
-        let mut fds = [PollFd::new(&self.stream, PollFlags::RDHUP)];
-        poll(&mut fds, Some(&Timespec::default())) == Ok(0)
+        is_open(&self.stream)
+    }
+}
+
+fn is_open(stream: &UnixStream) -> bool {
+    let mut fds = [PollFd::new(stream, PollFlags::RDHUP)];
+    poll(&mut fds, Some(&Timespec::default())) == Ok(0)
+}
+
+/// Keeps the engine from running a step after a state report. Dropping it sends `Acknowledged`.
+pub(super) struct AckGuard {
+    pub(super) serial: u64,
+    pub(super) stream: Arc<UnixStream>,
+}
+
+impl AckGuard {
+    /// Returns false if the engine has timed out and gone ahead.
+    pub(super) fn is_awaited(&self) -> bool {
+        is_open(&self.stream)
+    }
+}
+
+impl Drop for AckGuard {
+    fn drop(&mut self) {
+        let serial = self.serial;
+        send(&self.stream, &NodeMessage::Acknowledged { serial });
     }
 }
 

@@ -4,12 +4,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::{
-    CacheInventory, DisaggPhase, Engine, EngineError, IdentityOptions, IncomingBlocks, KvCache,
-    MigratedSequence, SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError,
-    Waker,
+    CacheInventory, ConnectorStatus, DisaggPhase, Engine, EngineError, IdentityOptions,
+    IncomingBlocks, KvCache, MigratedSequence, SequenceId, SequenceRequest, StepOutput,
+    SubmitError, UnavailableError, Waker,
 };
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
@@ -29,12 +28,12 @@ use super::block_table::BlockTable;
 use super::connection::Connection;
 use super::host_cache::HostCache;
 use super::listener::{ConnectorEvent, ConnectorSocket, Listener};
-use super::messages::RequestParams;
 use super::registration::Registrar;
-use crate::engine::{ConnectorParams, RemoteEngine};
+use super::self_check::SelfCheck;
+use super::startup_gate::{StartupGate, StartupStage};
+use crate::engine::RemoteEngine;
+use crate::sequence::is_self_check;
 
-/// How long a new worker waits for the connector before it serves without one.
-const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a cutover waits for the engine to ask for a save of the sequence's latest blocks.
 const CUTOVER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it waits while they are being saved.
@@ -71,10 +70,15 @@ pub(crate) struct ConnectorEngine {
     waker: Waker,
     /// Started by the first step, when `tiers` and `waker` are set.
     listener: Option<Listener>,
-    /// Set until the first registration attempt ends or times out.
-    registration_deadline: Option<Instant>,
+    /// Whether a connector reports changes of weights, even if its KV cache is not used.
+    has_session: bool,
+    gate: StartupGate,
+    self_check: SelfCheck,
+    /// A change that no step has reported yet.
+    new_status: Option<ConnectorStatus>,
+    /// Set only for an engine that has passed the self-check.
     connection: Option<Arc<Connection>>,
-    /// Created by the first registration and kept when the engine restarts.
+    /// Created when the first engine passes, and kept when the engine restarts.
     blocks: Option<BlockManager>,
     sequences: HashMap<SequenceId, SequenceProgress>,
     up_gauge: metrics::Gauge,
@@ -98,7 +102,10 @@ impl ConnectorEngine {
             tiers: OffloadOptions::default(),
             waker: Arc::new(|| {}),
             listener: None,
-            registration_deadline: Some(Instant::now() + REGISTRATION_TIMEOUT),
+            has_session: false,
+            gate: StartupGate::new(Instant::now()),
+            self_check: SelfCheck::default(),
+            new_status: None,
             connection: None,
             blocks: None,
             sequences: HashMap::new(),
@@ -136,26 +143,137 @@ impl ConnectorEngine {
         Ok(Vec::new())
     }
 
-    fn handle_event(&mut self, event: ConnectorEvent) -> Result<(), EngineError> {
-        self.registration_deadline = None;
+    fn handle_event(
+        &mut self,
+        event: ConnectorEvent,
+        output: &mut StepOutput,
+    ) -> Result<(), EngineError> {
         match (event, &mut self.blocks) {
-            (ConnectorEvent::Connected(connection), _) => self.attach(connection)?,
+            (ConnectorEvent::Registering(report), _) => {
+                self.has_session = true;
+                self.wait_for(StartupStage::Registration);
+                self.inner.apply_report(report, None, output);
+            }
+            (ConnectorEvent::StateChanged(report, ack), _) => {
+                let valid_until = ack.is_awaited().then(Instant::now);
+                self.inner.apply_report(Some(report), valid_until, output);
+                // The engine may go on only now that its requests have ended.
+                drop(ack);
+            }
+            (ConnectorEvent::Connected(connection), _) => self.start_self_check(connection)?,
+            (ConnectorEvent::Rejected(reason), _) => {
+                self.finish_startup(ConnectorStatus::Off(reason))
+            }
             // Restarting the worker replaces the host cache.
             (ConnectorEvent::LayoutChanged, _) => {
-                let reason = "the engine restarted with different weights or KV cache settings";
+                let reason = "the engine restarted with different model or KV cache settings";
                 return Err(EngineError::Step(reason.to_owned()));
+            }
+            (ConnectorEvent::Job(job), _) if is_self_check(SequenceId(job.request.sequence)) => {
+                self.self_check.add_job(job);
             }
             (ConnectorEvent::Job(job), Some(blocks)) => blocks.add_job(job),
             (ConnectorEvent::SequenceFinished(id), Some(blocks)) => blocks.finish_saves(id),
-            (ConnectorEvent::Disconnected, Some(blocks)) => {
-                blocks.cancel_all_jobs();
-                if self.connection.take().is_some() {
-                    tracing::warn!("KV connector disconnected; keeping the host cache");
-                }
-            }
+            (ConnectorEvent::Disconnected, _) => self.detach(),
             (_, None) => {}
         }
         Ok(())
+    }
+
+    /// Drops the report of an engine that is gone. Its successor may have no connector.
+    fn forget_exited_engine(&mut self, output: &mut StepOutput) {
+        if !self.has_session
+            && self.inner.state().report().is_some()
+            && matches!(
+                self.inner.check_available(),
+                Err(UnavailableError::Unhealthy(_))
+            )
+        {
+            self.inner.apply_report(None, None, output);
+        }
+    }
+
+    fn wait_for(&mut self, stage: StartupStage) {
+        let is_available = self.inner.check_available().is_ok();
+        self.gate.enter(stage, is_available, Instant::now());
+    }
+
+    fn finish_startup(&mut self, status: ConnectorStatus) {
+        self.gate.open();
+        self.new_status = Some(status);
+    }
+
+    fn check_startup_timeout(&mut self, now: Instant) {
+        match self.gate.expire(now) {
+            None => {}
+            Some(StartupStage::Connection) => {
+                let reason = "no KV connector has registered yet; serving without it. Check the engine's --kv-transfer-config";
+                tracing::warn!(socket = %self.socket.path.display(), "{reason}");
+                self.new_status = Some(ConnectorStatus::Off(reason.to_owned()));
+            }
+            Some(stage) => {
+                tracing::warn!(
+                    ?stage,
+                    "the KV connector is slow to start; serving without it meanwhile"
+                );
+            }
+        }
+    }
+
+    fn start_self_check(&mut self, connection: Arc<Connection>) -> Result<(), EngineError> {
+        if !self.capabilities().card.processing.has_tokenizer() {
+            let reason = "the engine tokenizes all requests, so their KV blocks cannot be shared";
+            tracing::info!(reason, "the KV connector is not used");
+            self.finish_startup(ConnectorStatus::Off(reason.to_owned()));
+            return Ok(());
+        }
+
+        self.wait_for(StartupStage::SelfCheck);
+        self.new_status = Some(ConnectorStatus::Checking);
+        self.self_check.connect(connection);
+        self.apply_verdict()
+    }
+
+    fn apply_verdict(&mut self) -> Result<(), EngineError> {
+        let status = match self.self_check.take_verdict() {
+            None => return Ok(()),
+            Some(Ok(connection)) => {
+                let is_qualified = connection.process.is_qualified;
+                self.attach(connection)?;
+                if is_qualified {
+                    ConnectorStatus::Qualified
+                } else {
+                    ConnectorStatus::SelfChecked
+                }
+            }
+            // Restarting the worker withdraws the tiers that it offered for an earlier engine.
+            Some(Err(error)) if self.blocks.is_some() => {
+                return Err(EngineError::Step(format!(
+                    "the restarted engine failed the self-check: {error}"
+                )));
+            }
+            Some(Err(error)) => ConnectorStatus::Off(format!("self-check failed: {error}")),
+        };
+        self.finish_startup(status);
+        Ok(())
+    }
+
+    fn detach(&mut self) {
+        self.has_session = false;
+        if let Some(blocks) = &mut self.blocks {
+            blocks.cancel_all_jobs();
+        }
+        if self.connection.is_some() {
+            tracing::warn!("KV connector disconnected; keeping the host cache");
+        }
+        if self.connection.take().is_some() || self.self_check.disconnect() {
+            self.new_status = Some(ConnectorStatus::Off(
+                "the connector disconnected".to_owned(),
+            ));
+        }
+        if !self.gate.is_open() {
+            self.wait_for(StartupStage::Connection);
+        }
     }
 
     fn attach(&mut self, connection: Arc<Connection>) -> Result<(), EngineError> {
@@ -191,7 +309,7 @@ impl ConnectorEngine {
             block_bytes: host.block_bytes as usize,
             block_size: self.block_size(),
             layout_digest: self.capabilities().layout_digest?,
-            seed: self.capabilities().card.hash_seed,
+            seed: self.inner.unsalted_seed,
         };
         OffloadStore::open(&options, spec).unwrap_or_else(|error| {
             tracing::error!(%error, "failed to open disk tier; continuing without it");
@@ -249,22 +367,12 @@ impl ConnectorEngine {
 
         if let (Some(connection), Some(blocks)) = (&self.connection, &mut self.blocks)
             && Self::can_share_blocks(&self.identity, request.adapter.as_deref())
+            && self.inner.state().cache_epoch(request.adapter.as_deref()).is_some()
             // Prompt logprobs need logits, which loading KV blocks does not produce.
             && request.sampling.prompt_logprobs.is_none()
         {
             let num_tokens = blocks.add_sequence(&request, phase);
-            let request_params = RequestParams {
-                session: &connection.session,
-                sequence: request.id.0,
-                num_tokens,
-                prefill_only: is_prefill,
-            };
-
-            let params = ConnectorParams {
-                kv_transfer_params: json!({"starling": request_params}),
-                num_loadable_tokens: u32::try_from(num_tokens).unwrap_or(u32::MAX),
-            };
-            self.inner.set_connector_params(request.id, params);
+            connection.attach_request(&mut self.inner, request.id, num_tokens, is_prefill);
         }
 
         let progress = SequenceProgress {
@@ -340,18 +448,21 @@ impl Engine for ConnectorEngine {
 
         let now = Instant::now();
         let mut output = self.inner.step()?;
-        self.record_output(&mut output);
         for event in self.receive_events()? {
             output.idle = false;
-            self.handle_event(event)?;
+            self.handle_event(event, &mut output)?;
         }
-        let expired = self.registration_deadline.take_if(|at| now >= *at);
-        if expired.is_some() {
-            tracing::warn!(
-                socket = %self.socket.path.display(),
-                "no KV connector has registered yet; serving without it. Check the engine's --kv-transfer-config"
-            );
-        }
+        self.forget_exited_engine(&mut output);
+        self.self_check.take_output(&mut output, now);
+        self.record_output(&mut output);
+
+        let cache = self.blocks.as_mut().map(|blocks| &mut blocks.cache);
+        self.self_check
+            .poll(&mut self.inner, cache, &self.waker, now)?;
+        self.apply_verdict()?;
+        self.check_startup_timeout(now);
+        output.connector = self.new_status.take();
+
         if let Some(blocks) = &mut self.blocks {
             output.idle &= !blocks.poll(now)?;
             output.events.extend(blocks.cache.take_events());
@@ -368,10 +479,10 @@ impl Engine for ConnectorEngine {
 
     fn check_available(&self) -> Result<(), UnavailableError> {
         self.inner.check_available()?;
-        match self.registration_deadline {
-            Some(_) => Err(UnavailableError::ConnectorPending),
-            None => Ok(()),
-        }
+        self.gate
+            .is_open()
+            .then_some(())
+            .ok_or(UnavailableError::ConnectorPending)
     }
 
     fn set_waker(&mut self, waker: Waker) {

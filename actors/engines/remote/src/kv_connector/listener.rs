@@ -17,14 +17,16 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg,
 use serde::de::DeserializeOwned;
 use starling_engine::{EngineError, SequenceId, Waker};
 
-use super::connection::{Connection, Job, JobKind, send};
+use super::connection::{AckGuard, Connection, EngineProcess, Job, JobKind, send};
 use super::messages::{EngineMessage, EngineStatus, Hello, NodeMessage, PROTOCOL_VERSION};
 use super::registration::{Registrar, Registration};
 use super::rejection::Rejection;
+use crate::server_state::report::StateReport;
 
 /// How often a blocked listener thread checks whether its worker has stopped.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+const REGISTRATION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 const MAX_QUEUED_EVENTS: usize = 1_024;
@@ -60,6 +62,9 @@ impl Drop for ConnectorSocket {
 }
 
 pub(super) enum ConnectorEvent {
+    /// A connector has said hello. Its registration can take minutes.
+    Registering(Option<Arc<StateReport>>),
+    StateChanged(Arc<StateReport>, AckGuard),
     Connected(Arc<Connection>),
     /// See [`Registration::LayoutChanged`].
     LayoutChanged,
@@ -67,6 +72,8 @@ pub(super) enum ConnectorEvent {
     /// The engine sends no further jobs for the sequence.
     SequenceFinished(SequenceId),
     Disconnected,
+    /// The reason why the engine's KV cache is not used.
+    Rejected(String),
 }
 
 /// Handle to the listener thread, which stops soon after the handle is dropped.
@@ -89,6 +96,7 @@ impl Listener {
             events: sender,
             waker,
             stopped: stopped.clone(),
+            last_rejection: None,
         };
         std::thread::Builder::new()
             .name("kv-connector".to_owned())
@@ -123,6 +131,7 @@ struct ListenerThread {
     events: SyncSender<ConnectorEvent>,
     waker: Waker,
     stopped: Arc<AtomicBool>,
+    last_rejection: Option<String>,
 }
 
 #[derive(Debug, derive_more::From)]
@@ -135,7 +144,6 @@ enum SessionError {
 
 impl ListenerThread {
     fn run(mut self, listener: &UnixListener) {
-        let mut last_rejection = None;
         while !self.stopped.load(Ordering::Relaxed) {
             let stream = match listener.accept() {
                 Ok((stream, _)) => Arc::new(stream),
@@ -152,16 +160,9 @@ impl ListenerThread {
                 Ok(()) => {}
                 Err(SessionError::Io(error)) => {
                     tracing::debug!(%error, "KV connector session ended");
-                    last_rejection = None;
+                    self.last_rejection = None;
                 }
-                Err(SessionError::Rejected(rejection)) => {
-                    let reason = rejection.to_string();
-                    send(&stream, &NodeMessage::Rejected { reason: &reason });
-                    if last_rejection.as_ref() != Some(&reason) {
-                        tracing::error!(reason, "KV transfer and offloading are disabled");
-                    }
-                    last_rejection = Some(reason);
-                }
+                Err(SessionError::Rejected(rejection)) => self.reject(&stream, &rejection),
             }
 
             stream.shutdown(Shutdown::Read).ok();
@@ -177,17 +178,43 @@ impl ListenerThread {
 
         let mut reader = BufReader::new(&**stream);
         let hello: Hello = self.read_message(&mut reader, Some(Instant::now() + HELLO_TIMEOUT))?;
+        let weights = match &hello.state {
+            Some(state) => self.registrar.check_weights(&state.model),
+            None => Err(Rejection::UnknownWeights),
+        };
+        self.emit(ConnectorEvent::Registering(hello.state.map(Arc::new)));
 
+        let process = EngineProcess {
+            id: hello.process_id,
+            is_qualified: matches!(&hello.engine, EngineStatus::Cache(cache) if cache.is_qualified),
+        };
         let registration = match hello.engine {
-            EngineStatus::Cache(cache) => self.registrar.register(cache, fds)?,
-            EngineStatus::Disabled(reason) => return Err(Rejection::Disabled(reason).into()),
+            EngineStatus::Cache(cache) => {
+                weights.and_then(|()| self.registrar.register(cache, fds))
+            }
+            EngineStatus::Disabled(reason) => Err(Rejection::Disabled(reason)),
         };
-        let Registration::Accepted(copier) = registration else {
-            self.emit(ConnectorEvent::LayoutChanged);
-            return Ok(());
+        let copier = match registration {
+            Ok(Registration::Accepted(copier)) => copier,
+            Ok(Registration::LayoutChanged) => {
+                self.emit(ConnectorEvent::LayoutChanged);
+                return Ok(());
+            }
+            Err(rejection) => {
+                self.reject(stream, &rejection);
+
+                // Streams still must not fail over across a change of weights.
+                let retry_at = rejection
+                    .is_transient()
+                    .then(|| Instant::now() + REGISTRATION_RETRY_INTERVAL);
+                while let Ok(report) = self.read_message(&mut reader, retry_at) {
+                    self.emit(state_changed(report, stream));
+                }
+                return Ok(());
+            }
         };
 
-        let connection = Connection::new(hello.session, *copier, stream.clone());
+        let connection = Connection::new(process, hello.session, *copier, stream.clone());
         let connection = Arc::new(connection);
         self.emit(ConnectorEvent::Connected(connection.clone()));
         send(stream, &NodeMessage::Registered);
@@ -197,11 +224,21 @@ impl ListenerThread {
             self.emit(match self.read_message(&mut reader, None)? {
                 EngineMessage::Save(request) => job(JobKind::Save, request)?,
                 EngineMessage::Load(request) => job(JobKind::Load, request)?,
+                EngineMessage::State(report) => state_changed(report, stream),
                 EngineMessage::Finish { sequence } => {
                     ConnectorEvent::SequenceFinished(SequenceId(sequence))
                 }
             });
         }
+    }
+
+    fn reject(&mut self, stream: &UnixStream, rejection: &Rejection) {
+        let reason = rejection.to_string();
+        send(stream, &NodeMessage::Rejected { reason: &reason });
+        if self.last_rejection.replace(reason.clone()).as_ref() != Some(&reason) {
+            tracing::error!(reason, "KV transfer and offloading are disabled");
+        }
+        self.emit(ConnectorEvent::Rejected(reason));
     }
 
     fn read_message<T: DeserializeOwned>(
@@ -230,6 +267,14 @@ impl ListenerThread {
             (self.waker)();
         }
     }
+}
+
+fn state_changed(report: StateReport, stream: &Arc<UnixStream>) -> ConnectorEvent {
+    let guard = AckGuard {
+        serial: report.serial,
+        stream: stream.clone(),
+    };
+    ConnectorEvent::StateChanged(Arc::new(report), guard)
 }
 
 /// Checks the peer's user and protocol version, and returns its file descriptors.

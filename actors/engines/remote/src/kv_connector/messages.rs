@@ -4,7 +4,6 @@
 //! one per line: a [`Hello`] followed by [`EngineMessage`]s. The node sends [`NodeMessage`]s.
 
 use std::num::NonZeroU32;
-use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -12,14 +11,20 @@ use starling_ids::TokenId;
 use starling_kv::groups::SparseKind;
 use starling_kv_transport::{CudaAllocation, Segment};
 
+use crate::server_state::report::StateReport;
+
 /// Part of the layout digest, so blocks saved under another version are never loaded.
-pub(super) const PROTOCOL_VERSION: u8 = 4;
+pub(super) const PROTOCOL_VERSION: u8 = 5;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Hello {
     /// Random ID of this connection. The connector ignores requests that do not carry it.
     pub(super) session: String,
+    /// Random ID of the engine's process.
+    pub(super) process_id: String,
     pub(super) engine: EngineStatus,
+    /// `None` if the connector cannot see changes of weights.
+    pub(super) state: Option<StateReport>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -34,22 +39,15 @@ pub(super) enum EngineStatus {
 pub(super) struct CacheDescription {
     /// Size of the engine's block pool, which all groups share.
     pub(super) num_blocks: u32,
-    /// `None` if the engine cannot tell which weights it has loaded.
-    pub(super) weights: Option<WeightSource>,
-    /// Opaque description of what else determines a block's bytes, apart from its tokens.
+    /// Opaque description of what determines a block's bytes, apart from weights and tokens.
     pub(super) format: Value,
     /// The KV cache of each tensor-parallel and pipeline-parallel rank.
     pub(super) ranks: Vec<RankDescription>,
     /// The full-attention group, followed by the sparse groups.
     pub(super) groups: Vec<GroupDescription>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum WeightSource {
-    /// `ORG/NAME@COMMIT` on the Hugging Face Hub.
-    HubCommit(String),
-    Path(PathBuf),
+    /// Whether the connector's full test suite has passed on the engine's release.
+    #[serde(default)]
+    pub(super) is_qualified: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -81,6 +79,9 @@ pub(super) enum EngineMessage {
     Load(JobRequest),
     /// No further jobs follow for the sequence.
     Finish { sequence: u64 },
+    /// Weights or an adapter change. The engine runs no step until [`NodeMessage::Acknowledged`],
+    /// or until it has ended the session. Also sent after [`NodeMessage::Rejected`].
+    State(StateReport),
 }
 
 #[derive(Debug, Deserialize)]
@@ -117,6 +118,10 @@ pub(super) enum NodeMessage<'a> {
     Rejected {
         reason: &'a str,
     },
+    /// The node has ended the requests that the report with this serial affects.
+    Acknowledged {
+        serial: u64,
+    },
     /// The job waits for another worker. Restarts the engine's timeout for it.
     Pending {
         job: u64,
@@ -134,6 +139,8 @@ pub(super) enum NodeMessage<'a> {
 #[derive(Debug, Serialize)]
 pub(super) struct RequestParams<'a> {
     pub(super) session: &'a str,
+    /// The [`StateReport::serial`] of the weights that the sequence's block hashes stand for.
+    pub(super) serial: u64,
     pub(super) sequence: u64,
     /// Length of the prefix that can be loaded.
     pub(super) num_tokens: usize,

@@ -26,6 +26,8 @@ mod messages;
 mod registration;
 mod rejection;
 mod save_pacer;
+mod self_check;
+mod startup_gate;
 #[cfg(test)]
 mod tests;
 

@@ -14,11 +14,9 @@ use starling_kv_transport::{
 use starling_protocol::model::hash_fields;
 
 use super::block_copier::{BlockCopier, TRAILER_BYTES};
-use super::messages::{
-    CacheDescription, GroupDescription, PROTOCOL_VERSION, RankDescription, WeightSource,
-};
+use super::messages::{CacheDescription, GroupDescription, PROTOCOL_VERSION, RankDescription};
 use super::rejection::Rejection;
-use crate::checkpoint_identity::identify_weights;
+use crate::server_state::report::{ModelReport, WeightSource};
 
 const MIN_HOST_BLOCKS: u64 = 8;
 /// Drivers from R580 refuse to page-lock 512 GiB or more at once.
@@ -52,14 +50,25 @@ impl Registrar {
         }
     }
 
-    /// Blocks while weights are hashed and memory is faulted in.
+    /// Fails if the engine's initial weights could share a hash seed with other weights.
+    pub(super) fn check_weights(&self, model: &ModelReport) -> Result<(), Rejection> {
+        let has_source = match &model.source {
+            Some(WeightSource::HubCommit(_)) => true,
+            Some(WeightSource::Files(files)) => files.path.exists(),
+            None => false,
+        };
+        let is_distinct = has_source || model.epoch != 0 || self.identity.revision.is_some();
+        is_distinct.then_some(()).ok_or(Rejection::UnknownWeights)
+    }
+
+    /// Blocks while memory is faulted in.
     pub(super) fn register(
         &mut self,
         cache: CacheDescription,
         fds: Vec<OwnedFd>,
     ) -> Result<Registration, Rejection> {
         let (groups, payload_bytes) = self.check_groups(&cache.groups)?;
-        let layout_digest = self.layout_digest(&cache)?;
+        let layout_digest = layout_digest(&cache);
         let host = match &self.host {
             Some((host, digest)) if *digest == layout_digest => host.clone(),
             Some(_) => return Ok(Registration::LayoutChanged),
@@ -135,33 +144,6 @@ impl Registrar {
         Ok((groups, full_bytes as u32))
     }
 
-    /// Digests everything that determines a block's bytes apart from its tokens. Peers and the disk
-    /// tier exchange blocks only under the same digest.
-    fn layout_digest(&self, cache: &CacheDescription) -> Result<u64, Rejection> {
-        let weights = match &cache.weights {
-            Some(WeightSource::HubCommit(commit)) => Some(commit.clone()),
-            Some(WeightSource::Path(path)) => identify_weights(path, &self.identity),
-            None => None,
-        };
-        let revision = self.identity.revision.clone();
-        if weights.is_none() && revision.is_none() {
-            return Err(Rejection::UnknownWeights);
-        }
-
-        let mut fields = vec![
-            PROTOCOL_VERSION.to_string(),
-            weights.unwrap_or_default(),
-            revision.unwrap_or_default(),
-            cache.format.to_string(),
-        ];
-        fields.extend(
-            cache.groups.iter().map(|group| {
-                json!([group.sparse, group.block_size, block_bytes(group)]).to_string()
-            }),
-        );
-        Ok(hash_fields(fields) as u64)
-    }
-
     fn allocate_host_memory(
         &self,
         cache: &CacheDescription,
@@ -197,6 +179,18 @@ impl Registrar {
             block_bytes,
         })
     }
+}
+
+/// Digests everything that determines a block's bytes apart from its weights and tokens, which its
+/// hash covers. Peers and the disk tier exchange blocks only under the same digest.
+fn layout_digest(cache: &CacheDescription) -> u64 {
+    let describe = |group: &GroupDescription| {
+        json!([group.sparse, group.block_size, block_bytes(group)]).to_string()
+    };
+
+    let mut fields = vec![PROTOCOL_VERSION.to_string(), cache.format.to_string()];
+    fields.extend(cache.groups.iter().map(describe));
+    hash_fields(fields) as u64
 }
 
 fn block_bytes(group: &GroupDescription) -> u64 {

@@ -42,3 +42,10 @@ pub(super) enum Rejection {
     #[error("cannot allocate {0} bytes: {1}; lower --kv-host-size")]
     Allocate(usize, Box<dyn std::error::Error>),
 }
+
+impl Rejection {
+    /// Returns whether a later registration of the same engine process may succeed.
+    pub(super) fn is_transient(&self) -> bool {
+        matches!(self, Self::Map(..) | Self::Device(_) | Self::Allocate(..))
+    }
+}

@@ -18,11 +18,12 @@ use starling_engine::{IdentityOptions, SequenceId, Waker};
 use super::ConnectorSocket;
 use super::block_manager::BlockManager;
 use super::block_table::BlockTable;
-use super::connection::{Connection, Job, JobKind};
+use super::connection::{Connection, EngineProcess, Job, JobKind};
 use super::host_cache::HostCache;
 use super::listener::Listener;
 use super::messages::PROTOCOL_VERSION;
 use super::registration::{Registrar, Registration};
+use crate::server_state::report::ModelReport;
 
 const BLOCK_SIZE: u32 = 2;
 const PAGE_BYTES: usize = 16;
@@ -50,7 +51,6 @@ fn group(sparse: &Value, segments: &[Value]) -> Value {
 fn description() -> Value {
     json!({
         "num_blocks": NUM_BLOCKS,
-        "weights": {"hub_commit": "org/name@abc"},
         "format": "float32",
         "ranks": [{}, {}],
         "groups": [group(&Value::Null, &sharded(0))],
@@ -141,7 +141,12 @@ impl Fixture {
 
         Self {
             manager: BlockManager::start(cache, 2, &waker).unwrap(),
-            connection: Arc::new(Connection::new(String::new(), *copier, node_socket.into())),
+            connection: Arc::new(Connection::new(
+                EngineProcess::default(),
+                String::new(),
+                *copier,
+                node_socket.into(),
+            )),
             engine_socket,
             ranks,
             wakeups,
@@ -390,21 +395,22 @@ fn engine_reads_eof_only_after_the_last_job_has_ended() {
 
 #[test]
 fn unidentified_weights_are_shared_only_under_a_revision() {
-    for weights in [Value::Null, json!({"path": "/nonexistent"})] {
-        let rejected = register_with(&mut registrar(None), "weights", weights.clone());
-        assert!(
-            rejected
-                .err()
-                .unwrap()
-                .to_string()
-                .contains("--label revision=NAME")
-        );
-        assert!(register_with(&mut registrar(Some("1")), "weights", weights).is_ok());
+    for source in [
+        Value::Null,
+        json!({"files": {"path": "/nonexistent", "stats": {}}}),
+    ] {
+        let model = ModelReport {
+            source: serde_json::from_value(source).unwrap(),
+            ..ModelReport::default()
+        };
+        let rejection = registrar(None).check_weights(&model).unwrap_err();
+        assert!(rejection.to_string().contains("--label revision=NAME"));
+        registrar(Some("1")).check_weights(&model).unwrap();
     }
 }
 
 #[test]
-fn host_cache_is_reused_only_for_the_same_weights_and_numerics() {
+fn host_cache_is_reused_only_for_the_same_layout_and_numerics() {
     let mut registrar = registrar(None);
     let mut is_accepted = |key, value| {
         let registration = register_with(&mut registrar, key, value).unwrap();
@@ -414,10 +420,6 @@ fn host_cache_is_reused_only_for_the_same_weights_and_numerics() {
     assert!(is_accepted("num_blocks", json!(NUM_BLOCKS / 2)));
     assert!(!is_accepted("groups", hybrid_groups()));
     assert!(!is_accepted("format", json!("bfloat16")));
-    assert!(!is_accepted(
-        "weights",
-        json!({"hub_commit": "org/name@def"})
-    ));
 }
 
 #[test]

@@ -38,6 +38,8 @@ pub(crate) struct NativeCall {
     pub(super) phase: Option<NativePhase>,
     pub(super) options: Arc<NativeDisaggOptions>,
     pub(super) epochs: Arc<Mutex<CacheEpochs>>,
+    /// See [`crate::server_state::StateTracker::cache_epoch`].
+    pub(super) weights_epoch: u64,
     pub(super) sequence: SequenceRequest,
     /// How long the request is expected to wait inside the server.
     pub(super) queue_delay: Duration,
@@ -261,7 +263,9 @@ impl NativeCall {
                 // After a broken connection the server may still read, unlike after a rejection.
                 if !matches!(
                     error,
-                    SequenceError::Unavailable(_) | SequenceError::NotStarted(_)
+                    SequenceError::Unavailable(_)
+                        | SequenceError::NotStarted(_)
+                        | SequenceError::Interrupted(_)
                 ) {
                     self.confirm_request(epoch, deadline);
                 }
@@ -287,7 +291,8 @@ impl NativeCall {
             let epoch = epochs
                 .partition(&self.sequence, Instant::now())
                 .begin_request(deadline);
-            request.body["cache_salt"] = epoch_salt(self.sequence.hash_seed, epoch).into();
+            request.body["cache_salt"] =
+                epoch_salt(self.sequence.hash_seed, epoch ^ self.weights_epoch).into();
             epoch
         })
     }
@@ -358,6 +363,7 @@ mod tests {
                     bootstrap: None,
                 }),
                 epochs: Arc::new(Mutex::new(CacheEpochs::new(0))),
+                weights_epoch: 0,
                 sequence: request(1, &[1]),
                 queue_delay: Duration::from_secs(delay_secs),
             };

@@ -48,12 +48,14 @@ impl NativeDisagg {
     pub(crate) fn take_call(
         &mut self,
         sequence: &SequenceRequest,
+        weights_epoch: u64,
         queue_delay: impl FnOnce() -> Duration,
     ) -> Option<Box<NativeCall>> {
         Some(Box::new(NativeCall {
             phase: self.waiting.remove(&sequence.id),
             options: self.options.clone()?,
             epochs: self.epochs.clone(),
+            weights_epoch,
             sequence: sequence.clone(),
             queue_delay: queue_delay(),
         }))

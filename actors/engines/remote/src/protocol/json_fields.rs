@@ -184,6 +184,8 @@ pub(crate) fn parse_error_event(value: &Value) -> Option<SequenceError> {
 pub(crate) fn classify_error(status: Option<u64>, reason: String) -> SequenceError {
     match status {
         Some(400 | 413 | 422) => SequenceError::Rejected(reason),
+        // vLLM refuses requests during a pause that aborts or awaits the running ones.
+        _ if reason.contains("Generation is paused") => SequenceError::Interrupted(reason),
         Some(429 | 503) => SequenceError::Busy(reason),
         _ => SequenceError::Unavailable(reason),
     }

@@ -278,7 +278,11 @@ fn parse_abort(reason: &Value) -> SequenceError {
         .chars()
         .take(300)
         .collect();
-    classify_error(reason["status_code"].as_u64(), message)
+    match reason["status_code"].as_u64() {
+        // A pause aborts requests without a status.
+        None => SequenceError::Interrupted(message),
+        status => classify_error(status, message),
+    }
 }
 
 /// Parses a `[logprob, token_id, text]` entry.

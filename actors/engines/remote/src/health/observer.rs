@@ -1,0 +1,311 @@
+//! Reads the load, phase, weights and adapters of a server that has passed its health check.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use starling_engine::LoadError;
+use tokio::task::{JoinError, spawn_blocking};
+
+use super::adapters::{AdapterPaths, AdapterTracker, parse_listing};
+use super::sglang_phase::SglangPhase;
+use crate::discovery::{DiscoveryError, get_sglang_info};
+use crate::http::HttpError;
+use crate::protocol::EngineProtocol;
+use crate::server_metrics;
+use crate::server_state::provenance::{Provenance, WeightInfo};
+use crate::server_state::{ServerPhase, ServerState, configuration};
+use crate::task_context::{EventSender, IoEvent, POLL_TIMEOUT, TaskContext};
+
+/// vLLM lists the installed packages for its first `/server_info`.
+const SERVER_INFO_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Why a server that passed its health check cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ObserveError {
+    #[error(transparent)]
+    Discovery(#[from] DiscoveryError),
+    #[error("/server_info: {0}")]
+    ServerInfo(#[from] HttpError),
+    #[error(transparent)]
+    Checkpoint(#[from] LoadError),
+    #[error(transparent)]
+    Hashing(#[from] JoinError),
+    #[error("/ready returned status 503, but the server is not paused")]
+    NotReady,
+    #[error("the server has been {0} for longer than --engine-pause-timeout-secs ({1:?})")]
+    PauseTimeout(ServerPhase, Duration),
+}
+
+/// Follows one server process.
+pub(super) struct Observer {
+    context: Arc<TaskContext>,
+    sender: EventSender,
+    state: ServerState,
+    /// The settings that the server's API or command line shows.
+    settings: Value,
+    model_path: Option<String>,
+    /// Whether vLLM serves the routes of `VLLM_SERVER_DEV_MODE`, without which it cannot pause.
+    has_dev_routes: bool,
+    is_vllm_paused: bool,
+    sglang_phase: SglangPhase,
+    not_serving_since: Option<Instant>,
+    weight_info: WeightInfo,
+    /// What `state.weights` was derived from.
+    provenance: Option<Provenance>,
+    adapters: AdapterTracker,
+}
+
+impl Observer {
+    pub(super) fn new(context: &Arc<TaskContext>, sender: &EventSender) -> Self {
+        Self {
+            context: context.clone(),
+            sender: sender.clone(),
+            state: ServerState::default(),
+            settings: Value::Null,
+            model_path: None,
+            has_dev_routes: false,
+            is_vllm_paused: false,
+            sglang_phase: SglangPhase::default(),
+            not_serving_since: None,
+            weight_info: WeightInfo::default(),
+            provenance: None,
+            adapters: AdapterTracker::default(),
+        }
+    }
+
+    pub(super) fn is_serving(&self) -> bool {
+        self.state.phase == ServerPhase::Serving
+    }
+
+    /// Reads what only a restart changes. Call whenever the server comes up.
+    pub(super) async fn connect(&mut self, model_path: Option<String>) -> Result<(), ObserveError> {
+        self.model_path = model_path;
+        self.provenance
+            .take_if(|provenance| matches!(provenance, Provenance::Startup(_)));
+
+        let client = &self.context.client;
+        match self.context.protocol {
+            EngineProtocol::Sglang => {
+                self.settings = get_sglang_info(client, "server_info").await?
+            }
+            EngineProtocol::Vllm => {
+                // A busy engine answers late, but a missing route is refused at once.
+                let answer = self.context.poll_json("/is_paused").await;
+                self.has_dev_routes = answer.is_none_or(|answer| answer["is_paused"].is_boolean());
+                self.settings = self.fetch_vllm_settings().await?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn fetch_vllm_settings(&self) -> Result<Value, HttpError> {
+        let options = &self.context.options;
+        // A connector reports the settings itself.
+        if !self.has_dev_routes || options.connector_socket.is_some() {
+            return Ok(options.launch_settings.clone());
+        }
+
+        let path = "/server_info?config_format=json";
+        let (_, body) = self.context.client.get(path, SERVER_INFO_TIMEOUT).await?;
+        let info: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let config = &info["vllm_config"];
+        let mut settings = config["model_config"].clone();
+        if !settings.is_object() {
+            return Ok(options.launch_settings.clone());
+        }
+        settings["kv_cache_dtype"] = config["cache_config"]["cache_dtype"].clone();
+        Ok(settings)
+    }
+
+    /// Sends the server's load and state to the engine. `is_ready` is SGLang's readiness.
+    ///
+    /// The phase is read before the weights, so that an update within a pause is seen before the
+    /// end of that pause.
+    pub(super) async fn poll(&mut self, is_ready: bool) -> Result<(), ObserveError> {
+        let started_at = Instant::now();
+        let mut phase = self.fetch_phase(is_ready).await?;
+        let weights = self.fetch_weight_info().await;
+        let metrics = self.fetch_metrics().await;
+        let listing = self.fetch_adapters().await;
+
+        if let Some(text) = &metrics {
+            let rank = self.context.options.rank.map(|rank| rank.id);
+            self.sender
+                .send(IoEvent::Load(server_metrics::parse(text, rank)))
+                .await;
+            if phase == ServerPhase::Paused && server_metrics::is_vllm_asleep(text) {
+                phase = ServerPhase::Asleep;
+            }
+        }
+
+        let report = self.context.report.lock().clone();
+        let model = report.as_ref().map(|report| &report.model);
+        match (model, weights) {
+            (Some(model), _) if model.is_updating => phase = ServerPhase::Updating,
+            (Some(model), _) => {
+                let has_revision = self.context.checkpoint.options.revision.is_some();
+                let path = self.model_path.clone();
+                self.identify(Provenance::from_report(model, path, has_revision))
+                    .await?;
+            }
+            (None, Some(weights)) => self.follow_api(&weights, metrics.as_deref()).await?,
+            // A busy engine has not answered, so its weights are unconfirmed.
+            (None, None) if self.provenance.is_some() => return self.publish(phase).await,
+            (None, None) => return self.publish(ServerPhase::Updating).await,
+        }
+
+        let settings = model.map_or(&self.settings, |model| &model.configuration);
+        self.state.configuration = configuration::digest(settings);
+        self.state.are_weights_polled &= report.is_none();
+        self.state.report = report;
+        self.update_adapters(listing).await?;
+
+        self.state.confirmed_at = Some(started_at);
+        self.publish(phase).await?;
+        self.context.confirmed_at.send_replace(Some(started_at));
+        Ok(())
+    }
+
+    async fn publish(&mut self, phase: ServerPhase) -> Result<(), ObserveError> {
+        let limit = self.context.options.pause_timeout;
+        if phase == ServerPhase::Serving {
+            self.not_serving_since = None;
+        } else if self
+            .not_serving_since
+            .get_or_insert_with(Instant::now)
+            .elapsed()
+            > limit
+        {
+            return Err(ObserveError::PauseTimeout(phase, limit));
+        }
+
+        self.state.phase = phase;
+        self.sender
+            .send(IoEvent::State(Box::new(self.state.clone())))
+            .await;
+        Ok(())
+    }
+
+    async fn follow_api(
+        &mut self,
+        answer: &Value,
+        metrics: Option<&str>,
+    ) -> Result<(), ObserveError> {
+        let text = |name: &str| answer[name].as_str().map(str::to_owned);
+        let loads = metrics.map(server_metrics::sglang_weight_loads);
+        let info = WeightInfo {
+            path: text("model_path").or_else(|| self.model_path.clone()),
+            version: text("weight_version").filter(|version| version != "default"),
+            loads: loads.unwrap_or_else(|| self.weight_info.loads.clone()),
+        };
+        self.state.are_weights_polled = !answer.is_null();
+
+        let was_polled = self.provenance.is_some() && self.state.report.is_none();
+        if was_polled && info == self.weight_info {
+            return Ok(());
+        }
+        if was_polled {
+            self.state.cache_epoch = rand::random();
+            // Hashing the new weights can take minutes.
+            self.publish(ServerPhase::Updating).await?;
+        }
+
+        self.identify(Provenance::from_api(
+            &info,
+            was_polled.then_some(&self.weight_info),
+        ))
+        .await?;
+        self.weight_info = info;
+        Ok(())
+    }
+
+    async fn identify(&mut self, provenance: Provenance) -> Result<(), ObserveError> {
+        if self.provenance.as_ref() != Some(&provenance) {
+            let source = self.context.checkpoint.clone();
+            let loaded = provenance.clone();
+            self.state.weights = spawn_blocking(move || source.identify_loaded(&loaded)).await??;
+            self.provenance = Some(provenance);
+        }
+        Ok(())
+    }
+
+    async fn update_adapters(&mut self, listing: Option<AdapterPaths>) -> Result<(), JoinError> {
+        let mut tracker = std::mem::take(&mut self.adapters);
+        let report = self.state.report.clone();
+        let num_ranks = self.context.expected.ranks.len();
+        let update = move || {
+            tracker.update(listing, report.as_deref(), num_ranks);
+            tracker
+        };
+
+        self.adapters = spawn_blocking(update).await?;
+        self.state.adapters = self.adapters.adapters();
+        Ok(())
+    }
+
+    async fn fetch_phase(&mut self, is_ready: bool) -> Result<ServerPhase, ObserveError> {
+        if self.context.protocol == EngineProtocol::Sglang {
+            let can_sleep = self.settings["enable_memory_saver"] == true;
+            let phase = self
+                .sglang_phase
+                .poll(&self.context, is_ready, can_sleep)
+                .await;
+            return phase.ok_or(ObserveError::NotReady);
+        }
+
+        if !self.has_dev_routes {
+            return Ok(ServerPhase::Serving);
+        }
+        if let Some(answer) = self.context.poll_json("/is_paused").await {
+            self.is_vllm_paused = answer["is_paused"] == true;
+        }
+        Ok(if self.is_vllm_paused {
+            ServerPhase::Paused
+        } else {
+            ServerPhase::Serving
+        })
+    }
+
+    async fn fetch_weight_info(&self) -> Option<Value> {
+        let context = &self.context;
+        let has_connector = context.report.lock().is_some();
+        match context.protocol {
+            _ if has_connector => None,
+            EngineProtocol::Sglang => match context.poll_json("/model_info").await? {
+                Value::Null => context.poll_json("/get_model_info").await,
+                answer => Some(answer),
+            },
+            _ if self.has_dev_routes => context.poll_json("/weight_info").await,
+            _ => Some(Value::Null),
+        }
+    }
+
+    async fn fetch_metrics(&self) -> Option<String> {
+        // TensorRT-LLM's `/metrics` is a queue of iteration statistics that each request drains.
+        if matches!(
+            self.context.protocol,
+            EngineProtocol::Trtllm | EngineProtocol::OpenAi
+        ) {
+            return None;
+        }
+        let (status, body) = self
+            .context
+            .client
+            .get("/metrics", POLL_TIMEOUT)
+            .await
+            .ok()?;
+        (status == 200).then(|| String::from_utf8_lossy(&body).into_owned())
+    }
+
+    async fn fetch_adapters(&self) -> Option<AdapterPaths> {
+        if !matches!(
+            self.context.protocol,
+            EngineProtocol::Vllm | EngineProtocol::Sglang
+        ) {
+            return None;
+        }
+        parse_listing(&self.context.poll_json("/v1/models").await?)
+    }
+}

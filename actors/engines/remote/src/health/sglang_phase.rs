@@ -1,0 +1,130 @@
+//! Infers whether SGLang is paused or asleep, for which it has no endpoint.
+//!
+//! `/ready` fails in a pause, but also after a failed `/health`. With its memory released, SGLang
+//! stays ready and holds requests outside its queues. In both cases a one-token probe request
+//! decides: SGLang holds the probe until it resumes.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::json;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use crate::protocol::pin_rank;
+use crate::protocol::types::HttpRequest;
+use crate::server_state::ServerPhase;
+use crate::task_context::TaskContext;
+
+/// A shorter pause is not probed.
+const PAUSE_BEFORE_PROBE: Duration = Duration::from_secs(10);
+/// Time for an idle scheduler to start the probe.
+const PROBE_START_TIME: Duration = Duration::from_millis(750);
+
+/// One rank's entry in `/v1/loads`.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(default)]
+struct SchedulerLoad {
+    num_running_reqs: u64,
+    num_waiting_reqs: u64,
+    num_unreceived_reqs: u64,
+    total_received_reqs: u64,
+    total_prefill_uncached_tokens: u64,
+}
+
+impl SchedulerLoad {
+    /// Returns whether the scheduler has taken in requests since `earlier`, and has neither queued
+    /// nor run any. A scheduler that hangs or computes takes in none.
+    fn holds_requests(&self, earlier: &Self) -> bool {
+        self.num_running_reqs + self.num_waiting_reqs + self.num_unreceived_reqs == 0
+            && self.total_received_reqs > earlier.total_received_reqs
+            && self.total_prefill_uncached_tokens == earlier.total_prefill_uncached_tokens
+    }
+}
+
+#[derive(Default)]
+pub(super) struct SglangPhase {
+    unready_since: Option<Instant>,
+    /// The last load that showed no held requests.
+    awake_load: Option<SchedulerLoad>,
+    /// At most one request, which yields whether it succeeded.
+    probe: JoinSet<bool>,
+    probe_sent_at: Option<Instant>,
+}
+
+impl SglangPhase {
+    /// Returns `None` if the server is not ready although it generates.
+    pub(super) async fn poll(
+        &mut self,
+        context: &TaskContext,
+        is_ready: bool,
+        can_sleep: bool,
+    ) -> Option<ServerPhase> {
+        let answer = self.probe.try_join_next();
+        if answer.is_some() {
+            *self = Self::default();
+        }
+
+        if !is_ready {
+            if self
+                .unready_since
+                .get_or_insert_with(Instant::now)
+                .elapsed()
+                > PAUSE_BEFORE_PROBE
+            {
+                self.ensure_probe(context);
+            }
+            return (!matches!(answer, Some(Ok(true)))).then_some(ServerPhase::Paused);
+        }
+        self.unready_since = None;
+
+        let is_asleep = can_sleep
+            && self.holds_requests(context).await
+            && self.ensure_probe(context).elapsed() > PROBE_START_TIME;
+        Some(if is_asleep {
+            ServerPhase::Asleep
+        } else {
+            ServerPhase::Serving
+        })
+    }
+
+    async fn holds_requests(&mut self, context: &TaskContext) -> bool {
+        let rank = context
+            .options
+            .rank
+            .map_or(0, |rank| usize::from(rank.index));
+        let loads = context.poll_json("/v1/loads").await.unwrap_or_default();
+        let Ok(load) = SchedulerLoad::deserialize(&loads["loads"][rank]) else {
+            return false;
+        };
+
+        let is_holding = self
+            .awake_load
+            .is_some_and(|awake| load.holds_requests(&awake));
+        if !is_holding && load.num_unreceived_reqs == 0 {
+            self.awake_load = Some(load);
+        }
+        is_holding
+    }
+
+    /// Sends a probe unless one is pending, and returns when it was sent.
+    fn ensure_probe(&mut self, context: &TaskContext) -> Instant {
+        *self.probe_sent_at.get_or_insert_with(|| {
+            let mut request = HttpRequest {
+                path: "/generate",
+                body: json!({"input_ids": [0], "sampling_params": {"max_new_tokens": 1}}),
+            };
+            if let Some(rank) = context.options.rank {
+                pin_rank(context.protocol, &mut request, rank.index);
+            }
+
+            let client = context.client.clone();
+            let limit = context.options.pause_timeout;
+            self.probe.spawn(async move {
+                let response = timeout(limit, client.post(request.path, &request.body)).await;
+                matches!(response, Ok(Ok(response)) if response.status() == 200)
+            });
+            Instant::now()
+        })
+    }
+}

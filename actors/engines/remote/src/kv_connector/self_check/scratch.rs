@@ -1,0 +1,96 @@
+//! Runs an attempt's save and load jobs on host blocks that are never committed, so that no tier,
+//! peer or router learns of them.
+
+use starling_engine::backend::BlockId;
+use starling_ids::BlockHash;
+use starling_kv_transport::{DeviceError, HeldBlocks};
+
+use super::plan::{PrefixPart, Run};
+use super::verdict::CheckError;
+use crate::kv_connector::block_copier::{BlockLabel, BlockMapping, CopyPurpose, EnginePart};
+use crate::kv_connector::connection::{Job, JobKind};
+
+const LABEL: BlockLabel = BlockLabel {
+    hash: BlockHash(0),
+    parent: None,
+};
+
+pub(super) struct ScratchBlocks {
+    pub(super) parts: Vec<PrefixPart>,
+    /// See [`super::plan::count_host_blocks`].
+    pub(super) block_ids: Vec<BlockId>,
+}
+
+impl ScratchBlocks {
+    /// Blocks while it copies. Returns the host blocks that were saved or loaded.
+    pub(super) fn run_job(&self, run: Run, job: &Job) -> Result<Vec<BlockId>, CheckError> {
+        let blocks = self.map_blocks(job, |group| {
+            run == Run::SaveDecoy || run == Run::Control(group)
+        });
+
+        match job.kind {
+            JobKind::Save => save(job, &blocks)?,
+            JobKind::Load if blocks.len() < self.parts.len() => return Err(CheckError::NotLoaded),
+            JobKind::Load => {
+                if run == Run::Restore {
+                    // Freed pages may still hold the right bytes, which would hide a dropped copy.
+                    self.load(job, &self.map_blocks(job, |_| true))?;
+                }
+                self.load(job, &blocks)?;
+                job.mark_loaded();
+            }
+        }
+        Ok(blocks.iter().map(|block| block.host_block).collect())
+    }
+
+    /// Pairs the job's parts of the prefix with host blocks. `is_decoy` takes a cache group.
+    fn map_blocks(&self, job: &Job, is_decoy: impl Fn(usize) -> bool) -> Vec<BlockMapping> {
+        let map_part = |(slot, &PrefixPart { group, index, part }): (usize, _)| {
+            let mut entries = job.request.blocks.iter();
+            let entry = entries.find(|entry| entry.group == group && entry.index == index)?;
+            let first = if is_decoy(group) { self.parts.len() } else { 0 };
+
+            Some(BlockMapping {
+                label: LABEL,
+                host_block: self.block_ids[first + slot],
+                engine: EnginePart {
+                    group,
+                    part,
+                    ids: entry.ids.clone(),
+                },
+            })
+        };
+        self.parts.iter().enumerate().filter_map(map_part).collect()
+    }
+
+    /// Loads `blocks` and reads them back, which finds copy faults too small to show in logprobs.
+    fn load(&self, job: &Job, blocks: &[BlockMapping]) -> Result<(), CheckError> {
+        let copier = &job.connection.copier;
+        copier.copy(CopyPurpose::Load, job.step(), blocks)?;
+
+        let host = &copier.host;
+        let checksum = |id| host.region.checksum(host.offset(id), host.block_bytes);
+        let host_block = self.block_ids[2 * self.parts.len()];
+        for block in blocks {
+            save(
+                job,
+                &[BlockMapping {
+                    host_block,
+                    ..block.clone()
+                }],
+            )?;
+            if checksum(host_block) != checksum(block.host_block) {
+                return Err(CheckError::ReadBack);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn save(job: &Job, blocks: &[BlockMapping]) -> Result<(), DeviceError> {
+    let copier = &job.connection.copier;
+    copier.copy(CopyPurpose::Background, job.step(), blocks)?;
+
+    let sealed = blocks.iter().try_for_each(|block| copier.seal(block));
+    sealed.ok_or(DeviceError::OutOfBounds)
+}

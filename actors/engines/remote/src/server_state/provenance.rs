@@ -1,0 +1,85 @@
+//! Decides from the way that weights were loaded what can identify them.
+//!
+//! Comparing outputs could not do this: a training step can be smaller than rounding noise, and a
+//! probe reaches only some of a model's experts.
+
+use starling_protocol::model::hash_fields;
+
+use super::report::{LoadedFiles, ModelReport, WeightSource};
+
+/// What a server's HTTP API shows of its weights.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct WeightInfo {
+    pub(crate) path: Option<String>,
+    /// The declared `weight_version`, unless it is the default.
+    pub(crate) version: Option<String>,
+    /// See [`crate::server_metrics::sglang_weight_loads`].
+    pub(crate) loads: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Provenance {
+    /// No update has been seen, so the weights are those of the model at this path.
+    Startup(Option<String>),
+    /// The weights are those of a checkpoint. `update` differs for each load, and is 0 for the first.
+    Checkpoint { source: WeightSource, update: u64 },
+    /// Only the trainer's `weight_version` identifies the weights.
+    Declared {
+        version: String,
+        path: Option<String>,
+    },
+    /// Nothing identifies the weights. No other worker or update has this number.
+    Unknown(u64),
+}
+
+impl Provenance {
+    /// `has_revision` tells whether the operator has named the training run. Every run has a
+    /// "step-1", and the disk tier outlives them.
+    pub(crate) fn from_report(
+        model: &ModelReport,
+        path: Option<String>,
+        has_revision: bool,
+    ) -> Self {
+        let update = model.epoch;
+        match (model.source.clone(), model.version.clone()) {
+            (Some(source), _) => Self::Checkpoint { source, update },
+            (None, _) if update == 0 => Self::Startup(path),
+            (None, Some(version)) if has_revision => Self::Declared { version, path },
+            (None, _) => Self::Unknown(update),
+        }
+    }
+
+    /// Interprets the change from `previous` to `info` on a server without a connector, which has
+    /// no tiers that outlive a training run.
+    pub(crate) fn from_api(info: &WeightInfo, previous: Option<&WeightInfo>) -> Self {
+        let path = info.path.clone();
+        let update = hash_fields(info.loads.iter().chain(&info.path)) as u64;
+        let Some(previous) = previous else {
+            return match info.version.clone() {
+                // The version or the files may be older or newer than the last load.
+                _ if !info.loads.is_empty() => Self::Unknown(update),
+                Some(version) => Self::Declared { version, path },
+                None => Self::Startup(path),
+            };
+        };
+
+        // SGLang also records a load that failed. Only one that succeeded changes the path.
+        let is_superseded = |load| info.path != previous.path && previous.loads.contains(load);
+        let is_from_disk = |load: &String| load.contains("source=\"disk\"");
+        match info.version.clone() {
+            Some(version) if info.version != previous.version => Self::Declared { version, path },
+            _ if info
+                .loads
+                .iter()
+                .all(|load| is_from_disk(load) || is_superseded(load)) =>
+            {
+                let source = WeightSource::Files(LoadedFiles {
+                    path: path.unwrap_or_default().into(),
+                    ..LoadedFiles::default()
+                });
+                Self::Checkpoint { source, update }
+            }
+            _ => Self::Unknown(update),
+        }
+    }
+}

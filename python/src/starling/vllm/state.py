@@ -1,0 +1,93 @@
+"""Which weights and adapters the engine holds, in the form of the node's `StateReport`."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from typing import TYPE_CHECKING
+
+from .client import Message
+from .weights import describe_files
+
+if TYPE_CHECKING:
+    from vllm.lora.request import LoRARequest
+
+# vLLM does not tell the engine when an adapter is unloaded, so the oldest loads are forgotten.
+MAX_ADAPTERS = 1024
+
+
+class EngineState:
+    """Changes on the engine's thread. `report` is replaced whole, so any thread may read it."""
+
+    def __init__(self, source: Message | None, configuration: Message) -> None:
+        model = {
+            "epoch": 0,
+            "is_updating": False,
+            "source": source,
+            "version": None,
+            "configuration": configuration,
+        }
+        self.report: Message = {"serial": 0, "model": model, "adapters": {}}
+        self._weights_serial = 0
+        self._last_version = "default"
+        self._awaits_version = False
+
+    def begin_update(self) -> None:
+        self._weights_serial = time.monotonic_ns()
+        self._update_model(epoch=secrets.randbits(63), is_updating=True, source=None, version=None)
+
+    def finish_update(self, source: Message | None) -> None:
+        self._awaits_version = True
+        self._update_model(is_updating=False, source=source)
+
+    def cancel_update(self, previous_report: Message) -> None:
+        self._update_model(**previous_report["model"])
+
+    def record_step(self) -> None:
+        """A version that is declared after the weights have served belongs to a later change."""
+        self._awaits_version = False
+
+    def declare_version(self, version: str) -> None:
+        """Names the last update. Without one, the weights have changed outside vLLM's API."""
+        if version == self._last_version:
+            return
+
+        if not (self._awaits_version or self.report["model"]["is_updating"]):
+            self.begin_update()
+            self.finish_update(None)
+        self._last_version = version
+        self._awaits_version = False
+
+        # A checkpoint's contents identify it better than a name.
+        if self.report["model"]["source"] is None:
+            self._weights_serial = time.monotonic_ns()
+            self._update_model(version=version)
+
+    def record_adapter(self, adapter: LoRARequest, files: Message) -> None:
+        adapters = dict(self.report["adapters"])
+        previous = adapters.pop(adapter.lora_name, {})
+        load = {"id": adapter.lora_int_id, "files": files}
+        # Each of several API servers adds the same adapter, which vLLM loads once.
+        if load.items() <= previous.items() and not adapter.load_inplace:
+            return
+
+        serial = time.monotonic_ns()
+        adapters[adapter.lora_name] = {**load, "serial": serial, "is_replacement": bool(previous)}
+        newest = dict(list(adapters.items())[-MAX_ADAPTERS:])
+        self.report = {**self.report, "serial": serial, "adapters": newest}
+
+    def is_current(self, serial: int, adapter: LoRARequest | None) -> bool:
+        """Returns whether a request runs on the weights that the report `serial` described."""
+        load = adapter and self.report["adapters"].get(adapter.lora_name)
+        return serial >= self._weights_serial and (not load or serial >= load["serial"])
+
+    def has_modified_files(self, adapter: LoRARequest | None) -> bool:
+        """Returns whether reading the adapter again gives other weights than were reported."""
+        if adapter is None or not (load := self.report["adapters"].get(adapter.lora_name)):
+            return False
+        files = describe_files(adapter.lora_path)
+        return bool(files["stats"]) and files != load["files"]
+
+    def _update_model(self, **fields: object) -> None:
+        model = {**self.report["model"], **fields}
+        self.report = {**self.report, "serial": time.monotonic_ns(), "model": model}
