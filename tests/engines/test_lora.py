@@ -1,8 +1,5 @@
 """LoRA adapters that a real engine loads and unloads while its node is running."""
 
-import json
-import random
-import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,42 +8,10 @@ import pytest
 
 from harness import Cluster, HttpError, Node, Sglang, Vllm, model_dir, wait_until
 from harness.client import API_KEY
+from harness.weights import RANK, write_adapter
 
-RANK = 8
 PROMPT = "Once upon a time"
 CACHED_TOKENS = 64
-
-
-def write_adapter(directory: Path, seed: int) -> None:
-    """Writes a PEFT adapter with random weights for the query and value projections."""
-    model = json.loads((model_dir() / "config.json").read_text())
-    hidden = model["hidden_size"]
-    kv_width = hidden // model["num_attention_heads"] * model["num_key_value_heads"]
-    widths = {"q_proj": hidden, "v_proj": kv_width}
-    shapes = {
-        f"base_model.model.model.layers.{layer}.self_attn.{module}.lora_{factor}.weight": shape
-        for layer in range(model["num_hidden_layers"])
-        for module, width in widths.items()
-        for factor, shape in [("A", (RANK, hidden)), ("B", (width, RANK))]
-    }
-
-    rng = random.Random(seed)
-    tensors = {}
-    data = bytearray()
-    for name, shape in shapes.items():
-        start = len(data)
-        count = shape[0] * shape[1]
-        data += struct.pack(f"<{count}f", *(rng.gauss(0, 0.15) for _ in range(count)))
-        tensors[name] = {"dtype": "F32", "shape": shape, "data_offsets": [start, len(data)]}
-
-    header = json.dumps(tensors).encode()
-    header += b" " * (-len(header) % 8)
-    config = {"peft_type": "LORA", "r": RANK, "lora_alpha": RANK, "target_modules": list(widths)}
-
-    directory.mkdir(exist_ok=True)
-    (directory / "adapter_config.json").write_text(json.dumps(config))
-    weights = directory / "adapter_model.safetensors"
-    weights.write_bytes(struct.pack("<Q", len(header)) + header + data)
 
 
 @dataclass
@@ -56,7 +21,7 @@ class Deployment:
     directory: Path
 
     def load(self, name: str, seed: int) -> None:
-        write_adapter(self.directory / name, seed)
+        write_adapter(self.directory / name, model_dir(), seed)
         self._call("load_lora_adapter", lora_name=name, lora_path=str(self.directory / name))
         wait_until(lambda: name in self.parents(), "the adapter to be listed")
 
