@@ -71,6 +71,7 @@ nav:
           - TensorRT-LLM: engines/trtllm.md
           - llama.cpp: engines/llama-cpp.md
           - Engines that span machines: engines/multi-node.md
+          - Pauses and weight updates: engines/state.md
           - Tokenizers and chat templates: models.md
           - Pass-through: pass-through.md
           - LoRA adapters: lora.md

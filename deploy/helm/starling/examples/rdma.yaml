@@ -3,7 +3,7 @@
 workerDefaults:
   model: meta-llama/Llama-3.3-70B-Instruct
   engine:
-    image: vllm/vllm-openai:v0.35.0
+    image: vllm/vllm-openai:v0.36.0
     command: [vllm, serve, meta-llama/Llama-3.3-70B-Instruct, --tensor-parallel-size, "4"]
   settings:
     kv-host-size: 128GiB
