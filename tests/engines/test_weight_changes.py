@@ -186,8 +186,7 @@ class Fleet:
 
     def judge(self, answer: Answer) -> str:
         if isinstance(answer.result, HttpError):
-            # A 404 is for an adapter between its unload and its load.
-            is_retryable = answer.result.status in (404, 503) or "; retry" in answer.result.body
+            is_retryable = answer.result.status == 503 or "; retry" in answer.result.body
             is_expected = answer.overlaps_update and is_retryable
             return "ended by an update" if is_expected else f"failed: {answer.result}"
         expected = [self._cold_runs[weights, answer.query] for weights in answer.candidates]

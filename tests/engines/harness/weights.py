@@ -46,7 +46,7 @@ def write_adapter(directory: Path, base: Path, seed: int) -> None:
 
 
 def write_retrained(directory: Path, base: Path, seed: int) -> Path:
-    """Copies a float32 checkpoint, and draws its value projections anew."""
+    """Copies a float32 checkpoint, with new random value projections."""
     shutil.copytree(base, directory, dirs_exist_ok=True)
     rng = random.Random(seed)
 

@@ -154,7 +154,7 @@ async fn stream_response(
     if request.has_adapter && response.status() == 404 {
         // Try another worker without counting a failure against this one.
         let reason = "the server has unloaded the LoRA adapter".to_owned();
-        return Ok(ResponseChunk::error(SequenceError::Busy(reason)));
+        return Ok(ResponseChunk::error(SequenceError::Interrupted(reason)));
     }
 
     if let Some(pass_through) = &request.pass_through {

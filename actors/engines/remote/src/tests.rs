@@ -495,7 +495,7 @@ fn unloaded_adapter_is_not_a_worker_failure() {
         ..request(1, &prompt(5))
     });
     let error = &fixture.errors[&SequenceId(1)];
-    assert!(matches!(error, SequenceError::Busy(_)), "{error:?}");
+    assert!(matches!(error, SequenceError::Interrupted(_)), "{error:?}");
 }
 
 #[test]

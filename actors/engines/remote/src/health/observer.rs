@@ -20,6 +20,10 @@ use crate::task_context::{EventSender, IoEvent, POLL_TIMEOUT, TaskContext};
 /// vLLM lists the installed packages for its first `/server_info`.
 const SERVER_INFO_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long an unloaded adapter stays advertised if the connector would report its return. Requests
+/// then outlast an unload that is directly followed by a load.
+const UNLOAD_GRACE: Duration = Duration::from_secs(2);
+
 /// Why a server that passed its health check cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ObserveError {
@@ -54,6 +58,7 @@ pub(super) struct Observer {
     /// What `state.weights` was derived from.
     provenance: Option<Provenance>,
     adapters: AdapterTracker,
+    adapter_missing_since: Option<Instant>,
 }
 
 impl Observer {
@@ -71,6 +76,7 @@ impl Observer {
             weight_info: WeightInfo::default(),
             provenance: None,
             adapters: AdapterTracker::default(),
+            adapter_missing_since: None,
         }
     }
 
@@ -231,7 +237,31 @@ impl Observer {
         Ok(())
     }
 
-    async fn update_adapters(&mut self, listing: Option<AdapterPaths>) -> Result<(), JoinError> {
+    async fn update_adapters(
+        &mut self,
+        mut listing: Option<AdapterPaths>,
+    ) -> Result<(), JoinError> {
+        if let (Some(paths), Some(report)) = (&mut listing, &self.state.report) {
+            let is_missing =
+                |name| self.state.adapters.contains_key(name) && !paths.contains_key(name);
+            let missing: Vec<_> = report
+                .adapters
+                .iter()
+                .filter(|(name, _)| is_missing(*name))
+                .collect();
+
+            let since = self
+                .adapter_missing_since
+                .take()
+                .unwrap_or_else(Instant::now);
+            if !missing.is_empty() && since.elapsed() < UNLOAD_GRACE {
+                self.adapter_missing_since = Some(since);
+                for (name, load) in missing {
+                    paths.insert(name.clone(), load.files.path.clone());
+                }
+            }
+        }
+
         let mut tracker = std::mem::take(&mut self.adapters);
         let report = self.state.report.clone();
         let num_ranks = self.context.expected.ranks.len();
