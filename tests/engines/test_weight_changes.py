@@ -282,8 +282,10 @@ def test_stream_continues_only_on_the_weights_that_began_it(fleet: Fleet) -> Non
     def reload_during(stream_pin: dict[str, str] | None) -> list[float]:
         stream = fleet.gateway.stream(PROMPTS[0], stream_pin, **params)
         next(stream)
-        worker = stream.completion.headers["x-starling-worker"]
-        next(each for each in fleet.replicas if each.node.worker == worker).reload(new)
+        request_id = stream.completion.headers["x-request-id"]
+        _, decision = fleet.gateway.cli_json("why", request_id)["decisions"][-1]
+        worker = decision["candidates"][decision["chosen"]]["worker"]
+        next(each for each in fleet.replicas if each.node.name in str(worker)).reload(new)
         return logprobs(stream.finish())
 
     assert reload_during(None) == pytest.approx(cold, abs=TinyLlama.logprob_tolerance)
