@@ -4,6 +4,5 @@ description: Distributed LLM inference serving with gateways, KV-aware routers a
 type: application
 version: 0.2.0
 appVersion: 0.2.0
-# The preStop sleep action is enabled by default from 1.30.
 kubeVersion: ">=1.30.0-0"
 keywords: [llm, inference, vllm, sglang]

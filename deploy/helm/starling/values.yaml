@@ -34,14 +34,13 @@ httpHost: "[::]"
 # Each of gateway, router and workers.NAME accepts every key of podDefaults.
 podDefaults:
   settings: {}
-  # Time for requests in flight to finish or migrate. The termination grace period is derived from it.
-  drainTimeoutSeconds: 30
-  # Time for the node to become ready or, on gateways, to start.
+  # Time for requests in flight to finish or migrate; an idle node does not wait for it. The termination grace period is derived from it.
+  drainTimeoutSeconds: 600
+  # Time for the node to become ready.
   startupTimeoutSeconds: 120
   # Of the PodDisruptionBudget; null omits the budget.
   maxUnavailable: 1
-  # Of the Deployment. By default an update adds a pod before it removes one, which needs a spare GPU.
-  # With groupSize, the LeaderWorkerSet's rolloutStrategy.
+  # As in a Deployment, also with groupSize. By default an update adds a replica before it removes one, which needs spare GPUs.
   strategy: {}
   env: []
   envFrom: []
@@ -76,8 +75,6 @@ gateway:
   resources:
     requests: {cpu: "1", memory: 1Gi}
     limits: {memory: 4Gi}
-  # A terminating gateway accepts requests for this long, while load balancers remove it.
-  preStopSeconds: 5
   # A Secret of type kubernetes.io/tls, which enables HTTPS.
   tlsSecret: ""
   service:

@@ -41,6 +41,11 @@
 {{- include "starling.flags" (merge $flags $settings) }}
 {{- end }}
 
+{{/* A node exits at most 30 s after its drain timeout. */}}
+{{- define "starling.gracePeriod" -}}
+{{ add .drainTimeoutSeconds 35 }}
+{{- end }}
+
 {{- define "starling.podSpec" -}}
 {{- $chart := .root.Values }}
 {{- $fullname := include "starling.fullname" .root }}
@@ -51,8 +56,7 @@
 # Service links such as STARLING_PORT and VLLM_PORT would be read as settings.
 enableServiceLinks: false
 automountServiceAccountToken: {{ not (empty $values.serviceAccountName) }}
-# A supervised engine has up to 20 s to exit after the drain.
-terminationGracePeriodSeconds: {{ add $values.preStopSeconds $values.drainTimeoutSeconds 25 }}
+terminationGracePeriodSeconds: {{ include "starling.gracePeriod" $values }}
 {{- if $engine.command }}
 # The pause container reaps the subprocesses of a crashed engine.
 shareProcessNamespace: true
@@ -139,13 +143,12 @@ containers:
       - {name: kv, containerPort: {{ $chart.ports.kv }}}
       {{- end }}
     startupProbe:
-      {{- /* A gateway is not ready without workers, which is no reason to restart it. */}}
-      httpGet: {path: {{ eq .role "gateway" | ternary "/live" "/health" }}, port: {{ $scheme }}, scheme: {{ upper $scheme }}}
+      httpGet: {path: /ready, port: {{ $scheme }}, scheme: {{ upper $scheme }}}
       periodSeconds: 2
       timeoutSeconds: 2
       failureThreshold: {{ div (add1 $values.startupTimeoutSeconds) 2 }}
     readinessProbe:
-      httpGet: {path: /health, port: {{ $scheme }}, scheme: {{ upper $scheme }}}
+      httpGet: {path: /ready, port: {{ $scheme }}, scheme: {{ upper $scheme }}}
       periodSeconds: 2
       timeoutSeconds: 2
     livenessProbe:
@@ -153,10 +156,6 @@ containers:
       periodSeconds: 10
       timeoutSeconds: 5
       failureThreshold: 6
-    {{- with $values.preStopSeconds }}
-    lifecycle:
-      preStop: {sleep: {seconds: {{ . }}}}
-    {{- end }}
     terminationMessagePolicy: FallbackToLogsOnError
     securityContext: {{- toYaml $values.securityContext | nindent 6 }}
     resources: {{- toYaml $values.resources | nindent 6 }}

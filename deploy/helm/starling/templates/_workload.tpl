@@ -30,9 +30,7 @@ spec:
   {{- if not $values.autoscale }}
   replicas: {{ $values.replicas }}
   {{- end }}
-  {{- with $values.strategy }}
-  rolloutStrategy: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  rolloutStrategy: {{- include "starling.strategy" $pod | nindent 4 }}
   # The leader is not ready until all ranks run.
   startupPolicy: LeaderCreated
   leaderWorkerTemplate:
@@ -52,10 +50,11 @@ spec:
   {{- if not $values.autoscale }}
   replicas: {{ $values.replicas }}
   {{- end }}
-  progressDeadlineSeconds: {{ add $values.startupTimeoutSeconds 600 }}
-  {{- with $values.strategy }}
-  strategy: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  # Peers and load balancers learn of a new pod before an old one stops.
+  minReadySeconds: 5
+  # A new pod may wait for the GPU of a draining pod, and then for its image.
+  progressDeadlineSeconds: {{ add (include "starling.gracePeriod" $values) 600 $values.startupTimeoutSeconds }}
+  strategy: {{- include "starling.strategy" $pod | nindent 4 }}
   selector:
     matchLabels: {{- toYaml $selector | nindent 6 }}
   template:
@@ -73,6 +72,24 @@ spec:
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- toYaml $selector | nindent 6 }}
+{{- end }}
+{{- end }}
+
+{{/* The update strategy. The two kinds of workload name the same parameters differently, and either name is accepted. */}}
+{{- define "starling.strategy" -}}
+{{- $strategy := .values.strategy | default dict }}
+{{- $spansPods := include "starling.spansPods" .values }}
+{{- if eq (get $strategy "type") "Recreate" }}
+{{- if $spansPods }}
+{{- fail (printf "strategy.type of %s cannot be Recreate with groupSize; set strategy.rollingUpdate.maxUnavailable to 100%%" .name) }}
+{{- end -}}
+type: Recreate
+{{- else }}
+{{- $given := $strategy.rollingUpdateConfiguration | default $strategy.rollingUpdate | default dict }}
+{{- $hasNoSurge := has (toString $given.maxSurge) (list "0" "0%") }}
+{{- $defaults := dict "maxSurge" "25%" "maxUnavailable" (ternary 1 0 $hasNoSurge) -}}
+type: RollingUpdate
+{{ empty $spansPods | ternary "rollingUpdate" "rollingUpdateConfiguration" }}: {{ mergeOverwrite $defaults $given | toJson }}
 {{- end }}
 {{- end }}
 
