@@ -6,15 +6,20 @@ FROM rust:1-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends python3-venv
 WORKDIR /src
 COPY . .
-RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target make dist
+# The platforms of one build run concurrently, and must not share Cargo's directories.
+ARG TARGETARCH
+RUN --mount=type=cache,id=starling-registry-$TARGETARCH,target=/usr/local/cargo/registry \
+    --mount=type=cache,id=starling-target-$TARGETARCH,target=/src/target \
+    make dist
 
 FROM scratch AS dist
 COPY --from=build /src/dist /
 
 # conda-forge's is the only packaged UCX with both CUDA and verbs. It works only at this prefix.
+# cuda-version selects the CUDA 12 build on either architecture, and installs no toolkit.
 FROM mambaorg/micromamba:2 AS ucx
 USER root
-RUN micromamba create --yes --prefix /opt/starling/ucx --override-channels -c conda-forge ucx=1.22.0=h0b9aa6c_1 rdma-core=65.0
+RUN micromamba create --yes --prefix /opt/starling/ucx --override-channels -c conda-forge ucx=1.22.0 cuda-version=12 rdma-core=65.0
 
 FROM debian:bookworm-slim
 RUN apt-get update \

@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs the tests. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate valgrind miri model bench lint fmt doc docs docs-reference ci help test-dashboard test-durable test-sdk-package test-upgrade golden-fixtures dist test-deploy
+.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate valgrind miri model bench lint fmt doc docs docs-reference ci help test-dashboard test-durable test-sdk-package test-upgrade golden-fixtures dist release audit test-aarch64 test-deploy
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -9,6 +9,9 @@ up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed 
 
 dist:           ## build a stripped binary and a wheel in dist/; PROFILE selects the Cargo profile
 	@PROFILE=$(or $(PROFILE),release) scripts/dist.sh
+
+release:        ## build, test and package a release in dist/ without publishing it; needs Docker and Helm; takes TAG and IMAGE
+	@scripts/build_release.sh "$$TAG"
 
 test:           ## run the Rust, Python and SDK tests
 	@scripts/test.sh $(ARGS)
