@@ -68,6 +68,8 @@ class Relay:
         self.is_registered = False
         # While set, the node looks frozen. It thaws some steps after the connector has given up.
         self.is_stalled = False
+        # The node's IDs of the sequences that a direct transfer has filled.
+        self.direct_loads: set[int] = set()
         self._node_path = node_path
         self._rng = rng
         self._max_delay = max_delay
@@ -176,3 +178,5 @@ class Relay:
         elif job := self._jobs.pop(reply.get("job"), None):
             has_failed = job["type"] == "load" and reply["num_tokens"] != job["num_tokens"]
             self._history.counts["failed loads" if has_failed else f"{job['type']}s"] += 1
+            if job["type"] == "load" and job["job"] in self._pending and not has_failed:
+                self.direct_loads.add(job["sequence"])

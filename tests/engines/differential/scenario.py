@@ -64,6 +64,12 @@ class Exchange:
         self._connection.close()
         self.is_done = True
 
+    def find_calls(self, worker: Worker) -> list[Call]:
+        """Returns this request's calls to `worker`, or after a late arrival all with its prompt."""
+        prompt = self.plan.prompt
+        calls = [call for call in worker.engine.calls.values() if call.sequence.prompt == prompt]
+        return [call for call in calls if call in self.calls] or calls
+
     def check_output(self) -> None:
         if self.response is None:
             return
@@ -163,11 +169,16 @@ class Scenario:
         victim = self._deployment.workers[1].engine
         victim.relay.is_stalled = self.fault == "stall"
 
-        finished = [exchange.plan for exchange in exchanges if exchange.response]
+        finished = [exchange for exchange in exchanges if exchange.response]
         repeat = None
         if finished:
-            plan = self._rng.choice(finished)
-            repeat = self._send(RequestPlan(plan.prompt, plan.salt, plan.worker))
+            original = self._rng.choice(finished)
+            plan = original.plan
+            holder = self._find_checkpoint_holder(original)
+            repeat = self._send(RequestPlan(plan.prompt, plan.salt, holder))
+            if holder != plan.worker:
+                self._deployment.counts["repeats on prefill workers"] += 1
+                self._send(RequestPlan(plan.prompt, plan.salt, plan.worker))
         for plan in self._follow_ups:
             self._send(plan)
 
@@ -177,6 +188,22 @@ class Scenario:
         self._finish_requests()
         if repeat:
             self._check_repeat_was_loaded(repeat)
+
+    def _find_checkpoint_holder(self, exchange: Exchange) -> int:
+        """Returns the worker that must be able to resume at the prompt's last block boundary.
+
+        A direct transfer bypasses the host cache, and carries only the checkpoint before the
+        prompt's last token. The decode engine saves that one only if it is at a block boundary.
+        """
+        plan = exchange.plan
+        model = self._deployment.settings.model
+        is_hybrid = len(model.block_sizes) > 1
+        if not is_hybrid or (len(plan.prompt) - 1) % model.alignment == 0:
+            return plan.worker
+
+        worker = self._deployment.workers[plan.worker]
+        is_direct = any(map(worker.engine.has_loaded_directly, exchange.find_calls(worker)))
+        return 1 - plan.worker if is_direct else plan.worker
 
     def _send(self, plan: RequestPlan, is_pinned: bool = True) -> Exchange:
         deployment = self._deployment
@@ -281,7 +308,5 @@ class Scenario:
 
     def _check_cached_tokens(self, exchange: Exchange, worker: Worker, expected: int) -> None:
         prompt = exchange.plan.prompt
-        calls = [call for call in worker.engine.calls.values() if call.sequence.prompt == prompt]
-        own_calls = [call for call in calls if call in exchange.calls] or calls
-        actual = max(call.sequence.num_cached_tokens or 0 for call in own_calls)
+        actual = max(call.sequence.num_cached_tokens or 0 for call in exchange.find_calls(worker))
         assert actual >= expected, f"{actual} of {len(prompt)} tokens were cached, not {expected}"

@@ -79,6 +79,10 @@ class EngineServer:
         pool = self._core.scheduler.kv_cache_manager.block_pool
         return pool.num_gpu_blocks - 1 - pool.get_num_free_blocks()
 
+    def has_loaded_directly(self, call: Call) -> bool:
+        sequences = (self._sequences_by_node_id[each] for each in self.relay.direct_loads)
+        return call.sequence in sequences
+
     def reset_prefix_cache(self) -> None:
         self._history.add("reset the prefix cache")
         assert self._core.scheduler.reset_prefix_cache()
