@@ -130,7 +130,8 @@ impl ResponseWriter {
             self.write_chunk_choices(out, choice, None, |out| {
                 out.extend_from_slice(
                     br#""delta":{"role":"assistant","content":""},"logprobs":null"#,
-                )
+                );
+                self.write_output_ids(out, &[]);
             });
             write_prompt_fields(out, delta.prompt.as_deref());
             out.extend_from_slice(&self.chunk_suffix);
@@ -184,6 +185,7 @@ impl ResponseWriter {
                     out.extend_from_slice(br#""text":"","logprobs":"#);
                     self.write_logprobs(out, &[]);
                 }
+                self.write_output_ids(out, &[]);
                 write_stop_reason(out, delta.stop_reason.as_deref());
             });
         }
@@ -284,9 +286,7 @@ impl ResponseWriter {
 
         out.extend_from_slice(b",\"logprobs\":");
         self.write_logprobs(out, &output.logprobs);
-        if self.metadata.output.token_ids {
-            write_token_ids(out, "token_ids", &output.token_ids);
-        }
+        self.write_output_ids(out, &output.token_ids);
         write_stop_reason(out, output.stop_reason.as_deref());
         write_finish_reason(out, output.finish_reason);
         out.extend_from_slice(b"}");
@@ -332,16 +332,22 @@ impl ResponseWriter {
             delta(out);
             out.extend_from_slice(b",\"logprobs\":");
             let Some(details) = details else {
-                return out.extend_from_slice(b"null");
+                out.extend_from_slice(b"null");
+                return self.write_output_ids(out, &[]);
             };
             self.write_logprobs(out, &details.logprobs);
-            if self.metadata.output.token_ids {
-                write_token_ids(out, "token_ids", &details.token_ids);
-            }
+            self.write_output_ids(out, &details.token_ids);
             if self.metadata.kind == CompletionKind::Text {
                 write_prompt_fields(out, details.prompt.as_deref());
             }
         });
+    }
+
+    /// With `return_token_ids` every choice has the field, even in a chunk without tokens.
+    fn write_output_ids(&self, out: &mut BytesMut, ids: &[TokenId]) {
+        if self.metadata.output.token_ids {
+            write_token_ids(out, "token_ids", ids);
+        }
     }
 
     fn write_text(&self, out: &mut BytesMut, text: &str) {
