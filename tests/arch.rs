@@ -154,6 +154,8 @@ const IO_FREE: &[&str] = &[
     "kv/transport/src/ucx/address.rs",
     "kv/transport/src/ucx/rma_plan.rs",
     "src/admin/responses.rs",
+    "src/admin/status/mod.rs",
+    "src/admin/status/problems.rs",
     "src/admin/traffic/history.rs",
     "src/admin/traffic/snapshot.rs",
     "src/config/layers.rs",

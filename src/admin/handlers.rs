@@ -11,14 +11,13 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_actors::client::ClusterClient;
 use starling_actors::kv_cache_stats::CacheTierStats;
 use starling_actors::planner::status::ModelScalingStatus;
 use starling_actors::worker::admin_endpoints;
 use starling_actors::worker::admin_endpoints::WorkerCommand;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints::{
@@ -29,8 +28,8 @@ use starling_protocol::endpoints::{
 use super::op;
 use super::responses::{
     ActorRow, ActorsResponse, CachesResponse, ExplainResponse, NodeFailure, NodeRow, PlansResponse,
-    QuarantineResponse, RequestRow, RequestsResponse, WorkersResponse, actor_rows, instance_rows,
-    node_rows, request_row, worker_rows,
+    QuarantineResponse, RequestRow, RequestsResponse, WorkersResponse, actor_rows, node_rows,
+    request_row, worker_rows,
 };
 use crate::engines::managed::group;
 use crate::launcher::command::LauncherCommand;
@@ -38,12 +37,16 @@ use crate::launcher::command::LauncherCommand;
 const MAX_CONCURRENT_CALLS: usize = 16;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Registers the admin operations on the mesh, except for the debug commands.
-pub fn serve(mesh: &Mesh, client: ClusterClient) {
+/// Registers the admin operations on the mesh, except for the debug commands. Those that need the
+/// model catalog fail until [`super::serve_catalog_views`] is called.
+pub fn serve(mesh: &Mesh) {
     register(mesh, op::NODES, async |mesh, _| encode(&list_nodes(&mesh)));
-    register(mesh, op::INSTANCES, move |mesh, _| {
-        std::future::ready(encode(&instance_rows(&mesh.snapshot(), &client.catalog())))
-    });
+    for op in [op::INSTANCES, op::STATUS] {
+        register(mesh, op, async |_, _| {
+            let message = "the node is still starting; see its log, or query another node";
+            Err(RpcError::new(RpcErrorKind::Unavailable, message))
+        });
+    }
 
     register(mesh, op::ACTORS_LOCAL, async |mesh, _| {
         encode(&local_actors(&mesh))
@@ -185,7 +188,7 @@ pub(super) async fn collect_workers(mesh: &Mesh) -> WorkersResponse {
     WorkersResponse { workers, missing }
 }
 
-async fn collect_quarantine(mesh: &Mesh, op: &str, body: Bytes) -> QuarantineResponse {
+pub(super) async fn collect_quarantine(mesh: &Mesh, op: &str, body: Bytes) -> QuarantineResponse {
     let nodes = nodes_hosting(mesh, InstanceKind::Router);
     let (rows, missing) = fan_out(mesh, nodes, op, body).await;
     let requests = rows.into_iter().map(|(_, row)| row).collect();
@@ -218,7 +221,7 @@ pub(super) async fn recent_requests(mesh: &Mesh, count: u32) -> Result<RequestsR
 /// Model, age and record of a routing decision.
 type RecentDecision = (ModelId, Duration, DecisionRecord);
 
-fn nodes_hosting(mesh: &Mesh, kind: InstanceKind) -> BTreeSet<NodeId> {
+pub(super) fn nodes_hosting(mesh: &Mesh, kind: InstanceKind) -> BTreeSet<NodeId> {
     mesh.snapshot()
         .instances(kind)
         .map(|(view, _)| view.record.node.clone())

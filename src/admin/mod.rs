@@ -1,12 +1,15 @@
 //! The admin RPC API that every node serves for the CLI and the dashboard, and its client.
 
+mod catalog_views;
 mod client;
 mod handlers;
 mod key_rotation;
 mod responses;
+mod status;
 mod traffic;
 mod ui_data;
 
+pub use catalog_views::serve_catalog_views;
 pub use client::{AdminError, call};
 pub use handlers::serve;
 pub(crate) use handlers::serve_debug_commands;
@@ -16,11 +19,14 @@ pub use responses::{
     NodeFailure, NodeRow, PlansResponse, QuarantineResponse, RequestRow, RequestsResponse,
     WorkerRow, WorkersResponse,
 };
+pub use status::{ClusterHealth, ClusterStatus, ModelState, ModelStatus, StatusProblem};
 pub(crate) use traffic::TrafficRecorder;
 pub(crate) use ui_data::dashboard_json;
 
 /// Admin operation names.
 pub mod op {
+    /// Summarizes the health of the cluster. Returns [`super::ClusterStatus`].
+    pub const STATUS: &str = "node/status";
     /// Lists cluster members. Returns `Vec<NodeRow>`.
     pub const NODES: &str = "node/nodes";
     /// Lists the endpoint instances registered in service discovery. Returns `Vec<InstanceRow>`.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use starling_actors::kv_cache_stats::CacheTierStats;
 use starling_actors::planner::status::ModelScalingStatus;
 use starling_cluster::discovery::{
-    Instance, InstanceKind, NodeState, NodeView, Routability, Snapshot,
+    Instance, InstanceKind, Lifecycle, NodeRecord, NodeState, NodeView, Routability, Snapshot,
 };
 use starling_cluster::supervision;
 use starling_cluster::transport::wire::{PROTOCOL, common_version};
@@ -25,6 +25,8 @@ use starling_protocol::phase::{
 };
 use starling_protocol::session::SessionRecord;
 use starling_router::catalog::{Catalog, MODEL_VERSION_LABEL};
+
+use crate::engines::managed::group;
 
 /// A cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -380,7 +382,7 @@ pub(super) fn node_rows(
         roles: view.record.roles.clone(),
         instances: view.record.instances.len(),
         software: view.record.software.clone(),
-        lifecycle: view.record.lifecycle().label().to_owned(),
+        lifecycle: node_lifecycle(&view.record).label().to_owned(),
         labels: view.record.labels.clone(),
         name_conflict: name_conflict
             .filter(|_| view.record.node == *local_node)
@@ -388,6 +390,20 @@ pub(super) fn node_rows(
     };
 
     snapshot.nodes.iter().map(row).collect()
+}
+
+fn node_lifecycle(record: &NodeRecord) -> Lifecycle {
+    if is_waiting_for_engine(record) {
+        return Lifecycle::Warming;
+    }
+    record.lifecycle()
+}
+
+/// Whether a node has joined but cannot start its workers yet. Members of an engine group are
+/// excluded, because they publish their own state and most never run a worker.
+pub(super) fn is_waiting_for_engine(record: &NodeRecord) -> bool {
+    let is_worker = record.roles.iter().any(|role| role == "worker");
+    is_worker && record.instances.is_empty() && !group::is_member(record)
 }
 
 /// Lists instances, sorted by endpoint and node.
@@ -490,7 +506,6 @@ mod tests {
 
     use starling_actors::catalog::builder::{CardState, build_catalog};
     use starling_cluster::blobs::BlobDigest;
-    use starling_cluster::discovery::{Lifecycle, NodeRecord, NodeState};
     use starling_ids::{EndpointName, Incarnation};
     use starling_kv::hash::HashSeed;
     use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};

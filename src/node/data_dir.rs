@@ -75,6 +75,9 @@ pub enum DataDirError {
     /// No node is running under this directory.
     #[error("no running node found in {0}; start one with `starling up`, or pass its --data-dir")]
     NoNode(PathBuf),
+    /// A node holds this directory, but is not ready.
+    #[error("the node in {0} is still starting; see its log")]
+    Starting(PathBuf),
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError + '_ {
@@ -157,11 +160,12 @@ pub fn find_running_nodes(dir: Option<&Path>) -> Result<Vec<(PathBuf, NodeFile)>
     let mut dirs = vec![base.clone()];
     dirs.extend(list_node_dirs(&base.join("nodes")));
     let found: Vec<_> = dirs
-        .into_iter()
-        .filter_map(|dir| Some((dir.clone(), read_running_node(&dir)?)))
+        .iter()
+        .filter_map(|dir| Some((dir.clone(), read_running_node(dir)?)))
         .collect();
     if found.is_empty() {
-        Err(DataDirError::NoNode(base))
+        let starting = dirs.into_iter().find(|dir| is_locked(dir));
+        Err(starting.map_or(DataDirError::NoNode(base), DataDirError::Starting))
     } else {
         Ok(found)
     }

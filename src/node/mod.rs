@@ -1,10 +1,10 @@
 //! Node startup and graceful shutdown.
 //!
-//! Startup installs the metrics recorder, locks the data directory, loads the cluster key and the
-//! model, joins the cluster, starts the actors and the HTTP server, and writes `node.json` so that
+//! Startup installs the metrics recorder, locks the data directory, loads the cluster key, joins the
+//! cluster, loads the model, starts the actors and the HTTP server, and writes `node.json` so that
 //! the CLI can find the node. A failed step releases what earlier steps acquired. Shutdown runs in
-//! reverse and drains for at most `--drain-timeout-secs`. A member of an engine group loads the
-//! model after it has joined, because the group forms by gossip.
+//! reverse and drains for at most `--drain-timeout-secs`. Joining comes before loading so that
+//! the cluster can list a node whose engine is starting, and engine groups can form by gossip.
 
 pub(crate) mod api_keys_file;
 mod cluster_auth;
@@ -213,25 +213,19 @@ impl Node {
         let starting = start_startup_server(gateway.clone(), &metrics, group.clone());
         let startup_server = Box::pin(starting).await?;
 
-        let mut model = None;
-        if group.is_none() {
-            let loading = Box::pin(model_loader::load(&mut config, &data_dir.dir));
-            model = timed_step("model", loading).await?;
-        }
-
         let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
         let api_key_watch =
             cluster_auth::publish_api_key_use(&mesh, config.api_keys_file.is_some());
         let traffic = admin::TrafficRecorder::serve(&mesh);
+        admin::serve(&mesh);
 
         let mut model_name = None;
         let starting = async {
-            if let Some(group) = &group {
-                model = tokio::select! {
-                    model = Box::pin(join_group(group, &mesh, &mut config, &data_dir)) => model?,
-                    fatal_error = mesh.failed() => return Err(aborted(fatal_error)),
-                };
-            }
+            let loading = Box::pin(load_model(group.as_ref(), &mesh, &mut config, &data_dir));
+            let model = tokio::select! {
+                model = timed_step("model", loading) => model?,
+                fatal_error = mesh.failed() => return Err(aborted(fatal_error)),
+            };
             model_name = model.as_ref().map(|model| model.card().id.to_string());
 
             Box::pin(Self::start_services(
@@ -411,7 +405,7 @@ impl Node {
 
         let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;
         on_workers(actors.workers());
-        admin::serve(mesh, actors.client().clone());
+        admin::serve_catalog_views(mesh, actors.client().clone());
         admin::serve_debug_commands(mesh, config.enable_debug_commands);
         let actor_store = OptionFuture::from(config.actor_store.as_deref().map(StateStore::open));
         let actor_store = Box::pin(actor_store).await.transpose()?;
@@ -475,19 +469,23 @@ async fn start_launcher(
     Launcher::start(mesh, profiles, parent).await.map(Some)
 }
 
-/// Waits until the engine group has formed. Only its leader loads the model and runs workers.
-async fn join_group(
-    group: &EngineGroup,
+/// In an engine group, waits until the group has formed. Only its leader loads the model and runs
+/// workers.
+async fn load_model(
+    group: Option<&EngineGroup>,
     mesh: &Mesh,
     config: &mut Config,
     data_dir: &DataDir,
 ) -> Result<Option<Arc<dyn LoadedModel>>, StartError> {
-    group.join(mesh).await?;
-    if group.wait_for_role().await == GroupRole::Leader {
-        return Box::pin(model_loader::load(config, &data_dir.dir)).await;
+    if let Some(group) = group {
+        group.join(mesh).await?;
+        if group.wait_for_role().await != GroupRole::Leader {
+            config.workers = 0;
+            return Ok(None);
+        }
     }
-    config.workers = 0;
-    Ok(None)
+
+    Box::pin(model_loader::load(config, &data_dir.dir)).await
 }
 
 fn aborted(fatal_error: FatalError) -> StartError {

@@ -33,6 +33,13 @@ pub(super) struct NodeTraffic {
     workers: BTreeMap<String, Series>,
 }
 
+impl NodeTraffic {
+    pub(super) fn latest_value(&self, series: &str) -> f64 {
+        let value = self.samples.last().and_then(|last| last.values.get(series));
+        value.copied().unwrap_or_default()
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct TrafficHistory {
     previous: Option<(Duration, MetricsSnapshot)>,

@@ -10,15 +10,17 @@ mod snapshot;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use itertools::Itertools;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use serde::Serialize;
+use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
 
 use self::history::{ClusterTraffic, NodeTraffic, SAMPLE_INTERVAL_SECS, TrafficHistory};
-use self::snapshot::MetricsSnapshot;
-use super::handlers::{encode, fan_out, register};
+use self::snapshot::{MetricsSnapshot, ROUTER_QUEUED};
+use super::handlers::{encode, fan_out, nodes_hosting, register};
 use super::responses::NodeFailure;
 
 /// Takes a `u32` number of samples and returns the queried node's [`NodeTraffic`] as a single row.
@@ -73,6 +75,17 @@ pub(super) struct TrafficResponse {
     #[serde(flatten)]
     traffic: ClusterTraffic,
     missing: Vec<NodeFailure>,
+}
+
+/// Adds up the routers' queue depths at their latest samples. `None` if no router responds.
+pub(super) async fn collect_router_queue(mesh: &Mesh) -> Result<Option<u64>, RpcError> {
+    let routers = nodes_hosting(mesh, InstanceKind::Router);
+    let (rows, _) = fan_out::<NodeTraffic>(mesh, routers, OP_TRAFFIC_LOCAL, encode(&1)?).await;
+
+    let depths = rows
+        .iter()
+        .map(|(_, row)| row.latest_value(ROUTER_QUEUED) as u64);
+    Ok(depths.sum1())
 }
 
 /// Adds up the latest `count` samples of every node.

@@ -11,6 +11,8 @@ use starling_metrics::Metric;
 /// Names are strings rather than an enum, so that nodes can add up series that they do not know.
 pub(super) type Series = BTreeMap<String, f64>;
 
+pub(super) const ROUTER_QUEUED: &str = "router_queued";
+
 /// Series that are the sum of a metric over all of its labels.
 const COUNTERS: &[(Metric, &str)] = &[
     (Metric::WorkerTokensGenerated, "output_tokens"),
@@ -22,7 +24,7 @@ const COUNTERS: &[(Metric, &str)] = &[
 ];
 const PER_MODEL_ONLY: &[Metric] = &[Metric::GatewayOutputTokens, Metric::GatewayModelRequests];
 const GAUGES: &[(Metric, &str)] = &[
-    (Metric::RouterQueueDepth, "router_queued"),
+    (Metric::RouterQueueDepth, ROUTER_QUEUED),
     (Metric::WorkerSequencesWaiting, "waiting"),
     (Metric::WorkerSequencesRunning, "running"),
 ];

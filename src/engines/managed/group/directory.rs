@@ -66,6 +66,22 @@ pub(crate) fn leader_of(snapshot: &Snapshot, node: &NodeId) -> Option<NodeId> {
     Some(leader?.node)
 }
 
+/// Whether a node belongs to an engine group.
+pub(crate) fn is_member(record: &NodeRecord) -> bool {
+    record.labels.contains_key(NAME_LABEL)
+}
+
+/// Whether a node could run a rank, but its group serves without it.
+pub(crate) fn is_standby(snapshot: &Snapshot, record: &NodeRecord) -> bool {
+    let (Some(name), Some(state)) = (record.labels.get(NAME_LABEL), announcement(record)) else {
+        return false;
+    };
+
+    let mut members = members(snapshot, name).into_iter();
+    matches!(state.phase, Phase::Available(_))
+        && members.any(|member| member.state.is_serving && member.state.spec == state.spec)
+}
+
 /// Explains why a node's engine group cannot serve. `None` if it can, or if the node has no group.
 pub(crate) fn unready_reason(record: &NodeRecord) -> Option<String> {
     let name = record.labels.get(NAME_LABEL)?;

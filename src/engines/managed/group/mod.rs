@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use actor::{GroupActor, GroupContext, GroupStatus};
-pub(crate) use directory::{ANNOUNCEMENT_LABEL, leader_of, unready_reason};
+pub(crate) use directory::{ANNOUNCEMENT_LABEL, is_member, is_standby, leader_of, unready_reason};
 pub(crate) use formation::GroupRole;
 use starling_actors::worker::context::WorkerContext;
 use starling_cluster::mesh::Mesh;

@@ -1,0 +1,205 @@
+//! Summarizes the health of a cluster from service discovery and the routers' reports.
+
+mod problems;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use itertools::Itertools;
+use serde::{Deserialize, Serialize};
+use starling_cluster::discovery::{InstanceKind, Snapshot};
+use starling_ids::{ModelId, NodeId};
+use starling_protocol::health::QuarantinedRequest;
+use starling_router::catalog::Catalog;
+
+use super::responses::{NodeFailure, WorkerRow, node_rows};
+
+const ACTOR_ENDPOINT_PREFIX: &str = "starling/actors/";
+/// Marks the actor kinds that nodes host for their own use.
+const BUILT_IN_KIND_PREFIX: &str = "starling.";
+
+/// The health of a cluster, from best to worst.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum ClusterHealth {
+    /// Every node and worker serves.
+    Healthy,
+    /// Every model accepts requests, but there are problems.
+    Degraded,
+    /// The requests for at least one model fail, or the cluster serves nothing.
+    Unavailable,
+}
+
+/// A summary of the cluster. Field names are part of the public JSON output.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterStatus {
+    /// The worst impact of any problem.
+    pub health: ClusterHealth,
+    /// The queried node, whose view this is.
+    pub observer: String,
+    /// Number of members.
+    pub nodes: usize,
+    /// Number of members with each role.
+    pub roles: BTreeMap<String, usize>,
+    /// Requests in the queues of the routers that responded; `None` if none did.
+    pub router_queue: Option<u64>,
+    /// Models, sorted by name.
+    pub models: Vec<ModelStatus>,
+    /// Number of nodes that host each kind of keyed actor.
+    pub actor_kinds: BTreeMap<String, usize>,
+    /// Problems, most urgent first.
+    pub problems: Vec<StatusProblem>,
+}
+
+/// Whether a model takes requests, from worst to best.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum ModelState {
+    /// Requests fail.
+    Unavailable,
+    /// Requests wait for an engine to resume.
+    Paused,
+    /// Requests are served.
+    Serving,
+    /// Requests wait for the planner to start a worker.
+    ScaledToZero,
+}
+
+/// The workers and load of one model.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModelStatus {
+    /// Served model name.
+    pub name: String,
+    /// Whether the model takes requests.
+    pub state: ModelState,
+    /// Number of workers in any phase.
+    pub workers: usize,
+    /// Number of workers that are routable and not ejected.
+    pub serving: usize,
+    /// Number of routable model versions.
+    pub versions: usize,
+    /// Sequences in the workers' batches. Like the next fields, `None` if no router reports it.
+    pub running: Option<u32>,
+    /// Sequences in the workers' queues.
+    pub waiting: Option<u32>,
+    /// Requests sent to workers in the last minute.
+    pub requests: Option<u32>,
+    /// Requests that failed on a worker in the last minute.
+    pub errors: Option<u32>,
+}
+
+/// A part of the cluster that does not serve normally.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatusProblem {
+    /// The health of a cluster with only this problem.
+    pub impact: ClusterHealth,
+    /// `role`, `model`, `node`, `router`, `worker` or `request`.
+    pub kind: String,
+    /// The name of the role, model, node or worker, or the request's ID.
+    pub name: String,
+    /// One word, such as `starting`, `draining`, `down` or `ejected`.
+    pub state: String,
+    /// An explanation for operators.
+    pub reason: String,
+}
+
+/// What the queried node knows about the cluster.
+pub(super) struct StatusInputs<'a> {
+    pub(super) observer: &'a NodeId,
+    pub(super) snapshot: &'a Snapshot,
+    pub(super) catalog: &'a Catalog,
+    pub(super) workers: &'a [WorkerRow],
+    pub(super) missing_routers: &'a [NodeFailure],
+    pub(super) quarantine: &'a [QuarantinedRequest],
+    pub(super) router_queue: Option<u64>,
+}
+
+impl StatusInputs<'_> {
+    pub(super) fn summarize(&self) -> ClusterStatus {
+        let nodes = node_rows(self.snapshot, self.observer, None);
+        let roles = nodes.iter().flat_map(|node| node.roles.clone());
+        let models = self.summarize_models();
+        let actor_kinds = self.count_actor_hosts();
+
+        let mut problems = Vec::new();
+        // A cluster that only hosts actors needs no worker, gateway or router.
+        if !models.is_empty() || actor_kinds.is_empty() {
+            problems.extend(problems::check_roles(self.snapshot, &models));
+        }
+        problems.extend(models.iter().filter_map(problems::check_model));
+        problems.extend(problems::check_nodes(self.snapshot, &nodes));
+        problems.extend(self.missing_routers.iter().map(problems::missing_router));
+        problems.extend(problems::check_workers(self));
+        problems.extend(self.quarantine.iter().map(problems::quarantined_request));
+        problems::sort_by_urgency(&mut problems);
+
+        let worst = problems.iter().map(|problem| problem.impact).max();
+        ClusterStatus {
+            health: worst.unwrap_or(ClusterHealth::Healthy),
+            observer: self.observer.to_string(),
+            nodes: nodes.len(),
+            roles: roles.counts().into_iter().collect(),
+            router_queue: self.router_queue,
+            models,
+            actor_kinds,
+            problems,
+        }
+    }
+
+    fn summarize_models(&self) -> Vec<ModelStatus> {
+        let routable = self.catalog.workers();
+        let routable: BTreeSet<_> = routable.map(|(_, worker)| worker.id.to_string()).collect();
+
+        let announced = self.workers.iter().map(|row| &row.stats.model);
+        let names: BTreeSet<_> = announced.chain(&self.catalog.on_demand).collect();
+        let summarize = |name| self.summarize_model(name, &routable);
+        names.into_iter().map(summarize).collect()
+    }
+
+    fn summarize_model(&self, name: &ModelId, routable: &BTreeSet<String>) -> ModelStatus {
+        let state = if self.catalog.serves(name) {
+            ModelState::Serving
+        } else if self.catalog.is_paused(name) {
+            ModelState::Paused
+        } else if self.catalog.needs_cold_start(name) {
+            ModelState::ScaledToZero
+        } else {
+            ModelState::Unavailable
+        };
+
+        let workers = || self.workers.iter().filter(|row| row.stats.model == *name);
+        let serving = workers()
+            .filter(|row| routable.contains(&row.stats.worker))
+            .filter(|row| row.stats.ejection.is_none_or(|state| state.is_recovering));
+        let reports = || workers().filter(|row| row.is_routed).map(|row| &row.stats);
+
+        ModelStatus {
+            name: name.to_string(),
+            state,
+            workers: workers().count(),
+            serving: serving.count(),
+            versions: self.catalog.versions(name).count(),
+            running: reports().map(|stats| stats.running).sum1(),
+            waiting: reports().map(|stats| stats.waiting).sum1(),
+            requests: reports().map(|stats| stats.requests).sum1(),
+            errors: reports().map(|stats| stats.errors).sum1(),
+        }
+    }
+
+    fn count_actor_hosts(&self) -> BTreeMap<String, usize> {
+        let services = self.snapshot.routable(InstanceKind::Service);
+        let kinds = services.filter_map(|(_, instance, _)| {
+            let endpoint = instance.endpoint.as_str();
+            endpoint.strip_prefix(ACTOR_ENDPOINT_PREFIX)
+        });
+        let kinds = kinds.filter(|kind| !kind.starts_with(BUILT_IN_KIND_PREFIX));
+        kinds.map(str::to_owned).counts().into_iter().collect()
+    }
+}

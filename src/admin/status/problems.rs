@@ -1,0 +1,145 @@
+//! Finds the parts of a cluster that do not serve normally, and explains each.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeRecord, Snapshot};
+use starling_protocol::health::QuarantinedRequest;
+
+use super::{ClusterHealth, ModelState, ModelStatus, StatusInputs, StatusProblem};
+use crate::admin::responses::{
+    NodeFailure, NodeRow, WorkerRow, instance_rows, is_waiting_for_engine,
+};
+use crate::engines::managed::group;
+
+/// States that are part of normal operations. They are listed after faults.
+const PLANNED_STATES: &[&str] = &[
+    "joining", "starting", "draining", "paused", "asleep", "updating",
+];
+
+fn degraded(kind: &str, name: &str, state: &str, reason: &str) -> StatusProblem {
+    StatusProblem {
+        impact: ClusterHealth::Degraded,
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        state: state.to_owned(),
+        reason: reason.to_owned(),
+    }
+}
+
+fn outage(kind: &str, name: &str, reason: &str) -> StatusProblem {
+    StatusProblem {
+        impact: ClusterHealth::Unavailable,
+        ..degraded(kind, name, "unavailable", reason)
+    }
+}
+
+pub(super) fn sort_by_urgency(problems: &mut [StatusProblem]) {
+    problems.sort_by_key(|problem| {
+        let is_planned = PLANNED_STATES.contains(&problem.state.as_str());
+        (Reverse(problem.impact), is_planned)
+    });
+}
+
+pub(super) fn check_roles(snapshot: &Snapshot, models: &[ModelStatus]) -> Vec<StatusProblem> {
+    let lacks = |kind| snapshot.routable(kind).next().is_none();
+
+    let mut problems = Vec::new();
+    if models.is_empty() {
+        problems.push(outage("role", "worker", "no node serves a model"));
+    }
+    if lacks(InstanceKind::Gateway) {
+        problems.push(outage("role", "gateway", "no node serves the HTTP API"));
+    }
+    if lacks(InstanceKind::Router) {
+        let reason = "gateways route without regard to the KV cache";
+        problems.push(degraded("role", "router", "unavailable", reason));
+    }
+    problems
+}
+
+pub(super) fn check_model(model: &ModelStatus) -> Option<StatusProblem> {
+    let reason = match model.serving {
+        0 => "none of its workers is serving",
+        _ => "no version has workers for both prefill and decode",
+    };
+    (model.state == ModelState::Unavailable).then(|| outage("model", &model.name, reason))
+}
+
+/// `rows` describes the nodes of `snapshot`, in the same order.
+pub(super) fn check_nodes(snapshot: &Snapshot, rows: &[NodeRow]) -> Vec<StatusProblem> {
+    let nodes = snapshot.nodes.iter().zip(rows);
+    nodes
+        .filter_map(|(view, row)| check_node(snapshot, &view.record, &row.state))
+        .collect()
+}
+
+fn check_node(snapshot: &Snapshot, record: &NodeRecord, state: &str) -> Option<StatusProblem> {
+    let report = |state, reason: &str| Some(degraded("node", record.node.as_str(), state, reason));
+
+    match state {
+        "alive" => {}
+        "suspect" => return report(state, "the node failed a gossip probe"),
+        "incompatible" => return report(state, &format!("the node runs {}", record.software)),
+        _ => return report(state, "the connection to the node failed"),
+    }
+    if record.version == 0 {
+        return report("joining", "the node's discovery record has not arrived");
+    }
+
+    // A worker's drain is reported for the worker, because its node may keep running.
+    let is_stopping = record.instances.iter().any(|instance| {
+        matches!(instance.kind, InstanceKind::Gateway | InstanceKind::Router)
+            && instance.lifecycle >= Lifecycle::Draining
+    });
+    if is_stopping {
+        return report("draining", "the node is shutting down");
+    }
+    if is_waiting_for_engine(record) {
+        return report(
+            "starting",
+            "waiting for the engine or the model; see the node's log",
+        );
+    }
+
+    let reason = group::unready_reason(record).filter(|_| !group::is_standby(snapshot, record))?;
+    report("unready", &reason)
+}
+
+pub(super) fn check_workers(inputs: &StatusInputs<'_>) -> Vec<StatusProblem> {
+    let exclusions: BTreeMap<_, _> = instance_rows(inputs.snapshot, inputs.catalog)
+        .into_iter()
+        .filter_map(|row| row.worker.zip(row.excluded))
+        .collect();
+
+    let check = |row: &WorkerRow| check_worker(row, exclusions.get(&row.stats.worker));
+    inputs.workers.iter().filter_map(check).collect()
+}
+
+fn check_worker(row: &WorkerRow, exclusion: Option<&String>) -> Option<StatusProblem> {
+    let report = |state, reason: &str| Some(degraded("worker", &row.stats.worker, state, reason));
+
+    if let Some(phase) = row.phase.as_deref().filter(|phase| *phase != "serving") {
+        return report(phase, row.phase_reason.as_deref().unwrap_or_default());
+    }
+    if let Some(reason) = exclusion {
+        return report("excluded", reason);
+    }
+
+    match row.stats.ejection {
+        Some(ejection) if ejection.is_recovering => report("recovering", &ejection.to_string()),
+        Some(ejection) => report("ejected", &format!("{ejection}; see the engine's log")),
+        None if row.stats.is_slow => report("slow", "less than half as fast as its peers"),
+        None => None,
+    }
+}
+
+pub(super) fn missing_router(failure: &NodeFailure) -> StatusProblem {
+    let reason = format!("its load is not counted ({})", failure.reason);
+    degraded("router", &failure.node, "unresponsive", &reason)
+}
+
+pub(super) fn quarantined_request(entry: &QuarantinedRequest) -> StatusProblem {
+    let reason = "crashes engines; see `starling quarantine`";
+    degraded("request", &entry.request.to_string(), "quarantined", reason)
+}
