@@ -290,7 +290,7 @@ class Cluster:
         self.model = json.loads(get(f"{self.gateway.url}/v1/models", self.headers))["data"][0]["id"]
 
     def set_role(self, name, role):
-        self.gateway.cli("role", f"{name}/0", role)
+        self.gateway.cli("workers", "role", f"{name}/0", role)
 
     def stream(self, prompt, max_tokens, worker=None, ignore_eos=True, **fields):
         headers = self.headers | ({"x-starling-worker": f"{worker}/0"} if worker else {})

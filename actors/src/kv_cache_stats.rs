@@ -1,4 +1,4 @@
-//! Per-tier KV cache statistics for `starling kv`.
+//! Per-tier KV cache statistics for `starling workers kv`.
 //!
 //! The statistics are sent between nodes as MessagePack, so new fields must be appended.
 

@@ -70,8 +70,8 @@ def main():
     with Cluster(args.binary) as cluster:
         node = cluster.add_node("single", "--model", args.model, "--workers", 2)
         cluster.wait_ready(2)
-        node.cli("role", "single/0", "prefill")
-        node.cli("role", "single/1", "decode")
+        node.cli("workers", "role", "single/0", "prefill")
+        node.cli("workers", "role", "single/1", "decode")
         passed = check_disaggregated(cluster, "disaggregated, one process", expected)
     with Cluster(args.binary, "--model", args.model) as cluster:
         cluster.add_worker("decode", "--worker-role", "decode")

@@ -30,7 +30,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: s}
             exp_annotations:
-              summary: "More than 5% of requests fail. Run `starling instances` and check the gateway log."
+              summary: "More than 5% of requests fail. Run `starling status` and check the gateway log."
   - interval: 1m
     input_series:
       - {series: 'starling_gateway_requests_total{job="s", route="completions", class="2xx"}', values: 0+100x40}

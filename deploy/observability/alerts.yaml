@@ -16,7 +16,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "More than 5% of requests fail. Run `starling instances` and check the gateway log."
+          summary: "More than 5% of requests fail. Run `starling status` and check the gateway log."
       - alert: StarlingHighTimeToFirstToken
         expr: histogram_quantile(0.95, sum by (job, le) (rate(starling_gateway_ttft_seconds_bucket[5m]))) > 5
         for: 10m

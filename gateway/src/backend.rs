@@ -79,7 +79,7 @@ pub enum InspectionQuery {
     Workers,
     /// Running actors (`starling actors`).
     Actors,
-    /// KV cache state (`starling kv`).
+    /// KV cache state (`starling workers kv`).
     Caches,
     /// The planner's scaling recommendation (`starling plan`).
     Plan,
@@ -87,7 +87,7 @@ pub enum InspectionQuery {
     Requests,
     /// The given number of latest cluster-wide traffic samples (no CLI equivalent).
     Traffic(u32),
-    /// The routing decision for one request (`starling why`).
+    /// The routing decision for one request (`starling requests ID`).
     Why(RequestId),
 }
 

@@ -20,17 +20,17 @@ const ADMIN_TIMEOUT: Duration = Duration::from_secs(8);
 #[derive(Debug, Args)]
 pub(super) struct AdminArgs {
     /// Cluster address of the node to query [default: the local node]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, global = true, value_name = "ADDR")]
     node: Option<String>,
     /// Cluster key for --node [default: STARLING_KEY_FILE, or the local node's key]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// Data directory of the node to query [default: STARLING_DATA_DIR, or found in
     /// XDG_DATA_HOME/starling]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, global = true, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Print JSON instead of a table
-    #[arg(long)]
+    #[arg(long, global = true)]
     pub(super) json: bool,
 }
 
@@ -55,6 +55,19 @@ impl AdminArgs {
                 "--node requires --key-file FILE when no local node is running".into(),
             )),
         }
+    }
+
+    /// Prints `value` if JSON was requested, and `message` otherwise.
+    pub(super) fn print_result<T: serde::Serialize>(
+        &self,
+        value: &T,
+        message: &str,
+    ) -> Result<(), CliError> {
+        if self.json {
+            return print_json(value);
+        }
+        table::print_line(message);
+        Ok(())
     }
 
     /// Calls an admin operation and decodes the response.

@@ -23,7 +23,7 @@ running in the data directory, `doctor` examines it and its cluster instead.
 
 Exit codes: 0 no errors (there may be warnings), 1 errors found, 2 usage error.";
 
-/// Check the settings, ports, keys, seeds, limits and engine of a node, or examine a running one.
+/// Check a node's settings, machine and engine, or examine a running node.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct DoctorArgs {

@@ -12,6 +12,9 @@ pub(super) enum CliError {
     /// No node is reachable (exit code 3).
     #[error("{0}")]
     Unreachable(String),
+    /// The cluster serves, but has problems (exit code 4).
+    #[error("the cluster is degraded")]
+    Degraded,
 }
 
 impl CliError {
@@ -28,6 +31,7 @@ impl CliError {
             Self::Failed(_) => 1,
             Self::Usage(_) => 2,
             Self::Unreachable(_) => 3,
+            Self::Degraded => 4,
         }
     }
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 use starling_engine::simulated::faults::InjectedFault;
 
-use super::admin_args::{AdminArgs, print_json};
+use super::admin_args::AdminArgs;
 use super::error::CliError;
 use crate::admin::op;
 
@@ -39,10 +39,7 @@ impl FaultArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
         let body = rmp_serde::to_vec(&(&self.worker, &self.fault)).map_err(CliError::failed)?;
         let previous: InjectedFault = self.admin.call(op::FAULT, body).await?;
-        if self.admin.json {
-            return print_json(&previous);
-        }
-        println!("{}: changed from {previous} to {}", self.worker, self.fault);
-        Ok(())
+        let message = format!("{}: changed from {previous} to {}", self.worker, self.fault);
+        self.admin.print_result(&previous, &message)
     }
 }

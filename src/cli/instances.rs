@@ -23,7 +23,7 @@ embeddings or reranking.
 
 Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
-/// List the instances of the cluster: workers, routers, gateways and registered services.
+/// List the workers, routers, gateways and services in service discovery.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct InstancesArgs {

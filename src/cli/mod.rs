@@ -17,32 +17,29 @@ mod completions;
 mod config;
 mod debug_panic;
 mod doctor;
-mod drain;
 mod error;
+mod explain;
 mod fault;
 mod fetch;
 mod gateway_client;
 mod gateway_tls;
+mod help;
 mod instances;
 mod join;
 mod keys;
-mod kv;
-mod launcher;
 mod node_flags;
 mod nodes;
 mod plan;
 mod quarantine;
 mod requests;
-mod role;
+mod status;
 mod table;
-mod undrain;
 mod up;
-mod why;
 mod workers;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use error::CliError;
 
 const EXAMPLES: &str = "\
@@ -53,7 +50,7 @@ Examples:
   starling join 10.0.0.5:7400 --key-file KEY
                                        add a worker on another machine, using a
                                        copy of the first node's key file
-  starling nodes                       list cluster members
+  starling status                      show the health of the cluster
   starling chat -m 'Why is the sky blue?'
   starling bench replay TRACE          replay a trace on a simulated cluster
 
@@ -62,6 +59,7 @@ Exit codes:
   1  failure; see standard error
   2  usage or configuration error
   3  no node reachable
+  4  the cluster is degraded (`status` only)
 
 Environment:
   STARLING_<FLAG>  any flag of `up` and `join`, for example STARLING_WORKERS=4
@@ -88,17 +86,14 @@ struct Cli {
 enum CliCommand {
     Up(up::UpArgs),
     Join(join::JoinArgs),
+    Status(status::StatusArgs),
     Nodes(nodes::NodesArgs),
     Instances(instances::InstancesArgs),
     Workers(workers::WorkersArgs),
     Actors(actors::ActorsArgs),
-    Role(role::RoleArgs),
     Fault(fault::FaultArgs),
-    Drain(drain::DrainArgs),
-    Undrain(undrain::UndrainArgs),
     Quarantine(quarantine::QuarantineArgs),
     Requests(requests::RequestsArgs),
-    Why(why::WhyArgs),
     Chat(chat::ChatArgs),
     ClientConfig(client_config::ClientConfigArgs),
     Fetch(fetch::FetchArgs),
@@ -108,30 +103,19 @@ enum CliCommand {
     Doctor(doctor::DoctorArgs),
     CheckGpus(check_gpus::CheckGpusArgs),
     Keys(keys::KeysArgs),
-    Kv(kv::KvArgs),
     Plan(plan::PlanArgs),
-    Profiles(launcher::ProfilesArgs),
-    StartWorker(launcher::StartWorkerArgs),
-    StopWorker(launcher::StopWorkerArgs),
     #[command(hide = true)]
     Debug(debug_panic::DebugArgs),
 }
 
+/// Returns the definition of the command line.
+pub fn command() -> clap::Command {
+    help::group_subcommands(Cli::command())
+}
+
 /// Parses the command line, runs the subcommand and returns its exit code.
 pub fn run() -> ExitCode {
-    let cli = Cli::parse();
-    let runtime = match tokio::runtime::Runtime::new() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("starling: failed to start the async runtime: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    let result = runtime.block_on(dispatch(cli.subcommand));
-    // Dropping the runtime would wait for blocking tasks, and a read of standard input may never
-    // return.
-    runtime.shutdown_background();
-    match result {
+    match parse().and_then(execute) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("starling: {error}");
@@ -140,21 +124,38 @@ pub fn run() -> ExitCode {
     }
 }
 
+fn parse() -> Result<Cli, CliError> {
+    let name = std::env::args_os().skip(1).find(|word| word != "help");
+    if let Some(message) = name.and_then(|name| help::explain_removal(name.to_str()?)) {
+        return Err(CliError::Usage(message));
+    }
+
+    Cli::from_arg_matches(&command().get_matches()).map_err(CliError::usage)
+}
+
+fn execute(cli: Cli) -> Result<(), CliError> {
+    let runtime = tokio::runtime::Runtime::new()
+        .map_err(|error| CliError::Failed(format!("failed to start the async runtime: {error}")))?;
+    let result = runtime.block_on(dispatch(cli.subcommand));
+
+    // Dropping the runtime would wait for blocking tasks, and a read of standard input may never
+    // return.
+    runtime.shutdown_background();
+    result
+}
+
 async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
     match subcommand {
         CliCommand::Up(up) => Box::pin(up.run()).await,
         CliCommand::Join(join) => Box::pin(join.run()).await,
+        CliCommand::Status(status) => status.run().await,
         CliCommand::Nodes(nodes) => nodes.run().await,
         CliCommand::Instances(instances) => instances.run().await,
         CliCommand::Workers(workers) => workers.run().await,
         CliCommand::Actors(actors) => actors.run().await,
-        CliCommand::Role(role) => role.run().await,
         CliCommand::Fault(fault) => fault.run().await,
-        CliCommand::Drain(drain) => drain.run().await,
-        CliCommand::Undrain(undrain) => undrain.run().await,
         CliCommand::Quarantine(quarantine) => quarantine.run().await,
         CliCommand::Requests(requests) => requests.run().await,
-        CliCommand::Why(why) => why.run().await,
         CliCommand::Bench(bench) => bench.run(),
         CliCommand::Fetch(fetch) => fetch.run().await,
         CliCommand::Chat(chat) => Box::pin(chat.run()).await,
@@ -164,11 +165,7 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Doctor(doctor) => doctor.run().await,
         CliCommand::CheckGpus(check) => check.run().await,
         CliCommand::Keys(keys) => keys.run().await,
-        CliCommand::Kv(kv) => kv.run().await,
         CliCommand::Plan(plan) => plan.run().await,
-        CliCommand::Profiles(profiles) => profiles.run().await,
-        CliCommand::StartWorker(start) => start.run().await,
-        CliCommand::StopWorker(stop) => stop.run().await,
         CliCommand::Debug(debug) => debug.run().await,
     }
 }
@@ -180,6 +177,18 @@ mod tests {
     #[test]
     fn clap_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn every_subcommand_is_in_one_help_group() {
+        let command = Cli::command();
+        let visible = command.get_subcommands().filter(|each| !each.is_hide_set());
+        let grouped = help::GROUPS.iter().flat_map(|(_, names)| *names);
+
+        itertools::assert_equal(
+            itertools::sorted(visible.map(clap::Command::get_name)),
+            itertools::sorted(grouped.copied()),
+        );
     }
 
     #[test]

@@ -22,7 +22,7 @@ States (nodes that are down are not listed):
 
 (also ADDRESS) marks a name conflict; restart one process with another --name.
 A node's lifecycle state is that of its most available instance, or `joining`
-until its discovery record arrives.
+until its discovery record arrives. It is `warming` until its engine has started.
 
 Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 

@@ -1,9 +1,11 @@
-//! `starling requests`: lists recent routing decisions.
+//! `starling requests`: lists recent routing decisions, or explains those of one request.
 
 use clap::Args;
+use starling_ids::RequestId;
 
 use super::admin_args::{AdminArgs, print_failures, print_json};
 use super::error::CliError;
+use super::explain::explain_request;
 use super::table;
 use crate::admin::{RequestRow, op};
 
@@ -11,19 +13,28 @@ const EXAMPLES: &str = "\
 Examples:
   starling requests
   starling requests --last 100 --json | jq '.requests[] | select(.outcome.ttft_ms > 500)'
-  starling why $(starling requests --last 1 --json | jq -r '.requests[0].request')
+  starling requests 6f1c9a0e5b7d4f2a8c3e1d0b9a876543
 
 Lists the decisions of all routers, newest first, with the selected worker, the
 predicted cache hit, and the predicted and actual TTFT. QUEUED is the time in the
 router queue. A request that migrated, failed over or was preempted has one row
 per attempt.
 
-Exit codes: 0 success, 2 usage error, 3 no node reachable.";
+With an ID, shows the lowest-cost candidates of each routing decision, with their
+predicted cache hits, load and costs (milliseconds under the default policy),
+followed by the request's session, the reasons for cache misses and the actual
+outcome. The `kv-load` term is the time to load offloaded blocks or to pull them
+from a peer. Each router retains its last 1,024 decisions per model.
 
-/// List recent requests with their routing decisions and latencies.
+Exit codes: 0 success, 1 request not found, 2 usage error, 3 no node reachable.";
+
+/// List recent requests, or explain how one was routed.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct RequestsArgs {
+    /// The request to explain, from the x-request-id header (32 hex digits)
+    #[arg(conflicts_with = "last")]
+    id: Option<RequestId>,
     /// Number of requests to show
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=200))]
     last: u32,
@@ -33,6 +44,10 @@ pub(super) struct RequestsArgs {
 
 impl RequestsArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
+        if let Some(request) = self.id {
+            return explain_request(&self.admin, request).await;
+        }
+
         let body = rmp_serde::to_vec(&self.last).map_err(CliError::failed)?;
         let response: crate::admin::RequestsResponse = self.admin.call(op::REQUESTS, body).await?;
         print_failures("router ", &response.missing);

@@ -19,13 +19,17 @@ pub(super) fn with_columns(columns: &[&str]) -> Table {
     table
 }
 
-/// Prints the table without trailing whitespace.
-pub(super) fn print(mut table: Table) {
+pub(super) fn print(table: Table) {
+    print_line(&render(table));
+}
+
+/// Formats the table without trailing whitespace.
+pub(super) fn render(mut table: Table) -> String {
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
     let mut lines = table.lines().map(|line| line.trim_end().to_owned());
-    print_line(&lines.join("\n"));
+    lines.join("\n")
 }
 
 /// Prints to standard output, ignoring write errors such as a pipe closed by `head`.

@@ -46,14 +46,14 @@ def ttft_ms(client: Client, prompt: list[int], headers: Any = None, **params: An
 def measure_starling(deployment: Deployment, prompt: list[int]) -> dict[str, float]:
     gateway = deployment.gateway
     source, target = deployment.workers
-    gateway.cli("role", source.node.worker, "both")
+    gateway.cli("workers", "role", source.node.worker, "both")
     times = {"recompute": ttft_ms(gateway, prompt, source.node.pin)}
     for name in ["peer pull", "host tier"]:
         target.clear_engine_cache()
         times[name] = ttft_ms(gateway, prompt, target.node.pin)
     times["engine's own cache"] = ttft_ms(gateway, prompt, target.node.pin)
     # As for NIXL, the prefill engine has the prompt cached, so that the handoff dominates.
-    gateway.cli("role", source.node.worker, "prefill")
+    gateway.cli("workers", "role", source.node.worker, "prefill")
     gateway.complete(prompt, source.node.pin, max_tokens=1, cache_salt="disaggregated")
     computed = prompt_tokens(target.engine, "local_compute")
     prefill_seconds = source.engine.metric(TTFT_METRIC)

@@ -81,7 +81,7 @@ class Backend:
     def predicted_tokens(self, completion: Completion) -> int:
         """Returns the cache hit that the router expected."""
         request_id = completion.headers["x-request-id"]
-        [(_router, decision)] = self.node.cli_json("why", request_id)["decisions"]
+        [(_router, decision)] = self.node.cli_json("requests", request_id)["decisions"]
         return int(decision["candidates"][decision["chosen"]]["hit_blocks"]) * self.block_size
 
     @contextlib.contextmanager

@@ -9,7 +9,7 @@ PROMPTS = 12
 
 def routing_decision(node: Node, completion: Completion) -> tuple[int, int]:
     """Returns the selected rank and its predicted cache hit in blocks."""
-    [(_, record)] = node.cli_json("why", completion.headers["x-request-id"])["decisions"]
+    [(_, record)] = node.cli_json("requests", completion.headers["x-request-id"])["decisions"]
     chosen = record["candidates"][record["chosen"]]
     return chosen["worker"]["index"], chosen["hit_blocks"]
 

@@ -38,7 +38,9 @@ class Deployment:
         completion = self.node.complete(prompt, None, max_tokens=1, **params)
         if not completion.cached_tokens:
             wait_until(lambda: self.node.metric("starling_index_blocks") > indexed, "KV events")
-        [(_, decision)] = self.node.cli_json("why", completion.headers["x-request-id"])["decisions"]
+        [(_, decision)] = self.node.cli_json("requests", completion.headers["x-request-id"])[
+            "decisions"
+        ]
         hit_blocks = decision["candidates"][decision["chosen"]]["hit_blocks"]
         return hit_blocks * self.engine.block_size, completion.cached_tokens
 

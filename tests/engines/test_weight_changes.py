@@ -283,7 +283,7 @@ def test_stream_continues_only_on_the_weights_that_began_it(fleet: Fleet) -> Non
         stream = fleet.gateway.stream(PROMPTS[0], stream_pin, **params)
         next(stream)
         request_id = stream.completion.headers["x-request-id"]
-        _, decision = fleet.gateway.cli_json("why", request_id)["decisions"][-1]
+        _, decision = fleet.gateway.cli_json("requests", request_id)["decisions"][-1]
         worker = decision["candidates"][decision["chosen"]]["worker"]
         next(each for each in fleet.replicas if each.node.name in str(worker)).reload(new)
         return logprobs(stream.finish())

@@ -248,7 +248,7 @@ def test_why_names_the_path(cluster: Cluster, emulator: CudaEmulator) -> None:
 
     completion = deployment.complete(random_prompt(0, 513))
 
-    assert "direct-ipc" in deployment.gateway.cli("why", completion.headers["x-request-id"])
+    assert "direct-ipc" in deployment.gateway.cli("requests", completion.headers["x-request-id"])
 
 
 def check_gpus(env: dict[str, str], *flags: object) -> subprocess.CompletedProcess[str]:

@@ -501,6 +501,7 @@ async fn next_leader_removes_the_worker_that_a_dead_leader_drained() {
 
     let key = cluster.key_path();
     let drain = [
+        "workers",
         "drain",
         "manual/0",
         "--node",

@@ -242,7 +242,7 @@ async fn stopping_a_follower_drains_the_leader_until_a_replacement_joins() {
     ];
     let drain = groups
         .cluster
-        .run(&[&["drain", "a0/0"][..], &target].concat())
+        .run(&[&["workers", "drain", "a0/0"][..], &target].concat())
         .await;
     assert!(drain.status.success(), "{drain:?}");
     groups.wait_for_workers(2, &[]).await;

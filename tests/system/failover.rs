@@ -177,7 +177,7 @@ async fn set_worker_role(cluster: &Cluster, name: &str, role: &str, observer: &N
     ];
 
     let output = cluster
-        .run(&[&["role", &worker, role], &node_args[..]].concat())
+        .run(&[&["workers", "role", &worker, role], &node_args[..]].concat())
         .await;
     assert!(
         output.status.success(),

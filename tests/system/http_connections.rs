@@ -435,7 +435,7 @@ async fn latest_candidates(cluster: &Cluster, node: &Node) -> Vec<Value> {
         .to_owned();
     let key = cluster.key_path();
     let args = [
-        "why",
+        "requests",
         &newest,
         "--json",
         "--node",

@@ -51,7 +51,7 @@ async fn explain_latest_request(cluster: &Cluster, frontend: &Node) -> String {
     let key = cluster.key_path();
     let out = cluster
         .run(&[
-            "why",
+            "requests",
             &newest,
             "--node",
             &frontend.address,
@@ -196,7 +196,7 @@ impl Fixture {
     }
 }
 
-/// Asserts that the consumer pulls blocks from `tier` and that `starling why` reports it.
+/// Asserts that the consumer pulls blocks from `tier` and that `starling requests ID` reports it.
 async fn assert_pulls_from_tier(tier: &str, expected_explanation: &str) {
     let fixture = Fixture::new(tier, 3).await;
     let Fixture {

@@ -104,8 +104,13 @@ async fn direct_prefill_of_shared_prefixes_matches_local_prefill() {
     };
     let expected = generate(0).await;
 
-    run_cli(&cluster, &frontend, &["role", "one/0", "decode"]).await;
-    run_cli(&cluster, &frontend, &["role", "two/0", "prefill"]).await;
+    run_cli(&cluster, &frontend, &["workers", "role", "one/0", "decode"]).await;
+    run_cli(
+        &cluster,
+        &frontend,
+        &["workers", "role", "two/0", "prefill"],
+    )
+    .await;
     wait_until(
         "a prompt takes the direct path",
         4 * WAIT_TIMEOUT,
@@ -140,7 +145,12 @@ async fn drain_migrates_streams_without_recomputing_tokens() {
     let baseline = baseline.await;
 
     // Make the second worker prefill-only so that most streams start on the first.
-    run_cli(&cluster, &frontend, &["role", "two/0", "prefill"]).await;
+    run_cli(
+        &cluster,
+        &frontend,
+        &["workers", "role", "two/0", "prefill"],
+    )
+    .await;
     wait_until("the role change propagates", WAIT_TIMEOUT, async || {
         lists_label(&cluster, &frontend, "role=prefill").await
     })
@@ -156,13 +166,16 @@ async fn drain_migrates_streams_without_recomputing_tokens() {
     let running = one.metric("starling_worker_sequences_running", "").await;
     assert!(running > 0.0, "some streams should still be running");
 
-    run_cli(&cluster, &frontend, &["role", "two/0", "both"]).await;
+    run_cli(&cluster, &frontend, &["workers", "role", "two/0", "both"]).await;
     let rest = join_all(
         streams
             .into_iter()
             .map(async |(first, stream)| (first, stream.read_to_end().await)),
     );
-    let (outputs, ()) = futures::join!(rest, run_cli(&cluster, &frontend, &["drain", "one/0"]));
+    let (outputs, ()) = futures::join!(
+        rest,
+        run_cli(&cluster, &frontend, &["workers", "drain", "one/0"])
+    );
     for ((first, output), baseline) in outputs.iter().zip(&baseline) {
         assert!(output.done && output.error.is_none(), "{output:?}");
         assert_eq!(

@@ -60,6 +60,7 @@ mod rollout;
 mod secure_defaults;
 mod service_manager;
 mod single_node;
+mod status;
 mod supervision;
 mod support;
 mod version_skew;

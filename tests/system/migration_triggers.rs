@@ -222,7 +222,9 @@ async fn requests_migrate_when_worker_role_changes() {
     let fixture = Fixture::start(ROLE_CHANGE_TOKENS).await;
     let baseline = fixture.baseline().await;
     let streams = fixture.start_streams().await;
-    fixture.run_cli(&["role", "one/0", "prefill"]).await;
+    fixture
+        .run_cli(&["workers", "role", "one/0", "prefill"])
+        .await;
     wait_until(
         "the prefill worker has no running sequences",
         WAIT_TIMEOUT,
@@ -234,6 +236,6 @@ async fn requests_migrate_when_worker_role_changes() {
         fixture.migration_count().await > 0.0
     })
     .await;
-    fixture.run_cli(&["role", "one/0", "both"]).await;
+    fixture.run_cli(&["workers", "role", "one/0", "both"]).await;
     fixture.assert_streams_complete(streams, &baseline).await;
 }

@@ -180,6 +180,7 @@ async fn sglang_gets_a_room_per_choice_and_fails_with_its_prefill_server() {
 
     let key = fixture.cluster.key_path().display().to_string();
     let switch = [
+        "workers",
         "role",
         "d/0",
         "both",
@@ -239,7 +240,10 @@ async fn trtllm_gets_only_known_fields_and_reports_its_cache() {
         "the 288 tokens of full blocks are indexed",
         WAIT_TIMEOUT,
         async || {
-            let caches = fixture.cluster.inspect("kv", &fixture.gateway).await;
+            let caches = fixture
+                .cluster
+                .inspect("workers kv", &fixture.gateway)
+                .await;
             caches.to_string().contains(r#""blocks":18,"#)
         },
     )

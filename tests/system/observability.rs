@@ -317,7 +317,7 @@ async fn why_explains_cache_misses_within_a_tenant() {
             "--key-file",
             key_file.to_str().unwrap(),
         ];
-        let output = cluster.run(&[&["why", id][..], &admin].concat()).await;
+        let output = cluster.run(&[&["requests", id][..], &admin].concat()).await;
 
         let json = client().get(node.url(&format!("/ui/data/why/{id}")));
         let json: Value = json

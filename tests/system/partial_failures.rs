@@ -286,14 +286,17 @@ async fn undrained_worker_serves_again() {
         .await
     };
 
-    fleet.run(&["drain", "w0/0"]).await;
+    fleet.run(&["workers", "drain", "w0/0"]).await;
     wait_for_workers(0).await;
     let listed = fleet.cluster.inspect("workers", &fleet.gateway).await;
     assert_eq!(listed["workers"][0]["phase"], "draining", "{listed}");
     let table = fleet.run(&["workers"]).await;
-    assert!(table.contains("w0/0: until `starling undrain`"), "{table}");
+    assert!(
+        table.contains("w0/0: until `starling workers drain --undo`"),
+        "{table}"
+    );
 
-    fleet.run(&["undrain", "w0/0"]).await;
+    fleet.run(&["workers", "drain", "--undo", "w0/0"]).await;
     wait_for_workers(1).await;
 
     let (status, body) = post(&fleet.url(), &fleet.request(0, 4)).await;

@@ -53,7 +53,7 @@ async fn idle_nodes(cluster: &Cluster, front: &Node, zones: &[&str]) -> Vec<Node
     let nodes = join_all(zones.iter().map(start)).await;
 
     wait_until("the launchers are listed", WAIT_TIMEOUT, async || {
-        let launchers = cluster.inspect("profiles", front).await;
+        let launchers = cluster.inspect("workers profiles", front).await;
         launchers
             .as_array()
             .is_some_and(|all| all.len() == zones.len())
@@ -64,7 +64,7 @@ async fn idle_nodes(cluster: &Cluster, front: &Node, zones: &[&str]) -> Vec<Node
 
 /// Returns the profile of each launched worker, sorted.
 async fn launched(cluster: &Cluster, front: &Node) -> Vec<String> {
-    let launchers = cluster.inspect("profiles", front).await;
+    let launchers = cluster.inspect("workers profiles", front).await;
     let workers = |launcher: &Value| launcher["workers"].as_array().unwrap().clone();
     let workers = launchers.as_array().unwrap().iter().flat_map(workers);
     let mut profiles: Vec<_> = workers
@@ -199,19 +199,19 @@ async fn cli_starts_and_stops_a_worker() {
     let _nodes = idle_nodes(&cluster, &front, &["north", "south"]).await;
     let run = async |command: &str| run_cli(&cluster, command).await;
 
-    assert!(run("start-worker larger").await.contains("did you mean"));
+    assert!(run("workers start larger").await.contains("did you mean"));
     assert!(
-        run("start-worker large --select zone=south")
+        run("workers start large --select zone=south")
             .await
             .contains("south-w0 is ready")
     );
-    assert!(run("profiles").await.contains("south-w0 (ready)"));
+    assert!(run("workers profiles").await.contains("south-w0 (ready)"));
     wait_until("the worker serves", WAIT_TIMEOUT, async || {
         status(&front, "b").await == 200
     })
     .await;
 
-    assert!(run("stop-worker south-w0").await.contains("draining"));
+    assert!(run("workers stop south-w0").await.contains("draining"));
     let has_none = async || launched(&cluster, &front).await.is_empty();
     wait_until("the worker exits", WAIT_TIMEOUT, has_none).await;
 }
@@ -222,7 +222,7 @@ async fn worker_that_never_becomes_ready_gives_up_its_room() {
     let front = cluster.up("front", &["--role", "router,gateway"]).await;
     let nodes = idle_nodes(&cluster, &front, &["north"]).await;
 
-    let output = run_cli(&cluster, "start-worker hung --wait 60").await;
+    let output = run_cli(&cluster, "workers start hung --wait 60").await;
     assert!(output.contains("`start-timeout-secs` (3s)"), "{output}");
     let log = nodes[0].log_tail();
     assert_eq!(log.matches("launched worker exited").count(), 1, "{log}");
@@ -237,6 +237,6 @@ async fn worker_that_never_becomes_ready_gives_up_its_room() {
     })
     .await;
 
-    let output = run_cli(&cluster, "start-worker large").await;
+    let output = run_cli(&cluster, "workers start large").await;
     assert!(output.contains("north-w0 is ready"), "{output}");
 }

@@ -199,7 +199,7 @@ impl WorkerState {
     /// Explains a phase other than serving.
     pub(crate) fn reason(&self) -> Option<String> {
         let reason = match (self.drain, &self.engine) {
-            (Some(DrainStage::Reversible), _) => "until `starling undrain`",
+            (Some(DrainStage::Reversible), _) => "until `starling workers drain --undo`",
             (Some(_), _) if self.is_scaling_down => "the planner is removing the worker",
             (Some(_), _) => "the worker is stopping",
             _ if self.phase() == WorkerPhase::Draining => "the engine group is stopping",

@@ -240,7 +240,7 @@ impl WorkerLauncher {
         let mut workers = launchers.iter().flat_map(|launcher| &launcher.workers);
         let Some(worker) = workers.find(|worker| worker.node == *node) else {
             let message =
-                format!("no launcher runs a worker named {node}; see `starling profiles`");
+                format!("no launcher runs a worker named {node}; see `starling workers profiles`");
             return Err(not_found(message, &silent));
         };
 

@@ -19,7 +19,7 @@ from local_node import BINARY, ROOT, TIMEOUT
 TUTORIAL = ROOT / "docs/tutorial.md"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 # Commands that only read eventually consistent state, and are repeated until their output matches.
-QUERIES = ("starling instances", "starling why", "curl -s http://127.0.0.1:8000/metrics")
+QUERIES = ("starling instances", "starling requests", "curl -s http://127.0.0.1:8000/metrics")
 
 
 @dataclass

@@ -280,7 +280,7 @@ def test_cli_drains_a_python_model_next_to_configured_workers(stopped_node: Node
     node = stopped_node
     node.start("--engine=simulated", role="all")
     node.start_worker()
-    node.output(BINARY, "drain", "a/2")
+    node.output(BINARY, "workers", "drain", "a/2")
     wait_until(lambda: node.models() == ["simulated"])
 
 

@@ -154,7 +154,7 @@ class Deployment:
         """
         self.restart_nodes(**settings)
         for worker, role in zip(self.workers, roles, strict=True):
-            self.gateway.cli("role", worker.node.worker, role)
+            self.gateway.cli("workers", "role", worker.node.worker, role)
 
         def listed_roles() -> list[str]:
             rows = self.gateway.cli_json("instances")
@@ -186,7 +186,7 @@ class Deployment:
         }
         migrations = "starling_gateway_migrations_total"
         num_before = self.gateway.metric(migrations, outcome="migrated")
-        self.gateway.cli("drain", source.node.worker)
+        self.gateway.cli("workers", "drain", source.node.worker)
         completions = [stream.finish() for stream in streams]
 
         target.wait_idle()

@@ -221,16 +221,11 @@ impl Cluster {
     /// Runs an inspection subcommand against `node`. Returns its JSON output, or null on failure.
     pub(crate) async fn inspect(&self, subcommand: &str, node: &Node) -> Value {
         let key = self.key_path();
-        let out = self
-            .run(&[
-                subcommand,
-                "--json",
-                "--node",
-                &node.address,
-                "--key-file",
-                key.to_str().unwrap(),
-            ])
-            .await;
+        let mut args: Vec<_> = subcommand.split(' ').collect();
+        args.extend(["--json", "--node", &node.address]);
+        args.extend(["--key-file", key.to_str().unwrap()]);
+
+        let out = self.run(&args).await;
         if !out.status.success() {
             return Value::Null;
         }

@@ -15,7 +15,7 @@ use crate::workers::saturation_thresholds::AdmissionThresholds;
 use crate::workers::table::{WorkerHealth, WorkerLimits};
 
 /// Maximum number of model versions whose state is kept after their last worker leaves, for the
-/// `starling why` command and for requests that are still draining.
+/// `starling requests ID` command and for requests that are still draining.
 const MAX_RETIRED_VERSIONS: usize = 64;
 
 #[derive(Debug, Default)]

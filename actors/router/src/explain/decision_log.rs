@@ -1,4 +1,4 @@
-//! A ring buffer of routing decisions and their outcomes, read by the `starling why` command.
+//! A ring buffer of routing decisions and their outcomes, read by the `starling requests ID` command.
 //!
 //! New entries reuse the buffers of evicted ones, so a full log allocates only for cache misses and
 //! sessions.

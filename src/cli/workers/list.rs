@@ -1,13 +1,11 @@
 //! `starling workers`: lists the phase, latency, errors and ejection state of each worker.
 
-use clap::Args;
-
-use super::admin_args::{AdminArgs, print_failures, print_json};
-use super::error::CliError;
-use super::table;
 use crate::admin::{WorkerRow, WorkersResponse, op};
+use crate::cli::admin_args::{AdminArgs, print_failures, print_json};
+use crate::cli::error::CliError;
+use crate::cli::table;
 
-const EXAMPLES: &str = "\
+pub(super) const EXAMPLES: &str = "\
 Examples:
   starling workers
   starling workers --json | jq '.workers[] | select(.ejection)'
@@ -19,51 +17,41 @@ time in the router queue. KV is the share of the cache that running requests hol
 
 Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
-/// List the phase, latency, errors and ejection state of each worker.
-#[derive(Debug, Args)]
-#[command(after_long_help = EXAMPLES)]
-pub(super) struct WorkersArgs {
-    #[command(flatten)]
-    admin: AdminArgs,
-}
-
-impl WorkersArgs {
-    pub(super) async fn run(self) -> Result<(), CliError> {
-        let response: WorkersResponse = self.admin.call(op::WORKERS, Vec::new()).await?;
-        print_failures("router ", &response.missing);
-        if self.admin.json {
-            return print_json(&response);
-        }
-
-        let columns = [
-            "worker",
-            "model",
-            "phase",
-            "state",
-            "requests",
-            "errors",
-            "ttft",
-            "itl",
-            "running",
-            "waiting",
-            "kv",
-            "connector",
-        ];
-        let mut out = table::with_columns(&columns);
-        out.add_rows(response.workers.iter().map(format_row));
-        table::print(out);
-
-        for row in &response.workers {
-            let worker = &row.stats.worker;
-            if let Some(reason) = &row.phase_reason {
-                table::print_line(&format!("{worker}: {reason}"));
-            }
-            if let Some((_, Some(reason))) = split_connector_status(row) {
-                table::print_line(&format!("{worker}: the KV connector is off: {reason}"));
-            }
-        }
-        Ok(())
+pub(super) async fn list_workers(admin: &AdminArgs) -> Result<(), CliError> {
+    let response: WorkersResponse = admin.call(op::WORKERS, Vec::new()).await?;
+    print_failures("router ", &response.missing);
+    if admin.json {
+        return print_json(&response);
     }
+
+    let columns = [
+        "worker",
+        "model",
+        "phase",
+        "state",
+        "requests",
+        "errors",
+        "ttft",
+        "itl",
+        "running",
+        "waiting",
+        "kv",
+        "connector",
+    ];
+    let mut out = table::with_columns(&columns);
+    out.add_rows(response.workers.iter().map(format_row));
+    table::print(out);
+
+    for row in &response.workers {
+        let worker = &row.stats.worker;
+        if let Some(reason) = &row.phase_reason {
+            table::print_line(&format!("{worker}: {reason}"));
+        }
+        if let Some((_, Some(reason))) = split_connector_status(row) {
+            table::print_line(&format!("{worker}: the KV connector is off: {reason}"));
+        }
+    }
+    Ok(())
 }
 
 /// Separates the connector's status from its reason, which is too long for a column.

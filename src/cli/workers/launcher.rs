@@ -1,4 +1,4 @@
-//! `starling profiles`, `start-worker` and `stop-worker`: start workers on nodes that offer profiles.
+//! `starling workers profiles`, `start` and `stop`: run workers on nodes that offer profiles.
 
 use std::time::{Duration, Instant};
 
@@ -7,19 +7,19 @@ use itertools::Itertools;
 use starling_ids::NodeId;
 use starling_sdk::{LaunchedWorker, WorkerState};
 
-use super::admin_args::{AdminArgs, print_json};
-use super::error::CliError;
-use super::table;
 use crate::admin::op;
+use crate::cli::admin_args::{AdminArgs, print_json};
+use crate::cli::error::CliError;
+use crate::cli::table;
 use crate::launcher::command::{LauncherCommand, LauncherReport};
 
-const EXAMPLES: &str = "\
+pub(super) const EXAMPLES: &str = "\
 Examples:
   starling join SEED --role none --worker-profiles profiles.toml
                                     offer this machine
-  starling profiles                 list what can be started, and what runs
-  starling start-worker qwen --select zone=north
-  starling stop-worker gpu-1-w0
+  starling workers profiles         list what can be started, and what runs
+  starling workers start qwen --select zone=north
+  starling workers stop gpu-1-w0
 
 A worker restarts if it crashes, and stops with the node that started it. With
 `--planner act`, the planner starts and stops workers in the same way.
@@ -28,14 +28,6 @@ Exit codes: 0 success, 1 failure, 2 usage error, 3 no node reachable.";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-
-/// List the nodes' worker profiles, and the workers started from them.
-#[derive(Debug, Args)]
-#[command(after_long_help = EXAMPLES)]
-pub(super) struct ProfilesArgs {
-    #[command(flatten)]
-    admin: AdminArgs,
-}
 
 /// Start a worker on a node that offers a profile.
 #[derive(Debug, Args)]
@@ -50,79 +42,71 @@ pub(super) struct StartWorkerArgs {
     // Outlasts the default `start-timeout-secs`, so that the caller learns why a worker failed.
     #[arg(long, default_value_t = 1900, value_name = "SECS")]
     wait: u64,
-    #[command(flatten)]
-    admin: AdminArgs,
 }
 
 /// Drain and stop a worker that was started from a profile.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct StopWorkerArgs {
-    /// The worker's node name, as `starling profiles` shows it
+    /// The worker's node name, as `starling workers profiles` shows it
+    #[arg(value_name = "NODE")]
     worker: NodeId,
-    #[command(flatten)]
-    admin: AdminArgs,
 }
 
-impl ProfilesArgs {
-    pub(super) async fn run(self) -> Result<(), CliError> {
-        let report = execute(&self.admin, LauncherCommand::List).await?;
-        for (node, reason) in &report.missing {
-            eprintln!("no response from {node}: {reason}");
-        }
-        if self.admin.json {
-            return print_json(&report.launchers);
-        }
-
-        let mut rows =
-            table::with_columns(&["node", "profile", "model", "role", "room", "workers"]);
-        for launcher in &report.launchers {
-            for profile in &launcher.profiles {
-                let workers = launcher
-                    .workers
-                    .iter()
-                    .filter(|worker| worker.profile == profile.name);
-                let workers = workers
-                    .map(|worker| format!("{} ({})", worker.node, worker.state))
-                    .join(", ");
-                rows.add_row([
-                    launcher.node.to_string(),
-                    profile.name.clone(),
-                    profile.model.clone(),
-                    profile.role.clone(),
-                    profile.available.to_string(),
-                    table::or_dash((!workers.is_empty()).then_some(workers)),
-                ]);
-            }
-        }
-        table::print(rows);
-        Ok(())
+pub(super) async fn list_profiles(admin: &AdminArgs) -> Result<(), CliError> {
+    let report = execute(admin, LauncherCommand::List).await?;
+    for (node, reason) in &report.missing {
+        eprintln!("no response from {node}: {reason}");
     }
+    if admin.json {
+        return print_json(&report.launchers);
+    }
+
+    let mut rows = table::with_columns(&["node", "profile", "model", "role", "room", "workers"]);
+    for launcher in &report.launchers {
+        for profile in &launcher.profiles {
+            let workers = launcher
+                .workers
+                .iter()
+                .filter(|worker| worker.profile == profile.name);
+            let workers = workers
+                .map(|worker| format!("{} ({})", worker.node, worker.state))
+                .join(", ");
+            rows.add_row([
+                launcher.node.to_string(),
+                profile.name.clone(),
+                profile.model.clone(),
+                profile.role.clone(),
+                profile.available.to_string(),
+                table::or_dash((!workers.is_empty()).then_some(workers)),
+            ]);
+        }
+    }
+    table::print(rows);
+    Ok(())
 }
 
 impl StartWorkerArgs {
-    pub(super) async fn run(self) -> Result<(), CliError> {
+    pub(super) async fn run(self, admin: &AdminArgs) -> Result<(), CliError> {
         // Waits here instead of on the node, to show progress.
         let start = LauncherCommand::Start {
             profile: self.profile.clone(),
             selector: self.select.clone(),
             wait_ms: 0,
         };
-        let started = execute(&self.admin, start).await?.started;
+        let started = execute(admin, start).await?.started;
         let mut worker = started.ok_or_else(|| CliError::failed("the node started no worker"))?;
         if self.wait > 0 {
-            worker = self.wait_until_ready(worker).await?;
+            worker = self.wait_until_ready(admin, worker).await?;
         }
 
-        if self.admin.json {
-            return print_json(&worker);
-        }
-        println!("{} is {} on {}", worker.node, worker.state, worker.launcher);
-        Ok(())
+        let message = format!("{} is {} on {}", worker.node, worker.state, worker.launcher);
+        admin.print_result(&worker, &message)
     }
 
     async fn wait_until_ready(
         &self,
+        admin: &AdminArgs,
         mut worker: LaunchedWorker,
     ) -> Result<LaunchedWorker, CliError> {
         let started = Instant::now();
@@ -138,7 +122,7 @@ impl StartWorkerArgs {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
 
-            let launchers = execute(&self.admin, LauncherCommand::List).await?.launchers;
+            let launchers = execute(admin, LauncherCommand::List).await?.launchers;
             let mut workers = launchers.into_iter().flat_map(|launcher| launcher.workers);
             let gone = || {
                 CliError::Failed(format!(
@@ -162,13 +146,10 @@ impl StartWorkerArgs {
 }
 
 impl StopWorkerArgs {
-    pub(super) async fn run(self) -> Result<(), CliError> {
-        execute(&self.admin, LauncherCommand::Stop(self.worker.clone())).await?;
-        if self.admin.json {
-            return print_json(&self.worker);
-        }
-        println!("{} is draining, and then exits", self.worker);
-        Ok(())
+    pub(super) async fn run(self, admin: &AdminArgs) -> Result<(), CliError> {
+        execute(admin, LauncherCommand::Stop(self.worker.clone())).await?;
+        let message = format!("{} is draining, and then exits", self.worker);
+        admin.print_result(&self.worker, &message)
     }
 }
 

@@ -1,17 +1,16 @@
-//! `starling kv`: shows KV cache statistics per worker and tier.
+//! `starling workers kv`: shows KV cache statistics per worker and tier.
 
-use clap::Args;
 use starling_actors::kv_cache_stats::CacheTierStats;
 
-use super::admin_args::{AdminArgs, print_failures, print_json};
-use super::error::CliError;
-use super::table;
 use crate::admin::{CachesResponse, op};
+use crate::cli::admin_args::{AdminArgs, print_failures, print_json};
+use crate::cli::error::CliError;
+use crate::cli::table;
 
-const EXAMPLES: &str = "\
+pub(super) const EXAMPLES: &str = "\
 Examples:
-  starling kv
-  starling kv --json | jq '.caches[] | select(.tier == \"disk\") | .errors'
+  starling workers kv
+  starling workers kv --json | jq '.caches[] | select(.tier == \"disk\") | .errors'
 
 Blocks evicted from the device pool are offloaded to the host and disk tiers
 (--kv-host-size, --kv-disk-dir) and loaded back when that beats recomputing them.
@@ -25,39 +24,29 @@ Columns:
 
 Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
-/// Show the KV caches of every worker: pools, tiers, hit rates, bandwidths.
-#[derive(Debug, Args)]
-#[command(after_long_help = EXAMPLES)]
-pub(super) struct KvArgs {
-    #[command(flatten)]
-    admin: AdminArgs,
-}
-
-impl KvArgs {
-    pub(super) async fn run(self) -> Result<(), CliError> {
-        let response: CachesResponse = self.admin.call(op::CACHES, Vec::new()).await?;
-        print_failures("", &response.missing);
-        if self.admin.json {
-            return print_json(&response);
-        }
-        let columns = [
-            "worker",
-            "tier",
-            "blocks",
-            "capacity",
-            "size",
-            "hit rate",
-            "stored",
-            "dropped",
-            "errors",
-            "timeouts",
-            "load bandwidth",
-        ];
-        let mut out = table::with_columns(&columns);
-        out.add_rows(response.caches.iter().map(format_row));
-        table::print(out);
-        Ok(())
+pub(super) async fn list_caches(admin: &AdminArgs) -> Result<(), CliError> {
+    let response: CachesResponse = admin.call(op::CACHES, Vec::new()).await?;
+    print_failures("", &response.missing);
+    if admin.json {
+        return print_json(&response);
     }
+    let columns = [
+        "worker",
+        "tier",
+        "blocks",
+        "capacity",
+        "size",
+        "hit rate",
+        "stored",
+        "dropped",
+        "errors",
+        "timeouts",
+        "load bandwidth",
+    ];
+    let mut out = table::with_columns(&columns);
+    out.add_rows(response.caches.iter().map(format_row));
+    table::print(out);
+    Ok(())
 }
 
 fn format_row(row: &CacheTierStats) -> [String; 11] {

@@ -1,17 +1,17 @@
-//! `starling role`: changes a worker's disaggregation role at runtime.
+//! `starling workers role`: changes a worker's disaggregation role at runtime.
 
 use clap::Args;
 use starling_protocol::disagg::WorkerRole;
 
-use super::admin_args::{AdminArgs, print_json};
-use super::error::CliError;
 use crate::admin::op;
+use crate::cli::admin_args::AdminArgs;
+use crate::cli::error::CliError;
 
 const EXAMPLES: &str = "\
 Examples:
-  starling role host-a/0 prefill    run prefill for other workers
-  starling role host-b/1 decode     decode, using remote prefill for long prompts
-  starling role host-a/0 both       aggregated serving (the default)
+  starling workers role host-a/0 prefill    run prefill for other workers
+  starling workers role host-b/1 decode     decode, using remote prefill for long prompts
+  starling workers role host-a/0 both       aggregated serving (the default)
 
 `starling instances` lists workers and their roles. A change takes effect within
 a second. Switching to prefill migrates running requests to another worker, if
@@ -27,18 +27,13 @@ pub(super) struct RoleArgs {
     worker: String,
     /// prefill, decode or both
     role: WorkerRole,
-    #[command(flatten)]
-    admin: AdminArgs,
 }
 
 impl RoleArgs {
-    pub(super) async fn run(self) -> Result<(), CliError> {
+    pub(super) async fn run(self, admin: &AdminArgs) -> Result<(), CliError> {
         let body = rmp_serde::to_vec(&(&self.worker, self.role)).map_err(CliError::failed)?;
-        let previous: WorkerRole = self.admin.call(op::ROLE, body).await?;
-        if self.admin.json {
-            return print_json(&previous);
-        }
-        println!("{}: changed from {previous} to {}", self.worker, self.role);
-        Ok(())
+        let previous: WorkerRole = admin.call(op::ROLE, body).await?;
+        let message = format!("{}: changed from {previous} to {}", self.worker, self.role);
+        admin.print_result(&previous, &message)
     }
 }

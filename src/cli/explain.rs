@@ -1,6 +1,5 @@
-//! `starling why`: explains a request's routing decisions and outcome.
+//! `starling requests ID`: explains a request's routing decisions and outcome.
 
-use clap::Args;
 use itertools::Itertools;
 use starling_ids::RequestId;
 use starling_protocol::cache_miss::{CacheMiss, CacheMissReason};
@@ -13,46 +12,21 @@ use super::error::CliError;
 use super::table;
 use crate::admin::{ExplainResponse, op};
 
-const EXAMPLES: &str = "\
-Examples:
-  curl -si http://127.0.0.1:8000/v1/chat/completions ... | grep -i x-request-id
-  starling why 6f1c9a0e5b7d4f2a8c3e1d0b9a876543
-
-Shows the lowest-cost candidates of each routing decision, with their predicted
-cache hits, load and cost breakdown (milliseconds under the default policy),
-followed by the request's session, the reasons for cache misses and the actual
-outcome. The `kv-load` term is the time to load offloaded blocks or to pull them
-from a peer. Each router retains its last 1,024 decisions per model.
-
-Exit codes: 0 success, 1 request not found, 2 usage error, 3 no node reachable.";
-
-/// Explain the routing decision for a request.
-#[derive(Debug, Args)]
-#[command(after_long_help = EXAMPLES)]
-pub(super) struct WhyArgs {
-    /// Request ID from the x-request-id header (32 hex digits)
-    request: RequestId,
-    #[command(flatten)]
-    admin: AdminArgs,
-}
-
-impl WhyArgs {
-    pub(super) async fn run(self) -> Result<(), CliError> {
-        let body = self.request.to_string().into_bytes();
-        let response: ExplainResponse = self.admin.call(op::WHY, body).await?;
-        print_failures("router ", &response.missing);
-        if self.admin.json {
-            return print_json(&response);
-        }
-        if response.decisions.is_empty() {
-            let message = format!("no routing decision found for request {}", self.request);
-            return Err(CliError::Failed(message));
-        }
-        for (router, record) in &response.decisions {
-            print_decision(router, record);
-        }
-        Ok(())
+pub(super) async fn explain_request(admin: &AdminArgs, request: RequestId) -> Result<(), CliError> {
+    let body = request.to_string().into_bytes();
+    let response: ExplainResponse = admin.call(op::WHY, body).await?;
+    print_failures("router ", &response.missing);
+    if admin.json {
+        return print_json(&response);
     }
+    if response.decisions.is_empty() {
+        let message = format!("no routing decision found for request {request}");
+        return Err(CliError::Failed(message));
+    }
+    for (router, record) in &response.decisions {
+        print_decision(router, record);
+    }
+    Ok(())
 }
 
 fn print_decision(router: &str, record: &DecisionRecord) {

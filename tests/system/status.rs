@@ -1,0 +1,140 @@
+//! What `starling status` reports, and its exit codes, as a cluster changes.
+
+use std::process::Output;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use crate::support::fake_engine::FakeEngine;
+use crate::support::harness::{Cluster, WAIT_TIMEOUT, fixed_length_request, model_path, post};
+use crate::support::ports::free_addresses;
+
+const HEALTHY: i32 = 0;
+const UNAVAILABLE: i32 = 1;
+const UNREACHABLE: i32 = 3;
+const DEGRADED: i32 = 4;
+
+async fn run_on(cluster: &Cluster, node: &str, command: &str) -> Output {
+    let dir = cluster.data_dir(node);
+    let mut args: Vec<_> = command.split(' ').collect();
+    args.extend(["--data-dir", dir.to_str().unwrap()]);
+    cluster.run(&args).await
+}
+
+/// Waits until the status of node `g` has this exit code and meets `condition`, and returns it.
+async fn wait_for_status(
+    cluster: &Cluster,
+    code: i32,
+    condition: impl Fn(&Value) -> bool,
+) -> Value {
+    let started = Instant::now();
+    loop {
+        let output = run_on(cluster, "g", "status --json").await;
+        let status = serde_json::from_slice(&output.stdout).unwrap();
+        if output.status.code() == Some(code) && condition(&status) {
+            return status;
+        }
+
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{status:#}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn has_problem(name: &str, state: &str) -> impl Fn(&Value) -> bool {
+    move |status| {
+        let mut problems = status["problems"].as_array().unwrap().iter();
+        problems.any(|row| row["name"] == name && row["state"] == state && row["reason"] != "")
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_is_reported_from_before_its_start_until_after_its_failure() {
+    let cluster = Cluster::new().await;
+    let gateway = cluster.up("g", &["--role", "gateway,router"]).await;
+    let ports = free_addresses().map(|address| address.port());
+    let url = format!("http://127.0.0.1:{}", ports[0]);
+    let model = format!("--model={}", model_path().display());
+
+    let flags = ["--engine", "vllm", "--engine-url", &url, &model];
+    let worker = cluster.launch("w", &["join", &gateway.address], &flags);
+    wait_for_status(&cluster, UNAVAILABLE, has_problem("w", "starting")).await;
+    let actors = cluster.inspect("actors", &gateway).await;
+    assert_eq!(actors["missing"], json!([]));
+
+    let local = run_on(&cluster, "w", "status").await;
+    assert_eq!(local.status.code(), Some(UNREACHABLE));
+    assert!(String::from_utf8_lossy(&local.stderr).contains("still starting"));
+
+    let engine = FakeEngine::start_on_ports(ports);
+    let _worker = worker.ready().await;
+    wait_for_status(&cluster, HEALTHY, |status| status["nodes"] == 2).await;
+
+    drop(engine);
+    wait_for_status(&cluster, UNAVAILABLE, has_problem("w/0", "down")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drained_worker_is_reported_without_an_api_key() {
+    let cluster = Cluster::new().await;
+    let keys = cluster.path().join("api-keys");
+    std::fs::write(&keys, "client-key\n").unwrap();
+    let flags = ["--api-keys-file", keys.to_str().unwrap()];
+    let _node = cluster.up("g", &flags).await;
+
+    run_on(&cluster, "g", "workers drain g/0").await;
+    wait_for_status(&cluster, DEGRADED, |status| {
+        has_problem("g/0", "draining")(status) && status["models"][0]["serving"] == 1
+    })
+    .await;
+    let screen = String::from_utf8(run_on(&cluster, "g", "status").await.stdout).unwrap();
+    assert!(
+        screen.contains("1/2") && screen.contains("--undo"),
+        "{screen}"
+    );
+
+    run_on(&cluster, "g", "workers drain g/0 --undo").await;
+    wait_for_status(&cluster, HEALTHY, |_| true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn frozen_router_leaves_the_load_unknown() {
+    let cluster = Cluster::new().await;
+    let node = cluster.up("g", &["--role", "gateway,worker"]).await;
+    let router = cluster
+        .join("r", &[&node.address], &["--role", "router"])
+        .await;
+    wait_for_status(&cluster, HEALTHY, |_| true).await;
+
+    router.signal("STOP").await;
+
+    let status = wait_for_status(&cluster, DEGRADED, has_problem("r", "unresponsive")).await;
+    assert_eq!(status["models"][0]["serving"], 2);
+    assert!(status["router_queue"].is_null() && status["models"][0]["running"].is_null());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queued_requests_and_the_drain_of_their_gateway_are_reported() {
+    let cluster = Cluster::new().await;
+    let node = cluster.up("g", &["--workers=1", "--max-num-seqs=1"]).await;
+    let flags = ["--role", "gateway", "--http", "127.0.0.1:0"];
+    let gateway = cluster.join("h", &[&node.address], &flags).await;
+    run_on(&cluster, "g", "fault g/0 slow=20").await;
+
+    let mut requests = JoinSet::new();
+    for _ in 0..12 {
+        let url = gateway.url("/v1/chat/completions");
+        let body = fixed_length_request(&node.model, "hello", 1000);
+        requests.spawn(async move { post(&url, &body).await });
+    }
+    wait_for_status(&cluster, HEALTHY, |status| {
+        let model = &status["models"][0];
+        let queues = [&status["router_queue"], &model["waiting"]];
+        let num_queued: u64 = queues.into_iter().filter_map(Value::as_u64).sum();
+        model["running"] == 1 && num_queued == 11
+    })
+    .await;
+
+    gateway.signal("TERM").await;
+    wait_for_status(&cluster, DEGRADED, has_problem("h", "draining")).await;
+}
