@@ -107,7 +107,7 @@ doc:            ## build the Rust API documentation; warnings are errors
 docs:           ## build the documentation site in target/site; a broken link is an error; ARGS=serve serves it
 	@scripts/docs.sh $(ARGS)
 
-docs-reference: ## regenerate the settings and metrics references
+docs-reference: ## regenerate the command-line, settings and metrics references
 	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --test reference_docs
 
 ci:             ## run the CI pipeline

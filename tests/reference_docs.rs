@@ -1,8 +1,10 @@
-//! Checks that `docs/reference` matches the settings and metrics tables. `make docs-reference`
+//! Checks that `docs/reference` matches the commands, settings and metrics. `make docs-reference`
 //! regenerates the pages.
 
 use std::path::Path;
 
+use clap::Command;
+use itertools::Itertools;
 use starling::config::settings::{DefaultValue, SETTINGS, Setting};
 use starling_metrics::Metric;
 
@@ -21,6 +23,12 @@ Every node with an HTTP address (`--http`) exports Prometheus metrics at `/metri
 
 | Metric | Type | Description |
 |---|---|---|
+";
+
+const CLI_HEADER: &str = "\
+# Command line
+
+This page holds the `--help` of every command. The flags that configure a node are listed in [Settings](settings.md).
 ";
 
 fn check_page(name: &str, body: &str) -> std::io::Result<()> {
@@ -55,6 +63,45 @@ fn format_setting(setting: &Setting) -> String {
     let mut description = format!("{}. Must be {}.", setting.help, setting.rule);
     description.extend(setting.alias.map(|alias| format!(" Alias: `--{alias}`.")));
     format!("| `--{}` | {default} | {description} |\n", setting.name)
+}
+
+/// Formats the help of `command`, which is invoked as `path`, and that of its subcommands.
+fn format_command(command: &Command, path: &str) -> String {
+    let is_setting = |arg: &clap::Arg| {
+        let mut topics = SETTINGS.iter().map(|setting| setting.topic);
+        topics.any(|topic| arg.get_help_heading() == Some(topic))
+    };
+    let has_settings = command.get_arguments().any(is_setting);
+
+    // The page must not depend on the terminal or the environment.
+    let command = command.clone().bin_name(path).term_width(100);
+    let mut command = command.mut_args(|arg| {
+        let is_hidden = arg.is_hide_set() || is_setting(&arg);
+        let takes_values = arg.get_action().takes_values();
+        arg.hide(is_hidden).hide_env_values(takes_values)
+    });
+    let help = command.render_long_help().to_string();
+    let help = help.lines().map(str::trim_end).join("\n");
+
+    let heading = "#".repeat(path.split(' ').count().max(2));
+    let mut section = format!("\n{heading} {path}\n\n```text\n{help}\n```\n");
+    if has_settings {
+        section += "\nThe command also takes every [setting](settings.md) as a flag.\n";
+    }
+
+    for subcommand in command.get_subcommands() {
+        let name = subcommand.get_name();
+        if !subcommand.is_hide_set() && name != "help" {
+            section += &format_command(subcommand, &format!("{path} {name}"));
+        }
+    }
+    section
+}
+
+#[test]
+fn cli_reference_is_current() -> std::io::Result<()> {
+    let commands = format_command(&starling::cli::command(), "starling");
+    check_page("cli.md", &format!("{CLI_HEADER}{commands}"))
 }
 
 #[test]

@@ -39,6 +39,20 @@ plugins:
   - search:
       # Also splits metric names and request fields at underscores.
       separator: '[\s\-_,:=/()`"]+'
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [../../python/src]
+          options:
+            docstring_section_style: list
+            filters: public
+            heading_level: 1
+            merge_init_into_class: true
+            separate_signature: true
+            show_if_no_docstring: true
+            show_root_toc_entry: false
+            show_signature_annotations: true
+            show_source: false
 
 markdown_extensions:
   - tables
@@ -120,7 +134,9 @@ nav:
           - Request parameters: api/parameters.md
           - Responses API: api/responses.md
           - Anthropic Messages API: api/anthropic.md
+          - Python API: reference/python.md
       - Configuration and metrics:
+          - Command line: reference/cli.md
           - Settings: reference/settings.md
           - Metrics: reference/metrics.md
           - Gateway limits: limits.md
