@@ -156,7 +156,7 @@ async fn running_node_is_examined_instead_of_reported_as_in_use() {
     assert_finds(
         &cluster,
         "--data-dir one",
-        "warning workers",
+        "warning cluster",
         "starling join",
     )
     .await;

@@ -46,7 +46,8 @@ pub(super) fn check_roles(snapshot: &Snapshot, models: &[ModelStatus]) -> Vec<St
 
     let mut problems = Vec::new();
     if models.is_empty() {
-        problems.push(outage("role", "worker", "no node serves a model"));
+        let reason = "no node serves a model; add one with `starling join`";
+        problems.push(outage("role", "worker", reason));
     }
     if lacks(InstanceKind::Gateway) {
         problems.push(outage("role", "gateway", "no node serves the HTTP API"));
