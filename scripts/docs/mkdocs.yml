@@ -45,8 +45,7 @@ plugins:
           paths: [../../python/src]
           options:
             docstring_section_style: list
-            filters: public
-            heading_level: 1
+            filters: ["!^_"]
             merge_init_into_class: true
             separate_signature: true
             show_if_no_docstring: true
