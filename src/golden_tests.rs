@@ -11,7 +11,7 @@ use starling_kv::hash::{SetDigest, block_hashes};
 use starling_kv::layout::KvLayout;
 use starling_router::stats::traffic::TrafficSnapshot;
 
-use crate::admin::{ActorsResponse, CachesResponse, InstanceRow, NodeRow};
+use crate::admin::{ActorsResponse, CachesResponse, ClusterStatus, InstanceRow, NodeRow};
 use crate::node::data_dir::NodeFile;
 
 #[test]
@@ -55,6 +55,27 @@ fn control_messages() {
         fixtures.named::<LeaseRequest>("quota_request", quota_request);
         let lease = json!({"tokens": 1, "retry_after_ms": 2, "remaining": 3});
         fixtures.named::<QuotaLease>("quota_lease", lease);
+    });
+}
+
+#[test]
+fn cluster_status() {
+    let models = ["unavailable", "paused", "serving", "scaled_to_zero"].map(|state| {
+        json!({
+            "name": "m", "state": state, "workers": 1, "serving": 2, "versions": 3, "running": 4,
+            "waiting": 5, "requests": 6, "errors": 7,
+        })
+    });
+    let problems = ["unavailable", "degraded"].map(
+        |impact| json!({"impact": impact, "kind": "a", "name": "b", "state": "c", "reason": "d"}),
+    );
+    let status = json!({
+        "health": "healthy", "observer": "a", "nodes": 1, "roles": {"worker": 2}, "router_queue": 3,
+        "models": models, "actor_kinds": {"b": 4}, "problems": problems,
+    });
+
+    Fixtures::check("status", |fixtures| {
+        fixtures.named::<ClusterStatus>("cluster", status);
     });
 }
 
