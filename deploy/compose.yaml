@@ -23,7 +23,7 @@ services:
       - tokenizers:/var/cache/starling
     # Makes `docker compose down` drain the node before it stops the engine.
     depends_on: [vllm]
-    stop_grace_period: 45s
+    stop_grace_period: 630s
     restart: unless-stopped
     read_only: true
     cap_drop: [ALL]

@@ -5,12 +5,14 @@
 //! disconnect.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
 use starling_ids::ModelId;
 use starling_protocol::routing::ClientTimeouts;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::Limits;
 use crate::error::HttpError;
@@ -29,7 +31,8 @@ pub(crate) struct AdmissionController {
     memory: Arc<Quota>,
     cold_starts: Arc<Quota>,
     in_flight: watch::Sender<usize>,
-    draining: watch::Sender<bool>,
+    is_draining: AtomicBool,
+    closed: CancellationToken,
     estimator: Mutex<TimeoutEstimator>,
     pub(crate) metrics: GatewayMetrics,
 }
@@ -73,7 +76,8 @@ impl AdmissionController {
                 flag: "max-cold-start-requests",
             }),
             in_flight: watch::Sender::new(0),
-            draining: watch::Sender::new(false),
+            is_draining: AtomicBool::new(false),
+            closed: CancellationToken::new(),
             estimator: Mutex::default(),
             metrics: GatewayMetrics::new(),
         })
@@ -98,20 +102,24 @@ impl AdmissionController {
         }
     }
 
-    /// Stops admitting requests. In-flight requests continue.
+    /// Makes the health checks fail. Requests are still admitted.
     pub(crate) fn drain(&self) {
-        self.draining.send_replace(true);
+        self.is_draining.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_draining(&self) -> bool {
-        *self.draining.borrow()
+        self.is_draining.load(Ordering::Relaxed)
     }
 
-    /// Waits until the gateway stops admitting requests.
-    pub(crate) async fn wait_draining(&self) {
-        // The sender lives in `self`, so this cannot fail while it is borrowed.
-        let mut draining = self.draining.subscribe();
-        draining.wait_for(|is_draining| *is_draining).await.ok();
+    /// Stops admitting requests, and ends those in flight with [`HttpError::ShuttingDown`].
+    pub(crate) fn close(&self) {
+        self.closed.cancel();
+    }
+
+    /// Resolves at [`Self::close`].
+    pub(crate) fn closed(&self) -> impl Future<Output = ()> + Send + use<> {
+        // Each poll locks its token, so requests do not share one.
+        self.closed.child_token().cancelled_owned()
     }
 
     pub(crate) fn in_flight(&self) -> usize {
@@ -140,8 +148,8 @@ impl AdmissionController {
 impl AdmissionPermit {
     /// Reserves one request from the tenant's share of the concurrency limit. Never waits.
     pub(crate) fn admit(&mut self, tenant: &Tenant) -> Result<(), HttpError> {
-        if self.admission.is_draining() {
-            return Err(HttpError::Draining);
+        if self.admission.closed.is_cancelled() {
+            return Err(HttpError::ShuttingDown);
         }
         self.memory = Some(self.admission.memory.empty_reservation(tenant));
         self.concurrency_reservation = Some(self.admission.permits.reserve(tenant, 1)?);
@@ -159,6 +167,11 @@ impl AdmissionPermit {
             QuotaError::TooLarge(resource) => QuotaError::Exhausted(resource).into(),
             error => error.into(),
         })
+    }
+
+    /// Resolves when the request must end, because the gateway's drain has timed out.
+    pub(crate) fn revoked(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.admission.closed()
     }
 
     /// The tenant of an admitted request.

@@ -62,7 +62,7 @@ pub struct BackendRequest {
 /// Whether new requests should be sent here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Readiness {
-    /// At least one model can be routed.
+    /// The node can take traffic.
     Ready,
     /// Not serving, with a human-readable reason.
     NotReady(String),
@@ -129,6 +129,11 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether no model is known at all, so that any name may belong to a starting worker.
+    fn awaits_first_model(&self) -> bool {
+        false
+    }
+
     /// Returns the models that have no routable worker, but get one when a request arrives.
     fn models_scaled_to_zero(&self) -> Vec<ModelId> {
         Vec::new()
@@ -171,6 +176,11 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// Whether this node can serve.
+    /// Whether this node can do its part, whatever the state of other nodes.
     fn readiness(&self) -> Readiness;
+
+    /// Whether this is a gateway and no model is routable, paused or started on demand.
+    fn lacks_workers(&self) -> bool {
+        false
+    }
 }

@@ -78,7 +78,7 @@ impl Default for GatewayConfig {
             per_request_metrics: false,
             access_log: false,
             max_stream_buffer_bytes: 64 << 20,
-            drain_timeout_ms: 30_000,
+            drain_timeout_ms: 600_000,
             api_keys: ApiKeys::default(),
             allowed_origins: Vec::new(),
             allowed_hosts: Vec::new(),

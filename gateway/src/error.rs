@@ -70,8 +70,8 @@ pub(crate) enum HttpError {
     /// The concurrency, connection or memory quota is exceeded.
     #[error(transparent)]
     Quota(#[from] QuotaError),
-    #[error("this gateway is shutting down")]
-    Draining,
+    #[error("this gateway is shutting down; send the request again")]
+    ShuttingDown,
     /// Holds the field that refers to the response or item.
     #[error(
         "`{0}` was not found: the response was not stored, has expired, or was deleted, evicted or \
@@ -240,7 +240,7 @@ fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
         HttpError::StoreUnreachable => (StatusCode::SERVICE_UNAVAILABLE, "store_unreachable"),
         HttpError::StoreFull => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
         HttpError::NotResumable => (StatusCode::INTERNAL_SERVER_ERROR, "gateway_lost"),
-        HttpError::Draining => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
+        HttpError::ShuttingDown => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
     }
 }
 

@@ -192,7 +192,10 @@ impl Drop for SharedRecord {
 }
 
 fn is_monitoring_path(path: &str) -> bool {
-    matches!(path, "/health" | "/live" | "/ping" | "/metrics" | "/ui") || path.starts_with("/ui/")
+    matches!(
+        path,
+        "/health" | "/ready" | "/live" | "/ping" | "/metrics" | "/ui"
+    ) || path.starts_with("/ui/")
 }
 
 /// Maps methods that no route accepts to `_OTHER`, as the HTTP semantic conventions allow.

@@ -1,7 +1,7 @@
 //! HTTP server setup, routing and graceful shutdown.
 //!
-//! On shutdown the gateway rejects new requests with 503 and keeps listening until the in-flight
-//! requests finish or the drain timeout expires. It then closes the connections.
+//! On shutdown the gateway fails its health checks, and keeps serving while it retires its
+//! connections. Requests that outlast the drain timeout end with a retryable error.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Router, middleware};
 use futures::future::OptionFuture;
-use hyper::header::{CONNECTION, CONTENT_TYPE, ORIGIN};
+use hyper::header::{CONTENT_TYPE, ORIGIN};
 use hyper::{Method, Request, StatusCode, Uri};
 use starling_protocol::pass_through::EngineApi;
 use thiserror::Error;
@@ -42,8 +42,10 @@ use crate::state::{AppState, REQUEST_ID_HEADER, RequestContext};
 use crate::tenant_capacity::{Quota, Resource};
 use crate::{Backend, ConfigError, GatewayConfig, Readiness, anthropic, ui};
 
-/// Time for idle connections to close after the drain.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the requests that meet the drain timeout to send their errors.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a drain logs what it is waiting for.
+const DRAIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// How often to check for new models and load their tokenizers.
 const PRELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -109,7 +111,7 @@ impl Gateway {
         })
     }
 
-    /// Like [`Self::bind`], but serves only `/health`, `/live`, `/metrics` and `/ui`.
+    /// Like [`Self::bind`], but serves only the probes, `/metrics` and `/ui`.
     pub async fn bind_admin(
         config: GatewayConfig,
         backend: Arc<dyn Backend>,
@@ -121,9 +123,9 @@ impl Gateway {
     }
 
     /// Like [`Self::bind_admin`], for a node that has no backend yet. `/live` succeeds, while
-    /// `/health` and the API return 503.
+    /// `/ready`, `/health` and the API return 503.
     ///
-    /// `/health` reports `reason`, if it returns one.
+    /// The probes report `reason`, if it returns one.
     pub async fn bind_starting(
         config: GatewayConfig,
         render_metrics: MetricsRenderer,
@@ -155,7 +157,9 @@ impl Gateway {
     }
 
     /// Serves until `shutdown` resolves, then drains. Returns when the last connection is closed.
-    pub async fn serve(self, shutdown: impl Future<Output = ()>) -> DrainReport {
+    ///
+    /// `shutdown` yields the drain delay: how long load balancers may still send new connections.
+    pub async fn serve(self, shutdown: impl Future<Output = Duration>) -> DrainReport {
         let Self { listener, app, .. } = self;
         let _jobs = self.storage.abort_jobs_on_drop();
         let acceptor = self.tls.as_ref().map(ServerTls::acceptor);
@@ -163,29 +167,49 @@ impl Gateway {
         let mut connections = Connections::new(routes, app.config.limits, acceptor);
 
         tokio::select! {
-            () = shutdown => {}
-            () = connections.accept(&listener) => {}
+            () = serve_and_drain(&app, &mut connections, listener, shutdown) => {}
             Some(()) = OptionFuture::from(self.tls.as_ref().map(ServerTls::reload_on_change)) => {}
             () = preload_tokenizers(&app) => {}
             () = takeover::maintain(&app, &self.storage) => {}
         }
 
-        app.admission.drain();
-        let drained = async {
-            tokio::select! {
-                () = app.admission.wait_idle() => {}
-                () = connections.accept(&listener) => {}
-            }
-        };
-        let drained = tokio::time::timeout(app.config.drain_timeout(), drained).await;
-        let (aborted, close_timeout) = match drained {
-            Ok(()) => (0, CLOSE_TIMEOUT),
-            Err(_) => (app.admission.in_flight(), Duration::ZERO),
-        };
-
-        drop(listener);
-        connections.close(close_timeout).await;
+        // Background responses stop first. They would otherwise store the error as their result.
+        self.storage.abort_jobs().await;
+        let aborted = app.admission.in_flight();
+        app.admission.close();
+        connections.close(CLOSE_TIMEOUT).await;
         DrainReport { aborted }
+    }
+}
+
+/// Returns after `shutdown`, when no connection or request is left or the drain has timed out.
+async fn serve_and_drain(
+    app: &AppState,
+    connections: &mut Connections,
+    listener: TcpListener,
+    shutdown: impl Future<Output = Duration>,
+) {
+    let delay = tokio::select! {
+        delay = shutdown => delay,
+        never = connections.accept(&listener) => match never {},
+    };
+
+    app.admission.drain();
+    let drained = async {
+        connections.drain(listener, delay).await;
+        // Background responses and the calls of cluster members have no connection.
+        app.admission.wait_idle().await;
+    };
+    tokio::select! {
+        _ = tokio::time::timeout(app.config.drain_timeout(), drained) => {}
+        () = log_drain_progress(app) => {}
+    }
+}
+
+async fn log_drain_progress(app: &AppState) {
+    loop {
+        tokio::time::sleep(DRAIN_PROGRESS_INTERVAL).await;
+        tracing::info!(requests = app.admission.in_flight(), "gateway is draining");
     }
 }
 
@@ -287,6 +311,7 @@ pub(crate) fn admin_router(app: Arc<AppState>) -> Router {
 fn with_admin(routes: Router<Arc<AppState>>, app: Arc<AppState>) -> Router {
     routes
         .route("/health", get(health))
+        .route("/ready", get(ready))
         .route("/live", get(async || "ok\n"))
         .route("/metrics", get(metrics_text))
         .merge(ui::routes())
@@ -329,17 +354,27 @@ async fn handle_request(
     response
 }
 
-async fn health(State(app): State<Arc<AppState>>) -> Response {
-    let reason = match app.backend.readiness() {
-        // A load balancer must not reuse its connection to a gateway that is about to exit.
-        _ if app.admission.is_draining() => {
-            let headers = [(CONNECTION, "close")];
-            let body = "not ready: shutting down\n";
-            return (StatusCode::SERVICE_UNAVAILABLE, headers, body).into_response();
-        }
-        Readiness::Ready => return "ok\n".into_response(),
-        Readiness::NotReady(reason) => reason,
-    };
+/// For choosing among a cluster's gateways. It needs no worker, or all would fail it together.
+async fn ready(State(app): State<Arc<AppState>>) -> Response {
+    if app.admission.is_draining() {
+        return not_ready("shutting down");
+    }
+    match app.backend.readiness() {
+        Readiness::Ready => "ok\n".into_response(),
+        Readiness::NotReady(reason) => not_ready(&reason),
+    }
+}
+
+/// For choosing among clusters.
+async fn health(app: State<Arc<AppState>>) -> Response {
+    let response = ready(app.clone()).await;
+    if response.status().is_success() && app.backend.lacks_workers() {
+        return not_ready("no worker is available");
+    }
+    response
+}
+
+fn not_ready(reason: &str) -> Response {
     let body = format!("not ready: {reason}\n");
     (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
 }

@@ -87,7 +87,7 @@ impl CheckGpusArgs {
         }));
         let checked = tokio::select! {
             checked = checking => checked.map_err(CliError::failed),
-            () = signals.recv() => Err(CliError::failed("interrupted by a signal")),
+            _ = signals.recv() => Err(CliError::failed("interrupted by a signal")),
         };
         progress.finish_and_clear();
 

@@ -95,7 +95,7 @@ pub(super) async fn run(
     if !matches!(result, Ok(ExitReason::Forced)) {
         tokio::select! {
             () = engine.stop() => {}
-            () = signals.recv() => return exit_result(ExitReason::Forced),
+            _ = signals.recv() => return exit_result(ExitReason::Forced),
         }
     }
     exit_result(result?)
@@ -148,7 +148,7 @@ async fn run_once(
     };
     let node = tokio::select! {
         node = startup => node.map_err(CliError::failed)?,
-        () = signals.recv() => {
+        _ = signals.recv() => {
             tracing::info!("startup interrupted by a signal");
             return Ok(ExitReason::Graceful);
         }

@@ -186,7 +186,10 @@ settings! {
         worker_profiles: Option<PathBuf> = "worker-profiles" "FILE", optional("a path to a TOML file", path),
             Unset("none");
         /// Grace period for in-flight requests after Ctrl-C or SIGTERM
-        drain_timeout: Duration = "drain-timeout-secs" "SECS" alias "drain-secs", Seconds(0..=86_400), Fixed("30");
+        drain_timeout: Duration = "drain-timeout-secs" "SECS" alias "drain-secs", Seconds(0..=86_400), Fixed("600");
+        /// How long a gateway accepts new connections after SIGTERM, while its load balancer
+        /// notices that it is not ready
+        drain_delay: Duration = "drain-delay-secs" "SECS", Seconds(0..=3_600), Fixed("5");
         /// Format of the log on standard error
         log: LogFormat = "log" "FORMAT", Choice(&[("human", LogFormat::Human), ("json", LogFormat::Json)]),
             Fixed("human");
@@ -293,6 +296,10 @@ settings! {
         /// How long vLLM or SGLang may stay paused, asleep or updating before it counts as down;
         /// its requests then fail over and a managed engine restarts
         engine_pause_timeout: Duration = "engine-pause-timeout-secs" "SECS",
+            Seconds(1..=31_536_000), Fixed("3600");
+        /// How long a managed engine may take to start, including its download, before the node
+        /// exits with code 1
+        engine_start_timeout: Duration = "engine-start-timeout-secs" "SECS",
             Seconds(1..=31_536_000), Fixed("3600");
         /// File containing the bearer token for the remote engine
         engine_api_key_file: Option<PathBuf> = "engine-api-key-file" "FILE" alias "engine-key-file",
@@ -483,7 +490,7 @@ settings! {
     }
 
     "HTTP API" {
-        /// HTTP listen address; serves /health, /live and /metrics, and the OpenAI API on gateways
+        /// HTTP listen address; serves the probes and /metrics, and the OpenAI API on gateways
         http: Option<HttpListener> = "http" "ADDR",
             optional("an address with a port, for example 0.0.0.0:8000, or none", http_listener),
             Fixed("127.0.0.1:8000"), join Unset("a free port on 127.0.0.1 for gateways, otherwise none");

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -74,6 +75,17 @@ impl Launcher {
         let endpoint = endpoint.serve(move |request| std::future::ready(served.handle(request)));
         let endpoint = endpoint.map_err(|error| RpcError::unavailable(error.to_string()))?;
         Ok(Self { workers, endpoint })
+    }
+
+    /// The longest drain timeout of any profile.
+    pub(crate) fn drain_timeout(&self) -> Duration {
+        let slots = self.workers.slots.lock();
+        let timeouts = slots
+            .config
+            .profiles
+            .values()
+            .map(|profile| profile.drain_timeout);
+        timeouts.max().unwrap_or_default()
     }
 
     /// Drains and stops all workers.

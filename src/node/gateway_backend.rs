@@ -2,14 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use starling_actors::client;
 use starling_actors::client::{ClusterClient, ModelActivator};
-use starling_cluster::discovery::{InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
 use starling_gateway::backend::ColdStart;
 use starling_gateway::{
@@ -19,14 +17,13 @@ use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ServedModel};
-use starling_protocol::phase::WorkerPhase;
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 use starling_router::catalog::Catalog;
 
 use super::cluster_auth;
+use super::readiness::ReadinessProbe;
 use crate::admin;
-use crate::engines::managed::group;
 
 /// Backend for nodes with the gateway role.
 #[derive(Debug)]
@@ -34,6 +31,7 @@ pub(crate) struct ClusterBackend {
     pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
     pub(crate) activator: Arc<ModelActivator>,
+    pub(super) readiness: Arc<ReadinessProbe>,
 }
 
 impl Backend for ClusterBackend {
@@ -68,6 +66,10 @@ impl Backend for ClusterBackend {
 
     fn is_known_model(&self, model: &ModelId) -> bool {
         self.client.is_known_model(model)
+    }
+
+    fn awaits_first_model(&self) -> bool {
+        !self.client.has_seen_models()
     }
 
     fn models_scaled_to_zero(&self) -> Vec<ModelId> {
@@ -139,10 +141,11 @@ impl Backend for ClusterBackend {
     }
 
     fn readiness(&self) -> Readiness {
-        if self.client.is_ready() {
-            return Readiness::Ready;
-        }
-        Readiness::NotReady("no worker is available".to_owned())
+        self.readiness.check()
+    }
+
+    fn lacks_workers(&self) -> bool {
+        !self.client.is_ready()
     }
 }
 
@@ -168,8 +171,7 @@ fn dashboard_view(
 pub(crate) struct AdminBackend {
     pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
-    /// Set once startup completes.
-    pub(crate) ready: Arc<AtomicBool>,
+    pub(super) readiness: Arc<ReadinessProbe>,
 }
 
 impl AdminBackend {
@@ -206,38 +208,6 @@ impl Backend for AdminBackend {
     }
 
     fn readiness(&self) -> Readiness {
-        if !self.ready.load(Ordering::Acquire) {
-            return Readiness::NotReady("the node is starting".to_owned());
-        }
-
-        if let Some(reason) = group::unready_reason(&self.mesh.local_record()) {
-            return Readiness::NotReady(reason);
-        }
-
-        let snapshot = self.mesh.snapshot();
-        // An isolated worker serves nothing, so a rolling update must not count it as available.
-        if let [only] = &snapshot.nodes[..]
-            && only.record.roles == ["worker"]
-        {
-            return Readiness::NotReady(
-                "the node has no peers; check its seeds and cluster key".to_owned(),
-            );
-        }
-
-        let mut instances = snapshot
-            .node(self.mesh.node())
-            .into_iter()
-            .flat_map(|node| &node.record.instances);
-        match instances.find(|instance| {
-            instance.kind == InstanceKind::Worker
-                && instance.lifecycle == Lifecycle::Warming
-                && !WorkerPhase::from_labels(&instance.labels)
-                    .is_some_and(WorkerPhase::is_deliberate)
-        }) {
-            Some(worker) => {
-                Readiness::NotReady(format!("the engine of {} is unavailable", worker.endpoint))
-            }
-            None => Readiness::Ready,
-        }
+        self.readiness.check()
     }
 }

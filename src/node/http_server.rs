@@ -18,7 +18,7 @@ use starling_gateway::{
     Backend, DrainReport, Gateway, GatewayConfig, GatewayError, MetricsRenderer,
 };
 use starling_sdk::Mesh;
-use tokio::sync::watch;
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::{api_keys_file, model_calls};
@@ -53,8 +53,8 @@ impl HttpSettings {
 
 #[derive(Debug)]
 pub(crate) enum HttpMsg {
-    /// Stops accepting requests and replies when the drain completes or times out.
-    Drain(RpcReplyPort<DrainReport>),
+    /// Drains with this delay, and replies when the drain completes or times out.
+    Drain(Duration, RpcReplyPort<DrainReport>),
     /// The server task has finished.
     Stopped(DrainReport),
 }
@@ -99,12 +99,13 @@ impl HttpServer {
         self.address
     }
 
-    /// Stops accepting requests and waits up to the drain timeout for in-flight ones.
-    pub(crate) async fn drain(&self) {
+    /// Closes the listener after `delay`, and waits up to the drain timeout for open requests.
+    pub(crate) async fn drain(&self, delay: Duration) {
         // The server enforces `drain_timeout` itself. Wait slightly longer so that it can close its
         // connections and reply.
         let timeout = self.drain_timeout + Duration::from_secs(5);
-        match self.handle.call(HttpMsg::Drain, timeout).await {
+        let message = |reply| HttpMsg::Drain(delay, reply);
+        match self.handle.call(message, timeout).await {
             Ok(DrainReport { aborted: 0 }) => tracing::info!("gateway drained"),
             Ok(DrainReport { aborted }) => {
                 tracing::warn!(aborted, "drain timed out with requests in flight")
@@ -133,7 +134,8 @@ struct HttpActor {
 }
 
 struct HttpActorState {
-    stop: watch::Sender<bool>,
+    /// Takes the drain delay. `None` once the drain has begun.
+    stop: Option<oneshot::Sender<Duration>>,
     drain_waiters: Vec<RpcReplyPort<DrainReport>>,
     drain_report: Option<DrainReport>,
     /// Aborts the server task on drop, however the actor exits.
@@ -157,17 +159,12 @@ impl Actor for HttpActor {
         };
         let reload_keys = api_keys_file::watch(settings.keys_file, settings.config.api_keys)?;
 
-        let (stop, mut stopped) = watch::channel(false);
+        let (stop, stopped) = oneshot::channel();
         let mut server_task = JoinSet::new();
+        server_task.spawn(FailureSignal::new(&myself).monitor(reload_keys));
         server_task.spawn(FailureSignal::new(&myself).monitor(async move {
-            let shutdown = async move {
-                // Only a stop request ends this wait: `reload_keys` never completes, and `stop` is
-                // dropped only with the actor's state, which also aborts this task.
-                tokio::select! {
-                    _ = stopped.wait_for(|stop| *stop) => {}
-                    () = reload_keys => {}
-                }
-            };
+            // `stop` is dropped only with the actor's state, which also aborts this task.
+            let shutdown = async move { stopped.await.unwrap_or_default() };
             let report = Box::pin(gateway.serve(shutdown)).await;
             if myself.send_message(HttpMsg::Stopped(report)).is_err() {
                 tracing::debug!("HTTP server stopped after its actor exited");
@@ -175,7 +172,7 @@ impl Actor for HttpActor {
         }));
 
         Ok(HttpActorState {
-            stop,
+            stop: Some(stop),
             drain_waiters: Vec::new(),
             drain_report: None,
             _server_task: server_task,
@@ -189,12 +186,14 @@ impl Actor for HttpActor {
         state: &mut HttpActorState,
     ) -> Result<(), ActorProcessingErr> {
         match (message, state.drain_report) {
-            (HttpMsg::Drain(reply), None) => {
+            (HttpMsg::Drain(delay, reply), None) => {
                 state.drain_waiters.push(reply);
-                state.stop.send_replace(true);
+                if let Some(stop) = state.stop.take() {
+                    stop.send(delay).ok();
+                }
             }
-            (HttpMsg::Drain(reply), Some(report)) => send_report(reply, report),
-            (HttpMsg::Stopped(_), _) if !*state.stop.borrow() => {
+            (HttpMsg::Drain(_, reply), Some(report)) => send_report(reply, report),
+            (HttpMsg::Stopped(_), _) if state.stop.is_some() => {
                 return Err("HTTP server stopped unexpectedly".into());
             }
             (HttpMsg::Stopped(report), _) => {

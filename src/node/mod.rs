@@ -19,6 +19,7 @@ mod model_calls;
 pub(crate) mod model_loader;
 pub(crate) mod open_file_limit;
 pub mod prometheus;
+mod readiness;
 mod response_store;
 pub mod shutdown_signals;
 mod startup_server;
@@ -29,7 +30,6 @@ pub(crate) mod trace_export;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use api_keys_file::ApiKeysError;
@@ -40,9 +40,12 @@ use gateway_backend::{AdminBackend, ClusterBackend};
 pub use http_server::HttpError;
 use http_server::{HttpServer, HttpSettings};
 pub use kubernetes::KubernetesError;
+#[cfg(feature = "kubernetes")]
+pub use kubernetes::{DisownError, disown_replicas};
 use metrics_exporter_prometheus::PrometheusHandle;
+use readiness::ReadinessProbe;
 use response_store::ResponseStore;
-use shutdown_signals::ShutdownSignals;
+use shutdown_signals::{ShutdownSignal, ShutdownSignals};
 use starling_actors::planner::PlannerOptions;
 use starling_actors::supervision_tree;
 use starling_actors::supervision_tree::NodeOptions;
@@ -168,6 +171,7 @@ pub struct Node {
     traffic: admin::TrafficRecorder,
     _api_key_watch: tokio::task::JoinSet<()>,
     drain_timeout: Duration,
+    drain_delay: Duration,
 }
 
 /// What runs on a node once it has joined the cluster.
@@ -177,6 +181,7 @@ struct Services {
     http: Option<HttpServer>,
     responses: Option<ResponseStore>,
     launcher: Option<Launcher>,
+    readiness: Arc<ReadinessProbe>,
 }
 
 /// The server that answers during startup, and the settings of the one that replaces it.
@@ -267,6 +272,7 @@ impl Node {
                     traffic,
                     _api_key_watch: api_key_watch,
                     drain_timeout: config.drain_timeout,
+                    drain_delay: config.drain_delay,
                 })
             }
             Err(error) => {
@@ -292,13 +298,32 @@ impl Node {
 
     /// Serves until a signal or fatal error, then shuts down gracefully.
     pub async fn run_until(self, signals: &mut ShutdownSignals) -> ExitReason {
-        let mut record_traffic = Box::pin(self.traffic.run(&self.metrics));
+        Box::pin(self.run_until_failure(signals, std::future::pending())).await
+    }
+
+    /// Like [`Self::run_until`], and treats the completion of `failure` as a fatal error.
+    pub(crate) async fn run_until_failure(
+        mut self,
+        signals: &mut ShutdownSignals,
+        failure: impl Future<Output = ()>,
+    ) -> ExitReason {
+        let mut record_metrics = futures::future::select(
+            Box::pin(self.traffic.run(&self.metrics)),
+            Box::pin(run_metrics_upkeep(self.metrics.clone())),
+        );
         let reason = tokio::select! {
-            () = signals.recv() => ExitReason::Graceful,
+            signal = signals.recv() => {
+                // A user at a terminal is not waiting for a load balancer.
+                if signal == ShutdownSignal::Interrupt {
+                    self.drain_delay = Duration::ZERO;
+                }
+                ExitReason::Graceful
+            }
             reason = self.wait_for_fatal_error() => reason,
-            () = self.run_metrics_upkeep() => ExitReason::Fatal,
-            () = &mut record_traffic => ExitReason::Fatal,
+            () = failure => ExitReason::Fatal,
+            _ = &mut record_metrics => ExitReason::Fatal,
         };
+
         // After a stale incarnation the node starts again in the same process.
         if reason != ExitReason::StaleIncarnation {
             systemd::notify_stopping(self.drain_timeout);
@@ -309,8 +334,8 @@ impl Node {
         );
         tokio::select! {
             () = Box::pin(self.shutdown()) => reason,
-            () = signals.recv() => ExitReason::Forced,
-            () = record_traffic => ExitReason::Fatal,
+            _ = signals.recv() => ExitReason::Forced,
+            _ = record_metrics => ExitReason::Fatal,
         }
     }
 
@@ -322,15 +347,22 @@ impl Node {
             http,
             responses,
             launcher,
+            readiness,
         } = self.services;
+        readiness.set_lifecycle(Lifecycle::Draining);
         publish_gateway(&self.mesh, http.as_ref(), Lifecycle::Draining);
-        if let Some(http) = &http {
-            http.drain().await;
+
+        // Other nodes keep serving their probes and metrics until they leave the cluster.
+        if let Some(http) = http.filter(|_| self.summary.roles.gateway) {
+            // The gateway may use the whole timeout, and needs the other workers until then.
+            actors.drain_replaceable_workers();
+            http.drain(self.drain_delay).await;
         }
         if let Some(responses) = responses {
             responses.hand_over().await;
         }
         if let Some(launcher) = launcher {
+            systemd::notify_stopping(self.drain_timeout.max(launcher.drain_timeout()));
             launcher.shut_down().await;
         }
 
@@ -353,14 +385,6 @@ impl Node {
             ExitReason::StaleIncarnation
         } else {
             ExitReason::Fatal
-        }
-    }
-
-    async fn run_metrics_upkeep(&self) {
-        let mut ticks = tokio::time::interval(METRICS_UPKEEP_INTERVAL);
-        loop {
-            ticks.tick().await;
-            self.metrics.run_upkeep();
         }
     }
 
@@ -419,24 +443,40 @@ impl Node {
         .await
         .map_err(StartError::PythonSocket)?;
 
-        let ready = Arc::new(AtomicBool::new(false));
+        let readiness = Arc::new(ReadinessProbe::new(config, mesh, actors.client().clone()));
         http.server.stop().await;
-        let (http, responses) =
-            start_http(config, http.gateway, mesh, &actors, metrics, ready.clone()).await?;
+        let (http, responses) = start_http(
+            config,
+            http.gateway,
+            mesh,
+            &actors,
+            metrics,
+            readiness.clone(),
+        )
+        .await?;
 
         tokio::select! {
             () = timed_step("workers", actors.ready()) => {}
             fatal_error = mesh.failed() => return Err(aborted(fatal_error)),
         }
 
-        ready.store(true, Ordering::Release);
+        readiness.set_lifecycle(Lifecycle::Serving);
         publish_gateway(mesh, http.as_ref(), Lifecycle::Serving);
         Ok(Services {
             actors,
             http,
             responses,
             launcher: start_launcher(config, data_dir, mesh).await?,
+            readiness,
         })
+    }
+}
+
+async fn run_metrics_upkeep(metrics: PrometheusHandle) {
+    let mut ticks = tokio::time::interval(METRICS_UPKEEP_INTERVAL);
+    loop {
+        ticks.tick().await;
+        metrics.run_upkeep();
     }
 }
 
@@ -662,7 +702,7 @@ async fn start_http(
     mesh: &Mesh,
     actors: &supervision_tree::Node,
     metrics: &PrometheusHandle,
-    ready: Arc<AtomicBool>,
+    readiness: Arc<ReadinessProbe>,
 ) -> Result<(Option<HttpServer>, Option<ResponseStore>), StartError> {
     let Some(gateway) = gateway else {
         return Ok((None, None));
@@ -676,12 +716,13 @@ async fn start_http(
             activator: Arc::new(client.model_activator()),
             client,
             mesh: backend_mesh,
+            readiness,
         })
     } else {
         Arc::new(AdminBackend {
             client,
             mesh: backend_mesh,
-            ready,
+            readiness,
         })
     };
 

@@ -6,6 +6,15 @@ use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+/// A signal that asks the process to stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShutdownSignal {
+    /// SIGINT, as from Ctrl-C.
+    Interrupt,
+    /// SIGTERM, as from an orchestrator.
+    Terminate,
+}
+
 /// Listener for SIGINT and SIGTERM.
 #[derive(Debug)]
 pub struct ShutdownSignals {
@@ -26,10 +35,10 @@ impl ShutdownSignals {
     }
 
     /// Waits for the next signal. Cancel-safe.
-    pub async fn recv(&mut self) {
+    pub async fn recv(&mut self) -> ShutdownSignal {
         tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => ShutdownSignal::Interrupt,
+            _ = self.terminate.recv() => ShutdownSignal::Terminate,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Serves `/live`, `/health` and `/metrics` while the node waits for its model or engine.
+//! Serves the probes and `/metrics` while the node waits for its model or engine.
 //!
 //! The supervision tree does not exist yet, so the server is a plain task.
 

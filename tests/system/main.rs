@@ -51,6 +51,7 @@ mod native_disagg;
 mod node_churn;
 mod observability;
 mod partial_failures;
+mod probes;
 mod rate_limit;
 mod remote_engine;
 mod request_validation;

@@ -295,6 +295,19 @@ impl Catalog {
         self.partitions.get(model).copied().unwrap_or(1)
     }
 
+    /// Returns whether another node has a healthy worker with the model version and role of `id`.
+    pub fn has_replacement(&self, id: &WorkerId) -> bool {
+        self.models.values().any(|model| {
+            let Some(worker) = model.workers.iter().find(|worker| worker.id == *id) else {
+                return false;
+            };
+            let mut others = model.workers.iter();
+            others.any(|other| {
+                other.id.node != id.node && other.role == worker.role && !other.suspect
+            })
+        })
+    }
+
     /// Returns whether an unroutable model may become routable shortly, so requests should wait for
     /// it.
     pub fn is_pending(&self, model: &ModelId) -> bool {

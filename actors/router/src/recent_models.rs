@@ -27,6 +27,11 @@ impl RecentModels {
         }
     }
 
+    /// Returns whether no model has ever been recorded.
+    pub fn is_empty(&self) -> bool {
+        self.last_seen.is_empty()
+    }
+
     /// Returns whether `model` had a worker within the retention period.
     pub fn contains(&self, model: &ModelId, now: Instant) -> bool {
         self.last_seen

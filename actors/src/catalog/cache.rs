@@ -157,6 +157,14 @@ impl CatalogCache {
             || self.is_recent(model)
     }
 
+    /// Returns whether any model is known, or has been since this node started.
+    pub fn has_seen_models(self: &Arc<Self>) -> bool {
+        let catalog = self.catalog();
+        !catalog.announced.is_empty()
+            || !catalog.on_demand.is_empty()
+            || !self.recent_models.lock().is_empty()
+    }
+
     /// Subscribes to catalog changes.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()

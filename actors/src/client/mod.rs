@@ -87,6 +87,11 @@ impl ClusterClient {
         self.inner.env.is_known_model(model)
     }
 
+    /// Returns whether any model is known, or has been since this node started.
+    pub fn has_seen_models(&self) -> bool {
+        self.inner.env.has_seen_models()
+    }
+
     /// Returns the model that `name` selects through an alias or a pattern.
     pub fn resolve_alias(&self, name: &ModelId) -> Option<ModelId> {
         self.inner.env.resolve_alias(name)

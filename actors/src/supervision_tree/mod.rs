@@ -180,6 +180,16 @@ impl Node {
         }
     }
 
+    /// Starts to drain the workers whose requests a worker on another node can take.
+    pub fn drain_replaceable_workers(&self) {
+        let catalog = self.client().catalog();
+        for worker in &self.workers {
+            if catalog.has_replacement(worker.id()) {
+                worker.drain();
+            }
+        }
+    }
+
     /// Stops admitting requests and drains the workers. Returns whether they finished within
     /// `timeout`.
     pub async fn drain(&self, timeout: Duration) -> bool {

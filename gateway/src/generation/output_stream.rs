@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
 use starling_protocol::origin::ResponseOrigin;
@@ -22,7 +23,7 @@ use super::read_ahead::BufferBudget;
 use crate::BackendRequest;
 use crate::admission::AdmissionPermit;
 use crate::auth::identity::RequestIdentity;
-use crate::error::RequestError;
+use crate::error::{HttpError, RequestError};
 use crate::http::routing_headers::RoutingHeaders;
 use crate::metrics::StatusClass;
 use crate::openai::completion_writer::buffered_bytes;
@@ -75,6 +76,8 @@ pub(crate) struct OutputStream {
     choices_per_prompt: u32,
     batch: BatchDispatcher,
     timeouts: Timeouts,
+    /// See [`AdmissionPermit::revoked`].
+    revoked: BoxFuture<'static, ()>,
     prompt_field: &'static str,
     /// Declared before `permit`, so that a drain waits until the record is written.
     record: RequestRecord,
@@ -188,6 +191,7 @@ impl OutputStream {
             batch: BatchDispatcher::new(backend, calls, deadline, buffer, meta.capacity)
                 .with_recorder(meta.api_adapter.and_then(ApiAdapter::recorder)),
             timeouts: Timeouts::new(expiry, idle_timeout, meta.origin.clone()),
+            revoked: Box::pin(permit.revoked()),
             prompt_field: params.prompt_field,
             record: meta.context.record.clone(),
             permit,
@@ -199,7 +203,7 @@ impl OutputStream {
         };
 
         let admitted = poll_fn(|cx| match stream.batch.poll_admitted(cx) {
-            Poll::Pending => stream.timeouts.poll_expired(cx).map(Err),
+            Poll::Pending => stream.poll_expired(cx).map(Err),
             ready @ Poll::Ready(_) => ready,
         });
         match admitted.await {
@@ -330,7 +334,14 @@ impl OutputStream {
             }
         }
 
-        self.timeouts.poll_expired(cx).map(Err)
+        self.poll_expired(cx).map(Err)
+    }
+
+    fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<RequestError> {
+        if self.revoked.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(HttpError::ShuttingDown.into());
+        }
+        self.timeouts.poll_expired(cx)
     }
 
     /// Aggregates the stream for a non-streaming response.

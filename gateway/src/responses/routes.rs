@@ -306,7 +306,7 @@ async fn run_operation(
                 .spawn(cancel(log.clone()).map(|result| sender.send(result).unwrap_or_default()));
             cancelled
                 .await
-                .map_err(|_| HttpError::Draining)?
+                .map_err(|_| HttpError::ShuttingDown)?
                 .map_err(to_error)?;
 
             let document = read_document(log, permit).await?;

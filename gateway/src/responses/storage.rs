@@ -52,7 +52,13 @@ impl ResponseStorage {
         jobs.spawn(job);
     }
 
-    /// Returns a guard that stops the background responses, which other gateways then continue.
+    /// Stops the background responses, which other gateways then continue.
+    pub(crate) async fn abort_jobs(&self) {
+        let mut jobs = std::mem::take(&mut *self.jobs.lock());
+        jobs.shutdown().await;
+    }
+
+    /// Returns a guard that stops the background responses if the server is cancelled.
     pub(crate) fn abort_jobs_on_drop(&self) -> impl Drop + use<> {
         struct Guard(Arc<Mutex<JoinSet<()>>>);
 

@@ -194,8 +194,13 @@ impl TranscriptStream {
             return None;
         }
 
-        let lines = timeout_at(self.expiry, self.next_lines()).await;
-        match lines.unwrap_or(Err(GenerateError::Deadline.into())) {
+        let lines = tokio::select! {
+            () = self.permit.revoked() => Err(HttpError::ShuttingDown.into()),
+            lines = timeout_at(self.expiry, self.next_lines()) => {
+                lines.unwrap_or(Err(GenerateError::Deadline.into()))
+            }
+        };
+        match lines {
             Ok(Some(lines)) => Some(rename_in_events(&lines, &self.name)),
             Ok(None) => {
                 self.permit.set_outcome(StatusClass::Ok);

@@ -33,8 +33,7 @@ pub(super) async fn wait_for_model(
     let total = total.unwrap_or(Duration::MAX);
     tokio::select! {
         () = cold_start => Ok(()),
-        // The client can retry on another gateway without losing any work.
-        () = app.admission.wait_draining() => Err(HttpError::Draining.into()),
+        () = permit.revoked() => Err(HttpError::ShuttingDown.into()),
         () = sleep(total.saturating_sub(arrived_at.elapsed())) => Err(GenerateError::Deadline.into()),
         () = sleep(timeout) => {
             let message = format!(

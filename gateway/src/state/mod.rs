@@ -223,8 +223,8 @@ impl AppState {
             .ok_or_else(|| self.unserved_model_error(name))
     }
 
-    /// Returns the error for a model without routable workers: retryable if the model is known,
-    /// "not found" otherwise.
+    /// Returns the error for a model without routable workers: retryable if the model is known or
+    /// no model is known yet, "not found" otherwise.
     pub(crate) fn unserved_model_error(&self, name: &str) -> RequestError {
         let printable = name.trim().chars().filter(|c| !c.is_control());
         let printable: String = printable.take(80).collect();
@@ -232,13 +232,16 @@ impl AppState {
             Ok(id) if id.as_str() == name && self.backend.is_known_model(&id) => {
                 GenerateError::Unavailable(format!("model `{id}` has no available worker")).into()
             }
+            Ok(_) if self.backend.awaits_first_model() => {
+                GenerateError::Unavailable("the cluster has no worker yet".to_owned()).into()
+            }
             Ok(id) => GenerateError::UnknownModel(id).into(),
             Err(_) => invalid_value("model", "is not a valid model name").into(),
         }
     }
 
     /// Runs `work`, a step before generation such as tokenization, with the stream idle timeout or
-    /// the rest of the request's total timeout, whichever is shorter.
+    /// the rest of the request's total timeout, whichever is shorter. A drain that times out ends it too.
     pub(crate) async fn with_timeout<T>(
         &self,
         arrival: Instant,
@@ -248,8 +251,16 @@ impl AppState {
         let limit = self.config.request_timeout().map_or(idle, |total| {
             total.saturating_sub(arrival.elapsed()).min(idle)
         });
-        let result = tokio::time::timeout(limit, work).await;
-        result.unwrap_or(Err(RequestError::Generate(GenerateError::Deadline)))
+
+        // Lazy, because most steps complete at their first poll.
+        let closed = async { self.admission.closed().await };
+        tokio::select! {
+            biased;
+            result = tokio::time::timeout(limit, work) => {
+                result.unwrap_or(Err(GenerateError::Deadline.into()))
+            }
+            () = closed => Err(HttpError::ShuttingDown.into()),
+        }
     }
 
     /// Counts the request against its tenant's concurrency and connection quotas, and keeps its

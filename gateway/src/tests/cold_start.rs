@@ -134,15 +134,34 @@ async fn total_timeout_applies_to_held_requests() {
 }
 
 #[tokio::test]
-async fn shutdown_rejects_held_requests_with_a_retryable_error() {
+async fn drain_serves_held_requests() {
     let cluster = cold_cluster();
     let mut server = TestServer::new(&cluster, GatewayConfig::default()).await;
     let connection = server.send_chat(json!({})).await;
     wait_until_held(&cluster, 1).await;
-    server.stop();
+
+    server.stop(Duration::ZERO);
+    server.wait_until_not_listening().await;
+    cluster.is_scaled_to_zero.send_replace(false);
+
+    assert!(read_to_end(connection).await.starts_with("HTTP/1.1 200"));
+    assert_eq!(server.join().await.aborted, 0);
+}
+
+#[tokio::test]
+async fn drain_timeout_rejects_held_requests_with_a_retryable_error() {
+    let cluster = cold_cluster();
+    let config = GatewayConfig {
+        drain_timeout_ms: 0,
+        ..GatewayConfig::default()
+    };
+    let mut server = TestServer::new(&cluster, config).await;
+    let connection = server.send_chat(json!({})).await;
+    wait_until_held(&cluster, 1).await;
+    server.stop(Duration::ZERO);
     let response = read_to_end(connection).await;
     for expected in ["HTTP/1.1 503", "retry-after", "shutting_down"] {
         assert!(response.contains(expected), "{response}");
     }
-    assert_eq!(server.join().await.aborted, 0);
+    assert_eq!(server.join().await.aborted, 1);
 }

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -205,7 +206,7 @@ pub(super) fn chat_body(extra: Value) -> String {
 /// A gateway on a loopback TCP port.
 pub(super) struct TestServer {
     pub(super) address: SocketAddr,
-    stop: Option<oneshot::Sender<()>>,
+    stop: Option<oneshot::Sender<Duration>>,
     task: JoinSet<DrainReport>,
 }
 
@@ -218,12 +219,13 @@ impl TestServer {
         let gateway = Gateway::bind(config, cluster.clone(), Arc::new(|| "metrics\n".into()))
             .await
             .expect("failed to bind the gateway");
+        let storage =
+            ResponseStorage::new(cluster.store.clone(), Some(cluster.store.table.clone()));
+        let gateway = gateway.with_response_storage(storage);
         let address = gateway.local_addr();
         let (stop, stopped) = oneshot::channel();
         let mut task = JoinSet::new();
-        task.spawn(gateway.serve(async move {
-            stopped.await.ok();
-        }));
+        task.spawn(gateway.serve(async move { stopped.await.unwrap_or_default() }));
         Self {
             address,
             stop: Some(stop),
@@ -264,9 +266,16 @@ impl TestServer {
         read_to_end(stream).await
     }
 
-    pub(super) fn stop(&mut self) {
+    /// Starts the drain.
+    pub(super) fn stop(&mut self, delay: Duration) {
         if let Some(stop) = self.stop.take() {
-            stop.send(()).expect("still serving");
+            stop.send(delay).expect("still serving");
+        }
+    }
+
+    pub(super) async fn wait_until_not_listening(&self) {
+        while TcpStream::connect(self.address).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 

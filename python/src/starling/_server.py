@@ -25,7 +25,7 @@ _CLEANUP_TIMEOUT = 5.0
 
 
 def run(
-    *handlers: Handler | type, socket: StrPath | None = None, drain_timeout: float = 30.0
+    *handlers: Handler | type, socket: StrPath | None = None, drain_timeout: float = 600.0
 ) -> None:
     """Runs `serve` until SIGINT or SIGTERM, then drains. A second signal ends the drain."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
@@ -41,7 +41,7 @@ def run(
 
 
 async def serve(
-    *handlers: Handler | type, socket: StrPath | None = None, drain_timeout: float = 30.0
+    *handlers: Handler | type, socket: StrPath | None = None, drain_timeout: float = 600.0
 ) -> None:
     """Serves until cancelled, then drains. Waits for the node, and reconnects if it restarts.
 

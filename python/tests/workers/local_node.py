@@ -38,6 +38,7 @@ class Node:
         self._cleanup = cleanup
         self._env = {k: v for k, v in os.environ.items() if not k.startswith("STARLING_")}
         self._env["XDG_DATA_HOME"] = str(home)
+        self._env["STARLING_DRAIN_DELAY_SECS"] = "0"
 
     def start(self, *flags: str, role: str = "gateway,router") -> None:
         ports = ["--bind=127.0.0.1:0", "--http=127.0.0.1:0"]

@@ -34,10 +34,15 @@ class Node(Process, Client):
             "STARLING_DATA_DIR": str(self.data_dir),
             "STARLING_KEY_FILE": str(self.key_file),
             "STARLING_API_KEYS_FILE": str(log_file.with_name("api.keys")),
+            "STARLING_DRAIN_DELAY_SECS": "0",
             # A CPU engine on a busy machine is slow enough to look hung.
             "STARLING_ENGINE_STALL_TIMEOUT_SECS": str(WAIT_TIMEOUT_S),
         }
-        Process.__init__(self, [starling_binary(), *arguments], {**defaults, **env}, log_file)
+        Process.__init__(self, [*self.base_command(), *arguments], {**defaults, **env}, log_file)
+
+    @classmethod
+    def base_command(cls) -> list[str]:
+        return [str(starling_binary())]
 
     @property
     def pin(self) -> dict[str, str]:

@@ -205,6 +205,7 @@ impl Cluster {
         let mut child = self
             .command_in(namespace, &full_args)
             .env("STARLING_ENABLE_DEBUG_COMMANDS", "on")
+            .env("STARLING_DRAIN_DELAY_SECS", "0")
             .stdout(Stdio::piped())
             .stderr(stderr)
             .spawn()

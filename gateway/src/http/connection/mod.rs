@@ -3,11 +3,16 @@
 //! The accept loop never waits for a client: at the connection limit it evicts an idle connection
 //! (see [`table`]). A client that closes its sending side counts as disconnected, so its request is
 //! cancelled without waiting for a write to fail.
+//!
+//! A load balancer moves only new connections, so a drain retires the open ones in a way that their
+//! clients can see coming: with `Connection: close` (RFC 9112, section 9.6) or `GOAWAY` (RFC 9113,
+//! section 6.8).
 
 mod request_body;
 mod table;
 mod write_timeout;
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -28,7 +33,7 @@ pub(crate) use table::OpenRequest;
 use table::{Connection, ConnectionTable, Registration};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt as _;
@@ -44,6 +49,9 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for an idle connection to complete a graceful shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+/// A listener that has had no connection for this long, not even a health check, has no load
+/// balancer to wait for.
+const UNUSED_AFTER: Duration = Duration::from_secs(60);
 /// Interval of the pings that detect a dead HTTP/2 peer.
 const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Response bytes queued per HTTP/2 stream before backpressure applies.
@@ -65,7 +73,19 @@ pub(crate) struct Connections {
     server: Arc<Server>,
     table: Arc<ConnectionTable>,
     tasks: JoinSet<()>,
+    last_accepted: Option<Instant>,
     last_warning: Option<Instant>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DrainPhase {
+    Serving,
+    /// The listener is open, and each HTTP/1 response is the last on its connection.
+    Retiring,
+    /// The listener is closed too.
+    Closing {
+        idle_timeout: Duration,
+    },
 }
 
 /// The state shared by all connection tasks.
@@ -74,7 +94,7 @@ struct Server {
     limits: Limits,
     tls: Option<TlsAcceptor>,
     builder: Builder<StreamExecutor>,
-    closing: watch::Sender<bool>,
+    phase: watch::Sender<DrainPhase>,
 }
 
 impl Connections {
@@ -105,21 +125,23 @@ impl Connections {
                 limits,
                 tls,
                 builder,
-                closing: watch::Sender::new(false),
+                phase: watch::Sender::new(DrainPhase::Serving),
             }),
             table: ConnectionTable::new(limits.max_connections),
             tasks: JoinSet::new(),
+            last_accepted: None,
             last_warning: None,
         }
     }
 
     /// Accepts connections until cancelled.
-    pub(crate) async fn accept(&mut self, listener: &TcpListener) {
+    pub(crate) async fn accept(&mut self, listener: &TcpListener) -> Infallible {
         loop {
             let accepted = listener.accept().await;
             while self.tasks.try_join_next().is_some() {}
             let evicted = match accepted {
                 Ok((stream, _)) => {
+                    self.last_accepted = Some(Instant::now());
                     self.tasks
                         .spawn(self.server.clone().run(stream, self.table.register()));
                     self.table.is_over_capacity() && self.table.evict()
@@ -158,13 +180,40 @@ impl Connections {
         out_of_descriptors && self.table.evict_unauthenticated()
     }
 
-    /// Shuts all connections down gracefully, and aborts those still open after `timeout`.
+    /// Retires all connections without refusing a request, and returns when the last has closed.
+    /// New connections are accepted for `delay`, in which load balancers must stop sending them.
+    pub(crate) async fn drain(&mut self, listener: TcpListener, delay: Duration) {
+        self.server.phase.send_replace(DrainPhase::Retiring);
+        if self.is_in_use() {
+            tokio::time::timeout(delay, self.accept(&listener))
+                .await
+                .ok();
+        }
+
+        drop(listener);
+        self.close_when_idle_for(delay).await;
+    }
+
+    /// Closes the connections after their current responses, and aborts those still open after
+    /// `timeout`.
     pub(crate) async fn close(mut self, timeout: Duration) {
-        self.server.closing.send_replace(true);
-        let join_all = async { while self.tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(timeout, join_all).await.is_err() {
+        let closed = self.close_when_idle_for(Duration::ZERO);
+        if tokio::time::timeout(timeout, closed).await.is_err() {
             self.tasks.shutdown().await;
         }
+    }
+
+    fn is_in_use(&mut self) -> bool {
+        while self.tasks.try_join_next().is_some() {}
+        let is_recent = |accepted: Instant| accepted.elapsed() < UNUSED_AFTER;
+        !self.tasks.is_empty() || self.last_accepted.is_some_and(is_recent)
+    }
+
+    async fn close_when_idle_for(&mut self, idle_timeout: Duration) {
+        self.server
+            .phase
+            .send_replace(DrainPhase::Closing { idle_timeout });
+        while self.tasks.join_next().await.is_some() {}
     }
 }
 
@@ -195,11 +244,10 @@ impl Server {
         stream: TcpStream,
         connection: &Arc<Connection>,
     ) {
-        let mut closing = self.closing.subscribe();
         let handshake = tokio::time::timeout(self.limits.header_timeout, tls.accept(stream));
         let handshake = tokio::select! {
             result = handshake => result.unwrap_or_else(|elapsed| Err(elapsed.into())),
-            _ = closing.wait_for(|closing| *closing) => return,
+            () = self.wait_until_retired(connection) => return,
         };
         match handshake {
             Ok(stream) => self.serve(stream, connection).await,
@@ -212,9 +260,18 @@ impl Server {
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         connection: &Arc<Connection>,
     ) {
-        let service = service_fn(|request| self.clone().respond(connection.clone(), request));
+        // A busy HTTP/2 connection may never be idle, so a drain answers its next request with
+        // `GOAWAY`. An earlier one would make Python's clients abandon their open streams.
+        let go_away = Notify::new();
+        let service = service_fn(|request: Request<Incoming>| {
+            if request.version() == Version::HTTP_2
+                && matches!(*self.phase.borrow(), DrainPhase::Closing { .. })
+            {
+                go_away.notify_one();
+            }
+            self.clone().respond(connection.clone(), request)
+        });
         let mut http = pin!(self.builder.serve_connection(TokioIo::new(stream), service));
-        let mut closing = self.closing.subscribe();
 
         tokio::select! {
             biased;
@@ -225,7 +282,8 @@ impl Server {
                 return;
             }
             () = connection.idle_for(self.limits.header_timeout, self.limits.connection_idle_timeout) => {}
-            _ = closing.wait_for(|closing| *closing) => {}
+            () = self.wait_until_retired(connection) => {}
+            () = go_away.notified() => {}
         }
 
         http.as_mut().graceful_shutdown();
@@ -237,6 +295,26 @@ impl Server {
         tokio::select! {
             _ = http => {}
             () = grace => {}
+        }
+    }
+
+    /// Resolves when the listener has closed and `connection` has been idle for the drain delay.
+    async fn wait_until_retired(&self, connection: &Connection) {
+        let mut phases = self.phase.subscribe();
+        loop {
+            let phase = *phases.borrow_and_update();
+            let DrainPhase::Closing { idle_timeout } = phase else {
+                // The sender lives in `self`, so waiting cannot fail.
+                phases.changed().await.ok();
+                continue;
+            };
+
+            tokio::select! {
+                // A response that began before the drain has promised keep-alive. Closing
+                // at its end would race with the client's next request.
+                () = connection.idle_for(idle_timeout, idle_timeout) => return,
+                _ = phases.changed() => {}
+            }
         }
     }
 
@@ -263,7 +341,8 @@ impl Server {
 
         let body_fully_read = response.status() != StatusCode::REQUEST_TIMEOUT
             && body.discard_rest(&self.limits).await;
-        if !body_fully_read && version != Version::HTTP_2 {
+        let is_reusable = body_fully_read && *self.phase.borrow() == DrainPhase::Serving;
+        if !is_reusable && version != Version::HTTP_2 {
             response
                 .headers_mut()
                 .insert(CONNECTION, HeaderValue::from_static("close"));

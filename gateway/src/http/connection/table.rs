@@ -217,7 +217,8 @@ impl Connection {
     }
 
     /// Resolves once the connection has had no open request for `first_request_timeout` (before its
-    /// first request) or `idle_timeout` (afterwards).
+    /// first request) or `idle_timeout` (afterwards). Timeouts of zero resolve at once, even during a
+    /// request.
     pub(super) async fn idle_for(&self, first_request_timeout: Duration, idle_timeout: Duration) {
         loop {
             let remaining = match &*self.state.lock() {

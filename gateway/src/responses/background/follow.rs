@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::job::LEASE;
 use crate::admission::AdmissionPermit;
-use crate::error::RequestError;
+use crate::error::{HttpError, RequestError};
 use crate::generation::sse::{KEEP_ALIVE_COMMENT, event_stream_response};
 use crate::metrics::StatusClass;
 use crate::responses::encoder::write_error_event;
@@ -77,7 +77,15 @@ impl EventFollower {
             if self.is_done {
                 return None;
             }
-            match self.read(true).await {
+
+            let read = tokio::select! {
+                () = self.permit.revoked() => {
+                    self.fail(HttpError::ShuttingDown);
+                    break;
+                }
+                read = self.read(true) => read,
+            };
+            match read {
                 Ok(_) if self.unsent.is_empty() && started.elapsed() >= keep_alive => {
                     return Some(Bytes::from_static(KEEP_ALIVE_COMMENT));
                 }
@@ -85,15 +93,15 @@ impl EventFollower {
                 Err(LogError::Unreachable) if started.elapsed() < LEASE => {
                     sleep(RETRY_INTERVAL).await
                 }
-                Err(error) => self.fail(error),
+                Err(error) => self.fail(to_http_error(error, "response_id")),
             }
         }
         Some(self.unsent.split().freeze())
     }
 
     /// Ends this stream only. The response may go on.
-    fn fail(&mut self, error: LogError) {
-        let error = RequestError::from(to_http_error(error, "response_id")).to_api_error();
+    fn fail(&mut self, error: HttpError) {
+        let error = RequestError::from(error).to_api_error();
         let mut sequence = EventSequence::starting_at(self.num_read.max(self.first));
         write_error_event(&mut self.unsent, &mut sequence, &error);
         self.permit

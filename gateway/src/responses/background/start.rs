@@ -77,9 +77,10 @@ pub(crate) async fn start(
         run(job, generating, &response, decision).await;
     });
 
-    let rejection = decided
-        .await
-        .map_or_else(|_| Some(error_response(HttpError::Draining)), Result::err);
+    let rejection = decided.await.map_or_else(
+        |_| Some(error_response(HttpError::ShuttingDown)),
+        Result::err,
+    );
     if let Some(rejection) = rejection {
         client_permit.set_outcome(StatusClass::from_status(rejection.status().as_u16()));
         return rejection;

@@ -96,10 +96,6 @@ async fn resume(app: &AppState, job: &mut Job, history: History) -> Result<(), J
             Err(error) => error,
         };
 
-        // A gateway that shuts down leaves the response to the next one.
-        if app.admission.is_draining() {
-            return Ok(());
-        }
         match &error {
             JobError::Request(ApiError {
                 retry_after: Some(delay),

@@ -1,0 +1,95 @@
+//! Decides what a node's `/ready` reports.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use starling_actors::client::ClusterClient;
+use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeState};
+use starling_cluster::mesh::Mesh;
+use starling_gateway::Readiness;
+use starling_protocol::phase::WorkerPhase;
+
+use crate::config::Config;
+use crate::engines::managed::group;
+
+const NO_PEERS: &str = "the node has no peers; check its seeds and cluster key";
+
+/// The readiness of one node.
+#[derive(Debug)]
+pub(super) struct ReadinessProbe {
+    mesh: Mesh,
+    client: ClusterClient,
+    is_gateway: bool,
+    has_seeds: bool,
+    lifecycle: Mutex<Lifecycle>,
+    /// Stays set, so that a node that joins does not make every gateway unready at once.
+    has_synced: AtomicBool,
+}
+
+impl ReadinessProbe {
+    pub(super) fn new(config: &Config, mesh: &Mesh, client: ClusterClient) -> Self {
+        Self {
+            mesh: mesh.clone(),
+            client,
+            is_gateway: config.roles.gateway,
+            has_seeds: !config.seeds.is_empty(),
+            lifecycle: Mutex::new(Lifecycle::Warming),
+            has_synced: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn set_lifecycle(&self, lifecycle: Lifecycle) {
+        *self.lifecycle.lock() = lifecycle;
+    }
+
+    pub(super) fn check(&self) -> Readiness {
+        let lifecycle = *self.lifecycle.lock();
+        let obstacle = match lifecycle {
+            Lifecycle::Warming => Some("the node is starting".to_owned()),
+            Lifecycle::Serving if self.is_gateway => self.gateway_obstacle().map(str::to_owned),
+            Lifecycle::Serving => self.worker_obstacle(),
+            _ => Some("shutting down".to_owned()),
+        };
+        obstacle.map_or(Readiness::Ready, Readiness::NotReady)
+    }
+
+    fn gateway_obstacle(&self) -> Option<&'static str> {
+        let snapshot = self.mesh.snapshot();
+        if self.has_seeds && snapshot.nodes.len() < 2 && !self.client.is_ready() {
+            return Some(NO_PEERS);
+        }
+
+        let mut nodes = snapshot.nodes.iter();
+        let has_records =
+            nodes.all(|node| node.state != NodeState::Alive || node.record.version > 0);
+        if has_records && self.client.catalog().missing_cards.is_empty() {
+            self.has_synced.store(true, Ordering::Relaxed);
+        }
+        let has_synced = self.has_synced.load(Ordering::Relaxed);
+        (!has_synced).then_some("the node is fetching the cluster's models")
+    }
+
+    fn worker_obstacle(&self) -> Option<String> {
+        if let Some(reason) = group::unready_reason(&self.mesh.local_record()) {
+            return Some(reason);
+        }
+
+        // An isolated worker serves nothing, so a rolling update must not count it as available.
+        let snapshot = self.mesh.snapshot();
+        let record = &snapshot.node(self.mesh.node())?.record;
+        if snapshot.nodes.len() < 2 && record.roles == ["worker"] {
+            return Some(NO_PEERS.to_owned());
+        }
+
+        let unavailable = record.instances.iter().find(|instance| {
+            instance.kind == InstanceKind::Worker
+                && instance.lifecycle == Lifecycle::Warming
+                && !WorkerPhase::from_labels(&instance.labels)
+                    .is_some_and(WorkerPhase::is_deliberate)
+        })?;
+        Some(format!(
+            "the engine of {} is unavailable",
+            unavailable.endpoint
+        ))
+    }
+}

@@ -1,0 +1,91 @@
+//! What `/ready` and `/health` report as nodes come and go.
+
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, client, fixed_length_request, wait_until,
+};
+
+async fn wait_for_status(node: &Node, path: &str, status: u16) {
+    wait_until(
+        &format!("{path} returns {status}"),
+        WAIT_TIMEOUT,
+        async || client().get(node.url(path)).send().await.unwrap().status() == status,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn gateway_is_ready_without_workers_but_not_without_peers() {
+    let cluster = Cluster::new().await;
+    let router = cluster.up("r", &["--role", "router"]).await;
+    let gateway = cluster
+        .join("g", &[&router.address], &["--role", "gateway"])
+        .await;
+
+    wait_for_status(&gateway, "/ready", 200).await;
+    wait_for_status(&gateway, "/health", 503).await;
+    wait_for_status(&gateway, "/ui", 200).await;
+    let request = client().post(gateway.url("/v1/chat/completions"));
+    let response = request
+        .json(&fixed_length_request("m", "Hi", 2))
+        .send()
+        .await
+        .unwrap();
+    assert_eq!(response.status(), 503);
+    assert_eq!(response.headers()["retry-after"], "1");
+
+    router.signal("KILL").await;
+    wait_for_status(&gateway, "/ready", 503).await;
+}
+
+#[tokio::test]
+async fn terminating_nodes_are_unready_and_keep_serving() {
+    let cluster = Cluster::new().await;
+    let flags = ["--role", "gateway,router", "--drain-delay-secs", "600"];
+    let gateway = cluster.up("g", &flags).await;
+    let flags = ["--engine", "simulated", "--http", "127.0.0.1:0"];
+    let worker = cluster.join("w", &[&gateway.address], &flags).await;
+    wait_for_status(&gateway, "/health", 200).await;
+
+    gateway.signal("TERM").await;
+    wait_for_status(&gateway, "/ready", 503).await;
+    let mut stream = gateway
+        .stream(&fixed_length_request(&worker.model, "Hi", 4_000))
+        .await;
+    stream.first_text().await;
+
+    worker.signal("TERM").await;
+    wait_for_status(&worker, "/ready", 503).await;
+    wait_for_status(&worker, "/metrics", 200).await;
+}
+
+#[tokio::test]
+async fn worker_beside_a_terminating_gateway_drains_at_once_unless_it_is_the_last() {
+    let cluster = Cluster::new().await;
+    let flags = [
+        "--role",
+        "gateway,router,worker",
+        "--engine",
+        "simulated",
+        "--drain-delay-secs",
+        "600",
+    ];
+    let first = cluster.up("a", &flags).await;
+    let last = cluster.join("b", &[&first.address], &flags).await;
+    wait_for_status(&last, "/ready", 200).await;
+    let request = fixed_length_request(&first.model, "Hi", 2);
+    wait_until("a routes to b", WAIT_TIMEOUT, async || {
+        first.chat(&request).await.0 == 200 && cluster.serving_workers("b", &first).await == 1
+    })
+    .await;
+
+    first.signal("TERM").await;
+    wait_until("a's worker drains", WAIT_TIMEOUT, async || {
+        cluster.serving_workers("a", &last).await == 0
+    })
+    .await;
+
+    last.signal("TERM").await;
+    wait_for_status(&last, "/ready", 503).await;
+    assert_eq!(first.chat(&request).await.0, 200);
+    assert_eq!(last.chat(&request).await.0, 200);
+}
