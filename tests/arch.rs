@@ -161,6 +161,7 @@ const IO_FREE: &[&str] = &[
     "src/config/layers.rs",
     "src/config/settings.rs",
     "src/engines/managed/group/formation",
+    "src/engines/managed/watchdog.rs",
     "src/engines/managed/plan",
 ];
 

@@ -2,6 +2,9 @@
 
 use clap::Args;
 
+use starling_cluster::discovery::InstanceKind;
+use starling_sdk::Mesh;
+
 use super::error::CliError;
 use super::node_flags::NodeFlags;
 use crate::config::{Config, GroupSettings, MergedSettings};
@@ -89,7 +92,7 @@ pub(super) async fn run(
 
     let (_log, mut signals) = init_process(&config)?;
 
-    let mut engine = launch.start().await.map_err(CliError::failed)?;
+    let mut engine = launch.start(&config).await.map_err(CliError::failed)?;
     let result = run_node(&config, Some(&mut engine), &mut signals).await;
 
     if !matches!(result, Ok(ExitReason::Forced)) {
@@ -129,25 +132,19 @@ async fn run_once(
     signals: &mut ShutdownSignals,
 ) -> Result<ExitReason, CliError> {
     let show_banner = !config.join;
-    let watch_for_hang = engine
-        .as_ref()
-        .map(|engine| engine.hang_watcher(config.engine_stall_timeout));
-
-    let startup = async {
-        let group = engine.as_ref().and_then(|engine| engine.group());
-        let on_workers = |workers: &[_]| {
-            if let Some(watch) = &watch_for_hang {
-                watch(workers);
-            }
-        };
-        let node = Box::pin(Node::start_with_group(config.clone(), group, on_workers));
-        match &mut engine {
-            Some(engine) => engine.monitor_startup(node).await,
-            None => Ok(node.await),
+    let monitor = engine.as_ref().map(|engine| engine.monitor());
+    let set_workers = |workers: &[_]| {
+        if let Some(monitor) = &monitor {
+            monitor.set_workers(workers);
         }
     };
+
+    let group = engine.as_ref().and_then(|engine| engine.group());
     let node = tokio::select! {
-        node = startup => node.map_err(CliError::failed)?,
+        node = Box::pin(Node::start_with_group(config.clone(), group, set_workers)) => node,
+        Some(error) = async { engine.as_mut()?.next_escalation().await } => {
+            return Err(CliError::failed(error));
+        }
         _ = signals.recv() => {
             tracing::info!("startup interrupted by a signal");
             return Ok(ExitReason::Graceful);
@@ -167,14 +164,39 @@ async fn run_once(
     println!("{}", summary.ready_line());
     systemd::notify_ready(&summary.ready_line());
 
-    let reason = Box::pin(node.run_until(signals)).await;
-    if let Some(watch) = &watch_for_hang {
-        watch(&[]);
-    }
+    let engine_failure = wait_for_engine_failure(config, node.mesh().clone(), engine);
+    let mut engine_error = None;
+    let failure = async { engine_error = Some(engine_failure.await) };
+    let reason = Box::pin(node.run_until_failure(signals, failure)).await;
+
+    set_workers(&[]);
     if !matches!(reason, ExitReason::Forced) {
         crate::node::trace_export::flush().await;
     }
-    Ok(reason)
+    engine_error.map_or(Ok(reason), |error| Err(CliError::failed(error)))
+}
+
+/// Resolves when the node should exit, so that its orchestrator replaces it.
+async fn wait_for_engine_failure(
+    config: &Config,
+    mesh: Mesh,
+    mut engine: Option<&mut ManagedEngine>,
+) -> LaunchError {
+    while let Some(engine) = &mut engine
+        && let Some(error) = engine.next_escalation().await
+    {
+        // After an exit, the node's other roles would not return until its engine does.
+        let snapshot = mesh.snapshot();
+        let has_others = snapshot.nodes.len() > 1
+            || snapshot.instances(InstanceKind::Worker).count() > config.workers as usize;
+        let is_routing = config.roles.gateway || config.roles.router;
+        let is_needed = (is_routing && has_others) || config.worker_profiles.is_some();
+        if !is_needed {
+            return error;
+        }
+        tracing::error!("the engine cannot start; retrying, because this node has other roles");
+    }
+    std::future::pending().await
 }
 
 fn exit_result(reason: ExitReason) -> Result<(), CliError> {

@@ -23,6 +23,7 @@ const NUM_TOKENS: u32 = 8;
 struct Groups {
     gateway: Node,
     cluster: Cluster,
+    node_flags: &'static str,
 }
 
 impl Groups {
@@ -30,15 +31,20 @@ impl Groups {
         let cluster = Cluster::new().await;
         symlink(FAKE_VLLM, cluster.path().join("vllm")).unwrap();
         let gateway = cluster.up("gateway", &["--role", "gateway,router"]).await;
-        Self { gateway, cluster }
+        Self {
+            gateway,
+            cluster,
+            node_flags: "",
+        }
     }
 
     /// Starts a node in the group that is named after the first letter of `name`.
     fn launch(&self, name: &str, http: &str, engine_flags: &str) -> StartingNode {
         let args = format!(
             "--engine-group {} --engine-group-size 2 --http {http} --served-model-name {MODEL} \
-             -- env NODE={name} {}/vllm serve {} {engine_flags}",
+             {} -- env NODE={name} {}/vllm serve {} {engine_flags}",
             &name[..1],
+            self.node_flags,
             self.cluster.path().display(),
             model_path().display(),
         );
@@ -186,8 +192,63 @@ async fn streams_fail_over_and_only_the_group_of_a_dead_rank_restarts() {
 }
 
 #[tokio::test]
-async fn standby_replaces_a_frozen_leader() {
+async fn group_rides_out_a_pause_of_either_member() {
     let groups = Groups::new().await;
+    let [leader, follower] = groups.start(["a0", "a1"]).await;
+    let hears_all = async |node: &Node| {
+        let nodes = groups.cluster.inspect("nodes", node).await;
+        !nodes.to_string().contains("is silent")
+    };
+
+    for (paused, other) in [(&follower, &leader), (&leader, &follower)] {
+        paused.signal("STOP").await;
+        wait_until("the member is silent", WAIT_TIMEOUT, async || {
+            !hears_all(other).await
+        })
+        .await;
+        paused.signal("CONT").await;
+        wait_until("the member is back", WAIT_TIMEOUT, || hears_all(other)).await;
+        groups.wait_for_workers(1, &[&leader]).await;
+    }
+
+    let request = fixed_length_request(MODEL, "Hi", 2);
+    wait_until("the group serves", WAIT_TIMEOUT, async || {
+        groups.gateway.chat(&request).await.0 == 200
+    })
+    .await;
+    assert_eq!(groups.engines().len(), 1);
+}
+
+#[tokio::test]
+async fn only_the_member_whose_rank_cannot_start_exits() {
+    let groups = Groups::new().await;
+    fs::write(groups.cluster.path().join("a1.broken"), "").unwrap();
+    let http = free_address().to_string();
+    let _healthy = groups.launch("a0", &http, "");
+
+    let broken = groups.launch("a1", "127.0.0.1:0", "");
+
+    let log = groups.cluster.path().join("a1.log");
+    for starts in 1..=5 {
+        wait_until("the rank starts again", WAIT_TIMEOUT, async || {
+            fs::read_to_string(&log)
+                .unwrap()
+                .matches("engine process started")
+                .count()
+                >= starts
+        })
+        .await;
+    }
+    let (code, log) = broken.try_ready().await.unwrap_err();
+    assert_eq!(code, Some(1));
+    assert!(log.contains("5 starts in a row failed"), "{log}");
+    wait_for_reason(&http, "waiting for rank 1 of 2").await;
+}
+
+#[tokio::test]
+async fn standby_replaces_a_leader_that_stays_frozen() {
+    let mut groups = Groups::new().await;
+    groups.node_flags = "--engine-stall-timeout-secs 2";
     let [a1, a2] = groups.start(["a1", "a2"]).await;
     let http = free_address().to_string();
     let standby = groups.launch("a0", &http, "");

@@ -164,6 +164,35 @@ async fn hung_engine_is_killed_and_restarted() {
 }
 
 #[tokio::test]
+async fn node_exits_when_its_engine_cannot_restart() {
+    let cluster = Cluster::new().await;
+    let mut node = launch(&cluster, &[], &[]).ready().await;
+    let engine = EngineRun::read(&cluster);
+
+    fs::write(cluster.path().join("engine.broken"), "").unwrap();
+    kill_process(Pid::from_raw(engine.pids[0]).unwrap(), Signal::KILL).unwrap();
+
+    // The backoff between the starts adds up to 31 s.
+    let status = tokio::time::timeout(3 * WAIT_TIMEOUT, node.child.wait()).await;
+    assert_eq!(status.unwrap().unwrap().code(), Some(1));
+    let log = read_log(&cluster);
+    let (_, cause) = log.split_once("5 starts in a row failed").unwrap();
+    assert!(cause.contains("CUDA out of memory"), "{log}");
+}
+
+#[tokio::test]
+async fn node_exits_when_its_engine_hangs_while_starting() {
+    let cluster = Cluster::new().await;
+    fs::write(cluster.path().join("loading"), "").unwrap();
+
+    let node = launch(&cluster, &["--engine-start-timeout-secs", "1"], &[]);
+
+    let (code, log) = node.try_ready().await.unwrap_err();
+    assert_eq!(code, Some(1));
+    assert!(log.contains("did not start within 1s"), "{log}");
+}
+
+#[tokio::test]
 async fn killed_node_leaves_no_processes_or_files() {
     let cluster = Cluster::new().await;
     let node = launch(&cluster, &[], &["--subprocess-ignores-sigterm"])

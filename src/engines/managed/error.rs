@@ -6,6 +6,7 @@ use std::ops::Range;
 use starling_backend_remote::EngineProtocol;
 use starling_cluster::supervision::SupervisorError;
 
+use super::watchdog::{Hang, MAX_FAILED_STARTS};
 use crate::config::{ConfigError, Key};
 
 #[derive(Debug, thiserror::Error)]
@@ -71,6 +72,10 @@ pub(crate) enum LaunchError {
     Spawn(String, io::Error),
     #[error("the engine exited before it was ready ({status}); its last output:\n{tail}")]
     Exited { status: String, tail: String },
+    #[error("{hang}; its last output:\n{tail}")]
+    Hung { hang: Hang, tail: String },
+    #[error("{MAX_FAILED_STARTS} starts in a row failed: {0}")]
+    FailedStarts(Box<Self>),
     #[error(transparent)]
     Supervisor(#[from] SupervisorError),
 }

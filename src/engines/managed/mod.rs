@@ -8,29 +8,29 @@ mod actor;
 mod connector_probe;
 mod error;
 pub(crate) mod group;
-mod hang;
 mod log;
+mod monitor;
 mod plan;
 mod process;
 mod python_probe;
 mod resources;
 mod streaming_probe;
+mod watchdog;
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Duration;
 
 use actor::EngineProcess;
 pub(crate) use error::LaunchError;
 use group::EngineGroup;
-use hang::EngineUsers;
+use monitor::EngineMonitor;
 use plan::{API_KEY_FILE, EngineCommand, GroupPlan, LaunchPlan, LaunchResources};
 use process::{ACTOR_KIND, ProcessSpec, restart_policy};
 use resources::{PortReservation, RuntimeDir};
-use starling_actors::worker::context::WorkerContext;
 use starling_cluster::supervision::{ActorRegistry, Handle, Restart, SupervisorHandle, child};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
+use watchdog::EngineTimeouts;
 
 use crate::config::{Config, ConnectorMode, Key, MergedSettings, connector_mode, env_var};
 
@@ -134,7 +134,7 @@ impl EngineLaunch {
     }
 
     /// Starts the engine without waiting for it to become ready, unless its group starts it.
-    pub(crate) async fn start(self) -> Result<ManagedEngine, LaunchError> {
+    pub(crate) async fn start(self, config: &Config) -> Result<ManagedEngine, LaunchError> {
         self.check_address()?;
 
         let plan = self.plan;
@@ -149,12 +149,14 @@ impl EngineLaunch {
             secrets: self.secrets,
             runtime_dir: self.runtime_dir.path.clone(),
         };
-        let (sender, startup_failure) = mpsc::channel(1);
+        let timeouts =
+            EngineTimeouts::new(config.engine_start_timeout, config.engine_stall_timeout);
+        let (sender, escalations) = mpsc::channel(1);
         let mut engine = ManagedEngine {
             supervisor: SupervisorHandle::root(ActorRegistry::default(), restart_policy()).await?,
-            startup_failure,
+            escalations,
             process,
-            users: watch::Sender::default(),
+            monitor: Arc::new(EngineMonitor::new(timeouts, sender)),
             group: plan.group,
             _runtime_dir: self.runtime_dir,
             _port: self.port,
@@ -165,7 +167,7 @@ impl EngineLaunch {
             tracing::info!(%added_flags, "the engine starts once its group is complete");
         } else {
             tracing::info!(%added_flags, "starting the engine");
-            engine.spawn(sender).await?;
+            engine.spawn().await?;
         }
         Ok(engine)
     }
@@ -174,70 +176,41 @@ impl EngineLaunch {
 /// A supervised engine. Unless stopped first, it is killed when the node's process exits.
 pub(crate) struct ManagedEngine {
     supervisor: SupervisorHandle,
-    startup_failure: mpsc::Receiver<LaunchError>,
+    escalations: mpsc::Receiver<LaunchError>,
     process: ProcessSpec,
-    users: watch::Sender<EngineUsers>,
+    monitor: Arc<EngineMonitor>,
     group: Option<GroupPlan>,
     _runtime_dir: RuntimeDir,
     _port: PortReservation,
 }
 
 impl ManagedEngine {
-    async fn spawn(&mut self, failures: mpsc::Sender<LaunchError>) -> Result<(), LaunchError> {
+    async fn spawn(&mut self) -> Result<(), LaunchError> {
         let actor = EngineProcess {
             spec: self.process.clone(),
-            startup_failure: failures,
-            users: self.users.subscribe(),
+            monitor: self.monitor.clone(),
         };
         let factory = move || (actor.clone(), ());
         let handle = Handle::new();
         let spec = child("engine", ACTOR_KIND, Restart::Transient, &handle, factory);
 
         let started = self.supervisor.add(spec).await;
-        started.map_err(|error| self.startup_failure.try_recv().unwrap_or(error.into()))
+        started.map_err(|error| self.escalations.try_recv().unwrap_or(error.into()))
     }
 
-    /// Returns a function that sets the engine's workers. The engine is killed and restarted if
-    /// they cannot use it for several stall timeouts.
-    pub(crate) fn hang_watcher(
-        &self,
-        stall_timeout: Duration,
-    ) -> impl Fn(&[Arc<WorkerContext>]) + use<> {
-        let users = self.users.clone();
-        move |workers| {
-            users.send_replace(EngineUsers {
-                workers: workers.to_vec(),
-                stall_timeout,
-            });
-        }
+    pub(crate) fn monitor(&self) -> Arc<EngineMonitor> {
+        self.monitor.clone()
     }
 
     /// Creates this node's member of the engine group, if the engine spans machines.
     pub(crate) fn group(&self) -> Option<EngineGroup> {
         let plan = self.group.clone()?;
-        Some(EngineGroup::new(plan, self.process.clone()))
+        Some(EngineGroup::new(plan, self.process.clone(), self.monitor()))
     }
 
-    /// Runs the node's `startup`, and fails if the engine exits before its workers have started.
-    /// An engine that exits later, as in the KV connector's self-check, is restarted.
-    pub(crate) async fn monitor_startup<T>(
-        &mut self,
-        startup: impl Future<Output = T>,
-    ) -> Result<T, LaunchError> {
-        let mut users = self.users.subscribe();
-        let mut startup = std::pin::pin!(startup);
-        let output = tokio::select! {
-            output = &mut startup => Some(output),
-            _ = users.wait_for(|users| !users.workers.is_empty()) => None,
-            Some(failure) = self.startup_failure.recv() => return Err(failure),
-        };
-
-        self.startup_failure.close();
-        match (self.startup_failure.recv().await, output) {
-            (Some(failure), _) => Err(failure),
-            (None, Some(output)) => Ok(output),
-            (None, None) => Ok(startup.await),
-        }
+    /// Waits for a failure that restarts are unlikely to cure. Cancel-safe.
+    pub(crate) async fn next_escalation(&mut self) -> Option<LaunchError> {
+        self.escalations.recv().await
     }
 
     /// Terminates the engine and waits for its processes to exit.

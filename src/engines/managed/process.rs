@@ -2,6 +2,8 @@
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -19,7 +21,7 @@ use crate::process_group::ProcessGroup;
 /// Time between SIGTERM and SIGKILL at shutdown.
 pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// Time between SIGTERM and SIGKILL for the processes that remain of a failed engine.
-pub(super) const ORPHAN_GRACE: Duration = Duration::from_secs(2);
+const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// How long to wait for killed processes to release their memory and ports.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -55,6 +57,7 @@ pub(super) struct RunningEngine {
     /// the pipe. Both finish when the whole engine has exited.
     tasks: JoinSet<()>,
     log_tail: oneshot::Receiver<String>,
+    has_printed: Arc<AtomicBool>,
     /// Requests SIGTERM for the main process. Closes when that process has exited.
     stop: mpsc::Sender<()>,
 }
@@ -83,9 +86,12 @@ impl RunningEngine {
         let mut tasks = JoinSet::new();
         let mut log = EngineLog::new(spec.secrets.clone());
         let (tail_sender, log_tail) = oneshot::channel();
+        let has_printed = Arc::new(AtomicBool::new(false));
+        let printed = has_printed.clone();
         tasks.spawn(failure.monitor(async move {
             let mut buffer = vec![0; 8 << 10];
             while let Ok(length @ 1..) = output.read(&mut buffer).await {
+                printed.store(true, Ordering::Relaxed);
                 log.write(&buffer[..length], Instant::now());
             }
             tail_sender.send(log.finish()).ok();
@@ -103,6 +109,7 @@ impl RunningEngine {
             group,
             tasks,
             log_tail,
+            has_printed,
             stop,
         })
     }
@@ -112,8 +119,14 @@ impl RunningEngine {
         self.tasks.is_empty()
     }
 
-    /// Returns the last lines of a terminated engine's output.
-    pub(super) fn take_log_tail(&mut self) -> String {
+    /// Returns whether the engine has written any output since the last call.
+    pub(super) fn take_has_printed(&self) -> bool {
+        self.has_printed.swap(false, Ordering::Relaxed)
+    }
+
+    /// Terminates the engine with a short grace period, and returns the last lines of its output.
+    pub(super) async fn abort(&mut self) -> String {
+        self.terminate(ORPHAN_GRACE).await;
         self.log_tail.try_recv().unwrap_or_default()
     }
 

@@ -3,7 +3,7 @@
 
 Each start writes its process IDs and arguments to `$NODE.json`, by default `engine.json`. While
 `hold` exists, responses pause after their first token. The server does not listen while `loading`
-exists.
+exists, and a start fails while `$NODE.broken` exists.
 
 With `--nnodes 2`, rank 1 connects to rank 0, which then appends both nodes' names to `groups`.
 Like a collective operation, neither rank exits when the other does, and responses hang.
@@ -100,7 +100,7 @@ signal.signal(signal.SIGTERM, exit_on_sigterm)
 record = Path.home() / f"{node}.tmp"
 record.write_text(json.dumps({"pids": [os.getpid(), core.pid], **vars(args)}))
 record.rename(record.with_suffix(".json"))
-if args.fail:
+if args.fail or record.with_suffix(".broken").exists():
     sys.exit("CUDA out of memory")
 while (Path.home() / "loading").exists():
     time.sleep(0.05)

@@ -13,24 +13,24 @@ use starling_protocol::phase::WorkerPhase;
 use tokio::sync::watch;
 
 use super::directory;
+use super::exit_probe::ExitProbes;
 use super::formation::{
     Action, Allocator, Announcement, Formation, GroupRole, Member, Observation, Phase, StopReason,
     Ticket,
 };
 use crate::config::env_var;
 use crate::engines::managed::LaunchError;
+use crate::engines::managed::monitor::{CHECK_INTERVAL, EngineMonitor};
 use crate::engines::managed::plan::{GroupPlan, RankAssignment};
-use crate::engines::managed::process::{
-    ACTOR_KIND, ORPHAN_GRACE, ProcessSpec, RunningEngine, restart_policy,
-};
+use crate::engines::managed::process::{ACTOR_KIND, ProcessSpec, RunningEngine, restart_policy};
 use crate::engines::managed::resources::{RendezvousPorts, random};
-
-const TICK_INTERVAL: Duration = Duration::from_millis(100);
+use crate::engines::managed::watchdog::Hang;
 
 /// State that the node shares with the actor, and that survives the actor's restarts.
 pub(super) struct GroupContext {
     pub(super) plan: GroupPlan,
     pub(super) process: ProcessSpec,
+    pub(super) monitor: Arc<EngineMonitor>,
     pub(super) workers: OnceLock<Vec<Arc<WorkerContext>>>,
     pub(super) is_leaving: AtomicBool,
     pub(super) status: watch::Sender<GroupStatus>,
@@ -61,6 +61,7 @@ pub(super) struct GroupActor {
 pub(super) struct GroupState {
     formation: Formation,
     ports: RendezvousPorts,
+    exit_probes: ExitProbes,
     engine: Option<RunningEngine>,
     has_started: bool,
 }
@@ -89,7 +90,7 @@ impl Actor for GroupActor {
     ) -> Result<GroupState, ActorProcessingErr> {
         let local = Member {
             node: self.mesh.node().clone(),
-            ip: self.mesh.address().ip(),
+            address: self.mesh.address(),
             state: Announcement {
                 spec: self.context.plan.spec,
                 rank: self.context.plan.rank,
@@ -102,7 +103,8 @@ impl Actor for GroupActor {
 
         myself.send_after(Duration::ZERO, || GroupMsg::Tick);
         Ok(GroupState {
-            formation: Formation::new(local, restart_policy()),
+            formation: Formation::new(local, restart_policy(), self.context.monitor.timeouts.hang),
+            exit_probes: ExitProbes::default(),
             ports: RendezvousPorts::new(),
             engine: None,
             has_started: false,
@@ -120,10 +122,12 @@ impl Actor for GroupActor {
 
         let action = match message {
             GroupMsg::Tick => {
-                myself.send_after(TICK_INTERVAL, || GroupMsg::Tick);
+                myself.send_after(CHECK_INTERVAL, || GroupMsg::Tick);
                 self.step(state, &peers)
             }
-            GroupMsg::Exited(status) => state.formation.on_exit(status, Instant::now()),
+            GroupMsg::Exited(status) => state
+                .formation
+                .stop(StopReason::Exited(status), Instant::now()),
         };
 
         // Published first, so that routers and the other ranks react while this rank terminates.
@@ -132,7 +136,10 @@ impl Actor for GroupActor {
 
         match action {
             Some(Action::Start(assignment)) => self.start_rank(&myself, state, assignment),
-            Some(Action::Stop(reason)) => stop_rank(state, &reason).await,
+            Some(Action::Stop(reason)) => {
+                let tail = stop_rank(state, &reason).await;
+                self.record_failure(reason, tail);
+            }
             None => {}
         }
 
@@ -160,10 +167,19 @@ impl GroupActor {
             state.formation.leave();
         }
 
+        if let Some(hang) = self.find_hang(state) {
+            return state.formation.stop(StopReason::Hung(hang), Instant::now());
+        }
+
+        let exited = state.exit_probes.take_exited();
+        let silent = state.formation.silent_members();
+        state.exit_probes.start(silent.map(|member| member.address));
+
         let workers = self.workers();
         let observation = Observation {
             now: Instant::now(),
             peers,
+            exited: &exited,
             is_engine_up: !workers.is_empty()
                 && !workers
                     .iter()
@@ -171,6 +187,26 @@ impl GroupActor {
             in_flight: workers.iter().map(|worker| worker.num_in_flight()).sum(),
         };
         state.formation.step(&observation, &mut state.ports)
+    }
+
+    fn find_hang(&self, state: &GroupState) -> Option<Hang> {
+        let monitor = &self.context.monitor;
+        let engine = state.engine.as_ref()?;
+        let announcement = state.formation.announcement();
+        match announcement.phase {
+            Phase::Leading(_) => monitor.check(engine.take_has_printed()),
+            _ => monitor.check_follower(announcement.is_serving),
+        }
+    }
+
+    /// Counts only this node's own failures, so that healthy members stay up.
+    fn record_failure(&self, reason: StopReason, tail: String) {
+        let error = match reason {
+            StopReason::Exited(status) => LaunchError::Exited { status, tail },
+            StopReason::Hung(hang) => LaunchError::Hung { hang, tail },
+            StopReason::RankLost(_) | StopReason::Drained => return,
+        };
+        self.context.monitor.record_failure(error);
     }
 
     fn publish(&self, formation: &Formation, summary: &str) {
@@ -205,6 +241,7 @@ impl GroupActor {
         let plan = &self.context.plan;
         let args = plan.rank_args(assignment);
         tracing::info!(added_flags = %args.join(" "), "starting the engine");
+        self.context.monitor.begin_run();
         if std::mem::replace(&mut state.has_started, true) {
             metrics::counter!(Metric::ActorRestarts.name(), "kind" => ACTOR_KIND).increment(1);
         }
@@ -230,10 +267,10 @@ impl GroupActor {
 }
 
 /// Terminates the rank with a short grace period, because its peers are stopping too and its
-/// requests fail over only once it has exited.
-async fn stop_rank(state: &mut GroupState, reason: &StopReason) {
+/// requests fail over only once it has exited. Returns its last output.
+async fn stop_rank(state: &mut GroupState, reason: &StopReason) -> String {
     let Some(mut engine) = state.engine.take() else {
-        return;
+        return String::new();
     };
 
     if *reason == StopReason::Drained {
@@ -241,5 +278,5 @@ async fn stop_rank(state: &mut GroupState, reason: &StopReason) {
     } else {
         tracing::warn!(%reason, "stopping the engine to restart its group");
     }
-    engine.terminate(ORPHAN_GRACE).await;
+    engine.abort().await
 }

@@ -46,7 +46,7 @@ pub(super) fn members(snapshot: &Snapshot, name: &str) -> Vec<Member> {
             .filter(|label| *label == name)?;
         Some(Member {
             node: record.node.clone(),
-            ip: record.address.ip(),
+            address: record.address,
             state: announcement(record)?,
         })
     };

@@ -5,6 +5,7 @@
 
 mod actor;
 mod directory;
+mod exit_probe;
 mod formation;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +20,7 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::{Handle, Restart, SupervisorError, child};
 use tokio::sync::watch;
 
+use super::monitor::EngineMonitor;
 use super::plan::GroupPlan;
 use super::process::ProcessSpec;
 
@@ -30,7 +32,7 @@ pub(crate) struct EngineGroup {
 }
 
 impl EngineGroup {
-    pub(super) fn new(plan: GroupPlan, process: ProcessSpec) -> Self {
+    pub(super) fn new(plan: GroupPlan, process: ProcessSpec, monitor: Arc<EngineMonitor>) -> Self {
         let status = GroupStatus {
             role: None,
             has_left: false,
@@ -39,6 +41,7 @@ impl EngineGroup {
         let context = Arc::new(GroupContext {
             plan,
             process,
+            monitor,
             workers: OnceLock::new(),
             is_leaving: AtomicBool::new(false),
             status: watch::Sender::new(status),

@@ -1,6 +1,6 @@
 //! The state that a member of an engine group publishes to the others.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
@@ -72,10 +72,11 @@ impl Announcement {
     }
 }
 
-/// A node with the group's name that membership has not declared down.
+/// A node with the group's name.
 #[derive(Debug, Clone)]
 pub(crate) struct Member {
     pub(crate) node: NodeId,
-    pub(crate) ip: IpAddr,
+    /// The node's cluster address.
+    pub(crate) address: SocketAddr,
     pub(crate) state: Announcement,
 }

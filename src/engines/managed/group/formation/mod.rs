@@ -7,12 +7,14 @@
 //! 2. The leader proposes a generation: one ticket per rank, and a new rendezvous port.
 //! 3. A member whose ticket is in the proposal starts its rank. The leader starts last.
 //! 4. A member whose rank exits withdraws its ticket. The leader ends a generation that lacks a
-//!    ticket, and followers stop when their generation has ended.
+//!    ticket, and followers stop when their generation has ended. A member that is only silent
+//!    keeps its ticket for a while (see [`peers`]).
 //!
 //! A ticket starts at most one process, and a port serves one generation, so ranks of different
 //! generations cannot meet even if the members disagree on the leader.
 
 mod announcement;
+mod peers;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -23,20 +25,12 @@ use std::time::{Duration, Instant};
 pub(crate) use announcement::GroupRole;
 pub(super) use announcement::{Announcement, Generation, Member, Phase, Ticket};
 use itertools::Itertools;
+use peers::KnownPeers;
 use starling_cluster::supervision::RestartPolicy;
 use view::GroupView;
 
 use crate::engines::managed::plan::RankAssignment;
-
-/// How long an engine that has served may be unavailable before its group restarts. A collective
-/// operation that waits for a stuck rank does not fail by itself.
-const HANG_TIMEOUT: Duration = Duration::from_secs(60);
-/// A start hangs if it takes this many times as long as the last successful one, and at least
-/// [`MIN_START_TIMEOUT`]. The first start has no limit, because it may download the model.
-const START_TIMEOUT_FACTOR: u32 = 3;
-const MIN_START_TIMEOUT: Duration = Duration::from_secs(600);
-/// For this long after a start, the workers' state may still describe the previous generation.
-const STALE_WORKER_STATE: Duration = Duration::from_secs(10);
+use crate::engines::managed::watchdog::Hang;
 
 /// A source of values that no earlier generation has used.
 pub(super) trait Allocator {
@@ -51,6 +45,8 @@ pub(super) struct Observation<'a> {
     pub(super) now: Instant,
     /// The other nodes with the group's name.
     pub(super) peers: &'a [Member],
+    /// Cluster addresses on which no process listens any more.
+    pub(super) exited: &'a [SocketAddr],
     /// Whether the node has workers and their engine responds.
     pub(super) is_engine_up: bool,
     /// Requests at the node's workers.
@@ -70,10 +66,8 @@ pub(super) enum StopReason {
     Exited(String),
     #[display("rank {_0} stopped or its node is down")]
     RankLost(u16),
-    #[display("the engine was unavailable for {HANG_TIMEOUT:?}")]
-    Hung,
-    #[display("the engine did not start within {_0:.0?}")]
-    StartTimedOut(Duration),
+    #[display("{_0}")]
+    Hung(Hang),
     #[display("a member is shutting down")]
     Drained,
 }
@@ -83,7 +77,6 @@ pub(super) enum StopReason {
 struct Run {
     rank: u16,
     started: Instant,
-    engine_last_up: Option<Instant>,
     is_draining: bool,
 }
 
@@ -93,8 +86,7 @@ pub(super) struct Formation {
     local: Member,
     policy: RestartPolicy,
     run: Option<Run>,
-    /// Set once the engine has started.
-    start_timeout: Option<Duration>,
+    peers: KnownPeers,
     consecutive_failures: u32,
     /// When the backoff ends, and its cause.
     backoff: Option<(Instant, StopReason)>,
@@ -102,12 +94,12 @@ pub(super) struct Formation {
 
 impl Formation {
     /// `local` must be in [`Phase::Stopped`].
-    pub(super) fn new(local: Member, policy: RestartPolicy) -> Self {
+    pub(super) fn new(local: Member, policy: RestartPolicy, silence_timeout: Duration) -> Self {
         Self {
             local,
             policy,
             run: None,
-            start_timeout: None,
+            peers: KnownPeers::new(silence_timeout),
             consecutive_failures: 0,
             backoff: None,
         }
@@ -127,9 +119,9 @@ impl Formation {
         self.local.state.is_leaving = true;
     }
 
-    /// Handles the exit of the local rank's process.
-    pub(super) fn on_exit(&mut self, status: String, now: Instant) -> Option<Action> {
-        self.stop(StopReason::Exited(status), now)
+    /// Returns the members that run a rank as far as is known, but are not heard from.
+    pub(super) fn silent_members(&self) -> impl Iterator<Item = &Member> {
+        self.peers.silent()
     }
 
     /// Makes at most one transition.
@@ -139,8 +131,16 @@ impl Formation {
         allocator: &mut impl Allocator,
     ) -> Option<Action> {
         let now = observation.now;
+        self.peers
+            .update(observation.peers, observation.exited, now);
+
+        // A silent member may stay in a generation, but not join one.
+        let peers = match self.run {
+            Some(_) => &self.peers.members(),
+            None => observation.peers,
+        };
         let local = self.local.clone();
-        let view = GroupView::new(&local, observation.peers);
+        let view = GroupView::new(&local, peers);
 
         match &local.state.phase {
             Phase::Stopped => {
@@ -184,7 +184,11 @@ impl Formation {
             ticket,
             generation: generation.id,
         };
-        Some(self.start(rank, SocketAddr::new(leader.ip, generation.port), now))
+        Some(self.start(
+            rank,
+            SocketAddr::new(leader.address.ip(), generation.port),
+            now,
+        ))
     }
 
     /// Starts rank 0 once all other ranks run, or withdraws a proposal that cannot succeed.
@@ -205,10 +209,14 @@ impl Formation {
 
         self.local.state.phase = Phase::Leading(generation.clone());
         self.local.state.role = Some(GroupRole::Leader);
-        Some(self.start(0, SocketAddr::new(self.local.ip, generation.port), now))
+        Some(self.start(
+            0,
+            SocketAddr::new(self.local.address.ip(), generation.port),
+            now,
+        ))
     }
 
-    /// Ends the generation if it has lost a rank, hangs or has drained.
+    /// Ends the generation if it has lost a rank or has drained.
     fn lead(
         &mut self,
         generation: &Generation,
@@ -229,23 +237,7 @@ impl Formation {
         run.is_draining |=
             self.local.state.is_leaving || followers.iter().any(|member| member.state.is_leaving);
         self.local.state.is_serving = observation.is_engine_up && !run.is_draining;
-
-        let age = now - run.started;
-        if observation.is_engine_up
-            && age >= STALE_WORKER_STATE
-            && run.engine_last_up.replace(now).is_none()
-        {
-            self.start_timeout = Some(MIN_START_TIMEOUT.max(age * START_TIMEOUT_FACTOR));
-        }
-
-        let reason = match run.engine_last_up {
-            Some(last_up) => (now - last_up >= HANG_TIMEOUT).then_some(StopReason::Hung),
-            None => self
-                .start_timeout
-                .filter(|limit| age >= *limit)
-                .map(StopReason::StartTimedOut),
-        };
-        self.stop(reason?, now)
+        None
     }
 
     fn follow(&mut self, leader: Option<&Member>, now: Instant) -> Option<Action> {
@@ -270,14 +262,13 @@ impl Formation {
         self.run = Some(Run {
             rank,
             started: now,
-            engine_last_up: None,
             is_draining: false,
         });
         Action::Start(RankAssignment { rank, rendezvous })
     }
 
     /// Withdraws the ticket and backs off exponentially. Does nothing unless the rank is running.
-    fn stop(&mut self, reason: StopReason, now: Instant) -> Option<Action> {
+    pub(super) fn stop(&mut self, reason: StopReason, now: Instant) -> Option<Action> {
         let run = self.run.take()?;
         if reason == StopReason::Drained || now - run.started >= self.policy.healthy_after {
             self.consecutive_failures = 0;
@@ -302,7 +293,11 @@ impl Formation {
             } else {
                 "waiting for the engine"
             };
-            return format!("rank {} of {}, {activity}", run.rank, state.spec.size);
+            let status = format!("rank {} of {}, {activity}", run.rank, state.spec.size);
+            return match self.silent_members().next() {
+                Some(member) => format!("{status}; node {} is silent", member.node),
+                None => status,
+            };
         }
         if state.is_leaving {
             return "stopped".to_owned();

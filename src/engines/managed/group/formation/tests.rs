@@ -13,6 +13,7 @@ use crate::engines::managed::plan::GroupSpec;
 use crate::engines::managed::process::restart_policy;
 
 const TICK: Duration = Duration::from_millis(250);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Counter(u16);
 
@@ -47,7 +48,6 @@ struct Simulation {
     nodes: BTreeMap<String, Node>,
     /// Every process ever started, as its rendezvous address and rank.
     started: BTreeSet<(SocketAddr, u16)>,
-    is_hung: bool,
 }
 
 impl Simulation {
@@ -63,7 +63,6 @@ impl Simulation {
             },
             nodes: BTreeMap::new(),
             started: BTreeSet::new(),
-            is_hung: false,
         };
         for name in names {
             simulation.add(name);
@@ -75,7 +74,7 @@ impl Simulation {
     fn add(&mut self, name: &str) -> &mut Announcement {
         let local = Member {
             node: NodeId::new(name).unwrap(),
-            ip: Ipv4Addr::from_bits(self.allocator.ticket().0).into(),
+            address: (Ipv4Addr::from_bits(self.allocator.ticket().0), 7400).into(),
             state: Announcement {
                 spec: self.spec,
                 rank: None,
@@ -86,7 +85,7 @@ impl Simulation {
             },
         };
         let node = Node {
-            formation: Formation::new(local, restart_policy()),
+            formation: Formation::new(local, restart_policy(), SILENCE_TIMEOUT),
             peers: BTreeMap::new(),
             process: None,
             side: false,
@@ -105,7 +104,8 @@ impl Simulation {
         let now = self.now;
         let node = self.node(name);
         node.process = None;
-        node.formation.on_exit("signal: 9".to_owned(), now);
+        node.formation
+            .stop(StopReason::Exited("signal: 9".to_owned()), now);
     }
 
     fn run(&mut self, secs: u32) {
@@ -141,11 +141,18 @@ impl Simulation {
 
     fn step(&mut self, name: &str) {
         let is_complete = self.engines().iter().any(|ranks| ranks[0] == name);
+        let silent = self.nodes[name].formation.silent_members();
+        let exited = silent
+            .filter(|member| !self.nodes.contains_key(member.node.as_str()))
+            .map(|member| member.address)
+            .collect_vec();
+
         let node = self.nodes.get_mut(name).unwrap();
         let observation = Observation {
             now: self.now,
             peers: &node.peers.values().cloned().collect_vec(),
-            is_engine_up: is_complete && !self.is_hung,
+            exited: &exited,
+            is_engine_up: is_complete,
             in_flight: node.in_flight,
         };
 
@@ -322,7 +329,7 @@ fn thawed_leader_does_not_displace_its_successor() {
     group.run(10);
     group.add("c");
     group.node("a").is_frozen = true;
-    group.run(15);
+    group.run(75);
     let starts = group.started.len();
 
     group.node("a").is_frozen = false;
@@ -392,32 +399,51 @@ fn leaving_member_keeps_its_rank_until_the_leader_has_drained() {
 }
 
 #[test]
-fn hung_engine_restarts_but_a_loading_one_does_not() {
-    let mut group = Simulation::new(0, 2, &["a", "b"]);
-    group.run(30);
+fn group_rides_out_a_pause_or_partition_of_any_member() {
+    for (seed, name) in (0..20).cartesian_product(["a", "b", "c"]) {
+        let mut group = Simulation::new(seed, 3, &["a", "b", "c"]);
+        group.run(30);
+        group.add("standby");
+        let starts = group.started.len();
 
-    group.is_hung = true;
-    group.run(55);
-    assert_eq!(group.started.len(), 2);
-    group.run(300);
-    assert_eq!(group.started.len(), 4);
+        group.node(name).is_frozen = true;
+        group.run(50);
+        group.node(name).is_frozen = false;
+        group.run(10);
+        group.node(name).side = true;
+        group.run(50);
+        group.node(name).side = false;
+        group.run(70);
+
+        assert_eq!(group.engines().len(), 1, "seed {seed}");
+        assert_eq!(group.started.len(), starts, "seed {seed}");
+    }
 }
 
 #[test]
-fn start_times_out_only_after_an_earlier_one_has_succeeded() {
+fn silent_member_is_named_and_loses_its_rank_at_the_timeout() {
     let mut group = Simulation::new(0, 2, &["a", "b"]);
-    group.is_hung = true;
-    group.run(700);
-    assert_eq!(group.started.len(), 2);
+    group.run(10);
 
-    group.is_hung = false;
+    group.node("b").is_frozen = true;
+    group.run(55);
+    assert_eq!(group.status("a"), "rank 0 of 2, serving; node b is silent");
+    group.run(10);
+    assert_eq!(group.status("a"), "waiting for rank 1 of 2");
+}
+
+#[test]
+fn new_node_that_claims_a_silent_members_rank_does_not_wait() {
+    let mut group = Simulation::new(0, 2, &["a"]);
+    group.add("b").rank = Some(1);
+    group.run(10);
+    group.node("b").is_frozen = true;
     group.run(5);
-    group.is_hung = true;
-    group.crash_rank("b");
-    group.run(2_000);
-    assert_eq!(group.started.len(), 4);
-    group.run(200);
-    assert_eq!(group.started.len(), 6);
+
+    group.add("c").rank = Some(1);
+    group.run(10);
+
+    assert_eq!(group.engines(), [["a", "c"]]);
 }
 
 #[test]
