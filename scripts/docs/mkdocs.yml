@@ -108,6 +108,7 @@ nav:
           - Worker profiles: worker-profiles.md
           - Autoscaling: autoscaling.md
           - Scaling: scaling.md
+          - Probes and draining: draining.md
           - Rollouts: rollouts.md
           - Upgrades: upgrades.md
       - Control access:
