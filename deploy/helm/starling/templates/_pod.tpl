@@ -57,10 +57,9 @@
 enableServiceLinks: false
 automountServiceAccountToken: {{ not (empty $values.serviceAccountName) }}
 terminationGracePeriodSeconds: {{ include "starling.gracePeriod" $values }}
-{{- if $engine.command }}
-# The pause container reaps the subprocesses of a crashed engine.
+# As process 1, a node would lose a SIGTERM that precedes its signal handler, and run for the whole grace period. The pause container
+# takes that place, and also reaps the subprocesses of a crashed engine.
 shareProcessNamespace: true
-{{- end }}
 securityContext: {{- toYaml $values.podSecurityContext | nindent 2 }}
 {{- with $chart.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
