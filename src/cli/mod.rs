@@ -16,6 +16,8 @@ mod client_config;
 mod completions;
 mod config;
 mod debug_panic;
+#[cfg(feature = "kubernetes")]
+mod disown_replicas;
 mod doctor;
 mod error;
 mod explain;
@@ -106,6 +108,9 @@ enum CliCommand {
     Plan(plan::PlanArgs),
     #[command(hide = true)]
     Debug(debug_panic::DebugArgs),
+    #[cfg(feature = "kubernetes")]
+    #[command(hide = true)]
+    DisownReplicas(disown_replicas::DisownReplicasArgs),
 }
 
 /// Returns the definition of the command line.
@@ -167,6 +172,8 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Keys(keys) => keys.run().await,
         CliCommand::Plan(plan) => plan.run().await,
         CliCommand::Debug(debug) => debug.run().await,
+        #[cfg(feature = "kubernetes")]
+        CliCommand::DisownReplicas(disown) => disown.run().await,
     }
 }
 

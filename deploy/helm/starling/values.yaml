@@ -71,6 +71,7 @@ podDefaults:
     capabilities: {drop: [ALL]}
 
 gateway:
+  # null leaves the count to an autoscaler, such as an HPA.
   replicas: 2
   resources:
     requests: {cpu: "1", memory: 1Gi}
@@ -83,6 +84,7 @@ gateway:
     annotations: {}
 
 router:
+  # null leaves the count to an autoscaler, such as an HPA.
   replicas: 2
   resources:
     requests: {cpu: 500m, memory: 512Mi}
@@ -92,10 +94,11 @@ router:
 workers: {}
 
 workerDefaults:
-  replicas: 1
+  # If null, a new pool has one replica, and Helm leaves the count to an autoscaler or `kubectl scale`.
+  replicas: null
   # Pods per replica, for an engine that spans machines. More than 1 needs the LeaderWorkerSet controller.
   groupSize: 1
-  # Lets the planner set the number of replicas; see `autoscaling`. Requires `model`.
+  # Lets the planner set the number of replicas, in place of `replicas`; see `autoscaling`. Requires `model`.
   autoscale: false
   # both (aggregated), prefill or decode.
   role: both

@@ -4,8 +4,12 @@
 #[cfg(any(feature = "kubernetes", test))]
 mod change;
 #[cfg(feature = "kubernetes")]
+mod ownership;
+#[cfg(feature = "kubernetes")]
 mod scaler;
 
+#[cfg(feature = "kubernetes")]
+pub use ownership::{DisownError, disown_replicas};
 use starling_actors::planner::PlannerOptions;
 use starling_cluster::mesh::Mesh;
 use thiserror::Error;

@@ -74,12 +74,10 @@ pub(super) struct KubernetesScaler {
 
 impl KubernetesScaler {
     pub(super) fn new(client: Client, mesh: &Mesh, targets: &[DeploymentTarget]) -> Self {
-        let api = |resource: ApiResource| Api::default_namespaced_with(client.clone(), &resource);
-        let set = GroupVersionKind::gvk("leaderworkerset.x-k8s.io", "v1", "LeaderWorkerSet");
         Self {
             mesh: mesh.clone(),
-            deployments: api(ApiResource::erase::<Deployment>(&())),
-            leader_worker_sets: api(ApiResource::from_gvk(&set)),
+            deployments: workload_api(client.clone(), WorkloadKind::Deployment),
+            leader_worker_sets: workload_api(client.clone(), WorkloadKind::LeaderWorkerSet),
             pods: Api::default_namespaced(client),
             targets: targets.to_vec(),
         }
@@ -226,6 +224,18 @@ impl Scaler for KubernetesScaler {
             }
         })
     }
+}
+
+/// Returns the API of one kind of workload in the client's default namespace.
+pub(super) fn workload_api(client: Client, kind: WorkloadKind) -> Api<DynamicObject> {
+    let resource = match kind {
+        WorkloadKind::Deployment => ApiResource::erase::<Deployment>(&()),
+        WorkloadKind::LeaderWorkerSet => {
+            let set = GroupVersionKind::gvk("leaderworkerset.x-k8s.io", "v1", "LeaderWorkerSet");
+            ApiResource::from_gvk(&set)
+        }
+    };
+    Api::default_namespaced_with(client, &resource)
 }
 
 /// Runs `operation` under a deadline, and names the Deployment in its error.

@@ -19,6 +19,7 @@ A set of identical nodes and its disruption budget. Arguments:
 {{- end }}
 {{- $labels := merge (include "starling.labels" .root | fromYaml) $selector }}
 {{- $pod := dict "root" .root "role" .role "name" $name "values" $values "selector" $selector "labels" $labels }}
+{{- $replicas := include "starling.replicas" $pod }}
 ---
 {{- if include "starling.spansPods" $values }}
 apiVersion: leaderworkerset.x-k8s.io/v1
@@ -26,9 +27,12 @@ kind: LeaderWorkerSet
 metadata:
   name: {{ $name }}
   labels: {{- toYaml $labels | nindent 4 }}
+  {{- if $replicas }}
+  annotations: {starling/replicas-in-manifest: "true"}
+  {{- end }}
 spec:
-  {{- if not $values.autoscale }}
-  replicas: {{ $values.replicas }}
+  {{- with $replicas }}
+  replicas: {{ . }}
   {{- end }}
   rolloutStrategy: {{- include "starling.strategy" $pod | nindent 4 }}
   # The leader is not ready until all ranks run.
@@ -45,10 +49,12 @@ kind: Deployment
 metadata:
   name: {{ $name }}
   labels: {{- toYaml $labels | nindent 4 }}
+  {{- if $replicas }}
+  annotations: {starling/replicas-in-manifest: "true"}
+  {{- end }}
 spec:
-  {{- /* Without the field, an upgrade keeps the planner's count. */}}
-  {{- if not $values.autoscale }}
-  replicas: {{ $values.replicas }}
+  {{- with $replicas }}
+  replicas: {{ . }}
   {{- end }}
   # Peers and load balancers learn of a new pod before an old one stops.
   minReadySeconds: 5
