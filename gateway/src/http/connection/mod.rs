@@ -343,6 +343,8 @@ impl Server {
             && body.discard_rest(&self.limits).await;
         let is_reusable = body_fully_read && *self.phase.borrow() == DrainPhase::Serving;
         if !is_reusable && version != Version::HTTP_2 {
+            // When hyper downgrades a response to HTTP/1.0, it overwrites this header.
+            *response.version_mut() = version;
             response
                 .headers_mut()
                 .insert(CONNECTION, HeaderValue::from_static("close"));
