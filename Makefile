@@ -87,15 +87,20 @@ model:          ## download the default model from the Hugging Face hub and prin
 bench:          ## list the benchmarks, or run one: ARGS="links --all"
 	@python3 bench/run.py $(ARGS)
 
-lint:           ## check formatting, spelling, dependency policy, Markdown links, Python types and lints
+lint:           ## check formatting, spelling, dependency policy, Markdown links, versions, workflows, Python types and lints
 	cargo fmt --all --check
 	scripts/lint_tool.sh typos
 	scripts/lint_tool.sh cargo-deny --locked --workspace --log-level error check licenses bans
 	python3 scripts/check_links.py
+	scripts/check_version.sh
+	scripts/lint_workflows.sh
 	"$$(scripts/venv.sh)" -m ruff format --check
 	"$$(scripts/venv.sh)" -m ruff check
 	"$$(scripts/venv.sh)" -m mypy --config-file python/pyproject.toml
 	cargo clippy --locked --workspace --all-targets -- -D warnings
+
+audit:          ## check the Rust dependencies for security advisories, yanked releases and unknown sources
+	scripts/lint_tool.sh cargo-deny --locked --workspace --all-features check advisories sources
 
 fmt:            ## format the Rust and Python code
 	cargo fmt --all

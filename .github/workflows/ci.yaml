@@ -1,0 +1,41 @@
+# Runs .ci/run on pull requests, on main and before a release.
+name: ci
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+  workflow_call:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    # The tests install Debian packages and create network namespaces.
+    container:
+      image: rust:1.95.0-bookworm
+      options: --privileged --init --shm-size 4g
+      volumes:
+        - /usr/local/lib/android:/unused
+    env:
+      # Overrides rust-toolchain.toml, so that a new Clippy does not fail unrelated changes.
+      RUSTUP_TOOLCHAIN: 1.95.0
+    steps:
+      - name: Free disk space
+        run: rm -rf /unused/*
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup component add clippy rustfmt
+      - run: bash .ci/run
