@@ -277,7 +277,7 @@ pub(super) trait Simd {
                     acc[i] = queries[row * dim + d].mul_add(keys[i], acc[i]);
                 }
             }
-            out[row * SOFTMAX_CHUNK..][..KEYS_PER_BLOCK].copy_from_slice(&acc);
+            out[row * SCORE_STRIDE..][..KEYS_PER_BLOCK].copy_from_slice(&acc);
         }
     }
 
@@ -299,7 +299,7 @@ pub(super) trait Simd {
             let out = &mut out[row * dim..][..dim];
             for key in 0..num_keys {
                 for (out, value) in out.iter_mut().zip(&values[key * dim..][..dim]) {
-                    *out = weights[row * SOFTMAX_CHUNK + key].mul_add(*value, *out);
+                    *out = weights[row * SCORE_STRIDE + key].mul_add(*value, *out);
                 }
             }
         }
