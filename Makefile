@@ -34,6 +34,9 @@ qualify-vllm:   ## install the vLLM release VERSION=0.N.0, and test the KV conne
 test-deploy:    ## install pinned Kubernetes tools, and test the Helm chart and the other files in deploy/; needs root
 	@scripts/test_deploy.sh $(ARGS)
 
+test-aarch64:   ## cross-build for aarch64, and test a mixed cluster under qemu-user; ARGS is passed to pytest
+	@scripts/test_aarch64.sh $(ARGS)
+
 test-durable:   ## run durable actors through 100 faults, on a directory and on SeaweedFS; needs root; ARGS=s3 selects one
 	@scripts/test_durable.sh $(ARGS)
 

@@ -37,6 +37,8 @@ for prerequisite in "$@"; do
     kill) need 'env kill -l' procps 'the kill command' ;;
     ucx) need '/sbin/ldconfig -p | grep -F libucp.so.0' libucx0 'UCX' ;;
     qemu) need 'command -v qemu-system-x86_64' qemu-system-x86 'QEMU' ;;
+    qemu-user) need 'command -v qemu-aarch64' qemu-user 'QEMU user-mode emulation' ;;
+    aarch64-cc) need 'command -v aarch64-linux-gnu-g++' g++-aarch64-linux-gnu 'a cross compiler for aarch64' ;;
     docker) docker version >/dev/null 2>&1 || { log "missing: a running Docker engine. See https://docs.docker.com/engine/install"; exit 1; } ;;
     helm) command -v helm >/dev/null 2>&1 || { log "missing: Helm. See https://helm.sh/docs/intro/install"; exit 1; } ;;
     busybox) need 'command -v busybox && ! ldd "$(command -v busybox)"' busybox-static 'a statically linked BusyBox' ;;
