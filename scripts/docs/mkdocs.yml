@@ -145,6 +145,7 @@ nav:
           - Benchmark results: repository/bench/RESULTS.md
           - Running benchmarks: repository/bench/README.md
           - Testing: testing.md
+          - Releasing: releasing.md
           - Contributing: repository/CONTRIBUTING.md
           - Security policy: repository/SECURITY.md
           - Changelog: repository/CHANGELOG.md
