@@ -11,6 +11,7 @@ mod pause;
 mod repair;
 mod replicas;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ const KIND: &str = "starling.response";
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for a gateway that shuts down to pass its copies on.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+const HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(250);
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -107,16 +109,32 @@ impl ResponseStore {
             };
             timeout(SUCCESSOR_TIMEOUT, listed).await.ok();
 
-            let failed = repair::repair_where(replicas, |_| true).await;
-            replicas
-                .hosts("")
-                .iter()
-                .any(|host| !failed.contains(&host.record.node))
+            if replicas.hosts("").is_empty() {
+                return false;
+            }
+
+            // These may be the last copies, so a successor that stalls gets until the deadline.
+            while !copy_to_successors(replicas).await {
+                sleep(HANDOVER_RETRY_DELAY).await;
+            }
+            true
         };
         if timeout(HANDOVER_TIMEOUT, handover).await != Ok(true) {
             tracing::warn!("no other gateway took this one's stored responses");
         }
     }
+}
+
+/// Returns whether some host was listed and responded throughout the copying.
+async fn copy_to_successors(replicas: &Replicas) -> bool {
+    let nodes = || -> HashSet<_> {
+        let hosts = replicas.hosts("").into_iter();
+        hosts.map(|host| host.record.node.clone()).collect()
+    };
+
+    let before = nodes();
+    let failed = repair::repair_where(replicas, |_| true).await;
+    !(&before & &nodes()).is_subset(&failed)
 }
 
 struct ActorLogs {
