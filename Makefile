@@ -31,8 +31,8 @@ test-differential: ## test the KV connector against the scheduler of each vLLM r
 qualify-vllm:   ## install the vLLM release VERSION=0.N.0, and test the KV connector against it; ARGS is passed to pytest
 	@scripts/qualify_vllm.sh "$(VERSION)" $(ARGS)
 
-test-deploy:    ## install pinned Kubernetes tools, and test the Helm chart and the other files in deploy/; needs root
-	@scripts/test_deploy.sh $(ARGS)
+test-deploy:    ## test deploy/ on a temporary Kubernetes cluster, which needs root, or on the cluster CONTEXT=kind-kind
+	@$(if $(filter command line,$(origin CONTEXT)),STARLING_TEST_CONTEXT="$(CONTEXT)") exec scripts/test_deploy.sh $(ARGS)
 
 test-aarch64:   ## cross-build for aarch64, and test a mixed cluster under qemu-user; ARGS is passed to pytest
 	@scripts/test_aarch64.sh $(ARGS)

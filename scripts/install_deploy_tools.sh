@@ -3,12 +3,12 @@
 # Needs micromamba and x86-64 Linux.
 set -eu
 
-packages='kubernetes-server=1.34.3 kubernetes-client=1.34.3 kubernetes-helm=4.2.0 etcd=3.4.16 docker-compose=5.5.1 actionlint=1.7.12 bubblewrap=0.11.1'
+packages='kubernetes-client=1.34.3 kubernetes-helm=4.2.0 docker-compose=5.5.1 actionlint=1.7.12 bubblewrap=0.11.1'
 prefix=${XDG_CACHE_HOME:-$HOME/.cache}/starling/deploy-tools
 
 if [ "$(cat "$prefix/ready" 2>/dev/null)" != "$packages" ]; then
     if ! command -v micromamba >/dev/null; then
-        echo "missing: micromamba, which installs Kubernetes and Helm. See https://mamba.readthedocs.io" >&2
+        echo "missing: micromamba, which installs kubectl and Helm. See https://mamba.readthedocs.io" >&2
         exit 1
     fi
     echo "installing $packages into $prefix" >&2

@@ -34,6 +34,9 @@ for prerequisite in "$@"; do
     nextest) cargo nextest --version >/dev/null 2>&1 || cargo install cargo-nextest --locked ;;
     chromium) need 'command -v chromium-headless-shell' chromium-headless-shell 'headless Chromium' ;;
     ip) need 'command -v ip' iproute2 'the ip command' ;;
+    curl) need 'command -v curl' curl 'curl' ;;
+    iptables) need 'command -v iptables' iptables 'iptables' ;;
+    socat) need 'command -v socat' socat 'socat' ;;
     kill) need 'env kill -l' procps 'the kill command' ;;
     ucx) need '/sbin/ldconfig -p | grep -F libucp.so.0' libucx0 'UCX' ;;
     qemu) need 'command -v qemu-system-x86_64' qemu-system-x86 'QEMU' ;;

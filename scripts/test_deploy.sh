@@ -1,10 +1,11 @@
 #!/bin/sh
 # Usage: test_deploy.sh [PYTEST ARGUMENTS...]
-# Installs the pinned Kubernetes tools and runs tests/deploy against a debug build.
+# Installs the pinned Kubernetes tools and runs tests/deploy against a debug build. The cluster is that of the kubeconfig context
+# $STARLING_TEST_CONTEXT, or else a temporary one on this machine.
 set -eu
 cd "$(dirname "$0")/.."
 
-scripts/need.sh ip openssl systemd
+scripts/need.sh curl openssl systemd
 scripts/install_deploy_tools.sh >/dev/null
 
 if [ -z "${STARLING_TEST_BINARY:-}" ]; then
@@ -13,4 +14,6 @@ if [ -z "${STARLING_TEST_BINARY:-}" ]; then
     export STARLING_TEST_BINARY="${CARGO_TARGET_DIR:-target}/debug/starling"
 fi
 python=$(scripts/venv.sh)
-exec "$python" -m pytest tests/deploy "$@"
+set -- "$python" -m pytest tests/deploy --numprocesses 3 --dist worksteal "$@"
+[ -n "${STARLING_TEST_CONTEXT:-}" ] || set -- tests/deploy/cluster/run.sh "$@"
+exec "$@"

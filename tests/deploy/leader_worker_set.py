@@ -1,75 +1,52 @@
-"""Stands in for the LeaderWorkerSet API (leaderworkerset.x-k8s.io/v1) and its controller.
+"""The LeaderWorkerSet API: the cluster's own, or else the upstream definition alone."""
 
-The definition has the documented fields that Starling uses, and admits no others. The API server
-validates the pod template when `create_pods` makes pods of it.
-"""
+import json
+import os
+from pathlib import Path
+from urllib.error import HTTPError, URLError
+from urllib.request import urlopen
 
-from typing import Any
+import pytest
+import yaml
 
-from control_plane import Namespace
+from namespace import RUN_ID, RUN_LABEL, Namespace, kubectl
 
-GROUP = "leaderworkerset.x-k8s.io"
-LABEL = "leaderworkerset.sigs.k8s.io/"
-ANY = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
-
-
-def _object(*required: str, **properties: Any) -> Any:
-    return {"type": "object", "required": required, "properties": properties}
-
-
-def _choice(*values: str) -> Any:
-    return {"type": "string", "enum": values}
-
-
-SCHEMA = _object(
-    spec=_object(
-        "leaderWorkerTemplate",
-        replicas={"type": "integer", "default": 1},
-        startupPolicy=_choice("LeaderCreated", "LeaderReady"),
-        leaderWorkerTemplate=_object(
-            "workerTemplate",
-            size={"type": "integer"},
-            restartPolicy=_choice("RecreateGroupOnPodRestart", "None"),
-            workerTemplate=ANY,
-        ),
-    ),
-    status=_object(replicas={"type": "integer"}, hpaPodSelector={"type": "string"}),
+DEFINITION = "crd/leaderworkersets.leaderworkerset.x-k8s.io"
+DEFINITION_URL = (
+    "https://raw.githubusercontent.com/kubernetes-sigs/lws/v0.7.0"
+    "/config/crd/bases/leaderworkerset.x-k8s.io_leaderworkersets.yaml"
 )
-SCALE = {
-    "specReplicasPath": ".spec.replicas",
-    "statusReplicasPath": ".status.replicas",
-    "labelSelectorPath": ".status.hpaPodSelector",
-}
+LABEL = "leaderworkerset.sigs.k8s.io/"
 
 
-def install_definition(namespace: Namespace) -> None:
-    version = {
-        "name": "v1",
-        "served": True,
-        "storage": True,
-        "schema": {"openAPIV3Schema": SCHEMA},
-        "subresources": {"status": {}, "scale": SCALE},
-    }
-    names = {"kind": "LeaderWorkerSet", "plural": "leaderworkersets"}
-    namespace.apply(
-        {
-            "apiVersion": "apiextensions.k8s.io/v1",
-            "kind": "CustomResourceDefinition",
-            "metadata": {"name": f"leaderworkersets.{GROUP}"},
-            "spec": {"group": GROUP, "scope": "Namespaced", "names": names, "versions": [version]},
-        }
-    )
-    namespace.kubectl("wait", "--for=condition=Established", "crd", "--all")
+def read_definition() -> bytes:
+    if path := os.environ.get("LWS_CRD"):
+        return Path(path).read_bytes()
+
+    try:
+        return urlopen(DEFINITION_URL, timeout=30).read()
+    except HTTPError:
+        raise
+    except URLError as error:
+        pytest.skip(f"set LWS_CRD to a copy of {DEFINITION_URL}: {error.reason}")
 
 
-def create_pods(namespace: Namespace, name: str) -> list[Any]:
-    """Creates the pods of a set with the controller's names and labels, and sets its selector."""
-    namespace.control_plane.start_controllers()
-    namespace.kubectl("wait", "--for=create", "serviceaccount/default", "--timeout=120s")
+def require_definition() -> None:
+    """Installs the definition until the end of the run, unless the cluster has one."""
+    if not kubectl("get", DEFINITION, "--ignore-not-found"):
+        definition = yaml.safe_load(read_definition())
+        definition["metadata"]["labels"] = {RUN_LABEL: RUN_ID}
+        kubectl("apply", "--server-side", "--filename=-", stdin=json.dumps(definition))
+    kubectl("wait", "--for=condition=Established", DEFINITION)
+
+
+def create_pods(namespace: Namespace, name: str) -> None:
+    """Creates the pods and the selector of a set, unless the cluster has its own controller."""
+    if RUN_LABEL not in namespace.get(DEFINITION)["metadata"].get("labels", {}):
+        return
+
     spec = namespace.get("leaderworkerset", name)["spec"]
     template = spec["leaderWorkerTemplate"]["workerTemplate"]
-
-    pods = []
     for group in range(spec["replicas"]):
         for rank in range(spec["leaderWorkerTemplate"]["size"]):
             indexes = {"name": name, "group-index": str(group), "worker-index": str(rank)}
@@ -78,27 +55,9 @@ def create_pods(namespace: Namespace, name: str) -> list[Any]:
                 "name": f"{name}-{group}-{rank}" if rank else f"{name}-{group}",
                 "labels": template["metadata"]["labels"] | labels,
             }
-            pods.append({**template, "apiVersion": "v1", "kind": "Pod", "metadata": metadata})
-            namespace.apply(pods[-1])
+            pod = {**template, "apiVersion": "v1", "kind": "Pod", "metadata": metadata}
+            namespace.kubectl("create", "--filename=-", stdin=json.dumps(pod))
 
-    selector = f"{LABEL}name={name},{LABEL}worker-index=0"
-    patch = f'--patch={{"status": {{"hpaPodSelector": "{selector}"}}}}'
-    namespace.kubectl(
-        "patch", "leaderworkerset", name, "--subresource=status", "--type=merge", patch
-    )
-    return pods
-
-
-def arguments(pod: Any) -> list[str]:
-    """Returns the container's arguments, with the pod's name and labels filled in."""
-    metadata = pod["metadata"]
-    fields = {f"metadata.labels['{key}']": value for key, value in metadata["labels"].items()}
-    fields["metadata.name"] = metadata["name"]
-
-    [container] = pod["spec"]["containers"]
-    arguments = container["args"]
-    for variable in container["env"]:
-        path = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
-        if path in fields:
-            arguments = [text.replace(f"$({variable['name']})", fields[path]) for text in arguments]
-    return list(arguments)
+    status = {"hpaPodSelector": f"{LABEL}name={name},{LABEL}worker-index=0"}
+    patch = ["--subresource=status", "--type=merge", f"--patch={json.dumps({'status': status})}"]
+    namespace.kubectl("patch", "leaderworkerset", name, *patch)

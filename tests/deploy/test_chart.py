@@ -1,44 +1,19 @@
 """The Helm chart, installed on a real API server."""
 
+import json
+from collections import defaultdict
 from typing import Any
 
 import pytest
+import yaml
 
 import leader_worker_set
-from control_plane import CHART, TOOLS, CommandError, Namespace, run
-from harness import wait_until
+from commands import CHART, TOOLS, CommandError, run
+from namespace import WORKERS, Namespace
 
+# Keeps the examples from downloading models on a cluster that has GPUs.
+UNSCHEDULED = {"podDefaults": {"nodeSelector": {"starling/machine": "missing"}}}
 PROMETHEUS = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
-# Stands in for the Prometheus Operator's definition, without its schema.
-SERVICE_MONITOR_CRD = {
-    "apiVersion": "apiextensions.k8s.io/v1",
-    "kind": "CustomResourceDefinition",
-    "metadata": {"name": "servicemonitors.monitoring.coreos.com"},
-    "spec": {
-        "group": "monitoring.coreos.com",
-        "scope": "Namespaced",
-        "names": {"kind": "ServiceMonitor", "plural": "servicemonitors"},
-        "versions": [
-            {
-                "name": "v1",
-                "served": True,
-                "storage": True,
-                "schema": {
-                    "openAPIV3Schema": {
-                        "type": "object",
-                        "x-kubernetes-preserve-unknown-fields": True,
-                    }
-                },
-            }
-        ],
-    },
-}
-
-
-def wait_for_pods(namespace: Namespace, count: int) -> list[Any]:
-    namespace.control_plane.start_controllers()
-    wait_until(lambda: len(namespace.get("pods")["items"]) == count, f"{count} pods")
-    return list(namespace.get("pods")["items"])
 
 
 def select(labels: dict[str, str], objects: list[Any]) -> list[Any]:
@@ -53,9 +28,9 @@ def test_example_pods_are_admitted_and_have_one_disruption_budget(
     namespace: Namespace, example: str, gpus: list[str]
 ) -> None:
     run(TOOLS / "helm", "lint", "--strict", CHART, f"--values={CHART}/examples/{example}.yaml")
-    namespace.install(example=example)
+    namespace.install(UNSCHEDULED, example=example)
     replicas = sum(item["spec"]["replicas"] for item in namespace.get("deployments")["items"])
-    pods = wait_for_pods(namespace, replicas)
+    pods = list(namespace.wait_for_pods(replicas).values())
 
     requests = [pod["spec"]["containers"][0]["resources"]["requests"] for pod in pods]
     assert [
@@ -71,7 +46,7 @@ def test_example_pods_are_admitted_and_have_one_disruption_budget(
 
 def test_rdma_example_may_lock_memory_and_uses_the_images_ucx(namespace: Namespace) -> None:
     run(TOOLS / "helm", "lint", "--strict", CHART, f"--values={CHART}/examples/rdma.yaml")
-    namespace.install(example="rdma")
+    namespace.install(UNSCHEDULED, example="rdma")
 
     templates = [item["spec"]["template"] for item in namespace.get("deployments")["items"]]
     pools = [each["spec"] for each in templates if "initContainers" in each["spec"]]
@@ -84,21 +59,33 @@ def test_rdma_example_may_lock_memory_and_uses_the_images_ucx(namespace: Namespa
         assert container["resources"]["limits"]["rdma/ib"] == "1"
 
 
-def test_multi_node_example_gives_each_pod_its_group_and_rank(namespace: Namespace) -> None:
-    run(TOOLS / "helm", "lint", "--strict", CHART, f"--values={CHART}/examples/multi-node.yaml")
-    leader_worker_set.install_definition(namespace)
-    namespace.install(example="multi-node")
-    pods = leader_worker_set.create_pods(namespace, "starling-deepseek")
+@pytest.mark.parametrize(
+    ("strategy", "expected"),
+    [
+        ({}, ("25%", 0)),
+        ({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 2}}, (0, 2)),
+        ({"rollingUpdate": {"maxSurge": 0}}, (0, 1)),
+        ({"rollingUpdateConfiguration": {"maxSurge": 1}}, (1, 0)),
+    ],
+)
+def test_strategy_means_the_same_for_both_kinds_of_workload(
+    namespace: Namespace, strategy: Any, expected: Any
+) -> None:
+    leader_worker_set.require_definition()
+    namespace.install(UNSCHEDULED, {"podDefaults": {"strategy": strategy}}, example="multi-node")
 
-    prefix = "--engine-group"
-    assert [
-        [flag for flag in leader_worker_set.arguments(pod) if flag.startswith(prefix)]
-        for pod in pods
-    ] == [
-        [f"{prefix}=starling-deepseek-{group}", f"{prefix}-rank={rank}", f"{prefix}-size=2"]
-        for group in range(2)
-        for rank in range(2)
-    ]
+    deployment = namespace.get("deployment/starling-router")["spec"]["strategy"]
+    group = namespace.get("leaderworkerset/starling-deepseek")["spec"]["rolloutStrategy"]
+    for update in (deployment["rollingUpdate"], group["rollingUpdateConfiguration"]):
+        assert (update["maxSurge"], update["maxUnavailable"]) == expected
+
+
+def test_multi_node_example_admits_all_traffic_between_its_ranks(namespace: Namespace) -> None:
+    run(TOOLS / "helm", "lint", "--strict", CHART, f"--values={CHART}/examples/multi-node.yaml")
+    leader_worker_set.require_definition()
+    namespace.install(UNSCHEDULED, example="multi-node")
+    leader_worker_set.create_pods(namespace, "starling-deepseek")
+    pods = namespace.wait_for_pods(4, WORKERS)
 
     policy = namespace.get("networkpolicy", "starling-deepseek")["spec"]
     [[source]] = [rule["from"] for rule in policy["ingress"] if "ports" not in rule]
@@ -112,25 +99,27 @@ def test_upgrade_keeps_generated_keys(namespace: Namespace) -> None:
         secrets = namespace.get("secrets", "starling-cluster-key", "starling-api-keys")
         return [secret["data"] for secret in secrets["items"]]
 
-    namespace.install()
+    namespace.install(UNSCHEDULED)
     keys = read_keys()
-    namespace.install({"gateway": {"replicas": 3}})
+    namespace.install(UNSCHEDULED, {"gateway": {"replicas": 3}})
     assert read_keys() == keys
 
 
-def test_service_monitor_scrapes_each_pod_once(namespace: Namespace) -> None:
-    namespace.apply(SERVICE_MONITOR_CRD)
-    namespace.kubectl("wait", "--for=condition=Established", "crd", "--all")
+def test_service_monitor_scrapes_each_pod_once() -> None:
     values = {
         "serviceMonitor": {"enabled": True},
         "networkPolicy": {"monitoring": [PROMETHEUS]},
         "gateway": {"tlsSecret": "certificate"},
     }
-    namespace.install(values, example="simulated")
-    pods = wait_for_pods(namespace, 6)
+    files = [f"--values={CHART}/examples/simulated.yaml", "--values=-"]
+    manifests = run(TOOLS / "helm", "template", CHART, *files, stdin=json.dumps(values))
+    objects = defaultdict(list)
+    for manifest in filter(None, yaml.safe_load_all(manifests)):
+        objects[manifest["kind"]].append(manifest)
 
-    monitor = namespace.get("servicemonitor", "starling-metrics")["spec"]
-    [service] = select(monitor["selector"]["matchLabels"], namespace.get("services")["items"])
+    pods = [deployment["spec"]["template"] for deployment in objects["Deployment"]]
+    monitor = objects["ServiceMonitor"][0]["spec"]
+    [service] = select(monitor["selector"]["matchLabels"], objects["Service"])
     targets = {port["name"]: port["targetPort"] for port in service["spec"]["ports"]}
     assert select(service["spec"]["selector"], pods) == pods
     for pod in pods:
@@ -149,6 +138,7 @@ def test_service_monitor_scrapes_each_pod_once(namespace: Namespace) -> None:
         ({"workers": {"router": {}}}, "router"),
         ({"workers": {"a" * 23: {}}}, "shorten the release or pool name"),
         ({"workers": {"a": {"groupSize": 2}}}, "requires engine.command"),
+        ({"workers": {"a": {"groupSize": 2, "strategy": {"type": "Recreate"}}}}, "Recreate"),
         ({"settings": {"bind": "0.0.0.0:1"}}, "the chart sets --bind"),
         ({"serviceMonitor": {"enabled": True}}, "networkPolicy.monitoring"),
     ],

@@ -1,15 +1,18 @@
 """The systemd unit, run by a real systemd that is process 1 of a sandbox."""
 
 import contextlib
+import os
 import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from control_plane import TOOLS, CommandError, run
+from commands import TOOLS, CommandError, run
 from harness import ROOT, Process, starling_binary, wait_until
 from harness.client import API_KEY
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="the sandbox needs root")
 
 # The sandbox has no other units, so nothing else starts.
 UNITS = {
