@@ -3,7 +3,7 @@
 # Needs micromamba and x86-64 Linux.
 set -eu
 
-packages='kubernetes-client=1.34.3 kubernetes-helm=4.2.0 docker-compose=5.5.1 actionlint=1.7.12 bubblewrap=0.11.1'
+packages='kubernetes-client=1.34.3 kubernetes-helm=4.2.0 docker-compose=5.5.1 bubblewrap=0.11.1'
 prefix=${XDG_CACHE_HOME:-$HOME/.cache}/starling/deploy-tools
 
 if [ "$(cat "$prefix/ready" 2>/dev/null)" != "$packages" ]; then
