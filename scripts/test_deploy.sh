@@ -13,6 +13,8 @@ if [ -z "${STARLING_TEST_BINARY:-}" ]; then
     cargo build --locked --features kubernetes --bin starling
     export STARLING_TEST_BINARY="${CARGO_TARGET_DIR:-target}/debug/starling"
 fi
+
+export KUBECACHEDIR="${XDG_CACHE_HOME:-$HOME/.cache}/starling/kubectl"
 python=$(scripts/venv.sh)
 set -- "$python" -m pytest tests/deploy --numprocesses 3 --dist worksteal "$@"
 [ -n "${STARLING_TEST_CONTEXT:-}" ] || set -- tests/deploy/cluster/run.sh "$@"

@@ -40,7 +40,7 @@ PENDING = {"gateway": _HUGE, "router": _HUGE, "workerDefaults": _HUGE}
 def kubectl(*arguments: object, stdin: str = "") -> str:
     # An empty name would select the user's current context.
     assert CONTEXT
-    return run(TOOLS / "kubectl", f"--context={CONTEXT}", "--cache-dir=", *arguments, stdin=stdin)
+    return run(TOOLS / "kubectl", f"--context={CONTEXT}", *arguments, stdin=stdin)
 
 
 def poll(condition: Callable[[], T | None], what: str) -> T:
@@ -162,7 +162,7 @@ class Namespace:
     def connect(self, target: str = "service/starling") -> KeyedClient:
         """Returns a client for one pod, through `kubectl port-forward`."""
         port = free_port()
-        flags = [f"--context={CONTEXT}", f"--namespace={self.name}", "--cache-dir="]
+        flags = [f"--context={CONTEXT}", f"--namespace={self.name}"]
         command = [TOOLS / "kubectl", *flags, "port-forward", target, f"{port}:8000"]
         forward = Process(
             ["setpriv", "--pdeathsig=KILL", *command], {}, self.directory / f"forward-{port}.log"

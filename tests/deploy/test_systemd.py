@@ -44,10 +44,12 @@ def boot(etc: Path, cgroup: Path) -> list[object]:
         "--cap-add ALL --cap-drop CAP_SYS_BOOT --cap-drop CAP_SYS_MODULE --cap-drop CAP_SYS_TIME "
         "--ro-bind /usr /usr --symlink usr/bin /bin --symlink usr/lib /lib "
         "--symlink usr/lib64 /lib64 --proc /proc --ro-bind /proc/sys /proc/sys --dev /dev "
-        "--tmpfs /run --dir /tmp --dir /var --dir /var/tmp --dir /sys --tmpfs /usr/local/bin "
+        "--tmpfs /run --dir /tmp --dir /var --dir /var/tmp --tmpfs /usr/local/bin "
         "--clearenv --setenv container test --setenv SYSTEMD_UNIT_PATH /etc/units "
         "--setenv SYSTEMD_GENERATOR_PATH /none"
     ).split()
+    # Without /sys, systemd would mount it, and then create cgroups outside of its own.
+    sandbox += ["--ro-bind", "/sys", "/sys"]
     sandbox += ["--bind", etc, "/etc", "--bind", cgroup, "/sys/fs/cgroup"]
     sandbox += ["--ro-bind", starling_binary(), "/usr/local/bin/starling"]
     enter_cgroup = ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', cgroup]
