@@ -140,19 +140,22 @@ async fn run_once(
     };
 
     let group = engine.as_ref().and_then(|engine| engine.group());
+    let mut cancelled = Ok(ExitReason::Graceful);
+    let cancel = async {
+        tokio::select! {
+            Some(error) = async { engine.as_mut()?.next_escalation().await } => {
+                cancelled = Err(CliError::failed(error));
+            }
+            _ = signals.recv() => tracing::info!("startup interrupted by a signal"),
+        }
+    };
     let node = tokio::select! {
-        node = Box::pin(Node::start_with_group(config.clone(), group, set_workers)) => node,
-        Some(error) = async { engine.as_mut()?.next_escalation().await } => {
-            return Err(CliError::failed(error));
-        }
-        _ = signals.recv() => {
-            tracing::info!("startup interrupted by a signal");
-            return Ok(ExitReason::Graceful);
-        }
+        node = Box::pin(Node::start_with_group(config.clone(), group, set_workers, cancel)) => node,
         never = systemd::extend_start_timeout() => match never {},
     };
 
     let node = match node {
+        Err(StartError::Cancelled) => return cancelled,
         Err(StartError::StaleIncarnation(_)) => return Ok(ExitReason::StaleIncarnation),
         node => node.map_err(CliError::failed)?,
     };

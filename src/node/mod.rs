@@ -136,6 +136,9 @@ pub enum StartError {
     /// A fatal error occurred before the node was ready.
     #[error("node failed during startup: {0}")]
     Aborted(FatalError),
+    /// A signal or a failed engine ended the startup.
+    #[error("startup was cancelled")]
+    Cancelled,
     /// The thread that loads the model panicked.
     #[error("node failed during startup: {0}")]
     LoaderPanicked(tokio::task::JoinError),
@@ -193,16 +196,25 @@ struct HttpStartup {
 impl Node {
     /// Starts the configured roles and waits until the node is ready.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        Box::pin(Self::start_with_group(config, None, |_| {})).await
+        Box::pin(Self::start_with_group(
+            config,
+            None,
+            |_| {},
+            std::future::pending(),
+        ))
+        .await
     }
 
     /// Like [`Self::start`], for a node that may run one rank of an engine. Calls `on_workers`
-    /// once the workers have started, which is before they are ready.
+    /// once the workers have started, which is before they are ready. If `cancel` completes
+    /// first, the node leaves the cluster and fails with [`StartError::Cancelled`].
     pub(crate) async fn start_with_group(
         mut config: Config,
         group: Option<EngineGroup>,
         on_workers: impl FnOnce(&[Arc<WorkerContext>]),
+        cancel: impl Future<Output = ()>,
     ) -> Result<Self, StartError> {
+        let mut cancel = std::pin::pin!(cancel);
         let metrics = prometheus::install()?;
         open_file_limit::raise();
 
@@ -218,7 +230,10 @@ impl Node {
         let starting = start_startup_server(gateway.clone(), &metrics, group.clone());
         let startup_server = Box::pin(starting).await?;
 
-        let mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))).await?;
+        let mesh = tokio::select! {
+            mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))) => mesh?,
+            () = &mut cancel => return Err(StartError::Cancelled),
+        };
         let api_key_watch =
             cluster_auth::publish_api_key_use(&mesh, config.api_keys_file.is_some());
         let traffic = admin::TrafficRecorder::serve(&mesh);
@@ -247,7 +262,10 @@ impl Node {
             ))
             .await
         };
-        let started = Box::pin(starting).await;
+        let started = tokio::select! {
+            started = Box::pin(starting) => started,
+            () = cancel => Err(StartError::Cancelled),
+        };
 
         match started {
             Ok(services) => {
