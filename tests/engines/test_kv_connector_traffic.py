@@ -81,7 +81,8 @@ def load_all(gateway: Node, worker: Worker, trials: list[Trial], source: str) ->
     for trial in trials:
         loaded = gateway.complete(trial.prompt, worker.node.pin, max_tokens=2, **FORCED_OUTPUT)
         assert loaded.cached_tokens == trial.num_blocks * BLOCK_SIZE, (
-            f"{trial.traffic} from {source}\n{gateway.cli('why', loaded.headers['x-request-id'])}"
+            f"{trial.traffic} from {source}\n"
+            + gateway.cli("requests", loaded.headers["x-request-id"])
         )
         pairs = zip(logprobs(loaded), trial.cold_logprobs, strict=True)
         errors = [abs(actual - expected) for actual, expected in pairs]
