@@ -11,7 +11,7 @@ PATH=$prefix/bin:$PATH
 
 if ! { command -v actionlint && command -v shellcheck; } >/dev/null; then
     if ! command -v micromamba >/dev/null; then
-        echo "SKIPPED workflow lints: install actionlint and ShellCheck, or micromamba" >&2
+        echo "cannot lint the workflows: install actionlint and ShellCheck, or micromamba" >&2
         [ "${CI:-}" != true ]
         exit
     fi
