@@ -15,7 +15,8 @@ python=$(scripts/venv.sh)
 
 rm -rf dist
 docker build --target dist --output dist .
-docker build --tag "$image" .
+# An attestation would turn the image into an index, which `docker manifest create` rejects.
+BUILDX_NO_DEFAULT_ATTESTATIONS=1 docker build --tag "$image" .
 STARLING_TEST_IMAGE=$image "$python" -m pytest tests/release
 
 mkdir dist/release
