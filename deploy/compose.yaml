@@ -23,6 +23,8 @@ services:
       - tokenizers:/var/cache/starling
     # Makes `docker compose down` drain the node before it stops the engine.
     depends_on: [vllm]
+    # The kernel drops a signal that reaches PID 1 before it has installed its handlers.
+    init: true
     stop_grace_period: 630s
     restart: unless-stopped
     read_only: true

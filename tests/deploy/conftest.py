@@ -27,7 +27,8 @@ def pytest_sessionstart() -> None:
 def pytest_sessionfinish(session: pytest.Session) -> None:
     if not CONTEXT or hasattr(session.config, "workerinput"):
         return
-    created = ["namespaces,crds", f"--selector={RUN_LABEL}={RUN_ID}"]
+    selector = f"--selector={RUN_LABEL}={RUN_ID}"
+    created = ["namespaces", selector]
 
     def are_deleted() -> bool:
         # Unless a namespace changes, its controller waits for half of the pods' grace period.
@@ -37,6 +38,11 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
     kubectl("delete", *created, "--wait=false")
     poll(are_deleted, "the deletion of the tests' namespaces")
+
+    # Deleting a definition deletes its objects, whoever created them.
+    for definition in kubectl("get", "crds", selector, "--output=name").split():
+        if not kubectl("get", definition.split("/")[1], "--all-namespaces", "--output=name"):
+            kubectl("delete", definition)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -28,6 +28,8 @@ def read_definition() -> bytes:
     except HTTPError:
         raise
     except URLError as error:
+        if os.environ.get("CI"):
+            raise
         pytest.skip(f"set LWS_CRD to a copy of {DEFINITION_URL}: {error.reason}")
 
 

@@ -61,7 +61,7 @@ def terminal(namespace: Namespace) -> Iterator[Terminal]:
 def test_quick_start_serves_upgrades_and_uninstalls(
     namespace: Namespace, terminal: Terminal
 ) -> None:
-    install, call, uninstall = commands_under("Quick start")
+    install, call = commands_under("Quick start")
     assert terminal.run(install.replace("REGISTRY", REGISTRY)).count("alive") == 6
 
     port = free_port()
@@ -75,6 +75,7 @@ def test_quick_start_serves_upgrades_and_uninstalls(
     terminal.run(autoscale)
     namespace.wait_for_pods(3, GATEWAYS)
 
+    [uninstall] = commands_under("Uninstall")
     terminal.run(uninstall)
     poll(lambda: not namespace.pods(), "no pods")
 

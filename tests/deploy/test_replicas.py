@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import leader_worker_set
+from commands import CHART
 from namespace import PENDING, Namespace, poll
 
 POOLS = {"pool": {}, "group": {"groupSize": 2, "engine": {"command": ["vllm", "serve", "m"]}}}
@@ -112,6 +113,16 @@ def test_count_passes_between_the_planner_and_another_autoscaler(namespace: Name
 
     assert workload.install({}) == 4
     assert workload.install(PLANNER) == 4
+
+
+def test_reused_values_do_not_bring_back_the_default_count(namespace: Namespace) -> None:
+    workload = Workload(namespace, "gateway")
+    workload.install({"replicas": 6})
+
+    flags = ["--reset-then-reuse-values", "--set=gateway.replicas=external"]
+    namespace.helm("upgrade", "starling", CHART, *flags)
+
+    assert workload.replicas() == 6
 
 
 def test_upgrade_that_changes_no_owner_runs_no_job(namespace: Namespace) -> None:

@@ -71,7 +71,7 @@ podDefaults:
     capabilities: {drop: [ALL]}
 
 gateway:
-  # null leaves the count to an autoscaler, such as an HPA.
+  # `external` leaves the count to an autoscaler, such as an HPA.
   replicas: 2
   resources:
     requests: {cpu: "1", memory: 1Gi}
@@ -84,7 +84,7 @@ gateway:
     annotations: {}
 
 router:
-  # null leaves the count to an autoscaler, such as an HPA.
+  # `external` leaves the count to an autoscaler, such as an HPA.
   replicas: 2
   resources:
     requests: {cpu: 500m, memory: 512Mi}
@@ -94,8 +94,8 @@ router:
 workers: {}
 
 workerDefaults:
-  # If null, a new pool has one replica, and Helm leaves the count to an autoscaler or `kubectl scale`.
-  replicas: null
+  # If `external`, a new pool has one replica, and Helm leaves the count to an autoscaler or `kubectl scale`.
+  replicas: external
   # Pods per replica, for an engine that spans machines. More than 1 needs the LeaderWorkerSet controller.
   groupSize: 1
   # Lets the planner set the number of replicas, in place of `replicas`; see `autoscaling`. Requires `model`.

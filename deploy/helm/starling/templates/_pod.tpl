@@ -20,6 +20,9 @@
 {{- if eq .role "worker" }}
 {{- $_ := set $flags "worker-role" .values.role }}
 {{- $_ := set $flags "kv-port" $chart.ports.kv }}
+{{- if .values.engine.command }}
+{{- $_ := set $flags "engine-start-timeout-secs" .values.startupTimeoutSeconds }}
+{{- end }}
 {{- with .values.model }}
 {{- $_ := set $flags "served-model-name" . }}
 {{- end }}

@@ -1,5 +1,5 @@
 {{/*
-Helm owns a workload's replica count if `replicas` is set, and neither the planner nor a HorizontalPodAutoscaler scales the workload.
+Helm owns a workload's replica count if `replicas` is a number, and neither the planner nor a HorizontalPodAutoscaler scales the workload.
 Otherwise the manifest omits the count, so that neither an upgrade nor a rollback, which replays an old manifest, changes it.
 replicas-hook.yaml handles a change of owner.
 
@@ -8,7 +8,7 @@ These templates take `root`, the workload's full `name`, and its `values`.
 
 {{/* The count for the manifest. Empty if the manifest has none. */}}
 {{- define "starling.replicas" -}}
-{{- if not (or .values.autoscale (kindIs "invalid" .values.replicas) (include "starling.hasAutoscaler" .)) }}
+{{- if not (or .values.autoscale (has (kindOf .values.replicas) (list "invalid" "string")) (include "starling.hasAutoscaler" .)) }}
 {{- int .values.replicas }}
 {{- else }}
 {{- /* Client-side apply, as in Helm 3, resets a field that leaves the manifest. There the field stays, with the live count. */}}
@@ -27,8 +27,9 @@ These templates take `root`, the workload's full `name`, and its `values`.
 
 {{/* Not empty if a HorizontalPodAutoscaler, which KEDA also creates, targets the workload. */}}
 {{- define "starling.hasAutoscaler" -}}
+{{- $kind := empty (include "starling.spansPods" .values) | ternary "Deployment" "LeaderWorkerSet" }}
 {{- range (lookup "autoscaling/v2" "HorizontalPodAutoscaler" .root.Release.Namespace "").items }}
-{{- if eq .spec.scaleTargetRef.name $.name }}true{{ end }}
+{{- if and (eq .spec.scaleTargetRef.kind $kind) (eq .spec.scaleTargetRef.name $.name) }}true{{ end }}
 {{- end }}
 {{- end }}
 

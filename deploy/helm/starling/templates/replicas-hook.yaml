@@ -57,6 +57,9 @@ spec:
   template:
     metadata:
       labels: {{- merge (dict "app.kubernetes.io/component" "hook") $labels $router.podLabels | toYaml | nindent 8 }}
+      {{- with $router.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec:
       restartPolicy: Never
       enableServiceLinks: false
