@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::probes::wait_for_status;
 use crate::support::harness::{
     Cluster, Node, WAIT_TIMEOUT, chat_request, fixed_length_request, wait_until,
 };
@@ -150,7 +151,8 @@ async fn worker_drains_on_sigterm() {
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_drains_on_sigterm() {
     let cluster = Cluster::new().await;
-    let mut gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
+    let flags = ["--role", "router,gateway", "--drain-delay-secs", "5"];
+    let mut gateway = cluster.up("gw", &flags).await;
     let w1 = start_worker(&cluster, "w1", &gateway).await;
 
     let mut streams = Vec::new();
@@ -167,19 +169,14 @@ async fn gateway_drains_on_sigterm() {
     }
 
     gateway.signal("TERM").await;
-    let rejected = async || {
-        gateway
-            .chat(&chat_request(&w1.model, "too late", 2))
-            .await
-            .0
-            == 503
+    let late = async {
+        wait_for_status(&gateway, "/ready", 503).await;
+        gateway.chat(&chat_request(&w1.model, "late", 2)).await
     };
     let outputs = futures::future::join_all(streams.into_iter().map(|events| events.read_to_end()));
-    let (_, outputs) = tokio::join!(
-        wait_until("new requests are rejected", WAIT_TIMEOUT, rejected),
-        outputs
-    );
+    let ((status, body), outputs) = tokio::join!(late, outputs);
 
+    assert_eq!(status, 200, "{body}");
     assert!(
         outputs
             .iter()

@@ -4,7 +4,7 @@ use crate::support::harness::{
     Cluster, Node, WAIT_TIMEOUT, client, fixed_length_request, wait_until,
 };
 
-async fn wait_for_status(node: &Node, path: &str, status: u16) {
+pub(crate) async fn wait_for_status(node: &Node, path: &str, status: u16) {
     wait_until(
         &format!("{path} returns {status}"),
         WAIT_TIMEOUT,
