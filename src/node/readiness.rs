@@ -47,7 +47,7 @@ impl ReadinessProbe {
         let obstacle = match lifecycle {
             Lifecycle::Warming => Some("the node is starting".to_owned()),
             Lifecycle::Serving if self.is_gateway => self.gateway_obstacle().map(str::to_owned),
-            Lifecycle::Serving => self.worker_obstacle(),
+            Lifecycle::Serving => self.backend_obstacle(),
             _ => Some("shutting down".to_owned()),
         };
         obstacle.map_or(Readiness::Ready, Readiness::NotReady)
@@ -69,15 +69,16 @@ impl ReadinessProbe {
         (!has_synced).then_some("the node is fetching the cluster's models")
     }
 
-    fn worker_obstacle(&self) -> Option<String> {
+    /// Checks a node without the gateway role.
+    fn backend_obstacle(&self) -> Option<String> {
         if let Some(reason) = group::unready_reason(&self.mesh.local_record()) {
             return Some(reason);
         }
 
-        // An isolated worker serves nothing, so a rolling update must not count it as available.
+        // An isolated node serves nothing, so a rolling update must not count it as available.
         let snapshot = self.mesh.snapshot();
         let record = &snapshot.node(self.mesh.node())?.record;
-        if snapshot.nodes.len() < 2 && record.roles == ["worker"] {
+        if snapshot.nodes.len() < 2 && (self.has_seeds || record.roles == ["worker"]) {
             return Some(NO_PEERS.to_owned());
         }
 

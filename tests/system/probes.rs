@@ -89,3 +89,44 @@ async fn worker_beside_a_terminating_gateway_drains_at_once_unless_it_is_the_las
     assert_eq!(first.chat(&request).await.0, 200);
     assert_eq!(last.chat(&request).await.0, 200);
 }
+
+#[tokio::test]
+async fn peer_that_is_tainted_or_lacks_an_adapter_does_not_replace_a_worker() {
+    for (own_label, peer_label) in [("adapter.sql=1", "zone=b"), ("zone=a", "taint.canary=yes")] {
+        let cluster = Cluster::new().await;
+        let flags = [
+            "--workers=1",
+            "--drain-delay-secs=600",
+            "--label",
+            own_label,
+        ];
+        let node = cluster.up("a", &flags).await;
+        let _peer = cluster
+            .join("b", &[&node.address], &["--label", peer_label])
+            .await;
+        wait_until("a lists b", WAIT_TIMEOUT, async || {
+            cluster.serving_workers("b", &node).await == 1
+        })
+        .await;
+        wait_for_status(&node, "/ready", 200).await;
+
+        node.signal("TERM").await;
+        wait_for_status(&node, "/ready", 503).await;
+
+        let (status, body) = node.chat(&fixed_length_request(&node.model, "Hi", 2)).await;
+        assert_eq!(status, 200, "{body}");
+        assert_eq!(cluster.serving_workers("a", &node).await, 1, "{own_label}");
+    }
+}
+
+#[tokio::test]
+async fn router_is_not_ready_without_peers() {
+    let cluster = Cluster::new().await;
+    let seed = cluster.up("g", &["--role", "gateway"]).await;
+    let flags = ["--role", "router", "--http", "127.0.0.1:0"];
+    let router = cluster.join("r", &[&seed.address], &flags).await;
+    wait_for_status(&router, "/ready", 200).await;
+
+    seed.signal("KILL").await;
+    wait_for_status(&router, "/ready", 503).await;
+}

@@ -57,6 +57,14 @@ pub struct CatalogWorker {
 }
 
 impl CatalogWorker {
+    fn can_replace(&self, worker: &Self) -> bool {
+        let adapters: BTreeSet<_> = advertised_adapters(&self.labels).collect();
+        !self.suspect
+            && self.role == worker.role
+            && RoutingConstraints::default().allows(&self.id, &self.labels)
+            && advertised_adapters(&worker.labels).all(|adapter| adapters.contains(&adapter))
+    }
+
     /// Returns whether the worker publishes no KV events, so its cache contents must be
     /// approximated.
     pub fn kv_events_disabled(&self) -> bool {
@@ -295,16 +303,15 @@ impl Catalog {
         self.partitions.get(model).copied().unwrap_or(1)
     }
 
-    /// Returns whether another node has a healthy worker with the model version and role of `id`.
+    /// Returns whether another node has a healthy, untainted worker with the model version, role and
+    /// LoRA adapters of `id`.
     pub fn has_replacement(&self, id: &WorkerId) -> bool {
         self.models.values().any(|model| {
             let Some(worker) = model.workers.iter().find(|worker| worker.id == *id) else {
                 return false;
             };
             let mut others = model.workers.iter();
-            others.any(|other| {
-                other.id.node != id.node && other.role == worker.role && !other.suspect
-            })
+            others.any(|other| other.id.node != id.node && other.can_replace(worker))
         })
     }
 
