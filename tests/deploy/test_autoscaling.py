@@ -87,7 +87,7 @@ def test_planner_removes_the_drained_pods_down_to_zero_and_restarts_on_request(
     release.install({"pool": POOL}, minReplicas=0, idleTimeoutSeconds=5)
     poll(lambda: release.replicas() == 0, "no replicas")
     release.namespace.wait_for_rollout()
-    assert release.deleted_by_planner() >= workers, "Kubernetes must remove no serving pod"
+    assert release.deleted_by_planner() == workers, "Kubernetes must remove no serving pod"
 
     release.install({"pool": POOL}, minReplicas=0, idleTimeoutSeconds=5)
     assert release.replicas() == 0, "an upgrade keeps the planner's count"
@@ -156,6 +156,8 @@ def test_scale_down_waits_for_a_stalled_rollout(release: Release) -> None:
 
     release.install({"pool": POOL})
     poll(lambda: release.replicas() == 1, "the lower replica count")
+    deleted = poll(release.deleted_by_planner, "the drained pod's deletion")
+    poll(lambda: release.workers() == workers - deleted, "only the serving pod")
 
 
 def test_worker_outside_the_deployment_is_not_drained(release: Release) -> None:

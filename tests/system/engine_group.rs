@@ -220,6 +220,28 @@ async fn group_rides_out_a_pause_of_either_member() {
 }
 
 #[tokio::test]
+async fn hung_engine_restarts_its_group() {
+    let mut groups = Groups::new().await;
+    groups.node_flags = "--engine-stall-timeout-secs 2";
+    let [leader, _follower] = groups.start(["a0", "a1"]).await;
+    groups.wait_for_workers(1, &[&leader]).await;
+
+    let hold = groups.cluster.path().join("hold");
+    fs::write(&hold, "").unwrap();
+    let _stream = groups
+        .gateway
+        .stream(&fixed_length_request(MODEL, "Hi", 2))
+        .await;
+    wait_until("the group restarts", WAIT_TIMEOUT, async || {
+        groups.engines().len() == 2
+    })
+    .await;
+
+    fs::remove_file(hold).unwrap();
+    groups.wait_for_workers(2, &[&leader]).await;
+}
+
+#[tokio::test]
 async fn only_the_member_whose_rank_cannot_start_exits() {
     let groups = Groups::new().await;
     fs::write(groups.cluster.path().join("a1.broken"), "").unwrap();

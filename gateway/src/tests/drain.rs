@@ -145,7 +145,9 @@ async fn busy_http2_connection_gets_goaway_and_finishes_its_streams() {
 async fn unused_gateway_skips_the_drain_delay() {
     let mut server = TestServer::new(&held_cluster().0, GatewayConfig::default()).await;
     server.stop(FOREVER);
-    assert_eq!(server.join().await, DrainReport { aborted: 0 });
+
+    let report = tokio::time::timeout(Duration::from_secs(20), server.join()).await;
+    assert_eq!(report, Ok(DrainReport { aborted: 0 }));
 }
 
 #[tokio::test]
