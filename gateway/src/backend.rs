@@ -176,10 +176,10 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// Whether this node can do its part, whatever the state of other nodes.
+    /// Returns this node's readiness, which does not depend on other nodes' workers.
     fn readiness(&self) -> Readiness;
 
-    /// Whether this is a gateway and no model is routable, paused or started on demand.
+    /// Returns whether no model is routable, paused or scaled to zero. False on nodes without the API.
     fn lacks_workers(&self) -> bool {
         false
     }

@@ -354,7 +354,7 @@ async fn handle_request(
     response
 }
 
-/// For choosing among a cluster's gateways. It needs no worker, or all would fail it together.
+/// The readiness probe. It ignores workers, whose loss would make every gateway unready at once.
 async fn ready(State(app): State<Arc<AppState>>) -> Response {
     if app.admission.is_draining() {
         return not_ready("shutting down");
@@ -365,7 +365,7 @@ async fn ready(State(app): State<Arc<AppState>>) -> Response {
     }
 }
 
-/// For choosing among clusters.
+/// The probe for a load balancer between clusters: readiness, and at least one worker.
 async fn health(app: State<Arc<AppState>>) -> Response {
     let response = ready(app.clone()).await;
     if response.status().is_success() && app.backend.lacks_workers() {

@@ -370,9 +370,9 @@ impl Node {
         readiness.set_lifecycle(Lifecycle::Draining);
         publish_gateway(&self.mesh, http.as_ref(), Lifecycle::Draining);
 
-        // Other nodes keep serving their probes and metrics until they leave the cluster.
+        // A node without a gateway serves its probes and metrics until it leaves the cluster.
         if let Some(http) = http.filter(|_| self.summary.roles.gateway) {
-            // The gateway may use the whole timeout, and needs the other workers until then.
+            // The gateway may use the whole timeout, so only workers without a replacement wait for it.
             actors.drain_replaceable_workers();
             http.drain(self.drain_delay).await;
         }

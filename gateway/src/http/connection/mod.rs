@@ -261,7 +261,7 @@ impl Server {
         connection: &Arc<Connection>,
     ) {
         // A busy HTTP/2 connection may never be idle, so a drain answers its next request with
-        // `GOAWAY`. An earlier one would make Python's clients abandon their open streams.
+        // `GOAWAY`. It is not sent earlier, because httpx fails its open streams on `GOAWAY`.
         let go_away = Notify::new();
         let service = service_fn(|request: Request<Incoming>| {
             if request.version() == Version::HTTP_2
