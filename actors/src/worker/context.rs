@@ -161,8 +161,7 @@ impl WorkerContext {
 
     /// Returns whether the engine is healthy, but the worker still checks or calibrates it.
     pub fn is_preparing(&self) -> bool {
-        let state = self.state();
-        state.is_warming_up() || state.is_connector_pending()
+        self.state().is_preparing()
     }
 
     pub(super) fn watch_state(&self) -> watch::Receiver<Arc<WorkerState>> {

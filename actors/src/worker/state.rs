@@ -160,9 +160,13 @@ impl WorkerState {
                 let phase = match reason {
                     UnavailableError::Paused => WorkerPhase::Paused,
                     UnavailableError::Asleep => WorkerPhase::Asleep,
-                    UnavailableError::Updating => WorkerPhase::Updating,
-                    // A healthy engine's connector registers again after a change.
-                    UnavailableError::ConnectorPending if !was_down => WorkerPhase::Updating,
+                    // Identifying the weights and registering the connector are also part of a
+                    // start, which ends with a warm-up.
+                    UnavailableError::Updating | UnavailableError::ConnectorPending
+                        if !was_down =>
+                    {
+                        WorkerPhase::Updating
+                    }
                     _ => WorkerPhase::Down,
                 };
                 EngineStatus::Unavailable(phase, reason)
@@ -229,10 +233,15 @@ impl WorkerState {
         matches!(self.engine, EngineStatus::WarmingUp | EngineStatus::Ready)
     }
 
-    pub(crate) fn is_connector_pending(&self) -> bool {
+    /// Returns whether the engine answers, and the worker is getting ready to use it.
+    pub(crate) fn is_preparing(&self) -> bool {
         matches!(
             self.engine,
-            EngineStatus::Unavailable(_, UnavailableError::ConnectorPending)
+            EngineStatus::WarmingUp
+                | EngineStatus::Unavailable(
+                    _,
+                    UnavailableError::Updating | UnavailableError::ConnectorPending
+                )
         )
     }
 
@@ -385,6 +394,23 @@ mod tests {
 
         state.apply(StateEvent::WarmedUp);
         assert_eq!(state.phase(), WorkerPhase::Paused);
+    }
+
+    #[test]
+    fn start_that_identifies_the_weights_again_still_warms_up() {
+        let mut state = WorkerState::new(WorkerRole::Both, LoraAdapters::new());
+        for reason in [
+            UnavailableError::ConnectorPending,
+            UnavailableError::Updating,
+            UnavailableError::ConnectorPending,
+        ] {
+            state.apply(report(Err(reason)));
+            assert_eq!(state.phase(), WorkerPhase::Down);
+            assert!(state.is_preparing());
+        }
+
+        state.apply(report(Ok(())));
+        assert!(state.is_warming_up());
     }
 
     #[test]
