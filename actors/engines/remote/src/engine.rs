@@ -808,6 +808,13 @@ impl Engine for RemoteEngine {
 
         self.dispatch_waiting(now, &mut output);
         self.check_for_stall(now, &mut output);
+
+        if let Ok(io) = &self.io {
+            let has_requests = !self.running.is_empty();
+            io.context
+                .has_requests
+                .store(has_requests, Ordering::Relaxed);
+        }
         Ok(output)
     }
 

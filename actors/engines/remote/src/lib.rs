@@ -323,6 +323,7 @@ impl LoadedModel for RemoteModel {
             confirmed_at: watch::Sender::new(None),
             report: None.into(),
             has_new_tokens: AtomicBool::new(false),
+            has_requests: AtomicBool::new(false),
             defers_grammar: None.into(),
         };
 

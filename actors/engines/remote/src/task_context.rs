@@ -112,6 +112,8 @@ pub(crate) struct TaskContext {
     pub(crate) report: Mutex<Option<Arc<StateReport>>>,
     /// Set when a token arrives, and cleared by the health check.
     pub(crate) has_new_tokens: AtomicBool,
+    /// Whether the engine waits for the server to finish a request.
+    pub(crate) has_requests: AtomicBool,
     /// Whether the server applies grammars only after the reasoning; `None` until probed.
     pub(crate) defers_grammar: Mutex<Option<bool>>,
 }

@@ -4,6 +4,7 @@
 //! stays ready and holds requests outside its queues. In both cases a one-token probe request
 //! decides: SGLang holds the probe until it resumes.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -22,7 +23,7 @@ const PAUSE_BEFORE_PROBE: Duration = Duration::from_secs(10);
 const PROBE_START_TIME: Duration = Duration::from_millis(750);
 
 /// One rank's entry in `/v1/loads`.
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 struct SchedulerLoad {
     num_running_reqs: u64,
@@ -33,20 +34,56 @@ struct SchedulerLoad {
 }
 
 impl SchedulerLoad {
+    fn is_idle(&self) -> bool {
+        self.num_running_reqs + self.num_waiting_reqs + self.num_unreceived_reqs == 0
+    }
+
     /// Returns whether the scheduler has taken in requests since `earlier`, and has neither queued
     /// nor run any. A scheduler that hangs or computes takes in none.
     fn holds_requests(&self, earlier: &Self) -> bool {
-        self.num_running_reqs + self.num_waiting_reqs + self.num_unreceived_reqs == 0
+        self.is_idle()
             && self.total_received_reqs > earlier.total_received_reqs
             && self.total_prefill_uncached_tokens == earlier.total_prefill_uncached_tokens
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum SleepEvidence {
+    None,
+    /// The scheduler stays idle while a request is open. It may have taken in that request within
+    /// the same poll interval as its last prefill.
+    UnansweredRequests,
+    HeldRequests,
+}
+
+#[derive(Default)]
+struct LoadHistory {
+    /// The last load that showed no held requests.
+    awake: Option<SchedulerLoad>,
+    had_requests: bool,
+}
+
+impl LoadHistory {
+    fn observe(&mut self, load: SchedulerLoad, has_requests: bool) -> SleepEvidence {
+        let had_requests = std::mem::replace(&mut self.had_requests, has_requests);
+        if self.awake.is_some_and(|awake| load.holds_requests(&awake)) {
+            return SleepEvidence::HeldRequests;
+        }
+        if had_requests && has_requests && load.is_idle() && self.awake == Some(load) {
+            return SleepEvidence::UnansweredRequests;
+        }
+
+        if load.num_unreceived_reqs == 0 {
+            self.awake = Some(load);
+        }
+        SleepEvidence::None
     }
 }
 
 #[derive(Default)]
 pub(super) struct SglangPhase {
     unready_since: Option<Instant>,
-    /// The last load that showed no held requests.
-    awake_load: Option<SchedulerLoad>,
+    loads: LoadHistory,
     /// At most one request, which yields whether it succeeded.
     probe: JoinSet<bool>,
     probe_sent_at: Option<Instant>,
@@ -78,17 +115,14 @@ impl SglangPhase {
         }
         self.unready_since = None;
 
-        let is_asleep = can_sleep
-            && self.holds_requests(context).await
-            && self.ensure_probe(context).elapsed() > PROBE_START_TIME;
-        Some(if is_asleep {
+        Some(if can_sleep && self.is_asleep(context).await {
             ServerPhase::Asleep
         } else {
             ServerPhase::Serving
         })
     }
 
-    async fn holds_requests(&mut self, context: &TaskContext) -> bool {
+    async fn is_asleep(&mut self, context: &TaskContext) -> bool {
         let rank = context
             .options
             .rank
@@ -98,13 +132,15 @@ impl SglangPhase {
             return false;
         };
 
-        let is_holding = self
-            .awake_load
-            .is_some_and(|awake| load.holds_requests(&awake));
-        if !is_holding && load.num_unreceived_reqs == 0 {
-            self.awake_load = Some(load);
+        let has_requests = context.has_requests.load(Ordering::Relaxed);
+        match self.loads.observe(load, has_requests) {
+            SleepEvidence::None => false,
+            SleepEvidence::UnansweredRequests => {
+                self.ensure_probe(context);
+                false
+            }
+            SleepEvidence::HeldRequests => self.ensure_probe(context).elapsed() > PROBE_START_TIME,
         }
-        is_holding
     }
 
     /// Sends a probe unless one is pending, and returns when it was sent.
@@ -126,5 +162,45 @@ impl SglangPhase {
             });
             Instant::now()
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn idle(num_received: u64, num_prefill_tokens: u64) -> SchedulerLoad {
+        SchedulerLoad {
+            total_received_reqs: num_received,
+            total_prefill_uncached_tokens: num_prefill_tokens,
+            ..SchedulerLoad::default()
+        }
+    }
+
+    #[test]
+    fn sleep_within_one_poll_of_the_last_prefill_is_found_by_a_probe() {
+        let mut loads = LoadHistory::default();
+        loads.observe(idle(0, 0), false);
+
+        assert_eq!(loads.observe(idle(2, 100), true), SleepEvidence::None);
+        assert_eq!(
+            loads.observe(idle(2, 100), true),
+            SleepEvidence::UnansweredRequests
+        );
+        assert_eq!(
+            loads.observe(idle(3, 100), true),
+            SleepEvidence::HeldRequests
+        );
+    }
+
+    #[test]
+    fn idle_server_is_not_probed() {
+        let mut loads = LoadHistory::default();
+        for has_requests in [true, false, false, true] {
+            assert_eq!(
+                loads.observe(idle(2, 100), has_requests),
+                SleepEvidence::None
+            );
+        }
     }
 }
