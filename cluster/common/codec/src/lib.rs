@@ -14,15 +14,21 @@ pub use rmp_serde::decode::Error as DecodeError;
 use serde::Deserialize;
 use skip_trailing::SkipTrailing;
 
+/// Arrays and maps must nest less deeply than this, as in `serde_json`. Decoding recurses, so a
+/// deeper message could overflow the stack.
+pub const MAX_DEPTH: usize = 128;
+
 /// Decodes a message, ignoring unknown fields of structs and enum variants.
 ///
 /// Positional fields are not skipped inside types that serde buffers, namely those with
 /// `#[serde(untagged)]`, `#[serde(tag)]` or `#[serde(flatten)]`. Encode those with field names.
 ///
 /// # Errors
-/// Fails if `bytes` is malformed, lacks a field that has no default, or names an unknown variant.
+/// Fails if `bytes` is malformed, reaches [`MAX_DEPTH`], lacks a field that has no default, or
+/// names an unknown variant.
 pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeError> {
     let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
+    deserializer.set_max_depth(MAX_DEPTH);
     T::deserialize(SkipTrailing(&mut deserializer))
 }
 
@@ -32,7 +38,8 @@ pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeErr
 /// # Errors
 /// See [`decode`].
 pub fn decode_strict_first<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeError> {
-    #[expect(clippy::disallowed_methods, reason = "falls back to `decode`")]
-    let strict = rmp_serde::from_slice(bytes);
+    let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
+    deserializer.set_max_depth(MAX_DEPTH);
+    let strict = T::deserialize(&mut deserializer);
     strict.or_else(|_| decode(bytes))
 }
