@@ -29,7 +29,7 @@ Exit codes: 0 success, 1 unknown worker or refused, 2 usage error, 3 no node rea
 pub(super) struct FaultArgs {
     /// The worker, as NODE/INDEX
     worker: String,
-    /// none, hang, crash, fail, slow=FACTOR, reject, wrong-events or output=IDS
+    /// none, hang, crash, fail, pause, slow=FACTOR, reject, wrong-events or output=IDS
     fault: InjectedFault,
     #[command(flatten)]
     admin: AdminArgs,

@@ -57,6 +57,9 @@ pub enum InjectedFault {
     /// Fails every sequence at its next token, as a server that is up but broken does.
     #[display("fail")]
     Fail,
+    /// Keeps the running sequences without advancing them, as a paused server does.
+    #[display("pause")]
+    Pause,
 }
 
 /// An invalid fault specification.
@@ -81,6 +84,7 @@ impl FromStr for InjectedFault {
                 "hang" => Self::Hang,
                 "crash" => Self::Crash,
                 "fail" => Self::Fail,
+                "pause" => Self::Pause,
                 "reject" => Self::Reject,
                 "wrong-events" => Self::WrongEvents,
                 _ => return Err(invalid()),
@@ -94,7 +98,7 @@ impl InjectedFault {
     /// Describes the text that parses to a fault.
     pub fn syntax() -> String {
         format!(
-            "none, hang, crash, fail, slow=FACTOR (above 1, at most {MAX_SLOWDOWN}), reject, wrong-events or output=ID,ID (1 to {MAX_FIXED_OUTPUT_TOKENS} token IDs)"
+            "none, hang, crash, fail, pause, slow=FACTOR (above 1, at most {MAX_SLOWDOWN}), reject, wrong-events or output=ID,ID (1 to {MAX_FIXED_OUTPUT_TOKENS} token IDs)"
         )
     }
 
@@ -207,6 +211,11 @@ impl FaultyEngine {
                 let limit = waiting;
                 return Err(SubmitError::QueueFull { waiting, limit });
             }
+            InjectedFault::Pause => {
+                return Err(SubmitError::Interrupted(
+                    UnavailableError::Paused.to_string(),
+                ));
+            }
             // A grammar could end the sequence before the fixed output is complete.
             InjectedFault::FixedOutput(_) => request.structured_output = None,
             _ => {}
@@ -260,6 +269,13 @@ impl Engine for FaultyEngine {
     fn step(&mut self) -> Result<StepOutput, EngineError> {
         let fault = self.switch.for_step();
         assert!(fault != InjectedFault::Crash, "injected crash");
+        if fault == InjectedFault::Pause {
+            return Ok(StepOutput {
+                idle: true,
+                ..StepOutput::default()
+            });
+        }
+
         let mut output = self.inner.step()?;
         output.events = self.apply_event_fault(output.events);
         if fault == InjectedFault::Fail {
@@ -280,7 +296,10 @@ impl Engine for FaultyEngine {
     }
 
     fn check_available(&self) -> Result<(), UnavailableError> {
-        self.inner.check_available()
+        match self.switch.current() {
+            InjectedFault::Pause => Err(UnavailableError::Paused),
+            _ => self.inner.check_available(),
+        }
     }
 
     fn set_waker(&mut self, waker: Waker) {
