@@ -85,7 +85,7 @@ miri:           ## region locking and the compute pool under Miri; needs `rustup
 		cargo +nightly miri test -p starling-kv-transport -p starling-backend-cpu --lib --target-dir target/miri -- $(UNSAFE_TESTS)
 
 model:          ## download the default model from the Hugging Face hub and print its folder
-	@cargo run --locked --quiet --bin starling -- fetch
+	@cargo run --locked --quiet --features test-dependencies --bin starling -- fetch
 
 bench:          ## list the benchmarks, or run one: ARGS="links --all"
 	@python3 bench/run.py $(ARGS)
@@ -110,7 +110,7 @@ fmt:            ## format the Rust and Python code
 	"$$(scripts/venv.sh)" -m ruff format
 
 doc:            ## build the Rust API documentation; warnings are errors
-	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
+	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --features starling/test-dependencies --no-deps
 
 docs:           ## build the documentation site in target/site; a broken link is an error; ARGS=serve serves it
 	@scripts/docs.sh $(ARGS)

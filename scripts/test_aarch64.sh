@@ -27,7 +27,7 @@ use_conda_toolchain() {
 scripts/need.sh cargo cc aarch64-cc qemu-user
 
 if [ -z "${STARLING_TEST_BINARY:-}" ]; then
-    cargo build --locked --bin starling
+    cargo build --locked --features test-dependencies --bin starling
     export STARLING_TEST_BINARY="$target/debug/starling"
 fi
 

@@ -18,7 +18,7 @@ fi
 
 if [ -z "${STARLING_TEST_BINARY:-}" ]; then
     scripts/need.sh cargo cc
-    cargo build --locked --bin starling
+    cargo build --locked --features test-dependencies --bin starling
     export STARLING_TEST_BINARY="${CARGO_TARGET_DIR:-target}/debug/starling"
 fi
 exec "$venv/bin/python" -m pytest tests/clients "$@"

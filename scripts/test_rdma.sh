@@ -8,7 +8,7 @@ scripts/need.sh cc ip qemu
 scripts/install_gpu_tools.sh ucx vm
 if [ -z "${STARLING_TEST_BINARY:-}" ]; then
     scripts/need.sh cargo
-    cargo build --locked --bin starling
+    cargo build --locked --features test-dependencies --bin starling
     export STARLING_TEST_BINARY="${CARGO_TARGET_DIR:-target}/debug/starling"
 fi
 python=$(scripts/venv.sh)

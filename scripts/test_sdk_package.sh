@@ -5,7 +5,7 @@ set -eu
 cd "$(dirname "$0")/.."
 
 MAX_CRATES=160
-crates="starling-ids starling-codec starling-metrics starling-balance starling-cluster starling-sdk"
+crates="starling-ids starling-codec starling-metrics starling-balance starling-platform starling-cluster starling-sdk"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 app=$(mktemp -d)
 trap 'rm -rf "$app"' EXIT

@@ -18,7 +18,7 @@ if [ $# = 0 ]; then
     work=$target/upgrade
     old=$target/debug/starling
     new=$work/target/debug/starling
-    cargo build --locked --bin starling
+    cargo build --locked --features test-dependencies --bin starling
     rm -rf "$work/source"
     mkdir -p "$work/source"
     git ls-files -z --cached --others --exclude-standard | tar -c --null -T - --ignore-failed-read | tar -x -C "$work/source"

@@ -23,15 +23,16 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("codec", &[]),
     ("golden", &["codec"]),
     ("metrics", &[]),
+    ("platform", &[]),
     ("telemetry", &[]),
     ("balance", &[]),
     ("workspace-hack", &[]),
     ("hub", &[]),
     ("ucx-sys", &[]),
-    ("cluster", &["ids", "codec", "metrics"]),
+    ("cluster", &["ids", "codec", "metrics", "platform"]),
     ("sdk", &["ids", "codec", "metrics", "balance", "cluster"]),
     ("kv", &["ids"]),
-    ("kv-transport", &["kv", "ucx-sys"]),
+    ("kv-transport", &["platform", "kv", "ucx-sys"]),
     ("cuda", &["kv-transport"]),
     ("kv-direct", &["kv-transport", "ucx-sys"]),
     ("protocol", &["ids", "codec", "kv"]),
@@ -46,6 +47,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "ids",
             "metrics",
+            "platform",
             "kv",
             "kv-transport",
             "cuda",
@@ -59,6 +61,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ids",
             "codec",
             "metrics",
+            "platform",
             "telemetry",
             "balance",
             "cluster",
@@ -73,7 +76,14 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "gateway",
-        &["ids", "codec", "metrics", "telemetry", "protocol"],
+        &[
+            "ids",
+            "codec",
+            "metrics",
+            "platform",
+            "telemetry",
+            "protocol",
+        ],
     ),
     (
         "replay",
@@ -313,7 +323,7 @@ fn tests_build_the_binarys_dependencies_with_the_same_features() {
         .filter(|line| !line.starts_with("starling "))
         .collect::<BTreeSet<_>>()
     };
-    let in_binary = features("--edges no-dev");
+    let in_binary = features("--edges no-dev --features test-dependencies");
     let in_tests = features("--workspace");
 
     let rebuilt: Vec<_> = in_binary.difference(&in_tests).collect();

@@ -17,9 +17,9 @@ use axum::{Router, middleware};
 use futures::future::OptionFuture;
 use hyper::header::{CONTENT_TYPE, ORIGIN};
 use hyper::{Method, Request, StatusCode, Uri};
+use starling_platform::net::TcpListener;
 use starling_protocol::pass_through::EngineApi;
 use thiserror::Error;
-use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tower::{Layer as _, ServiceExt as _};
 
@@ -27,7 +27,7 @@ use crate::admission::AdmissionController;
 use crate::error::HttpError;
 use crate::http::connection::Connections;
 use crate::http::tls::{ServerTls, TlsError};
-use crate::http::{connection, json_response, origin_policy};
+use crate::http::{json_response, origin_policy};
 use crate::in_process::InProcessClient;
 use crate::metrics::{MetricsRenderer, Route};
 use crate::openai::request::{ChatRequest, CompletionRequest};
@@ -99,7 +99,7 @@ impl Gateway {
         };
         let address = config.http;
         let bind_error = |source| GatewayError::Bind { address, source };
-        let listener = connection::listen(address).map_err(bind_error)?;
+        let listener = TcpListener::bind(address).map_err(bind_error)?;
         let address = listener.local_addr().map_err(bind_error)?;
         Ok(Self {
             listener,

@@ -8,6 +8,7 @@ use futures::StreamExt;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_backend_remote::sse;
+use starling_platform::thread::spawn_blocking;
 
 use super::error::CliError;
 use super::gateway_client::{GatewayArgs, GatewayClient, format_error_chain};
@@ -272,7 +273,7 @@ impl ResponseStats {
 /// Reads a line, or returns `None` on Ctrl-D. Ctrl-C prints a new prompt.
 async fn read_input_line() -> Result<Option<String>, CliError> {
     // A blocking read cannot be canceled, so start it once and keep awaiting it after Ctrl-C.
-    let mut line = tokio::task::spawn_blocking(|| {
+    let mut line = spawn_blocking(|| {
         let mut text = String::new();
         std::io::stdin()
             .read_line(&mut text)

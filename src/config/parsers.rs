@@ -200,6 +200,7 @@ pub(super) const CONNECTOR_MODES: Choice<ConnectorMode> = Choice(&[
 
 pub(super) const TRANSPORTS: Choice<Option<TransportKind>> = Choice(&[
     ("auto", None),
+    ("mem", Some(TransportKind::Mem)),
     ("shm", Some(TransportKind::Shm)),
     ("tcp", Some(TransportKind::Tcp)),
     ("ucx", Some(TransportKind::Ucx)),

@@ -21,6 +21,7 @@ use starling_cluster::security::{KeyFileError, KeyRing};
 use starling_cuda::{CudaDevice, CudaError};
 use starling_ids::{NameError, NodeId};
 use starling_kv_transport::{Device, DeviceError, HostDevice, TransportPreference};
+use starling_platform::thread::spawn_blocking;
 
 use crate::node::data_dir::{KEY_FILE, random_node_name};
 use crate::node::default_bind_address;
@@ -239,7 +240,7 @@ pub(crate) async fn serve_parent(
 
     let checker = Checker::start(&options, &name).await?;
     checker.announce(Stage::Child)?;
-    let parent_exit = tokio::task::spawn_blocking(|| std::io::stdin().read(&mut [0]));
+    let parent_exit = spawn_blocking(|| std::io::stdin().read(&mut [0]));
     parent_exit.await.ok();
     Ok(())
 }

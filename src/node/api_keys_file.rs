@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use starling_gateway::{ApiKey, ApiKeys, Caller, Scope};
+use starling_platform::thread::spawn_blocking;
 use thiserror::Error;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{sleep, timeout};
@@ -125,7 +126,7 @@ async fn reload_on_change(path: &Path, keys: &ApiKeys, mut hangup: Signal) {
 
 async fn reread(path: &Path) -> Result<Vec<ApiKey>, KeysFileError> {
     let path = path.to_owned();
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = spawn_blocking(move || {
         // The path may be a pipe that was already consumed at startup. Opening it again could block
         // forever.
         if path.exists() && !path.is_file() {

@@ -10,6 +10,7 @@ use starling_engine::simulated::SimulatedModel;
 use starling_engine::{IdentityOptions, LoadError, LoadedModel, ModelOptions, ProgressUpdate};
 use starling_gateway::preprocess::chat_template::ChatTemplate;
 use starling_hub::{DownloadScope, Hub};
+use starling_platform::thread::spawn_blocking;
 use starling_protocol::constraints::REVISION_LABEL;
 
 use super::engine_discovery::{self, EngineSetupError};
@@ -174,7 +175,7 @@ async fn load_files(
         })
     };
 
-    let loaded = tokio::task::spawn_blocking(load).await;
+    let loaded = spawn_blocking(load).await;
     let model = loaded.map_err(StartError::LoaderPanicked)??;
     ChatTemplate::validate(model.bundle()).map_err(StartError::ChatTemplate)?;
     Ok(model)

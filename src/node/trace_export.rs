@@ -16,6 +16,7 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter};
 use starling_ids::NodeId;
 use starling_metrics::Metric;
+use starling_platform::thread::spawn_blocking;
 use starling_telemetry::SPAN_TARGET;
 use tracing::{Level, Subscriber};
 use tracing_subscriber::Layer;
@@ -64,7 +65,7 @@ where
 /// Exports the queued spans. The SDK waits for at most 5 s.
 pub(crate) async fn flush() {
     if let Some(provider) = PROVIDER.get()
-        && let Ok(Err(error)) = tokio::task::spawn_blocking(|| provider.force_flush()).await
+        && let Ok(Err(error)) = spawn_blocking(|| provider.force_flush()).await
     {
         tracing::warn!(%error, "failed to export the remaining spans");
     }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_cluster::transport::stream::RpcError;
+use starling_platform::thread::spawn_blocking;
 use starling_protocol::structured_output::StructuredOutput;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::context::WorkerContext;

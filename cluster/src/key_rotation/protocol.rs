@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
-use tokio::task::spawn_blocking;
+use starling_platform::thread::spawn_blocking;
 
 use super::status::KeyRingSummary;
 use crate::control::{ControlCaller, OpRegistry};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use starling_ids::NodeId;
+use starling_platform::thread::spawn_blocking;
 use tokio::sync::{Mutex, watch};
-use tokio::task::spawn_blocking;
 
 use super::preconditions::{RotationError, RotationStep, node_status};
 use super::protocol;

@@ -4,7 +4,7 @@
 //! Gossip pauses while the actor restarts. If peers suspect this node as a result, the new thread
 //! refutes the suspicion. The published member list and the rejoin counter survive a restart.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use starling_ids::{Incarnation, NodeId};
+use starling_platform::net::UdpSocket;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
@@ -49,7 +50,7 @@ pub struct MembershipArgs {
     /// Advertised address.
     pub address: SocketAddr,
     /// The bound gossip socket.
-    pub socket: Arc<UdpSocket>,
+    pub socket: UdpSocket,
     /// Cluster keys. The primary key encrypts; any key decrypts.
     pub keys: LiveKeyRing,
     /// Cluster name. Packets from other clusters fail authentication.

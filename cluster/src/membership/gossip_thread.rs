@@ -7,12 +7,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
+use starling_platform::thread::Thread;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -23,6 +23,7 @@ use super::{Identity, MembershipView, NameConflict, Seeds, SwimDriver, SwimEffec
 use crate::record::RecordDelta;
 
 const COMMAND_QUEUE_CAPACITY: usize = 256;
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const ISOLATED_RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Time without peers before the first warning that no seed responds.
@@ -52,7 +53,7 @@ pub(super) struct GossipThread {
     commands: mpsc::Sender<GossipCommand>,
     /// Dropped to stop the thread, since tasks may keep the command channel open.
     stop: Option<oneshot::Sender<()>>,
-    thread: Option<JoinHandle<()>>,
+    thread: Thread,
 }
 
 impl GossipThread {
@@ -64,29 +65,19 @@ impl GossipThread {
         let (commands, inbox) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let (alive, ended) = oneshot::channel();
         let (stop, stopped) = oneshot::channel();
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
 
-        let thread = std::thread::Builder::new()
-            .name("gossip".into())
-            .spawn(move || {
-                let _alive: oneshot::Sender<()> = alive;
-                match runtime.block_on(async {
-                    GossipLoop::new(args, actor).map(|gossip| gossip.run(inbox, stopped))
-                }) {
-                    Ok(run) => runtime.block_on(run),
-                    Err(error) => tracing::error!(%error, "failed to open gossip socket"),
-                }
-
-                // Do not wait for blocking tasks: a hung DNS lookup must not delay shutdown.
-                runtime.shutdown_background();
-            })?;
+        let thread = Thread::spawn_with_runtime("gossip".into(), async move || {
+            let _alive: oneshot::Sender<()> = alive;
+            match GossipLoop::new(args, actor) {
+                Ok(gossip) => gossip.run(inbox, stopped).await,
+                Err(error) => tracing::error!(%error, "failed to open gossip socket"),
+            }
+        })?;
 
         let handle = Self {
             commands,
             stop: Some(stop),
-            thread: Some(thread),
+            thread,
         };
         Ok((handle, ended))
     }
@@ -99,10 +90,8 @@ impl GossipThread {
 impl Drop for GossipThread {
     fn drop(&mut self) {
         drop(self.stop.take());
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the gossip thread panicked");
+        if !self.thread.join(STOP_TIMEOUT) {
+            tracing::error!("abandoning an unresponsive gossip thread");
         }
     }
 }

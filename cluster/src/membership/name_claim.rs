@@ -11,6 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use starling_ids::{Incarnation, NodeId};
+use starling_platform::net::UdpSocket;
 use thiserror::Error;
 use tokio::time::{Instant, timeout_at};
 
@@ -53,7 +54,7 @@ pub enum NameClaimError {
 #[derive(Debug)]
 pub struct NameClaim<'a> {
     /// The gossip socket, already bound.
-    pub socket: &'a std::net::UdpSocket,
+    pub socket: &'a UdpSocket,
     /// Cluster keys that encrypt the queries.
     pub keys: &'a LiveKeyRing,
     /// The cluster's name.

@@ -16,6 +16,7 @@ use std::{fmt, io};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use starling_metrics::Metric;
+use starling_platform::thread::spawn_blocking;
 use thiserror::Error;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -261,7 +262,7 @@ impl Seeds {
 async fn read_seed_file(path: &Path) -> io::Result<Vec<(usize, String)>> {
     let path = path.to_owned();
     // Reads from a network file system can block.
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = spawn_blocking(move || {
         let mut text = String::new();
         std::fs::File::open(&path)?
             .take(MAX_FILE_BYTES)

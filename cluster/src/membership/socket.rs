@@ -3,13 +3,13 @@
 //! Sending never blocks: a full send buffer drops the packet, and gossip retransmits.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener, UdpSocket as StdSocket};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
-use tokio::net::UdpSocket;
+use starling_platform::net::{TcpListener, UdpReceiver, UdpSocket};
 use tokio::sync::watch;
 
 use crate::security::{
@@ -23,18 +23,15 @@ const MAX_BIND_ATTEMPTS: usize = 16;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Binds a TCP listener and the gossip socket to one port; port 0 picks one that is free for both.
-pub fn bind_pair(bind: SocketAddr) -> io::Result<(TcpListener, StdSocket)> {
+/// Must be called on a tokio runtime.
+pub fn bind_pair(bind: SocketAddr) -> io::Result<(TcpListener, UdpSocket)> {
     let mut attempts = 0;
     loop {
         attempts += 1;
         let listener = TcpListener::bind(bind)?;
         let address = SocketAddr::new(bind.ip(), listener.local_addr()?.port());
-        match StdSocket::bind(address) {
-            Ok(socket) => {
-                listener.set_nonblocking(true)?;
-                socket.set_nonblocking(true)?;
-                return Ok((listener, socket));
-            }
+        match UdpSocket::bind(address) {
+            Ok(socket) => return Ok((listener, socket)),
             Err(error) if bind.port() != 0 || attempts == MAX_BIND_ATTEMPTS => return Err(error),
             Err(_) => {}
         }
@@ -44,9 +41,7 @@ pub fn bind_pair(bind: SocketAddr) -> io::Result<(TcpListener, StdSocket)> {
 /// UDP socket that encrypts with the primary key and decrypts with any key in the key ring.
 pub(super) struct SealedSocket {
     socket: UdpSocket,
-    /// Non-blocking handle for sending. tokio's `try_send_to` would fail before the first readiness
-    /// poll.
-    send_socket: StdSocket,
+    receiver: UdpReceiver,
     /// Whether IPv4 destinations must be converted to IPv4-mapped IPv6 addresses.
     is_ipv6: bool,
     keys: LiveKeyRing,
@@ -60,7 +55,7 @@ pub(super) struct SealedSocket {
 impl SealedSocket {
     /// Duplicates `socket`. Must be called on the runtime that will poll it.
     pub(super) fn new(
-        socket: &StdSocket,
+        socket: &UdpSocket,
         keys: &LiveKeyRing,
         cluster: &str,
         node: &NodeId,
@@ -72,15 +67,12 @@ impl SealedSocket {
             .first()
             .ok_or_else(|| io::Error::other("key ring has no gossip encryption key"))?;
 
-        let send_socket = socket.try_clone()?;
-        let socket = socket.try_clone()?;
-        socket.set_nonblocking(true)?;
         let is_ipv6 = socket.local_addr()?.is_ipv6();
 
         let sender = SenderId::new(node, incarnation, rand::random());
         Ok(Self {
-            socket: UdpSocket::from_std(socket)?,
-            send_socket,
+            socket: socket.clone(),
+            receiver: socket.receiver()?,
             is_ipv6,
             sealer: GossipSealer::new(primary, cluster, sender),
             opener: GossipOpener::new(seal_keys, cluster),
@@ -110,8 +102,8 @@ impl SealedSocket {
             Err(reason) => return count_dropped(reason),
         };
         let to = if self.is_ipv6 { to_ipv6_mapped(to) } else { to };
-        match self.send_socket.send_to(&datagram, to) {
-            Ok(_) => {
+        match self.socket.try_send_to(&datagram, to) {
+            Ok(()) => {
                 metrics::counter!(Metric::GossipPackets.name(), "direction" => "out").increment(1)
             }
             Err(error) => {
@@ -125,7 +117,7 @@ impl SealedSocket {
     /// Receives the next authenticated payload. Cancel safe.
     pub(super) async fn receive(&mut self) -> (SocketAddr, Vec<u8>) {
         loop {
-            let (length, from) = match self.socket.recv_from(&mut self.buffer[..]).await {
+            let (length, from) = match self.receiver.recv_from(&mut self.buffer[..]).await {
                 Ok(received) => received,
                 Err(error) => {
                     // An ICMP error for an earlier packet leaves the socket usable.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
+use starling_platform::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 

@@ -26,7 +26,6 @@ pub use fatal_error::FatalError;
 use starling_ids::{EndpointName, Incarnation, NameError, NodeId};
 use startup::NodeStartup;
 use thiserror::Error;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use self::extension::Extensions;
@@ -138,8 +137,6 @@ impl Mesh {
         })
         .await?;
 
-        let listener =
-            TcpListener::from_std(listener).map_err(|error| ClusterError::Bind(bound, error))?;
         let tls = ClusterTls::new(&keys, &config.name)?;
 
         // `max_failures` counts the failures of all root children together. A single crash-looping

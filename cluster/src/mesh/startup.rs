@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ractor::ActorCell;
 use starling_ids::{EndpointName, Incarnation};
-use tokio::net::TcpListener;
+use starling_platform::net::{TcpListener, UdpSocket};
 
 use super::extension::Extensions;
 use super::{CLUSTER_NAME, ClusterError, Inner, Mesh};
@@ -44,7 +44,7 @@ impl NodeStartup {
     pub(super) async fn run(
         self,
         listener: TcpListener,
-        gossip: std::net::UdpSocket,
+        gossip: UdpSocket,
     ) -> Result<Mesh, ClusterError> {
         let ops = OpRegistry::default();
         let endpoints = Endpoints::default();
@@ -99,7 +99,7 @@ impl NodeStartup {
             node: self.config.name.clone(),
             incarnation: self.incarnation,
             address: self.address,
-            socket: Arc::new(gossip),
+            socket: gossip,
             keys: self.tls.keys().clone(),
             cluster: CLUSTER_NAME.to_owned(),
             seeds: self.seeds.clone(),

@@ -405,7 +405,7 @@ async fn drain_processes_all_enqueued_messages() {
     root.add(spec).await.unwrap();
 
     let sender = handle.clone();
-    let sending = tokio::task::spawn_blocking(move || {
+    let sending = starling_platform::thread::spawn_blocking(move || {
         (0..100_000)
             .filter(|_| sender.cast(CountMsg).is_ok())
             .count()

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use starling_platform::thread::spawn_blocking;
 use tokio::sync::Semaphore;
 use url::{Host, Url};
 
@@ -133,7 +134,7 @@ async fn resolve(name: &str, tenant: &str) -> Option<impl Iterator<Item = Socket
         let _permits = (tenant_permit, permit);
         target.to_socket_addrs()
     };
-    tokio::task::spawn_blocking(resolve).await.ok()?.ok()
+    spawn_blocking(resolve).await.ok()?.ok()
 }
 
 /// A name without a dot is completed with the resolver's search domains.

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use starling_platform::thread::spawn_blocking;
 use starling_protocol::generate::GenerateError;
 use tokio::sync::Semaphore;
 
@@ -57,7 +58,7 @@ impl TokenizerPool {
         };
         let thread_permit = self.threads.clone().acquire_owned().await.ok();
         // The job owns the permits because it keeps running when its request is cancelled.
-        let task = tokio::task::spawn_blocking(move || {
+        let task = spawn_blocking(move || {
             let _permits = (thread_permit, tenant_permit);
             job()
         });

@@ -4,14 +4,15 @@
 //! order, so large copies never block an async runtime. Each batch has its own timeout, and a
 //! failed batch does not affect the next.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::thread;
 use std::time::Instant;
 
+use futures::FutureExt;
 use parking_lot::Mutex;
+use starling_platform::thread::{self, Thread};
 
 use crate::batch::Batch;
 use crate::deadline_io::{WakeEvent, spin_until};
@@ -73,15 +74,14 @@ impl Session {
             bandwidth: Mutex::new(None),
         });
 
-        let thread = thread::Builder::new().name(format!("kv-{kind}"));
         let thread_state = Arc::clone(&shared);
         // The thread is detached and exits when the queue closes. It can safely outlive the
         // session, because each batch's `guard` keeps its pages reserved until the batch is
         // dropped.
-        thread.spawn(move || {
-            let run = AssertUnwindSafe(|| run_session(make_client(), &queue, &thread_state));
-            if catch_unwind(run).is_err() {
-                fail_transfers(&queue, &thread_state);
+        Thread::spawn(format!("kv-{kind}"), async move || {
+            let run = async { run_session(make_client(), &queue, &thread_state).await };
+            if AssertUnwindSafe(run).catch_unwind().await.is_err() {
+                fail_transfers(&queue, &thread_state).await;
             }
         })?;
 
@@ -134,26 +134,29 @@ impl Drop for Session {
 
 /// Fails the current transfer and all later ones after a transport panic, so that the caller
 /// reconnects.
-fn fail_transfers(queue: &Receiver<(Batch, Arc<TransferProgress>)>, shared: &SessionState) {
+async fn fail_transfers(queue: &Receiver<(Batch, Arc<TransferProgress>)>, shared: &SessionState) {
     let current = shared.current.lock().take();
     if let Some(progress) = current {
         progress.finish(Err(TransferError::PeerDisconnected));
     }
-    for (batch, progress) in queue {
+    while let Ok((batch, progress)) = thread::recv(queue, None).await {
         drop(batch);
         progress.finish(Err(TransferError::PeerDisconnected));
     }
 }
 
-fn run_session(
+async fn run_session(
     mut client: impl TransportClient,
     queue: &Receiver<(Batch, Arc<TransferProgress>)>,
     shared: &SessionState,
 ) {
     // Batches often arrive back to back, so spin before blocking.
-    let next = || spin_until(|| queue.try_recv().ok()).or_else(|| queue.recv().ok());
+    let next = async || match spin_until(|| queue.try_recv().ok()) {
+        Some(job) => Some(job),
+        None => thread::recv(queue, None).await.ok(),
+    };
 
-    while let Some((batch, progress)) = next() {
+    while let Some((batch, progress)) = next().await {
         *shared.current.lock() = Some(Arc::clone(&progress));
         // Checked after setting `current`, so that either this check or `Session::drop` cancels the
         // batch.

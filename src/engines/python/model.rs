@@ -11,6 +11,7 @@ use starling_engine::{Engine, KvIdentity, LoadedModel};
 use starling_gateway::preprocess::chat_template::ChatTemplate;
 use starling_hub::{DownloadScope, Hub, HubError};
 use starling_ids::ModelId;
+use starling_platform::thread::spawn_blocking;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard, PYTHON_ARCHITECTURE};
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::runtime::Handle;
@@ -67,7 +68,7 @@ impl PythonModel {
             })
         };
 
-        let loaded = tokio::task::spawn_blocking(load).await;
+        let loaded = spawn_blocking(load).await;
         loaded.map_err(tokenizer_error)?
     }
 }

@@ -20,6 +20,7 @@ use starling_engine::SequenceError;
 use starling_engine::identity::Checkpoint;
 use starling_ids::TokenId;
 use starling_metrics::Metric;
+use starling_platform::thread::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
 use self::observer::{ObserveError, Observer};
@@ -150,7 +151,7 @@ pub(crate) async fn confirm_weights(
 
     let confirm = async {
         if !is_required && let Some(files) = adapter_files {
-            let check = tokio::task::spawn_blocking(move || files.ensure_unchanged());
+            let check = spawn_blocking(move || files.ensure_unchanged());
             if let Ok(Ok(())) = check.await {
                 return;
             }

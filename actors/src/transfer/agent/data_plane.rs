@@ -14,6 +14,7 @@ use starling_kv_transport::{
     Fabric, FabricConfig, GrantToken, HostId, RegionDescriptor, RegionId, TransferError,
     TransportPreference,
 };
+use starling_platform::thread::spawn_blocking;
 use starling_protocol::endpoints;
 use starling_router::catalog::EPOCH_LABEL;
 use tokio::sync::watch;
@@ -152,7 +153,7 @@ impl DataPlane {
             .extract_if(.., |(kv, _)| kv.strong_count() == 0)
         {
             let fabric = self.fabric.clone();
-            tokio::task::spawn_blocking(move || fabric.deregister(id));
+            spawn_blocking(move || fabric.deregister(id));
         }
     }
 }
@@ -169,7 +170,7 @@ fn worker_epoch(mesh: &Mesh, peer: &TransferPeer) -> Option<u64> {
 pub(super) async fn run_blocking<T: Send + 'static>(
     operation: impl FnOnce() -> Result<T, TransferError> + Send + 'static,
 ) -> Result<T, TransferError> {
-    let result = tokio::task::spawn_blocking(operation).await;
+    let result = spawn_blocking(operation).await;
     result.unwrap_or(Err(TransferError::Stopped))
 }
 

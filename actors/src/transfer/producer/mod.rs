@@ -17,6 +17,7 @@ use starling_engine::backend::KvMemory;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_kv::pool::BlockId;
+use starling_platform::thread::spawn_blocking;
 use starling_protocol::model::ModelCard;
 use tokio::time::{Interval, MissedTickBehavior};
 
@@ -171,7 +172,7 @@ async fn checksum_and_grant(
     }
     let memory = task.kv.pool.memory.clone();
     let needs_checksums = !task.kv.pool.is_host_cache;
-    let (granted, pins) = tokio::task::spawn_blocking(move || {
+    let (granted, pins) = spawn_blocking(move || {
         (
             checksum_blocks(&memory, first_block, pins.block_ids(), needs_checksums),
             pins,

@@ -16,6 +16,7 @@ use starling_kv::index::Tier;
 use starling_kv::offload::{BlockReadStream, OffloadedBlock};
 use starling_kv_transport::page_checksum;
 use starling_metrics::Metric;
+use starling_platform::thread::spawn_blocking;
 use tokio::sync::{SemaphorePermit, mpsc};
 
 use super::ProducerTask;
@@ -154,7 +155,7 @@ async fn run(kv: Arc<KvPoolHandle>, job: OnboardJob, sender: mpsc::Sender<Onboar
     };
     // The copy ends at its timeout, or earlier if the receiver is dropped.
     let copy = move || copy_to_device(&job, reader, reserved, &sender);
-    if tokio::task::spawn_blocking(copy).await.is_err() {
+    if spawn_blocking(copy).await.is_err() {
         tracing::error!("onboarding blocks for a peer panicked");
     }
 }

@@ -11,6 +11,7 @@ use starling_ids::{AttemptId, RequestId, TokenId, WorkerId};
 use starling_kv_transport::{
     Batch, Fabric, FabricConfig, GrantToken, HostId, Page, PeerRejection, Region, TransferError,
 };
+use starling_platform::thread::spawn_blocking;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
@@ -174,7 +175,7 @@ async fn expiry_revokes_grants_and_stale_attempt_cannot_close_lease() {
     };
     let session = fabric.connect_fastest(&accepted.memory).expect("a session");
     let batch = Batch::new(&local, accepted.memory.region, vec![page], token);
-    let pull_result = tokio::task::spawn_blocking(move || session.submit(batch).wait())
+    let pull_result = spawn_blocking(move || session.submit(batch).wait())
         .await
         .expect("transfer task does not panic");
     let rejections = [PeerRejection::Expired, PeerRejection::UnknownGrant]

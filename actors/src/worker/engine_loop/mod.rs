@@ -9,12 +9,13 @@ mod transfer_blocks;
 
 use std::collections::HashMap;
 use std::iter::zip;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use itertools::izip;
 use load_metrics::LoadMetrics;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
@@ -89,9 +90,9 @@ pub(crate) struct EngineArgs {
 }
 
 /// Builds the engine and steps it until `stop` is set. Reports a failure or panic to the actor.
-pub(super) fn run(args: EngineArgs, stop: &AtomicBool) {
-    let body = AssertUnwindSafe(|| EngineLoop::new(&args).run(stop));
-    let reason = match catch_unwind(body) {
+pub(super) async fn run(args: EngineArgs, stop: &AtomicBool) {
+    let body = AssertUnwindSafe(async { EngineLoop::new(&args).run(stop).await });
+    let reason = match body.catch_unwind().await {
         Ok(Ok(())) => return,
         Ok(Err(reason)) => reason,
         Err(panic) => {
@@ -249,7 +250,7 @@ impl<'a> EngineLoop<'a> {
             .ok_or_else(|| SubmitError::Interrupted(WEIGHTS_CHANGED.to_owned()))
     }
 
-    fn run(mut self, stop: &AtomicBool) -> Result<(), EngineError> {
+    async fn run(mut self, stop: &AtomicBool) -> Result<(), EngineError> {
         self.args.watchdog.heartbeat.attach_to_current_thread();
         self.report_kv_pool();
         // Only the first engine is reported ready at once. After a restart it must complete a step
@@ -258,26 +259,27 @@ impl<'a> EngineLoop<'a> {
             self.report_state(&mut StepOutput::default());
         }
 
-        self.step_until_stopped(stop)?;
+        self.step_until_stopped(stop).await?;
         if let Some(kv) = self.engine.kv() {
             kv.close_tiers(CLOSE_TIMEOUT);
         }
         Ok(())
     }
 
-    fn step_until_stopped(&mut self, stop: &AtomicBool) -> Result<(), EngineError> {
+    async fn step_until_stopped(&mut self, stop: &AtomicBool) -> Result<(), EngineError> {
         let mut step_end = Instant::now();
         let mut step_time = Duration::ZERO;
         while self.drain_commands(stop) {
             self.advance_migrations(step_end);
-            self.wait_for_migrations(step_time, stop);
+            self.wait_for_migrations(step_time, stop).await;
             let step_start = Instant::now();
             let output = self.start_step(step_start)?;
             let idle = output.idle;
-            self.wait_until(step_start + output.simulated_time, stop);
+            self.wait_until(step_start + output.simulated_time, stop)
+                .await;
             step_end = Instant::now();
             step_time = self.finish_step(output, step_start);
-            if idle && !self.wait_for_command() {
+            if idle && !self.wait_for_command().await {
                 break;
             }
         }
@@ -373,13 +375,19 @@ impl<'a> EngineLoop<'a> {
         self.publisher.time_until_digests(now)
     }
 
+    async fn next_command(
+        &self,
+        timeout: Option<Duration>,
+    ) -> Result<EngineCommand, RecvTimeoutError> {
+        let command = starling_platform::thread::recv(&self.args.commands, timeout).await;
+        // Engines that run as tasks share a thread.
+        self.args.watchdog.heartbeat.attach_to_current_thread();
+        command
+    }
+
     /// Blocks while the engine is idle. Returns `false` if the command channel has closed.
-    fn wait_for_command(&mut self) -> bool {
-        let command = match self.idle_timeout(Instant::now()) {
-            Some(timeout) => self.args.commands.recv_timeout(timeout),
-            None => self.args.commands.recv().map_err(RecvTimeoutError::from),
-        };
-        match command {
+    async fn wait_for_command(&mut self) -> bool {
+        match self.next_command(self.idle_timeout(Instant::now())).await {
             Ok(command) => self.apply(command),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return false,
@@ -389,7 +397,7 @@ impl<'a> EngineLoop<'a> {
 
     /// Briefly waits for migrating sequences that their source worker has already stopped. If they
     /// missed this step, they would stay paused until the next.
-    fn wait_for_migrations(&mut self, step_time: Duration, stop: &AtomicBool) {
+    async fn wait_for_migrations(&mut self, step_time: Duration, stop: &AtomicBool) {
         let pending_migrations = &self.args.pending_migrations;
         let timeout = if step_time.is_zero() {
             MAX_MIGRATION_WAIT
@@ -398,7 +406,7 @@ impl<'a> EngineLoop<'a> {
         };
         while let Some(deadline) = pending_migrations.deadline(timeout) {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            match self.args.commands.recv_timeout(remaining) {
+            match self.next_command(Some(remaining)).await {
                 Ok(command) if !stop.load(Ordering::Acquire) => self.apply(command),
                 _ => return pending_migrations.clear_deadline(),
             }
@@ -407,14 +415,14 @@ impl<'a> EngineLoop<'a> {
     }
 
     /// Waits out a simulated step while applying commands.
-    fn wait_until(&mut self, deadline: Instant, stop: &AtomicBool) {
+    async fn wait_until(&mut self, deadline: Instant, stop: &AtomicBool) {
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() || stop.load(Ordering::Acquire) {
                 return;
             }
             report_progress();
-            match self.args.commands.recv_timeout(remaining) {
+            match self.next_command(Some(remaining)).await {
                 Ok(command) => self.apply(command),
                 Err(_) => return,
             }

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use starling_engine::stall::CHECK_INTERVAL;
+use starling_platform::thread::{self, Thread};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{EngineArgs, run};
@@ -22,8 +23,7 @@ pub(crate) struct EngineThread {
     stop: Arc<AtomicBool>,
     wake: SyncSender<EngineCommand>,
     watchdog: Arc<Watchdog>,
-    /// Disconnects when the thread exits.
-    exited: Receiver<()>,
+    thread: Thread,
 }
 
 impl EngineThread {
@@ -34,29 +34,27 @@ impl EngineThread {
         permits: Arc<Semaphore>,
     ) -> std::io::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
-        let (running, exited) = sync_channel(0);
-        let handle = Self {
-            stop: stop.clone(),
+        let watchdog = args.watchdog.clone();
+
+        let should_stop = stop.clone();
+        let thread = Thread::spawn(format!("engine-{}", args.worker.index), async move || {
+            if let Some(_permit) = acquire_permit(&args, &permits, &should_stop).await {
+                run(args, &should_stop).await;
+            }
+        })?;
+
+        Ok(Self {
+            stop,
             wake,
-            watchdog: args.watchdog.clone(),
-            exited,
-        };
-        std::thread::Builder::new()
-            .name(format!("engine-{}", args.worker.index))
-            .spawn(move || {
-                let _running = running;
-                let Some(_permit) = acquire_permit(&args, &permits, &stop) else {
-                    return;
-                };
-                run(args, &stop);
-            })?;
-        Ok(handle)
+            watchdog,
+            thread,
+        })
     }
 }
 
 /// Waits until the worker has fewer than `MAX_ENGINES` engine threads, counting hung ones. Returns
 /// `None` if the worker stops first.
-fn acquire_permit(
+async fn acquire_permit(
     args: &EngineArgs,
     permits: &Arc<Semaphore>,
     stop: &AtomicBool,
@@ -70,7 +68,7 @@ fn acquire_permit(
         }
         // Discard commands while waiting. Their senders see a closed reply channel and report the
         // worker as unavailable.
-        drop(args.commands.recv_timeout(CHECK_INTERVAL));
+        drop(thread::recv(&args.commands, Some(CHECK_INTERVAL)).await);
     }
     None
 }
@@ -81,9 +79,7 @@ impl Drop for EngineThread {
         // Send errors are harmless. If the channel is full, the queued commands will wake the
         // engine thread. If it is closed, the thread has exited.
         self.wake.try_send(EngineCommand::Wake).ok();
-        if self.watchdog.is_stalled()
-            || self.exited.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout)
-        {
+        if self.watchdog.is_stalled() || !self.thread.join(STOP_TIMEOUT) {
             tracing::warn!(
                 "abandoning an unresponsive engine thread; its memory is released when the thread exits"
             );

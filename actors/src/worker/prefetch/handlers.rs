@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use starling_cluster::transport::stream::RpcError;
+use starling_platform::thread::spawn_blocking;
 use starling_protocol::generate::GenerateSpec;
 use tokio::sync::oneshot;
 
@@ -44,7 +45,7 @@ pub(crate) async fn list_shared(
 ) -> Result<Vec<GenerateSpec>, RpcError> {
     let prompts = worker.recent_prompts.lock().prompts();
     // Sorting compares millions of tokens.
-    let shared = tokio::task::spawn_blocking(move || shared_prefixes(prompts)).await;
+    let shared = spawn_blocking(move || shared_prefixes(prompts)).await;
     shared.map_err(|error| RpcError::internal(error.to_string()))
 }
 

@@ -27,7 +27,7 @@ pub(crate) async fn measure_handshakes(
     let server_task = tokio::spawn(async move {
         loop {
             let (stream, _) = listener.accept().await?;
-            let (mut connection, _) = server.accept(stream).await?;
+            let (mut connection, _) = server.accept(stream.into()).await?;
             connection.read_u8().await?;
             connection.write_u8(1).await?;
             connection.flush().await?;

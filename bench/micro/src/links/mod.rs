@@ -93,7 +93,7 @@ async fn source(transport: String) -> Result<(), BoxError> {
 async fn serve_connection(stream: TcpStream, transport: &str) -> Result<(), BoxError> {
     stream.set_nodelay(true)?;
     if transport == "tls" {
-        let (connection, _) = tls("source")?.accept(stream).await?;
+        let (connection, _) = tls("source")?.accept(stream.into()).await?;
         let (reader, writer) = tokio::io::split(connection);
         return raw_tcp::serve(reader, writer).await;
     }

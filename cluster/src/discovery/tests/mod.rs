@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::{Incarnation, NodeId};
-use tokio::net::{TcpListener, TcpStream};
+use starling_platform::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::*;
@@ -123,7 +123,7 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
         node: node.clone(),
         incarnation,
         address,
-        socket: Arc::new(socket),
+        socket,
         keys,
         cluster: CLUSTER.into(),
         seeds: sources,
@@ -135,11 +135,7 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
     };
     root.add(membership_child(&membership, args)).await.unwrap();
 
-    accept(
-        TcpListener::from_std(listener)?,
-        sessions,
-        &mut accept_tasks,
-    );
+    accept(listener, sessions, &mut accept_tasks);
 
     Ok(TestNode {
         node,
@@ -198,12 +194,11 @@ fn accept(listener: TcpListener, sessions: SessionsHandle, tasks: &mut JoinSet<(
 fn forward(inner: SocketAddr, tasks: &mut JoinSet<()>) -> SocketAddr {
     let (listener, socket) = bind_pair("127.0.0.1:0".parse().unwrap()).unwrap();
     let outer = listener.local_addr().unwrap();
-    let listener = TcpListener::from_std(listener).unwrap();
-    let socket = tokio::net::UdpSocket::from_std(socket).unwrap();
+    let receiver = socket.receiver().unwrap();
     tasks.spawn(async move {
         let mut buffer = [0; 2000];
-        while let Ok((length, _)) = socket.recv_from(&mut buffer).await {
-            socket.send_to(&buffer[..length], inner).await.unwrap();
+        while let Ok((length, _)) = receiver.recv_from(&mut buffer).await {
+            socket.try_send_to(&buffer[..length], inner).unwrap();
         }
     });
     tasks.spawn(async move {

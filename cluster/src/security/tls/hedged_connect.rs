@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::net::TcpStream;
+use starling_platform::net::TcpStream;
 use tokio::time::sleep;
 
 const MAX_ATTEMPTS: u32 = 4;

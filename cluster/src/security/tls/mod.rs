@@ -35,9 +35,9 @@ use rustls::version::TLS13;
 use rustls::{AlertDescription, ClientConfig, ServerConfig};
 use socket2::{SockRef, TcpKeepalive};
 use starling_ids::NodeId;
+use starling_platform::net::TcpStream;
 use thiserror::Error;
 use tokio::io::BufReader;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use verifier::{CertResolver, RingVerifier};
@@ -204,7 +204,9 @@ impl ClusterTls {
             Ok(connected) => connected.map_err(|error| TlsError::Connect(address, error))?,
             Err(_) => return Err(TlsError::Timeout("TCP connection", connect_timeout)),
         };
-        configure_socket(&stream).map_err(|error| TlsError::Connect(address, error))?;
+        stream
+            .configure(configure_socket)
+            .map_err(|error| TlsError::Connect(address, error))?;
 
         let name = node.map_or_else(|| ANY_NODE.to_owned(), local_name);
         let name = ServerName::try_from(name).map_err(TlsError::setup)?;
@@ -227,7 +229,9 @@ impl ClusterTls {
 
     /// Performs the server handshake on an accepted TCP connection.
     pub async fn accept(&self, stream: TcpStream) -> Result<(Connection, Alpn), TlsError> {
-        configure_socket(&stream).map_err(TlsError::Handshake)?;
+        stream
+            .configure(configure_socket)
+            .map_err(TlsError::Handshake)?;
         let acceptor = TlsAcceptor::from(self.configs()?.server.clone());
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let handshake = Box::pin(acceptor.accept(stream));
@@ -327,9 +331,8 @@ async fn with_handshake_timeout<T>(
 }
 
 /// Disables Nagle's algorithm and enables dead-peer detection in the kernel.
-fn configure_socket(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let socket = SockRef::from(stream);
+fn configure_socket(socket: SockRef<'_>) -> io::Result<()> {
+    socket.set_tcp_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
         .with_time(Duration::from_secs(10))
         .with_interval(Duration::from_secs(5));

@@ -20,7 +20,11 @@ async fn handshake(
 ) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let accept = async { server.accept(listener.accept().await.unwrap().0).await };
+    let accept = async {
+        server
+            .accept(listener.accept().await.unwrap().0.into())
+            .await
+    };
 
     let connect = async {
         let mut connection = client

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use starling_ids::{Incarnation, NodeId};
-use tokio::net::TcpListener;
+use starling_platform::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 
 use super::handshake::server_handshake;

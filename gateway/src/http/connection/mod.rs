@@ -14,7 +14,6 @@ mod write_timeout;
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,10 +28,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use request_body::RequestBody;
 use rustix::io::Errno;
+use socket2::SockRef;
+use starling_platform::net::{TcpListener, TcpStream};
 pub(crate) use table::OpenRequest;
 use table::{Connection, ConnectionTable, Registration};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -41,8 +41,6 @@ use write_timeout::{MonitoredBody, StreamExecutor, with_write_timeout};
 
 use crate::Limits;
 
-/// Deep enough that a burst of connections does not make the kernel drop other clients' handshakes.
-const LISTEN_BACKLOG: u32 = 4096;
 /// Backoff after an `accept` error that closing an idle connection cannot resolve.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Minimum interval between warnings about `accept` errors.
@@ -56,17 +54,6 @@ const UNUSED_AFTER: Duration = Duration::from_secs(60);
 const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Response bytes queued per HTTP/2 stream before backpressure applies.
 const HTTP2_SEND_BUFFER: usize = 32 << 10;
-
-/// Binds a listener with a deep accept queue.
-pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(LISTEN_BACKLOG)
-}
 
 /// Owns the tasks of all open connections.
 pub(crate) struct Connections {
@@ -219,7 +206,7 @@ impl Connections {
 
 impl Server {
     async fn run(self: Arc<Self>, stream: TcpStream, registration: Registration) {
-        if let Err(error) = configure_socket(&stream) {
+        if let Err(error) = stream.configure(configure_socket) {
             tracing::debug!(%error, "failed to set socket options");
         }
         let connection = registration.connection();
@@ -354,11 +341,11 @@ impl Server {
     }
 }
 
-fn configure_socket(stream: &TcpStream) -> io::Result<()> {
+fn configure_socket(socket: SockRef<'_>) -> io::Result<()> {
     // Limit unsent bytes in the socket. By default the kernel queues megabytes and reports the
     // socket writable only after a third has drained, so a slow reader would look stalled to the
     // write timeout.
     #[cfg(target_os = "linux")]
-    socket2::SockRef::from(stream).set_tcp_notsent_lowat(128 << 10)?;
-    stream.set_nodelay(true)
+    socket.set_tcp_notsent_lowat(128 << 10)?;
+    socket.set_tcp_nodelay(true)
 }

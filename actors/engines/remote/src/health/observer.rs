@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use starling_engine::LoadError;
-use tokio::task::{JoinError, spawn_blocking};
+use starling_platform::thread::spawn_blocking;
+use tokio::task::JoinError;
 
 use super::adapters::{AdapterPaths, AdapterTracker, parse_listing};
 use super::sglang_phase::SglangPhase;

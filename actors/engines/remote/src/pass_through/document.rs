@@ -7,6 +7,7 @@ use reqwest::header::CONTENT_TYPE;
 use serde::Deserialize;
 use serde_json::Value;
 use starling_engine::{SequenceError, SequenceId};
+use starling_platform::thread::spawn_blocking;
 use starling_protocol::pass_through::{
     DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES, MAX_TRANSCRIPT_CHUNKS, PassThroughOutput,
 };
@@ -35,7 +36,7 @@ pub(crate) async fn relay(
 
     let mut rest = Bytes::from(body);
     let document = rest.clone();
-    let parsing = tokio::task::spawn_blocking(move || parse_prompt_tokens(&document));
+    let parsing = spawn_blocking(move || parse_prompt_tokens(&document));
     let prompt_tokens = parsing.await.ok().flatten();
 
     loop {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
-use tokio::net::TcpListener;
+use starling_platform::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
 use super::super::*;
@@ -99,7 +99,7 @@ pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeo
     let name = id(name);
     let incarnation = Incarnation(1);
     let tls = ClusterTls::new(key, &name).unwrap();
-    let socket = Arc::new(TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let socket = Arc::new(TcpListener::bind("127.0.0.1:0".parse().unwrap()).unwrap());
     let address = socket.local_addr().unwrap();
 
     let root = SupervisorHandle::root(ActorRegistry::default(), RestartPolicy::default())

@@ -542,7 +542,10 @@ async fn connect_raw_peer(
     a.set_peers(&[(&id("m"), Incarnation(1), socket.local_addr().unwrap())]);
 
     let peer = async {
-        let (connection, _) = tls.accept(socket.accept().await.unwrap().0).await.unwrap();
+        let (connection, _) = tls
+            .accept(socket.accept().await.unwrap().0.into())
+            .await
+            .unwrap();
         let hello = Hello::new(PeerKind::Node, id("m"), Incarnation(1), "test".into());
         let mut established = handshake::server_handshake(connection, &tls, &hello, |_| Ok(()))
             .await
