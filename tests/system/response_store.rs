@@ -172,3 +172,31 @@ async fn stopping_gateway_waits_for_a_stalled_successor() {
         assert_eq!(stored, *response);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deletion_is_refused_while_the_other_gateway_may_still_serve_the_response() {
+    let cluster = Cluster::new().await;
+    let gateway = cluster.up("a", &["--served-model-name", "m"]).await;
+    let args = ["--role", "gateway"];
+    let mut other = cluster.join("b", &[&gateway.address], &args).await;
+    wait_until("the gateways have joined", WAIT_TIMEOUT, async || {
+        num_hosts(&cluster, &gateway).await == 2
+    })
+    .await;
+    let response = create(&gateway, KEY, json!({"input": "hi"})).await;
+    let url = url(&gateway, &response);
+
+    other.signal("STOP").await;
+    let refused = send(client().delete(&url), KEY).await;
+    assert_eq!(refused["error"]["code"], "store_unreachable", "{refused}");
+    assert_eq!(send(client().get(&url), KEY).await, response);
+
+    other.signal("KILL").await;
+    other.child.wait().await.unwrap();
+    wait_until("the deletion succeeds", WAIT_TIMEOUT, async || {
+        send(client().delete(&url), KEY).await["deleted"] == true
+    })
+    .await;
+    let reply = send(client().get(&url), KEY).await;
+    assert_eq!(reply["error"]["code"], "not_found");
+}

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use starling_gateway::responses::store::consensus::{Goal, Outcome};
 use starling_gateway::responses::store::{LogError, LogRead, LogWrite, Page, Position, ResponseId};
 use starling_sdk::{Actor, ActorContext, RpcError};
 use tokio::time::timeout;
 
+use super::peers::FailedNodes;
 use super::replicas::Replicas;
 
 /// A follower asks again after this time, and so finds a response that has moved.
@@ -48,7 +49,27 @@ impl ResponseActor {
         }
     }
 
-    async fn write(&self, id: ResponseId, write: &LogWrite) -> Result<Position, LogError> {
+    async fn write(&self, id: ResponseId, mut write: LogWrite) -> Result<Position, LogError> {
+        let ends = write.take_end();
+        let position = self.apply(id, &write).await?;
+        if !ends {
+            return Ok(position);
+        }
+
+        match self.finalize(id, &Goal::End(position)).await? {
+            Outcome::Ended(decided) if decided == position => Ok(position.ended()),
+            _ => Err(LogError::Conflict),
+        }
+    }
+
+    /// Decides a final state, and brings the backup up to it.
+    async fn finalize(&self, id: ResponseId, goal: &Goal) -> Result<Outcome, LogError> {
+        let outcome = self.replicas.voting.decide(id, goal).await?;
+        self.replicas.repair(id, &FailedNodes::default()).await;
+        Ok(outcome)
+    }
+
+    async fn apply(&self, id: ResponseId, write: &LogWrite) -> Result<Position, LogError> {
         let table = &self.replicas.table;
         let mut has_fetched = false;
 
@@ -63,10 +84,18 @@ impl ResponseActor {
             };
 
             if batch.is_deletion() {
-                let position = table.apply(batch, Instant::now())?;
-                self.replicas.repair(id, &Mutex::default()).await;
-                return Ok(position);
+                self.finalize(id, &Goal::Delete).await?;
+                return Ok(batch.end());
             }
+            // A writer that could not end the response must not fence one that can.
+            if batch.is_claim() {
+                match self.replicas.voting.decide(id, &Goal::CheckQuorum).await? {
+                    Outcome::Undecided => {}
+                    Outcome::Ended(_) => return Err(LogError::Conflict),
+                    Outcome::Deleted => return Err(LogError::NotFound),
+                }
+            }
+
             // Readers use this node's copy, so it is written last.
             match self.replicas.back_up(id, &batch).await {
                 Ok(()) => return table.apply(batch, Instant::now()),
@@ -84,11 +113,19 @@ impl ResponseActor {
         read: LogRead,
     ) -> Result<impl Future<Output = Result<Page, LogError>> + use<>, LogError> {
         let table = self.replicas.table.clone();
-        let may_be_behind = table.head(id).is_none_or(|head| head.is_open())
-            || self.replicas.pauses.tick(Instant::now());
-        if may_be_behind && !self.has_fetched {
+
+        // This copy may have missed a decision. Later pages belong to a read that was confirmed.
+        let voting = &self.replicas.voting;
+        if read.is_first_page() && voting.decide(id, &Goal::Read).await? == Outcome::Deleted {
+            return Err(LogError::NotFound);
+        }
+
+        if !table.is_readable(id) || (table.is_running(id) && !self.has_fetched) {
             self.replicas.fetch_latest(id).await?;
             self.has_fetched = true;
+        }
+        if !table.is_readable(id) {
+            return Err(LogError::NotFound);
         }
 
         let (page, changed) = table.read(id, &read, Instant::now())?;
@@ -119,7 +156,7 @@ impl Actor for ResponseActor {
             .id
             .ok_or_else(|| RpcError::invalid("the key is not a response ID"))?;
         let reply = match request {
-            Request::Write(write) => self.write(id, &write).await.map(Reply::Written),
+            Request::Write(write) => self.write(id, write).await.map(Reply::Written),
             Request::Read(read) => {
                 // Streamed, so that a follower waits outside the mailbox.
                 let reading = self.read(id, read).await;

@@ -3,7 +3,7 @@
 use starling_gateway::responses::store::{LogError, ResponseId};
 use starling_golden::{Fixtures, Json, json};
 
-use super::{actor, replicas};
+use super::{actor, replicas, voting};
 
 fn entries() -> Json {
     json!([
@@ -49,5 +49,33 @@ fn response_messages() {
         fixtures.named::<Vec<replicas::Request>>("replica_requests", requests);
         let reply = json!({"head": head("Deleted"), "exported": batch, "error": "Full"});
         fixtures.named::<replicas::Reply>("replica_reply", reply);
+    });
+}
+
+#[test]
+fn vote_messages() {
+    let id = json!(ResponseId::parse(&format!("resp_{}", "01".repeat(24))).unwrap());
+    let voter = json!({"node": "a", "address": "127.0.0.1:2", "token": 3});
+    let decision = |outcome| json!({"version": 4, "voters": [voter], "outcome": outcome});
+    let ballot = json!({"round": 5, "proposer": 6});
+    let proposal = json!({"ballot": ballot, "decision": decision(json!("Deleted"))});
+    let retention = json!({"tenant": "b", "expires_in": {"secs": 7, "nanos": 8}});
+    let undecided = decision(json!("Undecided"));
+    let vote = |phase| json!({"Vote": [id, {"decided": undecided, "phase": phase}]});
+
+    Fixtures::check("response_votes", |fixtures| {
+        let requests = json!([
+            {"Inspect": id},
+            {"Enlist": [id, retention]},
+            vote(json!("Learn")),
+            vote(json!({"Prepare": ballot})),
+            vote(json!({"Accept": proposal})),
+        ]);
+        fixtures.named::<Vec<voting::Request>>("requests", requests);
+
+        let ended = decision(json!({"Ended": {"len": 9, "hash": 10}}));
+        let acceptor =
+            json!({"token": 11, "decided": ended, "promised": ballot, "accepted": proposal});
+        fixtures.named::<voting::Reply>("reply", json!([acceptor, retention]));
     });
 }

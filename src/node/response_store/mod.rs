@@ -3,13 +3,17 @@
 //! A response is a keyed actor, hosted by the gateways that have a store. The actor writes to the
 //! host that would take over from it, and then to its own node's table. When hosts come and go,
 //! `repair` moves the copies along with the keys.
+//!
+//! Each side of a partition may have an actor for the same response. So an actor ends, deletes or
+//! serves a response only with a quorum of its voters, which `voting` reaches.
 
 mod actor;
 #[cfg(test)]
 mod golden_tests;
-mod pause;
+mod peers;
 mod repair;
 mod replicas;
+mod voting;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -53,13 +57,13 @@ impl ResponseStore {
         limits: &Limits,
     ) -> Result<Self, SpawnError> {
         let actors = mesh.actors(KIND)?.deadline(CALL_TIMEOUT).idempotent();
-        let logs = Arc::new(ActorLogs {
+        let mut logs = ActorLogs {
             mesh: mesh.clone(),
             actors: actors.clone(),
-            is_host: limits.response_store_size > 0,
-        });
-        if !logs.is_host {
-            let storage = ResponseStorage::new(logs, None);
+            replicas: None,
+        };
+        if limits.response_store_size == 0 {
+            let storage = ResponseStorage::new(Arc::new(logs), None);
             return Ok(Self {
                 storage,
                 host: None,
@@ -68,6 +72,7 @@ impl ResponseStore {
 
         let table = ResponseTable::new(limits.response_store_size, limits.response_store_ttl);
         let replicas = Replicas::serve(mesh, Arc::new(table), move |key| actors.hosts(key));
+        logs.replicas = Some(replicas.clone());
 
         let repaired = replicas.clone();
         let repair = move || repair::run(repaired.clone());
@@ -85,7 +90,7 @@ impl ResponseStore {
             .idle_timeout(IDLE_TIMEOUT)
             .handler_timeout(CALL_TIMEOUT);
         Ok(Self {
-            storage: ResponseStorage::new(logs, Some(replicas.table.clone())),
+            storage: ResponseStorage::new(Arc::new(logs), Some(replicas.table.clone())),
             host: Some((host.start().await?, replicas)),
         })
     }
@@ -97,6 +102,7 @@ impl ResponseStore {
         };
         let handover = async {
             host.drain().await;
+            replicas.voting.stop_enlisting();
             if replicas.table.ids().is_empty() {
                 return true;
             }
@@ -125,7 +131,7 @@ impl ResponseStore {
     }
 }
 
-/// Returns whether some host was listed and responded throughout the copying.
+/// Returns whether the voters were replaced, and some host was listed and responded throughout.
 async fn copy_to_successors(replicas: &Replicas) -> bool {
     let nodes = || -> HashSet<_> {
         let hosts = replicas.hosts("").into_iter();
@@ -133,14 +139,15 @@ async fn copy_to_successors(replicas: &Replicas) -> bool {
     };
 
     let before = nodes();
-    let failed = repair::repair_where(replicas, |_| true).await;
-    !(&before & &nodes()).is_subset(&failed)
+    let report = repair::repair_where(replicas, |_| true).await;
+    report.without_quorum.is_empty() && !(&before & &nodes()).is_subset(&report.failed)
 }
 
 struct ActorLogs {
     mesh: Mesh,
     actors: KeyedActors<ResponseActor>,
-    is_host: bool,
+    /// `None` if the gateway has no memory for responses.
+    replicas: Option<Arc<Replicas>>,
 }
 
 impl ResponseLogs for ActorLogs {
@@ -180,6 +187,11 @@ impl ResponseLogs for ActorLogs {
 
     fn write(&self, id: ResponseId, write: LogWrite) -> BoxFuture<'_, Result<Position, LogError>> {
         Box::pin(async move {
+            // Not left to the actor, because a repeated call may reach two of them.
+            if let (Some(replicas), Some(tenant)) = (&self.replicas, write.creates_for()) {
+                replicas.create(id, tenant).await?;
+            }
+
             let actor = self.actors.get(id.to_string());
             match actor
                 .call(&Request::Write(write))
@@ -195,7 +207,7 @@ impl ResponseLogs for ActorLogs {
     fn read(&self, id: ResponseId, read: LogRead) -> BoxFuture<'_, Result<Page, LogError>> {
         Box::pin(async move {
             let actor = self.actors.get(id.to_string());
-            if !self.is_host && self.actors.hosts(actor.key()).is_empty() {
+            if self.replicas.is_none() && self.actors.hosts(actor.key()).is_empty() {
                 return Err(LogError::NotFound);
             }
 

@@ -1,12 +1,11 @@
 //! Copies response logs between gateways.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use starling_gateway::responses::store::consensus::MAX_VOTERS;
 use starling_gateway::responses::store::{Batch, Head, LogError, ResponseId, ResponseTable};
 use starling_ids::{EndpointName, NodeId};
 use starling_metrics::Metric;
@@ -14,11 +13,10 @@ use starling_sdk::{Client, Endpoint, Mesh, NodeState, NodeView};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::pause::PauseDetector;
+use super::peers::{CALL_TIMEOUT, FailedNodes, has_no_store, other_gateways, retry};
+use super::voting::Voting;
 
 const NUM_COPIES: usize = 2;
-/// Time for one message of at most a megabyte.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bounds the copying of one response, which may be growing.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -33,7 +31,7 @@ pub(super) enum Request {
 }
 
 /// Describes the responding node's copy after the request.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Reply {
     head: Option<Head>,
     exported: Option<Batch>,
@@ -46,7 +44,7 @@ pub(super) struct Replicas {
     pub(super) table: Arc<ResponseTable>,
     /// Notified when a response may lack a copy.
     pub(super) needs_repair: Notify,
-    pub(super) pauses: PauseDetector,
+    pub(super) voting: Voting,
     rank_hosts: Box<RankHosts>,
     client: Client<Request, Reply>,
 }
@@ -66,9 +64,9 @@ impl Replicas {
 
         Arc::new(Self {
             mesh: mesh.clone(),
+            voting: Voting::serve(mesh, table.clone()),
             table,
             needs_repair: Notify::new(),
-            pauses: PauseDetector::new(Instant::now()),
             rank_hosts: Box::new(rank_hosts),
             client: endpoint.client().deadline(CALL_TIMEOUT),
         })
@@ -76,6 +74,39 @@ impl Replicas {
 
     pub(super) fn hosts(&self, key: &str) -> Vec<NodeView> {
         (self.rank_hosts)(key)
+    }
+
+    /// Gives a new response its voters.
+    pub(super) async fn create(&self, id: ResponseId, tenant: &str) -> Result<(), LogError> {
+        self.voting.create(id, tenant)?;
+        // If this fails, the repair adds the other voters later.
+        self.place_voters(id, &FailedNodes::default()).await;
+        Ok(())
+    }
+
+    /// Makes the first hosts that respond the response's voters. Returns false if too few did.
+    pub(super) async fn place_voters(&self, id: ResponseId, failed: &FailedNodes) -> bool {
+        let key = id.to_string();
+        let responds = |host: &NodeView| {
+            host.state == NodeState::Alive && !failed.lock().contains(&host.record.node)
+        };
+        let mut hosts = self.hosts(&key);
+        hosts.retain(responds);
+        hosts.truncate(MAX_VOTERS);
+
+        let result = self.voting.reconfigure(id, &hosts, failed).await;
+        if result == Err(LogError::NotFound) && self.table.is_running(id) {
+            // Without voters the response cannot end, and would await a takeover until it expires.
+            self.table.release(id);
+        }
+
+        let node = |host: &NodeView| host.record.node.clone();
+        let placed = hosts.iter().filter(|host| responds(host)).map(node);
+        let is_in_place = placed.eq(self.hosts(&key).iter().take(MAX_VOTERS).map(node));
+        if !is_in_place {
+            self.needs_repair.notify_one();
+        }
+        result != Err(LogError::Unreachable)
     }
 
     /// Writes `batch` to the next host that responds, if there is one.
@@ -127,11 +158,15 @@ impl Replicas {
         Ok(())
     }
 
-    /// Brings this node's copy up to the latest one on any host.
+    /// Brings this node's copy up to the latest one on any gateway.
     ///
     /// # Errors
-    /// `Unreachable` if there is no copy here, and a host that may have one did not respond.
+    /// `Unreachable` if there is no readable copy here, and a gateway did not respond.
     pub(super) async fn fetch_latest(&self, id: ResponseId) -> Result<(), LogError> {
+        retry(|| self.try_fetch_latest(id)).await
+    }
+
+    async fn try_fetch_latest(&self, id: ResponseId) -> Result<(), LogError> {
         let query = async |peer: NodeView| {
             if peer.state == NodeState::Unreachable {
                 return Err(LogError::Unreachable);
@@ -139,14 +174,18 @@ impl Replicas {
             let node = peer.record.node.clone();
             Ok((self.call(&node, Request::Head(id)).await?.head, node))
         };
-        let heads = join_all(self.peers(id).into_iter().map(query)).await;
+        let heads = join_all(other_gateways(&self.mesh).into_iter().map(query)).await;
 
         if let Some((head, node)) = heads.iter().flatten().max()
             && *head > self.table.head(id)
         {
-            return self.synchronize(id, node, *head).await;
+            self.synchronize(id, node, *head).await?;
+            // The copy may have moved on before it was fetched.
+            if self.table.head(id) < *head {
+                return Err(LogError::Unreachable);
+            }
         }
-        if self.table.head(id).is_none() && heads.iter().any(Result::is_err) {
+        if !self.table.is_readable(id) && heads.iter().any(Result::is_err) {
             return Err(LogError::Unreachable);
         }
         Ok(())
@@ -154,7 +193,11 @@ impl Replicas {
 
     /// Makes the first two hosts that are not in `failed` hold the response, and drops this node's
     /// copy unless it is one of them. Adds the hosts that do not respond to `failed`.
-    pub(super) async fn repair(&self, id: ResponseId, failed: &Mutex<HashSet<NodeId>>) {
+    pub(super) async fn repair(&self, id: ResponseId, failed: &FailedNodes) {
+        if self.table.head(id).is_none() {
+            return;
+        }
+
         let update = async |node: NodeId| {
             let synchronized = async {
                 let head = self.call(&node, Request::Head(id)).await?.head;
@@ -232,11 +275,16 @@ impl Replicas {
     }
 
     async fn call(&self, node: &NodeId, request: Request) -> Result<Reply, LogError> {
-        let reply = self.client.clone().on_node(node).unary(&request).await;
-        reply.map_err(|error| {
-            tracing::debug!(%node, %error, "failed to reach a copy of a response");
-            LogError::Unreachable
-        })
+        match self.client.clone().on_node(node).unary(&request).await {
+            Ok(reply) => Ok(reply),
+            Err(error) if has_no_store(&error) && matches!(request, Request::Head(_)) => {
+                Ok(Reply::default())
+            }
+            Err(error) => {
+                tracing::debug!(%node, %error, "failed to reach a copy of a response");
+                Err(LogError::Unreachable)
+            }
+        }
     }
 }
 

@@ -52,7 +52,7 @@ pub(crate) enum Entry {
     Commit,
     /// Commits, and closes the log.
     End,
-    /// The only entry of a deleted response, which keeps a stale copy from coming back.
+    /// The only entry of a deleted response, which erases the copies that it reaches.
     Deleted,
 }
 
@@ -102,6 +102,11 @@ pub struct Position {
 }
 
 impl Position {
+    /// Returns the position of a log that ends after this one.
+    pub fn ended(self) -> Self {
+        self.after(&Entry::End)
+    }
+
     pub(super) fn after(self, entry: &Entry) -> Self {
         let mut hasher = XxHash3_64::with_seed(self.hash);
         match entry {
@@ -196,6 +201,17 @@ impl Log {
     pub(super) fn running_writer(&self) -> Option<&Writer> {
         let is_running = self.state == LogState::Open && self.num_committed > 0;
         self.writer.as_ref().filter(|_| is_running)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
+    /// Returns the entries up to `prefix`.
+    pub(super) fn entries(&self, prefix: Position) -> impl Iterator<Item = Entry> {
+        self.slots[..prefix.len]
+            .iter()
+            .map(|slot| slot.entry.clone())
     }
 
     pub(super) fn num_writers(&self) -> usize {

@@ -1,8 +1,10 @@
 //! Storage for the Responses API.
 //!
 //! A response is an append-only `log`. Gateways read and write logs through [`ResponseLogs`], whose
-//! implementation keeps a copy in the [`ResponseTable`]s of two gateways.
+//! implementation keeps a copy in the [`ResponseTable`]s of two gateways. Its final state is decided
+//! by [`consensus`].
 
+pub mod consensus;
 mod handle;
 mod id;
 mod log;
@@ -15,7 +17,7 @@ pub use log::{Head, Page, Position, Writer};
 pub(crate) use log::{Section, Selection};
 pub use request::{LogError, LogRead, LogWrite, ResponseLogs};
 pub(crate) use table::Orphan;
-pub use table::{Batch, ResponseTable};
+pub use table::{Batch, ResponseTable, Retention};
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -14,6 +14,29 @@ pub struct LogWrite {
     pub(crate) operation: WriteOperation,
 }
 
+impl LogWrite {
+    /// Returns the tenant, if this is the first write of a response.
+    pub fn creates_for(&self) -> Option<&str> {
+        match self.operation {
+            WriteOperation::Append { after, .. } if after == Position::default() => {
+                Some(&self.tenant)
+            }
+            _ => None,
+        }
+    }
+
+    /// Removes the entry that ends the log if another writer could end it differently, and returns
+    /// whether it did. The other entries then stay uncommitted until the end is decided.
+    pub fn take_end(&mut self) -> bool {
+        match &mut self.operation {
+            WriteOperation::Append { after, entries, .. } if *after != Position::default() => {
+                entries.pop_if(|entry| *entry == Entry::End).is_some()
+            }
+            _ => false,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum WriteOperation {
     /// Without entries, only shows that the writer is alive and still the latest one.
@@ -36,6 +59,13 @@ pub struct LogRead {
     pub(crate) after: Position,
     /// Whether to wait briefly at the end of a log that can still grow.
     pub(crate) follows: bool,
+}
+
+impl LogRead {
+    /// Returns whether the read starts at the beginning of the log.
+    pub fn is_first_page(&self) -> bool {
+        self.after == Position::default()
+    }
 }
 
 /// Why a read or write failed.
@@ -68,7 +98,7 @@ pub trait ResponseLogs: Send + Sync + 'static {
     fn should_take_over(&self, id: ResponseId, writer: &Writer) -> bool;
 
     /// Writes to the owner and, if one is reachable and has room, to a backup. Returns the new end
-    /// of the log.
+    /// of the log. An end or a deletion that succeeds is never undone.
     fn write(&self, id: ResponseId, write: LogWrite) -> BoxFuture<'_, Result<Position, LogError>>;
 
     /// Reads one page.

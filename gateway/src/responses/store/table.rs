@@ -2,6 +2,8 @@
 //!
 //! A full table evicts the oldest response of the tenant that holds the most bytes (longest queue
 //! drop), so no tenant is pushed below an equal share.
+//!
+//! The table also owns the gateway's votes, so a decision and its effect on the log are one step.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -11,12 +13,22 @@ use serde::{Deserialize, Serialize};
 use starling_metrics::Metric;
 use tokio::sync::watch;
 
+use super::consensus::{Acceptor, Outcome, VoteRequest};
 use super::id::ResponseId;
-use super::log::{Entry, Head, Log, LogState, Page, Position, Writer};
+use super::log::{Entry, Head, Log, LogState, Page, Position, Section, Writer};
 use super::request::{LogError, LogRead, LogWrite, WriteOperation};
 
 /// The memory of a record and its index entries.
 const RECORD_OVERHEAD_BYTES: usize = 768;
+/// The memory of an acceptor and its list of voters.
+const ACCEPTOR_BYTES: usize = 512;
+
+/// Whose share a response counts toward, and for how long.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Retention {
+    tenant: String,
+    expires_in: Duration,
+}
 
 /// Entries to add to a copy of a log.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -43,7 +55,9 @@ pub(crate) struct Orphan {
 
 struct Record {
     tenant: String,
+    /// Empty on a gateway that only votes.
     log: Log,
+    acceptor: Option<Box<Acceptor>>,
     size: usize,
     expires_at: Instant,
     written_at: Instant,
@@ -92,15 +106,8 @@ impl ResponseTable {
     ) -> Result<Batch, LogError> {
         let records = self.records.lock();
         let record = records.find(id, &write.tenant, now);
-        let mut batch = Batch {
-            id,
-            tenant: write.tenant.clone(),
-            after: Position::default(),
-            entries: Vec::new(),
-            final_size: 0,
-            expires_in: record.map_or(self.ttl, |record| record.expires_at - now),
-            replaces: None,
-        };
+        let expires_in = record.map_or(self.ttl, |record| record.expires_at - now);
+        let mut batch = Batch::empty(id, &write.tenant, expires_in);
 
         match &write.operation {
             WriteOperation::Append {
@@ -137,33 +144,114 @@ impl ResponseTable {
         self.check_share(&records, &batch)?;
 
         if batch.replaces.is_some() {
-            records.remove(batch.id);
+            records.replace_log(batch.id, Vec::new());
         }
         let added = records.added_size(&batch);
-        while records.size() + added > self.capacity {
-            let Some(victim) = records.victim(&batch, added) else {
-                if records.may_overdraw(&batch) {
-                    break;
-                }
-                return Err(LogError::Full);
-            };
-            records.remove(victim);
-            metrics::counter!(Metric::GatewayResponseStoreEvictions.name()).increment(1);
+        if !self.make_room(&mut records, &batch, added) && !records.may_overdraw(&batch) {
+            return Err(LogError::Full);
         }
         Ok(records.append(batch, added, now))
     }
 
+    /// Returns the retention of a new response.
+    pub fn retention(&self, tenant: &str) -> Retention {
+        Retention {
+            tenant: tenant.to_owned(),
+            expires_in: self.ttl,
+        }
+    }
+
+    /// Returns the token of the response's acceptor, which is created with `token` if there is none.
+    pub fn enlist(
+        &self,
+        id: ResponseId,
+        retention: &Retention,
+        token: u64,
+        now: Instant,
+    ) -> Result<u64, LogError> {
+        let mut records = self.records.lock();
+        if let Some(acceptor) = records
+            .by_id
+            .get(&id)
+            .and_then(|record| record.acceptor.as_ref())
+        {
+            return Ok(acceptor.token);
+        }
+
+        // A copy may exceed the capacity for its acceptor, without which it cannot be served.
+        let batch = Batch::empty(id, &retention.tenant, retention.expires_in);
+        let added = records.added_size(&batch) + ACCEPTOR_BYTES;
+        if !self.make_room(&mut records, &batch, added) && records.copy(id).is_none() {
+            return Err(LogError::Full);
+        }
+        records.charge(&batch, added, now).acceptor = Some(Box::new(Acceptor::new(token)));
+        Ok(token)
+    }
+
+    /// Passes `request` to the response's acceptor, if any, and ends or erases the log as decided.
+    pub fn vote(&self, id: ResponseId, request: &VoteRequest) {
+        let mut records = self.records.lock();
+        let Some(record) = records.by_id.get_mut(&id) else {
+            return;
+        };
+        if let Some(acceptor) = &mut record.acceptor {
+            acceptor.handle(request);
+        }
+
+        let head = record.log.head();
+        match (record.outcome(), head.state) {
+            (Outcome::Undecided, _) | (_, LogState::Deleted) => {}
+            (Outcome::Deleted, _) => records.replace_log(id, vec![Entry::Deleted]),
+            (Outcome::Ended(position), LogState::Ended) => {
+                debug_assert_eq!(head.position, position.ended(), "a log ended twice");
+            }
+            (Outcome::Ended(position), LogState::Open) if record.log.has_prefix(position) => {
+                let entries = record.log.entries(position).chain([Entry::End]).collect();
+                records.replace_log(id, entries);
+            }
+            // The decided log must come from another gateway.
+            (Outcome::Ended(_), LogState::Open) => {
+                records.running.remove(&id);
+            }
+        }
+    }
+
+    /// Returns the state of the response's acceptor.
+    pub fn acceptor(&self, id: ResponseId, now: Instant) -> Option<(Acceptor, Retention)> {
+        let records = self.records.lock();
+        let record = records.by_id.get(&id)?;
+        let retention = Retention {
+            tenant: record.tenant.clone(),
+            expires_in: record.expires_at.saturating_duration_since(now),
+        };
+        Some((record.acceptor.as_deref()?.clone(), retention))
+    }
+
+    /// Returns whether this copy has the entries up to `position`.
+    pub fn has_prefix(&self, id: ResponseId, position: Position) -> bool {
+        let records = self.records.lock();
+        records
+            .copy(id)
+            .is_some_and(|record| record.log.has_prefix(position))
+    }
+
+    /// Returns whether there is a copy that is neither partial nor behind a known decision.
+    pub fn is_readable(&self, id: ResponseId) -> bool {
+        let records = self.records.lock();
+        let is_closed = |record: &Record| !record.log.head().is_open();
+        records.running.contains(&id) || records.copy(id).is_some_and(is_closed)
+    }
+
     /// Returns the head of this copy, if there is one.
     pub fn head(&self, id: ResponseId) -> Option<Head> {
-        Some(self.records.lock().by_id.get(&id)?.log.head())
+        Some(self.records.lock().copy(id)?.log.head())
     }
 
     /// Returns the next batch for a copy that is at `other`, or `None` unless this one is ahead.
     pub fn export(&self, id: ResponseId, other: Option<Head>, now: Instant) -> Option<Batch> {
         let records = self.records.lock();
         let record = records
-            .by_id
-            .get(&id)
+            .copy(id)
             .filter(|record| Some(record.log.head()) > other)?;
         let prefix = other.filter(|other| record.log.has_prefix(other.position));
         let after = prefix.map(|head| head.position).unwrap_or_default();
@@ -202,14 +290,14 @@ impl ResponseTable {
         Ok((page, changed))
     }
 
-    /// Lists the responses of which there is a copy.
+    /// Lists the responses of which there is a copy or an acceptor.
     pub fn ids(&self) -> Vec<ResponseId> {
         self.records.lock().by_id.keys().copied().collect()
     }
 
-    /// Drops this copy.
+    /// Drops this copy, and keeps the votes.
     pub fn release(&self, id: ResponseId) {
-        self.records.lock().remove(id);
+        self.records.lock().replace_log(id, Vec::new());
     }
 
     /// Returns whether the response is a background one that has started and not ended.
@@ -250,6 +338,18 @@ impl ResponseTable {
         records.size()
     }
 
+    /// Evicts responses until `added` more bytes fit. Returns whether they do.
+    fn make_room(&self, records: &mut Records, batch: &Batch, added: usize) -> bool {
+        while records.size() + added > self.capacity {
+            let Some(victim) = records.victim(batch, added) else {
+                return false;
+            };
+            records.remove(victim);
+            metrics::counter!(Metric::GatewayResponseStoreEvictions.name()).increment(1);
+        }
+        true
+    }
+
     /// Eviction stops once a tenant holds no more than the log, so checks that the log can fit
     /// before anything is evicted.
     fn check_share(&self, records: &Records, batch: &Batch) -> Result<(), LogError> {
@@ -273,38 +373,79 @@ impl ResponseTable {
 }
 
 impl Batch {
+    fn empty(id: ResponseId, tenant: &str, expires_in: Duration) -> Self {
+        Self {
+            id,
+            tenant: tenant.to_owned(),
+            after: Position::default(),
+            entries: Vec::new(),
+            final_size: 0,
+            expires_in,
+            replaces: None,
+        }
+    }
+
+    /// Returns whether the batch only replaces the log's writer.
+    pub fn is_claim(&self) -> bool {
+        matches!(self.entries[..], [Entry::Begin(..)])
+    }
+
     /// Returns whether the batch deletes its response.
     pub fn is_deletion(&self) -> bool {
         self.entries == [Entry::Deleted]
     }
 
-    fn end(&self) -> Position {
+    /// Returns the position after the batch.
+    pub fn end(&self) -> Position {
         self.entries.iter().fold(self.after, Position::after)
     }
 }
 
+impl Record {
+    fn outcome(&self) -> Outcome {
+        let decided = self
+            .acceptor
+            .as_ref()
+            .and_then(|acceptor| acceptor.decided.as_ref());
+        decided.map_or(Outcome::Undecided, |decided| decided.outcome)
+    }
+
+    /// Returns whether an open log may turn out to be the decided one, and so must not be replaced.
+    fn is_proposed(&self) -> bool {
+        let proposed = self
+            .acceptor
+            .as_deref()
+            .and_then(Acceptor::proposed_outcome);
+        self.log.head().is_open()
+            && matches!(proposed, Some(Outcome::Ended(position)) if self.log.has_prefix(position))
+    }
+}
+
 impl Records {
+    fn copy(&self, id: ResponseId) -> Option<&Record> {
+        self.by_id.get(&id).filter(|record| !record.log.is_empty())
+    }
+
     fn find(&self, id: ResponseId, tenant: &str, now: Instant) -> Result<&Record, LogError> {
         let is_visible = |record: &&Record| {
             record.tenant == tenant
                 && record.expires_at > now
                 && record.log.head().state != LogState::Deleted
         };
-        self.by_id
-            .get(&id)
-            .filter(is_visible)
-            .ok_or(LogError::NotFound)
+        self.copy(id).filter(is_visible).ok_or(LogError::NotFound)
     }
 
     /// Returns whether the copy already has `batch`, or an error if the batch does not follow it.
     fn is_applied(&self, batch: &Batch) -> Result<bool, LogError> {
-        let Some(record) = self.by_id.get(&batch.id) else {
+        let Some(record) = self.copy(batch.id) else {
             let creates = batch.after == Position::default();
             return creates.then_some(false).ok_or(LogError::NotFound);
         };
 
         let head = record.log.head();
-        if batch.replaces == Some(head) || (head.is_open() && head.position == batch.after) {
+        let may_replace = batch.is_deletion() || !record.is_proposed();
+        let replaces = batch.replaces == Some(head) && may_replace;
+        if replaces || (head.is_open() && head.position == batch.after) {
             Ok(false)
         } else if !batch.entries.is_empty() && record.log.has_prefix(batch.end()) {
             Ok(true)
@@ -316,12 +457,15 @@ impl Records {
     /// A running response may exceed the capacity by one batch in order to end, so that its client
     /// learns the outcome.
     fn may_overdraw(&self, batch: &Batch) -> bool {
-        let is_ending = matches!(batch.entries[..], [Entry::Begin(..)] | [.., Entry::End]);
-        is_ending && self.running.contains(&batch.id)
+        let is_ending = matches!(
+            batch.entries.last(),
+            Some(Entry::Value(Section::Document, _) | Entry::End)
+        );
+        (batch.is_claim() || is_ending) && self.running.contains(&batch.id)
     }
 
     fn added_size(&self, batch: &Batch) -> usize {
-        let creates = batch.after == Position::default();
+        let creates = !self.by_id.contains_key(&batch.id);
         let entries: usize = batch.entries.iter().map(Entry::size).sum();
         entries + if creates { RECORD_OVERHEAD_BYTES } else { 0 }
     }
@@ -345,10 +489,12 @@ impl Records {
         idle.or_else(|| ids.next().filter(|_| *name != batch.tenant))
     }
 
-    fn append(&mut self, batch: Batch, added: usize, now: Instant) -> Position {
+    /// Adds to the size of the batch's record, which is created if there is none.
+    fn charge(&mut self, batch: &Batch, added: usize, now: Instant) -> &mut Record {
         let record = self.by_id.entry(batch.id).or_insert_with(|| Record {
-            tenant: batch.tenant,
+            tenant: batch.tenant.clone(),
             log: Log::default(),
+            acceptor: None,
             size: 0,
             expires_at: now + batch.expires_in,
             written_at: now,
@@ -358,6 +504,11 @@ impl Records {
         usage.by_expiry.insert((record.expires_at, batch.id));
         usage.bytes += added;
         record.size += added;
+        record
+    }
+
+    fn append(&mut self, batch: Batch, added: usize, now: Instant) -> Position {
+        let record = self.charge(&batch, added, now);
         record.written_at = now;
 
         // Dropping the sender wakes the readers.
@@ -366,12 +517,35 @@ impl Records {
             record.log.push(entry);
         }
 
-        if record.log.running_writer().is_some() {
+        let position = record.log.head().position;
+        if record.log.running_writer().is_some() && record.outcome() == Outcome::Undecided {
             self.running.insert(batch.id);
         } else {
             self.running.remove(&batch.id);
         }
-        record.log.head().position
+        position
+    }
+
+    /// Replaces the log with one that is empty or closed.
+    fn replace_log(&mut self, id: ResponseId, entries: Vec<Entry>) {
+        self.running.remove(&id);
+        let Some(record) = self.by_id.get_mut(&id) else {
+            return;
+        };
+
+        let overhead =
+            RECORD_OVERHEAD_BYTES + record.acceptor.as_ref().map_or(0, |_| ACCEPTOR_BYTES);
+        let size = overhead + entries.iter().map(Entry::size).sum::<usize>();
+        if let Some(usage) = self.tenants.get_mut(&record.tenant) {
+            usage.bytes = usage.bytes - record.size + size;
+        }
+        record.size = size;
+
+        record.changed = None;
+        record.log = Log::default();
+        for entry in entries {
+            record.log.push(entry);
+        }
     }
 
     fn remove(&mut self, id: ResponseId) {

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_ids::{Incarnation, NodeId};
 
+use super::consensus::{Decision, Goal, Proposer, Step, Voter};
 use super::*;
 
 const TTL: Duration = Duration::from_secs(60);
@@ -178,6 +179,43 @@ async fn copies_that_have_diverged_converge_and_a_deletion_wins() {
     copy(id, &right, &left);
     assert!(!is_stored(&on_left).await && !is_stored(&on_right).await);
     assert!(left.table.remove_expired(Instant::now()) < 1_000);
+}
+
+#[tokio::test]
+async fn a_proposed_end_outlasts_a_longer_copy_and_a_later_writer() {
+    let [left, right] = [(); 2].map(|()| SingleCopy::new(1 << 30));
+    let log = new_log(&left, "a");
+    let table = &left.table;
+    let now = Instant::now();
+    let mut writer = start(&log, b"0").await.unwrap();
+    writer.push(Section::Event, "last".into());
+    writer.flush().await.unwrap();
+
+    let voter = Voter {
+        node: NodeId::new("n").unwrap(),
+        address: ([127, 0, 0, 1], 1).into(),
+        token: table.enlist(log.id, &table.retention("a"), 1, now).unwrap(),
+    };
+    let goal = Goal::End(table.head(log.id).unwrap().position);
+    let mut proposer = Proposer::new(goal, Decision::first(voter.clone()), 1);
+    for step in [Step::Continue, Step::Chosen] {
+        table.vote(log.id, proposer.request());
+        let (acceptor, _) = table.acceptor(log.id, now).unwrap();
+        assert_eq!(proposer.on_reply(&voter, Some(acceptor)), Some(step));
+    }
+
+    let rival = LogHandle {
+        logs: right.clone(),
+        ..log.clone()
+    };
+    start(&rival, &[1; 2_000_000]).await.unwrap();
+    let longer = right.table.export(log.id, table.head(log.id), now).unwrap();
+    assert_eq!(table.apply(longer, now), Err(LogError::Conflict));
+    let mut later = log.claim().await.unwrap();
+
+    table.vote(log.id, proposer.request());
+    assert_eq!(values(&log, Selection::All).await.unwrap(), ["0", "last"]);
+    assert_eq!(later.flush().await, Err(LogError::Conflict));
 }
 
 #[tokio::test]

@@ -1,0 +1,467 @@
+//! Decides how a response ends, and whether it is deleted. Performs no I/O.
+//!
+//! Each response has a sequence of [`Decision`]s. The voters that one decision names choose the next
+//! by single-decree Paxos (Lamport, 2001), so replacing voters is a decision like any other.
+//!
+//! Votes are kept in memory. A voter that has lost them, by an exit or an eviction, is *gone* and
+//! never votes again. Any two of three voters decide. Two voters decide together unless one is gone,
+//! so either can answer a read alone.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use starling_ids::NodeId;
+
+use super::log::Position;
+
+/// The quorums of [`Proposer`] intersect only for this many voters or fewer.
+pub const MAX_VOTERS: usize = 3;
+
+/// Identifies one [`Acceptor`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Voter {
+    /// The gateway's node.
+    pub node: NodeId,
+    /// Where that node's process listens for as long as it runs.
+    pub address: SocketAddr,
+    /// See [`Acceptor::token`].
+    pub token: u64,
+}
+
+/// The decided state of a response, which only moves down this list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// The response is running, or was stored whole and so has only one possible end.
+    Undecided,
+    /// The log ends after this position, whose hash covers the final status.
+    Ended(Position),
+    /// No copy may be served.
+    Deleted,
+}
+
+/// What the voters of a response have agreed on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    version: u64,
+    /// The voters of the next decision.
+    pub voters: Vec<Voter>,
+    /// The response's state.
+    pub outcome: Outcome,
+}
+
+impl Decision {
+    /// Returns the first decision, which only the gateway that drew the response's ID may make.
+    pub fn first(creator: Voter) -> Self {
+        Self {
+            version: 0,
+            voters: vec![creator],
+            outcome: Outcome::Undecided,
+        }
+    }
+
+    /// Returns whether this decision was made after `other`.
+    pub fn supersedes(&self, other: Option<&Self>) -> bool {
+        other.is_none_or(|other| self.version > other.version)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Ballot {
+    round: u64,
+    proposer: u64,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Proposal {
+    ballot: Ballot,
+    decision: Decision,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+enum Phase {
+    Learn,
+    Prepare(Ballot),
+    Accept(Proposal),
+}
+
+/// A message to an [`Acceptor`], whose reply is its state afterwards.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct VoteRequest {
+    /// The latest decision that the sender knows.
+    pub decided: Decision,
+    phase: Phase,
+}
+
+impl VoteRequest {
+    /// Returns a request that only reports a decision.
+    pub fn learn(decided: Decision) -> Self {
+        Self {
+            decided,
+            phase: Phase::Learn,
+        }
+    }
+}
+
+/// One gateway's votes on one response.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Acceptor {
+    /// Random, so that a gateway that has lost its votes returns as a different voter.
+    pub token: u64,
+    /// The latest decision that this gateway has learned.
+    pub decided: Option<Decision>,
+    promised: Ballot,
+    accepted: Option<Proposal>,
+}
+
+impl Acceptor {
+    pub(super) fn new(token: u64) -> Self {
+        Self {
+            token,
+            decided: None,
+            promised: Ballot::default(),
+            accepted: None,
+        }
+    }
+
+    pub(super) fn handle(&mut self, request: &VoteRequest) {
+        match &self.decided {
+            Some(known) if known.version > request.decided.version => return,
+            Some(known) if known.version == request.decided.version => {
+                debug_assert_eq!(*known, request.decided, "a version was decided twice");
+            }
+            _ => {
+                *self = Self::new(self.token);
+                self.decided = Some(request.decided.clone());
+            }
+        }
+
+        match &request.phase {
+            Phase::Prepare(ballot) => self.promised = self.promised.max(*ballot),
+            Phase::Accept(proposal) if proposal.ballot >= self.promised => {
+                self.promised = proposal.ballot;
+                self.accepted = Some(proposal.clone());
+            }
+            Phase::Learn | Phase::Accept(_) => {}
+        }
+    }
+
+    /// Returns the outcome of a proposal that may yet be chosen.
+    pub(super) fn proposed_outcome(&self) -> Option<Outcome> {
+        Some(self.accepted.as_ref()?.decision.outcome)
+    }
+}
+
+/// What a [`Proposer`] is to achieve.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Goal {
+    /// Finds the latest decision.
+    Read,
+    /// Like `Read`, and shows that enough voters respond to make another.
+    CheckQuorum,
+    /// Ends the log after this position, unless the response has ended or is deleted.
+    End(Position),
+    /// Deletes the response.
+    Delete,
+    /// Replaces the voters.
+    Reconfigure(Vec<Voter>),
+}
+
+impl Goal {
+    /// Returns the decision that should follow `decided`, if any.
+    fn next_decision(&self, decided: &Decision) -> Option<Decision> {
+        let mut next = decided.clone();
+        match self {
+            Self::End(position) if decided.outcome == Outcome::Undecided => {
+                next.outcome = Outcome::Ended(*position);
+            }
+            Self::Delete => next.outcome = Outcome::Deleted,
+            Self::Reconfigure(voters) => next.voters.clone_from(voters),
+            Self::Read | Self::CheckQuorum | Self::End(_) => {}
+        }
+        debug_assert!((1..=MAX_VOTERS).contains(&next.voters.len()));
+
+        (next != *decided).then(|| Decision {
+            version: decided.version + 1,
+            ..next
+        })
+    }
+}
+
+/// How a round of requests ended. Its remaining replies must be discarded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Step {
+    /// The next request is ready.
+    Continue,
+    /// Another proposer is at work. The next request should follow a random delay.
+    Preempted,
+    /// The decision is the latest one, and leaves nothing to do.
+    Confirmed,
+    /// The goal has just been decided, which the voters have yet to learn.
+    Chosen,
+    /// Too many voters are gone to tell what they decided.
+    Lost,
+}
+
+/// The replies of one round.
+#[derive(Debug, Default)]
+struct Tally {
+    num_agreed: usize,
+    num_gone: usize,
+    highest_accepted: Option<Proposal>,
+}
+
+/// Pursues one goal, in rounds that send [`Self::request`] to each of its decision's voters.
+#[derive(Debug)]
+pub struct Proposer {
+    goal: Goal,
+    ballot: Ballot,
+    request: VoteRequest,
+    tally: Tally,
+}
+
+impl Proposer {
+    /// Starts from a decision that may be outdated. No two proposers may have the same `id`.
+    pub fn new(goal: Goal, decided: Decision, id: u64) -> Self {
+        let mut proposer = Self {
+            goal,
+            ballot: Ballot {
+                round: 0,
+                proposer: id,
+            },
+            request: VoteRequest::learn(decided.clone()),
+            tally: Tally::default(),
+        };
+        proposer.restart(decided);
+        proposer
+    }
+
+    /// Returns the request of the current round.
+    pub fn request(&self) -> &VoteRequest {
+        &self.request
+    }
+
+    /// Counts a voter's reply, which is `None` if its node certainly has no acceptor. Returns `None`
+    /// while the round needs more replies.
+    pub fn on_reply(&mut self, voter: &Voter, reply: Option<Acceptor>) -> Option<Step> {
+        let Some(acceptor) = reply.filter(|acceptor| acceptor.token == voter.token) else {
+            self.tally.num_gone += 1;
+            return self.check_quorum();
+        };
+
+        if let Some(decided) = acceptor.decided
+            && decided.supersedes(Some(&self.request.decided))
+        {
+            self.restart(decided);
+            return Some(Step::Continue);
+        }
+
+        let is_preempted = match self.request.phase {
+            // The proposal may have been chosen and acknowledged, so a read must complete it.
+            Phase::Learn => acceptor.accepted.is_some(),
+            Phase::Prepare(_) | Phase::Accept(_) => acceptor.promised > self.ballot,
+        };
+        if is_preempted {
+            self.prepare_above(acceptor.promised);
+            return Some(Step::Preempted);
+        }
+
+        let highest = &mut self.tally.highest_accepted;
+        let proposals = highest.take().into_iter().chain(acceptor.accepted);
+        *highest = proposals.max_by_key(|proposal| proposal.ballot);
+        self.tally.num_agreed += 1;
+        self.check_quorum()
+    }
+
+    fn check_quorum(&mut self) -> Option<Step> {
+        let num_voters = self.request.decided.voters.len();
+        let half = num_voters.div_ceil(2);
+        if num_voters - self.tally.num_gone < half {
+            return Some(Step::Lost);
+        }
+
+        // Half of the voters include one of every majority. A voter that is gone only breaks a tie.
+        let is_read = self.goal == Goal::Read && matches!(self.request.phase, Phase::Learn);
+        let is_majority = self.tally.num_agreed + self.tally.num_gone > num_voters / 2;
+        let is_quorum = self.tally.num_agreed >= half && (is_read || is_majority);
+        is_quorum.then(|| self.advance())
+    }
+
+    fn advance(&mut self) -> Step {
+        let wanted = self.goal.next_decision(&self.request.decided);
+        match self.request.phase.clone() {
+            Phase::Learn => Step::Confirmed,
+            Phase::Prepare(ballot) => {
+                let accepted = self.tally.highest_accepted.take();
+                let Some(decision) = accepted.map(|proposal| proposal.decision).or(wanted) else {
+                    return Step::Confirmed;
+                };
+                self.enter(Phase::Accept(Proposal { ballot, decision }));
+                Step::Continue
+            }
+            Phase::Accept(Proposal { decision, .. }) => {
+                let is_wanted = wanted.as_ref() == Some(&decision);
+                self.restart(decision);
+                if is_wanted {
+                    Step::Chosen
+                } else {
+                    Step::Continue
+                }
+            }
+        }
+    }
+
+    fn restart(&mut self, decided: Decision) {
+        match self.goal.next_decision(&decided) {
+            Some(_) => self.prepare_above(self.ballot),
+            None => self.enter(Phase::Learn),
+        }
+        self.request.decided = decided;
+    }
+
+    fn prepare_above(&mut self, other: Ballot) {
+        self.ballot.round = self.ballot.round.max(other.round) + 1;
+        self.enter(Phase::Prepare(self.ballot));
+    }
+
+    fn enter(&mut self, phase: Phase) {
+        self.request.phase = phase;
+        self.tally = Tally::default();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::responses::store::log::{Entry, Section};
+
+    /// The token is an index into the test's acceptors.
+    fn voters(tokens: impl IntoIterator<Item = u64>) -> Vec<Voter> {
+        let voter = |token| Voter {
+            node: NodeId::new("n").unwrap(),
+            address: ([127, 0, 0, 1], 1).into(),
+            token,
+        };
+        tokens.into_iter().map(voter).collect()
+    }
+
+    fn undecided(num_voters: u64) -> Decision {
+        Decision {
+            version: 0,
+            voters: voters(0..num_voters),
+            outcome: Outcome::Undecided,
+        }
+    }
+
+    /// Runs a proposer against voters that are up (`u`), gone (`g`) or silent (`s`).
+    fn run(goal: Goal, states: &str) -> Option<Step> {
+        let first = undecided(states.len() as u64);
+        let mut acceptors = [0, 1, 2].map(Acceptor::new);
+        let mut proposer = Proposer::new(goal, first.clone(), 1);
+        loop {
+            let voters = first.voters.iter().zip(states.chars());
+            let mut responding = voters.filter(|(_, state)| *state != 's');
+            let step = responding.find_map(|(voter, state)| {
+                let acceptor = &mut acceptors[voter.token as usize];
+                acceptor.handle(proposer.request());
+                proposer.on_reply(voter, (state == 'u').then(|| acceptor.clone()))
+            });
+            if step != Some(Step::Continue) {
+                return step;
+            }
+        }
+    }
+
+    #[test]
+    fn a_silent_voter_is_outvoted_but_never_presumed_gone() {
+        for states in ["u", "uu", "ug", "usu", "guu"] {
+            assert_eq!(run(Goal::Delete, states), Some(Step::Chosen), "{states}");
+        }
+        for states in ["us", "gs", "uss", "ugs"] {
+            assert_eq!(run(Goal::Delete, states), None, "{states}");
+            assert_eq!(run(Goal::CheckQuorum, states), None, "{states}");
+        }
+    }
+
+    #[test]
+    fn a_read_needs_half_of_the_voters() {
+        assert_eq!(run(Goal::Read, "us"), Some(Step::Confirmed));
+        assert_eq!(run(Goal::Read, "uss"), None);
+        assert_eq!(run(Goal::Read, "ugg"), Some(Step::Lost));
+    }
+
+    fn goals() -> impl Strategy<Value = Goal> {
+        let end =
+            |byte| Position::default().after(&Entry::Value(Section::Event, vec![byte].into()));
+        prop_oneof![
+            Just(Goal::Read),
+            Just(Goal::Delete),
+            any::<u8>().prop_map(move |byte| Goal::End(end(byte))),
+            proptest::sample::subsequence(voters(0..4), 1..=MAX_VOTERS).prop_map(Goal::Reconfigure),
+        ]
+    }
+
+    struct Attempt {
+        proposer: Proposer,
+        replied: Vec<u64>,
+        /// The latest version that was known anywhere at the first request.
+        floor: Option<usize>,
+    }
+
+    proptest! {
+        #[test]
+        fn decisions_hold_despite_rivals_lost_replies_and_restarts(
+            num_voters in 1..=3u64,
+            goals in vec(goals(), 8),
+            deliveries in vec((0..3usize, 0..6usize, 0..60u8), 300),
+        ) {
+            let mut history = vec![undecided(num_voters)];
+            let mut acceptors = [0, 1, 2, 3].map(Acceptor::new);
+            let start = |(goal, id)| Attempt {
+                proposer: Proposer::new(goal, undecided(num_voters), id),
+                replied: Vec::new(),
+                floor: None,
+            };
+            let mut attempts: Vec<_> = goals.into_iter().zip(1..).map(start).collect();
+
+            for (index, target, fault) in deliveries {
+                let Some(attempt) = attempts.get_mut(index) else { continue };
+                let floor = *attempt.floor.get_or_insert(history.len() - 1);
+                let request = attempt.proposer.request().clone();
+                let voter = &request.decided.voters[target % request.decided.voters.len()];
+
+                let acceptor = &mut acceptors[voter.token as usize];
+                if fault == 0 {
+                    *acceptor = Acceptor::new(u64::MAX);
+                }
+                acceptor.handle(&request);
+                if fault > 45 || attempt.replied.contains(&voter.token) {
+                    continue;
+                }
+
+                attempt.replied.push(voter.token);
+                let Some(step) = attempt.proposer.on_reply(voter, Some(acceptor.clone())) else {
+                    continue;
+                };
+                attempt.replied.clear();
+
+                let decided = &attempt.proposer.request().decided;
+                let version = decided.version as usize;
+                if version == history.len() {
+                    let before = history[version - 1].outcome;
+                    let holds = [before, Outcome::Deleted].contains(&decided.outcome);
+                    prop_assert!(holds || before == Outcome::Undecided);
+                    history.push(decided.clone());
+                }
+                prop_assert_eq!(decided, &history[version]);
+
+                if matches!(step, Step::Confirmed | Step::Chosen | Step::Lost) {
+                    prop_assert!(step != Step::Confirmed || version >= floor, "stale read");
+                    attempts.remove(index);
+                }
+            }
+        }
+    }
+}
