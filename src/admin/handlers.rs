@@ -54,6 +54,12 @@ pub fn serve(mesh: &Mesh) {
     register(mesh, op::ACTORS, async |mesh, _| {
         encode(&collect_actors(&mesh).await)
     });
+    register(mesh, op::KEYED_ACTORS, async |mesh, body| {
+        let (kind, key): (String, Option<String>) = starling_codec::decode(&body)
+            .map_err(|_| RpcError::invalid("the body must be a kind and an optional key"))?;
+        let mesh = starling_sdk::Mesh::attach(&mesh);
+        encode(&mesh.list_actors(&kind, key.as_deref()).await?)
+    });
     register(mesh, op::CACHES, async |mesh, _| {
         encode(&collect_caches(&mesh).await)
     });

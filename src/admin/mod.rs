@@ -35,6 +35,8 @@ pub mod op {
     pub const ACTORS: &str = "node/actors";
     /// Lists the actors of the queried node. Returns `Vec<ActorRow>`.
     pub const ACTORS_LOCAL: &str = "node/actors-local";
+    /// Lists the keyed actors of a kind. Takes the kind and an optional key.
+    pub const KEYED_ACTORS: &str = "node/keyed-actors";
     /// Explains how a request was routed. Takes the request ID as text and returns
     /// [`super::ExplainResponse`].
     pub const WHY: &str = "node/why";

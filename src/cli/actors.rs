@@ -1,15 +1,23 @@
-//! `starling actors`: lists the supervision tree of every node.
+//! `starling actors`: lists the supervision tree of every node, or the keyed actors of a kind.
+
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
+use starling_sdk::ActorInfo;
 
 use super::admin_args::{AdminArgs, print_failures, print_json};
 use super::error::CliError;
 use super::table;
 use crate::admin::{ActorsResponse, op};
 
+/// Listing a kind reads all its states.
+const LIST_TIMEOUT: Duration = Duration::from_secs(70);
+
 const EXAMPLES: &str = "\
 Examples:
   starling actors
+  starling actors agent
+  starling actors agent user-7
   starling actors --json | jq '[.actors[].restarts] | add'
 
 RESTARTS counts supervisor restarts and MAILBOX counts queued messages. OWNER is
@@ -22,12 +30,20 @@ Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct ActorsArgs {
+    /// List the keyed actors of this kind that are active or have saved state
+    kind: Option<String>,
+    /// Show only this key
+    key: Option<String>,
     #[command(flatten)]
     admin: AdminArgs,
 }
 
 impl ActorsArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
+        if let Some(kind) = &self.kind {
+            return self.list_keys(kind).await;
+        }
+
         let response: ActorsResponse = self.admin.call(op::ACTORS, Vec::new()).await?;
         if self.admin.json {
             return print_json(&response);
@@ -49,6 +65,40 @@ impl ActorsArgs {
         }
         table::print(out);
         print_failures("", &response.missing);
+        Ok(())
+    }
+
+    async fn list_keys(&self, kind: &str) -> Result<(), CliError> {
+        let body = rmp_serde::to_vec(&(kind, &self.key)).expect("strings can be encoded");
+        let listing = self
+            .admin
+            .call_with_timeout(op::KEYED_ACTORS, body, LIST_TIMEOUT);
+        let actors: Vec<ActorInfo> = listing.await?;
+        if self.admin.json {
+            return print_json(&actors);
+        }
+
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let time_until = |due: u64| table::format_duration(due.saturating_sub(now));
+        let mut out = table::with_columns(&[
+            "key",
+            "host",
+            "queued",
+            "running",
+            "state bytes",
+            "reminder in",
+        ]);
+        for actor in actors {
+            out.add_row([
+                actor.key.escape_debug().to_string(),
+                table::or_dash(actor.host),
+                actor.queued.to_string(),
+                table::or_dash(actor.running),
+                table::or_dash(actor.state_bytes),
+                table::or_dash(actor.next_reminder.map(time_until)),
+            ]);
+        }
+        table::print(out);
         Ok(())
     }
 }

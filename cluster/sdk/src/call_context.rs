@@ -35,10 +35,11 @@ impl CallInfo {
         })
     }
 
-    /// Returns the same call with a new deadline.
+    /// Returns the same call with a new deadline, and with no actor waiting for it.
     pub(crate) fn renewed(&self, time_left: Duration) -> Arc<Self> {
         let context = Context {
             time_left,
+            callers: Vec::new(),
             ..self.child()
         };
         Self::new(self.peer.clone(), context)

@@ -45,11 +45,12 @@ mod typed_stream;
 #[cfg(test)]
 mod tests;
 
-pub use actor::definition::{Actor, ActorContext, ActorSender, Replies, Timer};
+pub use actor::definition::{Actor, ActorContext, ActorSender, Replies};
 pub use actor::lifecycle::StopReason;
 pub use actor::local::ActorHandle;
 pub use actor::monitor::{ActorEvent, Monitor};
 pub use actor::outbox::SendError;
+pub use actor::reminders::Timer;
 pub use actor::remote::{Lifetime, RemoteActor, SpawnOptions};
 pub use actor::spawn_protocol::SpawnError;
 pub use call_context::{CallInfo, current_call};
@@ -60,11 +61,12 @@ pub use config::JoinConfig;
 pub use discovery::instances::{InstanceEvent, InstanceId, InstanceView};
 pub use discovery::watch::InstanceWatch;
 #[cfg(feature = "durable")]
-pub use durable::{Durable, StateStore, StoreError};
+pub use durable::{Durable, OlderState, StateStore, StoreError};
 pub use endpoint::{Component, Endpoint, Namespace};
 pub use error::{CallError, DirectoryError, RequestError};
 pub use keyed::client::{KeyedActor, KeyedActors};
 pub use keyed::host::{HostBuilder, KeyedHost};
+pub use keyed::protocol::ActorInfo;
 pub use launcher::{
     LaunchedWorker, LauncherRequest, LauncherStatus, ProfileStatus, WorkerLauncher, WorkerState,
 };

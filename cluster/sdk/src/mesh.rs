@@ -27,8 +27,11 @@ use crate::discovery::initial_sync::InitialSync;
 use crate::discovery::instances::{self, InstanceView, RESERVED_NAMESPACE};
 use crate::discovery::watch::InstanceWatch;
 use crate::endpoint::Namespace;
+use crate::error::CallError;
 use crate::keyed::client::KeyedActors;
 use crate::keyed::host::HostBuilder;
+use crate::keyed::listing::list_actors;
+use crate::keyed::protocol::ActorInfo;
 use crate::launcher::WorkerLauncher;
 use crate::model::ModelClient;
 use crate::process_group::Group;
@@ -126,6 +129,19 @@ impl Mesh {
     /// Only the message types of `A` are used, so the host may be written in Python.
     pub fn actors<A: Actor>(&self, kind: &str) -> Result<KeyedActors<A>, NameError> {
         KeyedActors::new(self, kind)
+    }
+
+    /// Lists the actors of `kind` that are active or have saved state, sorted by key. Without a
+    /// `key`, this reads every state of the kind. It activates no actor.
+    ///
+    /// # Errors
+    /// Fails if the kind has no host, or if a host or the store does not answer.
+    pub async fn list_actors(
+        &self,
+        kind: &str,
+        key: Option<&str>,
+    ) -> Result<Vec<ActorInfo>, CallError> {
+        Box::pin(list_actors(self, kind, key)).await
     }
 
     /// Returns a client for a model that the cluster's gateways serve.

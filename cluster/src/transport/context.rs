@@ -37,6 +37,9 @@ pub struct Context {
     /// these separately.
     #[serde(default, skip_serializing_if = "is_default")]
     pub subscription: bool,
+    /// The keyed actors that wait for this request, outermost first: each one's name and turn ID.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub callers: Vec<(String, u64)>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -55,6 +58,7 @@ impl Context {
             priority: 0,
             baggage: Baggage::default(),
             subscription: false,
+            callers: Vec::new(),
         }
     }
 

@@ -5,9 +5,10 @@ Decorate a class with `actor`, or an async generator with `endpoint` or `model`,
 actors, endpoints and models on any node.
 """
 
-from starling._actor_client import ActorCall, ActorRef, get_actor
-from starling._actors import ActorContext, actor, current_actor
+from starling._actor_client import ActorCall, ActorRef, get_actor, list_actors
+from starling._actors import ActorContext, actor, current_actor, uncancellable
 from starling._client import Call, call, current_context, time_left
+from starling._exceptions import ActorError
 from starling._handlers import Handler, endpoint, model
 from starling._launcher import start_worker, stop_worker
 from starling._model_client import ModelClient
@@ -17,6 +18,7 @@ from starling._types import CallError, Context, GenerateRequest, InvalidRequest,
 __all__ = [
     "ActorCall",
     "ActorContext",
+    "ActorError",
     "ActorRef",
     "Call",
     "CallError",
@@ -32,10 +34,12 @@ __all__ = [
     "current_context",
     "endpoint",
     "get_actor",
+    "list_actors",
     "model",
     "run",
     "serve",
     "start_worker",
     "stop_worker",
     "time_left",
+    "uncancellable",
 ]

@@ -1,10 +1,18 @@
 """Calls keyed actors, whether they are written in Python or in Rust."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
+
+from msgspec import msgpack
 
 from starling._client import Call, Channel
 from starling._wire import StrPath
+
+# The MessagePack extension type of an `ActorRef`.
+_HANDLE_EXTENSION = 1
+# In seconds.
+_LIST_TIMEOUT = 120.0
 
 
 class ActorCall(Call):
@@ -22,8 +30,14 @@ class ActorCall(Call):
         self.target = target
         self.request = request
 
-    async def send(self) -> None:
-        """Sends the request as a one-way message, and waits only until it is queued."""
+    def send(self, *value: Any) -> Any:
+        """`await call.send()` sends a one-way message, and waits only until it is queued."""
+        if value:  # A task is driving the call as a coroutine.
+            return super().send(*value)
+        self.close()
+        return self._send_one_way()
+
+    async def _send_one_way(self) -> None:
         await anext(self._channel.stream({**self.target, "mode": "Send"}, self.request), None)
 
 
@@ -36,6 +50,7 @@ class ActorRef:
     |---|---|
     | `ref.reset()` | `Reset` |
     | `ref.add(2)` | `Add(2)` |
+    | `ref.swap(1, 2)` | `Swap(1, 2)` |
     | `ref.move_to(x=1, y=2)` | `MoveTo { x: 1, y: 2 }` |
 
     The enum needs `#[serde(rename_all = "snake_case")]`. `ref(request)` sends any other value.
@@ -45,6 +60,16 @@ class ActorRef:
         self._channel = channel
         self._target = target
 
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ActorRef) and self._target == other._target
+
+    def __hash__(self) -> int:
+        return hash(tuple(self._target.values()))
+
+    def _starling_extension(self) -> msgpack.Ext:
+        address = [self._target[field] for field in ("kind", "key", "selector")]
+        return msgpack.Ext(_HANDLE_EXTENSION, msgpack.encode(address))
+
     def __call__(self, request: object) -> ActorCall:
         return ActorCall(self._channel, self._target, request)
 
@@ -53,9 +78,11 @@ class ActorRef:
             raise AttributeError(method)
 
         def build(*args: Any, **kwargs: Any) -> ActorCall:
-            if len(args) + bool(kwargs) > 1:
-                raise TypeError(f"{method} takes either one positional argument or keywords")
-            return self({method: args[0] if args else kwargs} if args or kwargs else method)
+            if not kwargs and len(args) <= 1:
+                return self({method: args[0]} if args else method)
+            # A name in bytes tells an argument list from one list or dict. Serde accepts both.
+            arguments = dict([*enumerate(args), *kwargs.items()]) if kwargs else args
+            return self({method.encode(): arguments})
 
         return build
 
@@ -80,4 +107,20 @@ def get_actor(
     if not isinstance(kind, str) or not isinstance(key, str):
         raise TypeError("an actor's kind and key must be strings")
     target: dict[str, object] = {"type": "Actor", "kind": kind, "key": key, "selector": select}
-    return ActorRef(Channel(timeout, socket, tenant), target)
+    return ActorRef(Channel(timeout, socket, tenant, partial(decode_handle, socket=socket)), target)
+
+
+async def list_actors(kind: str, *, socket: StrPath | None = None) -> list[dict[str, Any]]:
+    """Lists the actors of `kind` that are active or have saved state, without activating any.
+
+    Each has `key`, `host`, `queued`, `running`, `state_bytes` and `next_reminder` (Unix time).
+    """
+    actors = Channel(_LIST_TIMEOUT, socket).stream({"type": "ListActors"}, kind)
+    return [actor async for actor in actors]
+
+
+def decode_handle(code: int, data: memoryview, socket: StrPath | None = None) -> object:
+    if code != _HANDLE_EXTENSION:
+        return msgpack.Ext(code, bytes(data))
+    kind, key, selector = msgpack.decode(data)
+    return get_actor(kind, key, select=selector, socket=socket)

@@ -2,13 +2,14 @@
 
 import asyncio
 import inspect
-from contextlib import aclosing, closing
+from collections.abc import AsyncGenerator, Generator, Iterator
+from contextlib import aclosing, closing, contextmanager, nullcontext
 from typing import Any, Literal
 
 import msgspec
 
-from starling._actors import ActorClass, ActorContext, running_actor
-from starling._calls import send_error
+from starling._actors import ActorClass, ActorContext, check_no_field_dropped, decode, running_actor
+from starling._calls import send_actor_error
 from starling._client import InboundCall, set_inbound
 from starling._types import CallError
 from starling._wire import ERROR, MESSAGE, Connection, encode
@@ -23,6 +24,7 @@ class _Message(msgspec.Struct):
     request: msgspec.Raw
     # Nil for the constructor's state.
     state: msgspec.Raw
+    older_version: int | None
     streams: bool
     call: InboundCall | None
 
@@ -64,8 +66,9 @@ class ActorHost:
                     # Unless the method awaited a canceled task, the socket has closed.
                     error = {"kind": "Internal", "message": "the method was canceled"}
                     await connection.send(ERROR, encode(error))
-                except Exception as exception:
-                    await send_error(connection, self._class.name, exception, has_effects=True)
+                except BaseException as exception:
+                    # `SystemExit` would otherwise stop the event loop, and every actor with it.
+                    await send_actor_error(connection, self._class.name, exception)
 
     async def _run(
         self, message: _Message, connection: Connection
@@ -83,11 +86,9 @@ class ActorHost:
         async with instance.lock:
             instance.task = asyncio.current_task()
             try:
-                if message.command != "Stop":
-                    return await self._run_turn(instance, message, connection)
-                del self._instances[message.instance]
-                await _call_hook(instance.object, "stopped")
-                return None, None
+                if message.command == "Stop":
+                    del self._instances[message.instance]
+                return await self._run_turn(instance, message, connection)
             finally:
                 instance.task = None
 
@@ -103,29 +104,60 @@ class ActorHost:
         target = instance.object
 
         # The node decides whether the previous request counts, so its copy replaces the object's.
+        saved = instance.initial_state if message.state == _NIL else bytes(message.state)
+        older_version = None if message.state == _NIL else message.older_version
+        if older_version is not None:
+            saved = kind.migrate(older_version, saved)
         if kind.durable:
-            is_initial = message.state == _NIL
-            target.state = kind.decode_state(
-                instance.initial_state if is_initial else message.state
-            )
+            target.state = kind.decode_state(saved)
         before = kind.encode_state(target)
 
         reply = None
-        if message.command == "Start":
-            await _call_hook(target, "started")
+        if message.command == "Handle":
+            name, bound = kind.resolve(decode(message.request))
+            with _cancel_on_close(connection) if name in kind.cancellable else nullcontext():
+                result = getattr(target, name)(*bound.args[1:], **bound.kwargs)
+                reply = await _reply(result, message.streams, connection)
         else:
-            name, arguments = kind.resolve(msgspec.msgpack.decode(message.request))
-            reply = await _reply(getattr(target, name)(**arguments), message.streams, connection)
+            await _call_hook(target, "started" if message.command == "Start" else "stopped")
 
         after = kind.encode_state(target)
-        if after == before:
-            return reply, None
+        if older_version is None:
+            if after == before:
+                return reply, None
+            check_no_field_dropped(saved, before)
         kind.check_state(target.state, after)
         return reply, msgspec.Raw(after)
 
 
+@contextmanager
+def _cancel_on_close(connection: Connection) -> Iterator[None]:
+    """The node sends nothing during a request, so readability means EOF."""
+    loop = asyncio.get_running_loop()
+    descriptor = connection.socket.fileno()
+
+    def cancel(task: asyncio.Task[Any] | None) -> None:
+        loop.remove_reader(descriptor)
+        if task:
+            task.cancel()
+
+    loop.add_reader(descriptor, cancel, asyncio.current_task())
+    try:
+        yield
+    finally:
+        loop.remove_reader(descriptor)
+
+
+async def _to_async(values: Generator[object, Any, Any]) -> AsyncGenerator[object, None]:
+    with closing(values):
+        for value in values:
+            yield value
+
+
 async def _reply(result: Any, streams: bool, connection: Connection) -> object:
     """A stream of a plain method has its return value, and a call of a generator gets a list."""
+    if inspect.isgenerator(result):
+        result = _to_async(result)
     if inspect.isasyncgen(result):
         async with aclosing(result) as values:
             if not streams:
@@ -145,7 +177,13 @@ async def _reply(result: Any, streams: bool, connection: Connection) -> object:
 async def _send_return(
     connection: Connection, context: ActorContext, reply: object = None, state: object = None
 ) -> None:
-    end = {"reply": reply, "state": state, "timers": context.timers, "stop": context.is_stopping}
+    end = {
+        "reply": reply,
+        "state": state,
+        "timers": list(context.timers.items()),
+        "delete": context.is_deleting,
+        "stop": context.is_stopping,
+    }
     await connection.send(MESSAGE, encode({"Return": end}))
 
 

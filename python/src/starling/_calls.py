@@ -9,6 +9,7 @@ from typing import cast
 import msgspec
 
 from starling._client import InboundCall, set_inbound
+from starling._exceptions import ActorError, pack, printable
 from starling._handlers import Handler
 from starling._types import CallError, InvalidRequest
 from starling._wire import END, ERROR, MESSAGE, Connection, encode
@@ -60,7 +61,7 @@ async def _respond(
         if isinstance(exception, asyncio.CancelledError) and canceled.is_set():
             raise
         is_model = handler.model_options is not None
-        await send_error(connection, handler.name, exception, hides_text=is_model)
+        await _send_error(connection, _to_call_error(handler.name, exception, hides_text=is_model))
     else:
         await connection.send(END)
 
@@ -73,20 +74,20 @@ def _create_generator(handler: Handler, payload: bytes) -> AsyncGenerator[object
     return cast(AsyncGenerator[object, None], handler(request))
 
 
-async def send_error(
-    connection: Connection,
-    name: str,
-    exception: BaseException,
-    *,
-    hides_text: bool = False,
-    has_effects: bool = False,
-) -> None:
-    """With `has_effects`, a nested call's error loses its kind, which could invite a retry."""
-    error = _to_call_error(name, exception, hides_text)
-    if has_effects and error is exception and error.kind != "DeadlineExceeded":
+async def send_actor_error(connection: Connection, name: str, exception: BaseException) -> None:
+    error = _to_call_error(name, exception, hides_text=False)
+    # A nested call's error loses its kind, which could invite a retry.
+    if error is exception and error.kind != "DeadlineExceeded":
         error = CallError("Internal", f"a call that {name} made failed: {error}")
-    message = error.message[:_MAX_ERROR_CHARS].encode(errors="replace").decode()
-    await connection.send(ERROR, encode({"kind": error.kind, "message": message}))
+
+    has_own_kind = isinstance(exception, CallError | InvalidRequest)
+    is_raised = isinstance(exception, ActorError) or not has_own_kind
+    await _send_error(connection, error, pack(exception) if is_raised else None)
+
+
+async def _send_error(connection: Connection, error: CallError, param: str | None = None) -> None:
+    message = printable(error.message[:_MAX_ERROR_CHARS])
+    await connection.send(ERROR, encode({"kind": error.kind, "message": message, "param": param}))
 
 
 def _to_call_error(name: str, exception: BaseException, hides_text: bool) -> CallError:
@@ -100,4 +101,4 @@ def _to_call_error(name: str, exception: BaseException, hides_text: bool) -> Cal
         return CallError("Internal", f"{summary}; see the log of the Python process")
     if isinstance(exception, CallError):
         return exception
-    return CallError("Internal", f"{summary}: {exception}")
+    return CallError("Internal", f"{summary}: {printable(exception)}")

@@ -2,7 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+import warnings
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -47,6 +48,7 @@ class Channel:
     timeout: float
     socket: StrPath | None = None
     tenant: str | None = None
+    ext_hook: Callable[[int, memoryview], object] | None = None
 
     async def stream(self, target: dict[str, object], request: object) -> AsyncGenerator[Any, None]:
         context, inherited_deadline = _inbound.get() or (None, float("inf"))
@@ -66,7 +68,7 @@ class Channel:
             try:
                 await connection.send_hello(hello, request)
                 while response := await connection.receive():
-                    yield msgpack.decode(response)
+                    yield msgpack.decode(response, ext_hook=self.ext_hook)
                     if not connection.is_at_end():
                         await asyncio.sleep(0)  # Reading available data yields to no other task.
             except CallError as error:
@@ -75,6 +77,8 @@ class Channel:
                 if isinstance(error, Disconnected) and target["type"] == "Actor":
                     message = f"the request may have run: {error.message}"
                     raise CallError("Internal", message) from None
+                # An endpoint can fail with any kind after it has begun.
+                error.may_have_executed |= target["type"] != "Actor"
                 raise
             finally:
                 watchdog.cancel()
@@ -87,23 +91,45 @@ class Channel:
         return responses[0]
 
 
-class Call:
+class Call(Coroutine[Any, Any, Any]):
     """A request that has not been sent. Await it for one response, or iterate over it for a stream.
 
-    Either raises `CallError` on failure; a broken stream never ends normally.
+    Either raises `CallError` on failure; a broken stream never ends normally. Like any coroutine,
+    a call can be awaited once, or be given to `asyncio.create_task`.
     """
 
     def __init__(
         self,
-        unary: Callable[[], Awaitable[Any]],
+        unary: Callable[[], Coroutine[Any, Any, Any]],
         stream: Callable[[], AsyncGenerator[Any, None]],
     ) -> None:
         self._unary = unary
         self._stream = stream
         self._responses: AsyncGenerator[Any, None] | None = None
+        self._coroutine: Coroutine[Any, Any, Any] | None = None
+
+    def __del__(self) -> None:
+        if self._coroutine is None and self._responses is None:
+            message = "a Starling call was never awaited, so it was not sent"
+            warnings.warn(message, RuntimeWarning, stacklevel=2, source=self)
+
+    def _started(self) -> Coroutine[Any, Any, Any]:
+        self._coroutine = self._coroutine or self._unary()
+        return self._coroutine
 
     def __await__(self) -> Generator[Any, None, Any]:
-        return self._unary().__await__()
+        if self._coroutine is not None:
+            raise RuntimeError("cannot reuse an already awaited call")
+        return self._started().__await__()
+
+    def send(self, value: Any, /) -> Any:
+        return self._started().send(value)
+
+    def throw(self, *exception: Any) -> Any:
+        return self._started().throw(*exception)
+
+    def close(self) -> None:
+        self._started().close()
 
     def __aiter__(self) -> "Call":
         return self

@@ -80,6 +80,8 @@ def _hello(handler: Handler | ActorClass) -> dict[str, object]:
             "name": handler.name,
             "durable": handler.durable,
             "idle_timeout_ms": int(handler.idle_timeout * 1000),
+            "schema_version": handler.version,
+            "cancellable": handler.cancellable,
         }
     return {
         "type": "ServeEndpoint" if handler.model_options is None else "ServeModel",
@@ -156,7 +158,7 @@ class _Registration:
             heartbeats.cancel()
             for open_connection in (connection, *self._calls.values()):
                 open_connection.shutdown()
-            # The node has given up on the actors' requests, and they do not watch their sockets.
+            # The node has given up on the actors' requests, and not all watch their sockets.
             for task in self._calls if host else ():
                 task.cancel()
             await asyncio.wait([heartbeats, *self._calls], timeout=_CLEANUP_TIMEOUT)

@@ -13,13 +13,15 @@ class CallError(Exception):
     """A call or a registration failed.
 
     `kind` is `Invalid`, `NotFound`, `Overloaded`, `Draining`, `StaleIncarnation`,
-    `DeadlineExceeded`, `Unavailable` or `Internal`.
+    `DeadlineExceeded`, `Unavailable` or `Internal`, or `Application` for an `ActorError`.
     """
 
     def __init__(self, kind: str, message: str) -> None:
-        super().__init__(kind, message)
+        self.args = (kind, message)
         self.kind = kind
         self.message = message
+        self.may_have_executed = kind in ("Application", "DeadlineExceeded", "Internal")
+        """Whether sending the request again could run it twice."""
 
     def __str__(self) -> str:
         return f"{self.kind}: {self.message}"
@@ -33,6 +35,8 @@ class Context(msgspec.Struct, frozen=True):
     priority: int
     traceparent: str | None
     baggage: str
+    callers: tuple[tuple[str, int], ...] = ()
+    """The name and turn ID of each actor that waits for the calls made here, outermost first."""
 
 
 class SamplingParams(msgspec.Struct, frozen=True):

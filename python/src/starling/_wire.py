@@ -9,9 +9,10 @@ from pathlib import Path
 
 from msgspec import msgpack
 
+from starling._exceptions import unpack
 from starling._types import CallError
 
-VERSION = 2
+VERSION = 3
 MAX_PAYLOAD = 8 << 20
 MESSAGE, END, ERROR = range(3)
 
@@ -30,8 +31,14 @@ def default_socket() -> StrPath:
     return os.environ.get("STARLING_PYTHON_SOCKET") or Path(data_dir, "python.sock")
 
 
+def _to_extension(value: object) -> object:
+    if not hasattr(value, "_starling_extension"):
+        raise TypeError(f"cannot encode an object of type {type(value).__name__}")
+    return value._starling_extension()
+
+
 def encode(value: object) -> bytes:
-    payload = msgpack.encode(value)
+    payload = msgpack.encode(value, enc_hook=_to_extension)
     if len(payload) > MAX_PAYLOAD:
         raise ValueError(f"message of {len(payload)} bytes exceeds the limit of {MAX_PAYLOAD}")
     return payload
@@ -104,7 +111,7 @@ class Connection:
         payload = await self._read(length)
         if kind == ERROR:
             error = msgpack.decode(payload)
-            raise CallError(error["kind"], error["message"])
+            raise unpack(error["kind"], error["message"], error.get("param"))
         return payload
 
     async def accept(self, *, buffered: bool) -> "Connection | None":

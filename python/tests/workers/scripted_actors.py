@@ -1,9 +1,10 @@
-"""Usage: scripted_actors.py [durable]. Hosts the actors that the tests call."""
+"""Usage: scripted_actors.py [durable] [newer] [migrated]. Hosts the actors that the tests call."""
 
 import asyncio
+import builtins
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -123,4 +124,67 @@ class Ticker:
         context.send_after(0, context.myself.tick(armed_by))
 
 
-starling.run(Tally, Ticker)
+@dataclass
+class Profile:
+    name: str = ""
+    friend: starling.ActorRef | None = None
+    if "newer" in sys.argv:
+        email: str = ""
+
+
+@starling.actor(
+    "user",
+    durable="durable" in sys.argv,
+    version=int("migrated" in sys.argv),
+    migrate=lambda version, old: Profile(f"{old['email']} of version {version}"),
+)
+class User:
+    state: Profile
+
+    def __init__(self) -> None:
+        self.state = Profile()
+
+    def stopped(self) -> None:
+        self.state.name = self.state.name.replace("running", "stopped")
+
+    def update(self, **fields: Any) -> Profile:
+        vars(self.state).update(fields)
+        return self.state
+
+    def delete(self) -> None:
+        starling.current_actor().delete()
+
+    def echo(self, first: Any, /, second: int = 0, *rest: int, **named: Any) -> Iterator[Any]:
+        yield from (first, second, rest, named)
+
+    def identity(self, value: Any) -> Any:
+        return value
+
+    def throw(self, name: str) -> None:
+        raise getattr(builtins, name)("injected")
+
+    async def relay(self, through: list[starling.ActorRef], request: Any) -> Any:
+        first, *rest = through
+        return await (first.relay(rest, request) if rest else first(request))
+
+    async def rename_slowly(self) -> None:
+        self.state.name = "renamed"
+        Path(f"waiting-{starling.current_actor().key}").touch()
+        while not Path("release").exists():
+            await asyncio.sleep(0.01)
+
+    @starling.uncancellable
+    async def rename_regardless(self) -> None:
+        await self.rename_slowly()
+
+    def set_alarm(self) -> None:
+        context = starling.current_actor()
+        context.cancel_timer(context.send_after(0, context.myself.delete()))
+        context.send_after(0, context.myself.ring(os.getpid()))
+
+    def ring(self, set_by: int) -> None:
+        assert set_by != os.getpid()
+        Path("rang").touch()
+
+
+starling.run(Tally, Ticker, User)

@@ -10,10 +10,11 @@ import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Iterator
-from contextlib import aclosing
+from contextlib import aclosing, contextmanager
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from local_node import BINARY, ROOT, TIMEOUT, Node, wait_until
 
@@ -71,8 +72,8 @@ def test_errors_name_the_method_and_leave_the_actor_running(node: Node) -> None:
         (actor.scale(factor=2), "Invalid: scale: "),
         (actor.stopped(), "Invalid: the request must name a method: add, "),
         (actor({"__init__": None}), "Invalid: the request must name a method"),
-        (actor.add_and_fail(), "Internal: tally raised ValueError: injected"),
-        (actor.add_unchecked(amount=1), "Invalid: add_unchecked: `amount` is not a keyword"),
+        (actor.add_and_fail(), "Application: tally raised ValueError: injected"),
+        (actor.add(1, amount=1), "Invalid: add: multiple values"),
         (actor.fail_nested(), "Internal: a call that tally made failed: "),
         (actor.await_canceled(), "Internal: the method was canceled"),
     ]:
@@ -80,8 +81,117 @@ def test_errors_name_the_method_and_leave_the_actor_running(node: Node) -> None:
             run(call)
     assert run(actor.add(0)) == 1_001
 
-    with pytest.raises(TypeError, match="one parameter, or only keywords"):
-        starling.actor("x")(type("X", (), {"f": lambda self, a, b: None}))
+
+def user(node: Node, key: str = "k") -> ActorRef:
+    return starling.get_actor("user", key, socket=node.socket)
+
+
+@pytest.fixture
+def store_node(stopped_node: Node) -> Node:
+    stopped_node.start("--actor-store", str(stopped_node.home / "store"))
+    return stopped_node
+
+
+def test_arguments_and_coroutines_behave_as_in_a_local_call(node: Node) -> None:
+    host(node)
+    actor = user(node)
+    for value in (1, None, [1, 2], {"value": 1}, {}, actor):
+        assert run(actor.identity(value)) == run(actor.identity(value=value)) == value
+    assert run(actor.echo(1, 2, 3)) == [1, 2, [3], {}]
+    assert run(actor.echo([1], second=2, x=3)) == [[1], 2, [], {"x": 3}]
+
+    call = actor.identity(1)
+    assert asyncio.run(call) == 1
+    with pytest.raises(RuntimeError, match="already awaited"):
+        run(call)
+    with pytest.warns(RuntimeWarning, match="never awaited"):
+        actor.identity(1)
+
+    with pytest.raises(CallError, match="Invalid: depth") as refused:
+        run(actor.identity(msgspec.Raw(b"\x91" * 1_000 + b"\x00")))
+    assert not refused.value.may_have_executed
+
+
+def test_exception_keeps_its_class_and_spares_the_other_actors(node: Node) -> None:
+    host(node)
+    run(tally(node).add(1))
+
+    for cls in (KeyError, FileNotFoundError):
+        with pytest.raises(cls) as raised:
+            run(user(node).relay([user(node, "inner")], {"throw": cls.__name__}))
+        assert raised.value.args == ("injected",)
+        assert "in throw" in str(raised.value.__cause__)
+
+    for name in ("SystemExit", "KeyboardInterrupt", "GeneratorExit", "StopAsyncIteration"):
+        with pytest.raises(starling.ActorError, match=name):
+            run(user(node).throw(name))
+    assert run(tally(node).add(1)) == 2
+
+
+def test_call_cycle_is_refused_by_name(node: Node) -> None:
+    host(node)
+    with pytest.raises(CallError, match="call cycle user/x -> user/y -> user/x"):
+        run(user(node).relay([user(node, key) for key in "xyx"], "update"))
+
+
+def test_cancellation_reaches_nested_calls_unless_a_method_opts_out(store_node: Node) -> None:
+    node = store_node
+    host(node, "durable")
+
+    async def cancel(key: str, method: str) -> None:
+        task = asyncio.create_task(user(node).relay([user(node, key)], method))
+        await asyncio.to_thread(wait_until, (node.home / f"waiting-{key}").exists)
+        task.cancel()
+
+    run(cancel("a", "rename_regardless"))
+    run(cancel("b", "rename_slowly"))
+    assert run(user(node, "b").update())["name"] == ""
+    assert "rename_regardless" in node.output(BINARY, "actors", "user", "a")
+
+    (node.home / "release").touch()
+    assert run(user(node, "a").update())["name"] == "renamed"
+
+
+def test_state_survives_a_rollback_and_is_migrated(store_node: Node) -> None:
+    @contextmanager
+    def deployed(*arguments: str) -> Iterator[None]:
+        process = host(store_node, "durable", *arguments)
+        yield
+        process.terminate()
+        assert process.wait(TIMEOUT) == 0
+
+    actor = user(store_node)
+    with deployed("newer"):
+        run(actor.update(name="running", email="ada", friend=actor))
+    with deployed():
+        assert run(actor.update()) == {"name": "stopped", "friend": actor}
+        with pytest.raises(CallError, match=r"would drop `state\.email`"):
+            run(actor.update(name="older"))
+    with deployed("migrated"):
+        assert run(actor.update())["name"] == "ada of version 0"
+    with deployed(), pytest.raises(CallError, match="schema version 1"):
+        run(actor.update())
+
+
+def test_reminder_outlives_its_process_and_deletion_leaves_no_trace(store_node: Node) -> None:
+    node = store_node
+    process = host(node, "durable")
+    actor = user(node, "secret")
+    run(actor.update(name="secret running"))
+    run(actor.set_alarm())
+    process.kill()
+    host(node, "durable")
+    wait_until((node.home / "rang").exists)
+
+    def keys() -> list[str]:
+        return [each["key"] for each in run(starling.list_actors("user", socket=node.socket))]
+
+    assert keys() == ["secret"]
+    run(actor.delete())
+    wait_until(lambda: keys() == [])
+    files = filter(Path.is_file, (node.home / "store").rglob("*"))
+    assert [file for file in files if b"secret" in file.read_bytes()] == []
+    assert run(actor.update())["name"] == ""
 
 
 def test_caller_that_leaves_a_stream_frees_the_actor(node: Node) -> None:

@@ -10,11 +10,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rmpv::Value;
-use starling_sdk::{Actor, ActorContext, Durable, KeyedHost, Mesh, RpcError, StateStore};
+use starling_sdk::{
+    Actor, ActorContext, Context, Durable, KeyedHost, Mesh, OlderState, RpcError, StateStore,
+};
+use starling_telemetry::{inject_trace_parent, request_span};
 use tokio::io::BufReader;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
+use tracing::Span;
 
 use super::handler::PythonHandler;
 use super::wire::{
@@ -45,6 +49,7 @@ type Processes = Mutex<Vec<Arc<Process>>>;
 
 /// One process's registration of a class.
 pub(super) struct Process {
+    spec: ServeActor,
     handler: PythonHandler,
     turns: Semaphore,
     /// Becomes true when the instances must stop. Each one holds a receiver.
@@ -71,6 +76,7 @@ impl ActorTable {
         handler: PythonHandler,
     ) -> Result<Arc<Process>, RpcError> {
         let process = Arc::new(Process {
+            spec: spec.clone(),
             handler,
             turns: Semaphore::new(MAX_CONCURRENT_TURNS),
             is_retired: watch::Sender::new(false),
@@ -84,7 +90,7 @@ impl ActorTable {
             Some(kind) if kind.is_draining => {
                 return Err(RpcError::draining("an earlier process is still draining"));
             }
-            Some(kind) if kind.spec != *spec => {
+            Some(kind) if !kind.spec.can_share_host(spec) => {
                 return Err(RpcError::invalid(
                     "another process on this node hosts the kind with other options; stop it first",
                 ));
@@ -144,12 +150,14 @@ impl ActorTable {
             key: key.to_owned(),
             instance: Instance::new(&processes),
             state: Value::Nil,
+            older_version: None,
         };
         let idle_timeout = Duration::from_millis(spec.idle_timeout_ms);
         let mut host = self
             .mesh
             .host(&spec.name, construct)
             .idle_timeout(idle_timeout)
+            .turn_span(turn_span)
             .stop_when(|actor| actor.instance.retired());
         if spec.durable {
             let missing = || RpcError::invalid("a durable actor needs a node with --actor-store");
@@ -157,6 +165,12 @@ impl ActorTable {
         }
         Ok(host.start().await?)
     }
+}
+
+fn turn_span(kind: &str, method: &str, context: &mut Context) -> Span {
+    let span = request_span!(context.trace_parent.as_deref(), "actor.turn", kind, method);
+    inject_trace_parent(&span, &mut context.trace_parent);
+    span
 }
 
 /// An object in a process. Dropping it has the process forget the object.
@@ -205,6 +219,8 @@ pub(super) struct PythonActor {
     instance: Instance,
     /// Nil until a durable actor has changed its state.
     state: Value,
+    /// Set until the process has migrated `state`, which it does when the instance starts.
+    older_version: Option<u32>,
 }
 
 impl PythonActor {
@@ -218,6 +234,7 @@ impl PythonActor {
         let message = ActorMessage {
             request,
             state: &self.state,
+            older_version: self.older_version.take(),
             streams: context.is_streaming(),
             call: InboundCall::current(),
             ..ActorMessage::new(command, self.instance.id, &self.key)
@@ -231,8 +248,16 @@ impl PythonActor {
         if let Some(state) = end.state {
             self.state = state;
         }
-        for (delay_ms, request) in end.timers {
-            context.send_after(Duration::from_millis(delay_ms), request)?;
+        for (timer, setting) in end.timers {
+            match setting {
+                Some((delay_ms, request)) => {
+                    context.set_timer(timer, Duration::from_millis(delay_ms), request)?;
+                }
+                None => context.cancel_timer(&timer),
+            }
+        }
+        if end.delete {
+            context.delete();
         }
         if end.stop {
             context.stop();
@@ -258,10 +283,31 @@ impl Actor for PythonActor {
         self.run(ActorCommand::Handle, &request, context).await
     }
 
+    fn is_cancellable(&self, request: &Value) -> bool {
+        let methods = &self.instance.process.spec.cancellable;
+        Self::method_name(request).is_some_and(|name| methods.iter().any(|method| method == name))
+    }
+
+    fn method_name(request: &Value) -> Option<&str> {
+        let name = match request {
+            Value::Map(entries) => &entries.first()?.0,
+            name => name,
+        };
+        std::str::from_utf8(name.as_slice()?).ok()
+    }
+
     async fn stopped(&mut self) {
-        let message = ActorMessage::new(ActorCommand::Stop, self.instance.id, &self.key);
+        let message = ActorMessage {
+            state: &self.state,
+            ..ActorMessage::new(ActorCommand::Stop, self.instance.id, &self.key)
+        };
         match self.instance.process.exchange(message, None).await {
-            Ok(_) => self.instance.is_stopped = true,
+            Ok(end) => {
+                self.instance.is_stopped = true;
+                if let Some(state) = end.state {
+                    self.state = state;
+                }
+            }
             Err(error) => tracing::debug!(%error, "failed to stop a Python actor"),
         }
     }
@@ -272,6 +318,15 @@ impl Durable for PythonActor {
 
     fn state(&mut self) -> &mut Value {
         &mut self.state
+    }
+
+    fn schema_version(&self) -> u32 {
+        self.instance.process.spec.schema_version
+    }
+
+    fn migrate(&mut self, older: OlderState<'_>) -> Result<Value, RpcError> {
+        self.older_version = Some(older.version);
+        older.decode()
     }
 }
 
@@ -322,7 +377,7 @@ impl Process {
 
             let result = loop {
                 match Frame::read(&mut socket).await.map_err(lost)? {
-                    Frame::Message(output) => match (decode(&output)?, context) {
+                    Frame::Message(output) => match (decode(&output).map_err(lost)?, context) {
                         (ActorOutput::Yield(reply), Some(context)) => context.emit(reply).await?,
                         (ActorOutput::Yield(_), None) => {}
                         (ActorOutput::Return(end), _) => break Ok(end),

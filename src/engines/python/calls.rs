@@ -77,6 +77,11 @@ impl Caller {
                 })?;
                 call_actor(actors.deadline(timeout).context(inherit), target, &request).await
             }
+            Target::ListActors => {
+                let kind: String = decode(&request)?;
+                let actors = self.mesh.list_actors(&kind, None).await?;
+                Ok(stream::iter(actors).map(|actor| encode(&actor)).boxed())
+            }
             Target::Model { api, session } => {
                 let mut model = self.mesh.model("").deadline(timeout).context(inherit);
                 if let Some(session) = session {

@@ -5,7 +5,7 @@
 //! | Socket | Opening messages | Then |
 //! |---|---|---|
 //! | Call from Python | [`VERSION`], [`Hello`], request | Responses, then `End` or `Error`. After `End`, another call may follow. |
-//! | Call to an actor | [`ActorMessage`] | [`ActorOutput`]s up to `Return`, or `Error`. Another message may follow. |
+//! | Call to an actor | [`ActorMessage`] | [`ActorOutput`]s up to `Return`, or `Error`. Another message may follow. Closing the socket cancels the method. |
 //! | Call to Python | [`InboundCall`] or nil, request | Responses, then `End` or `Error` |
 //! | Registration | [`VERSION`], [`Hello`] | The node replies `End` or `Error`, then sends one byte with a descriptor per call. Python sends empty messages as heartbeats, and `End` to drain. |
 
@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use starling_cluster::limits::MAX_FRAME_PAYLOAD;
 use starling_cluster::transport::stream::{Context, RpcError};
 use starling_ids::baggage::Baggage;
-use starling_sdk::{ModelApi, current_call};
+use starling_sdk::{ModelApi, Timer, current_call};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-pub(super) const VERSION: u32 = 2;
+pub(super) const VERSION: u32 = 3;
 
 const MESSAGE: u8 = 0;
 const END: u8 = 1;
@@ -96,11 +96,21 @@ pub(super) struct ServeModel {
     pub(super) revision: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 pub(super) struct ServeActor {
     pub(super) name: String,
     pub(super) durable: bool,
     pub(super) idle_timeout_ms: u64,
+    pub(super) schema_version: u32,
+    /// The methods that are canceled when their caller leaves.
+    pub(super) cancellable: Vec<String>,
+}
+
+impl ServeActor {
+    /// Returns whether one host can serve both, which may be two versions of a class.
+    pub(super) fn can_share_host(&self, other: &Self) -> bool {
+        self.durable == other.durable && self.idle_timeout_ms == other.idle_timeout_ms
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -120,6 +130,8 @@ pub(super) enum Target {
         wait_for_ready: bool,
     },
     Actor(ActorTarget),
+    /// The request is a kind.
+    ListActors,
     Model {
         api: ModelApi,
         session: Option<String>,
@@ -163,6 +175,8 @@ pub(super) struct ActorMessage<'a> {
     pub(super) request: &'a Value,
     /// The durable state, or nil for that of the constructor.
     pub(super) state: &'a Value,
+    /// The schema version of a `state` that must be migrated.
+    pub(super) older_version: Option<u32>,
     pub(super) streams: bool,
     pub(super) call: Option<InboundCall>,
 }
@@ -175,6 +189,7 @@ impl<'a> ActorMessage<'a> {
             key,
             request: &Value::Nil,
             state: &Value::Nil,
+            older_version: None,
             streams: false,
             call: None,
         }
@@ -193,8 +208,9 @@ pub(super) struct TurnEnd {
     pub(super) reply: Value,
     /// Set if the durable state has changed.
     pub(super) state: Option<Value>,
-    /// Delays in milliseconds, with their requests.
-    pub(super) timers: Vec<(u64, Value)>,
+    /// Each timer's delay in milliseconds and its request, or nil to cancel it.
+    pub(super) timers: Vec<(Timer, Option<(u64, Value)>)>,
+    pub(super) delete: bool,
     pub(super) stop: bool,
 }
 
@@ -218,6 +234,7 @@ pub(super) struct CallContext {
     priority: i32,
     traceparent: Option<String>,
     baggage: String,
+    callers: Vec<(String, u64)>,
 }
 
 impl CallContext {
@@ -228,6 +245,7 @@ impl CallContext {
             priority: context.priority,
             traceparent: context.trace_parent.clone(),
             baggage: context.baggage.to_header(),
+            callers: context.callers.clone(),
         }
     }
 
@@ -237,6 +255,7 @@ impl CallContext {
         context.priority = self.priority;
         context.trace_parent.clone_from(&self.traceparent);
         context.baggage = Baggage::from_header(&self.baggage).0;
+        context.callers.clone_from(&self.callers);
     }
 }
 

@@ -1,7 +1,8 @@
 //! The [`Actor`] trait, and the context that its methods receive.
 
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -14,7 +15,9 @@ use starling_metrics::Metric;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::reminders::{Reminder, Reminders, Timer};
 use crate::call_context::current_call;
+use crate::codec::encode_reply;
 use crate::model::ModelClient;
 
 const MAX_TIMERS: usize = 1_024;
@@ -53,6 +56,18 @@ pub trait Actor: Sized + Send + 'static {
         context: &mut ActorContext<Self>,
     ) -> impl Future<Output = Result<Self::Reply, RpcError>> + Send;
 
+    /// Returns whether [`Self::handle`] may be dropped at any `await` once the caller of `request`
+    /// has gone. That cancels the calls it is making, and rolls durable state back. Other fields
+    /// stay as the handler left them, so the default is to let it finish.
+    fn is_cancellable(&self, _request: &Self::Request) -> bool {
+        false
+    }
+
+    /// Names a running request in [`Mesh::list_actors`](crate::Mesh::list_actors).
+    fn method_name(_request: &Self::Request) -> Option<&str> {
+        None
+    }
+
     /// Runs after the last request on a graceful stop.
     fn stopped(&mut self) -> impl Future<Output = ()> + Send {
         async {}
@@ -89,15 +104,9 @@ impl<A: Actor> ActorSender<A> {
     }
 }
 
-/// A pending message of [`ActorContext::send_after`]. Dropping it does not cancel the timer.
-#[derive(Debug)]
-pub struct Timer(AbortHandle);
-
-impl Timer {
-    /// Cancels the timer, unless its message is already in the mailbox.
-    pub fn cancel(self) {
-        self.0.abort();
-    }
+/// Returns the time on the clock of reminders.
+pub(crate) fn unix_time() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 /// An actor's access to itself, its node and the caller of the current request.
@@ -107,7 +116,11 @@ pub struct ActorContext<A: Actor> {
     mesh: Mesh,
     key: Arc<str>,
     myself: ActorSender<A>,
-    timers: JoinSet<()>,
+    timer_tasks: JoinSet<()>,
+    timers: HashMap<Timer, AbortHandle>,
+    /// Set for a durable actor, which has these instead of `timers`.
+    pub(crate) reminders: Option<Reminders>,
+    pub(crate) is_deleting: bool,
     is_stopping: bool,
     /// Set while a handler runs whose caller streams.
     pub(crate) emitted: Option<mpsc::Sender<A::Reply>>,
@@ -121,7 +134,10 @@ impl<A: Actor> ActorContext<A> {
             mesh,
             key,
             myself,
-            timers: JoinSet::new(),
+            timer_tasks: JoinSet::new(),
+            timers: HashMap::new(),
+            reminders: None,
+            is_deleting: false,
             is_stopping: false,
             emitted: None,
             continuation: Mutex::default(),
@@ -143,20 +159,48 @@ impl<A: Actor> ActorContext<A> {
         ModelClient::new(&self.mesh, name).session(&*self.key)
     }
 
-    /// Sends `request` to this actor after `delay`, with the tenant and trace of the current call. A
-    /// pending timer keeps a keyed actor active, but is lost when the actor stops, crashes or moves.
+    /// Sends `request` to this actor after `delay`, with the tenant and trace of the current call.
+    ///
+    /// A durable actor's timer is a reminder: it is saved with the state, activates the actor on
+    /// any host, and is delivered until its handler succeeds. Any other timer keeps its actor
+    /// active, and is lost when the actor stops, crashes or moves.
     ///
     /// # Errors
     /// `Overloaded` if 1,024 timers are pending.
     pub fn send_after(&mut self, delay: Duration, request: A::Request) -> Result<Timer, RpcError> {
-        if self.num_timers() >= MAX_TIMERS {
+        let timer = Timer::named(format!("{:x}", rand::random::<u64>()));
+        self.set_timer(timer.clone(), delay, request)?;
+        Ok(timer)
+    }
+
+    /// Like [`Self::send_after`], and replaces a pending timer of the same name.
+    pub fn set_timer(
+        &mut self,
+        timer: Timer,
+        delay: Duration,
+        request: A::Request,
+    ) -> Result<(), RpcError> {
+        self.cancel_timer(&timer);
+        let num_reminders = self.reminders.as_ref().map_or(0, Reminders::len);
+        if self.num_timers() + num_reminders >= MAX_TIMERS {
             let message = format!("an actor may have at most {MAX_TIMERS} pending timers");
             return Err(RpcError::overloaded(message));
         }
 
-        let myself = self.myself.clone();
         let origin = current_call();
-        Ok(Timer(self.timers.spawn(async move {
+        if let Some(reminders) = &mut self.reminders {
+            reminders.insert(Reminder {
+                timer,
+                due: unix_time().saturating_add(delay),
+                request: encode_reply(&request)?,
+                origin: origin.map(|call| call.renewed(Duration::ZERO).child()),
+                failures: 0,
+            });
+            return Ok(());
+        }
+
+        let myself = self.myself.clone();
+        let task = self.timer_tasks.spawn(async move {
             tokio::time::sleep(delay).await;
             let sent = match origin {
                 Some(call) => call.scope(async { myself.send(request) }).await,
@@ -167,7 +211,24 @@ impl<A: Actor> ActorContext<A> {
                 metrics::counter!(Metric::SdkMessagesDropped.name(), "reason" => "timer")
                     .increment(1);
             }
-        })))
+        });
+        self.timers.insert(timer, task);
+        Ok(())
+    }
+
+    /// Cancels a timer, unless it has fired.
+    pub fn cancel_timer(&mut self, timer: &Timer) {
+        if let Some(reminders) = &mut self.reminders {
+            reminders.remove(timer);
+        } else if let Some(task) = self.timers.remove(timer) {
+            task.abort();
+        }
+    }
+
+    /// Erases the saved state and reminders and stops the actor, if the current request succeeds.
+    /// The key's next request starts from the constructor.
+    pub fn delete(&mut self) {
+        self.is_deleting = true;
     }
 
     /// Stops the actor after the current request. A keyed actor is activated again by its next
@@ -207,11 +268,12 @@ impl<A: Actor> ActorContext<A> {
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        self.is_stopping
+        self.is_stopping || self.is_deleting
     }
 
     pub(crate) fn num_timers(&mut self) -> usize {
-        while self.timers.try_join_next().is_some() {}
+        while self.timer_tasks.try_join_next().is_some() {}
+        self.timers.retain(|_, task| !task.is_finished());
         self.timers.len()
     }
 }

@@ -3,9 +3,10 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, stream};
 use starling_cluster::transport::stream::RpcError;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use super::definition::{Actor, ActorContext, Replies};
 use crate::call_context::{CallInfo, current_call};
@@ -43,12 +44,13 @@ pub(crate) struct Envelope<A: Actor> {
     responder: Responder<A::Reply>,
     /// Set if the message is dropped once the activation that sent it has ended.
     activation: Option<Weak<()>>,
+    pub(crate) queued_at: Instant,
 }
 
 /// The handling of one request.
 pub(crate) struct Turn<A: Actor> {
-    request: A::Request,
-    call: Option<Arc<CallInfo>>,
+    pub(crate) request: A::Request,
+    pub(crate) call: Option<Arc<CallInfo>>,
     emitted: Option<mpsc::Sender<A::Reply>>,
 }
 
@@ -65,6 +67,7 @@ impl<A: Actor> Envelope<A> {
             },
             responder: Responder(None),
             activation: None,
+            queued_at: Instant::now(),
         }
     }
 
@@ -113,16 +116,27 @@ impl<A: Actor> Envelope<A> {
         (envelope, receiver.unwrap_or_else(exited))
     }
 
+    pub(crate) fn is_one_way(&self) -> bool {
+        self.responder.0.is_none()
+    }
+
+    /// Returns the keyed actors that wait for the reply.
+    pub(crate) fn callers(&self) -> &[(String, u64)] {
+        match &self.turn.call {
+            Some(call) if !self.is_one_way() => &call.context.callers,
+            _ => &[],
+        }
+    }
+
     /// Returns whether the sender has gone.
     pub(crate) fn is_abandoned(&self) -> bool {
-        let sender = self.responder.0.as_ref();
         let activation = self.activation.as_ref();
-        sender.is_some_and(oneshot::Sender::is_closed)
+        self.responder.is_closed()
             || activation.is_some_and(|activation| activation.strong_count() == 0)
     }
 
     pub(crate) fn open(mut self) -> (Turn<A>, Responder<A::Reply>) {
-        if self.responder.0.is_none() {
+        if self.is_one_way() {
             self.turn.call = self.turn.call.map(|call| call.renewed(ONE_WAY_DEADLINE));
         }
         (self.turn, self.responder)
@@ -139,14 +153,24 @@ impl<A: Actor> Turn<A> {
         self,
         actor: &mut A,
         context: &mut ActorContext<A>,
+        responder: &mut Responder<A::Reply>,
     ) -> TurnResult<A::Reply> {
         context.emitted = self.emitted;
+        let is_cancellable = actor.is_cancellable(&self.request);
         let handler = actor.handle(self.request, context);
-        let result = match self.call {
-            Some(call) => call.scope(handler).await,
-            None => handler.await,
+        let handler = match self.call {
+            Some(call) => call.scope(handler).left_future(),
+            None => handler.right_future(),
+        };
+        let result = tokio::select! {
+            biased;
+            result = handler => result,
+            () = responder.closed(), if is_cancellable => {
+                Err(RpcError::unavailable("the caller canceled the request"))
+            }
         };
 
+        context.is_deleting &= result.is_ok();
         context.emitted = None;
         let continuation = context.continuation.get_mut().take();
         result.map(|reply| Outcome {
@@ -157,6 +181,17 @@ impl<A: Actor> Turn<A> {
 }
 
 impl<Reply> Responder<Reply> {
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.as_ref().is_some_and(oneshot::Sender::is_closed)
+    }
+
+    async fn closed(&mut self) {
+        match &mut self.0 {
+            Some(sender) => sender.closed().await,
+            None => std::future::pending().await,
+        }
+    }
+
     pub(crate) fn respond(self, result: TurnResult<Reply>) {
         match (self.0, result) {
             (Some(sender), result) => {

@@ -130,9 +130,10 @@ impl<A: Actor> ractor::Actor for ActorHost<A> {
             return Ok(());
         }
 
-        let (turn, responder) = message.envelope.open();
-        let running = turn.run(&mut state.actor, &mut state.context);
-        responder.respond(with_actor_identity(state.identity.clone(), running).await);
+        let (turn, mut responder) = message.envelope.open();
+        let running = turn.run(&mut state.actor, &mut state.context, &mut responder);
+        let result = with_actor_identity(state.identity.clone(), running).await;
+        responder.respond(result);
 
         if state.context.is_stopping() {
             myself.stop(None);

@@ -9,6 +9,7 @@ pub(crate) mod monitor;
 pub(crate) mod outbox;
 pub(crate) mod owner_watch;
 pub(crate) mod registry;
+pub(crate) mod reminders;
 pub(crate) mod remote;
 pub(crate) mod spawn;
 pub(crate) mod spawn_protocol;

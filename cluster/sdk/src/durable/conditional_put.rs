@@ -12,6 +12,10 @@ use super::versioned::{StoreFuture, Version, VersionedStore, if_found, write_err
 pub(super) struct ConditionalPut(pub(super) Arc<dyn ObjectStore>);
 
 impl VersionedStore for ConditionalPut {
+    fn plain(&self) -> &dyn ObjectStore {
+        &*self.0
+    }
+
     fn load<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, Option<(Version, Bytes)>> {
         Box::pin(async move {
             let Some(object) = if_found(self.0.get(path).await)? else {

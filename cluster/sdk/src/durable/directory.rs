@@ -144,6 +144,10 @@ impl Directory {
 }
 
 impl VersionedStore for Directory {
+    fn plain(&self) -> &dyn ObjectStore {
+        &self.0
+    }
+
     fn load<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, Option<(Version, Bytes)>> {
         Box::pin(async move {
             let Some(root) = self.read(&path.clone().join(ROOT)).await? else {

@@ -1,7 +1,8 @@
 //! The store that holds the states of durable actors.
 //!
-//! A state is the object `KIND/SHA256(KEY)`. It consists of a format byte, 16 random bytes and the
-//! MessagePack encoding. The random bytes give each write an entity tag of its own.
+//! A state is the object `KIND/SHA256(KEY)`. Every object consists of a format byte, 16 random
+//! bytes, the XXH3 checksum of its content, and the content. The random bytes give each write an
+//! entity tag of its own.
 //!
 //! The object `Store-ID` tells stores apart, and an empty store from one that is not mounted.
 
@@ -10,17 +11,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use object_store::path::Path;
-use object_store::{ObjectStore, PutPayload};
+use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
 use sha2::{Digest, Sha256};
+use twox_hash::XxHash3_64;
 
 use super::conditional_put::ConditionalPut;
 use super::directory::Directory;
-use super::versioned::{StoreError, StoreFuture, Version, VersionedStore};
+use super::versioned::{StoreError, Version, VersionedStore, if_found};
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 /// Not a valid kind, so no actor has this path.
 const ID_PATH: &str = "Store-ID";
-const HEADER_BYTES: usize = 17;
+const CHECKSUM_OFFSET: usize = 17;
+const HEADER_BYTES: usize = CHECKSUM_OFFSET + 8;
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where durable actors keep their state. Cheap to clone.
@@ -127,10 +130,7 @@ impl StateStore {
         let Some((version, object)) = with_timeout(self.objects.load(path)).await? else {
             return Ok(None);
         };
-        if object.len() < HEADER_BYTES || object[0] != FORMAT {
-            return Err(StoreError::Format(path.clone()));
-        }
-        Ok(Some((version, object.slice(HEADER_BYTES..))))
+        Ok(Some((version, unseal(path, &object)?)))
     }
 
     pub(super) async fn is_current(
@@ -150,10 +150,56 @@ impl StateStore {
         previous: Option<&Version>,
         state: Bytes,
     ) -> Result<Version, StoreError> {
-        let mut header: [u8; HEADER_BYTES] = rand::random();
-        header[0] = FORMAT;
-        let payload = PutPayload::from_iter([Bytes::copy_from_slice(&header), state]);
-        with_timeout(self.objects.save(path, previous, payload)).await
+        with_timeout(self.objects.save(path, previous, seal(state))).await
+    }
+
+    /// Lists the objects directly under `prefix`. In a directory, a state is itself a directory.
+    pub(super) async fn list(&self, prefix: &Path) -> Result<Vec<Path>, StoreError> {
+        let listing = with_timeout(self.objects.plain().list_with_delimiter(Some(prefix))).await?;
+        let objects = listing.objects.into_iter().map(|object| object.location);
+        Ok(objects.chain(listing.common_prefixes).collect())
+    }
+
+    pub(super) async fn put_immutable(
+        &self,
+        path: &Path,
+        content: Bytes,
+    ) -> Result<(), StoreError> {
+        with_timeout(self.objects.plain().put(path, seal(content))).await?;
+        Ok(())
+    }
+
+    pub(super) async fn get_immutable(&self, path: &Path) -> Result<Option<Bytes>, StoreError> {
+        let read = async { self.objects.plain().get(path).await?.bytes().await };
+        let object = with_timeout(async { if_found(read.await) }).await?;
+        object.map(|object| unseal(path, &object)).transpose()
+    }
+
+    pub(super) async fn remove_immutable(&self, path: &Path) -> Result<(), StoreError> {
+        with_timeout(async { if_found(self.objects.plain().delete(path).await) }).await?;
+        Ok(())
+    }
+}
+
+fn checksum(content: &[u8]) -> [u8; 8] {
+    XxHash3_64::oneshot(content).to_be_bytes()
+}
+
+fn seal(content: Bytes) -> PutPayload {
+    let mut header: [u8; HEADER_BYTES] = rand::random();
+    header[0] = FORMAT;
+    header[CHECKSUM_OFFSET..].copy_from_slice(&checksum(&content));
+    PutPayload::from_iter([Bytes::copy_from_slice(&header), content])
+}
+
+fn unseal(path: &Path, object: &Bytes) -> Result<Bytes, StoreError> {
+    match object.split_at_checked(HEADER_BYTES) {
+        Some((header, content))
+            if header[0] == FORMAT && header[CHECKSUM_OFFSET..] == checksum(content) =>
+        {
+            Ok(object.slice(HEADER_BYTES..))
+        }
+        _ => Err(StoreError::Format(path.clone())),
     }
 }
 
@@ -162,9 +208,11 @@ pub(super) fn state_path(kind: &str, key: &str) -> Path {
     Path::from_iter([kind, &hex::encode(Sha256::digest(key))])
 }
 
-async fn with_timeout<T>(operation: StoreFuture<'_, T>) -> Result<T, StoreError> {
+async fn with_timeout<T, E: Into<StoreError>>(
+    operation: impl Future<Output = Result<T, E>>,
+) -> Result<T, StoreError> {
     let result = tokio::time::timeout(OPERATION_TIMEOUT, operation).await;
-    result.unwrap_or(Err(StoreError::Timeout))
+    result.map_err(|_| StoreError::Timeout)?.map_err(Into::into)
 }
 
 #[cfg(test)]
@@ -174,6 +222,7 @@ mod tests {
     use starling_golden::Fixtures;
 
     use super::*;
+    use crate::durable::versioned::StoreFuture;
 
     /// Drops the condition of creations or of updates, as some S3 servers do.
     #[derive(Debug)]
@@ -183,6 +232,10 @@ mod tests {
     }
 
     impl VersionedStore for Unconditional {
+        fn plain(&self) -> &dyn ObjectStore {
+            self.inner.plain()
+        }
+
         fn load<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, Option<(Version, Bytes)>> {
             self.inner.load(path)
         }
@@ -226,6 +279,20 @@ mod tests {
             assert!(matches!(opened, Err(StoreError::Unconditional)));
         }
         assert!(StateStore::new(Arc::new(InMemory::new())).await.is_ok());
+    }
+
+    #[test]
+    fn damaged_or_truncated_object_is_refused() {
+        let path = state_path("kind", "key");
+        let object = Bytes::from(seal("state".into()));
+        assert_eq!(unseal(&path, &object).unwrap(), "state");
+
+        for index in (CHECKSUM_OFFSET..object.len()).chain([0]) {
+            let mut damaged = object.to_vec();
+            damaged[index] ^= 1;
+            assert!(unseal(&path, &damaged.into()).is_err());
+            assert!(unseal(&path, &object.slice(..index)).is_err());
+        }
     }
 
     #[tokio::test]

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use object_store::path::Path;
-use object_store::{PutPayload, UpdateVersion};
+use object_store::{ObjectStore, PutPayload, UpdateVersion};
 use thiserror::Error;
 
 /// Identifies one write of an object.
@@ -29,7 +29,9 @@ pub enum StoreError {
     #[error("another activation has saved a newer state")]
     Conflict,
     /// The object is not a state of this release.
-    #[error("{0} is damaged, or was written by a newer release")]
+    #[error(
+        "{0} is damaged, or has the format of another release; restore it from a backup, or use a new store"
+    )]
     Format(Path),
     /// A directory has no current version of the object, or it kept changing during a read.
     #[error("found no current version of {0}; if this persists, its files are damaged")]
@@ -50,6 +52,9 @@ pub enum StoreError {
 
 /// A version of `None` stands for an object that does not exist.
 pub(super) trait VersionedStore: std::fmt::Debug + Send + Sync {
+    /// Returns the underlying store, for listings and for objects that never change.
+    fn plain(&self) -> &dyn ObjectStore;
+
     fn load<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, Option<(Version, Bytes)>>;
 
     fn is_current<'a>(

@@ -6,13 +6,20 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::{Context, RpcError};
+use starling_ids::{LabelSelector, NodeId};
+use starling_metrics::Metric;
+use tokio::time::Instant;
+use tracing::{Instrument, Span};
 
-use super::persistence::{Persistence, PersistenceFactory};
+use super::persistence::{KindStorage, Persistence, REMINDER_HORIZON};
 use super::protocol::from_handler;
-use crate::actor::definition::{Actor, ActorContext, ActorSender};
+use super::status::KeyStatus;
+use crate::actor::definition::{Actor, ActorContext, unix_time};
 use crate::actor::envelope::Envelope;
+use crate::actor::reminders::Reminder;
+use crate::call_context::{CallInfo, outgoing_context};
+use crate::codec::decode_request;
 
 pub(crate) type Constructor<A> = dyn Fn(&str) -> A + Send + Sync;
 
@@ -21,14 +28,24 @@ pub(super) type StopSignal<A> = dyn Fn(&A) -> BoxFuture<'static, ()> + Send + Sy
 /// How the activations of a kind are created and limited.
 pub(super) struct KindSpec<A> {
     pub(super) name: String,
+    pub(super) node: NodeId,
     pub(super) constructor: Box<Constructor<A>>,
-    pub(super) persistence: Option<Box<PersistenceFactory<A>>>,
+    pub(super) storage: Option<Box<dyn KindStorage<A>>>,
     /// Identifies the store of a durable kind.
     pub(super) store_id: Option<String>,
     pub(super) stop_signal: Box<StopSignal<A>>,
+    pub(super) turn_span: fn(&str, &str, &mut Context) -> Span,
     pub(super) idle_timeout: Duration,
     pub(super) handler_timeout: Duration,
     pub(super) max_activations: usize,
+}
+
+impl<A> KindSpec<A> {
+    pub(super) fn count_call(&self, outcome: &'static str) {
+        let kind = self.name.clone();
+        metrics::counter!(Metric::SdkActorCalls.name(), "kind" => kind, "outcome" => outcome)
+            .increment(1);
+    }
 }
 
 /// Why an activation ends.
@@ -39,7 +56,7 @@ pub(super) enum Deactivation {
     Stopped,
     /// Another node owns the key.
     Moved,
-    /// Another activation has saved a newer state.
+    /// Another activation has saved a newer state, or may have.
     Stale,
     /// The actor panicked or timed out, or its state could not be saved.
     Failed,
@@ -59,42 +76,60 @@ impl Deactivation {
 
 pub(super) struct Activation<A: Actor> {
     actor: A,
-    pub(super) context: ActorContext<A>,
+    context: ActorContext<A>,
     pub(super) stop_signal: BoxFuture<'static, ()>,
     persistence: Option<Box<dyn Persistence<A>>>,
-    handler_timeout: Duration,
+    spec: Arc<KindSpec<A>>,
+    status: Arc<KeyStatus>,
 }
 
 impl<A: Actor> Activation<A> {
-    /// Constructs the actor, loads its state and runs [`Actor::started`].
+    /// Constructs the actor, loads its state and runs [`Actor::started`], for which `callers` wait.
     pub(super) async fn start(
-        spec: &KindSpec<A>,
-        mesh: Mesh,
-        key: Arc<str>,
-        myself: ActorSender<A>,
+        spec: &Arc<KindSpec<A>>,
+        status: &Arc<KeyStatus>,
+        selector: &LabelSelector,
+        mut context: ActorContext<A>,
+        callers: Vec<(String, u64)>,
     ) -> Result<Self, RpcError> {
         let starting = async {
-            let mut actor = (spec.constructor)(&key);
-            let mut persistence = spec.persistence.as_ref().map(|create| create(&key));
+            let mut actor = (spec.constructor)(context.key());
+            let storage = spec.storage.as_ref();
+            let mut persistence = storage.map(|storage| storage.open(context.key(), selector));
             if let Some(persistence) = &mut persistence {
                 persistence.load(&mut actor).await?;
+                context.reminders = Some(persistence.reminders().clone());
             }
 
-            let mut context = ActorContext::new(mesh, key, myself);
             actor.started(&mut context).await?;
-            if let Some(persistence) = &mut persistence {
-                persistence.save(&mut actor).await?;
+            if context.is_deleting {
+                return Err(RpcError::internal(
+                    "call `delete` in a request, not in `started`",
+                ));
             }
+            if let (Some(persistence), Some(reminders)) = (&mut persistence, &mut context.reminders)
+            {
+                reminders.merge_repeated(persistence.reminders());
+                persistence.save(&mut actor, reminders.clone()).await?;
+            }
+
             Ok(Self {
                 stop_signal: (spec.stop_signal)(&actor),
                 actor,
                 context,
                 persistence,
-                handler_timeout: spec.handler_timeout,
+                spec: spec.clone(),
+                status: status.clone(),
             })
         };
-        let started = isolate(spec.handler_timeout, starting).await?;
-        started.map_err(from_handler)
+
+        let mut call = outgoing_context(Duration::MAX);
+        call.callers = callers;
+        status.begin_turn("started", &mut call);
+        let starting = CallInfo::new(spec.node.clone(), call).scope(starting);
+        let started = isolate(spec.handler_timeout, starting).await;
+        status.end_turn();
+        started?.map_err(from_handler)
     }
 
     /// Returns whether the state in memory is the latest saved one. A node that was frozen or cut
@@ -106,22 +141,60 @@ impl<A: Actor> Activation<A> {
         }
     }
 
+    pub(super) fn time_to_reminder(&self) -> Option<Duration> {
+        let reminder = self.context.reminders.as_ref()?.first()?;
+        Some(reminder.due.saturating_sub(unix_time()))
+    }
+
+    /// Returns whether stopping would lose a timer or delay a reminder.
+    pub(super) fn awaits_timer(&mut self) -> bool {
+        let is_near = |delay| delay <= REMINDER_HORIZON;
+        self.context.num_timers() > 0 || self.time_to_reminder().is_some_and(is_near)
+    }
+
     /// Runs the handler, and saves the state before it responds.
     pub(super) async fn handle(&mut self, envelope: Envelope<A>) -> Result<(), Deactivation> {
-        let (turn, responder) = envelope.open();
+        let kind = [("kind", self.spec.name.clone())];
+        let began = Instant::now();
+        metrics::histogram!(Metric::SdkActorQueueSeconds.name(), &kind)
+            .record(began - envelope.queued_at);
+
+        let (mut turn, mut responder) = envelope.open();
+        let timeout = self.spec.handler_timeout;
+        let (peer, mut call) = match &turn.call {
+            Some(call) => (call.peer.clone(), call.child()),
+            None => (self.spec.node.clone(), outgoing_context(Duration::MAX)),
+        };
+        let method = A::method_name(&turn.request).unwrap_or("handle");
+        let span = (self.spec.turn_span)(&self.spec.name, method, &mut call);
+        self.status.begin_turn(method, &mut call);
+        turn.call = Some(CallInfo::new(peer, call));
+
         let transaction = async {
-            let result = turn.run(&mut self.actor, &mut self.context).await;
-            match (&mut self.persistence, result.is_ok()) {
-                (Some(persistence), true) => persistence.save(&mut self.actor).await?,
-                (Some(persistence), false) => persistence.roll_back(&mut self.actor)?,
-                (None, _) => {}
+            let result = turn
+                .run(&mut self.actor, &mut self.context, &mut responder)
+                .await;
+            self.status.end_turn();
+            if result.is_ok() {
+                self.commit().await?;
+            } else {
+                self.roll_back()?;
             }
             let result = result.map(|outcome| outcome.map_errors(from_handler));
             Ok(result.map_err(from_handler))
         };
+        let finished = isolate(timeout, transaction).instrument(span).await;
+        let finished = finished.and_then(|committed| committed);
 
-        let finished = isolate(self.handler_timeout, transaction).await;
-        match finished.and_then(|committed| committed) {
+        metrics::histogram!(Metric::SdkActorTurnSeconds.name(), &kind).record(began.elapsed());
+        self.spec.count_call(match &finished {
+            Ok(Ok(_)) => "ok",
+            Ok(Err(_)) if responder.is_closed() => "cancelled",
+            Ok(Err(_)) => "error",
+            Err(_) => "failed",
+        });
+
+        match finished {
             Ok(result) => responder.respond(result),
             Err(error) => {
                 tracing::warn!(%error, "deactivating a keyed actor");
@@ -136,10 +209,75 @@ impl<A: Actor> Activation<A> {
         Ok(())
     }
 
-    pub(super) async fn stop(mut self, reason: Deactivation) {
-        if reason != Deactivation::Failed
-            && let Err(error) = isolate(self.handler_timeout, self.actor.stopped()).await
+    /// Delivers the earliest reminder. The handler's own save removes it from the store.
+    pub(super) async fn remind(&mut self) -> Result<(), Deactivation> {
+        let reminders = self.context.reminders.as_ref();
+        let Some(reminder) = reminders.and_then(|all| all.first().cloned()) else {
+            return Ok(());
+        };
+        self.context.cancel_timer(&reminder.timer);
+
+        let origin = reminder.origin.clone();
+        let call = origin.map(|origin| CallInfo::new(self.spec.node.clone(), origin));
+        let handled = match decode_request(&reminder.request) {
+            Ok(request) => self.handle(Envelope::one_way(request, call)).await,
+            Err(error) => {
+                tracing::warn!(%error, "a reminder does not fit the actor's request type");
+                Ok(())
+            }
+        };
+
+        if let Err(error) = self.retry_if_pending(reminder).await {
+            tracing::warn!(%error, "failed to reschedule a reminder");
+            return Err(Deactivation::Failed);
+        }
+        handled
+    }
+
+    /// Saves the backoff, so that a reminder that crashes the actor does not hold up the others.
+    async fn retry_if_pending(&mut self, reminder: Reminder) -> Result<(), RpcError> {
+        if let Some(persistence) = &mut self.persistence
+            && persistence.reminders().first() == Some(&reminder)
         {
+            let mut reminders = persistence.reminders().clone();
+            reminders.retry(reminder, unix_time());
+            self.context.reminders = Some(reminders.clone());
+            persistence.save_reminders(reminders).await?;
+        }
+        Ok(())
+    }
+
+    async fn commit(&mut self) -> Result<(), RpcError> {
+        let reminders = self.context.reminders.clone().unwrap_or_default();
+        match &mut self.persistence {
+            Some(persistence) if self.context.is_deleting => persistence.delete().await,
+            Some(persistence) => persistence.save(&mut self.actor, reminders).await,
+            None => Ok(()),
+        }
+    }
+
+    fn roll_back(&mut self) -> Result<(), RpcError> {
+        let Some(persistence) = &mut self.persistence else {
+            return Ok(());
+        };
+        self.context.reminders = Some(persistence.reminders().clone());
+        persistence.roll_back(&mut self.actor)
+    }
+
+    pub(super) async fn stop(mut self, reason: Deactivation) {
+        if reason == Deactivation::Failed {
+            return;
+        }
+
+        let timeout = self.spec.handler_timeout;
+        let stopping = async {
+            self.actor.stopped().await;
+            if reason == Deactivation::Stale || self.context.is_deleting {
+                return Ok(());
+            }
+            self.commit().await
+        };
+        if let Err(error) | Ok(Err(error)) = isolate(timeout, stopping).await {
             tracing::warn!(%error, "keyed actor failed to stop cleanly");
         }
     }

@@ -2,11 +2,13 @@
 //! a crashed activation.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
-use parking_lot::Mutex;
+use futures::{StreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskSpawner;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
@@ -17,9 +19,11 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::activation::{Activation, Deactivation, KindSpec};
+use super::persistence::{REMINDER_HORIZON, REMINDER_SCAN_INTERVAL};
 use super::placement::{Placement, PlacementCache};
-use super::protocol::{KindEndpoints, not_owner};
-use crate::actor::definition::{Actor, ActorSender};
+use super::protocol::{ActorInfo, KindEndpoints, ListRequest, not_owner};
+use super::status::KeyStatus;
+use crate::actor::definition::{Actor, ActorContext, ActorSender, Replies};
 use crate::actor::envelope::{Envelope, MAILBOX_CAPACITY, mailbox_full};
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
@@ -35,15 +39,26 @@ type MailboxSender<A> = mpsc::Sender<Box<Envelope<A>>>;
 
 struct Slot<A: Actor> {
     mailbox: MailboxSender<A>,
-    placement_changed: Arc<Notify>,
+    signals: Arc<Signals>,
+    status: Arc<KeyStatus>,
+}
+
+type Slots<A> = HashMap<Arc<str>, Slot<A>>;
+
+#[derive(Default)]
+struct Signals {
+    placement_changed: Notify,
+    /// The store has a reminder, which another activation may have saved.
+    reminder_found: Notify,
 }
 
 pub(super) struct ActivationTable<A: Actor> {
     mesh: Mesh,
-    spec: KindSpec<A>,
+    spec: Arc<KindSpec<A>>,
     endpoints: KindEndpoints,
     placement: PlacementCache,
-    slots: Mutex<HashMap<Arc<str>, Slot<A>>>,
+    slots: Mutex<Slots<A>>,
+    owners_changed: Notify,
     created_at: Instant,
     /// Counts the key tasks.
     pub(super) active: Arc<ConcurrencyLimiter>,
@@ -60,7 +75,8 @@ impl<A: Actor> ActivationTable<A> {
             created_at: Instant::now(),
             active: ConcurrencyLimiter::new(spec.max_activations),
             tasks: TaskSpawner::closed(usize::MAX),
-            spec,
+            owners_changed: Notify::new(),
+            spec: Arc::new(spec),
         })
     }
 
@@ -76,17 +92,37 @@ impl<A: Actor> ActivationTable<A> {
         }
         self.check_store()?;
 
-        let mut slots = self.slots.lock();
-        if let Some(slot) = slots.get(key) {
-            return try_send(&slot.mailbox, envelope);
-        }
+        let slots = self.slots.lock();
+        let Some(slot) = slots.get(key) else {
+            return self.spawn_task(slots, key, selector, Some(envelope));
+        };
+        slot.status.check_cycle(envelope.callers())?;
+        try_send(&slot.mailbox, envelope)
+    }
 
+    /// Activates a key for its reminders.
+    fn wake(self: &Arc<Self>, key: &str, selector: LabelSelector) -> Result<(), RpcError> {
+        let slots = self.slots.lock();
+        let Some(slot) = slots.get(key) else {
+            return self.spawn_task(slots, key, selector, None);
+        };
+        slot.signals.reminder_found.notify_one();
+        Ok(())
+    }
+
+    fn spawn_task(
+        self: &Arc<Self>,
+        mut slots: MutexGuard<'_, Slots<A>>,
+        key: &str,
+        selector: LabelSelector,
+        first: Option<Envelope<A>>,
+    ) -> Result<(), RpcError> {
         let full = |_| {
             let KindSpec {
                 name,
                 max_activations,
                 ..
-            } = &self.spec;
+            } = &*self.spec;
             RpcError::overloaded(format!(
                 "the host has {max_activations} active actors of kind {name}; add hosts, or raise `max_activations`"
             ))
@@ -96,7 +132,9 @@ impl<A: Actor> ActivationTable<A> {
             DrainState::from_mesh(&self.mesh).outgoing.try_acquire()?,
         ];
         let (sender, mailbox) = mpsc::channel(MAILBOX_CAPACITY);
-        try_send(&sender, envelope)?;
+        if let Some(envelope) = first {
+            try_send(&sender, envelope)?;
+        }
 
         let task = KeyTask {
             table: self.clone(),
@@ -104,12 +142,16 @@ impl<A: Actor> ActivationTable<A> {
             selector,
             sender: sender.clone(),
             mailbox,
-            placement_changed: Arc::default(),
+            unhandled: None,
+            backlog: None,
+            signals: Arc::default(),
+            status: Arc::new(KeyStatus::new(&self.spec.name, key)),
             _permits: permits,
         };
         let slot = Slot {
             mailbox: sender,
-            placement_changed: task.placement_changed.clone(),
+            signals: task.signals.clone(),
+            status: task.status.clone(),
         };
         slots.insert(task.key.clone(), slot);
         self.activation_gauge().increment(1.0);
@@ -144,7 +186,7 @@ impl<A: Actor> ActivationTable<A> {
 
     /// Fails if another host keeps the states elsewhere, so that keys would lose theirs when they move.
     pub(super) fn check_store(&self) -> Result<(), RpcError> {
-        let KindSpec { name, store_id, .. } = &self.spec;
+        let KindSpec { name, store_id, .. } = &*self.spec;
         match self.placement().host_with_other_store(store_id.as_deref()) {
             Some(node) => Err(RpcError::invalid(format!(
                 "{node} hosts {name} with another store or without one; all hosts of a kind must use the same store"
@@ -170,9 +212,56 @@ impl<A: Actor> ActivationTable<A> {
         }
     }
 
+    /// Activates the keys of this host whose reminders are nearly due. Runs until dropped.
+    pub(super) async fn watch_reminders(self: &Arc<Self>) {
+        let Some(storage) = &self.spec.storage else {
+            return;
+        };
+        let owns = |key: &str, selector: &LabelSelector| self.owns(key, selector);
+
+        loop {
+            let mut due = storage.due_keys(&owns);
+            let mut last_error = None;
+            while let Some(found) = due.next().await {
+                let woken = found.and_then(|(key, selector)| self.wake(&key, selector));
+                last_error = woken.err().or(last_error);
+            }
+            if let Some(error) = last_error {
+                tracing::warn!(kind = self.spec.name, %error, "reminders are delayed");
+            }
+
+            timeout(REMINDER_SCAN_INTERVAL, self.owners_changed.notified())
+                .await
+                .ok();
+        }
+    }
+
+    pub(super) fn list(&self, request: ListRequest) -> Replies<ActorInfo> {
+        if request.saved {
+            let storage = self.spec.storage.as_ref();
+            let saved = storage.map(|storage| storage.list(request.key));
+            return saved.unwrap_or_else(|| stream::empty().boxed());
+        }
+
+        let mut actors = Vec::new();
+        for (key, slot) in self.slots.lock().iter() {
+            if request.key.as_deref().is_none_or(|only| only == &**key) {
+                actors.push(Ok(ActorInfo {
+                    key: key.to_string(),
+                    host: Some(self.spec.node.clone()),
+                    queued: MAILBOX_CAPACITY - slot.mailbox.capacity(),
+                    running: slot.status.running_method(),
+                    ..ActorInfo::default()
+                }));
+            }
+        }
+        stream::iter(actors).boxed()
+    }
+
     fn recheck_ownership(&self) {
+        self.owners_changed.notify_one();
         for slot in self.slots.lock().values() {
-            slot.placement_changed.notify_one();
+            slot.signals.placement_changed.notify_one();
         }
     }
 
@@ -211,7 +300,13 @@ struct KeyTask<A: Actor> {
     selector: LabelSelector,
     sender: MailboxSender<A>,
     mailbox: mpsc::Receiver<Box<Envelope<A>>>,
-    placement_changed: Arc<Notify>,
+    /// A request that was taken from the mailbox and has not run.
+    unhandled: Option<Box<Envelope<A>>>,
+    /// Once the key has moved, how many more messages the activation takes. An actor that keeps
+    /// sending itself messages would otherwise never leave.
+    backlog: Option<usize>,
+    signals: Arc<Signals>,
+    status: Arc<KeyStatus>,
     _permits: [RequestPermit; 2],
 }
 
@@ -219,29 +314,50 @@ impl<A: Actor> KeyTask<A> {
     async fn run(mut self) {
         Box::pin(self.wait_for_handover()).await;
 
-        let mut unhandled = None;
-        while let Some(first) = unhandled.take().or_else(|| self.next_or_close()) {
-            if !self.is_owner() {
-                return first.reject(not_owner());
+        // A task that starts without a request was started for a reminder.
+        if self.mailbox.is_empty() && self.is_owner() {
+            self.run_activation().await;
+        }
+        while let Some(next) = self.unhandled.take().or_else(|| self.next_or_close()) {
+            self.unhandled = self.admit(next);
+            if self.unhandled.is_some() {
+                self.run_activation().await;
             }
-            if first.is_abandoned() {
-                continue;
-            }
+        }
+    }
 
-            let lifetime = Arc::new(());
-            let mut activation = match Box::pin(self.activate(Arc::downgrade(&lifetime))).await {
-                Ok(activation) => activation,
-                Err(error) => {
-                    first.reject(error);
-                    continue;
-                }
-            };
-            let reason = self.serve(&mut activation, first, &mut unhandled).await;
-            Box::pin(activation.stop(reason)).await;
+    /// Returns a request that is to run here. After a move, a caller retries at the new owner. A
+    /// one-way message has no caller to do that, so it runs before the handover.
+    fn admit(&self, envelope: Box<Envelope<A>>) -> Option<Box<Envelope<A>>> {
+        if !envelope.is_one_way() && !self.is_owner() {
+            envelope.reject(not_owner());
+            return None;
+        }
+        (!envelope.is_abandoned()).then_some(envelope)
+    }
 
-            let kind = self.table.spec.name.clone();
-            metrics::counter!(Metric::SdkDeactivations.name(), "kind" => kind, "reason" => reason.label())
-                .increment(1);
+    async fn run_activation(&mut self) {
+        let lifetime = Arc::new(());
+        let mut activation = match Box::pin(self.activate(Arc::downgrade(&lifetime))).await {
+            Ok(activation) => activation,
+            Err(error) => return self.fail_unhandled(error),
+        };
+
+        self.backlog = None;
+        let Err(reason) = self.serve(&mut activation).await;
+        Box::pin(activation.stop(reason)).await;
+
+        let kind = self.table.spec.name.clone();
+        metrics::counter!(Metric::SdkDeactivations.name(), "kind" => kind, "reason" => reason.label())
+            .increment(1);
+    }
+
+    fn fail_unhandled(&mut self, error: RpcError) {
+        let spec = &self.table.spec;
+        spec.count_call("failed");
+        match self.unhandled.take() {
+            Some(envelope) => envelope.reject(error),
+            None => tracing::warn!(kind = spec.name, %error, "a reminder is delayed"),
         }
     }
 
@@ -253,58 +369,71 @@ impl<A: Actor> KeyTask<A> {
         };
         let table = &self.table;
         let myself = ActorSender::new(send);
-        Activation::start(&table.spec, table.mesh.clone(), self.key.clone(), myself).await
+        let context = ActorContext::new(table.mesh.clone(), self.key.clone(), myself);
+
+        let first = self.unhandled.as_ref();
+        let callers = first.map_or_else(Vec::new, |first| first.callers().to_vec());
+        Activation::start(&table.spec, &self.status, &self.selector, context, callers).await
     }
 
-    /// Handles requests until the activation must end. A request that the activation took from the
-    /// mailbox but did not run is left in `unhandled`.
-    async fn serve(
-        &mut self,
-        activation: &mut Activation<A>,
-        mut envelope: Box<Envelope<A>>,
-        unhandled: &mut Option<Box<Envelope<A>>>,
-    ) -> Deactivation {
+    /// Alternates between requests and reminders, so that neither starves, until the activation
+    /// must end.
+    async fn serve(&mut self, activation: &mut Activation<A>) -> Result<Infallible, Deactivation> {
         loop {
-            if let Err(reason) = Box::pin(activation.handle(*envelope)).await {
-                return reason;
+            if let Some(envelope) = self.unhandled.take() {
+                Box::pin(activation.handle(*envelope)).await?;
+            }
+            if activation.time_to_reminder() == Some(Duration::ZERO) && self.is_owner() {
+                Box::pin(activation.remind()).await?;
             }
 
-            envelope = loop {
-                let next = match self.receive(activation).await {
-                    Ok(next) => next,
-                    Err(reason) => return reason,
-                };
+            loop {
+                self.unhandled = self.receive(activation).await?;
                 match activation.is_current().await {
-                    Ok(true) => break next,
-                    Ok(false) => {
-                        *unhandled = Some(next);
-                        return Deactivation::Stale;
-                    }
-                    Err(error) => next.reject(error),
+                    Ok(true) => break,
+                    Err(error) if self.unhandled.is_some() => self.fail_unhandled(error),
+                    // The next scan of the store finds the reminders again.
+                    Ok(false) | Err(_) => return Err(Deactivation::Stale),
                 }
-            };
+            }
         }
     }
 
+    /// Returns the next request, or `None` if a reminder may be due.
     async fn receive(
         &mut self,
         activation: &mut Activation<A>,
-    ) -> Result<Box<Envelope<A>>, Deactivation> {
+    ) -> Result<Option<Box<Envelope<A>>>, Deactivation> {
         while self.is_owner() {
+            // A scan announces a later reminder, even if the wall clock jumps.
+            let reminder = activation
+                .time_to_reminder()
+                .filter(|delay| *delay <= REMINDER_HORIZON);
             tokio::select! {
                 biased;
                 () = &mut activation.stop_signal => return Err(Deactivation::Stopped),
-                () = self.placement_changed.notified() => {}
+                () = self.signals.placement_changed.notified() => {}
                 Some(envelope) = self.mailbox.recv() => {
                     if !envelope.is_abandoned() {
-                        return Ok(envelope);
+                        return Ok(Some(envelope));
                     }
                 }
+                () = self.signals.reminder_found.notified() => return Ok(None),
+                () = sleep(reminder.unwrap_or_default()), if reminder.is_some() => return Ok(None),
                 () = sleep(self.table.spec.idle_timeout) => {
-                    if activation.context.num_timers() == 0 {
+                    if !activation.awaits_timer() {
                         return Err(Deactivation::Idle);
                     }
                 }
+            }
+        }
+
+        while let Some(left) = self.backlog.unwrap_or(self.mailbox.len()).checked_sub(1)
+            && let Ok(envelope) = self.mailbox.try_recv()
+        {
+            self.backlog = Some(left);
+            if let Some(envelope) = self.admit(envelope) {
+                return Ok(Some(envelope));
             }
         }
         Err(Deactivation::Moved)

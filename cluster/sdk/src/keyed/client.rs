@@ -171,7 +171,7 @@ impl<A: Actor> KeyedActor<A> {
     }
 
     /// Sends a one-way message, and waits only until it is queued. A queued message is lost if the
-    /// actor's node fails or the actor moves.
+    /// actor's node fails, but not if the actor moves.
     pub async fn send(&self, request: &A::Request) -> Result<(), CallError> {
         self.open(CallMode::Send, encode(request)?).await.map(drop)
     }
@@ -195,15 +195,21 @@ impl Route {
         let timeout = self.client.build_context().time_left;
         let started = Instant::now();
         let mut backoff = MIN_BACKOFF;
+        let mut queued = Duration::ZERO;
 
         loop {
+            let attempted = Instant::now();
             let time_left = timeout.saturating_sub(started.elapsed());
             let error = match self.try_open(key, request.clone(), time_left).await {
                 Ok(replies) => return Ok(replies),
                 Err(error) => error,
             };
 
-            let limit = timeout.min(self.retry_timeout(&error));
+            // Time in the mailbox of an actor that then moved was not spent looking for a host.
+            if error.rpc_error().is_some_and(is_not_owner) {
+                queued += attempted.elapsed();
+            }
+            let limit = timeout.min(self.retry_timeout(&error).saturating_add(queued));
             if started.elapsed() + backoff >= limit {
                 return Err(error);
             }

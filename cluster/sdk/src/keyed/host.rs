@@ -9,13 +9,14 @@ use futures::{FutureExt, StreamExt, stream};
 use starling_cluster::discovery::{Lifecycle, PublishError};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::{SupervisorHandle, TaskOwner, supervised_task};
-use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::{Context, RpcError};
 use starling_ids::{EndpointName, LabelSelector};
 use tokio::sync::oneshot;
+use tracing::Span;
 
 use super::activation::{Constructor, KindSpec};
 use super::activation_table::ActivationTable;
-use super::persistence::PersistenceFactory;
+use super::persistence::KindStorage;
 use super::placement::STORE_LABEL;
 use super::protocol::{CallMode, KeyedRequest, KindEndpoints, check_key};
 use crate::actor::definition::{Actor, Replies};
@@ -50,7 +51,9 @@ impl<A: Actor> HostBuilder<A> {
             spec: KindSpec {
                 name: kind.to_owned(),
                 constructor,
-                persistence: None,
+                node: mesh.node().clone(),
+                storage: None,
+                turn_span: |kind, method, _| tracing::debug_span!("actor.turn", kind, method),
                 store_id: None,
                 stop_signal: Box::new(|_| pending().boxed()),
                 idle_timeout: Duration::from_secs(600),
@@ -91,15 +94,22 @@ impl<A: Actor> HostBuilder<A> {
         self
     }
 
+    /// Replaces the `actor.turn` span around each request. `create` gets the kind, the method and
+    /// the context that the handler's calls inherit, so it can continue a distributed trace.
+    pub fn turn_span(mut self, create: fn(&str, &str, &mut Context) -> Span) -> Self {
+        self.spec.turn_span = create;
+        self
+    }
+
     /// Calls `create` with the kind.
     #[cfg_attr(not(feature = "durable"), expect(dead_code))]
     pub(crate) fn with_persistence(
         mut self,
         store_id: String,
-        create: impl FnOnce(String) -> Box<PersistenceFactory<A>>,
+        create: impl FnOnce(String) -> Box<dyn KindStorage<A>>,
     ) -> Self {
         self.spec.store_id = Some(store_id);
-        self.spec.persistence = Some(create(self.spec.name.clone()));
+        self.spec.storage = Some(create(self.spec.name.clone()));
         self
     }
 
@@ -133,7 +143,7 @@ impl<A: Actor> HostBuilder<A> {
                 let _tasks = TaskOwner::open(&table.tasks);
                 let publish = registration.publish(&table);
                 let report = async { running.map(|running| running.send(())) };
-                tokio::join!(biased; table.watch_placement(), publish, report);
+                tokio::join!(biased; table.watch_placement(), table.watch_reminders(), publish, report);
             }
         };
         let spec = supervised_task(&child_name, "keyed-actor-host", run);
@@ -154,7 +164,7 @@ impl<A: Actor> HostBuilder<A> {
 struct Registration {
     mesh: Mesh,
     requests: ServedEndpoint,
-    handover: EndpointName,
+    endpoints: KindEndpoints,
 }
 
 impl Registration {
@@ -171,25 +181,32 @@ impl Registration {
             error => RpcError::unavailable(error.to_string()),
         })?;
 
+        let activations = table.clone();
+        let list = move |request| ready(Ok(activations.list(request)));
         let table = table.clone();
         let hand_over = move |(key, selector): (String, LabelSelector)| {
             let released = table.hand_over(&key, &selector);
             ready(released.map(|released| stream::once(released).map(Ok)))
         };
-        // Has its own node limiter, because the shared one rejects requests during a drain.
-        let handler = EndpointHandler {
-            endpoint_limiter: ConcurrencyLimiter::new(MAX_IN_FLIGHT),
-            node_limiter: ConcurrencyLimiter::new(MAX_IN_FLIGHT),
-            local_node: mesh.node().clone(),
-            handler: handlers::streaming(hand_over),
-        };
-        mesh.endpoints()
-            .serve(endpoints.handover.clone(), Arc::new(handler));
+
+        for (name, handler) in [
+            (&endpoints.handover, handlers::streaming(hand_over)),
+            (&endpoints.list, handlers::streaming(list)),
+        ] {
+            // Has its own node limiter, because the shared one rejects requests during a drain.
+            let handler = EndpointHandler {
+                endpoint_limiter: ConcurrencyLimiter::new(MAX_IN_FLIGHT),
+                node_limiter: ConcurrencyLimiter::new(MAX_IN_FLIGHT),
+                local_node: mesh.node().clone(),
+                handler,
+            };
+            mesh.endpoints().serve(name.clone(), Arc::new(handler));
+        }
 
         Ok(Self {
             mesh: mesh.clone(),
             requests,
-            handover: endpoints.handover.clone(),
+            endpoints: endpoints.clone(),
         })
     }
 
@@ -213,7 +230,8 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.mesh.endpoints().remove(&self.handover);
+        self.mesh.endpoints().remove(&self.endpoints.handover);
+        self.mesh.endpoints().remove(&self.endpoints.list);
     }
 }
 
@@ -277,7 +295,7 @@ impl KeyedHost {
         let published = self.set_lifecycle(Lifecycle::Draining);
         self.active.close();
         match published {
-            // The handler timeout bounds this.
+            // The handler timeout and the capacity of a mailbox bound this.
             Ok(()) => self.active.wait_idle().await,
             Err(error) => tracing::warn!(%error, "stopping keyed actors without a drain"),
         }

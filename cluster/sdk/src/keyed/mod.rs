@@ -9,6 +9,8 @@ mod activation;
 mod activation_table;
 pub(crate) mod client;
 pub(crate) mod host;
+pub(crate) mod listing;
 pub(crate) mod persistence;
 mod placement;
 pub(crate) mod protocol;
+mod status;

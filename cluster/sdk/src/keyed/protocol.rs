@@ -14,6 +14,8 @@ pub(super) struct KindEndpoints {
     pub(super) requests: EndpointName,
     /// Takes a key, and responds once the node has no activation of it.
     pub(super) handover: EndpointName,
+    /// Takes a [`ListRequest`], and streams [`ActorInfo`]s.
+    pub(super) list: EndpointName,
 }
 
 impl KindEndpoints {
@@ -30,6 +32,7 @@ impl KindEndpoints {
         Ok(Self {
             requests: name(Self::PREFIX)?,
             handover: name("starling/handover/")?,
+            list: name("starling/list/")?,
         })
     }
 }
@@ -52,6 +55,32 @@ pub(crate) struct KeyedRequest {
     pub(super) mode: CallMode,
     /// The actor's request, as MessagePack.
     pub(super) body: Bytes,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct ListRequest {
+    /// Restricts the list to one key.
+    pub(super) key: Option<String>,
+    /// Asks for the contents of the store instead of the host's activations.
+    pub(super) saved: bool,
+}
+
+/// A keyed actor that is active or has saved state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ActorInfo {
+    /// The actor's key.
+    pub key: String,
+    /// The node on which the actor is active.
+    pub host: Option<NodeId>,
+    /// The number of requests in its mailbox.
+    pub queued: usize,
+    /// The method that is running; see [`Actor::method_name`](crate::Actor::method_name).
+    pub running: Option<String>,
+    /// The size of its saved state.
+    pub state_bytes: Option<usize>,
+    /// When its next reminder is due, in seconds since the Unix epoch.
+    pub next_reminder: Option<u64>,
 }
 
 pub(super) fn check_key(key: &str) -> Result<(), RpcError> {

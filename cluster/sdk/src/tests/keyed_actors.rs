@@ -20,6 +20,8 @@ enum Request {
     /// Emits once, and adds when the gate opens.
     AddAfterGate(u64),
     AddLater(u64),
+    SendAfter(Duration, Box<Request>),
+    Delete,
     CountTo(u64),
     Stop,
     Panic,
@@ -56,11 +58,12 @@ impl Actor for Tally {
                 self.total += amount;
             }
             Request::AddLater(amount) => {
-                context
-                    .send_after(Duration::from_millis(1), Request::Add(1_000))?
-                    .cancel();
+                let timer = context.send_after(Duration::from_millis(1), Request::Add(1_000))?;
+                context.cancel_timer(&timer);
                 context.send_after(Duration::from_millis(100), Request::Add(amount))?;
             }
+            Request::SendAfter(delay, request) => drop(context.send_after(delay, *request)?),
+            Request::Delete => context.delete(),
             Request::CountTo(last) => {
                 for number in 0..last {
                     context.emit((number, String::new())).await?;
@@ -263,6 +266,24 @@ async fn selector_places_actors_on_nodes_with_the_label() {
     cluster.leave().await;
 }
 
+#[test]
+fn argument_lists_from_python_decode_as_variants() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    enum Call {
+        F { x: u8, y: u8 },
+    }
+
+    // `F(1, 2)`, `F(1, y=2)` and `F(x=1, y=2)`, with the name in bytes.
+    for arguments in [
+        &b"\x92\x01\x02"[..],
+        b"\x82\x00\x01\xa1y\x02",
+        b"\x82\xa1x\x01\xa1y\x02",
+    ] {
+        let request = [b"\x81\xc4\x01F", arguments].concat();
+        assert_eq!(codec::decode(&request), Ok(Call::F { x: 1, y: 2 }));
+    }
+}
+
 #[cfg(feature = "durable")]
 mod durable {
     use super::*;
@@ -341,6 +362,60 @@ mod durable {
             }
         }
         assert_eq!(first_host.num_activations(), 0);
+        cluster.leave().await;
+    }
+
+    #[tokio::test]
+    async fn queued_messages_and_reminders_survive_a_drain() {
+        let cluster = TestCluster::new(2).await;
+        let gate = closed_gate();
+        let first_host = host(&cluster, cluster.a(), &gate).await;
+        let actor = actors(cluster.a()).get("k");
+
+        // The handler is not cancellable, so it outlives its caller.
+        drop(actor.stream(&Request::AddAfterGate(1)).await.unwrap());
+        actor.send(&Request::Add(10)).await.unwrap();
+        for request in [Request::Panic, Request::AddAfterGate(100)] {
+            let later = Request::SendAfter(Duration::ZERO, Box::new(request));
+            actor.send(&later).await.unwrap();
+        }
+        let release = async {
+            wait_for_hosts(&cluster.nodes, 0).await;
+            gate.add_permits(2);
+        };
+        tokio::join!(first_host.drain(), release);
+        assert_eq!(gate.available_permits(), 1);
+
+        host(&cluster, cluster.b(), &gate).await;
+        wait_until("the reminder fires", || gate.available_permits() == 0).await;
+        assert_eq!(total(&actor).await, 111);
+        cluster.leave().await;
+    }
+
+    #[tokio::test]
+    async fn stopped_actor_is_listed_until_it_is_deleted() {
+        let cluster = TestCluster::new(1).await;
+        let host = host(&cluster, cluster.a(), &closed_gate()).await;
+        let actor = actors(cluster.a()).get("k");
+        let list_after = async |request| {
+            actor.call(&request).await.unwrap();
+            wait_until("the actor stops", || host.num_activations() == 0).await;
+            cluster.a().list_actors(KIND, None).await.unwrap()
+        };
+
+        actor.call(&Request::Add(1)).await.unwrap();
+        let never = Request::SendAfter(Duration::MAX, Box::new(Request::Stop));
+        actor.call(&never).await.unwrap();
+        let saved = ActorInfo {
+            key: "k".to_owned(),
+            state_bytes: Some(1),
+            next_reminder: Some(u64::MAX),
+            ..ActorInfo::default()
+        };
+        assert_eq!(list_after(Request::Stop).await, [saved]);
+
+        assert_eq!(list_after(Request::Delete).await, []);
+        assert_eq!(total(&actor).await, 0);
         cluster.leave().await;
     }
 
