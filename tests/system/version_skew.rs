@@ -25,7 +25,7 @@ async fn serve_future_release(listener: TcpListener, keys: KeyRing) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         // A node of another test may still be dialing a previous owner of this port.
-        let Ok((mut connection, _)) = tls.accept(stream).await else {
+        let Ok((mut connection, _)) = tls.accept(stream.into()).await else {
             continue;
         };
 
