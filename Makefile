@@ -68,9 +68,9 @@ chaos:          ## kill, terminate and freeze nodes under streaming load: 3 seed
 	for seed in 1 2 3; do STARLING_CHAOS_SEED=$$seed STARLING_CHAOS_SECONDS=75 \
 		cargo test --locked --workspace --test system -- --nocapture chaos:: || exit 1; done
 
-simulate:       ## simulate a cluster under faults for 10,000 seeds; SEEDS=500 runs fewer, and SEED=7 prints one seed's history
-	STARLING_SIMULATION_SEEDS=$(or $(SEEDS),10000) $(if $(SEED),STARLING_SIMULATION_SEED=$(SEED)) \
-		cargo test --locked --workspace --lib -- --nocapture simulation::tests::invariants_hold
+simulate:       ## simulate real nodes under faults for 500 seeds, or for SEEDS; SEED=7 replays one with the nodes' logs
+	STARLING_SIMULATION_SEEDS=$(or $(SEEDS),500) $(if $(SEED),STARLING_SIMULATION_SEED=$(SEED)) \
+		cargo test --locked --workspace --test simulation -- --nocapture
 
 UNSAFE_TESTS = tests::memory:: thread_pool::
 

@@ -386,8 +386,8 @@ settings! {
         /// Disk space per worker for KV cache offloading
         kv_disk_size: u64 = "kv-disk-size" "BYTES", Bytes(MIB..=1024 * TIB), Fixed("16GiB");
         /// Transport for KV transfer between processes; auto measures the available transports and
-        /// picks the fastest. mem reaches only
-        /// this process; tcp uses mutual TLS; ucx and tcp-plaintext need --allow-unencrypted-kv
+        /// picks the fastest. mem reaches only this process; tcp uses mutual TLS; ucx and
+        /// tcp-plaintext need --allow-unencrypted-kv
         kv_transport: Option<TransportKind> = "kv-transport" "TRANSPORT", TRANSPORTS, Fixed("auto");
         /// Allow the KV transports that have no encryption: UCX (including RDMA), which auto then
         /// considers, and tcp-plaintext

@@ -1,4 +1,4 @@
-//! Runs the simulation over ranges of seeds. `make simulate` sets the variables read here.
+//! Runs the simulation over ranges of seeds.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -135,7 +135,7 @@ fn invariants_hold_under_every_fault_and_recovery_path() {
 
     if let Some((seed, history)) = summary.failures.first_key_value() {
         panic!(
-            "{} of {num_seeds} seeds failed, first with {:?}\nreproduce it with `make simulate SEED={seed}`",
+            "{} of {num_seeds} seeds failed, first with {:?}\nreproduce it with STARLING_SIMULATION_SEED={seed}",
             summary.failures.len(),
             history.violation,
         );

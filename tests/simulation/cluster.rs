@@ -1,0 +1,322 @@
+//! The nodes of a run, with an orchestrator that restarts them and a load balancer.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use serde::Serialize;
+use starling::admin::{self, AdminError};
+use starling::config::{Config, Key};
+use starling::node::Node;
+use starling::{JoinConfig, KeyRing, Mesh};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::application::Application;
+use crate::history::{self, Invariant};
+use crate::http;
+use crate::os::{self, Machine, Network, Process};
+use crate::scenario::{NodeSpec, Scenario, pick};
+
+const CLUSTER_PORT: u16 = 7400;
+const HTTP_PORT: u16 = 8000;
+/// Steps take 100 ms, so that short answers overlap disturbances.
+const ENGINE_SPEEDUP: f64 = 0.07;
+/// How long the load balancer goes on using a gateway that was told to stop.
+const DEREGISTRATION_DELAY: Duration = Duration::from_secs(1);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// Repeats `check` until it succeeds. If it never does, its last error violates `invariant`.
+pub(crate) async fn eventually<E: std::fmt::Display>(
+    invariant: Invariant,
+    check: impl AsyncFn() -> Result<(), E>,
+) {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    while let Err(error) = check().await {
+        if Instant::now() > deadline {
+            return history::violate(invariant, error);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub(crate) struct Member {
+    pub(crate) machine: Rc<Machine>,
+    spec: NodeSpec,
+    /// The latest process, and its SIGTERM.
+    process: RefCell<Option<(Rc<Process>, CancellationToken)>>,
+    /// Whether the orchestrator keeps the node running.
+    is_wanted: Cell<bool>,
+    is_ready: Cell<bool>,
+    /// No process starts before this time.
+    down_until: Cell<Instant>,
+}
+
+impl Member {
+    pub(crate) fn has_role(&self, role: &str) -> bool {
+        self.spec.roles.contains(role)
+    }
+
+    pub(crate) fn is_wanted(&self) -> bool {
+        self.is_wanted.get()
+    }
+
+    pub(crate) fn http(&self) -> SocketAddr {
+        SocketAddr::new(self.machine.ip, HTTP_PORT)
+    }
+
+    fn address(&self) -> String {
+        format!("{}:{CLUSTER_PORT}", self.machine.ip)
+    }
+
+    pub(crate) fn first_worker(&self) -> String {
+        format!("{}/0", self.machine.name)
+    }
+
+    pub(crate) fn process(&self) -> Option<Rc<Process>> {
+        let (process, _) = self.process.borrow().clone()?;
+        (!process.has_exited()).then_some(process)
+    }
+
+    /// Has the orchestrator run the node, and waits until it is ready.
+    pub(crate) async fn start(&self) {
+        self.is_wanted.set(true);
+        self.wait_until("ready", || self.is_ready.get()).await;
+    }
+
+    /// Stops the node gracefully.
+    pub(crate) async fn stop(&self) {
+        self.is_wanted.set(false);
+        if let Some((_, terminate)) = &*self.process.borrow() {
+            terminate.cancel();
+        }
+
+        sleep(DEREGISTRATION_DELAY).await;
+        self.is_ready.set(false);
+        self.wait_until("stopped", || self.process().is_none())
+            .await;
+    }
+
+    /// Kills the node, and lets it restart after `downtime`.
+    pub(crate) async fn crash(&self, downtime: Duration) {
+        self.down_until.set(Instant::now() + downtime);
+        self.process().inspect(|process| process.kill());
+        sleep(downtime).await;
+    }
+
+    async fn wait_until(&self, state: &str, is_reached: impl Fn() -> bool) {
+        let error = format!("{} is not {state}", self.machine.name);
+        eventually(Invariant::ServiceReturns, async || {
+            is_reached().then_some(()).ok_or(&error)
+        })
+        .await;
+    }
+}
+
+pub(crate) struct Cluster {
+    pub(crate) scenario: Scenario,
+    pub(crate) network: Network,
+    pub(crate) members: Vec<Member>,
+    /// Runs the clients and the operator, and has no faults.
+    pub(crate) client: Rc<Machine>,
+    pub(crate) application: Application,
+    /// The model revision of nodes that start from now on.
+    pub(crate) revision: Cell<u32>,
+    directory: PathBuf,
+    key_file: PathBuf,
+}
+
+impl Cluster {
+    pub(crate) fn new(
+        scenario: Scenario,
+        kernels: &mut turmoil::Sim<'_>,
+        directory: &Path,
+    ) -> Self {
+        let key_file = directory.join("cluster.key");
+        KeyRing::load_or_create(&key_file).unwrap();
+
+        let network = Network::default();
+        let members = scenario.nodes.iter().zip(1..).map(|(spec, number)| Member {
+            machine: network.add_machine(kernels, &format!("n{number}")),
+            spec: spec.clone(),
+            process: RefCell::default(),
+            is_wanted: Cell::new(false),
+            is_ready: Cell::new(false),
+            down_until: Cell::new(Instant::now()),
+        });
+
+        Self {
+            members: members.collect(),
+            client: network.add_machine(kernels, "client"),
+            scenario,
+            network,
+            application: Application::default(),
+            revision: Cell::new(0),
+            directory: directory.to_owned(),
+            key_file,
+        }
+    }
+
+    pub(crate) fn wanted(&self) -> Vec<&Member> {
+        self.members
+            .iter()
+            .filter(|member| member.is_wanted())
+            .collect()
+    }
+
+    pub(crate) fn with_role(&self, role: &str) -> Vec<&Member> {
+        let mut members = self.wanted();
+        members.retain(|member| member.has_role(role));
+        members
+    }
+
+    /// Returns the load balancer's choice, once it has one.
+    pub(crate) async fn pick_gateway(&self) -> &Member {
+        loop {
+            let is_usable = |member: &&Member| member.is_ready.get() && member.has_role("gateway");
+            let gateways: Vec<_> = self.members.iter().filter(is_usable).collect();
+            if !gateways.is_empty() {
+                return pick(&gateways);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Records a failed request, which only a run with faults may have.
+    pub(crate) fn record_failure(&self, request: &str, error: impl std::fmt::Display) {
+        history::record(&format!("{request} failed"), &error);
+        if self.scenario.faults.is_empty() {
+            history::violate(
+                Invariant::OrdinaryChangesFailNothing,
+                format!("{request}: {error}"),
+            );
+        }
+    }
+
+    /// Calls an operation of the command line.
+    pub(crate) async fn admin(
+        &self,
+        member: &Member,
+        op: &str,
+        argument: impl Serialize,
+    ) -> Result<bytes::Bytes, AdminError> {
+        let body = rmp_serde::to_vec(&argument).unwrap();
+        Box::pin(admin::call(
+            &member.address(),
+            &self.key_file,
+            op,
+            body,
+            ADMIN_TIMEOUT,
+        ))
+        .await
+    }
+
+    /// Joins the cluster as an application does.
+    pub(crate) async fn join(&self) -> Mesh {
+        let config = JoinConfig::new("client")
+            .key_file(&self.key_file)
+            .data_dir(self.directory.join("client"))
+            .bind(([0, 0, 0, 0], CLUSTER_PORT).into())
+            .advertise((self.client.ip, CLUSTER_PORT).into());
+        let seeds = self.members.iter().map(Member::address);
+        Box::pin(Mesh::join(seeds.fold(config, JoinConfig::seed)))
+            .await
+            .unwrap()
+    }
+
+    /// Restarts `member` when it exits, and probes it until it is ready. Never returns.
+    pub(crate) async fn supervise(&self, member: &Member) {
+        loop {
+            if member.process().is_none() {
+                member.is_ready.set(false);
+                if member.is_wanted() && Instant::now() >= member.down_until.get() {
+                    self.spawn(member);
+                }
+            } else if member.is_wanted() && !member.is_ready.get() {
+                let probe = http::send(member.http(), http::request("GET", "/ready", None));
+                member
+                    .is_ready
+                    .set(probe.await.is_ok() && member.is_wanted());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn spawn(&self, member: &Member) {
+        let terminate = CancellationToken::new();
+        let application = member.has_role("worker").then(|| self.application.clone());
+        let node = Box::pin(run_node(
+            self.config(member),
+            application,
+            terminate.clone(),
+        ));
+
+        let process = os::spawn(&member.machine, async {
+            if let Err(error) = node.await {
+                history::record("node failed to start", error);
+            }
+        });
+        member.process.replace(Some((process, terminate)));
+    }
+
+    fn config(&self, member: &Member) -> Config {
+        let name = &member.machine.name;
+        let seeds: Vec<_> = self.members.iter().map(Member::address).collect();
+        let mut flags = vec![
+            (Key::name, name.clone()),
+            (
+                Key::data_dir,
+                self.directory.join(name).display().to_string(),
+            ),
+            (Key::key_file, self.key_file.display().to_string()),
+            (Key::bind, format!("0.0.0.0:{CLUSTER_PORT}")),
+            (Key::advertise, member.address()),
+            (Key::http, format!("0.0.0.0:{HTTP_PORT}")),
+            (Key::seeds, seeds.join(",")),
+            (Key::labels, format!("revision=r{}", self.revision.get())),
+        ];
+
+        let fixed = [
+            (Key::roles, member.spec.roles),
+            (Key::engine, "simulated"),
+            (Key::kv_cache_memory_mib, "16"),
+            (Key::kv_transport, "mem"),
+            (Key::tokenizer_threads, "2"),
+            (Key::drain_timeout, "60"),
+            (Key::enable_debug_commands, "on"),
+        ];
+        let others = itertools::chain!(&fixed, &self.scenario.features, &member.spec.flags);
+        flags.extend(others.map(|(key, value)| (*key, (*value).to_owned())));
+
+        let mut config = Config::load(true, None, &flags).unwrap();
+        config.timing.speedup = ENGINE_SPEEDUP;
+        config
+    }
+}
+
+async fn run_node(
+    config: Config,
+    application: Option<Application>,
+    terminate: CancellationToken,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let node = Node::start(config).await?;
+    let host = match application {
+        Some(application) => Some(application.host(node.mesh()).await?),
+        None => None,
+    };
+
+    tokio::select! {
+        () = terminate.cancelled() => {}
+        error = node.mesh().failed() => history::record("fatal node error", error),
+    }
+
+    if let Some(host) = host {
+        host.drain().await;
+    }
+    Box::pin(node.shutdown()).await;
+    Ok(())
+}

@@ -1,0 +1,181 @@
+//! Applies ordinary changes and faults. Each returns once it has ended.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use serde::Serialize;
+use starling::admin::{ActorRow, op};
+use starling_engine::simulated::faults::InjectedFault;
+use tokio::time::sleep;
+
+use crate::cluster::{Cluster, Member, eventually};
+use crate::history::{self, Invariant};
+use crate::scenario::{Change, Fault, pick, random_ms};
+
+/// Applies all disturbances of the scenario.
+pub(crate) async fn run(cluster: &Cluster) {
+    let changes = async {
+        for change in &cluster.scenario.changes {
+            sleep(random_ms(1_000..8_000)).await;
+            apply(cluster, *change).await;
+        }
+    };
+    let faults = cluster.scenario.faults.iter().map(async |fault| {
+        sleep(random_ms(2_000..20_000)).await;
+        inject(cluster, *fault).await;
+    });
+    join(changes, join_all(faults)).await;
+}
+
+async fn apply(cluster: &Cluster, change: Change) {
+    let record =
+        |member: &Member| history::record(&format!("change {change:?}"), &member.machine.name);
+    let worker = pick(&cluster.with_role("worker"));
+    let duration = random_ms(500..8_000);
+
+    match change {
+        Change::Restart => {
+            // The only gateway has nobody to leave its clients and stored responses to.
+            let has_one_gateway = cluster.with_role("gateway").len() == 1;
+            let mut members = cluster.wanted();
+            members.retain(|member| !(has_one_gateway && member.has_role("gateway")));
+
+            let member = pick(&members);
+            record(member);
+            member.stop().await;
+            member.start().await;
+        }
+        Change::Rollout => {
+            cluster.revision.update(|revision| revision + 1);
+            for member in cluster.with_role("worker") {
+                record(member);
+                member.stop().await;
+                member.start().await;
+            }
+        }
+        Change::Scale => {
+            let spare = cluster.members.last().unwrap();
+            record(spare);
+            if spare.is_wanted() {
+                spare.stop().await;
+            } else {
+                spare.start().await;
+            }
+        }
+        Change::Drain => {
+            record(worker);
+            command(cluster, worker, op::DRAIN, ()).await;
+            sleep(duration).await;
+            command(cluster, worker, op::UNDRAIN, ()).await;
+        }
+        Change::Pause => {
+            record(worker);
+            set_engine_fault(cluster, worker, InjectedFault::Pause, duration).await;
+        }
+    }
+}
+
+async fn inject(cluster: &Cluster, fault: Fault) {
+    let member = match fault {
+        Fault::EngineHang | Fault::SickEngine => pick(&cluster.with_role("worker")),
+        _ => pick(&cluster.wanted()),
+    };
+    let Some(process) = member.process() else {
+        return;
+    };
+
+    // A node outlasts a short fault, and is declared down in a long one.
+    let duration = random_ms(pick(&[100..4_000, 4_000..25_000]));
+    history::record(
+        &format!("fault {fault:?}"),
+        format!("{} for {duration:?}", member.machine.name),
+    );
+
+    let network = &cluster.network;
+    let ip = member.machine.ip;
+    let peers = cluster.members.iter().map(|peer| peer.machine.ip);
+    let mut peers: Vec<_> = peers.filter(|peer| *peer != ip).collect();
+
+    match fault {
+        Fault::Crash => member.crash(duration).await,
+        Fault::PowerLoss => {
+            peers.push(cluster.client.ip);
+            join(
+                network.cut(both_ways(&[ip], &peers), duration),
+                member.crash(duration),
+            )
+            .await;
+        }
+        Fault::Freeze => process.freeze(duration).await,
+        Fault::Partition => {
+            let mut side: Vec<_> = peers.extract_if(.., |_| rand::random_bool(0.3)).collect();
+            side.push(ip);
+            network.cut(both_ways(&side, &peers), duration).await;
+        }
+        Fault::OneWayPartition => {
+            let directions = pick(&[one_way(&[ip], &peers), one_way(&peers, &[ip])]);
+            network.cut(directions, duration).await;
+        }
+        Fault::LinkOutage => {
+            network
+                .cut(both_ways(&[ip], &[pick(&peers)]), duration)
+                .await
+        }
+        Fault::StoreOutage => cluster.application.objects.fail_for(duration).await,
+        Fault::ActorPanic => panic_an_actor(cluster, member).await,
+        Fault::EngineHang => process.hang_engines(duration).await,
+        Fault::SickEngine => {
+            use InjectedFault::{Crash, Fail, Reject, Slow, WrongEvents};
+            let sickness = pick(&[Crash, Fail, Reject, Slow(10.0), WrongEvents]);
+            set_engine_fault(cluster, member, sickness, duration).await;
+        }
+    }
+}
+
+fn one_way(from: &[IpAddr], to: &[IpAddr]) -> Vec<(IpAddr, IpAddr)> {
+    itertools::iproduct!(from.iter().copied(), to.iter().copied()).collect()
+}
+
+fn both_ways(one: &[IpAddr], other: &[IpAddr]) -> Vec<(IpAddr, IpAddr)> {
+    [one_way(one, other), one_way(other, one)].concat()
+}
+
+async fn set_engine_fault(
+    cluster: &Cluster,
+    member: &Member,
+    fault: InjectedFault,
+    duration: Duration,
+) {
+    history::record(&format!("engine {fault}"), &member.machine.name);
+    command(cluster, member, op::FAULT, fault).await;
+    sleep(duration).await;
+    command(cluster, member, op::FAULT, InjectedFault::None).await;
+}
+
+/// Repeats a command until the first worker of `member` has taken it, or is gone.
+async fn command(cluster: &Cluster, member: &Member, op: &str, argument: impl Serialize) {
+    eventually(Invariant::ServiceReturns, async || {
+        match cluster
+            .admin(member, op, (member.first_worker(), &argument))
+            .await
+        {
+            Err(error) if member.process().is_some() => Err(format!("{op}: {error}")),
+            _ => Ok(()),
+        }
+    })
+    .await;
+}
+
+async fn panic_an_actor(cluster: &Cluster, member: &Member) {
+    let Ok(actors) = cluster.admin(member, op::ACTORS_LOCAL, ()).await else {
+        return;
+    };
+    let mut actors: Vec<ActorRow> = starling_codec::decode(&actors).unwrap();
+    actors.retain(|actor| actor.kind != "supervisor");
+
+    let actor = pick(&actors);
+    history::record(&format!("panic of {}", actor.kind), &actor.path);
+    // The panic may close the connection that asked for it.
+    cluster.admin(member, op::PANIC, &actor.path).await.ok();
+}

@@ -1,0 +1,64 @@
+//! The simulated operating system.
+//!
+//! A turmoil host is the kernel of one machine, and a [`Process`] has a runtime of its own beside
+//! it. As on a real machine, a frozen process therefore keeps its connections open, and a killed
+//! one says nothing more while its kernel closes them.
+
+mod libc_overrides;
+mod network;
+mod process;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+pub(crate) use libc_overrides::elapsed;
+pub(crate) use network::{Machine, Network};
+pub(crate) use process::Process;
+
+use crate::history;
+
+const TICK: Duration = Duration::from_millis(5);
+const MAX_LATENCY: Duration = Duration::from_millis(10);
+/// Segments or datagrams that a socket buffers.
+const SOCKET_CAPACITY: usize = 1024;
+
+thread_local! {
+    static PROCESSES: RefCell<Vec<Rc<Process>>> = RefCell::default();
+}
+
+/// Gives the calling thread simulated time, randomness, sockets and threads.
+pub(crate) fn boot(seed: u64) -> turmoil::Sim<'static> {
+    libc_overrides::enable(seed);
+    starling_platform::simulator::install(&process::SystemCalls);
+
+    turmoil::Builder::new()
+        .rng_seed(seed)
+        .tick_duration(TICK)
+        .max_message_latency(MAX_LATENCY)
+        .tcp_capacity(SOCKET_CAPACITY)
+        .udp_capacity(SOCKET_CAPACITY)
+        .build()
+}
+
+/// Starts a process, which exits when `main` returns.
+pub(crate) fn spawn(
+    machine: &Rc<Machine>,
+    main: impl Future<Output = ()> + 'static,
+) -> Rc<Process> {
+    let process = Rc::new(Process::new(machine.clone(), main));
+    PROCESSES.with_borrow_mut(|processes| processes.push(process.clone()));
+    process
+}
+
+/// Runs until `main` exits or an invariant is violated. Returns all processes that ever ran.
+pub(crate) fn run(kernels: &mut turmoil::Sim<'_>, main: &Process) -> Vec<Rc<Process>> {
+    while !main.has_exited() && !history::has_violation() {
+        libc_overrides::advance_to(kernels.elapsed() + TICK);
+        for process in PROCESSES.with_borrow(Vec::clone) {
+            process.tick(TICK);
+        }
+        kernels.step().unwrap();
+    }
+    PROCESSES.take()
+}

@@ -1,0 +1,259 @@
+//! Kernel tasks that connect the sockets of processes to turmoil's.
+//!
+//! Partitions are applied here, because turmoil drops TCP segments without retransmitting them.
+//! A cut direction drops datagrams, and holds stream data until it heals.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, LocalBoxFuture, join, try_join};
+use starling_platform::simulator::{DatagramSocket, Listener};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+use turmoil::net::{TcpListener, TcpStream, UdpSocket};
+
+use crate::history;
+
+const BUFFER_BYTES: usize = 64 << 10;
+const QUEUE_CAPACITY: usize = 256;
+
+type Datagram = (Vec<u8>, SocketAddr);
+
+#[derive(Clone, Default)]
+pub(crate) struct Network {
+    /// The source and destination of each cut. Overlapping partitions repeat an entry.
+    cuts: watch::Sender<Vec<(IpAddr, IpAddr)>>,
+}
+
+impl Network {
+    pub(crate) fn add_machine(&self, kernels: &mut turmoil::Sim<'_>, name: &str) -> Rc<Machine> {
+        let (kernel, tasks) = mpsc::unbounded_channel();
+        let tasks = std::cell::Cell::new(Some(tasks));
+        kernels.host(name, move || {
+            let mut tasks = tasks.take().expect("a kernel starts once");
+            async move {
+                while let Some(task) = tasks.recv().await {
+                    tokio::task::spawn_local(task);
+                }
+                Ok(())
+            }
+        });
+
+        Rc::new(Machine {
+            name: name.to_owned(),
+            ip: kernels.lookup(name),
+            network: self.clone(),
+            kernel,
+        })
+    }
+
+    /// Cuts the `directions` for `duration`.
+    pub(crate) async fn cut(&self, directions: Vec<(IpAddr, IpAddr)>, duration: Duration) {
+        self.cuts.send_modify(|cuts| cuts.extend(&directions));
+        tokio::time::sleep(duration).await;
+
+        self.cuts.send_modify(|cuts| {
+            for direction in directions {
+                let index = cuts.iter().position(|cut| *cut == direction);
+                cuts.swap_remove(index.unwrap());
+            }
+        });
+    }
+
+    fn is_cut(&self, from: IpAddr, to: IpAddr) -> bool {
+        self.cuts.borrow().contains(&(from, to))
+    }
+
+    async fn wait_until_open(&self, from: IpAddr, to: IpAddr) {
+        while self.is_cut(from, to) {
+            self.cuts.subscribe().changed().await.unwrap();
+        }
+    }
+}
+
+pub(crate) struct Machine {
+    pub(crate) name: String,
+    pub(crate) ip: IpAddr,
+    network: Network,
+    kernel: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
+}
+
+/// The sockets of one process.
+#[derive(Clone)]
+pub(super) struct Sockets {
+    pub(super) machine: Rc<Machine>,
+    /// Closes all of them.
+    pub(super) exit: CancellationToken,
+}
+
+impl Sockets {
+    pub(super) fn listen(&self, address: SocketAddr) -> impl Listener + use<> {
+        let (backlog, accepted) = mpsc::channel(QUEUE_CAPACITY);
+        let is_dropped = backlog.clone();
+        self.spawn(async move |sockets| {
+            let accept = async {
+                let listener = bind(async || TcpListener::bind(address).await).await;
+                while let Ok((stream, peer)) = listener.accept().await {
+                    backlog.try_send((sockets.attach(stream), peer)).ok();
+                }
+            };
+            tokio::select! {
+                () = is_dropped.closed() => {}
+                () = accept => {}
+            }
+        });
+
+        BoundListener {
+            address,
+            accepted: Mutex::new(accepted),
+        }
+    }
+
+    pub(super) fn connect(
+        &self,
+        address: SocketAddr,
+    ) -> BoxFuture<'static, io::Result<DuplexStream>> {
+        let (result, connected) = oneshot::channel();
+        self.spawn(async move |sockets| {
+            let Machine { network, ip, .. } = &*sockets.machine;
+            network.wait_until_open(*ip, address.ip()).await;
+            network.wait_until_open(address.ip(), *ip).await;
+
+            if !result.is_closed() {
+                let stream = TcpStream::connect(address).await;
+                result
+                    .send(stream.map(|stream| sockets.attach(stream)))
+                    .ok();
+            }
+        });
+        Box::pin(async { connected.await.map_err(io::Error::other)? })
+    }
+
+    pub(super) fn bind_udp(&self, address: SocketAddr) -> impl DatagramSocket + use<> {
+        let (outbound, mut to_send) = mpsc::channel::<Datagram>(QUEUE_CAPACITY);
+        let (received, inbound) = mpsc::channel(QUEUE_CAPACITY);
+        self.spawn(async move |sockets| {
+            let Machine { network, ip, .. } = &*sockets.machine;
+            let socket = bind(async || UdpSocket::bind(address).await).await;
+
+            let send = async {
+                while let Some((datagram, to)) = to_send.recv().await {
+                    socket.send_to(&datagram, to).await.ok();
+                }
+            };
+            let receive = async {
+                let mut buffer = vec![0; BUFFER_BYTES];
+                while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
+                    history::trace((from, ip, len));
+                    if !network.is_cut(from.ip(), *ip) {
+                        received.try_send((buffer[..len].to_vec(), from)).ok();
+                    }
+                }
+            };
+            join(send, receive).await;
+        });
+
+        BoundUdpSocket {
+            address,
+            outbound,
+            inbound: Mutex::new(inbound),
+        }
+    }
+
+    /// Returns the process's end of `stream`.
+    fn attach(&self, stream: TcpStream) -> DuplexStream {
+        let (process_end, kernel_end) = tokio::io::duplex(BUFFER_BYTES);
+        self.spawn(async move |sockets| drop(sockets.relay(stream, kernel_end).await));
+        process_end
+    }
+
+    async fn relay(&self, stream: TcpStream, process: DuplexStream) -> io::Result<()> {
+        let Machine { network, ip, .. } = &*self.machine;
+        let peer = stream.peer_addr()?;
+        let (mut from_peer, mut to_peer) = stream.into_split();
+        let (mut from_process, mut to_process) = tokio::io::split(process);
+
+        let send = async {
+            tokio::io::copy(&mut from_process, &mut to_peer).await?;
+            to_peer.shutdown().await
+        };
+        let receive = async {
+            let mut buffer = vec![0; BUFFER_BYTES];
+            loop {
+                let received = from_peer.read(&mut buffer).await;
+                network.wait_until_open(peer.ip(), *ip).await;
+                // Not the length: TLS signatures use entropy that the seed does not control.
+                history::trace((peer, ip));
+                match received? {
+                    0 => return to_process.shutdown().await,
+                    len => to_process.write_all(&buffer[..len]).await?,
+                }
+            }
+        };
+        try_join(send, receive).await.map(drop)
+    }
+
+    /// Runs `task` in the kernel until the process exits.
+    fn spawn(&self, task: impl AsyncFnOnce(Self) + 'static) {
+        let exit = self.exit.clone();
+        let task = task(self.clone());
+        let task = async move {
+            tokio::select! {
+                biased;
+                () = exit.cancelled() => {}
+                () = task => {}
+            }
+        };
+        self.machine.kernel.send(task.boxed_local()).ok();
+    }
+}
+
+/// Waits for the kernel to release a port whose socket the process has just closed.
+async fn bind<T>(try_bind: impl AsyncFn() -> io::Result<T>) -> T {
+    if let Ok(socket) = try_bind().await {
+        return socket;
+    }
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    try_bind().await.unwrap()
+}
+
+#[derive(Debug)]
+struct BoundListener {
+    address: SocketAddr,
+    accepted: Mutex<mpsc::Receiver<(DuplexStream, SocketAddr)>>,
+}
+
+impl Listener for BoundListener {
+    fn local_addr(&self) -> SocketAddr {
+        self.address
+    }
+
+    fn accept(&self) -> BoxFuture<'_, (DuplexStream, SocketAddr)> {
+        Box::pin(async { self.accepted.lock().await.recv().await.unwrap() })
+    }
+}
+
+#[derive(Debug)]
+struct BoundUdpSocket {
+    address: SocketAddr,
+    outbound: mpsc::Sender<Datagram>,
+    inbound: Mutex<mpsc::Receiver<Datagram>>,
+}
+
+impl DatagramSocket for BoundUdpSocket {
+    fn local_addr(&self) -> SocketAddr {
+        self.address
+    }
+
+    fn send_to(&self, datagram: &[u8], to: SocketAddr) {
+        self.outbound.try_send((datagram.to_vec(), to)).ok();
+    }
+
+    fn recv_from(&self) -> BoxFuture<'_, Datagram> {
+        Box::pin(async { self.inbound.lock().await.recv().await.unwrap() })
+    }
+}

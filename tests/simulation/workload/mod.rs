@@ -1,0 +1,5 @@
+//! The clients, each of which checks the invariants of its own requests.
+
+pub(crate) mod actors;
+pub(crate) mod chat;
+pub(crate) mod responses;
