@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use starling_gateway::responses::store::ResponseId;
+use starling_gateway::responses::store::{LogError, ResponseId};
 use starling_sdk::{Incarnation, NodeId, NodeState};
 use tokio::task::coop::consume_budget;
 use tokio::time::{interval, sleep};
@@ -68,8 +68,12 @@ pub(super) async fn repair_where(
         consume_budget().await;
         if filter(id) {
             // Voters come first, so that a copy is ended or erased as decided before it spreads.
-            if !replicas.place_voters(id, &failed).await {
-                without_quorum.lock().insert(id);
+            match replicas.place_voters(id, &failed).await {
+                Ok(()) => {}
+                Err(LogError::NotFound) => return,
+                Err(_) => {
+                    without_quorum.lock().insert(id);
+                }
             }
             replicas.repair(id, &failed).await;
         }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use starling_gateway::responses::store::consensus::MAX_VOTERS;
+use starling_gateway::responses::store::consensus::{Goal, MAX_VOTERS};
 use starling_gateway::responses::store::{Batch, Head, LogError, ResponseId, ResponseTable};
 use starling_ids::{EndpointName, NodeId};
 use starling_metrics::Metric;
@@ -79,34 +79,56 @@ impl Replicas {
     /// Gives a new response its voters.
     pub(super) async fn create(&self, id: ResponseId, tenant: &str) -> Result<(), LogError> {
         self.voting.create(id, tenant)?;
-        // If this fails, the repair adds the other voters later.
-        self.place_voters(id, &FailedNodes::default()).await;
+
+        // A client is waiting, so suspects and failures are left to the repair.
+        let failed = FailedNodes::default();
+        for host in self.peers(id) {
+            if host.state != NodeState::Alive {
+                failed.lock().insert(host.record.node.clone());
+            }
+        }
+        if self.place_voters(id, &failed).await.is_err() {
+            self.needs_repair.notify_one();
+        }
         Ok(())
     }
 
-    /// Makes the first hosts that respond the response's voters. Returns false if too few did.
-    pub(super) async fn place_voters(&self, id: ResponseId, failed: &FailedNodes) -> bool {
-        let key = id.to_string();
-        let responds = |host: &NodeView| {
-            host.state == NodeState::Alive && !failed.lock().contains(&host.record.node)
-        };
-        let mut hosts = self.hosts(&key);
-        hosts.retain(responds);
-        hosts.truncate(MAX_VOTERS);
+    /// Makes the first hosts that respond the response's voters.
+    ///
+    /// # Errors
+    /// `NotFound` if the response is lost. After any other, this node may still be a voter.
+    pub(super) async fn place_voters(
+        &self,
+        id: ResponseId,
+        failed: &FailedNodes,
+    ) -> Result<(), LogError> {
+        let hosts = self.hosts(&id.to_string());
+        let mut candidates = hosts.clone();
+        candidates.retain(|host| {
+            host.state != NodeState::Unreachable && !failed.lock().contains(&host.record.node)
+        });
+        // A suspect may still answer. One more host is asked in case it does not.
+        let suspects = candidates
+            .iter()
+            .filter(|host| host.state == NodeState::Suspect);
+        candidates.truncate(MAX_VOTERS + suspects.take(MAX_VOTERS).count());
 
-        let result = self.voting.reconfigure(id, &hosts, failed).await;
+        let result = self.voting.reconfigure(id, &candidates, failed).await;
         if result == Err(LogError::NotFound) && self.table.is_running(id) {
             // Without voters the response cannot end, and would await a takeover until it expires.
             self.table.release(id);
         }
 
-        let node = |host: &NodeView| host.record.node.clone();
-        let placed = hosts.iter().filter(|host| responds(host)).map(node);
-        let is_in_place = placed.eq(self.hosts(&key).iter().take(MAX_VOTERS).map(node));
-        if !is_in_place {
+        let mut wanted = hosts.iter().take(MAX_VOTERS).map(|host| &host.record.node);
+        let should_retry_soon = match &result {
+            Ok(voters) => wanted.ne(voters.iter().map(|voter| &voter.node)),
+            Err(LogError::Conflict) => true,
+            Err(_) => wanted.any(|node| failed.lock().contains(node)),
+        };
+        if should_retry_soon {
             self.needs_repair.notify_one();
         }
-        result != Err(LogError::Unreachable)
+        result.map(drop)
     }
 
     /// Writes `batch` to the next host that responds, if there is one.
@@ -161,9 +183,16 @@ impl Replicas {
     /// Brings this node's copy up to the latest one on any gateway.
     ///
     /// # Errors
-    /// `Unreachable` if there is no readable copy here, and a gateway did not respond.
+    /// `Unreachable` if there is no readable copy here, and a gateway did not respond. `NotFound`
+    /// if the response is unknown or lost.
     pub(super) async fn fetch_latest(&self, id: ResponseId) -> Result<(), LogError> {
-        retry(|| self.try_fetch_latest(id)).await
+        retry(|| self.try_fetch_latest(id)).await?;
+
+        // Gateways beyond a partition are no longer listed, but may still serve their copies.
+        if self.table.head(id).is_none() {
+            self.voting.decide(id, &Goal::CheckQuorum).await?;
+        }
+        Ok(())
     }
 
     async fn try_fetch_latest(&self, id: ResponseId) -> Result<(), LogError> {

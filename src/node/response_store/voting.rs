@@ -10,7 +10,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use starling_gateway::responses::store::consensus::{
-    Acceptor, Decision, Goal, Outcome, Proposer, Step, VoteRequest, Voter,
+    Acceptor, Decision, Goal, MAX_VOTERS, Outcome, Proposer, Step, VoteRequest, Voter,
 };
 use starling_gateway::responses::store::{LogError, ResponseId, ResponseTable, Retention};
 use starling_platform::net::TcpStream;
@@ -114,16 +114,20 @@ impl Voting {
         retry(|| async { self.try_decide(id, goal, &FailedNodes::default()).await }).await
     }
 
-    /// Replaces the voters with those of `hosts` that respond and are willing.
+    /// Replaces the voters with the first of `hosts` that respond and are willing, and returns them.
+    ///
+    /// # Errors
+    /// `Conflict` if another decision came first. `Unreachable` without a quorum or a willing host.
     pub(super) async fn reconfigure(
         &self,
         id: ResponseId,
         hosts: &[NodeView],
         failed: &FailedNodes,
-    ) -> Result<(), LogError> {
+    ) -> Result<Vec<Voter>, LogError> {
         self.try_decide(id, &Goal::Read, failed).await?;
         let local = self.local.table.acceptor(id, Instant::now());
-        let (_, retention) = local.ok_or(LogError::NotFound)?;
+        let (acceptor, retention) = local.ok_or(LogError::NotFound)?;
+        let known = acceptor.decided.ok_or(LogError::NotFound)?;
 
         let request = Request::Enlist(id, retention);
         let calls = hosts
@@ -140,17 +144,26 @@ impl Voting {
                 });
             }
         }
-
+        voters.truncate(MAX_VOTERS);
         if voters.is_empty() {
-            let all_refused = !replies.is_empty() && replies.iter().all(Result::is_ok);
-            return Err(if all_refused {
-                LogError::Full
-            } else {
-                LogError::Unreachable
-            });
+            return Err(LogError::Unreachable);
         }
-        let goal = Goal::Reconfigure(voters);
-        self.try_decide(id, &goal, failed).await.map(drop)
+
+        // A leaving node needs a new version even if it is no voter, since a peer may have enlisted it.
+        let goal = if voters == known.voters && !self.local.is_leaving.load(Ordering::SeqCst) {
+            Goal::CheckQuorum
+        } else {
+            Goal::Reconfigure {
+                after: known.version,
+                voters: voters.clone(),
+            }
+        };
+        self.try_decide(id, &goal, failed).await?;
+
+        match self.latest_known(id) {
+            Some(latest) if latest.voters == voters => Ok(voters),
+            _ => Err(LogError::Conflict),
+        }
     }
 
     async fn try_decide(
@@ -196,7 +209,7 @@ impl Voting {
                 Step::Chosen => {
                     let is_known = self.announce(id, proposer.request(), failed).await;
                     // The old voters may leave next, so another round must reach the new ones.
-                    if is_known || !matches!(goal, Goal::Reconfigure(_)) {
+                    if is_known || !matches!(goal, Goal::Reconfigure { .. }) {
                         return Ok(proposer.request().decided.outcome);
                     }
                 }

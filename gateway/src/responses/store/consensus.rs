@@ -42,7 +42,8 @@ pub enum Outcome {
 /// What the voters of a response have agreed on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
-    version: u64,
+    /// The number of decisions before this one.
+    pub version: u64,
     /// The voters of the next decision.
     pub voters: Vec<Voter>,
     /// The response's state.
@@ -162,8 +163,13 @@ pub enum Goal {
     End(Position),
     /// Deletes the response.
     Delete,
-    /// Replaces the voters.
-    Reconfigure(Vec<Voter>),
+    /// Names the voters in a new decision, even if they are the same, unless another comes first.
+    Reconfigure {
+        /// The latest version before `voters` enlisted. Any of them may have left at a later one.
+        after: u64,
+        /// The new voters.
+        voters: Vec<Voter>,
+    },
 }
 
 impl Goal {
@@ -174,16 +180,16 @@ impl Goal {
             Self::End(position) if decided.outcome == Outcome::Undecided => {
                 next.outcome = Outcome::Ended(*position);
             }
-            Self::Delete => next.outcome = Outcome::Deleted,
-            Self::Reconfigure(voters) => next.voters.clone_from(voters),
-            Self::Read | Self::CheckQuorum | Self::End(_) => {}
+            Self::Delete if decided.outcome != Outcome::Deleted => next.outcome = Outcome::Deleted,
+            Self::Reconfigure { after, voters } if *after == decided.version => {
+                next.voters.clone_from(voters);
+            }
+            _ => return None,
         }
         debug_assert!((1..=MAX_VOTERS).contains(&next.voters.len()));
 
-        (next != *decided).then(|| Decision {
-            version: decided.version + 1,
-            ..next
-        })
+        next.version += 1;
+        Some(next)
     }
 }
 
@@ -333,6 +339,7 @@ impl Proposer {
 mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
+    use proptest::sample::subsequence;
 
     use super::*;
     use crate::responses::store::log::{Entry, Section};
@@ -392,6 +399,19 @@ mod tests {
         assert_eq!(run(Goal::Read, "ugg"), Some(Step::Lost));
     }
 
+    #[test]
+    fn a_voter_that_left_after_enlisting_is_not_installed() {
+        let [with_leaver, without_leaver] = [0..2, 0..1].map(|tokens| Goal::Reconfigure {
+            after: 0,
+            voters: voters(tokens),
+        });
+
+        for num_voters in 1..=3 {
+            let left = without_leaver.next_decision(&undecided(num_voters));
+            assert_eq!(with_leaver.next_decision(&left.unwrap()), None);
+        }
+    }
+
     fn goals() -> impl Strategy<Value = Goal> {
         let end =
             |byte| Position::default().after(&Entry::Value(Section::Event, vec![byte].into()));
@@ -399,7 +419,8 @@ mod tests {
             Just(Goal::Read),
             Just(Goal::Delete),
             any::<u8>().prop_map(move |byte| Goal::End(end(byte))),
-            proptest::sample::subsequence(voters(0..4), 1..=MAX_VOTERS).prop_map(Goal::Reconfigure),
+            (0..3u64, subsequence(voters(0..4), 1..=MAX_VOTERS))
+                .prop_map(|(after, voters)| Goal::Reconfigure { after, voters }),
         ]
     }
 

@@ -22,6 +22,8 @@ use super::request::{LogError, LogRead, LogWrite, WriteOperation};
 const RECORD_OVERHEAD_BYTES: usize = 768;
 /// The memory of an acceptor and its list of voters.
 const ACCEPTOR_BYTES: usize = 512;
+/// Records without a copy are evicted last while they take at most this much of a tenant's bytes.
+const VOTE_BUDGET_PERCENT: usize = 25;
 
 /// Whose share a response counts toward, and for how long.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -67,7 +69,10 @@ struct Record {
 
 #[derive(Default)]
 struct TenantUsage {
-    by_expiry: BTreeSet<(Instant, ResponseId)>,
+    /// The records with a copy, by expiry.
+    copies: BTreeSet<(Instant, ResponseId)>,
+    /// The other records, by expiry.
+    votes: BTreeSet<(Instant, ResponseId)>,
     bytes: usize,
 }
 
@@ -185,6 +190,7 @@ impl ResponseTable {
             return Err(LogError::Full);
         }
         records.charge(&batch, added, now).acceptor = Some(Box::new(Acceptor::new(token)));
+        records.reindex(id);
         Ok(token)
     }
 
@@ -328,8 +334,10 @@ impl ResponseTable {
     /// Frees the expired responses and returns the bytes still in use.
     pub(crate) fn remove_expired(&self, now: Instant) -> usize {
         let mut records = self.records.lock();
-        let expired = records.tenants.values().flat_map(|usage| {
-            let oldest_first = usage.by_expiry.iter();
+        let usages = records.tenants.values();
+        let indexes = usages.flat_map(|usage| [&usage.copies, &usage.votes]);
+        let expired = indexes.flat_map(|index| {
+            let oldest_first = index.iter();
             oldest_first.take_while(|(expires_at, _)| *expires_at <= now)
         });
         for id in expired.map(|(_, id)| *id).collect::<Vec<_>>() {
@@ -480,13 +488,34 @@ impl Records {
         let tenants = self.tenants.iter();
         let (name, largest) = tenants.max_by_key(|(name, usage)| usage.bytes + size(name))?;
 
-        let mut ids = largest
-            .by_expiry
-            .iter()
-            .map(|(_, id)| *id)
-            .filter(|id| *id != batch.id);
-        let idle = ids.clone().find(|id| !self.running.contains(id));
-        idle.or_else(|| ids.next().filter(|_| *name != batch.tenant))
+        let [mut copies, mut votes] = [&largest.copies, &largest.votes]
+            .map(|index| index.iter().map(|(_, id)| *id).filter(|id| *id != batch.id));
+        let idle = copies.clone().find(|id| !self.running.contains(id));
+        let running = copies.next().filter(|_| *name != batch.tenant);
+
+        // Evicting a vote frees little, and leaves a response on other gateways one crash from loss.
+        let vote_bytes = largest.votes.len() * (RECORD_OVERHEAD_BYTES + ACCEPTOR_BYTES);
+        if vote_bytes * 100 > largest.bytes * VOTE_BUDGET_PERCENT {
+            votes.next().or(idle).or(running)
+        } else {
+            idle.or(votes.next()).or(running)
+        }
+    }
+
+    /// Lists a new or changed record under its tenant's copies or votes.
+    fn reindex(&mut self, id: ResponseId) {
+        if let Some(record) = self.by_id.get(&id)
+            && let Some(usage) = self.tenants.get_mut(&record.tenant)
+        {
+            let key = (record.expires_at, id);
+            if record.log.is_empty() {
+                usage.copies.remove(&key);
+                usage.votes.insert(key);
+            } else {
+                usage.votes.remove(&key);
+                usage.copies.insert(key);
+            }
+        }
     }
 
     /// Adds to the size of the batch's record, which is created if there is none.
@@ -501,7 +530,6 @@ impl Records {
             changed: None,
         });
         let usage = self.tenants.entry(record.tenant.clone()).or_default();
-        usage.by_expiry.insert((record.expires_at, batch.id));
         usage.bytes += added;
         record.size += added;
         record
@@ -523,6 +551,7 @@ impl Records {
         } else {
             self.running.remove(&batch.id);
         }
+        self.reindex(batch.id);
         position
     }
 
@@ -546,6 +575,7 @@ impl Records {
         for entry in entries {
             record.log.push(entry);
         }
+        self.reindex(id);
     }
 
     fn remove(&mut self, id: ResponseId) {
@@ -554,8 +584,9 @@ impl Records {
             && let Some(usage) = self.tenants.get_mut(&record.tenant)
         {
             usage.bytes -= record.size;
-            usage.by_expiry.remove(&(record.expires_at, id));
-            if usage.by_expiry.is_empty() {
+            usage.copies.remove(&(record.expires_at, id));
+            usage.votes.remove(&(record.expires_at, id));
+            if usage.copies.is_empty() && usage.votes.is_empty() {
                 self.tenants.remove(&record.tenant);
             }
         }

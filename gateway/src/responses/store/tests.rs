@@ -248,6 +248,29 @@ async fn the_largest_tenant_loses_its_oldest_responses() {
 }
 
 #[tokio::test]
+async fn votes_outlast_copies_but_cannot_crowd_them_out() {
+    let logs = SingleCopy::new(110_000);
+    let table = &logs.table;
+    let retention = table.retention("a");
+    let enlist = |id| table.enlist(id, &retention, 1, Instant::now()).unwrap();
+
+    let oldest = ResponseId::random();
+    enlist(oldest);
+    for _ in 0..20 {
+        store(&logs, "a", 10_000).await.unwrap();
+    }
+    assert!(table.acceptor(oldest, Instant::now()).is_some());
+
+    let copy = store(&logs, "a", 10_000).await.unwrap();
+    for _ in 0..200 {
+        enlist(ResponseId::random());
+    }
+    assert!(is_stored(&copy).await);
+    assert!(table.acceptor(oldest, Instant::now()).is_none());
+    assert_eq!(table.remove_expired(Instant::now() + TTL), 0);
+}
+
+#[tokio::test]
 async fn an_oversized_response_evicts_nothing() {
     let logs = SingleCopy::new(1_050_000);
     let first = store(&logs, "a", 100_000).await.unwrap();
