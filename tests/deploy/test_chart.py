@@ -101,7 +101,7 @@ def test_upgrade_keeps_generated_keys(namespace: Namespace) -> None:
 
     namespace.install(UNSCHEDULED)
     keys = read_keys()
-    namespace.install(UNSCHEDULED, {"gateway": {"replicas": 3}})
+    namespace.install(UNSCHEDULED, {"gateway": {"replicas": 4}})
     assert read_keys() == keys
 
 

@@ -62,7 +62,7 @@ def test_quick_start_serves_upgrades_and_uninstalls(
     namespace: Namespace, terminal: Terminal
 ) -> None:
     install, call = commands_under("Quick start")
-    assert terminal.run(install.replace("REGISTRY", REGISTRY)).count("alive") == 6
+    assert terminal.run(install.replace("REGISTRY", REGISTRY)).count("alive") == 7
 
     port = free_port()
     call = call.replace(":8000/", f":{port}/").replace(" 8000 ", f" {port}:8000 ")
@@ -73,7 +73,7 @@ def test_quick_start_serves_upgrades_and_uninstalls(
 
     [autoscale] = commands_under("Replica counts")
     terminal.run(autoscale)
-    namespace.wait_for_pods(3, GATEWAYS)
+    namespace.wait_for_pods(4, GATEWAYS)
 
     [uninstall] = commands_under("Uninstall")
     terminal.run(uninstall)

@@ -71,8 +71,8 @@ podDefaults:
     capabilities: {drop: [ALL]}
 
 gateway:
-  # `external` leaves the count to an autoscaler, such as an HPA.
-  replicas: 2
+  # `external` leaves the count to an autoscaler, such as an HPA. Stored responses need three to tolerate a lost machine.
+  replicas: 3
   resources:
     requests: {cpu: "1", memory: 1Gi}
     limits: {memory: 4Gi}
