@@ -118,8 +118,11 @@ class ActorHost:
             with _cancel_on_close(connection) if name in kind.cancellable else nullcontext():
                 result = getattr(target, name)(*bound.args[1:], **bound.kwargs)
                 reply = await _reply(result, message.streams, connection)
+        elif message.command == "Start":
+            await _call_hook(target, "started")
         else:
-            await _call_hook(target, "started" if message.command == "Start" else "stopped")
+            running_actor.get().has_stopped = True
+            await _call_hook(target, "stopped")
 
         after = kind.encode_state(target)
         if older_version is None:

@@ -19,6 +19,8 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 _Migration = Callable[[int, Any], object]
 
 HOOKS = ("started", "stopped")
+# The node recognizes a generated timer name by this.
+_UNNAMED_PREFIX = "starling/unnamed/"
 
 decode = msgspec.msgpack.Decoder(ext_hook=decode_handle).decode
 
@@ -32,6 +34,7 @@ class ActorContext:
     timers: dict[str, tuple[int, object] | None] = field(default_factory=dict, repr=False)
     is_stopping: bool = False
     is_deleting: bool = False
+    has_stopped: bool = False
 
     @property
     def myself(self) -> ActorRef:
@@ -51,24 +54,31 @@ class ActorContext:
         Any other timer keeps its actor active, but is lost when the actor stops or moves.
         """
         call.close()
+        self._check_running("send_after")
         if (call.target["kind"], call.target["key"]) != (self.kind, self.key):
             raise ValueError("a timer can only call its own actor; use `context.myself`")
 
-        name = name or secrets.token_hex(8)
+        name = name or _UNNAMED_PREFIX + secrets.token_hex(8)
         self.timers[name] = (max(int(seconds * 1000), 0), call.request)
         return name
 
     def cancel_timer(self, name: str) -> None:
         """Cancels a timer, unless it has fired."""
+        self._check_running("cancel_timer")
         self.timers[name] = None
 
     def delete(self) -> None:
         """Erases the saved state and timers, and stops the actor after the current request."""
+        self._check_running("delete")
         self.is_deleting = True
 
     def stop(self) -> None:
         """Stops the actor after the current request. Its next request activates it again."""
         self.is_stopping = True
+
+    def _check_running(self, method: str) -> None:
+        if self.has_stopped:
+            raise RuntimeError(f"call `{method}` in a request, not in `stopped`")
 
 
 running_actor: ContextVar[ActorContext] = ContextVar("running_actor")
@@ -102,21 +112,12 @@ class Method:
     def bind(self, payload: Any, is_argument_list: bool) -> inspect.BoundArguments:
         """The first of the bound arguments stands for `self`."""
         try:
-            bound = self._bind_list(payload) if is_argument_list else self._bind_value(payload)
+            bound = self._bind_list(payload if is_argument_list else [payload])
             for name, value in list(bound.arguments.items())[1:]:
                 bound.arguments[name] = self._convert(name, value)
         except (TypeError, msgspec.ValidationError) as error:
             raise InvalidRequest(f"{self.name}: {error}") from None
         return bound
-
-    def _bind_value(self, value: object) -> inspect.BoundArguments:
-        try:
-            return self._signature.bind(None, value)
-        except TypeError:
-            # Rust does not mark the fields of a variant as an argument list.
-            if isinstance(value, dict | list) and value:
-                return self._bind_list(value)
-            raise
 
     def _bind_list(self, arguments: Any) -> inspect.BoundArguments:
         if not isinstance(arguments, dict):

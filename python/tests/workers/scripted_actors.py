@@ -146,6 +146,11 @@ class User:
 
     def stopped(self) -> None:
         self.state.name = self.state.name.replace("running", "stopped")
+        if self.state.name == "doomed":
+            try:
+                self.delete()
+            except RuntimeError as error:
+                Path("refused").write_text(str(error))
 
     def update(self, **fields: Any) -> Profile:
         vars(self.state).update(fields)

@@ -70,6 +70,8 @@ def test_errors_name_the_method_and_leave_the_actor_running(node: Node) -> None:
         (actor.add("one"), "Invalid: add: Expected `int`"),
         (actor.add(), "Invalid: add: missing a required argument"),
         (actor.scale(factor=2), "Invalid: scale: "),
+        (actor.scale({"by": 2}), "Invalid: scale: too many positional"),
+        (user(node).relay([[], "update"]), "Invalid: relay: missing"),
         (actor.stopped(), "Invalid: the request must name a method: add, "),
         (actor({"__init__": None}), "Invalid: the request must name a method"),
         (actor.add_and_fail(), "Application: tally raised ValueError: injected"),
@@ -126,6 +128,14 @@ def test_exception_keeps_its_class_and_spares_the_other_actors(node: Node) -> No
         with pytest.raises(starling.ActorError, match=name):
             run(user(node).throw(name))
     assert run(tally(node).add(1)) == 2
+
+
+def test_deletion_in_stopped_is_refused(node: Node) -> None:
+    process = host(node)
+    run(user(node).update(name="doomed"))
+    process.terminate()
+    assert process.wait(TIMEOUT) == 0
+    assert "not in `stopped`" in (node.home / "refused").read_text()
 
 
 def test_call_cycle_is_refused_by_name(node: Node) -> None:

@@ -68,7 +68,7 @@ pub trait Actor: Sized + Send + 'static {
         None
     }
 
-    /// Runs after the last request on a graceful stop.
+    /// Runs after the last request on a graceful stop. Durable state is saved afterwards.
     fn stopped(&mut self) -> impl Future<Output = ()> + Send {
         async {}
     }
@@ -168,12 +168,13 @@ impl<A: Actor> ActorContext<A> {
     /// # Errors
     /// `Overloaded` if 1,024 timers are pending.
     pub fn send_after(&mut self, delay: Duration, request: A::Request) -> Result<Timer, RpcError> {
-        let timer = Timer::named(format!("{:x}", rand::random::<u64>()));
+        let timer = Timer::unnamed(rand::random());
         self.set_timer(timer.clone(), delay, request)?;
         Ok(timer)
     }
 
-    /// Like [`Self::send_after`], and replaces a pending timer of the same name.
+    /// Like [`Self::send_after`], and replaces a pending timer of the same name. In
+    /// [`Actor::started`], a pending reminder keeps its due time.
     pub fn set_timer(
         &mut self,
         timer: Timer,

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use starling_cluster::transport::stream::Context;
 
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// Starts a generated name, here and in the Python package.
+const UNNAMED_PREFIX: &str = "starling/unnamed/";
 
 /// The name of a timer, which can be kept in an actor's state. Dropping it cancels nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -18,6 +20,14 @@ impl Timer {
     /// Names a timer for [`set_timer`](crate::ActorContext::set_timer).
     pub fn named(name: impl Into<String>) -> Self {
         Self(name.into())
+    }
+
+    pub(crate) fn unnamed(id: u64) -> Self {
+        Self(format!("{UNNAMED_PREFIX}{id:x}"))
+    }
+
+    fn is_unnamed(&self) -> bool {
+        self.0.starts_with(UNNAMED_PREFIX)
     }
 }
 
@@ -62,24 +72,32 @@ impl Reminders {
         self.insert(failed);
     }
 
-    /// Has each new reminder that repeats the request of one in `saved` take over its schedule.
-    /// A timer that `started` sets would otherwise multiply, or be put off, with every activation.
+    /// Has each new reminder that repeats one in `saved` take over its schedule. A timer that
+    /// `started` sets would otherwise multiply, or be put off, with every activation.
     pub(crate) fn merge_repeated(&mut self, saved: &Self) {
+        let same_name = |old: &Reminder, new: &Reminder| old.timer == new.timer;
+        let same_unnamed_request = |old: &Reminder, new: &Reminder| {
+            old.timer.is_unnamed() && new.timer.is_unnamed() && old.request == new.request
+        };
+
         let mut added = self.0.clone();
         added.retain(|reminder| !saved.0.contains(reminder));
+        let mut unmatched = saved.0.clone();
 
-        let mut merged = Vec::new();
-        for old in &saved.0 {
-            if let Some(index) = added.iter().position(|new| new.request == old.request) {
-                self.0.retain(|reminder| reminder != old);
-                merged.push(Reminder {
-                    timer: added.remove(index).timer,
-                    ..old.clone()
+        for repeats in [same_name, same_unnamed_request] {
+            for old in std::mem::take(&mut unmatched) {
+                let Some(index) = added.iter().position(|new| repeats(&old, new)) else {
+                    unmatched.push(old);
+                    continue;
+                };
+                let Reminder { timer, request, .. } = added.remove(index);
+                self.remove(&old.timer);
+                self.insert(Reminder {
+                    timer,
+                    request,
+                    ..old
                 });
             }
-        }
-        for reminder in merged {
-            self.insert(reminder);
         }
     }
 }
@@ -98,21 +116,36 @@ mod tests {
         }
     }
 
-    #[test]
-    fn timer_that_started_sets_again_neither_multiplies_nor_slips() {
-        for name in ["a", "renamed"] {
-            let saved = Reminders(vec![reminder("a", 1, "tick"), reminder("b", 2, "tick")]);
-            let mut reminders = saved.clone();
-            reminders.insert(reminder(name, 9, "tick"));
-            reminders.insert(reminder("c", 3, "ring"));
-            reminders.merge_repeated(&saved);
+    fn unnamed(id: u64, due: u64, request: &'static str) -> Reminder {
+        reminder(&Timer::unnamed(id).0, due, request)
+    }
 
-            let expected = [
-                reminder(name, 1, "tick"),
-                reminder("b", 2, "tick"),
-                reminder("c", 3, "ring"),
-            ];
-            assert_eq!(reminders.0, expected);
+    fn set_in_started(saved: &[Reminder], new: Reminder) -> Vec<Reminder> {
+        let saved = Reminders(saved.to_vec());
+        let mut reminders = saved.clone();
+        reminders.insert(new);
+        reminders.merge_repeated(&saved);
+        reminders.0
+    }
+
+    #[test]
+    fn named_timer_that_started_sets_again_keeps_its_own_due_time() {
+        let saved = [reminder("a", 1, "tick"), reminder("b", 2, "tick")];
+        for request in ["tick", "ring"] {
+            let merged = set_in_started(&saved, reminder("b", 9, request));
+            assert_eq!(merged, [saved[0].clone(), reminder("b", 2, request)]);
+        }
+    }
+
+    #[test]
+    fn only_unnamed_timers_are_matched_by_request() {
+        let saved = [reminder("a", 1, "tick"), unnamed(1, 2, "tick")];
+        let merged = set_in_started(&saved, unnamed(2, 9, "tick"));
+        assert_eq!(merged, [saved[0].clone(), unnamed(2, 2, "tick")]);
+
+        for new in [reminder("b", 9, "tick"), unnamed(2, 9, "ring")] {
+            let merged = set_in_started(&saved, new.clone());
+            assert_eq!(merged, [&saved[..], &[new]].concat());
         }
     }
 

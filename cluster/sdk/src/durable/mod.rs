@@ -156,6 +156,9 @@ impl<A: Durable> Persistence<A> for SavedState {
             }
 
             if let Some(field) = &self.unknown_field {
+                if encoded == self.baseline {
+                    return Persistence::<A>::save_reminders(self, reminders).await;
+                }
                 return Err(RpcError::internal(format!(
                     "saving would drop `{field}`, which this code does not know; run the newer code, or raise the schema version"
                 )));

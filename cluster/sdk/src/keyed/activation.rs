@@ -85,19 +85,26 @@ pub(super) struct Activation<A: Actor> {
 
 impl<A: Actor> Activation<A> {
     /// Constructs the actor, loads its state and runs [`Actor::started`], for which `callers` wait.
+    ///
+    /// Without a request there are no `callers`, and the actor starts only if it has a reminder.
+    /// It may have been deleted since the scan, and `started` could save it again.
     pub(super) async fn start(
         spec: &Arc<KindSpec<A>>,
         status: &Arc<KeyStatus>,
         selector: &LabelSelector,
         mut context: ActorContext<A>,
-        callers: Vec<(String, u64)>,
-    ) -> Result<Self, RpcError> {
+        callers: Option<Vec<(String, u64)>>,
+    ) -> Result<Option<Self>, RpcError> {
+        let has_request = callers.is_some();
         let starting = async {
             let mut actor = (spec.constructor)(context.key());
             let storage = spec.storage.as_ref();
             let mut persistence = storage.map(|storage| storage.open(context.key(), selector));
             if let Some(persistence) = &mut persistence {
                 persistence.load(&mut actor).await?;
+                if !has_request && persistence.reminders().first().is_none() {
+                    return Ok(None);
+                }
                 context.reminders = Some(persistence.reminders().clone());
             }
 
@@ -113,18 +120,18 @@ impl<A: Actor> Activation<A> {
                 persistence.save(&mut actor, reminders.clone()).await?;
             }
 
-            Ok(Self {
+            Ok(Some(Self {
                 stop_signal: (spec.stop_signal)(&actor),
                 actor,
                 context,
                 persistence,
                 spec: spec.clone(),
                 status: status.clone(),
-            })
+            }))
         };
 
         let mut call = outgoing_context(Duration::MAX);
-        call.callers = callers;
+        call.callers = callers.unwrap_or_default();
         status.begin_turn("started", &mut call);
         let starting = CallInfo::new(spec.node.clone(), call).scope(starting);
         let started = isolate(spec.handler_timeout, starting).await;

@@ -33,6 +33,8 @@ use crate::server::drain::DrainState;
 /// How long a previous owner has to confirm that it is handing a key over.
 const HANDOVER_ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDOVER_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// One handler timeout for each queued message, the running request, `started` and `stopped`.
+const MAX_HANDOVER_ROUNDS: usize = MAILBOX_CAPACITY + 3;
 
 /// Boxed, because a channel allocates its slots 32 at a time.
 type MailboxSender<A> = mpsc::Sender<Box<Envelope<A>>>;
@@ -339,7 +341,8 @@ impl<A: Actor> KeyTask<A> {
     async fn run_activation(&mut self) {
         let lifetime = Arc::new(());
         let mut activation = match Box::pin(self.activate(Arc::downgrade(&lifetime))).await {
-            Ok(activation) => activation,
+            Ok(Some(activation)) => activation,
+            Ok(None) => return,
             Err(error) => return self.fail_unhandled(error),
         };
 
@@ -361,7 +364,7 @@ impl<A: Actor> KeyTask<A> {
         }
     }
 
-    async fn activate(&self, lifetime: Weak<()>) -> Result<Activation<A>, RpcError> {
+    async fn activate(&self, lifetime: Weak<()>) -> Result<Option<Activation<A>>, RpcError> {
         let sender = self.sender.clone();
         let send = move |request| match lifetime.strong_count() {
             0 => Err(has_stopped()),
@@ -372,7 +375,7 @@ impl<A: Actor> KeyTask<A> {
         let context = ActorContext::new(table.mesh.clone(), self.key.clone(), myself);
 
         let first = self.unhandled.as_ref();
-        let callers = first.map_or_else(Vec::new, |first| first.callers().to_vec());
+        let callers = first.map(|first| first.callers().to_vec());
         Activation::start(&table.spec, &self.status, &self.selector, context, callers).await
     }
 
@@ -454,7 +457,8 @@ impl<A: Actor> KeyTask<A> {
         self.table.owns(&self.key, &self.selector)
     }
 
-    /// Lets the nodes that had the key before a join or drain finish their current request.
+    /// Lets the nodes that had the key before a join or drain finish their current request and
+    /// their one-way messages.
     async fn wait_for_handover(&self) {
         let table = &self.table;
         let placement = table.placement();
@@ -474,7 +478,7 @@ impl<A: Actor> KeyTask<A> {
             .idle_timeout(table.spec.handler_timeout);
 
         let request = (self.key.clone(), self.selector.clone());
-        let accepted = async {
+        let ask = || async {
             loop {
                 match client.stream(&request).await {
                     Err(error)
@@ -487,16 +491,24 @@ impl<A: Actor> KeyTask<A> {
                 }
             }
         };
-        let is_released = match timeout(HANDOVER_ACCEPT_TIMEOUT, accepted).await {
-            Ok(Ok(released)) => released.single().await.is_ok(),
-            _ => false,
-        };
-        if !is_released {
-            // Not a warning, because it repeats for every key of the lost host.
-            tracing::debug!(%node, "activating an actor without a handover");
-            let kind = table.spec.name.clone();
-            metrics::counter!(Metric::SdkHandoversSkipped.name(), "kind" => kind).increment(1);
+
+        for _ in 0..MAX_HANDOVER_ROUNDS {
+            let Ok(Ok(released)) = timeout(HANDOVER_ACCEPT_TIMEOUT, ask()).await else {
+                break;
+            };
+            if released.single().await.is_ok() {
+                return;
+            }
+            // Two former owners could be waiting for each other.
+            if !self.is_owner() {
+                break;
+            }
         }
+
+        // Not a warning, because it repeats for every key of the lost host.
+        tracing::debug!(%node, "activating an actor without a handover");
+        let kind = table.spec.name.clone();
+        metrics::counter!(Metric::SdkHandoversSkipped.name(), "kind" => kind).increment(1);
     }
 }
 

@@ -12,6 +12,7 @@ use starling_cluster::transport::stream::{Context, RpcErrorKind};
 use starling_ids::{LabelSelector, NameError, suggest};
 use tokio::time::{Instant, sleep};
 
+use super::arguments::encode_call;
 use super::placement::PlacementCache;
 use super::protocol::{CallMode, KeyedRequest, KindEndpoints, check_key, is_not_owner};
 use crate::actor::definition::Actor;
@@ -155,7 +156,7 @@ impl<A: Actor> KeyedActor<A> {
     /// Sends a request and returns the handler's result. For a durable actor, `Ok` means that the
     /// state is saved.
     pub async fn call(&self, request: &A::Request) -> Result<A::Reply, CallError> {
-        let frames = self.open(CallMode::Call, encode(request)?).await?;
+        let frames = self.open(CallMode::Call, encode_call(request)?).await?;
         frames.decode().single().await
     }
 
@@ -166,14 +167,16 @@ impl<A: Actor> KeyedActor<A> {
         &self,
         request: &A::Request,
     ) -> Result<ResponseStream<A::Reply>, CallError> {
-        let frames = self.open(CallMode::Stream, encode(request)?).await?;
+        let frames = self.open(CallMode::Stream, encode_call(request)?).await?;
         Ok(frames.decode())
     }
 
     /// Sends a one-way message, and waits only until it is queued. A queued message is lost if the
     /// actor's node fails, but not if the actor moves.
     pub async fn send(&self, request: &A::Request) -> Result<(), CallError> {
-        self.open(CallMode::Send, encode(request)?).await.map(drop)
+        self.open(CallMode::Send, encode_call(request)?)
+            .await
+            .map(drop)
     }
 
     async fn open(&self, mode: CallMode, body: Bytes) -> Result<ResponseStream<Bytes>, CallError> {

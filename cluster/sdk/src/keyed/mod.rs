@@ -7,6 +7,7 @@
 
 mod activation;
 mod activation_table;
+mod arguments;
 pub(crate) mod client;
 pub(crate) mod host;
 pub(crate) mod listing;

@@ -56,7 +56,7 @@ impl KeyStatus {
         let names = callers[start..].iter().map(|(name, _)| name);
         let cycle = names.chain([&self.name]).join(" -> ");
         Err(RpcError::invalid(format!(
-            "call cycle {cycle}; make one of these calls a one-way message with `send`"
+            "call cycle {cycle}; make one of these calls a one-way message with `send`, also if a background task makes it"
         )))
     }
 }

@@ -266,6 +266,31 @@ async fn selector_places_actors_on_nodes_with_the_label() {
     cluster.leave().await;
 }
 
+#[tokio::test]
+async fn new_owner_waits_for_a_backlog_that_outlasts_its_handler_timeout() {
+    let cluster = TestCluster::new(2).await;
+    let gate = closed_gate();
+    let first_host = builder(cluster.a(), &gate).start().await.unwrap();
+    let actor = actors(cluster.a()).get("k");
+    actor.send(&Request::AddAfterGate(1)).await.unwrap();
+
+    let handler_timeout = Duration::from_millis(200);
+    let take_over = async {
+        wait_for_hosts(&cluster.nodes, 0).await;
+        let second = builder(cluster.b(), &gate).handler_timeout(handler_timeout);
+        second.start().await.unwrap();
+        wait_for_hosts(&cluster.nodes, 1).await;
+
+        let early = tokio::time::timeout(3 * handler_timeout, total(&actor)).await;
+        assert!(early.is_err(), "the key runs on both hosts");
+        gate.add_permits(1);
+    };
+    tokio::join!(first_host.drain(), take_over);
+
+    assert_eq!(actor.call(&Request::Add(0)).await.unwrap().1, "b");
+    cluster.leave().await;
+}
+
 #[test]
 fn argument_lists_from_python_decode_as_variants() {
     #[derive(Debug, PartialEq, Deserialize)]
@@ -286,6 +311,8 @@ fn argument_lists_from_python_decode_as_variants() {
 
 #[cfg(feature = "durable")]
 mod durable {
+    use serde::de::DeserializeOwned;
+
     use super::*;
 
     impl Durable for Tally {
@@ -416,6 +443,72 @@ mod durable {
 
         assert_eq!(list_after(Request::Delete).await, []);
         assert_eq!(total(&actor).await, 0);
+        cluster.leave().await;
+    }
+
+    /// Sets a timer on every activation, and replaces its state on request.
+    struct Register<S>(S);
+
+    impl<S: Serialize + DeserializeOwned + Clone + Send + Sync + 'static> Actor for Register<S> {
+        type Request = Option<S>;
+        type Reply = S;
+
+        async fn started(&mut self, context: &mut ActorContext<Self>) -> Result<(), RpcError> {
+            context.send_after(Duration::MAX, None).map(drop)
+        }
+
+        async fn handle(
+            &mut self,
+            new: Option<S>,
+            _: &mut ActorContext<Self>,
+        ) -> Result<S, RpcError> {
+            if let Some(new) = new {
+                self.0 = new;
+            }
+            Ok(self.0.clone())
+        }
+    }
+
+    impl<S: Serialize + DeserializeOwned> Durable for Register<S>
+    where
+        Self: Actor,
+    {
+        type State = S;
+
+        fn state(&mut self) -> &mut S {
+            &mut self.0
+        }
+    }
+
+    #[tokio::test]
+    async fn older_code_sets_timers_and_keeps_a_newer_field() {
+        #[derive(Clone, Serialize, Deserialize)]
+        struct Older {}
+        #[derive(Clone, Serialize, Deserialize)]
+        struct Newer {
+            added: u8,
+        }
+
+        let cluster = TestCluster::new(3).await;
+        let dir = cluster.dir.path().join("store");
+        let store = StateStore::open(dir.to_str().unwrap()).await.unwrap();
+        let call_newer = async |mesh: &Mesh, request| {
+            let host = mesh.host(KIND, |_| Register(Newer { added: 0 }));
+            let host = host.durable(&store).start().await.unwrap();
+            let actor = mesh.actors::<Register<Newer>>(KIND).unwrap().get("k");
+            let state = actor.call(&request).await.unwrap();
+            host.drain().await;
+            state.added
+        };
+        call_newer(cluster.a(), Some(Newer { added: 7 })).await;
+
+        let host = cluster.b().host(KIND, |_| Register(Older {}));
+        let host = host.durable(&store).start().await.unwrap();
+        let older = cluster.b().actors::<Register<Older>>(KIND).unwrap();
+        older.get("k").call(&None).await.unwrap();
+        host.drain().await;
+
+        assert_eq!(call_newer(cluster.c(), None).await, 7);
         cluster.leave().await;
     }
 
