@@ -17,11 +17,10 @@ use tokio_util::sync::CancellationToken;
 use crate::application::Application;
 use crate::history::{self, Invariant};
 use crate::http;
-use crate::os::{self, Machine, Network, Process};
+use crate::os::{self, HTTP_PORT, Machine, Network, Process};
 use crate::scenario::{NodeSpec, Scenario, pick};
 
 const CLUSTER_PORT: u16 = 7400;
-const HTTP_PORT: u16 = 8000;
 /// Steps take 100 ms, so that short answers overlap disturbances.
 const ENGINE_SPEEDUP: f64 = 0.07;
 /// How long the load balancer goes on using a gateway that was told to stop.
@@ -121,7 +120,7 @@ pub(crate) struct Cluster {
     pub(crate) scenario: Scenario,
     pub(crate) network: Network,
     pub(crate) members: Vec<Member>,
-    /// Runs the clients and the operator, and has no faults.
+    /// Runs the clients and the operator, and never fails.
     pub(crate) client: Rc<Machine>,
     pub(crate) application: Application,
     /// The model revision of nodes that start from now on.

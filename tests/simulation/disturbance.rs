@@ -86,7 +86,7 @@ async fn inject(cluster: &Cluster, fault: Fault) {
     };
 
     // A node outlasts a short fault, and is declared down in a long one.
-    let duration = random_ms(pick(&[100..4_000, 4_000..25_000]));
+    let duration = random_ms(pick(&[100..4_000, 4_000..30_000]));
     history::record(
         &format!("fault {fault:?}"),
         format!("{} for {duration:?}", member.machine.name),
@@ -96,11 +96,12 @@ async fn inject(cluster: &Cluster, fault: Fault) {
     let ip = member.machine.ip;
     let peers = cluster.members.iter().map(|peer| peer.machine.ip);
     let mut peers: Vec<_> = peers.filter(|peer| *peer != ip).collect();
+    // The application's node would otherwise bridge every partition with its indirect probes.
+    peers.push(cluster.client.ip);
 
     match fault {
         Fault::Crash => member.crash(duration).await,
         Fault::PowerLoss => {
-            peers.push(cluster.client.ip);
             join(
                 network.cut(both_ways(&[ip], &peers), duration),
                 member.crash(duration),

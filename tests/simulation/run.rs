@@ -22,6 +22,7 @@ use crate::workload::actors::Counters;
 use crate::workload::chat;
 use crate::workload::responses::Responses;
 
+const INITIAL_RESPONSES: usize = 8;
 const STACK_BYTES: usize = 64 << 20;
 
 /// Gauges that are zero on an idle node.
@@ -133,6 +134,7 @@ async fn exercise(cluster: &Cluster) {
     let prompts = chat::draw_prompts(cluster).await;
     let responses = Responses::default();
     let counters = Counters::new(&mesh);
+    join_all((0..INITIAL_RESPONSES).map(|_| responses.create_one(cluster, &prompts))).await;
 
     let is_done = Cell::new(false);
     futures::join!(

@@ -33,7 +33,7 @@ pub(crate) enum Change {
 #[derive(Debug, Clone, Copy, VariantArray)]
 pub(crate) enum Fault {
     Crash,
-    /// A crash that closes no connection.
+    /// A crash that closes no connection to another node.
     PowerLoss,
     Freeze,
     Partition,

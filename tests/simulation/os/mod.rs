@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 pub(crate) use libc_overrides::elapsed;
-pub(crate) use network::{Machine, Network};
+pub(crate) use network::{HTTP_PORT, Machine, Network};
 pub(crate) use process::Process;
 
 use crate::history;

@@ -18,6 +18,9 @@ use turmoil::net::{TcpListener, TcpStream, UdpSocket};
 
 use crate::history;
 
+/// No partition affects connections to this port, so clients see both sides.
+pub(crate) const HTTP_PORT: u16 = 8000;
+
 const BUFFER_BYTES: usize = 64 << 10;
 const QUEUE_CAPACITY: usize = 256;
 
@@ -68,8 +71,9 @@ impl Network {
         self.cuts.borrow().contains(&(from, to))
     }
 
-    async fn wait_until_open(&self, from: IpAddr, to: IpAddr) {
-        while self.is_cut(from, to) {
+    async fn wait_until_open(&self, from: SocketAddr, to: SocketAddr) {
+        let is_http = from.port() == HTTP_PORT || to.port() == HTTP_PORT;
+        while !is_http && self.is_cut(from.ip(), to.ip()) {
             self.cuts.subscribe().changed().await.unwrap();
         }
     }
@@ -120,8 +124,9 @@ impl Sockets {
         let (result, connected) = oneshot::channel();
         self.spawn(async move |sockets| {
             let Machine { network, ip, .. } = &*sockets.machine;
-            network.wait_until_open(*ip, address.ip()).await;
-            network.wait_until_open(address.ip(), *ip).await;
+            let local = SocketAddr::new(*ip, 0);
+            network.wait_until_open(local, address).await;
+            network.wait_until_open(address, local).await;
 
             if !result.is_closed() {
                 let stream = TcpStream::connect(address).await;
@@ -172,7 +177,7 @@ impl Sockets {
     }
 
     async fn relay(&self, stream: TcpStream, process: DuplexStream) -> io::Result<()> {
-        let Machine { network, ip, .. } = &*self.machine;
+        let local = stream.local_addr()?;
         let peer = stream.peer_addr()?;
         let (mut from_peer, mut to_peer) = stream.into_split();
         let (mut from_process, mut to_process) = tokio::io::split(process);
@@ -185,9 +190,9 @@ impl Sockets {
             let mut buffer = vec![0; BUFFER_BYTES];
             loop {
                 let received = from_peer.read(&mut buffer).await;
-                network.wait_until_open(peer.ip(), *ip).await;
+                self.machine.network.wait_until_open(peer, local).await;
                 // Not the length: TLS signatures use entropy that the seed does not control.
-                history::trace((peer, ip));
+                history::trace((peer, local));
                 match received? {
                     0 => return to_process.shutdown().await,
                     len => to_process.write_all(&buffer[..len]).await?,

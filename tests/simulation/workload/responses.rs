@@ -158,7 +158,11 @@ impl Responses {
         let Some(latest) = self.0.borrow().last().cloned() else {
             return;
         };
-        let response = pick(&[latest, pick(&self.0.borrow())]);
+        let response = if random_bool(0.3) {
+            latest
+        } else {
+            pick(&self.0.borrow())
+        };
         let operation = match rand::random_range(0..10) {
             0 | 1 => Operation::Delete,
             2 | 3 if response.is_background => Operation::Cancel,
