@@ -635,7 +635,7 @@ mod tests {
             ("kv-host-size", "2GB"),
             ("kv-disk-size", "1000"),
             ("kv-disk-size", "99999999TiB"),
-            ("kv-transport", "mem"),
+            ("kv-transport", "udp"),
             ("kv-events", "maybe"),
             ("fault", "slow=1"),
             ("adapters", "law,,poems"),
