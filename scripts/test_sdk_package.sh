@@ -38,7 +38,8 @@ overflow-checks = false
 TOML
 for crate in $crates; do
     mkdir "$app/vendor/$crate"
-    tar -xzf "$app/packaged/package/$crate"-[0-9]*.crate -C "$app/vendor/$crate" --strip-components 1
+    # Packaged files have a fixed time, at which Cargo would reuse the build of older sources.
+    tar --touch -xzf "$app/packaged/package/$crate"-[0-9]*.crate -C "$app/vendor/$crate" --strip-components 1
     echo "$crate = { path = \"vendor/$crate\" }" >>"$app/Cargo.toml"
 done
 
