@@ -37,7 +37,7 @@ pub(crate) struct Report {
     pub(crate) elapsed: Duration,
     /// Covers every packet and event, with its time.
     pub(crate) digest: u64,
-    /// The first one.
+    /// The first invariant that was violated.
     pub(crate) violation: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Kernel tasks that connect the sockets of processes to turmoil's.
+//! Relays traffic between the sockets of simulated processes and the turmoil network.
 //!
 //! Partitions are applied here, because turmoil drops TCP segments without retransmitting them.
 //! A cut direction drops datagrams, and holds stream data until it heals.
@@ -90,7 +90,7 @@ pub(crate) struct Machine {
 #[derive(Clone)]
 pub(super) struct Sockets {
     pub(super) machine: Rc<Machine>,
-    /// Closes all of them.
+    /// Cancelled when the process exits, which closes its sockets.
     pub(super) exit: CancellationToken,
 }
 

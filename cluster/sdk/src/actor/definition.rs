@@ -63,7 +63,8 @@ pub trait Actor: Sized + Send + 'static {
         false
     }
 
-    /// Names a running request in [`Mesh::list_actors`](crate::Mesh::list_actors).
+    /// Returns the method name of `request`, for spans and
+    /// [`Mesh::list_actors`](crate::Mesh::list_actors).
     fn method_name(_request: &Self::Request) -> Option<&str> {
         None
     }
@@ -104,7 +105,7 @@ impl<A: Actor> ActorSender<A> {
     }
 }
 
-/// Returns the time on the clock of reminders.
+/// Returns the time since the Unix epoch.
 pub(crate) fn unix_time() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }

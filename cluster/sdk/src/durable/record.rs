@@ -39,7 +39,7 @@ pub(super) struct State {
 #[display("{due_secs}-{sequence}-{random}")]
 pub(super) struct IndexEntry {
     due_secs: u64,
-    /// That of the first record to name the entry.
+    /// Sequence number of the first record that refers to this entry.
     sequence: u64,
     random: u64,
 }

@@ -84,10 +84,11 @@ pub(super) struct Activation<A: Actor> {
 }
 
 impl<A: Actor> Activation<A> {
-    /// Constructs the actor, loads its state and runs [`Actor::started`], for which `callers` wait.
+    /// Constructs the actor, loads its state and runs [`Actor::started`].
     ///
-    /// Without a request there are no `callers`, and the actor starts only if it has a reminder.
-    /// It may have been deleted since the scan, and `started` could save it again.
+    /// `callers` is the call chain of the first request, or `None` if a reminder scan woke the
+    /// actor. In that case, returns `None` if no reminder remains: the actor may have been deleted
+    /// since the scan, and `started` could save it again.
     pub(super) async fn start(
         spec: &Arc<KindSpec<A>>,
         status: &Arc<KeyStatus>,

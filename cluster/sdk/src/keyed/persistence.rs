@@ -1,4 +1,4 @@
-//! The interface between a host and the saved states of its kind.
+//! Storage traits through which a host loads and saves durable actors.
 
 use std::time::Duration;
 

@@ -146,7 +146,7 @@ impl Acceptor {
         }
     }
 
-    /// Returns the outcome of a proposal that may yet be chosen.
+    /// Returns the outcome of the accepted proposal, which is not yet known to be chosen.
     pub(super) fn proposed_outcome(&self) -> Option<Outcome> {
         Some(self.accepted.as_ref()?.decision.outcome)
     }

@@ -25,8 +25,8 @@ impl LogWrite {
         }
     }
 
-    /// Removes the entry that ends the log if another writer could end it differently, and returns
-    /// whether it did. The other entries then stay uncommitted until the end is decided.
+    /// Removes a trailing `End` entry, which the voters must decide, and returns whether there was
+    /// one. A write that creates the whole log keeps its `End`, because it has no competing writer.
     pub fn take_end(&mut self) -> bool {
         match &mut self.operation {
             WriteOperation::Append { after, entries, .. } if *after != Position::default() => {

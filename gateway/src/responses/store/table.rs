@@ -166,7 +166,7 @@ impl ResponseTable {
         }
     }
 
-    /// Returns the token of the response's acceptor, which is created with `token` if there is none.
+    /// Creates the response's acceptor with `token`, unless one exists. Returns the acceptor's token.
     pub fn enlist(
         &self,
         id: ResponseId,
