@@ -74,9 +74,8 @@ pub(crate) type ReceivedReport = (WorkerId, Incarnation, Duration, LoadReport);
 /// Read access to the prefix index and worker status. Remains valid across indexer restarts.
 #[derive(Debug)]
 pub struct IndexHandle {
-    clock: fn() -> Instant,
     created_at: Instant,
-    pub(crate) index: PrefixIndex,
+    pub(super) index: PrefixIndex,
     pub(super) tagged: TaggedIndex,
     pub(super) statuses: watch::Sender<HashMap<WorkerId, PublishedStatus>>,
     /// Coalescing queue from the indexer to the router: the workers whose latest load report is
@@ -87,16 +86,8 @@ pub struct IndexHandle {
 
 impl Default for IndexHandle {
     fn default() -> Self {
-        Self::with_clock(Instant::now)
-    }
-}
-
-impl IndexHandle {
-    /// Creates an empty index that reads the time from `clock`.
-    pub(crate) fn with_clock(clock: fn() -> Instant) -> Self {
         Self {
-            clock,
-            created_at: clock(),
+            created_at: Instant::now(),
             index: PrefixIndex::new(IndexLimits::default()),
             tagged: TaggedIndex::default(),
             statuses: watch::Sender::default(),
@@ -104,10 +95,12 @@ impl IndexHandle {
             indexer: Arc::default(),
         }
     }
+}
 
+impl IndexHandle {
     /// Returns the time since the handle was created. All index timestamps use this clock.
     pub fn now(&self) -> Duration {
-        (self.clock)() - self.created_at
+        self.created_at.elapsed()
     }
 
     /// Returns each worker's status for a prompt, in input order, using one index lookup. Untracked

@@ -10,9 +10,9 @@
 
 mod approx_index;
 pub mod handle;
-pub(crate) mod message;
-pub(crate) mod subscription;
-pub(crate) mod writer;
+mod message;
+mod subscription;
+mod writer;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ use crate::catalog::cache::CatalogCache;
 use crate::handle_slot::SlotGuard;
 
 /// Initial resubscription delay, doubled after each failure.
-pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(50);
-pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(1);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Unhandled messages allowed per subscription. Small, so that a busy worker cannot delay the
 /// others.

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::message::{IndexerMsg, IndexerSender, SubscriptionToken};
 
 /// Timeout for opening the stream and for each frame. Workers report their load every 200 ms.
-pub(crate) const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(5);
+const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 enum SubscriptionError {

@@ -35,7 +35,7 @@ const APPROXIMATE_CACHE: CacheId = CacheId {
 /// Why an event could not be applied. Every error except `StaleSubscription` requires
 /// resubscribing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ApplyError {
+pub(super) enum ApplyError {
     #[error("the subscription was replaced or the worker was removed")]
     StaleSubscription,
     #[error("expected event {expected}, got {actual}")]
@@ -68,7 +68,7 @@ struct TrackedWorker {
 
 /// The only writer of the prefix index, owned by the indexer actor.
 #[derive(Debug)]
-pub(crate) struct IndexWriter {
+pub(super) struct IndexWriter {
     handle: Arc<IndexHandle>,
     workers: HashMap<WorkerId, TrackedWorker>,
     last_token: SubscriptionToken,
@@ -77,7 +77,7 @@ pub(crate) struct IndexWriter {
 
 impl IndexWriter {
     /// Takes over `handle`, discarding whatever a previous writer left in it.
-    pub(crate) fn new(handle: Arc<IndexHandle>) -> Self {
+    pub(super) fn new(handle: Arc<IndexHandle>) -> Self {
         handle.statuses.send_modify(HashMap::clear);
         handle.index.clear();
         handle.tagged.clear();
@@ -92,7 +92,7 @@ impl IndexWriter {
     }
 
     /// Adds a worker and returns the token of its first subscription.
-    pub(crate) fn add_worker(
+    pub(super) fn add_worker(
         &mut self,
         worker: &WorkerId,
         incarnation: Incarnation,
@@ -131,7 +131,7 @@ impl IndexWriter {
     }
 
     /// Removes a worker and its blocks.
-    pub(crate) fn remove_worker(&mut self, worker: &WorkerId) {
+    pub(super) fn remove_worker(&mut self, worker: &WorkerId) {
         self.workers.remove(worker);
         self.handle.statuses.send_modify(|statuses| {
             statuses.remove(worker);
@@ -142,7 +142,7 @@ impl IndexWriter {
     }
 
     /// Marks the worker's stream as open.
-    pub(crate) fn mark_connected(
+    pub(super) fn mark_connected(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,
@@ -154,7 +154,7 @@ impl IndexWriter {
 
     /// Ends a subscription and returns the token for the next one. Indexed blocks and the cursor
     /// are kept.
-    pub(crate) fn disconnect(
+    pub(super) fn disconnect(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,
@@ -171,7 +171,7 @@ impl IndexWriter {
 
     /// Applies one event. Returns the buckets to request from the worker if its digests differ from
     /// the index.
-    pub(crate) fn apply(
+    pub(super) fn apply(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,
@@ -189,7 +189,7 @@ impl IndexWriter {
 
     /// Returns the position at which the next subscription resumes, or `None` if it needs a
     /// snapshot.
-    pub(crate) fn resume_position(
+    pub(super) fn resume_position(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,

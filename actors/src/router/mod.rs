@@ -13,7 +13,7 @@ mod actor;
 mod admin_ops;
 mod handle;
 mod message;
-pub(crate) mod rejection;
+mod rejection;
 mod route_spans;
 mod route_stream;
 mod shard_ownership;

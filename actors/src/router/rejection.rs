@@ -10,7 +10,7 @@ use starling_router::queue::{QueueRejection, ShedReason};
 /// The gateway resubmits such requests, so metrics do not count this as overload.
 pub(super) const NO_SPARE_CAPACITY: &str = "no_spare_capacity";
 
-pub(crate) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
+pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
     match rejection {
         RouteRejection::ModelNotServed(model) => {
             RpcError::not_found(format!("no worker is currently serving `{model}`"))

@@ -2,4 +2,3 @@
 
 mod engine_changes;
 mod scripted_engine;
-mod simulation;

@@ -13,12 +13,12 @@ mod agent;
 mod consumer;
 pub(crate) mod direct;
 mod inflight_pulls;
-pub(crate) mod lease;
+mod lease;
 pub(crate) mod prefill;
-pub(crate) mod producer;
+mod producer;
 #[cfg(test)]
 mod tests;
-pub(crate) mod wire;
+mod wire;
 
 pub(crate) use agent::TransferAgent;
 pub(crate) use agent::pool_handle::{KvPoolHandle, TransferAgentHandle};

@@ -12,7 +12,7 @@ const RETRY_AFTER_MS: u64 = 1_000;
 
 pub(super) const WEIGHTS_CHANGED: &str = "the weights of the model or its adapter have changed";
 
-pub(crate) fn admission_error(error: &SubmitError) -> RpcError {
+pub(super) fn admission_error(error: &SubmitError) -> RpcError {
     match error {
         SubmitError::QueueFull { .. } => overloaded(&error.to_string()),
         SubmitError::EmptyPrompt
@@ -42,7 +42,7 @@ pub(super) fn interrupted(message: &str) -> RpcError {
     }
 }
 
-pub(crate) fn overloaded(message: &str) -> RpcError {
+pub(super) fn overloaded(message: &str) -> RpcError {
     RpcError::overloaded(message).retry_after_ms(RETRY_AFTER_MS)
 }
 
@@ -59,6 +59,6 @@ pub(super) fn check_admitting(worker: &WorkerContext) -> Result<(), RpcError> {
     }
 }
 
-pub(crate) fn restarting() -> RpcError {
+pub(super) fn restarting() -> RpcError {
     RpcError::unavailable("the worker is starting")
 }

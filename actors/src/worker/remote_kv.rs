@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::TrySendError;
 
 use starling_cluster::transport::stream::{Context, RpcError};
-use starling_engine::{LoadedModel, SubmitError};
+use starling_engine::SubmitError;
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::{HashSeed, block_hashes};
 use starling_protocol::disagg::KvSource;
@@ -33,30 +33,7 @@ pub(crate) struct RemoteKvRequest {
     pub(super) outbox: mpsc::Sender<RequestOutput>,
 }
 
-/// The parts of a [`RemoteKvRequest`] that concern only the local engine.
-pub(crate) struct EngineRequestView<'a> {
-    pub(crate) model: &'a dyn LoadedModel,
-    pub(crate) engine: &'a EngineHandle,
-    pub(crate) spec: &'a GenerateSpec,
-    pub(crate) context: &'a Context,
-    pub(crate) seed: HashSeed,
-    pub(crate) key: EngineRequestId,
-    pub(crate) outbox: &'a mpsc::Sender<RequestOutput>,
-}
-
 impl RemoteKvRequest {
-    pub(super) fn engine_view(&self) -> EngineRequestView<'_> {
-        EngineRequestView {
-            model: &*self.worker.model,
-            engine: &self.kv.engine,
-            spec: &self.spec,
-            context: &self.context,
-            seed: self.seed,
-            key: self.key,
-            outbox: &self.outbox,
-        }
-    }
-
     pub(super) fn block_hashes(&self, tokens: &[TokenId]) -> Vec<BlockHash> {
         let block_size = self.worker.model.card().block_size as usize;
         block_hashes(self.seed, tokens, block_size)

@@ -194,7 +194,7 @@ async fn issue_grant(
 }
 
 /// Describes blocks for a grant. Pinned blocks are not written to, so the checksums stay valid.
-pub(crate) fn checksum_blocks(
+fn checksum_blocks(
     memory: &KvMemory,
     first_block: usize,
     block_ids: &[BlockId],

@@ -11,9 +11,8 @@ use std::time::{Duration, Instant};
 use starling_cluster::transport::stream::RpcError;
 use starling_engine::LoadedModel;
 use starling_ids::{BlockHash, TokenId};
-use starling_kv::groups::CacheGroups;
 use starling_kv::hash::block_hashes;
-use starling_protocol::disagg::{KvSource, KvTransferRate};
+use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::FinishReason;
 use starling_router::disagg::MIN_TRANSFER_TOKENS;
@@ -26,16 +25,14 @@ use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
 use crate::transfer::{LeaseOutcome, PullEvent, pull_blocks};
-use crate::worker::remote_kv::{
-    EngineRequestView, RemoteKvRequest, send_command, wait_for_admission,
-};
+use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
 
 /// What a request has obtained from the local cache and from its source so far.
 #[derive(Default)]
-pub(crate) struct PulledPrefix {
+struct PulledPrefix {
     cached: Option<BlockGuard>,
     first_block: usize,
-    pub(crate) received: Option<BlockGuard>,
+    received: Option<BlockGuard>,
     /// The token sampled by the source, and whether it finished the request.
     first_token: Option<(TokenId, bool)>,
     /// The sequence's tokens and its number of computed tokens, if the source migrated it after
@@ -45,7 +42,7 @@ pub(crate) struct PulledPrefix {
 
 impl PulledPrefix {
     /// Records the source's progress, and forwards its first token to the client.
-    pub(crate) fn record_event(&mut self, request: &EngineRequestView<'_>, event: PullEvent) {
+    fn record_event(&mut self, request: &RemoteKvRequest, event: PullEvent) {
         match event {
             PullEvent::Frame(frame) if self.first_token.is_none() => {
                 self.first_token = forward_first_token(request, frame)
@@ -61,14 +58,14 @@ impl PulledPrefix {
 }
 
 /// The blocks to pull from the source.
-pub(crate) struct PullPlan {
+struct PullPlan {
     /// From the number of cached blocks, which can include parts of the checkpoint, to the length
     /// of the prefix.
-    pub(crate) blocks: Range<usize>,
+    blocks: Range<usize>,
     /// Destination blocks.
-    pub(crate) reserved: BlockGuard,
+    reserved: BlockGuard,
     /// How long to wait before recomputing instead. `None` for a remote prefill.
-    pub(crate) timeout: Option<Duration>,
+    timeout: Option<Duration>,
 }
 
 /// Returns whether a request can use remote KV. Other requests are prefilled locally.
@@ -111,22 +108,21 @@ pub(crate) async fn run(request: RemoteKvRequest, source: KvSource) {
 async fn pull_and_submit(request: &RemoteKvRequest, source: &KvSource) -> Result<(), RpcError> {
     let prompt: Arc<[TokenId]> = request.spec.prompt.as_slice().into();
     // Waiting requests resume after the blocks are imported, and then find them cached.
-    let _inflight = match pulled_prefix_hash(&request.engine_view(), source) {
+    let _inflight = match pulled_prefix_hash(request, source) {
         Some(prefix) => request.kv.inflight_pulls.register_or_wait(prefix).await,
         None => None,
     };
 
     let pulled = pull_prefix(request, source, &prompt).await;
-    submit_to_engine(&request.engine_view(), prompt, pulled).await
+    submit_to_engine(request, prompt, pulled).await
 }
 
 /// Returns the hash of the last block to pull, or `None` for a remote prefill.
-fn pulled_prefix_hash(request: &EngineRequestView<'_>, source: &KvSource) -> Option<BlockHash> {
+fn pulled_prefix_hash(request: &RemoteKvRequest, source: &KvSource) -> Option<BlockHash> {
     if source.compute {
         return None;
     }
-    let block_size = request.model.card().block_size as usize;
-    let hashes = block_hashes(request.seed, &request.spec.prompt, block_size);
+    let hashes = request.block_hashes(&request.spec.prompt);
     hashes.into_iter().take(source.blocks as usize).next_back()
 }
 
@@ -135,16 +131,14 @@ async fn pull_prefix(
     source: &KvSource,
     prompt: &Arc<[TokenId]>,
 ) -> PulledPrefix {
-    let local = request.engine_view();
-    let groups = &request.kv.pool.groups;
-    let link = request.kv.link_estimate();
-    let (mut pulled, plan) = prepare_pull(&local, source, prompt, groups, link).await;
+    let (mut pulled, plan) = prepare_pull(request, source, prompt).await;
     let Some(plan) = plan else {
         return pulled;
     };
+
     let mut pull = request.pull_from(source, plan.blocks);
     pull.deadline = plan.timeout.map(|timeout| Instant::now() + timeout);
-    let on_event = |event| pulled.record_event(&local, event);
+    let on_event = |event| pulled.record_event(request, event);
     let (received, mut outcome) = pull_blocks(&pull, plan.reserved, on_event).await;
 
     // The lease completes when all granted blocks have arrived, however few they are.
@@ -166,17 +160,17 @@ async fn pull_prefix(
 
 /// Pins the locally cached prefix and reserves blocks for the rest. Returns no plan if there is
 /// nothing to pull, no room for it, or recomputing is faster.
-pub(crate) async fn prepare_pull(
-    request: &EngineRequestView<'_>,
+async fn prepare_pull(
+    request: &RemoteKvRequest,
     source: &KvSource,
     prompt: &Arc<[TokenId]>,
-    groups: &CacheGroups,
-    link: KvTransferRate,
 ) -> (PulledPrefix, Option<PullPlan>) {
-    let engine = request.engine;
-    let block_size = request.model.card().block_size;
+    let engine = &request.kv.engine;
+    let groups = &request.kv.pool.groups;
+    let model = &request.worker.model;
+
     let mut hashes = block_hashes(request.seed, prompt, groups.block_size);
-    if !request.model.transfer_support(request.spec).first_token {
+    if !model.transfer_support(&request.spec).first_token {
         // The local engine computes the last token.
         hashes.truncate(prompt.len().saturating_sub(1) / groups.block_size);
     }
@@ -214,9 +208,9 @@ pub(crate) async fn prepare_pull(
         }
         let limits = engine.limits.get();
         let cost_model = PullCostModel {
-            link: Some(link),
+            link: Some(request.kv.link_estimate()),
             rates: engine.load.borrow().rates,
-            block_size,
+            block_size: model.card().block_size,
             max_num_batched_tokens: limits.map_or(1, |limits| limits.max_num_batched_tokens),
             onboard_ms: source.read_ms,
         };
@@ -239,11 +233,11 @@ pub(crate) async fn prepare_pull(
 /// Sends the first token to the client. Returns the token and whether it finished the request, or
 /// `None` if the local engine samples the first token itself.
 fn forward_first_token(
-    request: &EngineRequestView<'_>,
+    request: &RemoteKvRequest,
     mut frame: GenerateFrame,
 ) -> Option<(TokenId, bool)> {
-    let model = request.model;
-    if !model.transfer_support(request.spec).first_token {
+    let model = &request.worker.model;
+    if !model.transfer_support(&request.spec).first_token {
         // Forward only the cached token count. The local engine would report the transferred
         // blocks as cached, although they were computed for this request.
         frame.tokens.clear();
@@ -268,8 +262,8 @@ fn forward_first_token(
 }
 
 /// Imports the received blocks and submits the request unless it has already finished.
-pub(crate) async fn submit_to_engine(
-    request: &EngineRequestView<'_>,
+async fn submit_to_engine(
+    request: &RemoteKvRequest,
     prompt: Arc<[TokenId]>,
     pulled: PulledPrefix,
 ) -> Result<(), RpcError> {
@@ -280,7 +274,8 @@ pub(crate) async fn submit_to_engine(
         None => prompt.clone(),
     };
 
-    let samples_locally = !request.model.transfer_support(request.spec).first_token;
+    let model = &request.worker.model;
+    let samples_locally = !model.transfer_support(&request.spec).first_token;
     let cutover = pulled.cutover.filter(|(migrated, _)| match first_token {
         Some(_) => !finished && **migrated == *tokens,
         None => samples_locally && migrated.starts_with(&tokens),
@@ -296,7 +291,7 @@ pub(crate) async fn submit_to_engine(
         request.seed,
         vec![choice],
         request.spec.clone(),
-        request.context,
+        &request.context,
         request.outbox.clone(),
     );
 
@@ -323,7 +318,7 @@ pub(crate) async fn submit_to_engine(
             engine_request: (!finished).then(|| Box::new(engine_request)),
         })),
     };
-    send_command(request.engine, command)?;
+    send_command(&request.kv.engine, command)?;
 
     if finished {
         request.outbox.try_send(RequestOutput::End).ok();

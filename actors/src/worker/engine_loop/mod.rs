@@ -105,9 +105,8 @@ pub(super) async fn run(args: EngineArgs, stop: &AtomicBool) {
     (args.notify)(EngineLoopEvent::Exited(reason));
 }
 
-/// The engine and its requests. The `pub(crate)` methods never block, so a simulation can call them
-/// on virtual time.
-pub(crate) struct EngineLoop<'a> {
+/// The engine and its requests.
+struct EngineLoop<'a> {
     args: &'a EngineArgs,
     engine: Box<dyn Engine>,
     requests: RequestTable<mpsc::Sender<RequestOutput>>,
@@ -126,7 +125,7 @@ pub(crate) struct EngineLoop<'a> {
 }
 
 impl<'a> EngineLoop<'a> {
-    pub(crate) fn new(args: &'a EngineArgs) -> Self {
+    fn new(args: &'a EngineArgs) -> Self {
         let mut engine = args.model.create_worker_engine(args.worker.index);
         if let Some(switch) = &args.faults {
             engine = Box::new(FaultyEngine::new(engine, switch.clone()));
@@ -163,11 +162,6 @@ impl<'a> EngineLoop<'a> {
             reported_kv_pool: false,
             reported_cache: None,
         }
-    }
-
-    #[cfg(test)]
-    pub(crate) fn engine(&mut self) -> &mut dyn Engine {
-        &mut *self.engine
     }
 
     /// Notifies the actor once the engine has a KV pool.
@@ -287,14 +281,14 @@ impl<'a> EngineLoop<'a> {
     }
 
     /// Advances outbound migrations. Sequences can be handed to another worker only between steps.
-    pub(crate) fn advance_migrations(&mut self, step_end: Instant) {
+    fn advance_migrations(&mut self, step_end: Instant) {
         if let Some(kv) = self.engine.kv() {
             self.outbound.advance(kv, &mut self.requests, step_end);
         }
     }
 
     /// Runs a step and publishes its KV events.
-    pub(crate) fn start_step(&mut self, now: Instant) -> Result<StepOutput, EngineError> {
+    fn start_step(&mut self, now: Instant) -> Result<StepOutput, EngineError> {
         let mut output = self.engine.step()?;
         if let Some(info) = output.remote_cache.take() {
             self.load_metrics.remote_cache = Some(info);
@@ -312,7 +306,7 @@ impl<'a> EngineLoop<'a> {
 
     /// Delivers a step's output and reports the load. Returns the step's duration, or zero if the
     /// engine was idle.
-    pub(crate) fn finish_step(&mut self, output: StepOutput, step_start: Instant) -> Duration {
+    fn finish_step(&mut self, output: StepOutput, step_start: Instant) -> Duration {
         for delta in output.deltas {
             let error = output.errors.get(&delta.id);
             self.deliver(delta, error, step_start);
@@ -352,7 +346,7 @@ impl<'a> EngineLoop<'a> {
     }
 
     /// Applies all queued commands. Returns `false` if the thread should stop.
-    pub(crate) fn drain_commands(&mut self, stop: &AtomicBool) -> bool {
+    fn drain_commands(&mut self, stop: &AtomicBool) -> bool {
         loop {
             report_progress();
             if stop.load(Ordering::Acquire) {
@@ -368,7 +362,7 @@ impl<'a> EngineLoop<'a> {
     }
 
     /// Returns how long an idle engine may wait for a command, or `None` if there is no limit.
-    pub(crate) fn idle_timeout(&self, now: Instant) -> Option<Duration> {
+    fn idle_timeout(&self, now: Instant) -> Option<Duration> {
         if self.requests.len() > 0 {
             return Some(IDLE_POLL_INTERVAL);
         }
@@ -430,7 +424,7 @@ impl<'a> EngineLoop<'a> {
         }
     }
 
-    pub(crate) fn apply(&mut self, command: EngineCommand) {
+    fn apply(&mut self, command: EngineCommand) {
         if matches!(
             command,
             EngineCommand::ReserveBlocks(_)

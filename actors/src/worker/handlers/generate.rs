@@ -410,7 +410,7 @@ fn check_cache_isolation(
 }
 
 /// Returns an upper bound on a request's outputs: one per token, plus a finish frame per choice.
-pub(crate) fn outbox_capacity(spec: &GenerateSpec) -> usize {
+pub(super) fn outbox_capacity(spec: &GenerateSpec) -> usize {
     // The context length is no bound, because a remote engine may restart with a longer one. Unused
     // capacity is never allocated.
     let mut tokens = spec.stop.max_tokens as usize;

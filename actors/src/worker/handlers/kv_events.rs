@@ -65,7 +65,7 @@ async fn subscribe(
 }
 
 /// Interval between load reports while the load is unchanged.
-pub(crate) const LOAD_REPORT_INTERVAL: Duration = Duration::from_millis(200);
+const LOAD_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Forwards KV events and load reports until the subscriber disconnects or lags, or the engine
 /// stops.
