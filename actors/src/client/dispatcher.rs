@@ -14,7 +14,9 @@ use std::time::Duration;
 
 use futures::future::{Either, select};
 use serde::Serialize;
-use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind, StreamError};
+use starling_cluster::transport::stream::{
+    Context, OpenedStream, RpcError, RpcErrorKind, StreamError,
+};
 use starling_ids::{AttemptId, Incarnation, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::constraints::REVISION_LABEL;
@@ -32,10 +34,9 @@ use starling_protocol::routing::{
     RouteReply, RouteRequest,
 };
 use starling_protocol::session::SharedTurnEnding;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::attempt::Attempt;
-use super::environment::{ClientStream, Environment, FrameSender, timeout_at};
 use super::error_classification::{
     AttemptHistory, failure_kind, is_interruption, is_prefill_failure, is_worker_failure,
     to_generate_error,
@@ -80,8 +81,8 @@ const REQUEST_OVERHEAD_BYTES: usize = 512;
 
 /// The state needed to send a request and later resume it on another worker.
 #[derive(Debug)]
-pub(super) struct RequestDispatcher<E> {
-    pub(super) client: Arc<ClientState<E>>,
+pub(super) struct RequestDispatcher {
+    pub(super) client: Arc<ClientState>,
     pub(super) route_request: RouteRequest,
     route_builder: RouteRequestBuilder,
     card: ModelCard,
@@ -119,9 +120,9 @@ struct WorkerRequestRef<'a> {
     supports_migration: bool,
 }
 
-impl<E: Environment> RequestDispatcher<E> {
+impl RequestDispatcher {
     pub(super) fn new(
-        client: Arc<ClientState<E>>,
+        client: Arc<ClientState>,
         route_request: RouteRequest,
         route_builder: RouteRequestBuilder,
         card: ModelCard,
@@ -137,7 +138,7 @@ impl<E: Environment> RequestDispatcher<E> {
             spec,
             context,
             deadline,
-            started_at: E::now(),
+            started_at: Instant::now(),
             num_failovers: 0,
             trace: None,
             ending: SharedTurnEnding::default(),
@@ -154,10 +155,10 @@ impl<E: Environment> RequestDispatcher<E> {
     }
 
     /// Finds a worker that accepts the request before its deadline and returns the open stream.
-    pub(super) async fn dispatch(&mut self) -> Result<Attempt<E>, GenerateError> {
+    pub(super) async fn dispatch(&mut self) -> Result<Attempt, GenerateError> {
         self.client.failures.record_request();
-        let dispatched = timeout_at::<E, _>(self.deadline, pin!(self.dispatch_or_wait())).await;
-        let dispatched = dispatched.ok_or(GenerateError::Deadline)??;
+        let dispatched = timeout_at(self.deadline, self.dispatch_or_wait()).await;
+        let dispatched = dispatched.map_err(|_| GenerateError::Deadline)??;
         // Best-effort requests are rejected instead of queued. Once accepted, a request must be
         // able to queue for failover or migration.
         self.route_request.best_effort = false;
@@ -167,20 +168,22 @@ impl<E: Environment> RequestDispatcher<E> {
 
     /// Dispatches the request. If all of the model's workers are unreachable, waits briefly for
     /// their nodes to reconnect.
-    async fn dispatch_or_wait(&mut self) -> Result<Attempt<E>, GenerateError> {
-        let wait_deadline = E::now() + MODEL_WAIT_TIMEOUT;
+    async fn dispatch_or_wait(&mut self) -> Result<Attempt, GenerateError> {
+        let wait_deadline = Instant::now() + MODEL_WAIT_TIMEOUT;
         loop {
             let dispatched = self.dispatch_across_changes(None).await;
             let is_unavailable = matches!(dispatched, Err(GenerateError::Unavailable(_)));
-            let env = &self.client.env;
+            let catalog_cache = &self.client.catalog_cache;
             if !is_unavailable
-                || !env.catalog().is_pending(&self.spec.model)
-                || E::now() >= wait_deadline
+                || !catalog_cache.catalog().is_pending(&self.spec.model)
+                || Instant::now() >= wait_deadline
             {
                 return dispatched;
             }
-            env.wait_for_model(&self.spec.model, wait_deadline).await;
-            let catalog = env.catalog();
+            catalog_cache
+                .wait_for_model(&self.spec.model, wait_deadline)
+                .await;
+            let catalog = catalog_cache.catalog();
             if !catalog.models.contains_key(&self.route_request.model)
                 || !self.client.failures.try_acquire_retry()
             {
@@ -193,15 +196,15 @@ impl<E: Environment> RequestDispatcher<E> {
     async fn dispatch_across_changes(
         &mut self,
         failed: Option<&WorkerId>,
-    ) -> Result<Attempt<E>, GenerateError> {
+    ) -> Result<Attempt, GenerateError> {
         let mut gossip_deadline = None;
-        let pause_deadline = E::now() + PAUSE_TIMEOUT;
+        let pause_deadline = Instant::now() + PAUSE_TIMEOUT;
         loop {
             match self.pin_status() {
-                PinStatus::Paused if E::now() < pause_deadline => {
+                PinStatus::Paused if Instant::now() < pause_deadline => {
                     gossip_deadline = None;
                     self.origin.record_pause();
-                    E::sleep(CATALOG_POLL_INTERVAL).await;
+                    sleep(CATALOG_POLL_INTERVAL).await;
                     continue;
                 }
                 PinStatus::Paused => {
@@ -227,14 +230,15 @@ impl<E: Environment> RequestDispatcher<E> {
             }
 
             // Each change that the catalog shows gets its own time to reach the other nodes.
-            if self.must_reroute() && E::now() < pause_deadline {
+            if self.must_reroute() && Instant::now() < pause_deadline {
                 gossip_deadline = None;
                 continue;
             }
-            if E::now() >= *gossip_deadline.get_or_insert(E::now() + MODEL_WAIT_TIMEOUT) {
+            if Instant::now() >= *gossip_deadline.get_or_insert(Instant::now() + MODEL_WAIT_TIMEOUT)
+            {
                 return dispatched;
             }
-            E::sleep(CATALOG_POLL_INTERVAL).await;
+            sleep(CATALOG_POLL_INTERVAL).await;
         }
     }
 
@@ -253,7 +257,7 @@ impl<E: Environment> RequestDispatcher<E> {
                 && self.spec.partial_outputs.is_empty()
                 && !self.origin.is_committed_to(&self.weights()),
         };
-        pin.status(&self.client.env.catalog())
+        pin.status(&self.client.catalog_cache.catalog())
     }
 
     /// Returns whether routing for the current weights is futile because of a change.
@@ -288,7 +292,7 @@ impl<E: Environment> RequestDispatcher<E> {
     }
 
     /// Selects a worker, but leaves the router's queue if the eligible workers pause or change.
-    async fn route_until_changed(&mut self) -> Result<WorkerAssignment<E>, RpcError> {
+    async fn route_until_changed(&mut self) -> Result<WorkerAssignment, RpcError> {
         let routed = {
             let routing = pin!(route(
                 &self.client,
@@ -298,7 +302,7 @@ impl<E: Environment> RequestDispatcher<E> {
             ));
             let changed = pin!(async {
                 loop {
-                    E::sleep(CATALOG_POLL_INTERVAL).await;
+                    sleep(CATALOG_POLL_INTERVAL).await;
                     if self.must_reroute() || self.is_stranded() {
                         break;
                     }
@@ -325,7 +329,7 @@ impl<E: Environment> RequestDispatcher<E> {
 
     fn has_eligible_decoder(&self) -> bool {
         let request = &self.route_request;
-        let catalog = self.client.env.catalog();
+        let catalog = self.client.catalog_cache.catalog();
         let model = catalog.models.get(&request.model);
         let mut workers = model.into_iter().flat_map(|model| &model.workers);
         workers.any(|worker| {
@@ -352,8 +356,8 @@ impl<E: Environment> RequestDispatcher<E> {
     }
 
     /// Reports a failed attempt to the router and releases its reservation.
-    pub(super) async fn record_failure(&mut self, attempt: &mut Attempt<E>, error: &StreamError) {
-        let kind = failure_kind(error).filter(|_| E::now() < self.deadline);
+    pub(super) async fn record_failure(&mut self, attempt: &mut Attempt, error: &StreamError) {
+        let kind = failure_kind(error).filter(|_| Instant::now() < self.deadline);
         // A client's media server could fail one attempt and not the next, to have a worker blamed.
         let pass_through = self.spec.pass_through.as_ref();
         let is_retryable = self.can_resume(error)
@@ -403,9 +407,9 @@ impl<E: Environment> RequestDispatcher<E> {
     /// Resumes the request after `attempt` failed, or returns the error to report to the caller.
     pub(super) async fn fail_over(
         &mut self,
-        attempt: &Attempt<E>,
+        attempt: &Attempt,
         error: StreamError,
-    ) -> Result<Attempt<E>, GenerateError> {
+    ) -> Result<Attempt, GenerateError> {
         let worker = failed_worker(attempt, &error);
         let request = self.route_request.request;
         let resumed = match failure_kind(&error) {
@@ -437,7 +441,7 @@ impl<E: Environment> RequestDispatcher<E> {
     }
 
     /// Resumes the request on any worker with its weights, including the one that interrupted it.
-    async fn resume_interrupted(&mut self) -> Option<Result<Attempt<E>, GenerateError>> {
+    async fn resume_interrupted(&mut self) -> Option<Result<Attempt, GenerateError>> {
         self.interruptions_without_progress += 1;
         if self.interruptions_without_progress > MAX_INTERRUPTIONS {
             count_failover("exhausted");
@@ -445,7 +449,7 @@ impl<E: Environment> RequestDispatcher<E> {
         }
         if self.interruptions_without_progress > 1 {
             // The worker has yet to notice its engine's change.
-            E::sleep(CATALOG_POLL_INTERVAL).await;
+            sleep(CATALOG_POLL_INTERVAL).await;
         }
 
         tracing::debug!(request = %self.route_request.request, "request interrupted; resuming");
@@ -472,7 +476,7 @@ impl<E: Environment> RequestDispatcher<E> {
 
     /// Sends a request that an engine has called invalid to one other worker. Only that tells a bad
     /// request from a misconfigured engine.
-    async fn retry_rejected(&mut self, worker: &WorkerId) -> Option<Attempt<E>> {
+    async fn retry_rejected(&mut self, worker: &WorkerId) -> Option<Attempt> {
         if std::mem::replace(&mut self.was_rejected, true)
             || !self.client.failures.try_acquire_rejection_retry()
         {
@@ -481,15 +485,13 @@ impl<E: Environment> RequestDispatcher<E> {
 
         self.route_request.allow_queueing = false;
         let history = AttemptHistory::excluding(Some(worker));
-        let deadline = self.deadline;
-        let dispatched =
-            timeout_at::<E, _>(deadline, pin!(self.dispatch_with_retries(history))).await;
+        let dispatched = timeout_at(self.deadline, self.dispatch_with_retries(history)).await;
         self.route_request.allow_queueing = true;
-        dispatched?.ok()
+        dispatched.ok()?.ok()
     }
 
     /// Queues a preempted request again.
-    pub(super) async fn requeue(&mut self) -> Result<Attempt<E>, GenerateError> {
+    pub(super) async fn requeue(&mut self) -> Result<Attempt, GenerateError> {
         self.route_request.is_resumed = false;
         self.route_request.is_preempted = true;
         let resumed = self.resume(None).await;
@@ -499,23 +501,23 @@ impl<E: Environment> RequestDispatcher<E> {
 
     /// Dispatches the request until a worker accepts it. [`FAILOVER_TIMEOUT`] limits the retries, but
     /// not a wait in the router's queue, nor a preempted request's wait for capacity.
-    async fn resume(&mut self, failed: Option<&WorkerId>) -> Result<Attempt<E>, GenerateError> {
+    async fn resume(&mut self, failed: Option<&WorkerId>) -> Result<Attempt, GenerateError> {
         let deadline = self.deadline;
-        let mut retry_until = E::now() + FAILOVER_TIMEOUT;
-        let resume = pin!(async {
+        let mut retry_until = Instant::now() + FAILOVER_TIMEOUT;
+        let resume = async {
             loop {
                 match self.dispatch_across_changes(failed).await {
                     Err(GenerateError::Overloaded { .. }) if self.route_request.is_preempted => {
-                        retry_until = E::now() + FAILOVER_TIMEOUT;
+                        retry_until = Instant::now() + FAILOVER_TIMEOUT;
                     }
                     Err(GenerateError::Unavailable(_) | GenerateError::Overloaded { .. })
-                        if E::now() < retry_until && !self.is_stranded() => {}
+                        if Instant::now() < retry_until && !self.is_stranded() => {}
                     dispatched => return dispatched,
                 }
-                E::sleep(FAILOVER_RETRY_INTERVAL).await;
+                sleep(FAILOVER_RETRY_INTERVAL).await;
             }
-        });
-        let resumed = timeout_at::<E, _>(deadline, resume).await;
+        };
+        let resumed = timeout_at(deadline, resume).await;
         resumed.unwrap_or(Err(GenerateError::Deadline))
     }
 
@@ -542,7 +544,7 @@ impl<E: Environment> RequestDispatcher<E> {
         fork
     }
 
-    pub(super) async fn open_migration_target(mut self) -> Option<Attempt<E>> {
+    pub(super) async fn open_migration_target(mut self) -> Option<Attempt> {
         let history = AttemptHistory::excluding(self.route_request.migrate_from.as_ref());
         let dispatched = self.dispatch_with_retries(history).await;
         if let Err(error) = &dispatched {
@@ -568,7 +570,7 @@ impl<E: Environment> RequestDispatcher<E> {
     async fn dispatch_with_retries(
         &mut self,
         mut history: AttemptHistory,
-    ) -> Result<Attempt<E>, GenerateError> {
+    ) -> Result<Attempt, GenerateError> {
         let mut attempt = 0;
         let mut num_requeues = 0;
         self.saw_stale_state = false;
@@ -581,7 +583,7 @@ impl<E: Environment> RequestDispatcher<E> {
                 break;
             }
 
-            self.context.time_left = self.deadline.saturating_duration_since(E::now());
+            self.context.time_left = self.deadline.saturating_duration_since(Instant::now());
             self.route_request.exclude.clone_from(&history.exclude);
             self.route_request.failed.clone_from(&history.failed);
             let WorkerAssignment { reply, reservation } = match self.route_until_changed().await {
@@ -602,7 +604,7 @@ impl<E: Environment> RequestDispatcher<E> {
             }
 
             // The request may have waited in the router's queue.
-            self.context.time_left = self.deadline.saturating_duration_since(E::now());
+            self.context.time_left = self.deadline.saturating_duration_since(Instant::now());
             let opened = self.open(&reply).await;
             let id = self.reserve_attempt_ids(1);
             let error = match opened {
@@ -610,7 +612,7 @@ impl<E: Environment> RequestDispatcher<E> {
                 Err(error) => error,
             };
 
-            if is_worker_failure(&error) && E::now() < self.deadline {
+            if is_worker_failure(&error) && Instant::now() < self.deadline {
                 reservation.report_progress(RequestProgress::Failed(AttemptFailure {
                     kind: FailureKind::Error,
                     is_retryable: true,
@@ -651,10 +653,10 @@ impl<E: Environment> RequestDispatcher<E> {
     fn start_attempt(
         &mut self,
         id: AttemptId,
-        opened: ClientStream<E>,
+        opened: OpenedStream,
         routed: RouteReply,
-        reservation: ReservationGuard<E>,
-    ) -> Attempt<E> {
+        reservation: ReservationGuard,
+    ) -> Attempt {
         self.pin_revision(&routed.worker);
         self.may_switch_weights = false;
         self.origin.record_admission(self.weights());
@@ -691,7 +693,7 @@ impl<E: Environment> RequestDispatcher<E> {
         if routed.hit_blocks == 0 || self.spec.pass_through.is_some() {
             return None;
         }
-        let catalog = self.client.env.catalog();
+        let catalog = self.client.catalog_cache.catalog();
         let model = catalog.models.get(&self.route_request.model)?;
         let index = model
             .workers
@@ -708,7 +710,7 @@ impl<E: Environment> RequestDispatcher<E> {
     /// Matching on the model card is not enough, because two revisions of a custom model may have
     /// identical cards.
     fn pin_revision(&mut self, worker: &WorkerId) {
-        let catalog = self.client.env.catalog();
+        let catalog = self.client.catalog_cache.catalog();
         if let Some(model) = catalog.models.get(&self.route_request.model)
             && let Ok(index) = model.workers.binary_search_by(|other| other.id.cmp(worker))
         {
@@ -717,7 +719,7 @@ impl<E: Environment> RequestDispatcher<E> {
         }
     }
 
-    async fn open(&self, routed: &RouteReply) -> Result<ClientStream<E>, StreamError> {
+    async fn open(&self, routed: &RouteReply) -> Result<OpenedStream, StreamError> {
         let is_migration = self.migrate_from.is_some();
         let request = WorkerRequestRef {
             spec: &self.spec,
@@ -731,19 +733,20 @@ impl<E: Environment> RequestDispatcher<E> {
         let mut body = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + 5 * self.spec.prompt.len());
         rmp_serde::encode::write(&mut body, &request)
             .map_err(|error| StreamError::Broken(error.to_string()))?;
+
         let endpoint = endpoints::worker_generate(routed.worker.index);
-        let env = &self.client.env;
+        let mesh = self.client.catalog_cache.mesh();
         let node = &routed.worker.node;
         let context = self.context.clone();
-        let opening = pin!(env.open(node, routed.incarnation, &endpoint, context, body.into()));
-        timeout_at::<E, _>(E::now() + ACCEPT_TIMEOUT, opening)
+        let opening = mesh.open(node, routed.incarnation, &endpoint, context, body.into());
+        timeout(ACCEPT_TIMEOUT, opening)
             .await
-            .ok_or(StreamError::Deadline)?
+            .map_err(|_| StreamError::Deadline)?
     }
 }
 
 /// Returns the worker that caused `error`, which may be the attempt's prefill worker.
-fn failed_worker<'a, E: Environment>(attempt: &'a Attempt<E>, error: &StreamError) -> &'a WorkerId {
+fn failed_worker<'a>(attempt: &'a Attempt, error: &StreamError) -> &'a WorkerId {
     let source = attempt
         .source
         .as_ref()

@@ -29,21 +29,19 @@ struct TrackerState {
 
 #[derive(Debug)]
 pub(super) struct FailureTracker {
-    clock: fn() -> Instant,
     created_at: Instant,
     state: Mutex<TrackerState>,
 }
 
 impl FailureTracker {
-    pub(super) fn new(clock: fn() -> Instant) -> Self {
+    pub(super) fn new() -> Self {
         let state = TrackerState {
             failures: HashMap::new(),
             retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE),
             rejection_retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE),
         };
         Self {
-            clock,
-            created_at: clock(),
+            created_at: Instant::now(),
             state: Mutex::new(state),
         }
     }
@@ -99,7 +97,7 @@ impl FailureTracker {
     }
 
     fn now(&self) -> Duration {
-        (self.clock)() - self.created_at
+        self.created_at.elapsed()
     }
 }
 
@@ -111,7 +109,7 @@ mod tests {
 
     #[test]
     fn new_incarnation_starts_without_failures() {
-        let tracker = FailureTracker::new(Instant::now);
+        let tracker = FailureTracker::new();
         let worker = WorkerId {
             node: NodeId::new("n").expect("name"),
             index: 0,

@@ -1,7 +1,6 @@
 //! Starts a request: selects a model version, charges the rate limit and dispatches it to a worker.
 
 use std::collections::BTreeSet;
-use std::pin::pin;
 use std::sync::Arc;
 
 use starling_cluster::transport::stream::Context;
@@ -11,9 +10,9 @@ use starling_protocol::generate::{GenerateError, NO_DEADLINE};
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::version_selection;
 use starling_router::catalog::Catalog;
+use tokio::time::{Instant, timeout_at};
 
 use super::dispatcher::RequestDispatcher;
-use super::environment::{Environment, timeout_at};
 use super::generate_call::GenerateCall;
 use super::response_stream::GenerateStream;
 use super::route_request::{RouteRequestBuilder, selection_key};
@@ -21,15 +20,15 @@ use super::state::ClientState;
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 use crate::rate_limit::limiter::{ChargeRequest, RateLimiter};
 
-pub(crate) async fn generate<E: Environment>(
-    client: &Arc<ClientState<E>>,
-    rate_limiter: Option<&Arc<RateLimiter>>,
+pub(super) async fn generate(
+    client: &Arc<ClientState>,
+    rate_limiter: &Arc<RateLimiter>,
     mut call: GenerateCall,
 ) -> Result<GenerateStream, GenerateError> {
-    let deadline = E::now() + call.time_left.min(NO_DEADLINE);
-    let wait_deadline = deadline.min(E::now() + MODEL_WAIT_TIMEOUT);
+    let deadline = Instant::now() + call.time_left.min(NO_DEADLINE);
+    let wait_deadline = deadline.min(Instant::now() + MODEL_WAIT_TIMEOUT);
     client
-        .env
+        .catalog_cache
         .wait_for_model(&call.spec.model, wait_deadline)
         .await;
 
@@ -41,12 +40,9 @@ pub(crate) async fn generate<E: Environment>(
         part: &call.part,
         context_length: card.context_length,
     };
-    let charge = match rate_limiter {
-        Some(limiter) => timeout_at::<E, _>(deadline, pin!(limiter.admit(request)))
-            .await
-            .ok_or(GenerateError::Deadline)??,
-        None => None,
-    };
+    let charge = timeout_at(deadline, rate_limiter.admit(request))
+        .await
+        .map_err(|_| GenerateError::Deadline)??;
 
     let route_builder = RouteRequestBuilder::new(&call.spec, &card);
     let route_request = route_builder.build(&call);
@@ -89,10 +85,7 @@ pub(crate) async fn generate<E: Environment>(
 
 /// Selects the model version that the request specifies, or else one whose context length fits the
 /// prompt. Pins the request to that version and to one digest of its adapter.
-fn pin_version<E: Environment>(
-    client: &ClientState<E>,
-    call: &mut GenerateCall,
-) -> Result<ModelCard, GenerateError> {
+fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCard, GenerateError> {
     // All sub-requests of an API request use the same weights.
     let shared = call.origin.weights();
     if let Some(weights) = &shared {
@@ -101,7 +94,7 @@ fn pin_version<E: Environment>(
 
     let spec = &call.spec;
     let name = &spec.model;
-    let catalog = client.env.catalog();
+    let catalog = client.catalog_cache.catalog();
     let constraints = RoutingConstraints {
         adapter: spec.adapter.clone(),
         ..call.constraints.clone()
@@ -111,7 +104,7 @@ fn pin_version<E: Environment>(
     candidates.retain(|served| spec.version.is_none_or(|version| version == served.version));
     let context_length = |served: &ServedModel| served.card.context_length as usize;
     let Some(max_context_length) = candidates.iter().map(context_length).max() else {
-        return Err(if client.env.is_known_model(name) {
+        return Err(if client.catalog_cache.is_known_model(name) {
             GenerateError::Unavailable(format!(
                 "the workers for `{name}` are starting or shutting down"
             ))

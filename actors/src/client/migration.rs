@@ -4,7 +4,6 @@
 //! source stream stays open until it reports the cutover, the point at which the target takes over.
 //! A request has at most one migration in progress.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -12,30 +11,30 @@ use starling_cluster::transport::stream::StreamError;
 use starling_ids::WorkerId;
 use starling_metrics::Metric;
 use starling_protocol::generate::{MigrationEvent, MigrationSource, WorkerMessage};
+use tokio::time::timeout;
 
 use super::attempt::{Attempt, recv};
 use super::dispatcher::RequestDispatcher;
-use super::environment::{Environment, timeout_at};
 
 const TARGET_SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub(super) enum MigrationState<E: Environment> {
+pub(super) enum MigrationState {
     /// No migration is in progress.
     #[default]
     Idle,
     /// The request is being routed and sent to a target.
-    Searching(BoxFuture<'static, Option<Attempt<E>>>),
+    Searching(BoxFuture<'static, Option<Attempt>>),
     /// The target accepted the request and sends no output before the cutover.
-    AwaitingCutover(Box<Attempt<E>>),
+    AwaitingCutover(Box<Attempt>),
     /// The target sent its first message. Holds the output position at which it resumed, if any.
-    Resumed(Box<Attempt<E>>, Option<usize>),
+    Resumed(Box<Attempt>, Option<usize>),
 }
 
-impl<E: Environment> MigrationState<E> {
+impl MigrationState {
     /// Starts searching for a target unless a migration is already in progress. Pass-through
     /// requests never migrate.
-    pub(super) fn start(&mut self, dispatcher: &mut RequestDispatcher<E>, attempt: &Attempt<E>) {
+    pub(super) fn start(&mut self, dispatcher: &mut RequestDispatcher, attempt: &Attempt) {
         if !matches!(self, Self::Idle) || dispatcher.spec.pass_through.is_some() {
             return;
         }
@@ -46,9 +45,8 @@ impl<E: Environment> MigrationState<E> {
         };
         let fork = dispatcher.fork_for_migration(source);
         *self = Self::Searching(Box::pin(async move {
-            let search = pin!(fork.open_migration_target());
-            let deadline = E::now() + TARGET_SEARCH_TIMEOUT;
-            timeout_at::<E, _>(deadline, search).await.flatten()
+            let search = fork.open_migration_target();
+            timeout(TARGET_SEARCH_TIMEOUT, search).await.ok().flatten()
         }));
     }
 
@@ -96,7 +94,7 @@ impl<E: Environment> MigrationState<E> {
     }
 
     /// Ends the migration. Returns the target if it resumed at exactly `num_output_tokens`.
-    pub(super) fn take_resumed_target(&mut self, num_output_tokens: usize) -> Option<Attempt<E>> {
+    pub(super) fn take_resumed_target(&mut self, num_output_tokens: usize) -> Option<Attempt> {
         match std::mem::take(self) {
             Self::Resumed(target, position) if position == Some(num_output_tokens) => Some(*target),
             _ => None,

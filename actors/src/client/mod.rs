@@ -8,17 +8,16 @@ mod attempt;
 mod cached_tokens;
 mod cold_start;
 mod dispatcher;
-pub(crate) mod environment;
 mod error_classification;
 mod failure_tracker;
 mod fingerprint;
-pub(crate) mod generate;
+mod generate;
 mod generate_call;
 mod migration;
 mod response_stream;
 mod route_request;
 mod routing;
-pub(crate) mod state;
+mod state;
 mod tokenizer_cache;
 mod weights_pin;
 
@@ -45,7 +44,7 @@ use crate::rate_limit::limiter::RateLimiter;
 /// Submits generation requests to the cluster. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ClusterClient {
-    inner: Arc<ClientState<Arc<CatalogCache>>>,
+    inner: Arc<ClientState>,
     tokenizers: Arc<TokenizerCache>,
     rate_limiter: Arc<RateLimiter>,
 }
@@ -79,27 +78,27 @@ impl ClusterClient {
 
     /// Returns this node's current view of the routable workers.
     pub fn catalog(&self) -> Arc<Catalog> {
-        self.inner.env.catalog()
+        self.inner.catalog_cache.catalog()
     }
 
     /// Returns whether a worker announces this model or recently did, even if none is routable now.
     pub fn is_known_model(&self, model: &ModelId) -> bool {
-        self.inner.env.is_known_model(model)
+        self.inner.catalog_cache.is_known_model(model)
     }
 
     /// Returns whether any model is known, or has been since this node started.
     pub fn has_seen_models(&self) -> bool {
-        self.inner.env.has_seen_models()
+        self.inner.catalog_cache.has_seen_models()
     }
 
     /// Returns the model that `name` selects through an alias or a pattern.
     pub fn resolve_alias(&self, name: &ModelId) -> Option<ModelId> {
-        self.inner.env.resolve_alias(name)
+        self.inner.catalog_cache.resolve_alias(name)
     }
 
     /// Returns the exact aliases that select `model`, sorted by name.
     pub fn aliases(&self, model: &ModelId) -> Vec<ModelId> {
-        self.inner.env.aliases(model)
+        self.inner.catalog_cache.aliases(model)
     }
 
     /// Returns this client's view of a tenant's token rate limit.
@@ -116,14 +115,14 @@ impl ClusterClient {
     /// routable or has no workers.
     pub async fn wait_for_model(&self, model: &ModelId) {
         self.inner
-            .env
+            .catalog_cache
             .wait_for_model(model, Instant::now() + MODEL_WAIT_TIMEOUT)
             .await;
     }
 
     /// Creates an activator for models that are scaled to zero.
     pub fn model_activator(&self) -> ModelActivator {
-        ModelActivator::new(self.inner.env.clone())
+        ModelActivator::new(self.inner.catalog_cache.clone())
     }
 
     /// Returns whether at least one model is routable, paused or started on demand.
@@ -138,12 +137,12 @@ impl ClusterClient {
         &self,
         card: &ModelCard,
     ) -> Result<Arc<TokenizerBundle>, GenerateError> {
-        self.tokenizers.get(&self.inner.env, card).await
+        self.tokenizers.get(&self.inner.catalog_cache, card).await
     }
 
     /// Routes a request and returns its output stream once a worker accepts it. Dropping the future
     /// or the stream cancels the request.
     pub async fn generate(&self, call: GenerateCall) -> Result<GenerateStream, GenerateError> {
-        generate::generate(&self.inner, Some(&self.rate_limiter), call).await
+        generate::generate(&self.inner, &self.rate_limiter, call).await
     }
 }

@@ -20,7 +20,6 @@ use tokio::time::Instant;
 use super::attempt::{Attempt, recv};
 use super::cached_tokens::CachedTokens;
 use super::dispatcher::RequestDispatcher;
-use super::environment::Environment;
 use super::migration::{MigrationState, count_migration};
 use super::routing::{ReservationGuard, ShardCommand};
 use crate::rate_limit::limiter::QuotaCharge;
@@ -59,9 +58,9 @@ impl GenerateStream {
     }
 
     /// Streams the output of `attempt`, charging it to the tenant's rate limit if there is one.
-    pub(super) fn new<E: Environment>(
-        attempt: Attempt<E>,
-        dispatcher: RequestDispatcher<E>,
+    pub(super) fn new(
+        attempt: Attempt,
+        dispatcher: RequestDispatcher,
         charge: Option<QuotaCharge>,
     ) -> Self {
         let worker = attempt.worker.clone();
@@ -97,7 +96,7 @@ impl GenerateStream {
     }
 }
 
-impl<E: Environment> Drop for ResponseReader<E> {
+impl Drop for ResponseReader {
     /// Reports the outcome of a stream that is dropped early, for example on a stop string match.
     fn drop(&mut self) {
         if self.outcome.output_tokens > 0 {
@@ -115,11 +114,11 @@ struct MigrationPause {
     migrated: bool,
 }
 
-struct ResponseReader<E: Environment> {
-    attempt: Attempt<E>,
-    migration: MigrationState<E>,
+struct ResponseReader {
+    attempt: Attempt,
+    migration: MigrationState,
     pause: MigrationPause,
-    dispatcher: RequestDispatcher<E>,
+    dispatcher: RequestDispatcher,
     num_unfinished: u32,
     /// Indexed by choice.
     cached_tokens: Vec<CachedTokens>,
@@ -127,7 +126,7 @@ struct ResponseReader<E: Environment> {
     failed: bool,
 }
 
-impl<E: Environment> ResponseReader<E> {
+impl ResponseReader {
     async fn next(&mut self) -> Option<Result<GenerateFrame, GenerateError>> {
         while !self.failed {
             let received = tokio::select! {
@@ -175,7 +174,7 @@ impl<E: Environment> ResponseReader<E> {
 
     /// Keeps the gateway's stream idle timeout from ending a stream whose engine is paused.
     fn record_pause_if_any(&self) {
-        let catalog = self.dispatcher.client.env.catalog();
+        let catalog = self.dispatcher.client.catalog_cache.catalog();
         if catalog
             .paused_workers()
             .any(|worker| worker.id == self.attempt.worker)
@@ -279,7 +278,7 @@ impl<E: Environment> ResponseReader<E> {
     /// `cached_tokens` is ignored, because it could count blocks that this request computed itself.
     /// This holds even if the previous worker reported no count, as remote engines report it only
     /// at the end.
-    fn switch_to(&mut self, attempt: Attempt<E>) {
+    fn switch_to(&mut self, attempt: Attempt) {
         let outputs = &self.dispatcher.spec.partial_outputs;
         for (cached, output) in self.cached_tokens.iter_mut().zip(outputs) {
             if !output.tokens.is_empty() {
@@ -312,16 +311,16 @@ impl<E: Environment> ResponseReader<E> {
             return;
         }
 
-        let previous = self.pause.last_token.replace(E::now());
+        let previous = self.pause.last_token.replace(Instant::now());
         if std::mem::take(&mut self.pause.migrated)
             && let Some(previous) = previous
         {
             metrics::histogram!(Metric::GatewayMigrationPauseSeconds.name())
-                .record((E::now() - previous).as_secs_f64());
+                .record(previous.elapsed().as_secs_f64());
         }
 
         if self.outcome.output_tokens == 0 {
-            self.outcome.ttft_ms = elapsed_ms::<E>(self.dispatcher.started_at);
+            self.outcome.ttft_ms = elapsed_ms(self.dispatcher.started_at);
         }
         if !self.attempt.has_first_token {
             self.attempt.has_first_token = true;
@@ -343,7 +342,7 @@ impl<E: Environment> ResponseReader<E> {
         self.migration = MigrationState::Idle;
         if let Some(reservation) = self.attempt.reservation.take() {
             let outcome = RequestOutcome {
-                total_ms: elapsed_ms::<E>(self.dispatcher.started_at),
+                total_ms: elapsed_ms(self.dispatcher.started_at),
                 resumed: self.dispatcher.num_failovers,
                 cached_tokens: self.cached_tokens.iter().map(CachedTokens::count).sum(),
                 is_stopped_early: self.num_unfinished > 0,
@@ -367,15 +366,13 @@ impl<E: Environment> ResponseReader<E> {
 }
 
 /// Resolves when the router sends a command.
-async fn next_command<E: Environment>(
-    reservation: &mut Option<ReservationGuard<E>>,
-) -> ShardCommand {
+async fn next_command(reservation: &mut Option<ReservationGuard>) -> ShardCommand {
     match reservation {
         Some(reservation) => reservation.next_command().await,
         None => std::future::pending().await,
     }
 }
 
-fn elapsed_ms<E: Environment>(since: Instant) -> f64 {
-    (E::now() - since).as_secs_f64() * 1e3
+fn elapsed_ms(since: Instant) -> f64 {
+    since.elapsed().as_secs_f64() * 1e3
 }

@@ -12,23 +12,28 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use starling_balance::{InFlightGuard, PickStrategy};
-use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind, StreamError};
+use starling_cluster::mesh::Mesh;
+use starling_cluster::transport::stream::{
+    Context, OpenedStream, RpcError, RpcErrorKind, StreamError, StreamRx, StreamTx,
+};
 use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::routing::{
-    CONSTRAINTS_PARAM, QUARANTINE_PARAM, RequestProgress, RouteReply, RouteRequest,
+    CONSTRAINTS_PARAM, PrefetchPlan, QUARANTINE_PARAM, RequestProgress, RouteReply, RouteRequest,
 };
 use starling_router::catalog::{Catalog, CatalogWorker};
 use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 use starling_router::workers::saturation_thresholds::best_effort_limit;
+use tokio::time::{sleep, timeout};
 
-use super::environment::{ClientStream, Environment, FrameReceiver, FrameSender, timeout_at};
 use super::route_request::session_key;
 use super::state::ClientState;
 use crate::indexer::handle::WorkerStatus;
 use crate::router::{MIGRATE_FRAME, PREEMPT_FRAME, PREFETCH_TAG};
+use crate::transfer::TransferPeer;
+use crate::worker::prefetch::commands::{LOAD_TIMEOUT, PrefetchReason, PrefetchRequest};
 
 /// Routing takes microseconds, so exceeding this timeout indicates a dead or hung node.
 const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -56,48 +61,51 @@ pub(super) enum ShardCommand {
 
 /// The selected worker and the capacity reserved on it.
 #[derive(Debug)]
-pub(super) struct WorkerAssignment<E: Environment> {
+pub(super) struct WorkerAssignment {
     pub(super) reply: RouteReply,
-    pub(super) reservation: ReservationGuard<E>,
+    pub(super) reservation: ReservationGuard,
 }
 
 /// Releases the router reservation and the local in-flight count on drop.
 #[derive(Debug)]
-pub(super) struct ReservationGuard<E: Environment> {
+pub(super) struct ReservationGuard {
     /// `None` if the request was routed locally.
-    stream: Option<RouteStream<E>>,
+    stream: Option<RouteStream>,
     _in_flight: InFlightGuard<(WorkerId, Incarnation)>,
 }
 
 /// An open stream to a router shard, closed gracefully on drop.
 #[derive(Debug)]
-struct RouteStream<E: Environment> {
-    tx: Option<E::Tx>,
-    rx: E::Rx,
+struct RouteStream {
+    tx: Option<StreamTx>,
+    rx: StreamRx,
 }
 
-impl<E: Environment> RouteStream<E> {
+impl RouteStream {
     /// Waits for a queued request's reply, and starts the prefetches that the shard asks for. Fails if
     /// keepalives stop.
-    async fn wait_for_reply(&mut self, env: &E, spec: &GenerateSpec) -> Result<Bytes, StreamError> {
-        let mut prefetch = Fuse::<BoxFuture<'static, ()>>::terminated();
+    async fn wait_for_reply(
+        &mut self,
+        mesh: &Mesh,
+        spec: &GenerateSpec,
+    ) -> Result<Bytes, StreamError> {
+        let mut prefetch = Fuse::<BoxFuture<'_, ()>>::terminated();
         loop {
-            let deadline = E::now() + QUEUE_KEEPALIVE_TIMEOUT;
             let mut next_frame = pin!(self.rx.recv());
             let next_frame = poll_fn(|cx| {
                 _ = prefetch.poll_unpin(cx);
                 next_frame.as_mut().poll(cx)
             });
-            let frame = timeout_at::<E, _>(deadline, pin!(next_frame)).await;
+            let frame = timeout(QUEUE_KEEPALIVE_TIMEOUT, next_frame).await;
             let timed_out = StreamError::Inactive(QUEUE_KEEPALIVE_TIMEOUT.as_millis() as u64);
             let closed = || {
                 StreamError::Broken("the router shard closed the stream without a reply".to_owned())
             };
-            let frame = frame.ok_or(timed_out)?.ok_or_else(closed)??;
+            let frame = frame.map_err(|_| timed_out)?.ok_or_else(closed)??;
 
             if let Some(plan) = frame.strip_prefix(PREFETCH_TAG) {
                 let plan = starling_codec::decode(plan).map_err(|error| codec_error(&error))?;
-                prefetch = env.prefetch(plan, spec).fuse();
+                prefetch = request_prefetch(mesh, plan, spec).boxed().fuse();
             } else if !frame.is_empty() {
                 return Ok(frame);
             }
@@ -105,7 +113,7 @@ impl<E: Environment> RouteStream<E> {
     }
 }
 
-impl<E: Environment> Drop for RouteStream<E> {
+impl Drop for RouteStream {
     fn drop(&mut self) {
         if let Some(tx) = self.tx.take() {
             tx.end();
@@ -113,7 +121,7 @@ impl<E: Environment> Drop for RouteStream<E> {
     }
 }
 
-impl<E: Environment> ReservationGuard<E> {
+impl ReservationGuard {
     /// Resolves when the shard sends a command. Cancel safe.
     pub(super) async fn next_command(&mut self) -> ShardCommand {
         if let Some(stream) = &mut self.stream {
@@ -140,8 +148,8 @@ impl<E: Environment> ReservationGuard<E> {
         if let Some(tx) = stream.tx.take() {
             tx.end();
         }
-        let closed = pin!(async { while let Some(Ok(_)) = stream.rx.recv().await {} });
-        timeout_at::<E, _>(E::now() + RELEASE_TIMEOUT, closed).await;
+        let closed = async { while let Some(Ok(_)) = stream.rx.recv().await {} };
+        timeout(RELEASE_TIMEOUT, closed).await.ok();
     }
 
     /// Returns whether a shard routed the request, in which case it can be queued again.
@@ -155,41 +163,41 @@ impl<E: Environment> ReservationGuard<E> {
         if let Some(tx) = self.stream.as_ref().and_then(|stream| stream.tx.as_ref())
             && let Ok(bytes) = rmp_serde::to_vec(&progress)
         {
-            tx.send_or_drop(bytes.into());
+            tx.try_send(bytes.into()).ok();
         }
     }
 }
 
 /// Selects a worker for one attempt.
-pub(super) async fn route<E: Environment>(
-    client: &ClientState<E>,
+pub(super) async fn route(
+    client: &ClientState,
     request: &RouteRequest,
     spec: &GenerateSpec,
     context: &Context,
-) -> Result<WorkerAssignment<E>, RpcError> {
+) -> Result<WorkerAssignment, RpcError> {
     for num_resubmits in 0..=MAX_RESUBMITS {
         match query_shards(client, request, spec, context).await {
             ShardOutcome::Routed(routed) => return Ok(*routed),
             ShardOutcome::Rejected(rejection) => return Err(rejection),
             ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable
-                if client.env.catalog().is_superseded(&request.model) =>
+                if client.catalog_cache.catalog().is_superseded(&request.model) =>
             {
                 break;
             }
             // Wait for the shard to restart. The request was queued because the workers are
             // saturated, so routing all such requests locally would overload them.
             ShardOutcome::QueueEntryLost if num_resubmits < MAX_RESUBMITS => {
-                E::sleep(RESUBMIT_DELAY).await
+                sleep(RESUBMIT_DELAY).await
             }
             ShardOutcome::Unavailable if num_resubmits > 0 && num_resubmits < MAX_RESUBMITS => {
-                E::sleep(RESUBMIT_DELAY).await
+                sleep(RESUBMIT_DELAY).await
             }
             ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable => break,
         }
     }
 
     metrics::counter!(Metric::RouterFallbacks.name()).increment(1);
-    if let Some(reply) = route_locally(client, &client.env.catalog(), request) {
+    if let Some(reply) = route_locally(client, &client.catalog_cache.catalog(), request) {
         return Ok(new_assignment(client, reply, None));
     }
 
@@ -200,8 +208,8 @@ pub(super) async fn route<E: Environment>(
     Err(RpcError::not_found(message))
 }
 
-enum ShardOutcome<E: Environment> {
-    Routed(Box<WorkerAssignment<E>>),
+enum ShardOutcome {
+    Routed(Box<WorkerAssignment>),
     Rejected(RpcError),
     /// The shard failed while the request was queued.
     QueueEntryLost,
@@ -209,13 +217,13 @@ enum ShardOutcome<E: Environment> {
     Unavailable,
 }
 
-async fn query_shards<E: Environment>(
-    client: &ClientState<E>,
+async fn query_shards(
+    client: &ClientState,
     request: &RouteRequest,
     spec: &GenerateSpec,
     context: &Context,
-) -> ShardOutcome<E> {
-    let catalog = client.env.catalog();
+) -> ShardOutcome {
+    let catalog = client.catalog_cache.catalog();
     let model = &request.model.name;
     let session = request.session.as_deref();
     let session = session.map(|name| session_key(&context.tenant, name));
@@ -263,35 +271,54 @@ async fn query_shards<E: Environment>(
     ShardOutcome::Unavailable
 }
 
-async fn query_shard<E: Environment>(
-    client: &ClientState<E>,
+async fn query_shard(
+    client: &ClientState,
     shard: &NodeId,
     request: &RouteRequest,
     spec: &GenerateSpec,
     context: &Context,
     was_queued: &mut bool,
-) -> Result<(RouteReply, RouteStream<E>), StreamError> {
-    let env = &client.env;
-    let incarnation = env
-        .incarnation(shard)
+) -> Result<(RouteReply, RouteStream), StreamError> {
+    let mesh = client.catalog_cache.mesh();
+    let incarnation = mesh
+        .snapshot()
+        .node(shard)
+        .map(|view| view.record.incarnation)
         .ok_or_else(|| StreamError::UnknownNode(shard.clone()))?;
     let body = rmp_serde::to_vec(request).map_err(|error| codec_error(&error))?;
     let endpoint = endpoints::router_route();
 
-    let opening = pin!(env.open(shard, incarnation, &endpoint, context.clone(), body.into()));
-    let opened = timeout_at::<E, _>(E::now() + SHARD_TIMEOUT, opening)
+    let opening = mesh.open(shard, incarnation, &endpoint, context.clone(), body.into());
+    let opened = timeout(SHARD_TIMEOUT, opening)
         .await
-        .ok_or(StreamError::Deadline)?;
-    let ClientStream { mut reply, tx, rx } = opened?;
+        .map_err(|_| StreamError::Deadline)?;
+    let OpenedStream { mut reply, tx, rx } = opened?;
 
-    let mut stream = RouteStream::<E> { tx: Some(tx), rx };
+    let mut stream = RouteStream { tx: Some(tx), rx };
     if reply.is_empty() {
         *was_queued = true;
-        reply = stream.wait_for_reply(env, spec).await?;
+        reply = stream.wait_for_reply(mesh, spec).await?;
     }
 
     let reply = starling_codec::decode(&reply).map_err(|error| codec_error(&error))?;
     Ok((reply, stream))
+}
+
+/// Has a worker load the blocks of the prompt of `spec`. A load that has begun goes on if the
+/// future is dropped.
+async fn request_prefetch(mesh: &Mesh, plan: PrefetchPlan, spec: &GenerateSpec) {
+    let request = PrefetchRequest {
+        prefix: spec.to_prefix(usize::MAX),
+        source: TransferPeer {
+            worker: plan.source,
+            incarnation: plan.source_incarnation,
+        },
+        reason: PrefetchReason::Queued,
+        time_left: LOAD_TIMEOUT,
+    };
+
+    // The worker counts the outcome, and the request does not depend on it.
+    request.send(mesh, &plan.target).await.ok();
 }
 
 fn codec_error(error: &dyn std::fmt::Display) -> StreamError {
@@ -300,8 +327,8 @@ fn codec_error(error: &dyn std::fmt::Display) -> StreamError {
 
 /// Fallback routing by power of two choices. Workers whose node is suspected to have failed or
 /// that keep failing requests are a last resort.
-fn route_locally<E: Environment>(
-    client: &ClientState<E>,
+fn route_locally(
+    client: &ClientState,
     catalog: &Catalog,
     request: &RouteRequest,
 ) -> Option<RouteReply> {
@@ -345,7 +372,7 @@ fn route_locally<E: Environment>(
         .map(|(worker, status)| in_flight(worker).max(reported_load(status)))
         .collect();
 
-    let strategy = PickStrategy::PowerOfTwoChoices(E::random());
+    let strategy = PickStrategy::PowerOfTwoChoices(rand::random());
     let chosen = workers.get(strategy.pick(loads.len(), |index| loads[index])?)?;
     Some(RouteReply {
         worker: chosen.id.clone(),
@@ -364,11 +391,11 @@ fn reported_load(status: Option<WorkerStatus>) -> u32 {
     }
 }
 
-fn new_assignment<E: Environment>(
-    client: &ClientState<E>,
+fn new_assignment(
+    client: &ClientState,
     reply: RouteReply,
-    stream: Option<RouteStream<E>>,
-) -> WorkerAssignment<E> {
+    stream: Option<RouteStream>,
+) -> WorkerAssignment {
     let key = (reply.worker.clone(), reply.incarnation);
     let reservation = ReservationGuard {
         stream,

@@ -5,26 +5,29 @@ use std::sync::Arc;
 use starling_balance::InFlightCounts;
 use starling_ids::{Incarnation, WorkerId};
 
-use super::environment::Environment;
 use super::failure_tracker::FailureTracker;
+use crate::catalog::cache::CatalogCache;
 use crate::indexer::handle::IndexHandle;
 
 #[derive(Debug)]
-pub(crate) struct ClientState<E> {
-    pub(super) env: E,
+pub(super) struct ClientState {
+    pub(super) catalog_cache: Arc<CatalogCache>,
     /// The node's KV index, if it runs an indexer. Supplies load reports for fallback routing.
     pub(super) index: Option<Arc<IndexHandle>>,
-    pub(crate) in_flight: InFlightCounts<(WorkerId, Incarnation)>,
+    pub(super) in_flight: InFlightCounts<(WorkerId, Incarnation)>,
     pub(super) failures: FailureTracker,
 }
 
-impl<E: Environment> ClientState<E> {
-    pub(crate) fn new(env: E, index: Option<Arc<IndexHandle>>) -> Arc<Self> {
+impl ClientState {
+    pub(super) fn new(
+        catalog_cache: Arc<CatalogCache>,
+        index: Option<Arc<IndexHandle>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            env,
+            catalog_cache,
             index,
             in_flight: InFlightCounts::default(),
-            failures: FailureTracker::new(E::now),
+            failures: FailureTracker::new(),
         })
     }
 }
