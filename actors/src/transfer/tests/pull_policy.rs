@@ -1,11 +1,13 @@
-//! Tests of the choice between pulling and recomputing a prefix, and of the pull deadline.
+//! Tests of the choice between pulling and recomputing a prefix, and of late or corrupt pulls.
 
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{Context, IncomingStream, StreamHandler};
 use starling_engine::simulated::faults::InjectedFault;
 use starling_ids::{RequestId, WorkerId};
@@ -21,7 +23,7 @@ use super::{lease_counts, long_spec, simulated_model, wait_until_released};
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::test_harness::{TestNode, eventually, with_timeout};
 use crate::transfer::lease::{LeaseLimits, LeaseOutcome, ProducerLeaseId};
-use crate::transfer::wire::KvTransferAccepted;
+use crate::transfer::wire::{KvTransferAccepted, ProducerMsg};
 use crate::transfer::{PullRequest, pull_blocks};
 
 /// Full blocks in a 700-token prompt.
@@ -154,6 +156,79 @@ async fn pull_from_hung_peer_times_out() {
         .set_fault(InjectedFault::None)
         .expect("simulated");
     eventually("all leases close", || lease_counts(&harness) == (0, 0)).await;
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
+}
+
+/// Relays the messages of the producer at [`Self::UPSTREAM`] with checksums that match no block.
+#[derive(Clone)]
+struct CorruptingProxy {
+    mesh: Mesh,
+    num_corrupted: Arc<AtomicUsize>,
+}
+
+impl CorruptingProxy {
+    const UPSTREAM: u16 = 7;
+
+    async fn relay(self, incoming: IncomingStream) {
+        let IncomingStream {
+            context,
+            body,
+            acceptor,
+            ..
+        } = incoming;
+        let mesh = &self.mesh;
+        let endpoint = endpoints::worker_kv(Self::UPSTREAM);
+        let opening = mesh.open(mesh.node(), mesh.incarnation(), &endpoint, context, body);
+        let mut producer = opening.await.expect("accepted");
+        let (tx, mut rx) = acceptor.accept(producer.reply).expect("connected");
+
+        let downstream = async {
+            while let Some(Ok(frame)) = producer.rx.recv().await {
+                let mut message: ProducerMsg = starling_codec::decode(&frame).expect("decodes");
+                if let ProducerMsg::Blocks(_, blocks) = &mut message {
+                    for block in blocks {
+                        block.checksum = block.checksum.map(|checksum| !checksum);
+                        self.num_corrupted.fetch_add(1, Ordering::Relaxed);
+                    }
+                }
+                let frame = rmp_serde::to_vec(&message).expect("encodes");
+                tx.try_send(frame.into()).ok();
+            }
+        };
+        let upstream = async {
+            while let Some(Ok(frame)) = rx.recv().await {
+                producer.tx.try_send(frame).ok();
+            }
+        };
+        futures::join!(downstream, upstream);
+    }
+}
+
+impl StreamHandler for CorruptingProxy {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
+        self.clone().relay(incoming).boxed()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocks_that_fail_their_checksum_are_recomputed() {
+    let harness = TestNode::with_model("policy-corrupt", simulated_model(), 2).await;
+    let spec = long_spec(7, 700, "corrupt");
+    count_prefilled(&harness, 0, spec.clone(), false).await;
+
+    let proxy = CorruptingProxy {
+        mesh: harness.mesh.clone(),
+        num_corrupted: Arc::default(),
+    };
+    let registry = harness.mesh.endpoints();
+    let producer = registry.get(&endpoints::worker_kv(0)).expect("served");
+    registry.serve(endpoints::worker_kv(CorruptingProxy::UPSTREAM), producer);
+    registry.serve(endpoints::worker_kv(0), Arc::new(proxy.clone()));
+
+    assert_eq!(count_prefilled(&harness, 1, spec, true).await, 700);
+    assert_ne!(proxy.num_corrupted.load(Ordering::Relaxed), 0);
+
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }
