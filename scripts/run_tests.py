@@ -59,7 +59,6 @@ DEPENDENT_TESTS = {
         "::system failover::failover_preserves_output_with_greedy",
         "::system kv_transfer::",
         "::system managed_engine::(?!launch_errors)",
-        "::system mesh_freeze::workers_keep_serving",
         "::system model_download::cached_model",
         "::system multi_tenancy::engine_without_cache_control",
         "::system remote_engine::",

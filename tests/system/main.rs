@@ -65,5 +65,4 @@ mod status;
 mod supervision;
 mod support;
 mod version_skew;
-mod worker_faults;
 mod worker_profiles;

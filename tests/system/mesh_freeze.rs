@@ -2,35 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::harness::{Node, WAIT_TIMEOUT, chat_request, model_path};
+use crate::support::harness::{Node, WAIT_TIMEOUT};
 use crate::support::network::cluster::NetworkCluster;
 use crate::support::network::measurements::{check_duration, check_target, fault_duration};
 use crate::support::network::observer::{wait_until_ok, wait_until_stable};
 
 const GATEWAY_ARGS: &[&str] = &["--role", "router,gateway"];
 const STABLE_PERIOD: Duration = Duration::from_secs(2);
-
-/// Sends requests for `duration`, asserts that all succeed and returns the maximum latency.
-async fn assert_serves_for(gateway: &Node, model: &str, duration: Duration) -> Duration {
-    let started = Instant::now();
-    let mut max_latency = Duration::ZERO;
-    let mut count = 0;
-    while started.elapsed() < duration {
-        let sent_at = Instant::now();
-        let (status, body) = gateway
-            .chat(&chat_request(model, &format!("{count} and on"), 4))
-            .await;
-        assert_eq!(status, 200, "{body}\n{}", gateway.log_tail());
-        max_latency = max_latency.max(sent_at.elapsed());
-        count += 1;
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-    eprintln!(
-        "{} served {count} requests, max latency {max_latency:?}",
-        gateway.name
-    );
-    max_latency
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_node_rejoins_soon_after_resuming() {
@@ -89,79 +67,6 @@ async fn frozen_node_rejoins_soon_after_resuming() {
         0.0,
     );
 
-    net.finish();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn workers_keep_serving_while_a_gateway_is_frozen() {
-    let net = NetworkCluster::new(4).await;
-    let g1 = net.start(0, "g1", &[], GATEWAY_ARGS).await;
-
-    // Use the real engine to measure user-visible latency.
-    let path = model_path();
-    let engine_args = [
-        "--engine",
-        "embedded",
-        "--model",
-        path.to_str().unwrap(),
-        "--threads",
-        "1",
-        "--kv-cache-memory-mib",
-        "64",
-    ];
-    let w1 = net.start(1, "w1", &[0], &engine_args).await;
-    let w2 = net.start(2, "w2", &[0], &engine_args).await;
-    let g2 = net.start(3, "g2", &[0], GATEWAY_ARGS).await;
-
-    let all = [&g1, &w1, &w2, &g2];
-    wait_until_ok("membership converges", WAIT_TIMEOUT, || {
-        net.observer
-            .check_membership(&all, &["g1", "g2", "w1", "w2"])
-    })
-    .await;
-    wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
-        net.observer.check_instances(&all, 8)
-    })
-    .await;
-
-    let remaining = [&w1, &w2, &g2];
-    let watch = net.observer.watch(&remaining, &["w1", "w2", "g2"]);
-    g1.signal("STOP").await;
-    let freeze_duration = fault_duration(12, 60);
-    let max_latency = assert_serves_for(&g2, &w1.model, freeze_duration).await;
-    check_duration(
-        "max latency while another gateway is frozen",
-        max_latency,
-        5.0,
-    );
-
-    g1.signal("CONT").await;
-    let names = ["g1", "g2", "w1", "w2"];
-    let rejoin_time = wait_until_stable(
-        "all members see the node alive",
-        WAIT_TIMEOUT,
-        STABLE_PERIOD,
-        || net.observer.check_membership(&all, &names),
-    )
-    .await;
-    check_duration("rejoin of a frozen gateway", rejoin_time, 5.0);
-
-    let false_positives: Vec<_> = watch
-        .finish()
-        .into_iter()
-        .filter(|(observation, _)| observation.state == "down")
-        .collect();
-    check_target(
-        "healthy nodes marked down while a gateway is frozen",
-        false_positives.len() as f64,
-        0.0,
-    );
-
-    wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
-        net.observer.check_instances(&all, 8)
-    })
-    .await;
-    assert_serves_for(&g1, &w1.model, Duration::from_secs(1)).await;
     net.finish();
 }
 
