@@ -157,6 +157,7 @@ impl Reservation {
             Some(held) if *held > amount => *held -= amount,
             _ => _ = usage.by_tenant.remove(&self.tenant.name),
         }
+        debug_assert_eq!(usage.total, usage.by_tenant.values().sum::<usize>());
     }
 }
 

@@ -44,6 +44,10 @@ impl TenantSlots {
     }
 
     pub(super) fn release(&mut self, tenant: &str, sequences: u32) {
+        debug_assert!(
+            self.held.get(tenant) >= Some(&u64::from(sequences)),
+            "a tenant released more sequences than it holds"
+        );
         match self.held.get_mut(tenant) {
             Some(held) if *held > u64::from(sequences) => *held -= u64::from(sequences),
             _ => _ = self.held.remove(tenant),

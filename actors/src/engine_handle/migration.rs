@@ -169,6 +169,6 @@ impl PendingMigrationGuard {
 impl Drop for PendingMigrationGuard {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        state.count = state.count.saturating_sub(1);
+        state.count -= 1;
     }
 }

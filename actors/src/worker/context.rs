@@ -393,8 +393,6 @@ impl Drop for InFlightGuard {
     fn drop(&mut self) {
         // A drain that sees the new count must find the prompt idle.
         self.prompt = None;
-        self.worker
-            .in_flight
-            .send_modify(|count| *count = count.saturating_sub(1));
+        self.worker.in_flight.send_modify(|count| *count -= 1);
     }
 }

@@ -114,6 +114,10 @@ impl<O> RequestTable<O> {
         for id in &entry.unfinished {
             self.sequences.remove(id);
         }
+        debug_assert!(
+            !self.requests.is_empty() || self.sequences.is_empty(),
+            "a sequence outlived its request"
+        );
         Some((entry.outbox, entry.unfinished))
     }
 

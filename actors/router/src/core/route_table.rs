@@ -76,7 +76,12 @@ impl RouteTable {
             None
         };
         let state = RouteState::Reserved(request.model, decision.reservation, attempt);
-        self.states.insert(route.id, state);
+        let previous = self.states.insert(route.id, state);
+        debug_assert!(
+            !matches!(previous, Some(RouteState::Reserved(..))),
+            "a route holds two reservations"
+        );
+
         let assignment = Assignment {
             decision,
             record,

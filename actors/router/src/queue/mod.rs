@@ -268,6 +268,12 @@ impl<T> FairQueue<T> {
         self.by_arrival.remove(&(entry.enqueued_at, entry_id));
         let expires_at = self.config.expires_at(&entry.attrs, entry.enqueued_at);
         self.deadlines.remove(&(expires_at, entry_id));
+        debug_assert_eq!(
+            self.deadlines.len(),
+            self.entries.len(),
+            "a deadline outlived its queue entry"
+        );
+
         self.update_usage(&entry.attrs, false);
         if entry.parked {
             self.parked.retain(|parked| *parked != entry_id);

@@ -100,8 +100,8 @@ impl<T> FairQueue<T> {
             *class_count += 1;
             usage.num_queued += 1;
         } else {
-            *class_count = class_count.saturating_sub(1);
-            usage.num_queued = usage.num_queued.saturating_sub(1);
+            *class_count -= 1;
+            usage.num_queued -= 1;
         }
         if *class_count == 0 {
             usage.classes.remove(&attrs.priority);

@@ -238,9 +238,9 @@ impl ConsumerCore {
             return Vec::new();
         };
 
-        lease.inflight = lease.inflight.saturating_sub(1);
+        lease.inflight -= 1;
         if let Some(peer) = self.peers.get_mut(&lease.spec.producer) {
-            peer.inflight = peer.inflight.saturating_sub(1);
+            peer.inflight -= 1;
         }
 
         let in_time = lease.outcome.is_none() && lease.expires_at > now;
@@ -329,6 +329,11 @@ impl ConsumerCore {
         let lease = self.leases.get(&lease_id)?;
         let outcome = lease.outcome.filter(|_| lease.inflight == 0)?;
         let lease = self.leases.remove(&lease_id)?;
+        debug_assert!(
+            !lease.block_states.contains(&BlockState::InFlight),
+            "a block was released while a transfer writes to it"
+        );
+
         let spec = &lease.spec;
         let peer = self.peers.get(&spec.producer);
         if peer.is_some_and(|peer| peer.inflight == 0 && peer.queue.is_empty()) {

@@ -266,6 +266,10 @@ impl ModelRouter {
         self.workers.sequences[slot] -= reservation.sequences;
         self.workers.output_tokens[slot] -= reservation.output_tokens;
         self.workers.refresh(slot);
+        debug_assert!(
+            self.workers.unreported_seqs[slot] <= self.workers.sequences[slot],
+            "unreported load outlived its reservation"
+        );
 
         for scorer in self.policy.scorers_mut() {
             scorer.on_release(reservation.request_id, slot);
