@@ -157,4 +157,17 @@ mod tests {
             assert_eq!(reminders.0[0].due.as_secs(), 1_000 + delay);
         }
     }
+
+    #[test]
+    fn reminders_are_ordered_by_due_time_and_then_by_insertion() {
+        let [a, b, c] = [("a", 2), ("b", 1), ("c", 2)].map(|(name, due)| reminder(name, due, ""));
+        let mut reminders = Reminders::default();
+        for reminder in [&a, &b, &c] {
+            reminders.insert(reminder.clone());
+        }
+
+        assert_eq!(reminders.len(), 3);
+        assert_eq!(reminders.first(), Some(&b));
+        assert_eq!(reminders.0, [b, a, c]);
+    }
 }

@@ -214,3 +214,40 @@ impl VersionedStore for Directory {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn load_removes_the_files_of_lost_writes_but_not_of_one_in_progress() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Directory::create(dir.path()).await.unwrap();
+        let path = Path::from("object");
+        let first = store.save(&path, None, "old".into()).await.unwrap();
+        let second = store.save(&path, Some(&first), "new".into()).await.unwrap();
+        let lineage = Stem::from_version(&path, &second).unwrap().lineage;
+
+        for (lineage, sequence, extension, is_kept) in [
+            (lineage, 0, STATE, false),
+            (lineage, 1, STATE, false),
+            (lineage, 2, STATE, true),
+            (!lineage, 9, HEAD, false),
+        ] {
+            let stem = Stem {
+                lineage,
+                sequence,
+                random: 0,
+            };
+            let file = stem.file(&path, extension);
+            store.0.put(&file, "lost".into()).await.unwrap();
+
+            assert_eq!(store.load(&path).await.unwrap().unwrap().1, "new");
+            assert_eq!(
+                store.read(&file).await.unwrap().is_some(),
+                is_kept,
+                "{file}"
+            );
+        }
+    }
+}

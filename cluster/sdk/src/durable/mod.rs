@@ -5,6 +5,8 @@ mod directory;
 mod kind_store;
 mod record;
 mod store;
+#[cfg(test)]
+mod tests;
 mod versioned;
 
 use std::cmp::Ordering;

@@ -4,6 +4,7 @@
 //! written before the record, and removed only once no record can name it, so no crash or second
 //! activation leaves a reminder without one.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -98,15 +99,16 @@ impl Record {
         let sequence = self.sequence + 1;
         let entry = reminders.first().map(|reminder| {
             let due_secs = reminder.due.as_secs();
-            match self.entry {
-                Some(entry) if entry.due_secs == due_secs => entry,
-                Some(entry) if entry.due_secs < due_secs && is_near(due_secs, now) => entry,
-                _ => IndexEntry {
-                    due_secs,
-                    sequence,
-                    random,
-                },
-            }
+            let is_reusable = |entry: &IndexEntry| match entry.due_secs.cmp(&due_secs) {
+                Ordering::Less => is_near(due_secs, now),
+                Ordering::Equal => true,
+                Ordering::Greater => false,
+            };
+            self.entry.filter(is_reusable).unwrap_or(IndexEntry {
+                due_secs,
+                sequence,
+                random,
+            })
         });
         Self {
             sequence,

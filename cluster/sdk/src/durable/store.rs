@@ -281,6 +281,21 @@ mod tests {
         assert!(StateStore::new(Arc::new(InMemory::new())).await.is_ok());
     }
 
+    #[tokio::test]
+    async fn opening_leaves_only_the_id() {
+        let store = StateStore::new(Arc::new(InMemory::new())).await.unwrap();
+        assert_eq!(
+            store.list(&Path::default()).await.unwrap(),
+            [Path::from(ID_PATH)]
+        );
+    }
+
+    #[tokio::test]
+    async fn unknown_url_scheme_is_refused() {
+        let opened = StateStore::open("ftp://host/actors").await;
+        assert!(matches!(opened, Err(StoreError::UnsupportedScheme(_))));
+    }
+
     #[test]
     fn damaged_or_truncated_object_is_refused() {
         let path = state_path("kind", "key");
