@@ -19,10 +19,6 @@ impl Actor for Agent {
     type Request = String;
     type Reply = String;
 
-    fn is_cancellable(&self, _: &String) -> bool {
-        true
-    }
-
     async fn handle(&mut self, q: String, cx: &mut ActorContext<Self>) -> Result<String, RpcError> {
         let Self(history, model) = self;
         let tools = [json!({"type": "function", "function": {"name": "unix_time"}})];

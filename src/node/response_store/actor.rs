@@ -147,6 +147,11 @@ impl Actor for ResponseActor {
     type Request = Request;
     type Reply = Result<Reply, LogError>;
 
+    /// A write that has reached the backup must reach this copy too.
+    fn is_cancellable(&self, _: &Request) -> bool {
+        false
+    }
+
     async fn handle(
         &mut self,
         request: Request,

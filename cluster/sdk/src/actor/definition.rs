@@ -11,6 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
+use starling_ids::LabelSelector;
 use starling_metrics::Metric;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -20,7 +21,7 @@ use crate::call_context::current_call;
 use crate::codec::encode_reply;
 use crate::model::ModelClient;
 
-const MAX_TIMERS: usize = 1_024;
+pub(crate) const MAX_TIMERS: usize = 1_024;
 /// How long a caller that has stopped reading may hold up an actor.
 const EMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -50,6 +51,8 @@ pub trait Actor: Sized + Send + 'static {
     ///
     /// The next request waits until this one returns, so an actor must not call itself. It can
     /// [send](ActorContext::myself) itself a message instead.
+    ///
+    /// The future is dropped if the caller leaves; see [`Self::is_cancellable`].
     fn handle(
         &mut self,
         request: Self::Request,
@@ -58,9 +61,10 @@ pub trait Actor: Sized + Send + 'static {
 
     /// Returns whether [`Self::handle`] may be dropped at any `await` once the caller of `request`
     /// has gone. That cancels the calls it is making, and rolls durable state back. Other fields
-    /// stay as the handler left them, so the default is to let it finish.
+    /// stay as the handler left them, so return `false` for a request that leaves them inconsistent
+    /// across an `await`, or whose effects must all happen. One-way messages always finish.
     fn is_cancellable(&self, _request: &Self::Request) -> bool {
-        false
+        true
     }
 
     /// Returns the method name of `request`, for spans and
@@ -116,7 +120,10 @@ pub(crate) fn unix_time() -> Duration {
 pub struct ActorContext<A: Actor> {
     mesh: Mesh,
     key: Arc<str>,
+    pub(crate) selector: LabelSelector,
     myself: ActorSender<A>,
+    /// Delivers the messages of `timers`.
+    pub(crate) timer_sender: ActorSender<A>,
     timer_tasks: JoinSet<()>,
     timers: HashMap<Timer, AbortHandle>,
     /// Set for a durable actor, which has these instead of `timers`.
@@ -134,6 +141,8 @@ impl<A: Actor> ActorContext<A> {
         Self {
             mesh,
             key,
+            selector: LabelSelector::default(),
+            timer_sender: myself.clone(),
             myself,
             timer_tasks: JoinSet::new(),
             timers: HashMap::new(),
@@ -150,7 +159,13 @@ impl<A: Actor> ActorContext<A> {
         &self.key
     }
 
-    /// Returns a handle to this actor's mailbox.
+    /// Returns the [selector](crate::KeyedActors::select) that placed a keyed actor.
+    pub fn selector(&self) -> &LabelSelector {
+        &self.selector
+    }
+
+    /// Returns a handle to this actor's mailbox. A keyed actor's messages follow it to another host,
+    /// but are dropped if it stops or crashes.
     pub fn myself(&self) -> &ActorSender<A> {
         &self.myself
     }
@@ -201,7 +216,7 @@ impl<A: Actor> ActorContext<A> {
             return Ok(());
         }
 
-        let myself = self.myself.clone();
+        let myself = self.timer_sender.clone();
         let task = self.timer_tasks.spawn(async move {
             tokio::time::sleep(delay).await;
             let sent = match origin {

@@ -142,6 +142,16 @@ impl<A: Actor> Envelope<A> {
         (self.turn, self.responder)
     }
 
+    /// Passes a one-way message to `send`, within the call that it came from.
+    pub(crate) async fn resend<F: Future>(self, send: impl FnOnce(A::Request) -> F) -> F::Output {
+        let Turn { request, call, .. } = self.open().0;
+        let sending = async move { send(request).await };
+        match call {
+            Some(call) => call.scope(sending).await,
+            None => sending.await,
+        }
+    }
+
     /// Fails the request without running it.
     pub(crate) fn reject(self, error: RpcError) {
         self.responder.respond(Err(error));

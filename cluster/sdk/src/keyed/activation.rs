@@ -1,5 +1,6 @@
 //! One instance of a keyed actor, from its constructor until it stops.
 
+use std::future::ready;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use starling_cluster::transport::stream::{Context, RpcError};
-use starling_ids::{LabelSelector, NodeId};
+use starling_ids::NodeId;
 use starling_metrics::Metric;
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
@@ -15,7 +16,7 @@ use tracing::{Instrument, Span};
 use super::persistence::{KindStorage, Persistence, REMINDER_HORIZON};
 use super::protocol::from_handler;
 use super::status::KeyStatus;
-use crate::actor::definition::{Actor, ActorContext, unix_time};
+use crate::actor::definition::{Actor, ActorContext, MAX_TIMERS, unix_time};
 use crate::actor::envelope::Envelope;
 use crate::actor::reminders::Reminder;
 use crate::call_context::{CallInfo, outgoing_context};
@@ -92,7 +93,6 @@ impl<A: Actor> Activation<A> {
     pub(super) async fn start(
         spec: &Arc<KindSpec<A>>,
         status: &Arc<KeyStatus>,
-        selector: &LabelSelector,
         mut context: ActorContext<A>,
         callers: Option<Vec<(String, u64)>>,
     ) -> Result<Option<Self>, RpcError> {
@@ -100,7 +100,8 @@ impl<A: Actor> Activation<A> {
         let starting = async {
             let mut actor = (spec.constructor)(context.key());
             let storage = spec.storage.as_ref();
-            let mut persistence = storage.map(|storage| storage.open(context.key(), selector));
+            let mut persistence =
+                storage.map(|storage| storage.open(context.key(), context.selector()));
             if let Some(persistence) = &mut persistence {
                 persistence.load(&mut actor).await?;
                 if !has_request && persistence.reminders().first().is_none() {
@@ -253,6 +254,20 @@ impl<A: Actor> Activation<A> {
             persistence.save_reminders(reminders).await?;
         }
         Ok(())
+    }
+
+    /// Turns a durable actor's one-way `messages` into reminders, which [`Self::stop`] saves. Leaves
+    /// those for which there is no room.
+    pub(super) async fn keep_as_reminders(&mut self, messages: &mut Vec<Envelope<A>>) {
+        let reminders = self.context.reminders.as_ref();
+        let room = reminders.map_or(0, |pending| MAX_TIMERS.saturating_sub(pending.len()));
+
+        for message in messages.drain(..room.min(messages.len())) {
+            let set = |request| ready(self.context.send_after(Duration::ZERO, request));
+            if let Err(error) = message.resend(set).await {
+                tracing::warn!(%error, "failed to save a message of a moved actor");
+            }
+        }
     }
 
     async fn commit(&mut self) -> Result<(), RpcError> {

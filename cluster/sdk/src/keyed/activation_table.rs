@@ -3,43 +3,41 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use futures::{StreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskSpawner;
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
-use starling_ids::{LabelSelector, NodeId};
+use starling_cluster::transport::stream::RpcError;
+use starling_ids::LabelSelector;
 use starling_metrics::Metric;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, mpsc};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{interval, sleep, timeout};
 
 use super::activation::{Activation, Deactivation, KindSpec};
+use super::client::KeyedActors;
+use super::handover::Handover;
 use super::persistence::{REMINDER_HORIZON, REMINDER_SCAN_INTERVAL};
 use super::placement::{Placement, PlacementCache};
 use super::protocol::{ActorInfo, KindEndpoints, ListRequest, not_owner};
 use super::status::KeyStatus;
 use crate::actor::definition::{Actor, ActorContext, ActorSender, Replies};
 use crate::actor::envelope::{Envelope, MAILBOX_CAPACITY, mailbox_full};
-use crate::client::Client;
-use crate::client::balancer::LoadBalancer;
+use crate::call_context::current_call;
 use crate::server::concurrency_limit::{ConcurrencyLimiter, RequestPermit};
 use crate::server::drain::DrainState;
 
-/// How long a previous owner has to confirm that it is handing a key over.
-const HANDOVER_ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
-const HANDOVER_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// One handler timeout for each queued message, the running request, `started` and `stopped`.
-const MAX_HANDOVER_ROUNDS: usize = MAILBOX_CAPACITY + 3;
+/// How often a host checks whether its moved keys have stopped. A shorter handover causes no gossip.
+const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Boxed, because a channel allocates its slots 32 at a time.
 type MailboxSender<A> = mpsc::Sender<Box<Envelope<A>>>;
 
 struct Slot<A: Actor> {
+    selector: LabelSelector,
     mailbox: MailboxSender<A>,
     signals: Arc<Signals>,
     status: Arc<KeyStatus>,
@@ -57,11 +55,10 @@ struct Signals {
 pub(super) struct ActivationTable<A: Actor> {
     mesh: Mesh,
     spec: Arc<KindSpec<A>>,
-    endpoints: KindEndpoints,
+    handover: Handover,
     placement: PlacementCache,
     slots: Mutex<Slots<A>>,
     owners_changed: Notify,
-    created_at: Instant,
     /// Counts the key tasks.
     pub(super) active: Arc<ConcurrencyLimiter>,
     pub(super) tasks: TaskSpawner,
@@ -72,9 +69,8 @@ impl<A: Actor> ActivationTable<A> {
         Arc::new(Self {
             mesh: mesh.clone(),
             placement: PlacementCache::new(endpoints.requests.clone()),
-            endpoints,
+            handover: Handover::new(mesh, endpoints, spec.handler_timeout),
             slots: Mutex::default(),
-            created_at: Instant::now(),
             active: ConcurrencyLimiter::new(spec.max_activations),
             tasks: TaskSpawner::closed(usize::MAX),
             owners_changed: Notify::new(),
@@ -89,12 +85,15 @@ impl<A: Actor> ActivationTable<A> {
         selector: LabelSelector,
         envelope: Envelope<A>,
     ) -> Result<(), RpcError> {
-        if !self.owns(key, &selector) {
+        let slots = self.slots.lock();
+        let is_from_itself = |slot: &Slot<A>| {
+            current_call().is_some_and(|call| slot.status.is_sender(&call.context.callers))
+        };
+        if !self.owns(key, &selector) && !slots.get(key).is_some_and(is_from_itself) {
             return Err(not_owner());
         }
         self.check_store()?;
 
-        let slots = self.slots.lock();
         let Some(slot) = slots.get(key) else {
             return self.spawn_task(slots, key, selector, Some(envelope));
         };
@@ -146,11 +145,13 @@ impl<A: Actor> ActivationTable<A> {
             mailbox,
             unhandled: None,
             backlog: None,
+            deferred: Vec::new(),
             signals: Arc::default(),
             status: Arc::new(KeyStatus::new(&self.spec.name, key)),
             _permits: permits,
         };
         let slot = Slot {
+            selector: task.selector.clone(),
             mailbox: sender,
             signals: task.signals.clone(),
             status: task.status.clone(),
@@ -201,16 +202,37 @@ impl<A: Actor> ActivationTable<A> {
         self.spec.store_id.as_deref()
     }
 
-    /// Has the idle activations check their ownership whenever the hosts change.
+    /// Has the idle activations check their ownership whenever the hosts change, and advertises a
+    /// handover while moved keys keep running.
     pub(super) async fn watch_placement(&self) {
         let mut snapshots = self.mesh.watch();
         let mut previous = self.placement();
-        while snapshots.changed().await.is_ok() {
-            let current = self.placement();
-            if !current.has_same_owners(&previous) {
-                self.recheck_ownership();
+        let mut checks = interval(HANDOVER_CHECK_INTERVAL);
+        let mut moved: Vec<MailboxSender<A>> = Vec::new();
+        let mut is_advertised = false;
+
+        loop {
+            tokio::select! {
+                biased;
+                Ok(()) = snapshots.changed() => {
+                    let current = self.placement();
+                    self.handover.observe(&current);
+                    if !current.has_same_owners(&previous) {
+                        moved = self.recheck_ownership();
+                        checks.reset();
+                    }
+                    previous = current;
+                }
+                _ = checks.tick(), if is_advertised || !moved.is_empty() => {
+                    moved.retain(|mailbox| !mailbox.is_closed());
+                    let is_running = !moved.is_empty();
+                    if is_running != is_advertised {
+                        self.handover.advertise(is_running);
+                        is_advertised = is_running;
+                    }
+                }
+                else => return,
             }
-            previous = current;
         }
     }
 
@@ -260,11 +282,18 @@ impl<A: Actor> ActivationTable<A> {
         stream::iter(actors).boxed()
     }
 
-    fn recheck_ownership(&self) {
+    /// Returns the mailboxes of the keys that have moved.
+    fn recheck_ownership(&self) -> Vec<MailboxSender<A>> {
         self.owners_changed.notify_one();
-        for slot in self.slots.lock().values() {
+
+        let mut moved = Vec::new();
+        for (key, slot) in self.slots.lock().iter() {
             slot.signals.placement_changed.notify_one();
+            if !self.owns(key, &slot.selector) {
+                moved.push(slot.mailbox.clone());
+            }
         }
+        moved
     }
 
     fn placement(&self) -> Arc<Placement> {
@@ -304,9 +333,11 @@ struct KeyTask<A: Actor> {
     mailbox: mpsc::Receiver<Box<Envelope<A>>>,
     /// A request that was taken from the mailbox and has not run.
     unhandled: Option<Box<Envelope<A>>>,
-    /// Once the key has moved, how many more messages the activation takes. An actor that keeps
-    /// sending itself messages would otherwise never leave.
+    /// Once the key has moved, how many more messages run here. An actor that keeps sending
+    /// itself messages would otherwise never leave.
     backlog: Option<usize>,
+    /// One-way messages that follow the key to its next host.
+    deferred: Vec<Envelope<A>>,
     signals: Arc<Signals>,
     status: Arc<KeyStatus>,
     _permits: [RequestPermit; 2],
@@ -314,40 +345,103 @@ struct KeyTask<A: Actor> {
 
 impl<A: Actor> KeyTask<A> {
     async fn run(mut self) {
-        Box::pin(self.wait_for_handover()).await;
+        while !Box::pin(self.wait_for_handover()).await {
+            match self.next_or_close() {
+                Some(envelope) => self.pass_on(*envelope),
+                None => return,
+            }
+            Box::pin(self.forward_deferred()).await;
+        }
 
         // A task that starts without a request was started for a reminder.
-        if self.mailbox.is_empty() && self.is_owner() {
-            self.run_activation().await;
-        }
-        while let Some(next) = self.unhandled.take().or_else(|| self.next_or_close()) {
-            self.unhandled = self.admit(next);
-            if self.unhandled.is_some() {
+        let mut has_work = self.mailbox.is_empty() && self.is_owner();
+        loop {
+            if has_work {
                 self.run_activation().await;
+            }
+            Box::pin(self.forward_deferred()).await;
+
+            let Some(next) = self.unhandled.take().or_else(|| self.next_or_close()) else {
+                return;
+            };
+            self.unhandled = self.admit(next);
+            has_work = self.unhandled.is_some();
+        }
+    }
+
+    /// Returns a request that is to run here. After a move, those are the one-way messages that
+    /// were already queued, so that later ones do not overtake them.
+    fn admit(&mut self, envelope: Box<Envelope<A>>) -> Option<Box<Envelope<A>>> {
+        if envelope.is_abandoned() {
+            return None;
+        }
+        if self.is_owner() {
+            self.backlog = None;
+            return Some(envelope);
+        }
+
+        let backlog = self.backlog.unwrap_or(self.mailbox.len() + 1);
+        self.backlog = Some(backlog.saturating_sub(1));
+        if envelope.is_one_way() && backlog > 0 {
+            return Some(envelope);
+        }
+        self.pass_on(*envelope);
+        None
+    }
+
+    /// A caller retries at the new owner, but a one-way message has no caller to do that.
+    fn pass_on(&mut self, envelope: Envelope<A>) {
+        if envelope.is_one_way() {
+            self.deferred.push(envelope);
+        } else {
+            envelope.reject(not_owner());
+        }
+    }
+
+    /// Gives up at the first failure, so that an unreachable owner delays a drain only once.
+    async fn forward_deferred(&mut self) {
+        let messages = std::mem::take(&mut self.deferred);
+        let count = messages.len();
+        for (index, message) in messages.into_iter().enumerate() {
+            if let Err(error) = message.resend(|request| self.send_to_owner(request)).await {
+                tracing::warn!(kind = self.table.spec.name, %error, "messages of a moved actor are lost");
+                metrics::counter!(Metric::SdkMessagesDropped.name(), "reason" => "moved")
+                    .increment((count - index) as u64);
+                return;
             }
         }
     }
 
-    /// Returns a request that is to run here. After a move, a caller retries at the new owner. A
-    /// one-way message has no caller to do that, so it runs before the handover.
-    fn admit(&self, envelope: Box<Envelope<A>>) -> Option<Box<Envelope<A>>> {
-        if !envelope.is_one_way() && !self.is_owner() {
-            envelope.reject(not_owner());
-            return None;
+    async fn send_to_owner(&self, request: A::Request) -> Result<(), RpcError> {
+        if !self.has_owner() {
+            return Err(RpcError::unavailable("the kind has no other host"));
         }
-        (!envelope.is_abandoned()).then_some(envelope)
+        let actors = KeyedActors::<A>::new(&self.table.mesh, &self.table.spec.name)
+            .expect("a hosted kind has a valid name");
+        let actor = actors.select(self.selector.clone()).get(&*self.key);
+        Ok(actor.send(&request).await?)
     }
 
     async fn run_activation(&mut self) {
-        let lifetime = Arc::new(());
-        let mut activation = match Box::pin(self.activate(Arc::downgrade(&lifetime))).await {
+        let messages = Arc::new(());
+        let timers = Arc::new(());
+        let mut activation = match Box::pin(self.activate(&messages, &timers)).await {
             Ok(Some(activation)) => activation,
             Ok(None) => return,
             Err(error) => return self.fail_unhandled(error),
         };
 
-        self.backlog = None;
         let Err(reason) = self.serve(&mut activation).await;
+
+        // The actor's messages to itself outlive a move, but its timers do not.
+        drop(timers);
+        self.deferred.retain(|message| !message.is_abandoned());
+        drop(messages);
+
+        // In the store, the messages can wait for a host that has yet to start.
+        if reason == Deactivation::Moved {
+            Box::pin(activation.keep_as_reminders(&mut self.deferred)).await;
+        }
         Box::pin(activation.stop(reason)).await;
 
         let kind = self.table.spec.name.clone();
@@ -364,19 +458,30 @@ impl<A: Actor> KeyTask<A> {
         }
     }
 
-    async fn activate(&self, lifetime: Weak<()>) -> Result<Option<Activation<A>>, RpcError> {
+    /// Returns a sender whose messages are dropped along with `lifetime`.
+    fn sender_for(&self, lifetime: &Arc<()>) -> ActorSender<A> {
         let sender = self.sender.clone();
-        let send = move |request| match lifetime.strong_count() {
+        let lifetime = Arc::downgrade(lifetime);
+        ActorSender::new(move |request| match lifetime.strong_count() {
             0 => Err(has_stopped()),
             _ => try_send(&sender, Envelope::to_self(request, lifetime.clone())),
-        };
+        })
+    }
+
+    async fn activate(
+        &self,
+        messages: &Arc<()>,
+        timers: &Arc<()>,
+    ) -> Result<Option<Activation<A>>, RpcError> {
         let table = &self.table;
-        let myself = ActorSender::new(send);
-        let context = ActorContext::new(table.mesh.clone(), self.key.clone(), myself);
+        let myself = self.sender_for(messages);
+        let mut context = ActorContext::new(table.mesh.clone(), self.key.clone(), myself);
+        context.timer_sender = self.sender_for(timers);
+        context.selector = self.selector.clone();
 
         let first = self.unhandled.as_ref();
         let callers = first.map(|first| first.callers().to_vec());
-        Activation::start(&table.spec, &self.status, &self.selector, context, callers).await
+        Activation::start(&table.spec, &self.status, context, callers).await
     }
 
     /// Alternates between requests and reminders, so that neither starves, until the activation
@@ -408,6 +513,8 @@ impl<A: Actor> KeyTask<A> {
         activation: &mut Activation<A>,
     ) -> Result<Option<Box<Envelope<A>>>, Deactivation> {
         while self.is_owner() {
+            self.backlog = None;
+
             // A scan announces a later reminder, even if the wall clock jumps.
             let reminder = activation
                 .time_to_reminder()
@@ -431,11 +538,10 @@ impl<A: Actor> KeyTask<A> {
             }
         }
 
-        while let Some(left) = self.backlog.unwrap_or(self.mailbox.len()).checked_sub(1)
-            && let Ok(envelope) = self.mailbox.try_recv()
-        {
-            self.backlog = Some(left);
-            if let Some(envelope) = self.admit(envelope) {
+        for _ in 0..self.mailbox.len() {
+            if let Ok(envelope) = self.mailbox.try_recv()
+                && let Some(envelope) = self.admit(envelope)
+            {
                 return Ok(Some(envelope));
             }
         }
@@ -457,58 +563,27 @@ impl<A: Actor> KeyTask<A> {
         self.table.owns(&self.key, &self.selector)
     }
 
-    /// Lets the nodes that had the key before a join or drain finish their current request and
-    /// their one-way messages.
-    async fn wait_for_handover(&self) {
-        let table = &self.table;
-        let placement = table.placement();
-        let is_new = table.created_at.elapsed() < table.spec.handler_timeout;
-        let node = table.mesh.node();
-        let previous = placement.previous_owners(&self.key, &self.selector, node, is_new);
-        join_all(previous.iter().map(|host| self.wait_for_host(host.node()))).await;
+    fn has_owner(&self) -> bool {
+        self.table
+            .placement()
+            .owner(&self.key, &self.selector)
+            .is_some()
     }
 
-    /// A host that does not answer is treated as lost.
-    async fn wait_for_host(&self, node: &NodeId) {
-        let table = &self.table;
-        let endpoint = table.endpoints.handover.clone();
-        let client = Client::<_, ()>::new(&table.mesh, endpoint, LoadBalancer::new())
-            .on_node(node)
-            .deadline(table.spec.handler_timeout)
-            .idle_timeout(table.spec.handler_timeout);
-
-        let request = (self.key.clone(), self.selector.clone());
-        let ask = || async {
-            loop {
-                match client.stream(&request).await {
-                    Err(error)
-                        if error.rpc_error().map(|error| error.kind)
-                            == Some(RpcErrorKind::Unavailable) =>
-                    {
-                        sleep(HANDOVER_RETRY_INTERVAL).await;
-                    }
-                    result => break result,
-                }
+    /// Returns `false` if the key moves on first. It may have returned to the previous owner, which
+    /// then never releases it.
+    async fn wait_for_handover(&self) -> bool {
+        let placement = self.table.placement();
+        let moves_on = async {
+            while self.is_owner() || !self.has_owner() {
+                self.signals.placement_changed.notified().await;
             }
         };
-
-        for _ in 0..MAX_HANDOVER_ROUNDS {
-            let Ok(Ok(released)) = timeout(HANDOVER_ACCEPT_TIMEOUT, ask()).await else {
-                break;
-            };
-            if released.single().await.is_ok() {
-                return;
-            }
-            // Two former owners could be waiting for each other.
-            if !self.is_owner() {
-                break;
-            }
+        tokio::select! {
+            biased;
+            () = moves_on => false,
+            () = self.table.handover.wait(&placement, &self.key, &self.selector) => true,
         }
-
-        // Not a warning, because it repeats for every key of the lost host.
-        tracing::debug!(%node, "activating an actor without a handover");
-        let kind = table.spec.name.clone();
-        metrics::counter!(Metric::SdkHandoversSkipped.name(), "kind" => kind).increment(1);
     }
 }
 

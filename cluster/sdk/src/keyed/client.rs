@@ -9,12 +9,13 @@ use futures::{StreamExt, stream};
 use starling_cluster::discovery::NodeView;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{Context, RpcErrorKind};
-use starling_ids::{LabelSelector, NameError, suggest};
+use starling_ids::{LabelSelector, NameError, NodeId, suggest};
 use tokio::time::{Instant, sleep};
 
 use super::arguments::encode_call;
 use super::placement::PlacementCache;
 use super::protocol::{CallMode, KeyedRequest, KindEndpoints, check_key, is_not_owner};
+use super::status::caller_name;
 use crate::actor::definition::Actor;
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
@@ -188,11 +189,25 @@ impl<A: Actor> KeyedActor<A> {
             mode,
             body,
         })?;
+
+        // A key that is leaving this node still takes its own messages, as it may have no owner.
+        if mode == CallMode::Send && route.is_called_by(&self.key) {
+            let local = route.open_on(route.mesh.node(), request.clone(), PLACEMENT_TIMEOUT);
+            match Box::pin(local).await {
+                Err(error) if !error.may_have_executed() => {}
+                result => return result,
+            }
+        }
         Box::pin(route.open(&self.key, request)).await
     }
 }
 
 impl Route {
+    fn is_called_by(&self, key: &str) -> bool {
+        let caller = self.client.build_context().callers.pop();
+        caller.is_some_and(|(name, _)| name == caller_name(self.endpoints.kind(), key))
+    }
+
     /// Sends `request` to the owner of `key` until one takes it.
     async fn open(&self, key: &str, request: Bytes) -> Result<ResponseStream<Bytes>, CallError> {
         let timeout = self.client.build_context().time_left;
@@ -230,8 +245,16 @@ impl Route {
         let placement = self.placement.get(self.mesh.current_snapshot());
         let owner = placement.owner(key, &self.selector);
         let owner = owner.ok_or_else(|| self.no_host_error())?;
+        self.open_on(owner.node(), request, time_left).await
+    }
 
-        let client = self.client.clone().on_node(owner.node());
+    async fn open_on(
+        &self,
+        node: &NodeId,
+        request: Bytes,
+        time_left: Duration,
+    ) -> Result<ResponseStream<Bytes>, CallError> {
+        let client = self.client.clone().on_node(node);
         // The idle timeout exceeds the deadline, so only the deadline applies.
         let idle_timeout = time_left.saturating_mul(2);
         let client = client.deadline(time_left).idle_timeout(idle_timeout);
@@ -280,7 +303,7 @@ impl Route {
             .filter_map(|name| name.strip_prefix(KindEndpoints::PREFIX))
             .collect();
 
-        let kind = &endpoint.as_str()[KindEndpoints::PREFIX.len()..];
+        let kind = self.endpoints.kind();
         let hint = if kinds.contains(&kind) {
             "; its hosts are draining, or their labels do not match the selector".to_owned()
         } else {

@@ -9,6 +9,7 @@ mod activation;
 mod activation_table;
 mod arguments;
 pub(crate) mod client;
+mod handover;
 pub(crate) mod host;
 pub(crate) mod listing;
 pub(crate) mod persistence;

@@ -12,12 +12,15 @@ use twox_hash::XxHash3_64;
 
 /// The label of a durable kind's instances that identifies their store.
 pub(super) const STORE_LABEL: &str = "store";
+/// The label of a host that still runs keys that it no longer owns.
+pub(super) const HANDOVER_LABEL: &str = "handing-over";
 
 /// A node that hosts a kind.
 #[derive(Debug, Clone)]
 pub(super) struct Host {
     pub(super) view: NodeView,
     is_serving: bool,
+    is_handing_over: bool,
     store_id: Option<String>,
 }
 
@@ -44,6 +47,7 @@ impl Placement {
             let instance = view.record.instance(endpoint)?;
             Some(Host {
                 is_serving: instance.lifecycle == Lifecycle::Serving,
+                is_handing_over: instance.labels.contains_key(HANDOVER_LABEL),
                 store_id: instance.labels.get(STORE_LABEL).cloned(),
                 view: view.clone(),
             })
@@ -63,8 +67,8 @@ impl Placement {
         ranked
     }
 
-    /// Returns the live hosts that may have owned `key` before `owner`: draining ones that outrank
-    /// it and, if `owner` is new, those down to the next serving one.
+    /// Returns the live hosts that may still run `key` of `owner`: draining ones that outrank it, and
+    /// those that are handing keys over. A new owner may not have heard of the latter, so it asks all.
     pub(super) fn previous_owners(
         &self,
         key: &str,
@@ -75,12 +79,16 @@ impl Placement {
         let mut ranked = self.ranked_with_draining(key, selector).into_iter();
         let above = ranked.by_ref().take_while(|host| host.node() != owner);
         let mut previous: Vec<_> = above.collect();
-        if is_new {
-            previous.extend(ranked.take_while_inclusive(|host| !host.is_serving));
-        }
+        previous.extend(ranked.filter(|host| is_new || host.is_handing_over));
 
         previous.retain(|host| host.view.state == NodeState::Alive);
         previous
+    }
+
+    pub(super) fn is_serving(&self, node: &NodeId) -> bool {
+        self.0
+            .iter()
+            .any(|host| host.is_serving && host.node() == node)
     }
 
     pub(super) fn host_with_other_store(&self, store_id: Option<&str>) -> Option<&NodeId> {
@@ -156,6 +164,7 @@ mod tests {
                     state: NodeState::Alive,
                 },
                 is_serving: serving.contains(name),
+                is_handing_over: false,
                 store_id: None,
             }
         };
@@ -199,6 +208,23 @@ mod tests {
 
                 assert!(old == new || asked.iter().any(|host| *host.node() == old));
                 assert!(old == new || is_new || old.as_str() == "d");
+            }
+        }
+    }
+
+    #[test]
+    fn host_with_a_backlog_is_asked_after_several_joins_however_long_ago() {
+        for is_new in [true, false] {
+            let mut hosts = placement("abcd", "");
+            hosts.0[0].is_handing_over = !is_new;
+
+            for key in keys().take(100) {
+                let new = owner(&hosts, &key);
+                let asked = hosts.previous_owners(&key, &LabelSelector::default(), &new, is_new);
+
+                let asks_a = asked.iter().any(|host| host.node().as_str() == "a");
+                assert_eq!(asks_a, new.as_str() != "a");
+                assert!(is_new || asked.len() <= 1);
             }
         }
     }

@@ -35,6 +35,10 @@ impl KindEndpoints {
             list: name("starling/list/")?,
         })
     }
+
+    pub(super) fn kind(&self) -> &str {
+        &self.requests.as_str()[Self::PREFIX.len()..]
+    }
 }
 
 /// The frames that a caller expects.

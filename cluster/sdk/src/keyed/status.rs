@@ -7,6 +7,11 @@ use starling_cluster::transport::stream::{Context, RpcError};
 /// Bounds the size of a call's context. A longer cycle waits until its deadline.
 const MAX_CALLERS: usize = 64;
 
+/// Returns an actor's name in [`Context::callers`].
+pub(super) fn caller_name(kind: &str, key: &str) -> String {
+    format!("{kind}/{key:.48}")
+}
+
 struct RunningTurn {
     id: u64,
     method: String,
@@ -20,7 +25,7 @@ pub(super) struct KeyStatus {
 impl KeyStatus {
     pub(super) fn new(kind: &str, key: &str) -> Self {
         Self {
-            name: format!("{kind}/{key:.48}"),
+            name: caller_name(kind, key),
             running: Mutex::default(),
         }
     }
@@ -45,6 +50,12 @@ impl KeyStatus {
         self.running.lock().as_ref().map(|turn| turn.method.clone())
     }
 
+    /// Returns whether the running turn is the innermost of `callers`.
+    pub(super) fn is_sender(&self, callers: &[(String, u64)]) -> bool {
+        let running = self.running.lock().as_ref().map(|turn| turn.id);
+        callers.last().is_some_and(|(_, id)| Some(*id) == running)
+    }
+
     /// Refuses a request that the running turn waits for. Turns are compared rather than names,
     /// because a task that outlives its turn may call the actor.
     pub(super) fn check_cycle(&self, callers: &[(String, u64)]) -> Result<(), RpcError> {
@@ -56,7 +67,7 @@ impl KeyStatus {
         let names = callers[start..].iter().map(|(name, _)| name);
         let cycle = names.chain([&self.name]).join(" -> ");
         Err(RpcError::invalid(format!(
-            "call cycle {cycle}; make one of these calls a one-way message with `send`, also if a background task makes it"
+            "call cycle {cycle}; make one of these calls a one-way message with `send`"
         )))
     }
 }

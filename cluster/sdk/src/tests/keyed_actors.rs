@@ -19,6 +19,10 @@ enum Request {
     AddAndFail(u64),
     /// Emits once, and adds when the gate opens.
     AddAfterGate(u64),
+    /// Adds one, and calls the next of these keys. The last actor holds a permit of the gate forever.
+    AddAndWait(Vec<String>),
+    /// Takes a permit of the gate, adds one, and sends itself the remaining steps.
+    Steps(u64),
     AddLater(u64),
     SendAfter(Duration, Box<Request>),
     Delete,
@@ -31,6 +35,7 @@ enum Request {
 type Reply = (u64, String);
 
 struct Tally {
+    peers: KeyedActors<Tally>,
     total: u64,
     node: String,
     gate: Arc<Semaphore>,
@@ -39,6 +44,10 @@ struct Tally {
 impl Actor for Tally {
     type Request = Request;
     type Reply = Reply;
+
+    fn is_cancellable(&self, request: &Request) -> bool {
+        !matches!(request, Request::AddAfterGate(_))
+    }
 
     async fn handle(
         &mut self,
@@ -56,6 +65,21 @@ impl Actor for Tally {
                 context.emit((self.total, self.node.clone())).await?;
                 self.gate.acquire().await.unwrap().forget();
                 self.total += amount;
+            }
+            Request::AddAndWait(mut keys) => {
+                self.total += 1;
+                if let Some(key) = keys.pop() {
+                    return Ok(self.peers.get(key).call(&Request::AddAndWait(keys)).await?);
+                }
+                let _permit = self.gate.acquire().await;
+                std::future::pending::<()>().await;
+            }
+            Request::Steps(count) => {
+                self.gate.acquire().await.unwrap().forget();
+                self.total += 1;
+                if count > 1 {
+                    context.myself().send(Request::Steps(count - 1))?;
+                }
             }
             Request::AddLater(amount) => {
                 let timer = context.send_after(Duration::from_millis(1), Request::Add(1_000))?;
@@ -80,7 +104,9 @@ impl Actor for Tally {
 fn tally(mesh: &Mesh, gate: &Arc<Semaphore>) -> impl Fn() -> Tally + use<> {
     let node = mesh.node().to_string();
     let gate = gate.clone();
+    let peers = actors(mesh);
     move || Tally {
+        peers: peers.clone(),
         total: 0,
         node: node.clone(),
         gate: gate.clone(),
@@ -291,6 +317,67 @@ async fn new_owner_waits_for_a_backlog_that_outlasts_its_handler_timeout() {
     cluster.leave().await;
 }
 
+/// Leaves a message waiting for `gate` on `a`, and then moves its key to a new host on `b`.
+async fn move_busy_key(
+    cluster: &TestCluster,
+    gate: &Arc<Semaphore>,
+    message: Request,
+) -> (KeyedActor<Tally>, KeyedHost) {
+    builder(cluster.a(), gate).start().await.unwrap();
+    let second = builder(cluster.b(), gate).start().await.unwrap();
+    wait_for_hosts(&cluster.nodes, 2).await;
+
+    let actors = actors(cluster.a());
+    let is_on_b = |key: &String| actors.hosts(key)[0].record.node.as_str() == "b";
+    let actor = actors.get((0..99).map(|key| key.to_string()).find(is_on_b).unwrap());
+
+    second.pause();
+    wait_for_hosts(&cluster.nodes, 1).await;
+    assert_eq!(actor.call(&Request::Add(0)).await.unwrap().1, "a");
+    actor.send(&message).await.unwrap();
+    second.resume();
+    wait_for_hosts(&cluster.nodes, 2).await;
+    (actor, second)
+}
+
+#[tokio::test]
+async fn messages_to_itself_follow_an_actor_whose_old_host_advertises_the_handover() {
+    let cluster = TestCluster::new(2).await;
+    let gate = closed_gate();
+    let (actor, _) = move_busy_key(&cluster, &gate, Request::Steps(10)).await;
+    let is_advertised = || {
+        let hosts = actors(cluster.b()).hosts(actor.key());
+        let mut instances = hosts[1].record.instances.iter();
+        instances.any(|instance| instance.labels.contains_key("handing-over"))
+    };
+    wait_until("the handover is advertised", is_advertised).await;
+
+    gate.add_permits(10);
+    wait_until("every step runs", || gate.available_permits() == 0).await;
+    assert_eq!(total(&actor).await, 8, "the old host runs only its backlog");
+    wait_until("the handover ends", || !is_advertised()).await;
+    cluster.leave().await;
+}
+
+#[tokio::test]
+async fn host_that_drains_during_a_handover_returns_its_messages() {
+    let cluster = TestCluster::new(2).await;
+    let gate = closed_gate();
+    let (actor, second) = move_busy_key(&cluster, &gate, Request::AddAfterGate(1)).await;
+
+    actor.send(&Request::Add(10)).await.unwrap();
+    with_timeout("the new host drains", second.drain()).await;
+
+    gate.add_permits(1);
+    assert_eq!(total(&actor).await, 11);
+    cluster.leave().await;
+}
+
+#[test]
+fn handler_is_cancellable_by_default() {
+    assert!(Counter { sum: 0 }.is_cancellable(&1));
+}
+
 #[test]
 fn argument_lists_from_python_decode_as_variants() {
     #[derive(Debug, PartialEq, Deserialize)]
@@ -416,6 +503,43 @@ mod durable {
         host(&cluster, cluster.b(), &gate).await;
         wait_until("the reminder fires", || gate.available_permits() == 0).await;
         assert_eq!(total(&actor).await, 111);
+        cluster.leave().await;
+    }
+
+    #[tokio::test]
+    async fn messages_to_itself_outlive_the_drain_of_the_only_host() {
+        let cluster = TestCluster::new(2).await;
+        let gate = closed_gate();
+        let first_host = host(&cluster, cluster.a(), &gate).await;
+        let actor = actors(cluster.a()).get("k");
+
+        actor.send(&Request::Steps(10)).await.unwrap();
+        let release = async {
+            wait_for_hosts(&cluster.nodes, 0).await;
+            gate.add_permits(10);
+        };
+        tokio::join!(first_host.drain(), release);
+
+        host(&cluster, cluster.b(), &gate).await;
+        wait_until("every step runs", || gate.available_permits() == 0).await;
+        assert_eq!(total(&actor).await, 10);
+        cluster.leave().await;
+    }
+
+    #[tokio::test]
+    async fn cancellation_reaches_nested_calls_and_rolls_their_states_back() {
+        let cluster = TestCluster::new(1).await;
+        let gate = Arc::new(Semaphore::new(1));
+        host(&cluster, cluster.a(), &gate).await;
+        let [outer, inner] = ["outer", "inner"].map(|key| actors(cluster.a()).get(key));
+
+        let request = Request::AddAndWait(vec!["inner".to_owned()]);
+        tokio::select! {
+            result = outer.call(&request) => panic!("{result:?}"),
+            () = wait_until("the inner call runs", || gate.available_permits() == 0) => {}
+        }
+
+        assert_eq!([total(&outer).await, total(&inner).await], [0, 0]);
         cluster.leave().await;
     }
 
