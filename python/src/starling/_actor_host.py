@@ -11,10 +11,27 @@ import msgspec
 from starling._actors import ActorClass, ActorContext, check_no_field_dropped, decode, running_actor
 from starling._calls import send_actor_error
 from starling._client import InboundCall, set_inbound
+from starling._tasks import follow_child_tasks
 from starling._types import CallError
 from starling._wire import ERROR, MESSAGE, Connection, encode
 
 _NIL = msgspec.Raw(encode(None))
+
+
+class _SelectorTerm(msgspec.Struct):
+    key: str
+    values: list[str] | None
+    negated: bool
+
+    def __str__(self) -> str:
+        negation = "!" if self.negated else ""
+        if self.values is None:
+            return negation + self.key
+        return f"{self.key}{negation}={'|'.join(self.values)}"
+
+
+class _Selector(msgspec.Struct):
+    terms: list[_SelectorTerm]
 
 
 class _Message(msgspec.Struct):
@@ -27,13 +44,15 @@ class _Message(msgspec.Struct):
     older_version: int | None
     streams: bool
     call: InboundCall | None
+    selector: _Selector | None = None
 
 
 _DECODER = msgspec.msgpack.Decoder(_Message)
 
 
 class _Instance:
-    def __init__(self) -> None:
+    def __init__(self, selector: _Selector | None) -> None:
+        self.select = ",".join(map(str, selector.terms)) if selector and selector.terms else None
         self.object: Any = None
         self.initial_state = b""
         # The node sends one request at a time, but may give up on one that is still running.
@@ -50,6 +69,7 @@ class ActorHost:
 
     async def serve(self, connection: Connection) -> None:
         """Runs one command after another until the socket closes."""
+        follow_child_tasks()
         with closing(connection):
             while True:
                 try:
@@ -81,8 +101,9 @@ class ActorHost:
             return None, None
 
         if message.command == "Start":
-            self._instances[message.instance] = _Instance()
+            self._instances[message.instance] = _Instance(message.selector)
         instance = self._instances[message.instance]
+        running_actor.get().select = instance.select
         async with instance.lock:
             instance.task = asyncio.current_task()
             try:
@@ -91,6 +112,7 @@ class ActorHost:
                 return await self._run_turn(instance, message, connection)
             finally:
                 instance.task = None
+                running_actor.get().is_closed = True
 
     async def _run_turn(
         self, instance: _Instance, message: _Message, connection: Connection
@@ -121,7 +143,7 @@ class ActorHost:
         elif message.command == "Start":
             await _call_hook(target, "started")
         else:
-            running_actor.get().has_stopped = True
+            running_actor.get().is_closed = True
             await _call_hook(target, "stopped")
 
         after = kind.encode_state(target)

@@ -31,15 +31,16 @@ class ActorContext:
 
     kind: str
     key: str
+    select: str | None = None
     timers: dict[str, tuple[int, object] | None] = field(default_factory=dict, repr=False)
     is_stopping: bool = False
     is_deleting: bool = False
-    has_stopped: bool = False
+    is_closed: bool = False
 
     @property
     def myself(self) -> ActorRef:
         """A handle for `send` and `send_after`. Awaiting a call to it fails as a call cycle."""
-        return get_actor(self.kind, self.key)
+        return get_actor(self.kind, self.key, select=self.select)
 
     def model(self, name: str) -> ModelClient:
         """Returns a client for a model, with this actor's key as its session."""
@@ -59,7 +60,7 @@ class ActorContext:
             raise ValueError("a timer can only call its own actor; use `context.myself`")
 
         name = name or _UNNAMED_PREFIX + secrets.token_hex(8)
-        self.timers[name] = (max(int(seconds * 1000), 0), call.request)
+        self.timers[name] = (max(int(seconds * 1000), 0), msgspec.Raw(encode(call.request)))
         return name
 
     def cancel_timer(self, name: str) -> None:
@@ -74,11 +75,14 @@ class ActorContext:
 
     def stop(self) -> None:
         """Stops the actor after the current request. Its next request activates it again."""
+        self._check_running("stop")
         self.is_stopping = True
 
     def _check_running(self, method: str) -> None:
-        if self.has_stopped:
-            raise RuntimeError(f"call `{method}` in a request, not in `stopped`")
+        if self.is_closed:
+            raise RuntimeError(
+                f"call `{method}` in a request, not in `stopped` or in a task that outlives one"
+            )
 
 
 running_actor: ContextVar[ActorContext] = ContextVar("running_actor")
@@ -106,7 +110,11 @@ class Method:
         self._signature = inspect.signature(function)
         self._types = get_type_hints(function)
 
-        can_wait = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+        # A plain decorator may hide an async method.
+        can_wait = any(
+            inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each)
+            for each in (function, inspect.unwrap(function))
+        )
         self.is_cancellable = can_wait and not hasattr(function, "_starling_uncancellable")
 
     def bind(self, payload: Any, is_argument_list: bool) -> inspect.BoundArguments:

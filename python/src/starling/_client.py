@@ -8,9 +8,10 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
-from msgspec import msgpack
+from msgspec import msgpack, structs
 
 from starling._pool import POOL
+from starling._tasks import is_in_background
 from starling._types import CallError, Context
 from starling._wire import Disconnected, StrPath, default_socket
 
@@ -52,6 +53,10 @@ class Channel:
 
     async def stream(self, target: dict[str, object], request: object) -> AsyncGenerator[Any, None]:
         context, inherited_deadline = _inbound.get() or (None, float("inf"))
+        if context and is_in_background():
+            context = structs.replace(context, callers=())
+            inherited_deadline = float("inf")
+
         timeout = min(self.timeout, inherited_deadline - time.monotonic())
         hello = {
             "type": "Call",

@@ -1,5 +1,6 @@
 """Carries an exception from an actor's method to its caller, as JSON in the error's `param`."""
 
+import json
 import sys
 import traceback
 from contextlib import suppress
@@ -17,8 +18,8 @@ class ActorError(CallError):
     """An actor's method raised an exception, so its durable state is unchanged.
 
     The error is also an instance of that exception's class, or of its nearest base class that this
-    process has imported. It has the same `args` if they are JSON data, but no other attributes.
-    Its `__cause__` shows the actor's traceback.
+    process has imported. It has that exception's `args` and public attributes where they are JSON
+    data, except for those of `CallError`. Its `__cause__` shows the actor's traceback.
     """
 
 
@@ -29,7 +30,7 @@ class RemoteTraceback(Exception):
 class _Details(msgspec.Struct):
     # The module and qualified name of the class and of its bases.
     classes: list[tuple[str, str]]
-    args: list[Any]
+    attributes: dict[str, Any]
     traceback: str
 
 
@@ -44,14 +45,24 @@ def printable(value: object) -> str:
 def pack(exception: BaseException) -> str:
     bases = [cls for cls in type(exception).__mro__ if not issubclass(cls, CallError)]
     text = printable("".join(traceback.format_exception(exception)))
-    details = _Details(
-        [(cls.__module__, cls.__qualname__) for cls in bases], [], text[-_MAX_DETAIL_CHARS:]
-    )
-
-    with suppress(TypeError, ValueError, RecursionError, msgspec.EncodeError):
-        if len(msgspec.json.encode(exception.args)) <= _MAX_DETAIL_CHARS:
-            details.args = list(exception.args)
+    classes = [(cls.__module__, cls.__qualname__) for cls in bases]
+    details = _Details(classes, _attributes(exception), text[-_MAX_DETAIL_CHARS:])
     return msgspec.json.encode(details).decode()
+
+
+def _attributes(exception: BaseException) -> dict[str, Any]:
+    attributes = {}
+    room = _MAX_DETAIL_CHARS
+    for name in dir(exception):
+        if name.startswith("_") or name in ("kind", "message", "may_have_executed"):
+            continue
+        # A property can raise anything. Unlike msgspec, `json` refuses to turn bytes into text.
+        with suppress(Exception):
+            encoded = json.dumps(getattr(exception, name))
+            if len(encoded) <= room:
+                attributes[name] = msgspec.json.decode(encoded)
+                room -= len(encoded)
+    return attributes
 
 
 def unpack(kind: str, message: str, param: str | None) -> CallError:
@@ -61,7 +72,9 @@ def unpack(kind: str, message: str, param: str | None) -> CallError:
         return CallError(kind, message)
 
     error = _instantiate(details.classes, message)
-    error.args = tuple(details.args)
+    for name, value in {"args": (), **details.attributes}.items():
+        with suppress(Exception):  # The attribute may be read-only.
+            setattr(error, name, value)
     error.__cause__ = RemoteTraceback(details.traceback)
     return error
 

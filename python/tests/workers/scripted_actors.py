@@ -2,6 +2,7 @@
 
 import asyncio
 import builtins
+import functools
 import os
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -79,6 +80,15 @@ class Tally:
     async def write_time_left(self) -> None:
         Path("time-left").write_text(str(starling.time_left()))
 
+    async def step(self, count: int) -> None:
+        await wait_for_release()
+        self.state.amounts.append(1)
+        if count > 1:
+            await starling.current_actor().myself.step(count - 1).send()
+
+    def myself(self) -> starling.ActorRef:
+        return starling.current_actor().myself
+
     def stop(self) -> None:
         starling.current_actor().stop()
 
@@ -88,8 +98,7 @@ class Tally:
 
     async def hold(self) -> AsyncIterator[str]:
         yield "held"
-        while not Path("release").exists():
-            await asyncio.sleep(0.01)
+        await wait_for_release()
         self.state.amounts.append(1)
 
     async def add_to(self, *, key: str, amount: int) -> Any:
@@ -122,6 +131,15 @@ class Ticker:
     def _arm(self, armed_by: int) -> None:
         context = starling.current_actor()
         context.send_after(0, context.myself.tick(armed_by))
+
+
+def logged(method: Any) -> Any:
+    return functools.wraps(method)(lambda *args: method(*args))
+
+
+async def wait_for_release() -> None:
+    while not Path("release").exists():
+        await asyncio.sleep(0.01)
 
 
 @dataclass
@@ -168,15 +186,44 @@ class User:
     def throw(self, name: str) -> None:
         raise getattr(builtins, name)("injected")
 
+    async def throw_in_task(self, name: str) -> None:
+        await asyncio.create_task(asyncio.to_thread(self.throw, name))
+
+    def read_file(self, name: str) -> str:
+        return Path(name).read_text()
+
+    async def call_itself_in_task(self, wait: str) -> None:
+        task = asyncio.create_task(starling.current_actor().myself.update())
+        match wait:
+            case "gather":
+                await asyncio.gather(task)
+            case "wait_for":
+                await asyncio.wait_for(task, 600)
+        await task
+
+    async def rename_in_background(self, through: starling.ActorRef) -> None:
+        context = starling.current_actor()
+
+        async def rename() -> None:
+            await asyncio.gather(through.relay([context.myself], "rename_slowly"))
+            try:
+                context.delete()
+            except RuntimeError:
+                Path("refused").touch()
+
+        self.tasks = {task := asyncio.create_task(rename())}
+        task.add_done_callback(self.tasks.discard)
+        await wait_for_release()
+
     async def relay(self, through: list[starling.ActorRef], request: Any) -> Any:
         first, *rest = through
         return await (first.relay(rest, request) if rest else first(request))
 
+    @logged
     async def rename_slowly(self) -> None:
         self.state.name = "renamed"
         Path(f"waiting-{starling.current_actor().key}").touch()
-        while not Path("release").exists():
-            await asyncio.sleep(0.01)
+        await wait_for_release()
 
     @starling.uncancellable
     async def rename_regardless(self) -> None:

@@ -1,6 +1,7 @@
 """Python actors and clients behind real nodes, and their calls to and from Rust."""
 
 import asyncio
+import errno
 import os
 import resource
 import shutil
@@ -124,9 +125,16 @@ def test_exception_keeps_its_class_and_spares_the_other_actors(node: Node) -> No
         assert raised.value.args == ("injected",)
         assert "in throw" in str(raised.value.__cause__)
 
+    with pytest.raises(FileNotFoundError) as missing:
+        run(user(node).read_file("missing"))
+    assert (missing.value.errno, missing.value.filename) == (errno.ENOENT, "missing")
+
     for name in ("SystemExit", "KeyboardInterrupt", "GeneratorExit", "StopAsyncIteration"):
         with pytest.raises(starling.ActorError, match=name):
             run(user(node).throw(name))
+    for name in ("SystemExit", "KeyboardInterrupt", "BaseException"):
+        with pytest.raises(starling.ActorError, match=name):
+            run(user(node).throw_in_task(name))
     assert run(tally(node).add(1)) == 2
 
 
@@ -142,6 +150,38 @@ def test_call_cycle_is_refused_by_name(node: Node) -> None:
     host(node)
     with pytest.raises(CallError, match="call cycle user/x -> user/y -> user/x"):
         run(user(node).relay([user(node, key) for key in "xyx"], "update"))
+
+    for wait in ("await", "gather", "wait_for"):
+        with pytest.raises(CallError, match="call cycle user/k -> user/k"):
+            run(user(node).call_itself_in_task(wait))
+
+
+def test_background_task_may_call_its_actor_but_not_use_its_context_later(node: Node) -> None:
+    host(node)
+    run(user(node).rename_in_background(user(node, "other")).send())
+
+    def is_queued() -> bool:
+        first, *others = run(starling.list_actors("user", socket=node.socket))
+        return bool(others and first["queued"])
+
+    wait_until(is_queued)
+    (node.home / "release").touch()
+    wait_until((node.home / "refused").exists)
+    assert run(user(node).update())["name"] == "renamed"
+
+
+def test_messages_to_itself_survive_a_restart_of_the_only_process(store_node: Node) -> None:
+    node = store_node
+    process = host(node, "durable")
+    run(tally(node).step(10).send())
+
+    process.terminate()
+    wait_until(lambda: '"warming"' in node.instances())
+    (node.home / "release").touch()
+    assert process.wait(TIMEOUT) == 0
+
+    host(node, "durable")
+    wait_until(lambda: run(tally(node).scale(by=1)) == 10)
 
 
 def test_cancellation_reaches_nested_calls_unless_a_method_opts_out(store_node: Node) -> None:
@@ -398,6 +438,9 @@ def test_keys_spread_over_nodes_and_processes(node: Node) -> None:
     wait_until(lambda: {run(tally(node, next(keys)).pid()) for _ in range(30)} == pids)
     for _ in range(10):
         assert run(tally(node, next(keys), select="zone=north").pid()) == north.pid
+
+    placed = tally(node, next(keys), select="zone=north|west,!spot,tier!=dev")
+    assert run(placed.myself()) == placed
 
     # A process that is not its node's last one also stops its instances.
     key = next(key for key in keys if run(tally(node, key).pid()) != north.pid)

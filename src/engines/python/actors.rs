@@ -232,6 +232,7 @@ impl PythonActor {
         context: &mut ActorContext<Self>,
     ) -> Result<Value, RpcError> {
         let message = ActorMessage {
+            selector: matches!(command, ActorCommand::Start).then(|| context.selector()),
             request,
             state: &self.state,
             older_version: self.older_version.take(),

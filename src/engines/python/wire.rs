@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_cluster::limits::MAX_FRAME_PAYLOAD;
 use starling_cluster::transport::stream::{Context, RpcError};
+use starling_ids::LabelSelector;
 use starling_ids::baggage::Baggage;
 use starling_sdk::{ModelApi, Timer, current_call};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -172,6 +173,8 @@ pub(super) struct ActorMessage<'a> {
     pub(super) command: ActorCommand,
     pub(super) instance: u64,
     pub(super) key: &'a str,
+    /// Set for `Start`.
+    pub(super) selector: Option<&'a LabelSelector>,
     pub(super) request: &'a Value,
     /// The durable state, or nil for that of the constructor.
     pub(super) state: &'a Value,
@@ -187,6 +190,7 @@ impl<'a> ActorMessage<'a> {
             command,
             instance,
             key,
+            selector: None,
             request: &Value::Nil,
             state: &Value::Nil,
             older_version: None,
