@@ -17,6 +17,8 @@ const SESSION_WAIT_BUCKETS: &[f64] = &[0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0
 const MIGRATION_PAUSE_BUCKETS: &[f64] = &[
     0.002_5, 0.005, 0.01, 0.02, 0.03, 0.04, 0.05, 0.06, 0.08, 0.1, 0.15, 0.25, 0.5, 1.0, 5.0,
 ];
+/// Buckets in seconds for an actor's request, from a counter to an agent that waits for a model.
+const ACTOR_BUCKETS: &[f64] = &[0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 30.0, 120.0, 600.0];
 /// Buckets in seconds for durations on the scale of one token or engine step.
 const STEP_BUCKETS: &[f64] = &[
     0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
@@ -44,6 +46,7 @@ fn build() -> Result<PrometheusHandle, BuildError> {
             Metric::WorkerMigrationPauseSeconds | Metric::GatewayMigrationPauseSeconds => {
                 MIGRATION_PAUSE_BUCKETS
             }
+            Metric::SdkActorQueueSeconds | Metric::SdkActorTurnSeconds => ACTOR_BUCKETS,
             _ => STEP_BUCKETS,
         };
         builder =

@@ -303,3 +303,15 @@ def test_sign_in_needs_a_valid_key_and_survives_a_reload(cluster: Cluster, page:
     page.get_by_role("button", name="Sign out").click()
     expect_status(page, "Signed out")
     assert "solo" not in page.content()
+
+
+def test_actors_view_counts_the_requests_of_each_kind(page: Page, cluster: Cluster) -> None:
+    node = cluster.up(*SIMULATED)
+    open_signed_in(page, node, "actors")
+    cells = page.get_by_role("row").filter(has_text="starling.response").get_by_role("cell")
+    expect(cells.nth(1)).to_have_text("1")
+
+    (model,) = wait_until(lambda: node.get("/v1/models")["data"], "a model")
+    node.post("/v1/responses", {"model": model["id"], "input": "Hi", "max_output_tokens": 16})
+    expect(cells.nth(3)).to_have_text(NONZERO)
+    expect(cells.nth(7)).to_contain_text("s")

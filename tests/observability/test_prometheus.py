@@ -6,6 +6,7 @@ import math
 import random
 import re
 import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +25,25 @@ QUERIES = {
     for target in panel.get("targets", [])
 }
 CLIENTS = 12
+# A durable actor that is called and stopped again and again.
+APPLICATION = """
+import asyncio, starling
+
+@starling.actor("visit", durable=True)
+class Visit:
+    state = 0
+
+    def end(self):
+        starling.current_actor().stop()
+
+async def main():
+    server = asyncio.create_task(starling.serve(Visit))
+    while not server.done():
+        await starling.get_actor("visit", "k").end()
+        await asyncio.sleep(0.5)
+
+asyncio.run(main())
+"""
 
 
 class Prometheus(Process, Client):
@@ -89,7 +109,12 @@ def prometheus() -> Iterator[Prometheus]:
         gateway = cluster.up(
             *("--role", "gateway,router", "--engine", "simulated"),
             *("--max-queued-requests", 2, "--planner-interval-secs", 1),
+            *("--actor-store", cluster.dir / "actors"),
         )
+        env = {"STARLING_PYTHON_SOCKET": str(gateway.data_dir / "python.sock")}
+        application = Process([sys.executable, "-c", APPLICATION], env, cluster.dir / "actors.log")
+        cluster.processes.append(application)
+
         workers = [
             cluster.join(
                 gateway,

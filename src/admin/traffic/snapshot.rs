@@ -27,11 +27,15 @@ const GAUGES: &[(Metric, &str)] = &[
     (Metric::RouterQueueDepth, ROUTER_QUEUED),
     (Metric::WorkerSequencesWaiting, "waiting"),
     (Metric::WorkerSequencesRunning, "running"),
+    (Metric::SdkActivations, "activations"),
 ];
 /// Each cumulative bucket is a counter named `PREFIX:UPPER_BOUND`, and the sum is `PREFIX_sum`.
 const HISTOGRAMS: &[(Metric, &str)] = &[
     (Metric::GatewayTtftSeconds, "ttft"),
     (Metric::GatewayItlSeconds, "itl"),
+    (Metric::SdkActorQueueSeconds, "actor_queue"),
+    (Metric::SdkActorTurnSeconds, "actor_turn"),
+    (Metric::SdkActorStoreSeconds, "actor_store"),
 ];
 
 /// Values of the `route` label that run inference.
@@ -45,8 +49,8 @@ const INFERENCE_ROUTES: &[&str] = &[
     "responses",
 ];
 
-/// Separates a model's name from that of its own series.
-const MODEL_SEPARATOR: char = '|';
+/// Separates the name of a model or an actor kind from that of its own series.
+const OWNER_SEPARATOR: char = '|';
 
 /// Counters and gauges at one instant.
 #[derive(Debug, Default)]
@@ -88,9 +92,9 @@ impl MetricValues {
         } else {
             return false;
         };
-        if let Some(model) = line.label("model") {
+        if let Some(owner) = line.label("model").or_else(|| line.label("kind")) {
             *series
-                .entry(format!("{model}{MODEL_SEPARATOR}{name}"))
+                .entry(format!("{owner}{OWNER_SEPARATOR}{name}"))
                 .or_default() += line.value;
         }
         // The totals of these come from metrics that also count what no model served.
@@ -114,6 +118,9 @@ fn counter_name(line: &MetricLine<'_>) -> Option<String> {
     }
     if line.name == Metric::GatewayModelRequests.name() {
         return Some(format!("requests:{}", line.label("class")?));
+    }
+    if line.name == Metric::SdkActorCalls.name() {
+        return Some(format!("actor_calls:{}", line.label("outcome")?));
     }
     if line.name == Metric::GatewayRequests.name() {
         let is_inference = INFERENCE_ROUTES.contains(&line.label("route")?);
@@ -196,5 +203,17 @@ starling_gateway_requests_total{route="ui",class="2xx"} 100
         );
         assert_eq!(snapshot.workers.keys().collect::<Vec<_>>(), ["0", "1"]);
         assert_eq!(snapshot.workers["1"].gauges["running"], 3.0);
+    }
+
+    #[test]
+    fn series_of_keyed_actors_are_kept_per_kind() {
+        let snapshot = MetricsSnapshot::parse(
+            r#"starling_sdk_activations{kind="agent"} 2
+starling_sdk_activations{kind="cart"} 5
+starling_sdk_actor_calls_total{kind="agent",outcome="error"} 3
+"#,
+        );
+        assert_eq!(snapshot.node.gauges["agent|activations"], 2.0);
+        assert_eq!(snapshot.node.counters["agent|actor_calls:error"], 3.0);
     }
 }

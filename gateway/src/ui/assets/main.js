@@ -38,7 +38,7 @@ const views = new Map([
   ["workers", createWorkersView(cluster)],
   ["requests", createRequestsView()],
   ["why", createTimelineView()],
-  ["actors", createActorsView()],
+  ["actors", createActorsView(cluster)],
   ["chat", createChatView()],
 ]);
 

@@ -49,6 +49,12 @@ export class TrafficHistory {
     return points;
   }
 
+  /** Returns the newest point of a model or a kind of keyed actor. */
+  latest(owner) {
+    const values = this.#samples.get(this.#newest)?.values ?? {};
+    return { values: ofModel(values, owner), smoothed: ofModel(this.#average(this.#newest), owner) };
+  }
+
   #average(end) {
     const window = [];
     for (let time = end; time > end - SMOOTHING_SECS; time -= this.#intervalSecs) {

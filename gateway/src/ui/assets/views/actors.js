@@ -1,9 +1,11 @@
-// One node's supervision tree, and the actors that have restarted anywhere in the cluster.
+// The kinds of keyed actor, one node's supervision tree, and the actors that have restarted anywhere.
 
 import { fetchData } from "../api.js";
 import { badge, card, empty, h, heading, patch, table } from "../dom.js";
-import { compareNames, formatAge, formatInteger, plural } from "../format.js";
+import { compareNames, formatAge, formatInteger, formatMs, formatNumber, plural } from "../format.js";
+import { meanMs } from "../traffic.js";
 
+const KIND_PREFIX = "starling/actors/";
 /** Branches with more children start collapsed. */
 const MAX_EXPANDED_CHILDREN = 8;
 const MAX_LISTED_RESTARTS = 20;
@@ -62,7 +64,32 @@ const RESTART_COLUMNS = [
   { title: "Uptime", class: "number", cell: ({ uptime_secs }) => formatAge(uptime_secs) },
 ];
 
-export function createActorsView() {
+const callRate = ({ smoothed }, ...outcomes) =>
+  formatNumber(outcomes.reduce((sum, outcome) => sum + (smoothed[`actor_calls:${outcome}`] ?? 0), 0));
+const meanTime = ({ smoothed }, histogram) => formatMs(meanMs(smoothed, histogram));
+
+const KIND_COLUMNS = [
+  { title: "Kind", cell: ({ kind }) => kind },
+  { title: "Hosts", class: "number medium", cell: ({ hosts }) => formatInteger(hosts) },
+  { title: "Active", class: "number", cell: ({ values }) => formatInteger(values.activations ?? 0) },
+  { title: "OK/s", class: "number", cell: (row) => callRate(row, "ok") },
+  { title: "Errors/s", class: "number", cell: (row) => callRate(row, "error", "failed") },
+  { title: "Canceled/s", class: "number wide", cell: (row) => callRate(row, "cancelled") },
+  { title: "Mean queue", class: "number medium", cell: (row) => meanTime(row, "actor_queue") },
+  { title: "Mean turn", class: "number medium", cell: (row) => meanTime(row, "actor_turn") },
+  { title: "Mean store", class: "number wide", cell: (row) => meanTime(row, "actor_store") },
+];
+
+function kindTable({ instances, traffic }) {
+  const hosts = instances.filter(({ endpoint }) => endpoint.startsWith(KIND_PREFIX));
+  const byKind = Map.groupBy(hosts, ({ endpoint }) => endpoint.slice(KIND_PREFIX.length));
+  const kinds = [...byKind.keys()].sort(compareNames);
+  const rows = kinds.map((kind) => ({ kind, hosts: byKind.get(kind).length, ...traffic.latest(kind) }));
+  return rows.length > 0 ? table(KIND_COLUMNS, rows) : empty("No node hosts keyed actors");
+}
+
+export function createActorsView(cluster) {
+  const kinds = h("div");
   const picker = h("select", { "aria-label": "Node", onchange: () => (location.hash = `actors/${picker.value}`) });
   const tree = h("ul", { class: "card tree" });
   const restarts = h("div");
@@ -71,11 +98,13 @@ export function createActorsView() {
     element: h(
       "div",
       { class: "stack" },
+      card("Keyed actors", kinds),
       heading("Supervision tree", "Supervisors restart failed actors with exponential backoff.", picker),
       h("div", { class: "split" }, tree, card("Restarts on all nodes", restarts)),
     ),
     load: () => fetchData("actors"),
     render({ actors }, requestedNode) {
+      patch(kinds, kindTable(cluster));
       const byNode = Map.groupBy(actors, ({ node }) => node);
       const node = requestedNode || [...byNode.keys()].sort(compareNames)[0];
       const names = [...new Set([node, ...byNode.keys()])].sort(compareNames);
