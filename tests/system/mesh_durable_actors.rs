@@ -2,7 +2,8 @@
 //! partitions.
 //!
 //! An addition returns the new count. If an acknowledged one were lost, a later one would return the
-//! same count again, or the final count would be lower.
+//! same count again, or the final count would be lower. The nodes also set reminders on keys that
+//! they never call again, and each acknowledged one must fire.
 //!
 //! - `STARLING_FAULTS`, `STARLING_FAULT_SEED`: the number of faults (default 4) and their seed.
 //! - `STARLING_TEST_S3_PORT`: use the bucket `starling` of the S3 server on this port, with the
@@ -55,6 +56,35 @@ impl Durable for Counter {
     }
 }
 
+/// Sets a reminder if the request has a delay, and otherwise reports that one has fired.
+struct Alarm(());
+
+impl Actor for Alarm {
+    type Request = Option<Duration>;
+    type Reply = ();
+
+    #[expect(clippy::print_stdout, reason = "the parent reads it")]
+    async fn handle(
+        &mut self,
+        delay: Option<Duration>,
+        context: &mut ActorContext<Self>,
+    ) -> Result<(), RpcError> {
+        match delay {
+            Some(delay) => drop(context.send_after(delay, None)?),
+            None => println!("fired {} 0", context.key()),
+        }
+        Ok(())
+    }
+}
+
+impl Durable for Alarm {
+    type State = ();
+
+    fn state(&mut self) -> &mut () {
+        &mut self.0
+    }
+}
+
 fn variable(name: &str) -> Option<String> {
     std::env::var_os(name)?.into_string().ok()
 }
@@ -94,7 +124,27 @@ async fn peer_process() {
             sleep(Duration::from_millis(40)).await;
         }
     };
-    tokio::join!(join_all((0..4).map(add)), report_hosts(&mesh, &counters));
+    tokio::join!(
+        join_all((0..4).map(add)),
+        report_hosts(&mesh, &counters),
+        set_reminders(&mesh, &store)
+    );
+}
+
+#[expect(clippy::print_stdout, reason = "the parent reads it")]
+async fn set_reminders(mesh: &Mesh, store: &StateStore) {
+    let host = mesh.host("alarm", |_| Alarm(())).durable(store);
+    host.start().await.unwrap();
+    let alarms = mesh.actors::<Alarm>("alarm").unwrap();
+
+    let delay = Duration::from_secs(1);
+    loop {
+        let alarm = alarms.get(rand::random::<u64>().to_string());
+        if alarm.call(&Some(delay)).await.is_ok() {
+            println!("set {} 0", alarm.key());
+        }
+        sleep(delay).await;
+    }
 }
 
 /// Prints the number of hosts, after the time that the keys of a lost one took to answer again.
@@ -148,6 +198,8 @@ async fn report_hosts(mesh: &Mesh, counters: &KeyedActors<Counter>) {
 struct History {
     acknowledged: HashMap<u64, BTreeSet<u64>>,
     repeated: Vec<(u64, u64)>,
+    reminders_set: BTreeSet<u64>,
+    reminders_fired: BTreeSet<u64>,
     /// Milliseconds until a key answered, since its first and since its latest host was declared down.
     recoveries: Vec<(u64, u64)>,
     num_hosts: [usize; NUM_NODES],
@@ -243,6 +295,8 @@ impl History {
                 }
                 self.recoveries.push((key, value));
             }
+            "set" => self.reminders_set.extend([key]),
+            "fired" => self.reminders_fired.extend([key]),
             "hosts" => self.num_hosts[node] = value as usize,
             _ => {}
         }
@@ -326,6 +380,13 @@ async fn no_acknowledged_update_is_lost() {
     for number in 0..num_faults {
         inject_fault(&mut peers, &mut names, number, &mut rng).await;
     }
+
+    let reminders = peers.history.lock().unwrap().reminders_set.clone();
+    let have_fired = async || reminders.is_subset(&peers.history.lock().unwrap().reminders_fired);
+    wait_until("every reminder fires", SETTLE_TIMEOUT, have_fired).await;
+    eprintln!("{} acknowledged reminders", reminders.len());
+    assert!(reminders.len() > num_faults);
+
     for index in 0..NUM_NODES {
         peers.kill(index).await;
     }
