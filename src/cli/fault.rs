@@ -14,6 +14,7 @@ Examples:
   starling fault host-a/1 crash          panic once; the worker restarts
   starling fault host-b/0 slow=5         multiply step latency by 5 (at most 1000)
   starling fault host-b/0 reject         reject new requests as overloaded
+  starling fault host-b/0 weights=1      reload with other weights, until weights=0
   starling fault host-b/1 wrong-events   publish incorrect KV cache events
   starling fault host-b/1 output=39,72   respond with these token IDs
 
@@ -29,7 +30,7 @@ Exit codes: 0 success, 1 unknown worker or refused, 2 usage error, 3 no node rea
 pub(super) struct FaultArgs {
     /// The worker, as NODE/INDEX
     worker: String,
-    /// none, hang, crash, fail, pause, slow=FACTOR, reject, wrong-events or output=IDS
+    /// none, hang, crash, fail, pause, slow=FACTOR, reject, weights=NUMBER, wrong-events or output=IDS
     fault: InjectedFault,
     #[command(flatten)]
     admin: AdminArgs,

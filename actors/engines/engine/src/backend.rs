@@ -91,4 +91,6 @@ pub trait Backend: Send {
     fn memory(&self) -> Option<KvMemory> {
         None
     }
+    /// See [`crate::Engine::set_simulated_weights`].
+    fn set_simulated_weights(&mut self, _weights: u32) {}
 }

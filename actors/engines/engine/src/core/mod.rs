@@ -316,6 +316,10 @@ impl<B: Backend> Engine for CoreEngine<B> {
         self.scheduler.load()
     }
 
+    fn set_simulated_weights(&mut self, weights: u32) {
+        self.backend.set_simulated_weights(weights);
+    }
+
     fn check_available(&self) -> Result<(), UnavailableError> {
         Ok(())
     }

@@ -17,6 +17,7 @@ use crate::error::EngineError;
 #[derive(Debug)]
 pub struct SimBackend {
     generator: Arc<TextGenerator>,
+    weights: u32,
     timing: TimingModel,
     block_size: usize,
     capacity_tokens: usize,
@@ -38,6 +39,7 @@ impl SimBackend {
             .ok();
         Self {
             generator,
+            weights: 0,
             timing,
             block_size,
             capacity_tokens,
@@ -88,7 +90,7 @@ impl SimBackend {
             let (tokens, rest) = remaining.split_at(remaining.len().min(block_remainder));
             self.scratch.clear();
             for token in tokens {
-                state = self.generator.advance(state, *token);
+                state = self.generator.advance(state, *token, self.weights);
                 self.scratch.extend_from_slice(&state.to_bytes());
             }
 
@@ -126,6 +128,10 @@ impl Backend for SimBackend {
             rows,
             simulated_time: self.timing.step_time(work),
         })
+    }
+
+    fn set_simulated_weights(&mut self, weights: u32) {
+        self.weights = weights;
     }
 
     fn memory(&self) -> Option<KvMemory> {

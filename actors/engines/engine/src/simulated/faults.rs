@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use derive_more::Display;
 use itertools::Itertools;
@@ -60,6 +61,10 @@ pub enum InjectedFault {
     /// Keeps the running sequences without advancing them, as a paused server does.
     #[display("pause")]
     Pause,
+    /// Finishes the running sequences, and then serves other weights as another model version.
+    /// Engines start with weights 0. The active fault stays.
+    #[display("weights={_0}")]
+    Weights(u32),
 }
 
 /// An invalid fault specification.
@@ -79,6 +84,7 @@ impl FromStr for InjectedFault {
                 Self::FixedOutput(tokens.try_collect().map_err(|_| invalid())?)
             }
             Some(("slow", factor)) => Self::Slow(factor.parse().map_err(|_| invalid())?),
+            Some(("weights", number)) => Self::Weights(number.parse().map_err(|_| invalid())?),
             _ => match text {
                 "none" => Self::None,
                 "hang" => Self::Hang,
@@ -98,7 +104,7 @@ impl InjectedFault {
     /// Describes the text that parses to a fault.
     pub fn syntax() -> String {
         format!(
-            "none, hang, crash, fail, pause, slow=FACTOR (above 1, at most {MAX_SLOWDOWN}), reject, wrong-events or output=ID,ID (1 to {MAX_FIXED_OUTPUT_TOKENS} token IDs)"
+            "none, hang, crash, fail, pause, slow=FACTOR (above 1, at most {MAX_SLOWDOWN}), reject, weights=NUMBER, wrong-events or output=ID,ID (1 to {MAX_FIXED_OUTPUT_TOKENS} token IDs)"
         )
     }
 
@@ -120,11 +126,16 @@ impl InjectedFault {
 pub struct FaultSwitch {
     fault: Arc<Mutex<InjectedFault>>,
     changed: Arc<Condvar>,
+    weights: Arc<AtomicU32>,
 }
 
 impl FaultSwitch {
     /// Sets the fault and returns the previous one.
     pub fn set(&self, fault: InjectedFault) -> InjectedFault {
+        if let InjectedFault::Weights(weights) = fault {
+            return InjectedFault::Weights(self.weights.swap(weights, Ordering::Relaxed));
+        }
+
         let previous = std::mem::replace(&mut *self.fault.lock(), fault);
         self.changed.notify_all();
         previous
@@ -155,6 +166,9 @@ impl FaultSwitch {
 pub struct FaultyEngine {
     inner: Box<dyn Engine>,
     switch: FaultSwitch,
+    weights: u32,
+    /// Replaces the capabilities of `inner` unless `weights` is 0.
+    reloaded: Option<Capabilities>,
     /// Number of `FixedOutput` tokens that each sequence has emitted so far.
     emitted: HashMap<SequenceId, usize>,
 }
@@ -162,10 +176,45 @@ pub struct FaultyEngine {
 impl FaultyEngine {
     /// Wraps `inner`.
     pub fn new(inner: Box<dyn Engine>, switch: FaultSwitch) -> Self {
-        Self {
+        let mut engine = Self {
             inner,
             switch,
+            weights: 0,
+            reloaded: None,
             emitted: HashMap::new(),
+        };
+        engine.reload_if_idle();
+        engine
+    }
+
+    fn pending_weights(&self) -> Option<u32> {
+        Some(self.switch.weights.load(Ordering::Relaxed)).filter(|wanted| *wanted != self.weights)
+    }
+
+    fn reload_if_idle(&mut self) {
+        let Some(weights) = self.pending_weights() else {
+            return;
+        };
+        let load = self.inner.load();
+        if load.running + load.waiting > 0 {
+            return;
+        }
+
+        self.inner.set_simulated_weights(weights);
+        self.weights = weights;
+        self.reloaded = (weights != 0).then(|| {
+            let mut capabilities = self.inner.capabilities().clone();
+            let card = &mut capabilities.card;
+            card.checkpoint = format!("weights-{weights}");
+            card.hash_seed = card.hash_seed.scoped(None, Some(&card.checkpoint));
+            capabilities
+        });
+    }
+
+    fn interruption(&self) -> Option<UnavailableError> {
+        match self.switch.current() {
+            InjectedFault::Pause => Some(UnavailableError::Paused),
+            _ => self.pending_weights().map(|_| UnavailableError::Updating),
         }
     }
 
@@ -205,16 +254,15 @@ impl FaultyEngine {
         &self,
         mut request: SequenceRequest,
     ) -> Result<SequenceRequest, SubmitError> {
+        if let Some(reason) = self.interruption() {
+            return Err(SubmitError::Interrupted(reason.to_string()));
+        }
+
         match self.switch.current() {
             InjectedFault::Reject => {
                 let waiting = self.inner.load().waiting as usize;
                 let limit = waiting;
                 return Err(SubmitError::QueueFull { waiting, limit });
-            }
-            InjectedFault::Pause => {
-                return Err(SubmitError::Interrupted(
-                    UnavailableError::Paused.to_string(),
-                ));
             }
             // A grammar could end the sequence before the fixed output is complete.
             InjectedFault::FixedOutput(_) => request.structured_output = None,
@@ -245,7 +293,7 @@ fn corrupt_event(event: KvEvent) -> Option<KvEvent> {
 
 impl Engine for FaultyEngine {
     fn capabilities(&self) -> &Capabilities {
-        self.inner.capabilities()
+        self.reloaded.as_ref().unwrap_or(self.inner.capabilities())
     }
 
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
@@ -276,6 +324,7 @@ impl Engine for FaultyEngine {
             });
         }
 
+        self.reload_if_idle();
         let mut output = self.inner.step()?;
         output.events = self.apply_event_fault(output.events);
         if fault == InjectedFault::Fail {
@@ -296,9 +345,9 @@ impl Engine for FaultyEngine {
     }
 
     fn check_available(&self) -> Result<(), UnavailableError> {
-        match self.switch.current() {
-            InjectedFault::Pause => Err(UnavailableError::Paused),
-            _ => self.inner.check_available(),
+        match self.interruption() {
+            Some(reason) => Err(reason),
+            None => self.inner.check_available(),
         }
     }
 
@@ -377,6 +426,7 @@ mod tests {
             InjectedFault::Slow(2.5),
             InjectedFault::Reject,
             InjectedFault::WrongEvents,
+            InjectedFault::Weights(3),
             fixed_output,
         ];
         for fault in all {

@@ -1,7 +1,9 @@
 //! Deterministic text generator for the simulated model.
 //!
-//! The state after each token depends only on the tokens so far, so it can be cached, transferred
-//! and recomputed like real KV data. The generator does not know where the prompt ends: it treats
+//! The state after each token depends only on the weights and the tokens so far, so it can be cached,
+//! transferred and recomputed like real KV data.
+//!
+//! The generator does not know where the prompt ends: it treats
 //! everything up to the last token that it did not predict as prompt, and the rest as output.
 
 use bytes::{Buf, BufMut};
@@ -94,8 +96,13 @@ impl TextGenerator {
     }
 
     /// The state after `token`.
-    pub(super) fn advance(&self, state: GeneratorState, token: TokenId) -> GeneratorState {
-        let digest = mix(state.digest, u64::from(token)) | 1;
+    pub(super) fn advance(
+        &self,
+        state: GeneratorState,
+        token: TokenId,
+        weights: u32,
+    ) -> GeneratorState {
+        let digest = mix(state.digest, (u64::from(weights) << 32) | u64::from(token)) | 1;
         if state.digest == 0 || token != self.next_token(state) {
             let word = (mix(digest, 1) % WORDS.len() as u64) as u32;
             return GeneratorState {
