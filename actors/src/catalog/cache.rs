@@ -107,9 +107,7 @@ impl CatalogCache {
             .map(|cached| cached.catalog.clone())
             .unwrap_or_default();
         let blobs = self.mesh.blobs();
-        let catalog = Arc::new(build_catalog(&snapshot, &known, |digest| {
-            self.cards.get(&blobs, digest)
-        }));
+        let mut catalog = build_catalog(&snapshot, &known, |digest| self.cards.get(&blobs, digest));
         for digest in &catalog.missing_cards {
             self.spawn_fetch(BlobDigest(*digest));
         }
@@ -122,6 +120,8 @@ impl CatalogCache {
                 self.recent_models.lock().record(model, now);
             }
         }
+
+        self.keep_recent_adapters(&mut catalog, &known);
 
         let previous = previous.as_ref().map(|cached| &cached.aliases);
         let aliases =
@@ -137,11 +137,23 @@ impl CatalogCache {
         let current = Arc::new(CachedCatalog {
             snapshot,
             generation,
-            catalog,
+            catalog: Arc::new(catalog),
             aliases,
         });
         self.cached.store(Some(current.clone()));
         read(&current)
+    }
+
+    /// Keeps the adapters of models that have lost their workers, so that their requests get a
+    /// retryable error too.
+    fn keep_recent_adapters(&self, catalog: &mut Catalog, previous: &Catalog) {
+        let is_lost = |model| !catalog.announced.contains(model) && self.is_recent(model);
+        for (adapter, parents) in &previous.adapter_parents {
+            if parents.iter().all(is_lost) {
+                let entry = catalog.adapter_parents.entry(adapter.clone());
+                entry.or_insert_with(|| parents.clone());
+            }
+        }
     }
 
     fn is_recent(&self, model: &ModelId) -> bool {
