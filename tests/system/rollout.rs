@@ -355,6 +355,22 @@ async fn stream_fails_instead_of_continuing_on_another_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn last_worker_of_a_version_runs_the_remaining_choices_while_it_drains() {
+    let deployment = Deployment::start().await;
+    let old = deployment
+        .add_worker("old", &["--label", "revision=1", "--max-num-seqs", "1"])
+        .await;
+
+    let mut request = fixed_length_request(MODEL, "hello", 50);
+    request["n"] = 6.into();
+    let mut stream = deployment.gateway.stream(&request).await;
+    stream.first_text().await;
+
+    let (_, ended) = join(deployment.stop_worker(old), stream.read_to_end()).await;
+    assert_eq!(ended.error, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn request_queued_for_a_draining_version_is_served_by_its_successor() {
     let deployment = Deployment::start().await;
     let old = deployment
@@ -449,14 +465,20 @@ async fn external_engine_with_new_weights_never_serves_as_the_old_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn known_model_without_workers_is_503_with_retry_after() {
+async fn known_model_or_adapter_without_workers_is_503_with_retry_after() {
     let deployment = Deployment::start().await;
     deployment
-        .stop_worker(deployment.add_worker("worker", &[]).await)
+        .stop_worker(
+            deployment
+                .add_worker("worker", &["--adapters", "tuned"])
+                .await,
+        )
         .await;
-    let response = deployment.send(&chat_request(MODEL, "hello", 1)).await;
-    assert_eq!(response.status(), 503);
-    assert!(response.headers().contains_key("retry-after"));
+    for name in [MODEL, "tuned"] {
+        let response = deployment.send(&chat_request(name, "hello", 1)).await;
+        assert_eq!(response.status(), 503, "{name}");
+        assert!(response.headers().contains_key("retry-after"));
+    }
     assert_eq!(
         deployment
             .send(&chat_request("unknown", "hello", 1))

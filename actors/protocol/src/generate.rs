@@ -136,6 +136,8 @@ pub struct WorkerRequest {
     pub migrate_from: Option<MigrationSource>,
     /// Whether the client handles [`MigrationEvent::Requested`].
     pub supports_migration: bool,
+    /// Whether the response has already begun on these weights, so that a draining worker admits it.
+    pub is_continuation: bool,
 }
 
 /// Identifies a running request on the worker that it migrates from.

@@ -57,6 +57,7 @@ fn generate_messages() {
         "spec": spec, "worker": worker(1), "incarnation": 15, "source": source(),
         "migrate_from": {"worker": worker(2), "incarnation": 16, "attempt": 17},
         "supports_migration": true,
+        "is_continuation": true,
     });
 
     let text_logprob = json!({"token": "t", "logprob": -0.5, "bytes": [116]});

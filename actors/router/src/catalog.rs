@@ -174,6 +174,9 @@ pub struct Catalog {
     /// Workers that are not routable because they are paused, asleep or updating, by version.
     /// Requests wait for them.
     pub paused: BTreeMap<VersionedModel, CatalogModel>,
+    /// Workers that are draining, by version. They take only what remains of responses that began
+    /// on their version.
+    pub draining: BTreeMap<VersionedModel, CatalogModel>,
     /// Serving workers excluded from the catalog, with the reason.
     pub rejected: Vec<(WorkerId, String)>,
     /// Nodes with a live router shard.
@@ -186,7 +189,8 @@ pub struct Catalog {
     pub announced: BTreeSet<ModelId>,
     /// Models that a planner scales to and from zero, with or without workers now.
     pub on_demand: BTreeSet<ModelId>,
-    /// LoRA adapters advertised by any worker, routable or not, with their base models.
+    /// LoRA adapters advertised by any worker, routable or not, with their base models. A model that
+    /// has recently lost all its workers keeps its adapters.
     pub adapter_parents: BTreeMap<String, BTreeSet<ModelId>>,
     /// Models with a serving worker that should become routable within seconds, once this node has
     /// a connection to it, its discovery record and its model card.

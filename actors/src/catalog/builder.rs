@@ -113,7 +113,8 @@ fn add_worker(
     let phase = WorkerPhase::from_labels(&instance.labels);
     let is_reachable = matches!(view.state, NodeState::Alive | NodeState::Suspect);
     let mut is_paused = is_reachable && phase.is_some_and(WorkerPhase::is_deliberate);
-    if routable == Routability::No && !is_paused {
+    let is_draining = is_reachable && instance.lifecycle == Lifecycle::Draining;
+    if routable == Routability::No && !is_paused && !is_draining {
         return;
     }
 
@@ -127,6 +128,7 @@ fn add_worker(
 
     let capabilities = match cards(digest) {
         CardState::Loaded(capabilities) => capabilities,
+        _ if is_draining => return,
         CardState::Missing => {
             catalog.missing_cards.insert(digest.0);
             catalog.pending_models.extend(instance.model.clone());
@@ -159,7 +161,9 @@ fn add_worker(
 
     let card = &capabilities.card;
     let key = VersionedModel::from_card(card);
-    let models = if is_paused {
+    let models = if is_draining {
+        &mut catalog.draining
+    } else if is_paused {
         &mut catalog.paused
     } else {
         &mut catalog.models

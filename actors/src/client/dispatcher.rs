@@ -42,7 +42,7 @@ use super::error_classification::{
     to_generate_error,
 };
 use super::route_request::{RouteRequestBuilder, selection_key};
-use super::routing::{ReservationGuard, WorkerAssignment, route};
+use super::routing::{ReservationGuard, WorkerAssignment, assign_locally, route};
 use super::state::ClientState;
 use super::weights_pin::{PinStatus, WeightsPin};
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
@@ -118,6 +118,7 @@ struct WorkerRequestRef<'a> {
     source: Option<&'a KvSource>,
     migrate_from: Option<&'a MigrationSource>,
     supports_migration: bool,
+    is_continuation: bool,
 }
 
 impl RequestDispatcher {
@@ -214,7 +215,10 @@ impl RequestDispatcher {
                 PinStatus::Moved(card, weights) => {
                     self.switch_weights(*card, weights);
                 }
-                PinStatus::Routable | PinStatus::Replaced | PinStatus::Missing => {}
+                PinStatus::Routable
+                | PinStatus::Draining
+                | PinStatus::Replaced
+                | PinStatus::Missing => {}
             }
 
             let mut history = AttemptHistory::default();
@@ -253,11 +257,26 @@ impl RequestDispatcher {
                 &self.context.tenant,
                 request.session.as_deref(),
             ),
+            is_continuation: self.is_continuation(),
             is_movable: self.may_switch_weights
                 && self.spec.partial_outputs.is_empty()
                 && !self.origin.is_committed_to(&self.weights()),
         };
         pin.status(&self.client.catalog_cache.catalog())
+    }
+
+    /// Returns whether the response has begun on the request's weights, and needs a worker to go on.
+    fn is_continuation(&self) -> bool {
+        self.migrate_from.is_none()
+            && self
+                .origin
+                .weights()
+                .is_some_and(|weights| weights == self.weights())
+    }
+
+    /// Returns whether the last workers that can continue the response are draining.
+    fn needs_draining_worker(&self) -> bool {
+        self.is_continuation() && self.pin_status() == PinStatus::Draining
     }
 
     /// Returns whether routing for the current weights is futile because of a change.
@@ -293,6 +312,11 @@ impl RequestDispatcher {
 
     /// Selects a worker, but leaves the router's queue if the eligible workers pause or change.
     async fn route_until_changed(&mut self) -> Result<WorkerAssignment, RpcError> {
+        if self.needs_draining_worker() {
+            let catalog = self.client.catalog_cache.catalog();
+            return assign_locally(&self.client, &catalog.draining, &self.route_request);
+        }
+
         let routed = {
             let routing = pin!(route(
                 &self.client,
@@ -303,7 +327,7 @@ impl RequestDispatcher {
             let changed = pin!(async {
                 loop {
                     sleep(CATALOG_POLL_INTERVAL).await;
-                    if self.must_reroute() || self.is_stranded() {
+                    if self.must_reroute() || self.is_stranded() || self.needs_draining_worker() {
                         break;
                     }
                 }
@@ -728,6 +752,7 @@ impl RequestDispatcher {
             source: routed.source.as_ref().filter(|_| !is_migration),
             migrate_from: self.migrate_from.as_ref(),
             supports_migration: true,
+            is_continuation: self.is_continuation(),
         };
         // Preallocate for the worst case of five bytes per token.
         let mut body = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + 5 * self.spec.prompt.len());

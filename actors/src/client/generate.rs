@@ -7,7 +7,7 @@ use starling_cluster::transport::stream::Context;
 use starling_ids::{ModelId, RequestId};
 use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, RoutingConstraints};
 use starling_protocol::generate::{GenerateError, NO_DEADLINE};
-use starling_protocol::model::{ModelCard, ServedModel};
+use starling_protocol::model::{ModelCard, ServedModel, VersionedModel};
 use starling_protocol::version_selection;
 use starling_router::catalog::Catalog;
 use tokio::time::{Instant, timeout_at};
@@ -86,15 +86,25 @@ pub(super) async fn generate(
 /// Selects the model version that the request specifies, or else one whose context length fits the
 /// prompt. Pins the request to that version and to one digest of its adapter.
 fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCard, GenerateError> {
+    let catalog = client.catalog_cache.catalog();
+
     // All sub-requests of an API request use the same weights.
-    let shared = call.origin.weights();
-    if let Some(weights) = &shared {
+    if let Some(weights) = call.origin.weights() {
         call.spec.version = Some(weights.version);
+        call.spec.adapter_digest.clone_from(&weights.adapter_digest);
+
+        let model = VersionedModel {
+            name: call.spec.model.clone(),
+            version: weights.version,
+        };
+        let tables = [&catalog.models, &catalog.paused, &catalog.draining];
+        if let Some(model) = tables.into_iter().find_map(|models| models.get(&model)) {
+            return Ok(model.card.clone());
+        }
     }
 
     let spec = &call.spec;
     let name = &spec.model;
-    let catalog = client.catalog_cache.catalog();
     let constraints = RoutingConstraints {
         adapter: spec.adapter.clone(),
         ..call.constraints.clone()
@@ -128,14 +138,11 @@ fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCar
             context: max_context_length,
         })?;
 
-    call.spec.adapter_digest = match shared {
-        Some(weights) => weights.adapter_digest,
-        None => catalog
-            .live_versions(name)
-            .filter(|(other, _)| *other == version)
-            .find_map(|(_, model)| model.select_adapter_digest(&constraints, key))
-            .map(str::to_owned),
-    };
+    call.spec.adapter_digest = catalog
+        .live_versions(name)
+        .filter(|(other, _)| *other == version)
+        .find_map(|(_, model)| model.select_adapter_digest(&constraints, key))
+        .map(str::to_owned);
     call.spec.version = Some(version);
     Ok(card)
 }

@@ -4,6 +4,7 @@
 //! The shard reserves capacity on the selected worker for as long as the stream to the shard stays
 //! open. Dropping the [`WorkerAssignment`] closes the stream.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
@@ -20,10 +21,11 @@ use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
+use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::{
     CONSTRAINTS_PARAM, PrefetchPlan, QUARANTINE_PARAM, RequestProgress, RouteReply, RouteRequest,
 };
-use starling_router::catalog::{Catalog, CatalogWorker};
+use starling_router::catalog::{CatalogModel, CatalogWorker};
 use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 use starling_router::workers::saturation_thresholds::best_effort_limit;
 use tokio::time::{sleep, timeout};
@@ -197,7 +199,17 @@ pub(super) async fn route(
     }
 
     metrics::counter!(Metric::RouterFallbacks.name()).increment(1);
-    if let Some(reply) = route_locally(client, &client.catalog_cache.catalog(), request) {
+    assign_locally(client, &client.catalog_cache.catalog().models, request)
+}
+
+/// Selects a worker of `models` without a router shard.
+pub(super) fn assign_locally(
+    client: &ClientState,
+    models: &BTreeMap<VersionedModel, CatalogModel>,
+    request: &RouteRequest,
+) -> Result<WorkerAssignment, RpcError> {
+    let model = models.get(&request.model);
+    if let Some(reply) = model.and_then(|model| route_locally(client, model, request)) {
         return Ok(new_assignment(client, reply, None));
     }
 
@@ -329,10 +341,9 @@ fn codec_error(error: &dyn std::fmt::Display) -> StreamError {
 /// that keep failing requests are a last resort.
 fn route_locally(
     client: &ClientState,
-    catalog: &Catalog,
+    model: &CatalogModel,
     request: &RouteRequest,
 ) -> Option<RouteReply> {
-    let model = catalog.models.get(&request.model)?;
     let is_eligible = |worker: &&CatalogWorker| {
         !request.exclude.contains(&worker.id)
             && request.constraints.allows(&worker.id, &worker.labels)

@@ -16,6 +16,8 @@ pub(super) struct WeightsPin<'a> {
     pub(super) key: u64,
     /// Whether the request may switch to other weights.
     pub(super) is_movable: bool,
+    /// Whether a worker with these weights has accepted a part of the response.
+    pub(super) is_continuation: bool,
 }
 
 /// Whether a request can run on its weights.
@@ -23,6 +25,8 @@ pub(super) struct WeightsPin<'a> {
 pub(super) enum PinStatus {
     /// A routable worker has the weights.
     Routable,
+    /// The request must continue on a draining worker.
+    Draining,
     /// The request must wait for a paused worker.
     Paused,
     /// The request must switch to these weights.
@@ -41,6 +45,15 @@ impl WeightsPin<'_> {
         let routable = catalog.models.get(self.model).filter(is_eligible);
         if routable.is_some_and(|model| model.can_serve() || !is_paused()) {
             return PinStatus::Routable;
+        }
+        if self.is_continuation
+            && catalog
+                .draining
+                .get(self.model)
+                .filter(is_eligible)
+                .is_some()
+        {
+            return PinStatus::Draining;
         }
 
         let any_digest = RoutingConstraints {

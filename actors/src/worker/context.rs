@@ -44,6 +44,9 @@ const MAX_CONCURRENT_PREFETCHES: usize = 2;
 /// Name of the only engine that supports fault injection.
 pub(crate) const SIMULATED_ENGINE: &str = "simulated";
 
+/// How long after a request has ended its client may send the next part of the response.
+const CONTINUATION_DELAY: Duration = Duration::from_millis(500);
+
 /// Worker state shared with stream handlers and preserved across actor restarts.
 pub struct WorkerContext {
     pub(crate) id: WorkerId,
@@ -63,6 +66,8 @@ pub struct WorkerContext {
     aliases: ModelAliases,
     /// Fault injection; `None` unless the engine is simulated.
     pub(super) faults: Option<FaultSwitch>,
+    /// When a request last ended.
+    last_request_at: Mutex<Option<Instant>>,
     pub(crate) engine_handle: Arc<HandleSlot<EngineHandle>>,
     pub(crate) kv_pool: Arc<HandleSlot<KvPoolHandle>>,
     /// Set while an external engine is connected.
@@ -130,6 +135,7 @@ impl WorkerContext {
             allow_fault_injection: options.allow_fault_injection,
             aliases: options.aliases,
             faults,
+            last_request_at: Mutex::default(),
             engine_handle: Arc::default(),
             kv_pool: Arc::default(),
             direct: Arc::default(),
@@ -269,6 +275,18 @@ impl WorkerContext {
         in_flight.wait_for(|count| *count == 0).await.ok();
     }
 
+    /// Waits until no request has been in flight for [`CONTINUATION_DELAY`].
+    pub(super) async fn wait_for_continuations(&self) {
+        loop {
+            self.wait_idle().await;
+            let idle_time = self.last_request_at.lock().map(|at| at.elapsed());
+            match idle_time.and_then(|idle_time| CONTINUATION_DELAY.checked_sub(idle_time)) {
+                Some(remaining) => tokio::time::sleep(remaining).await,
+                None => return,
+            }
+        }
+    }
+
     /// Unregisters the worker's endpoints and service discovery entry.
     pub(crate) fn close(&self) {
         let registry = self.mesh.endpoints();
@@ -393,6 +411,7 @@ impl Drop for InFlightGuard {
     fn drop(&mut self) {
         // A drain that sees the new count must find the prompt idle.
         self.prompt = None;
+        *self.worker.last_request_at.lock() = Some(Instant::now());
         self.worker.in_flight.send_modify(|count| *count -= 1);
     }
 }

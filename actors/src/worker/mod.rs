@@ -92,7 +92,10 @@ pub(crate) fn register_endpoints(worker: &Arc<WorkerContext>) {
 pub(crate) async fn wait_drained(worker: &WorkerContext) {
     worker.wait_idle().await;
     handover::hand_over_idle_prompts(worker).await;
+    worker.wait_for_continuations().await;
     worker.apply(StateEvent::Drain(DrainStage::Drained));
+    // One may have been admitted just before that.
+    worker.wait_idle().await;
 }
 
 #[derive(Debug)]

@@ -174,6 +174,7 @@ async fn rejects_stale_incarnation() {
         source: None,
         migrate_from: None,
         supports_migration: false,
+        is_continuation: false,
     };
     let body = Bytes::from(rmp_serde::to_vec(&request).expect("encodes"));
 

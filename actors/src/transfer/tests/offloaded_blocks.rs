@@ -175,6 +175,7 @@ pub(super) async fn generate_on_worker(
         source,
         migrate_from: None,
         supports_migration: false,
+        is_continuation: false,
     };
     let body = rmp_serde::to_vec(&request).expect("encodes");
 

@@ -58,6 +58,7 @@ async fn count_prefilled(
         source: use_source.then_some(source),
         migrate_from: None,
         supports_migration: false,
+        is_continuation: false,
     };
     let body = rmp_serde::to_vec(&request).expect("encodes");
     let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));

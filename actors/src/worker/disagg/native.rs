@@ -129,6 +129,7 @@ impl NativeDecode {
                 source: None,
                 migrate_from: None,
                 supports_migration: false,
+                is_continuation: false,
             },
             choice,
             group: self.support.group.clone(),
@@ -207,7 +208,7 @@ mod tests {
         });
         let request = json!({
             "spec": spec, "worker": {"node": "a", "index": 8}, "incarnation": 9, "source": null,
-            "migrate_from": null, "supports_migration": false,
+            "migrate_from": null, "supports_migration": false, "is_continuation": false,
         });
         Fixtures::check("native_prefill", |fixtures| {
             let request = json!({"request": request, "choice": 10, "group": "b"});

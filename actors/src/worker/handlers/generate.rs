@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use starling_cluster::discovery::Lifecycle;
 use starling_cluster::transport::stream::{
     Context, IncomingStream, RpcError, RpcErrorKind, StreamHandler,
 };
@@ -168,7 +169,7 @@ async fn admit(
     let mut in_flight = InFlightGuard::new(worker);
     // Check again now that the request counts as in flight, so that a concurrent drain either waits
     // for it or rejects it here.
-    check_admitting(worker)?;
+    check_admits(worker, &request)?;
 
     let kv = worker.kv_pool_of(&engine);
     let allow_migration = request.supports_migration
@@ -378,13 +379,21 @@ pub(super) fn validate_request(
         return Err(invalid(message, "partial_outputs"));
     }
 
-    check_admitting(worker)?;
+    check_admits(worker, request)?;
     let engine = worker.engine_handle.get().ok_or_else(restarting)?;
     let limits = engine.limits.get().ok_or_else(restarting)?;
     if engine.load.borrow().load.waiting >= limits.max_waiting {
         return Err(overloaded("the queue is full"));
     }
     Ok((engine, capabilities))
+}
+
+/// A draining worker may be the last with its weights, so it still continues their responses.
+fn check_admits(worker: &WorkerContext, request: &WorkerRequest) -> Result<(), RpcError> {
+    if request.is_continuation && worker.state().lifecycle() == Lifecycle::Draining {
+        return Ok(());
+    }
+    check_admitting(worker)
 }
 
 /// Rejects a request with a `cache_salt` if the engine cannot keep its prefix cache entries
