@@ -369,8 +369,10 @@ impl<T> FairQueue<T> {
         let higher_priority_tokens: u64 = higher_classes.map(|(_, class)| class.tokens()).sum();
         let same_class = self.classes.get(&priority);
         let same_class_tokens = same_class.map_or(0, |class| class.tokens_ahead(attrs));
-        self.drain_rate
-            .time_to_drain(higher_priority_tokens + same_class_tokens)
+        self.drain_rate.time_to_drain(
+            higher_priority_tokens + same_class_tokens,
+            self.entries.len(),
+        )
     }
 
     fn oldest_overdue(&self, now: Duration) -> Option<EntryId> {

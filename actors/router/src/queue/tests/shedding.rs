@@ -195,9 +195,12 @@ fn expiry_distinguishes_deadline_from_timeout() {
     assert_eq!(expire(ms(5_000)), [("long", ShedReason::Timeout)]);
 }
 
-/// A queue with one waiting request and a measured drain rate of one token in ten seconds.
+/// A queue with one waiting request and a measured drain rate of one request in ten seconds.
 fn stalled_queue() -> (FairQueue<u32>, EntryId) {
-    let mut queue = FairQueue::new(QueueConfig::default());
+    let mut queue = FairQueue::new(QueueConfig {
+        max_wait_ms: 5_000,
+        ..QueueConfig::default()
+    });
     let (served, _) = queue
         .enqueue(new_attrs("a", 0, 1), 0, ms(0))
         .expect("admitted");
