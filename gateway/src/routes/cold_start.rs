@@ -20,7 +20,7 @@ pub(super) async fn wait_for_model(
 ) -> Result<(), RequestError> {
     let arrived_at = permit.arrived_at();
     let activation = async { Ok(app.backend.activate_model(model).await) };
-    let Some(cold_start) = app.with_timeout(arrived_at, activation).await? else {
+    let Some(cold_start) = app.with_deadline(arrived_at, deadline, activation).await? else {
         return Ok(());
     };
 

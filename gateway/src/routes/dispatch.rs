@@ -183,7 +183,9 @@ impl<R: ApiRequest> AdmittedRequest<R> {
 
         let arrived_at = permit.arrived_at();
         let parsing = parse(app, permit, body.clone());
-        let mut parsed: R = app.with_timeout(arrived_at, parsing).await?;
+        let mut parsed: R = app
+            .with_deadline(arrived_at, routing.timeouts.deadline, parsing)
+            .await?;
 
         let params = parsed.params_mut();
         let body_priority = match (params.priority, params.priority_hint) {
@@ -290,8 +292,9 @@ impl<R: ApiRequest> AdmittedRequest<R> {
 
         loop {
             let span = request_span!(context.trace_parent.as_deref(), "preprocess");
+            let deadline = self.routing.timeouts.deadline;
             let preprocessing = self.preprocess(app, &mut permit, served_model.card.clone(), path);
-            let job = app.with_timeout(arrived_at, preprocessing).await;
+            let job = app.with_deadline(arrived_at, deadline, preprocessing).await;
             drop(span);
             let has_limit = job
                 .as_ref()

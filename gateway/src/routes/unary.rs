@@ -64,7 +64,9 @@ pub(super) async fn call_engine(
 
     let job = move || request.into_spec(&card);
     let converting = app.pool.run(permit.tenant(), cost, job);
-    let spec = app.with_timeout(arrived_at, converting).await?;
+    let spec = app
+        .with_deadline(arrived_at, routing.timeouts.deadline, converting)
+        .await?;
     permit.set_memory(body_bytes(&spec))?;
 
     let expiry = arrived_at + routing.timeouts.deadline.unwrap_or(NO_DEADLINE);

@@ -5,7 +5,7 @@ pub(crate) mod tokenizer_registry;
 pub(crate) mod version_affinity;
 
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use axum::body::Body;
 use bytes::BytesMut;
@@ -242,13 +242,27 @@ impl AppState {
 
     /// Runs `work`, a step before generation such as tokenization, with the stream idle timeout or
     /// the rest of the request's total timeout, whichever is shorter. A drain that times out ends it too.
-    pub(crate) async fn with_timeout<T>(
+    pub(crate) fn with_timeout<T>(
         &self,
         arrival: Instant,
         work: impl Future<Output = Result<T, RequestError>>,
+    ) -> impl Future<Output = Result<T, RequestError>> {
+        self.with_deadline(arrival, None, work)
+    }
+
+    /// Like [`Self::with_timeout`], and also ends at the client's `deadline` after `arrival`.
+    pub(crate) async fn with_deadline<T>(
+        &self,
+        arrival: Instant,
+        deadline: Option<Duration>,
+        work: impl Future<Output = Result<T, RequestError>>,
     ) -> Result<T, RequestError> {
         let idle = self.config.stream_idle_timeout();
-        let limit = self.config.request_timeout().map_or(idle, |total| {
+        let total = deadline
+            .into_iter()
+            .chain(self.config.request_timeout())
+            .min();
+        let limit = total.map_or(idle, |total| {
             total.saturating_sub(arrival.elapsed()).min(idle)
         });
 

@@ -1,6 +1,7 @@
 //! Requests that are held while their model starts.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -121,6 +122,18 @@ async fn client_deadline_applies_to_held_requests() {
     let request = Request::post("/v1/chat/completions").header("x-starling-timeout-ms", "50");
     let request = request.body(Body::from(chat_body(json!({})))).unwrap();
     assert_eq!(gateway.send(request).await.status, 504);
+}
+
+#[tokio::test]
+async fn client_deadline_applies_while_workers_reconnect() {
+    let cluster = cold_cluster();
+    cluster.is_reconnecting.store(true, Ordering::Relaxed);
+
+    let request = Request::post("/v1/chat/completions").header("x-starling-timeout-ms", "50");
+    let request = request.body(Body::from(chat_body(json!({})))).unwrap();
+    let gateway = TestGateway::new(&cluster);
+    let response = tokio::time::timeout(Duration::from_secs(30), gateway.send(request)).await;
+    assert_eq!(response.unwrap().status, 504);
 }
 
 #[tokio::test]
