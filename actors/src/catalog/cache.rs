@@ -147,8 +147,8 @@ impl CatalogCache {
     /// Keeps the adapters of models that have lost their workers, so that their requests get a
     /// retryable error too.
     fn keep_recent_adapters(&self, catalog: &mut Catalog, previous: &Catalog) {
-        let is_lost = |model| !catalog.announced.contains(model) && self.is_recent(model);
         for (adapter, parents) in &previous.adapter_parents {
+            let is_lost = |model| !catalog.has_workers(model) && self.is_recent(model);
             if parents.iter().all(is_lost) {
                 let entry = catalog.adapter_parents.entry(adapter.clone());
                 entry.or_insert_with(|| parents.clone());
