@@ -362,10 +362,13 @@ async fn last_worker_of_a_version_runs_the_remaining_choices_while_it_drains() {
         .await;
 
     let mut request = fixed_length_request(MODEL, "hello", 50);
-    request["n"] = 6.into();
+    request["n"] = 10.into();
     let mut stream = deployment.gateway.stream(&request).await;
     stream.first_text().await;
 
+    let _new = deployment
+        .add_worker("new", &["--label", "revision=2"])
+        .await;
     let (_, ended) = join(deployment.stop_worker(old), stream.read_to_end()).await;
     assert_eq!(ended.error, None);
 }

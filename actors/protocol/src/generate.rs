@@ -137,6 +137,7 @@ pub struct WorkerRequest {
     /// Whether the client handles [`MigrationEvent::Requested`].
     pub supports_migration: bool,
     /// Whether the response has already begun on these weights, so that a draining worker admits it.
+    #[serde(default)]
     pub is_continuation: bool,
 }
 

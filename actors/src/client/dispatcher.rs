@@ -228,8 +228,9 @@ impl RequestDispatcher {
                 dispatched,
                 Err(GenerateError::Unavailable(_) | GenerateError::Overloaded { .. })
             );
-            if !is_transient || !(self.saw_stale_state || self.must_reroute()) || self.is_stranded()
-            {
+            let has_changed =
+                || self.saw_stale_state || self.must_reroute() || self.needs_draining_worker();
+            if !is_transient || !has_changed() || self.is_stranded() {
                 return dispatched;
             }
 
@@ -267,7 +268,11 @@ impl RequestDispatcher {
 
     /// Returns whether the response has begun on the request's weights, and needs a worker to go on.
     fn is_continuation(&self) -> bool {
-        self.migrate_from.is_none()
+        // An interrupted response without output starts again wherever it can.
+        let may_restart = self.interruptions_without_progress > 0
+            && !self.origin.is_committed_to(&self.weights());
+        !may_restart
+            && self.migrate_from.is_none()
             && self
                 .origin
                 .weights()

@@ -47,6 +47,7 @@ impl WeightsPin<'_> {
             return PinStatus::Routable;
         }
         if self.is_continuation
+            && !is_paused()
             && catalog
                 .draining
                 .get(self.model)

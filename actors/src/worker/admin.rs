@@ -49,10 +49,20 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
         Ok(previous)
     });
 
-    serve(&admin_endpoints::drain(mesh), workers, |worker, ()| {
-        worker.apply(StateEvent::Drain(DrainStage::Reversible));
-        Ok(worker.num_in_flight())
-    });
+    serve_async(
+        &admin_endpoints::drain(mesh),
+        workers,
+        async |worker: Arc<WorkerContext>, ()| {
+            worker.apply(StateEvent::Drain(DrainStage::Reversible));
+            // A count of zero tells the operator that the engine is free.
+            while worker.num_in_flight() == 0
+                && let Some(window) = worker.continuation_window()
+            {
+                tokio::time::sleep(window).await;
+            }
+            Ok(worker.num_in_flight())
+        },
+    );
 
     serve(&admin_endpoints::undrain(mesh), workers, |worker, ()| {
         let message =
@@ -66,7 +76,8 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     let drain_for_removal = admin_endpoints::drain_for_removal(mesh);
     serve(&drain_for_removal, workers, |worker, ()| {
         worker.apply(StateEvent::DrainForRemoval);
-        Ok(worker.num_in_flight() + u64::from(handover::is_pending(worker)))
+        let is_pending = handover::is_pending(worker) || worker.continuation_window().is_some();
+        Ok(worker.num_in_flight() + u64::from(is_pending))
     });
 
     let inject_fault = admin_endpoints::inject_fault(mesh);

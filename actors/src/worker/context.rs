@@ -275,16 +275,10 @@ impl WorkerContext {
         in_flight.wait_for(|count| *count == 0).await.ok();
     }
 
-    /// Waits until no request has been in flight for [`CONTINUATION_DELAY`].
-    pub(super) async fn wait_for_continuations(&self) {
-        loop {
-            self.wait_idle().await;
-            let idle_time = self.last_request_at.lock().map(|at| at.elapsed());
-            match idle_time.and_then(|idle_time| CONTINUATION_DELAY.checked_sub(idle_time)) {
-                Some(remaining) => tokio::time::sleep(remaining).await,
-                None => return,
-            }
-        }
+    /// Returns how much longer an idle worker must expect the next part of a response.
+    pub(super) fn continuation_window(&self) -> Option<Duration> {
+        let idle_time = (*self.last_request_at.lock())?.elapsed();
+        (idle_time < CONTINUATION_DELAY).then(|| CONTINUATION_DELAY - idle_time)
     }
 
     /// Unregisters the worker's endpoints and service discovery entry.

@@ -92,9 +92,15 @@ pub(crate) fn register_endpoints(worker: &Arc<WorkerContext>) {
 pub(crate) async fn wait_drained(worker: &WorkerContext) {
     worker.wait_idle().await;
     handover::hand_over_idle_prompts(worker).await;
-    worker.wait_for_continuations().await;
+
+    worker.wait_idle().await;
+    while let Some(window) = worker.continuation_window() {
+        tokio::time::sleep(window).await;
+        worker.wait_idle().await;
+    }
+
     worker.apply(StateEvent::Drain(DrainStage::Drained));
-    // One may have been admitted just before that.
+    // A continuation may have been admitted just before that.
     worker.wait_idle().await;
 }
 

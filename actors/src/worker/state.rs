@@ -254,6 +254,11 @@ impl WorkerState {
         self.is_draining() || self.is_suspended
     }
 
+    /// Returns whether the worker is draining, and can still run the rest of a response.
+    pub(crate) fn admits_continuations(&self) -> bool {
+        self.lifecycle() == Lifecycle::Draining && self.is_engine_available() && !self.is_suspended
+    }
+
     /// Returns whether running requests should migrate to other workers.
     pub(crate) fn should_migrate(&self) -> bool {
         self.is_leaving() || !self.role.can_decode()

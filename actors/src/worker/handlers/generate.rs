@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::discovery::Lifecycle;
 use starling_cluster::transport::stream::{
     Context, IncomingStream, RpcError, RpcErrorKind, StreamHandler,
 };
@@ -390,7 +389,7 @@ pub(super) fn validate_request(
 
 /// A draining worker may be the last with its weights, so it still continues their responses.
 fn check_admits(worker: &WorkerContext, request: &WorkerRequest) -> Result<(), RpcError> {
-    if request.is_continuation && worker.state().lifecycle() == Lifecycle::Draining {
+    if request.is_continuation && worker.state().admits_continuations() {
         return Ok(());
     }
     check_admitting(worker)
