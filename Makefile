@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs the tests. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate valgrind miri model bench lint fmt doc docs docs-reference ci help test-dashboard test-durable test-sdk-package test-upgrade golden-fixtures dist release audit test-aarch64 test-deploy
+.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate simulate-bugs valgrind miri model bench lint fmt doc docs docs-reference ci help test-dashboard test-durable test-sdk-package test-upgrade golden-fixtures dist release audit test-aarch64 test-deploy
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -68,9 +68,15 @@ chaos:          ## kill, terminate and freeze nodes under streaming load: 3 seed
 	for seed in 1 2 3; do STARLING_CHAOS_SEED=$$seed STARLING_CHAOS_SECONDS=75 \
 		cargo test --locked --workspace --test system -- --nocapture chaos:: || exit 1; done
 
+SIMULATE = cargo test --locked --profile simulation --test simulation -- --nocapture
+PLANTED_BUGS = tests/simulation/planted-bugs.patch
+
 simulate:       ## simulate real nodes under faults for 500 seeds, or for SEEDS; SEED=7 replays one with the nodes' logs
-	STARLING_SIMULATION_SEEDS=$(or $(SEEDS),500) $(if $(SEED),STARLING_SIMULATION_SEED=$(SEED)) \
-		cargo test --locked --workspace --test simulation -- --nocapture
+	STARLING_SIMULATION_SEEDS=$(or $(SEEDS),500) $(if $(SEED),STARLING_SIMULATION_SEED=$(SEED)) $(SIMULATE)
+
+simulate-bugs:  ## patch bugs into the working tree for the time of the run, and check that the simulation detects each
+	git apply $(PLANTED_BUGS)
+	trap 'git apply --reverse $(PLANTED_BUGS)' EXIT; trap 'exit 1' INT TERM; $(SIMULATE) --ignored
 
 UNSAFE_TESTS = tests::memory:: thread_pool::
 
@@ -97,6 +103,7 @@ lint:           ## check formatting, spelling, dependency policy, Markdown links
 	python3 scripts/check_links.py
 	scripts/check_version.sh
 	scripts/lint_workflows.sh
+	git apply --check $(PLANTED_BUGS)
 	"$$(scripts/venv.sh)" -m ruff format --check
 	"$$(scripts/venv.sh)" -m ruff check
 	"$$(scripts/venv.sh)" -m mypy --config-file python/pyproject.toml

@@ -22,7 +22,13 @@ pub(crate) struct Application {
 
 impl Application {
     pub(crate) async fn host(self, mesh: &Mesh) -> Result<KeyedHost, Box<dyn std::error::Error>> {
-        let store = StateStore::new(self.objects).await?;
+        let store = loop {
+            match StateStore::new(self.objects.clone()).await {
+                Ok(store) => break store,
+                Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
+            }
+        };
+
         let host = mesh.host(KIND, move |_| Counter {
             count: 0,
             fired: self.fired.clone(),

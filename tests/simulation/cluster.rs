@@ -21,6 +21,7 @@ use crate::os::{self, HTTP_PORT, Machine, Network, Process};
 use crate::scenario::{NodeSpec, Scenario, pick};
 
 const CLUSTER_PORT: u16 = 7400;
+const API_KEYS_FILE: &str = "api-keys";
 /// Steps take 100 ms, so that short answers overlap disturbances.
 const ENGINE_SPEEDUP: f64 = 0.07;
 /// How long the load balancer goes on using a gateway that was told to stop.
@@ -45,17 +46,32 @@ pub(crate) async fn eventually<E: std::fmt::Display>(
 
 pub(crate) struct Member {
     pub(crate) machine: Rc<Machine>,
-    spec: NodeSpec,
+    pub(crate) spec: NodeSpec,
+    pub(crate) http: http::Client,
     /// The latest process, and its SIGTERM.
     process: RefCell<Option<(Rc<Process>, CancellationToken)>>,
     /// Whether the orchestrator keeps the node running.
     is_wanted: Cell<bool>,
     is_ready: Cell<bool>,
+    pub(crate) was_frozen: Cell<bool>,
     /// No process starts before this time.
     down_until: Cell<Instant>,
 }
 
 impl Member {
+    fn new(machine: Rc<Machine>, spec: NodeSpec) -> Self {
+        Self {
+            http: http::Client::new(SocketAddr::new(machine.ip, HTTP_PORT)),
+            machine,
+            spec,
+            process: RefCell::default(),
+            is_wanted: Cell::new(false),
+            is_ready: Cell::new(false),
+            was_frozen: Cell::new(false),
+            down_until: Cell::new(Instant::now()),
+        }
+    }
+
     pub(crate) fn has_role(&self, role: &str) -> bool {
         self.spec.roles.contains(role)
     }
@@ -64,16 +80,13 @@ impl Member {
         self.is_wanted.get()
     }
 
-    pub(crate) fn http(&self) -> SocketAddr {
-        SocketAddr::new(self.machine.ip, HTTP_PORT)
-    }
-
     fn address(&self) -> String {
         format!("{}:{CLUSTER_PORT}", self.machine.ip)
     }
 
-    pub(crate) fn first_worker(&self) -> String {
-        format!("{}/0", self.machine.name)
+    pub(crate) fn workers(&self) -> Vec<String> {
+        let name = |index| format!("{}/{index}", self.machine.name);
+        (0..self.spec.num_workers).map(name).collect()
     }
 
     pub(crate) fn process(&self) -> Option<Rc<Process>> {
@@ -123,8 +136,12 @@ pub(crate) struct Cluster {
     /// Runs the clients and the operator, and never fails.
     pub(crate) client: Rc<Machine>,
     pub(crate) application: Application,
-    /// The model revision of nodes that start from now on.
-    pub(crate) revision: Cell<u32>,
+    /// The weights of nodes that start from now on.
+    pub(crate) weights: Cell<u32>,
+    /// Set from the first fault until the cluster has recovered from the last.
+    pub(crate) is_faulty: Cell<bool>,
+    /// Whether a gateway exited while the cluster was faulty, which may lose stored responses.
+    pub(crate) has_lost_gateway: Cell<bool>,
     directory: PathBuf,
     key_file: PathBuf,
 }
@@ -138,14 +155,16 @@ impl Cluster {
         let key_file = directory.join("cluster.key");
         KeyRing::load_or_create(&key_file).unwrap();
 
+        let api_keys =
+            http::TENANTS.map(|tenant| format!("{tenant} tenant={tenant} budget=10000000\n"));
+        std::fs::write(directory.join(API_KEYS_FILE), api_keys.concat()).unwrap();
+
         let network = Network::default();
-        let members = scenario.nodes.iter().zip(1..).map(|(spec, number)| Member {
-            machine: network.add_machine(kernels, &format!("n{number}")),
-            spec: spec.clone(),
-            process: RefCell::default(),
-            is_wanted: Cell::new(false),
-            is_ready: Cell::new(false),
-            down_until: Cell::new(Instant::now()),
+        let members = scenario.nodes.iter().zip(1..).map(|(spec, number)| {
+            Member::new(
+                network.add_machine(kernels, &format!("n{number}")),
+                spec.clone(),
+            )
         });
 
         Self {
@@ -154,7 +173,9 @@ impl Cluster {
             scenario,
             network,
             application: Application::default(),
-            revision: Cell::new(0),
+            weights: Cell::new(0),
+            is_faulty: Cell::new(false),
+            has_lost_gateway: Cell::new(false),
             directory: directory.to_owned(),
             key_file,
         }
@@ -185,10 +206,10 @@ impl Cluster {
         }
     }
 
-    /// Records a failed request, which only a run with faults may have.
+    /// Records a failed request, which only a faulty cluster may have.
     pub(crate) fn record_failure(&self, request: &str, error: impl std::fmt::Display) {
         history::record(&format!("{request} failed"), &error);
-        if self.scenario.faults.is_empty() {
+        if !self.is_faulty.get() && !self.scenario.sheds {
             history::violate(
                 Invariant::OrdinaryChangesFailNothing,
                 format!("{request}: {error}"),
@@ -231,12 +252,17 @@ impl Cluster {
     pub(crate) async fn supervise(&self, member: &Member) {
         loop {
             if member.process().is_none() {
+                let has_exited = member.process.take().is_some();
+                if has_exited && member.has_role("gateway") && self.is_faulty.get() {
+                    self.has_lost_gateway.set(true);
+                }
+
                 member.is_ready.set(false);
                 if member.is_wanted() && Instant::now() >= member.down_until.get() {
                     self.spawn(member);
                 }
             } else if member.is_wanted() && !member.is_ready.get() {
-                let probe = http::send(member.http(), http::request("GET", "/ready", None));
+                let probe = member.http.send(http::request("GET", "/ready", None));
                 member
                     .is_ready
                     .set(probe.await.is_ok() && member.is_wanted());
@@ -247,7 +273,8 @@ impl Cluster {
 
     fn spawn(&self, member: &Member) {
         let terminate = CancellationToken::new();
-        let application = member.has_role("worker").then(|| self.application.clone());
+        let is_host = self.scenario.has_actors && member.has_role("worker");
+        let application = is_host.then(|| self.application.clone());
         let node = Box::pin(run_node(
             self.config(member),
             application,
@@ -256,7 +283,7 @@ impl Cluster {
 
         let process = os::spawn(&member.machine, async {
             if let Err(error) = node.await {
-                history::record("node failed to start", error);
+                history::violate(Invariant::NodesKeepRunning, error);
             }
         });
         member.process.replace(Some((process, terminate)));
@@ -276,19 +303,26 @@ impl Cluster {
             (Key::advertise, member.address()),
             (Key::http, format!("0.0.0.0:{HTTP_PORT}")),
             (Key::seeds, seeds.join(",")),
-            (Key::labels, format!("revision=r{}", self.revision.get())),
+            (Key::fault, format!("weights={}", self.weights.get())),
+            (Key::workers, member.spec.num_workers.to_string()),
+            (Key::worker_role, member.spec.worker_role.to_string()),
         ];
+        if self.scenario.has_tenants {
+            let path = self.directory.join(API_KEYS_FILE);
+            flags.push((Key::api_keys_file, path.display().to_string()));
+        }
 
         let fixed = [
             (Key::roles, member.spec.roles),
             (Key::engine, "simulated"),
+            (Key::adapters, "adapter"),
             (Key::kv_cache_memory_mib, "16"),
             (Key::kv_transport, "mem"),
             (Key::tokenizer_threads, "2"),
-            (Key::drain_timeout, "60"),
+            (Key::drain_timeout, "100"),
             (Key::enable_debug_commands, "on"),
         ];
-        let others = itertools::chain!(&fixed, &self.scenario.features, &member.spec.flags);
+        let others = fixed.iter().chain(&self.scenario.features);
         flags.extend(others.map(|(key, value)| (*key, (*value).to_owned())));
 
         let mut config = Config::load(true, None, &flags).unwrap();
@@ -310,7 +344,7 @@ async fn run_node(
 
     tokio::select! {
         () = terminate.cancelled() => {}
-        error = node.mesh().failed() => history::record("fatal node error", error),
+        error = node.mesh().failed() => history::violate(Invariant::NodesKeepRunning, error),
     }
 
     if let Some(host) = host {

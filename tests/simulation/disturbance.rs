@@ -7,11 +7,12 @@ use futures::future::{join, join_all};
 use serde::Serialize;
 use starling::admin::{ActorRow, op};
 use starling_engine::simulated::faults::InjectedFault;
+use starling_protocol::disagg::WorkerRole;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::{self, Invariant};
-use crate::scenario::{Change, Fault, pick, random_ms};
+use crate::scenario::{Change, Fault, NUM_WEIGHTS, pick, random_ms};
 
 /// Applies all disturbances of the scenario.
 pub(crate) async fn run(cluster: &Cluster) {
@@ -47,12 +48,28 @@ async fn apply(cluster: &Cluster, change: Change) {
             member.start().await;
         }
         Change::Rollout => {
-            cluster.revision.update(|revision| revision + 1);
+            draw_weights(cluster);
             for member in cluster.with_role("worker") {
                 record(member);
                 member.stop().await;
                 member.start().await;
             }
+        }
+        Change::Reload => {
+            let weights = draw_weights(cluster);
+            for member in cluster.with_role("worker") {
+                record(member);
+                for worker in member.workers() {
+                    reload(cluster, member, &worker, weights).await;
+                }
+                sleep(duration / 2).await;
+            }
+        }
+        Change::RoleSwitch => {
+            record(worker);
+            command(cluster, worker, op::ROLE, WorkerRole::Prefill).await;
+            sleep(duration).await;
+            command(cluster, worker, op::ROLE, worker.spec.worker_role).await;
         }
         Change::Scale => {
             let spare = cluster.members.last().unwrap();
@@ -76,14 +93,54 @@ async fn apply(cluster: &Cluster, change: Change) {
     }
 }
 
+async fn reload(cluster: &Cluster, member: &Member, worker: &str, weights: u32) {
+    // An engine finishes the streams that it runs. Only a drain also finishes those that wait.
+    let must_drain = cluster.scenario.has_waiting_streams;
+    if must_drain {
+        eventually(Invariant::RequestsEnd, async || {
+            match cluster.admin(member, op::DRAIN, (worker, ())).await {
+                Ok(count) if starling_codec::decode::<u64>(&count).unwrap() > 0 => Err(worker),
+                _ => Ok(()),
+            }
+        })
+        .await;
+    }
+
+    command_to(
+        cluster,
+        member,
+        worker,
+        op::FAULT,
+        InjectedFault::Weights(weights),
+    )
+    .await;
+    if must_drain {
+        command_to(cluster, member, worker, op::UNDRAIN, ()).await;
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Selects other weights for the nodes that start from now on, and returns them.
+fn draw_weights(cluster: &Cluster) -> u32 {
+    let weights = (cluster.weights.get() + rand::random_range(1..NUM_WEIGHTS)) % NUM_WEIGHTS;
+    cluster.weights.set(weights);
+    weights
+}
+
 async fn inject(cluster: &Cluster, fault: Fault) {
-    let member = match fault {
-        Fault::EngineHang | Fault::SickEngine => pick(&cluster.with_role("worker")),
-        _ => pick(&cluster.wanted()),
+    let mut members = match fault {
+        Fault::EngineHang | Fault::SickEngine => cluster.with_role("worker"),
+        _ => cluster.wanted(),
     };
+    if cluster.scenario.harms_one_worker {
+        members.retain(|member| member.spec.roles == "worker");
+    }
+    let member = pick(&members);
     let Some(process) = member.process() else {
         return;
     };
+
+    cluster.is_faulty.set(true);
 
     // A node outlasts a short fault, and is declared down in a long one.
     let duration = random_ms(pick(&[100..4_000, 4_000..30_000]));
@@ -108,9 +165,17 @@ async fn inject(cluster: &Cluster, fault: Fault) {
             )
             .await;
         }
-        Fault::Freeze => process.freeze(duration).await,
+        Fault::Freeze => {
+            member.was_frozen.set(true);
+            process.freeze(duration).await;
+        }
         Fault::Partition => {
-            let mut side: Vec<_> = peers.extract_if(.., |_| rand::random_bool(0.3)).collect();
+            let share = if cluster.scenario.harms_one_worker {
+                0.0
+            } else {
+                0.3
+            };
+            let mut side: Vec<_> = peers.extract_if(.., |_| rand::random_bool(share)).collect();
             side.push(ip);
             network.cut(both_ways(&side, &peers), duration).await;
         }
@@ -123,6 +188,8 @@ async fn inject(cluster: &Cluster, fault: Fault) {
                 .cut(both_ways(&[ip], &[pick(&peers)]), duration)
                 .await
         }
+        Fault::ConnectionReset => member.machine.reset_connections(),
+        Fault::Congestion => member.machine.congest(duration).await,
         Fault::StoreOutage => cluster.application.objects.fail_for(duration).await,
         Fault::ActorPanic => panic_an_actor(cluster, member).await,
         Fault::EngineHang => process.hang_engines(duration).await,
@@ -154,13 +221,21 @@ async fn set_engine_fault(
     command(cluster, member, op::FAULT, InjectedFault::None).await;
 }
 
-/// Repeats a command until the first worker of `member` has taken it, or is gone.
+/// Sends a command to the first worker of `member`.
 async fn command(cluster: &Cluster, member: &Member, op: &str, argument: impl Serialize) {
+    command_to(cluster, member, &member.workers()[0], op, argument).await;
+}
+
+/// Repeats a command until `worker` has taken it, or is gone.
+async fn command_to(
+    cluster: &Cluster,
+    member: &Member,
+    worker: &str,
+    op: &str,
+    argument: impl Serialize,
+) {
     eventually(Invariant::ServiceReturns, async || {
-        match cluster
-            .admin(member, op, (member.first_worker(), &argument))
-            .await
-        {
+        match cluster.admin(member, op, (worker, &argument)).await {
             Err(error) if member.process().is_some() => Err(format!("{op}: {error}")),
             _ => Ok(()),
         }

@@ -20,6 +20,7 @@ pub(crate) enum Invariant {
     AnswersMatch,
     RequestsEnd,
     OrdinaryChangesFailNothing,
+    OneWorkerFaultFailsNoChat,
     DeletionsHold,
     FinalStatusesHold,
     SavesHold,
@@ -28,6 +29,7 @@ pub(crate) enum Invariant {
     ResourcesAreReleased,
     IndexConverges,
     NothingPanics,
+    NodesKeepRunning,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -4,10 +4,11 @@ use std::cell::Cell;
 use std::path::Path;
 use std::rc::Rc;
 
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use futures::{StreamExt, stream};
 use starling::admin::{WorkersResponse, op};
 use starling::config::Key;
+use starling_metrics::Metric;
 use tokio::time::sleep;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
@@ -17,25 +18,27 @@ use crate::cluster::{Cluster, Member, eventually};
 use crate::disturbance;
 use crate::history::{self, Invariant, REPORT_PREFIX, Report};
 use crate::os::{self, Process};
-use crate::scenario::{Scenario, pick, random_ms};
+use crate::scenario::{Scenario, random_ms};
 use crate::workload::actors::Counters;
-use crate::workload::chat;
+use crate::workload::chat::Chats;
+use crate::workload::prompt::Prompt;
 use crate::workload::responses::Responses;
 
 const INITIAL_RESPONSES: usize = 8;
 const STACK_BYTES: usize = 64 << 20;
 
 /// Gauges that are zero on an idle node.
-const RESOURCE_GAUGES: &[&str] = &[
-    "gateway_requests_in_flight",
-    "gateway_permits_in_use",
-    "router_reservations",
-    "router_queue_depth",
-    "router_sessions_waiting",
-    "worker_sequences_running",
-    "worker_sequences_waiting",
-    "worker_kv_blocks_pinned",
-    "transfer_leases_open",
+const RESOURCE_GAUGES: &[Metric] = &[
+    Metric::GatewayRequestsInFlight,
+    Metric::GatewayPermitsInUse,
+    Metric::RouterReservations,
+    Metric::RouterQueueDepth,
+    Metric::RouterSessionsWaiting,
+    Metric::WorkerSequencesRunning,
+    Metric::WorkerSequencesWaiting,
+    Metric::WorkerKvBlocksPinned,
+    Metric::TransferLeasesOpen,
+    Metric::StreamsOpen,
 ];
 
 /// Runs `seed`, prints the nodes' logs and the report, and exits.
@@ -55,9 +58,10 @@ pub(crate) fn simulate(seed: u64) {
         }
     }));
 
-    // Both need the real clock or real entropy.
-    starling::node::prometheus::install().unwrap();
     let directory = tempfile::tempdir().unwrap();
+    // The first recorder calibrates a timer. That takes 200 ms of real time, and differs between runs.
+    os::simulate_clock_and_entropy(seed);
+    starling::node::prometheus::install().unwrap();
 
     // A new thread has not drawn its hash keys yet.
     let thread = std::thread::Builder::new()
@@ -113,40 +117,51 @@ fn count_series(series: &str, value: f64) {
     if let Some(name) = parts.next().and_then(|name| name.strip_suffix("_total"))
         && value > 0.0
     {
-        let label =
-            parts.find(|label| label.starts_with("reason=") || label.starts_with("outcome="));
+        let label = parts.find_map(|label| {
+            label
+                .strip_prefix("reason=")
+                .or(label.strip_prefix("outcome="))
+        });
         history::count(
-            &format!("metric {name} {}", label.unwrap_or_default()),
+            format!("{name} {}", label.unwrap_or_default().trim_matches('"')).trim_end(),
             value as u64,
         );
     }
 }
 
 async fn exercise(cluster: &Cluster) {
+    let scenario = &cluster.scenario;
     let (_spare, initial) = cluster.members.split_last().unwrap();
     join_all(initial.iter().map(Member::start)).await;
-    let mesh = cluster.join().await;
+    let mesh = OptionFuture::from(scenario.has_actors.then(|| cluster.join())).await;
     eventually(Invariant::ServiceReturns, async || {
         check_workers(cluster).await
     })
     .await;
 
-    let prompts = chat::draw_prompts(cluster).await;
+    let prompts = Prompt::draw_all();
+    let chats = Chats::new(cluster, &prompts);
     let responses = Responses::default();
-    let counters = Counters::new(&mesh);
-    join_all((0..INITIAL_RESPONSES).map(|_| responses.create_one(cluster, &prompts))).await;
+    let counters = mesh.as_ref().map(Counters::new);
+
+    let create_response = async || {
+        if scenario.has_responses {
+            responses.create_one(cluster, &prompts).await;
+        }
+    };
+    let call_actor = async || {
+        if let Some(counters) = &counters {
+            counters.call_one(cluster).await;
+        }
+    };
+    join_all((0..INITIAL_RESPONSES).map(|_| create_response())).await;
 
     let is_done = Cell::new(false);
     futures::join!(
-        send_load(pick(&[1_500, 4_000]), &is_done, async || chat::send_one(
-            cluster, &prompts
-        )
-        .await),
-        send_load(5_000, &is_done, async || responses
-            .create_one(cluster, &prompts)
-            .await),
-        send_load(1_500, &is_done, async || responses.use_one(cluster).await),
-        send_load(1_000, &is_done, async || counters.call_one(cluster).await),
+        send_load(scenario.max_chat_gap_ms, &is_done, || chats.send_some()),
+        send_load(5_000, &is_done, &create_response),
+        send_load(1_500, &is_done, || responses.use_one(cluster)),
+        send_load(1_000, &is_done, &call_actor),
         async {
             disturbance::run(cluster).await;
             sleep(random_ms(0..3_000)).await;
@@ -160,15 +175,19 @@ async fn exercise(cluster: &Cluster) {
     })
     .await;
     futures::join!(
-        chat::check_recovery(cluster, &prompts),
+        chats.check_recovery(),
         responses.check_recovery(cluster),
-        counters.check_recovery(cluster),
+        OptionFuture::from(counters.as_ref().map(|all| all.check_recovery(cluster))),
     );
+
+    cluster.is_faulty.set(false);
+    futures::join!(chats.send_some(), create_response(), call_actor());
+
     eventually(Invariant::ResourcesAreReleased, async || {
         check_resources(cluster)
     })
     .await;
-    if cluster.scenario.features.contains(&(Key::kv_events, "on")) {
+    if scenario.features.contains(&(Key::kv_events, "on")) {
         eventually(Invariant::IndexConverges, async || check_indexes(cluster)).await;
     }
 }
@@ -182,7 +201,7 @@ async fn send_load(max_gap_ms: u64, is_done: &Cell<bool>, request: impl AsyncFn(
     arrivals.for_each_concurrent(None, |()| request()).await;
 }
 
-/// Checks that every gateway sees every worker node as serving and routed to.
+/// Checks that every gateway sees every worker as serving and routed to.
 async fn check_workers(cluster: &Cluster) -> Result<(), String> {
     for gateway in cluster.with_role("gateway") {
         let reply = cluster.admin(gateway, op::WORKERS, ()).await;
@@ -192,7 +211,7 @@ async fn check_workers(cluster: &Cluster) -> Result<(), String> {
         for worker in cluster
             .with_role("worker")
             .into_iter()
-            .map(Member::first_worker)
+            .flat_map(Member::workers)
         {
             let row = rows.workers.iter().find(|row| row.stats.worker == worker);
             if !row.is_some_and(|row| row.is_routed && row.phase.as_deref() == Some("serving")) {
@@ -203,23 +222,27 @@ async fn check_workers(cluster: &Cluster) -> Result<(), String> {
     Ok(())
 }
 
-fn metrics(member: &Member) -> Vec<(String, f64)> {
-    member
+/// Returns the sum of a gauge's series on one node.
+fn gauge(member: &Member, metric: Metric) -> f64 {
+    let samples = member
         .process()
-        .map(|process| process.metrics())
-        .unwrap_or_default()
+        .into_iter()
+        .flat_map(|process| process.metrics());
+    samples
+        .filter(|(series, _)| series.split('{').next() == Some(metric.name()))
+        .map(|(_, value)| value.abs())
+        .sum()
 }
 
 fn check_resources(cluster: &Cluster) -> Result<(), String> {
-    for member in cluster.wanted() {
-        for (series, value) in metrics(member) {
-            if value != 0.0
-                && RESOURCE_GAUGES
-                    .iter()
-                    .any(|gauge| series.starts_with(gauge))
-            {
-                return Err(format!("{series} is {value} on {}", member.machine.name));
-            }
+    for (member, metric) in itertools::iproduct!(cluster.wanted(), RESOURCE_GAUGES) {
+        let value = gauge(member, *metric);
+        if value != 0.0 {
+            return Err(format!(
+                "{} is {value} on {}",
+                metric.name(),
+                member.machine.name
+            ));
         }
     }
     Ok(())
@@ -227,19 +250,12 @@ fn check_resources(cluster: &Cluster) -> Result<(), String> {
 
 /// Checks that each router's index has as many blocks as the workers have cached.
 fn check_indexes(cluster: &Cluster) -> Result<(), String> {
-    let gauge = |member, name| -> f64 {
-        let samples = metrics(member).into_iter();
-        samples
-            .filter_map(|(series, value)| series.starts_with(name).then_some(value))
-            .sum()
-    };
-
     let workers = cluster.with_role("worker").into_iter();
     let cached: f64 = workers
-        .map(|member| gauge(member, "worker_kv_blocks_cached"))
+        .map(|member| gauge(member, Metric::WorkerKvBlocksCached))
         .sum();
     for router in cluster.with_role("router") {
-        let indexed = gauge(router, "index_blocks");
+        let indexed = gauge(router, Metric::IndexBlocks);
         if indexed != cached {
             return Err(format!(
                 "{} lists {indexed} blocks, and {cached} are cached",

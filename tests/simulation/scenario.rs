@@ -8,7 +8,11 @@ use std::time::Duration;
 
 use rand::{random_bool, random_range};
 use starling::config::Key;
+use starling_protocol::disagg::WorkerRole;
 use strum::VariantArray;
+
+/// Rollouts and reloads move among this many sets of weights, so some are rollbacks.
+pub(crate) const NUM_WEIGHTS: u32 = 3;
 
 pub(crate) fn pick<T: Clone>(choices: &[T]) -> T {
     choices[random_range(0..choices.len())].clone()
@@ -22,15 +26,19 @@ pub(crate) fn random_ms(range: Range<u64>) -> Duration {
 #[derive(Debug, Clone, Copy, VariantArray)]
 pub(crate) enum Change {
     Restart,
-    /// Restarts each worker with a new revision of the model.
+    /// Restarts each worker with other weights.
     Rollout,
+    /// Gives each running engine other weights.
+    Reload,
+    /// Has a worker only prefill for a while.
+    RoleSwitch,
     /// Starts or stops the spare node.
     Scale,
     Drain,
     Pause,
 }
 
-#[derive(Debug, Clone, Copy, VariantArray)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub(crate) enum Fault {
     Crash,
     /// A crash that closes no connection to another node.
@@ -40,6 +48,9 @@ pub(crate) enum Fault {
     OneWayPartition,
     /// Two nodes cannot reach each other, but reach the rest.
     LinkOutage,
+    ConnectionReset,
+    /// Delays a node's streams, and drops some of its datagrams.
+    Congestion,
     StoreOutage,
     ActorPanic,
     EngineHang,
@@ -49,7 +60,8 @@ pub(crate) enum Fault {
 #[derive(Debug, Clone)]
 pub(crate) struct NodeSpec {
     pub(crate) roles: &'static str,
-    pub(crate) flags: Vec<(Key, &'static str)>,
+    pub(crate) num_workers: u16,
+    pub(crate) worker_role: WorkerRole,
 }
 
 #[derive(Debug)]
@@ -62,40 +74,61 @@ pub(crate) struct Scenario {
     pub(crate) changes: Vec<Change>,
     /// These overlap each other and the changes.
     pub(crate) faults: Vec<Fault>,
+    pub(crate) max_chat_gap_ms: u64,
+    pub(crate) has_responses: bool,
+    pub(crate) has_actors: bool,
+    /// Whether the only disturbance is one fault, on a node that only has workers.
+    pub(crate) harms_one_worker: bool,
+    /// Whether the routers' queues are so short that they shed requests.
+    pub(crate) sheds: bool,
+    pub(crate) has_tenants: bool,
+    /// Whether a stream can wait for a worker in mid-response: after a preemption, or between choices.
+    pub(crate) has_waiting_streams: bool,
 }
 
 impl Scenario {
     pub(crate) fn draw() -> Self {
-        let faults = if random_bool(0.7) {
-            draw_swarm(1..7)
-        } else {
-            Vec::new()
+        let (changes, faults) = match random_range(0..10) {
+            0 => (Vec::new(), draw_swarm(1..2)),
+            1..=3 => (draw_swarm(1..4), Vec::new()),
+            _ => (draw_swarm(1..4), draw_swarm(1..7)),
         };
 
+        // Bursts fill the workers, but the average load fits on one.
+        let (max_num_seqs, max_chat_gap_ms) = pick(&[("5", 5_000), ("5", 5_000), ("16", 2_000)]);
         let mut features = vec![
             (
                 Key::policy,
                 pick(&["starling", "starling", "dynamo", "round-robin", "random"]),
             ),
             (Key::kv_events, pick(&["on", "on", "on", "off"])),
-            (Key::max_num_seqs, pick(&["4", "16"])),
+            (Key::max_num_seqs, max_num_seqs),
             (
                 Key::queue_order,
                 pick(&["deadline", "cached", "shortest-miss"]),
             ),
-            (Key::planner, pick(&["off", "advise"])),
+            (Key::planner, pick(&["off", "advise", "act"])),
             (Key::engine_stall_timeout, pick(&["5", "20"])),
         ];
-        // Shedding fails requests, which only a run with faults allows.
-        if !faults.is_empty() && random_bool(0.3) {
+        let sheds = !changes.is_empty() && !faults.is_empty() && random_bool(0.2);
+        if sheds {
             features.push((Key::max_queued_requests, "1"));
         }
 
+        let has_actors = faults.contains(&Fault::StoreOutage) || random_bool(0.35);
+        let has_waiting_streams = random_bool(0.7);
         Self {
             nodes: draw_nodes(),
             features,
-            changes: draw_swarm(1..4),
+            harms_one_worker: changes.is_empty(),
+            changes,
             faults,
+            max_chat_gap_ms,
+            has_responses: random_bool(0.5),
+            has_actors,
+            sheds,
+            has_tenants: has_waiting_streams && random_bool(0.4),
+            has_waiting_streams,
         }
     }
 }
@@ -103,14 +136,13 @@ impl Scenario {
 fn draw_nodes() -> Vec<NodeSpec> {
     let frontend = |roles| NodeSpec {
         roles,
-        flags: Vec::new(),
+        num_workers: 1,
+        worker_role: WorkerRole::Both,
     };
     let worker = |roles, worker_role| NodeSpec {
         roles,
-        flags: vec![
-            (Key::worker_role, worker_role),
-            (Key::workers, pick(&["1", "1", "2"])),
-        ],
+        num_workers: pick(&[1, 1, 2]),
+        worker_role,
     };
 
     let mut nodes = vec![frontend("gateway,router")];
@@ -125,9 +157,13 @@ fn draw_nodes() -> Vec<NodeSpec> {
 
     let is_disaggregated = random_bool(0.3);
     if is_disaggregated {
-        nodes.push(worker("worker", "prefill"));
+        nodes.push(worker("worker", WorkerRole::Prefill));
     }
-    let decode_role = if is_disaggregated { "decode" } else { "both" };
+    let decode_role = if is_disaggregated {
+        WorkerRole::Decode
+    } else {
+        WorkerRole::Both
+    };
     nodes.push(worker("worker", decode_role));
     nodes.push(worker(
         pick(&["worker", "worker", "gateway,router,worker"]),
@@ -136,7 +172,7 @@ fn draw_nodes() -> Vec<NodeSpec> {
 
     nodes.push(pick(&[
         frontend("gateway,router"),
-        worker("worker", "both"),
+        worker("worker", WorkerRole::Both),
     ]));
     nodes
 }

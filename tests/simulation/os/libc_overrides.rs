@@ -21,7 +21,7 @@ thread_local! {
 }
 
 /// Must precede the thread's first hash map and random number.
-pub(super) fn enable(seed: u64) {
+pub(crate) fn enable(seed: u64) {
     ELAPSED.set(Some(Duration::ZERO));
     ENTROPY.set(Some(StdRng::seed_from_u64(seed)));
 }

@@ -12,7 +12,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-pub(crate) use libc_overrides::elapsed;
+pub(crate) use libc_overrides::{elapsed, enable as simulate_clock_and_entropy};
 pub(crate) use network::{HTTP_PORT, Machine, Network};
 pub(crate) use process::Process;
 
@@ -29,7 +29,7 @@ thread_local! {
 
 /// Gives the calling thread simulated time, randomness, sockets and threads.
 pub(crate) fn boot(seed: u64) -> turmoil::Sim<'static> {
-    libc_overrides::enable(seed);
+    simulate_clock_and_entropy(seed);
     starling_platform::simulator::install(&process::SystemCalls);
 
     turmoil::Builder::new()

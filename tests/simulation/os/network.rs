@@ -3,6 +3,7 @@
 //! Partitions are applied here, because turmoil drops TCP segments without retransmitting them.
 //! A cut direction drops datagrams, and holds stream data until it heals.
 
+use std::cell::Cell;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
@@ -12,17 +13,20 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, LocalBoxFuture, join, try_join};
 use starling_platform::simulator::{DatagramSocket, Listener};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
-use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use turmoil::net::{TcpListener, TcpStream, UdpSocket};
 
 use crate::history;
 
-/// No partition affects connections to this port, so clients see both sides.
+/// No fault affects connections to this port, so clients see both sides of a partition.
 pub(crate) const HTTP_PORT: u16 = 8000;
 
 const BUFFER_BYTES: usize = 64 << 10;
 const QUEUE_CAPACITY: usize = 256;
+const CONGESTION_LOSS: f64 = 0.3;
+const MAX_CONGESTION_DELAY: Duration = Duration::from_millis(800);
 
 type Datagram = (Vec<u8>, SocketAddr);
 
@@ -35,7 +39,7 @@ pub(crate) struct Network {
 impl Network {
     pub(crate) fn add_machine(&self, kernels: &mut turmoil::Sim<'_>, name: &str) -> Rc<Machine> {
         let (kernel, tasks) = mpsc::unbounded_channel();
-        let tasks = std::cell::Cell::new(Some(tasks));
+        let tasks = Cell::new(Some(tasks));
         kernels.host(name, move || {
             let mut tasks = tasks.take().expect("a kernel starts once");
             async move {
@@ -51,6 +55,9 @@ impl Network {
             ip: kernels.lookup(name),
             network: self.clone(),
             kernel,
+            has_input: Cell::new(false),
+            reset: Notify::new(),
+            is_congested: Cell::new(false),
         })
     }
 
@@ -72,11 +79,14 @@ impl Network {
     }
 
     async fn wait_until_open(&self, from: SocketAddr, to: SocketAddr) {
-        let is_http = from.port() == HTTP_PORT || to.port() == HTTP_PORT;
-        while !is_http && self.is_cut(from.ip(), to.ip()) {
+        while !is_http(from, to) && self.is_cut(from.ip(), to.ip()) {
             self.cuts.subscribe().changed().await.unwrap();
         }
     }
+}
+
+fn is_http(from: SocketAddr, to: SocketAddr) -> bool {
+    from.port() == HTTP_PORT || to.port() == HTTP_PORT
 }
 
 pub(crate) struct Machine {
@@ -84,6 +94,23 @@ pub(crate) struct Machine {
     pub(crate) ip: IpAddr,
     network: Network,
     kernel: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
+    /// Set when a socket receives something.
+    pub(super) has_input: Cell<bool>,
+    reset: Notify,
+    is_congested: Cell<bool>,
+}
+
+impl Machine {
+    pub(crate) fn reset_connections(&self) {
+        self.reset.notify_waiters();
+    }
+
+    /// Delays the stream data that arrives during `duration`, and drops some of the datagrams.
+    pub(crate) async fn congest(&self, duration: Duration) {
+        self.is_congested.set(true);
+        tokio::time::sleep(duration).await;
+        self.is_congested.set(false);
+    }
 }
 
 /// The sockets of one process.
@@ -154,7 +181,10 @@ impl Sockets {
                 let mut buffer = vec![0; BUFFER_BYTES];
                 while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
                     history::trace((from, ip, len));
-                    if !network.is_cut(from.ip(), *ip) {
+                    let is_lost =
+                        sockets.machine.is_congested.get() && rand::random_bool(CONGESTION_LOSS);
+                    if !is_lost && !network.is_cut(from.ip(), *ip) {
+                        sockets.machine.has_input.set(true);
                         received.try_send((buffer[..len].to_vec(), from)).ok();
                     }
                 }
@@ -171,6 +201,7 @@ impl Sockets {
 
     /// Returns the process's end of `stream`.
     fn attach(&self, stream: TcpStream) -> DuplexStream {
+        self.machine.has_input.set(true);
         let (process_end, kernel_end) = tokio::io::duplex(BUFFER_BYTES);
         self.spawn(async move |sockets| drop(sockets.relay(stream, kernel_end).await));
         process_end
@@ -183,23 +214,40 @@ impl Sockets {
         let (mut from_process, mut to_process) = tokio::io::split(process);
 
         let send = async {
-            tokio::io::copy(&mut from_process, &mut to_peer).await?;
-            to_peer.shutdown().await
+            let sent = tokio::io::copy(&mut from_process, &mut to_peer).await;
+            let closed = to_peer.shutdown().await;
+            // The peer's reset must not cross a partition either.
+            self.machine.network.wait_until_open(peer, local).await;
+            sent.and(closed)
         };
         let receive = async {
             let mut buffer = vec![0; BUFFER_BYTES];
+            let mut next_delay = Instant::now();
             loop {
                 let received = from_peer.read(&mut buffer).await;
                 self.machine.network.wait_until_open(peer, local).await;
+                // The segments that queued up behind a delay follow at once.
+                if self.machine.is_congested.get()
+                    && !is_http(peer, local)
+                    && Instant::now() > next_delay
+                {
+                    tokio::time::sleep(MAX_CONGESTION_DELAY.mul_f64(rand::random())).await;
+                    next_delay = Instant::now();
+                }
+
                 // Not the length: TLS signatures use entropy that the seed does not control.
                 history::trace((peer, local));
+                self.machine.has_input.set(true);
                 match received? {
                     0 => return to_process.shutdown().await,
                     len => to_process.write_all(&buffer[..len]).await?,
                 }
             }
         };
-        try_join(send, receive).await.map(drop)
+        tokio::select! {
+            result = try_join(send, receive) => result.map(drop),
+            () = self.machine.reset.notified(), if !is_http(local, peer) => Ok(()),
+        }
     }
 
     /// Runs `task` in the kernel until the process exits.

@@ -19,7 +19,10 @@ use tokio_util::sync::CancellationToken;
 use super::network::{Machine, Sockets};
 
 /// Time for the kernel to send what a process wrote before it returned from `main`.
-const LINGER: Duration = Duration::from_millis(10);
+const LINGER: Duration = Duration::from_millis(50);
+
+/// A process without input runs this often, which delays its timers and saves most of its ticks.
+const TIMER_SLACK: Duration = Duration::from_millis(20);
 
 thread_local! {
     static CURRENT: RefCell<Option<Rc<Process>>> = const { RefCell::new(None) };
@@ -36,7 +39,7 @@ pub(crate) struct Process {
     sockets: Sockets,
     recorder: PrometheusRecorder,
     frozen_until: Cell<Instant>,
-    /// Time that has passed since the process was frozen.
+    /// Time that has passed since the process last ran.
     missed: Cell<Duration>,
     /// While the engine threads hang, holds the wakers of those that want to run.
     hung_engines: RefCell<Option<Vec<Waker>>>,
@@ -105,7 +108,7 @@ impl Process {
     pub(crate) fn metrics(&self) -> Vec<(String, f64)> {
         let text = self.recorder.handle().render();
         let samples = text.lines().filter_map(|line| {
-            let (series, value) = line.strip_prefix("starling_")?.rsplit_once(' ')?;
+            let (series, value) = line.rsplit_once(' ')?;
             Some((series.to_owned(), value.parse().ok()?))
         });
         samples.collect()
@@ -117,12 +120,16 @@ impl Process {
 
         if self.sockets.exit.is_cancelled() {
             self.release();
-        } else if Instant::now() < self.frozen_until.get() {
+        } else if Instant::now() < self.frozen_until.get() || !self.is_due() {
             self.missed.update(|missed| missed + duration);
         } else {
             self.run_for(duration);
         }
         CURRENT.set(None);
+    }
+
+    fn is_due(&self) -> bool {
+        self.sockets.machine.has_input.take() || self.missed.get() >= TIMER_SLACK
     }
 
     fn run_for(&self, duration: Duration) {

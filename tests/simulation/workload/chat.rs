@@ -1,133 +1,171 @@
-//! Chat completions with shared prefixes, sessions and cancellations.
+//! Chat completions with shared prefixes, sessions, tenants, adapters, deadlines and cancellations.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::time::Duration;
 
 use futures::future::join_all;
-use rand::distr::{Alphanumeric, SampleString};
-use rand::{random_bool, random_range};
+use hyper::header::{AUTHORIZATION, HeaderValue};
+use rand::random_bool;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::prompt::Prompt;
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::{self, Invariant};
 use crate::http::{self, HttpError};
-use crate::scenario::{pick, random_ms};
+use crate::scenario::{Scenario, pick, random_ms};
 
-const NUM_PROMPTS: usize = 6;
+/// How long after its deadline a request may end.
+const DEADLINE_SLACK: Duration = Duration::from_millis(500);
 
-#[derive(Clone)]
-pub(crate) struct Prompt {
-    pub(crate) text: String,
-    pub(crate) max_tokens: u32,
-    /// The answer of the undisturbed cluster, computed without a cache.
-    answer: String,
+pub(crate) struct Chats<'a> {
+    cluster: &'a Cluster,
+    prompts: &'a [Prompt],
+    /// The weights that have answered under each `x-starling-model-version`.
+    versions: RefCell<HashMap<HeaderValue, Option<usize>>>,
 }
 
-impl Prompt {
-    pub(crate) fn check_answer(&self, answer: &str) {
-        if answer != self.answer {
-            history::violate(
-                Invariant::AnswersMatch,
-                format!("expected {:?}, got {answer:?}", self.answer),
-            );
+impl<'a> Chats<'a> {
+    pub(crate) fn new(cluster: &'a Cluster, prompts: &'a [Prompt]) -> Self {
+        Self {
+            cluster,
+            prompts,
+            versions: RefCell::default(),
         }
     }
 
-    fn body(&self) -> Value {
-        json!({
-            "model": "simulated",
-            "messages": [{"role": "user", "content": self.text}],
-            "max_tokens": self.max_tokens,
-            "temperature": 0,
-        })
+    /// Sends one request, or now and then enough to fill the workers.
+    pub(crate) async fn send_some(&self) {
+        let num_requests = if random_bool(0.05) { 10 } else { 1 };
+        join_all((0..num_requests).map(|_| self.send_one())).await;
+    }
+
+    /// Waits until every gateway answers.
+    pub(crate) async fn check_recovery(&self) {
+        let checks = self
+            .cluster
+            .with_role("gateway")
+            .into_iter()
+            .map(|gateway| {
+                eventually(Invariant::ServiceReturns, async || {
+                    self.complete(gateway, http::REQUEST_TIMEOUT).await
+                })
+            });
+        join_all(checks).await;
+    }
+
+    async fn send_one(&self) {
+        let gateway = self.cluster.pick_gateway().await;
+        let name = &gateway.machine.name;
+
+        let is_urgent = random_bool(0.1);
+        let deadline = if is_urgent {
+            random_ms(100..3_000)
+        } else {
+            http::REQUEST_TIMEOUT
+        };
+        let completion = self.complete(gateway, deadline);
+        let outcome = if random_bool(0.15) {
+            timeout(random_ms(0..pick(&[300, 2_000])), completion).await
+        } else {
+            Ok(completion.await)
+        };
+
+        match outcome {
+            Ok(Ok(())) => history::record("chat completed", name),
+            Ok(Err(error)) if is_urgent && (error.is_timeout() || error.is_overload()) => {
+                history::record("chat missed a short deadline", error)
+            }
+            Ok(Err(error)) if self.cluster.scenario.sheds && error.is_overload() => {
+                history::record("chat shed", error);
+            }
+            Ok(Err(error)) if self.cluster.scenario.harms_one_worker => {
+                history::violate(
+                    Invariant::OneWorkerFaultFailsNoChat,
+                    format!("{name}: {error}"),
+                );
+            }
+            Ok(Err(error @ (HttpError::Connect(_) | HttpError::Connection(_)))) => {
+                self.cluster
+                    .record_failure("chat connection", format!("{name}: {error}"));
+            }
+            Ok(Err(error)) => self
+                .cluster
+                .record_failure("chat", format!("{name}: {error}")),
+            Err(_) => history::record("chat cancelled", name),
+        }
+    }
+
+    /// Sends a random request, and checks its answer.
+    async fn complete(&self, gateway: &Member, deadline: Duration) -> Result<(), HttpError> {
+        let prompt = pick(self.prompts);
+        let body = draw_body(&prompt, &self.cluster.scenario);
+        let mut request = http::request("POST", "/v1/chat/completions", Some(body.clone()));
+        let headers = request.headers_mut();
+        headers.insert(http::TIMEOUT_HEADER, (deadline.as_millis() as u64).into());
+        headers.insert(AUTHORIZATION, http::bearer(pick(&http::TENANTS)));
+        if random_bool(0.3) {
+            headers.insert("x-session-id", rand::random_range(0..3_u16).into());
+        }
+
+        let start = Instant::now();
+        let response = gateway.http.send(request).await;
+        if start.elapsed() > deadline + DEADLINE_SLACK && !gateway.was_frozen.get() {
+            let detail = format!("a deadline of {deadline:?} took {:?}", start.elapsed());
+            history::violate(Invariant::RequestsEnd, detail);
+        }
+
+        let response = response?;
+        let weights = prompt.check_answer(&parse_choices(&body, response.body())?);
+        // A stream may move to other weights between its headers and its first token.
+        if body["stream"] == false {
+            let version = &response.headers()["x-starling-model-version"];
+            if *self
+                .versions
+                .borrow_mut()
+                .entry(version.clone())
+                .or_insert(weights)
+                != weights
+            {
+                let detail = format!("{version:?} names two sets of weights");
+                history::violate(Invariant::AnswersMatch, detail);
+            }
+        }
+        Ok(())
     }
 }
 
-pub(crate) async fn draw_prompts(cluster: &Cluster) -> Vec<Prompt> {
-    let random_text = |len| Alphanumeric.sample_string(&mut rand::rng(), len);
-    let prefixes = [0, 300, 400].map(random_text);
-
-    let prompts = (0..NUM_PROMPTS).map(async |index| {
-        let mut prompt = Prompt {
-            text: pick(&prefixes) + random_text(random_range(1..60)).as_str(),
-            max_tokens: random_range(16..40),
-            answer: String::new(),
-        };
-        let mut body = prompt.body();
-        body["cache_salt"] = json!(format!("undisturbed-{index}"));
-
-        let answers = complete(cluster.pick_gateway().await, body, None).await;
-        prompt.answer = answers.unwrap().remove(0);
-        assert!(!prompt.answer.is_empty());
-        prompt
+fn draw_body(prompt: &Prompt, scenario: &Scenario) -> Value {
+    let mut body = json!({
+        "model": pick(&["simulated", "simulated", "simulated", "adapter"]),
+        "messages": [{"role": "user", "content": prompt.text}],
+        "max_tokens": prompt.max_tokens,
+        "temperature": 0,
+        "stream": random_bool(0.7),
+        "n": 1,
     });
-    join_all(prompts).await
-}
-
-pub(crate) async fn send_one(cluster: &Cluster, prompts: &[Prompt]) {
-    let prompt = pick(prompts);
-    let mut body = prompt.body();
-    body["stream"] = json!(random_bool(0.7));
-    body["n"] = json!(pick(&[1, 1, 1, 2]));
+    if scenario.has_waiting_streams {
+        body["n"] = json!(pick(&[1, 1, 1, 2, 3]));
+        body["priority"] = json!(pick(&[0, 0, 10]));
+    }
     // A salt makes the prompt new to the caches, which fills them until they evict.
     if random_bool(0.3) {
         body["cache_salt"] = json!(rand::random::<u32>().to_string());
     }
-    let session = random_bool(0.3).then(|| ("x-session-id", pick(&["a", "b", "c"])));
-
-    let gateway = cluster.pick_gateway().await;
-    let name = &gateway.machine.name;
-    let answers = complete(gateway, body, session);
-    let outcome = if random_bool(0.15) {
-        timeout(random_ms(0..2_000), answers).await
-    } else {
-        Ok(answers.await)
-    };
-
-    match outcome {
-        Ok(Ok(answers)) => {
-            history::record("chat completed", name);
-            answers
-                .iter()
-                .for_each(|answer| prompt.check_answer(answer));
-        }
-        Ok(Err(error)) => cluster.record_failure("chat", format!("{name}: {error}")),
-        Err(_) => history::record("chat cancelled", name),
-    }
+    body
 }
 
-/// Waits until every gateway answers.
-pub(crate) async fn check_recovery(cluster: &Cluster, prompts: &[Prompt]) {
-    let checks = cluster.with_role("gateway").into_iter().map(|gateway| {
-        eventually(Invariant::ServiceReturns, async || {
-            let prompt = pick(prompts);
-            let answers = complete(gateway, prompt.body(), None).await;
-            answers.map(|answers| prompt.check_answer(&answers[0]))
-        })
-    });
-    join_all(checks).await;
-}
-
-/// Returns the text of each choice.
-async fn complete(
-    gateway: &Member,
-    body: Value,
-    header: Option<(&'static str, &str)>,
-) -> Result<Vec<String>, HttpError> {
-    let is_stream = body["stream"] == true;
-    let mut answers = vec![String::new(); body["n"].as_u64().unwrap_or(1) as usize];
-
-    let mut request = http::request("POST", "/v1/chat/completions", Some(body));
-    if let Some((name, value)) = header {
-        request.headers_mut().insert(name, value.parse().unwrap());
-    }
-    let response = http::send(gateway.http(), request).await?;
-
-    let (documents, field) = if is_stream {
+/// Returns the text of each choice in the `response` to `request`.
+fn parse_choices(request: &Value, response: &str) -> Result<Vec<String>, HttpError> {
+    let mut answers = vec![String::new(); request["n"].as_u64().unwrap() as usize];
+    let (documents, field) = if request["stream"] == true {
         let events = response
             .lines()
             .filter_map(|line| line.strip_prefix("data: "));
         (events.filter(|event| *event != "[DONE]").collect(), "delta")
     } else {
-        (vec![response.as_str()], "message")
+        (vec![response], "message")
     };
     for document in documents {
         let document: Value = serde_json::from_str(document).unwrap();

@@ -2,4 +2,5 @@
 
 pub(crate) mod actors;
 pub(crate) mod chat;
+pub(crate) mod prompt;
 pub(crate) mod responses;

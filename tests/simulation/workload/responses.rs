@@ -7,7 +7,7 @@ use futures::future::join_all;
 use rand::random_bool;
 use serde_json::{Value, json};
 
-use super::chat::Prompt;
+use super::prompt::Prompt;
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::{self, Invariant};
 use crate::http::{self, HttpError};
@@ -37,7 +37,8 @@ impl Response {
             "queued" | "in_progress" => return,
             "completed" | "incomplete" => {
                 let text = &document["output"][0]["content"][0]["text"];
-                self.prompt.check_answer(text.as_str().unwrap_or_default());
+                self.prompt
+                    .check_answer(&[text.as_str().unwrap_or_default().to_owned()]);
             }
             "failed" if self.final_status.get().is_none() => {
                 cluster.record_failure("background response", &document["error"]);
@@ -80,8 +81,8 @@ impl Response {
         let request = http::request(method, &format!("/v1/responses/{}{suffix}", self.id), None);
         let target = format!("{} on {}", self.id, gateway.machine.name);
 
-        let document: Value = match http::send(gateway.http(), request).await {
-            Ok(body) => serde_json::from_str(&body).unwrap(),
+        let document: Value = match gateway.http.send(request).await {
+            Ok(response) => serde_json::from_str(response.body()).unwrap(),
             Err(HttpError::Status(404, _)) => {
                 if !self.may_be_deleted.get() {
                     cluster.record_failure("response lookup", target);
@@ -130,8 +131,8 @@ impl Responses {
         let gateway = cluster.pick_gateway().await;
         let name = &gateway.machine.name;
         let request = http::request("POST", "/v1/responses", Some(body));
-        let document: Value = match http::send(gateway.http(), request).await {
-            Ok(body) => serde_json::from_str(&body).unwrap(),
+        let document: Value = match gateway.http.send(request).await {
+            Ok(response) => serde_json::from_str(response.body()).unwrap(),
             Err(error) => {
                 return cluster.record_failure("response Create", format!("{name}: {error}"));
             }
@@ -192,6 +193,11 @@ impl Responses {
                 match response.apply(cluster, gateway, Operation::Get).await {
                     Ok(true) if response.final_status.get().is_none() => {
                         Err(format!("{} does not end", response.id))
+                    }
+                    Ok(false)
+                        if !response.may_be_deleted.get() && !cluster.has_lost_gateway.get() =>
+                    {
+                        Err(format!("{} is lost, though no gateway was", response.id))
                     }
                     Ok(_) => Ok(()),
                     Err(error) => Err(format!("{}: {error}", response.id)),

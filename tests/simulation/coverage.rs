@@ -1,0 +1,63 @@
+//! What a long run must reach, so that it cannot pass by doing nothing.
+
+use std::collections::BTreeMap;
+
+use strum::VariantArray;
+
+use crate::scenario::{Change, Fault};
+
+/// Fewer seeds may miss an event by chance.
+pub(crate) const MIN_SEEDS: u64 = 500;
+const MAX_FAILED_PERCENT: u64 = 5;
+
+const RECOVERY_PATHS: &[&str] = &[
+    "chat cancelled",
+    "chat connection failed",
+    "chat missed a short deadline",
+    "chat shed",
+    "starling_actor_restarts",
+    "starling_gateway_failovers resumed",
+    "starling_gateway_migrations migrated",
+    "starling_gateway_response_takeovers",
+    "starling_gateway_retries",
+    "starling_index_repairs",
+    "starling_index_resyncs",
+    "starling_router_decisions queued",
+    "starling_router_ejections",
+    "starling_router_fallbacks",
+    "starling_router_preemptions",
+    "starling_sdk_deactivations moved",
+    "starling_sdk_deactivations stale",
+    "starling_transfer_leases_closed aborted",
+    "starling_transfer_leases_closed expired",
+    "starling_transfer_leases_closed peer_lost",
+    "starling_worker_rejected",
+    "starling_worker_remote_kv_requests complete",
+];
+
+pub(crate) fn check(counts: &BTreeMap<String, u64>) {
+    let required = itertools::chain!(
+        Change::VARIANTS
+            .iter()
+            .map(|change| format!("change {change:?}")),
+        Fault::VARIANTS
+            .iter()
+            .map(|fault| format!("fault {fault:?}")),
+        RECOVERY_PATHS.iter().map(|path| (*path).to_owned()),
+    );
+    let missing: Vec<_> = required
+        .filter(|event| !counts.keys().any(|counted| counted.starts_with(event)))
+        .collect();
+    assert!(missing.is_empty(), "no seed reached {missing:?}");
+
+    // The invariants alone would accept a cluster that fails every request during several faults.
+    let failed = counts.get("chat failed").copied().unwrap_or(0);
+    let chats = counts
+        .iter()
+        .filter(|(event, _)| event.starts_with("chat "));
+    let sent: u64 = chats.map(|(_, count)| count).sum();
+    assert!(
+        failed * 100 < sent * MAX_FAILED_PERCENT,
+        "{failed} of {sent} chats failed"
+    );
+}

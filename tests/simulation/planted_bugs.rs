@@ -1,0 +1,45 @@
+//! Shows that the invariants can fail. `planted-bugs.patch` adds bugs to the product, each of which
+//! is active only with its environment variable.
+
+use std::future::ready;
+
+use futures::StreamExt;
+
+use crate::history::Invariant;
+use crate::runner::run_seeds;
+
+const MAX_SEEDS: u64 = 500;
+
+/// Each bug, with the invariant that must detect it.
+const BUGS: &[(&str, Invariant)] = &[
+    ("GATEWAY_IGNORES_DEADLINE", Invariant::RequestsEnd),
+    ("GATEWAY_LEAKS_PERMIT", Invariant::ResourcesAreReleased),
+    ("GATEWAY_SPLICES_WEIGHTS", Invariant::AnswersMatch),
+    ("ROUTER_LEAKS_RESERVATION", Invariant::ResourcesAreReleased),
+    ("ROUTER_SKIPS_RESYNC", Invariant::IndexConverges),
+    ("WORKER_REPEATS_TOKEN", Invariant::AnswersMatch),
+    ("WORKER_LEAKS_BLOCKS", Invariant::ResourcesAreReleased),
+    ("WORKER_LEAKS_LEASE", Invariant::ResourcesAreReleased),
+    ("STORE_DELETES_WITHOUT_QUORUM", Invariant::DeletionsHold),
+    ("SDK_IGNORES_FAILED_SAVE", Invariant::SavesHold),
+    ("SDK_FORGETS_REMINDERS", Invariant::RemindersFire),
+];
+
+#[tokio::test]
+#[ignore = "needs the patch; run `make simulate-bugs`"]
+async fn every_planted_bug_is_detected() {
+    let mut missed = Vec::new();
+    for (bug, invariant) in BUGS {
+        let expected = format!("{invariant:?}");
+        let mut detections = run_seeds(MAX_SEEDS, Some(bug)).filter_map(|(seed, report)| {
+            let violation = report.violation.filter(|text| text.starts_with(&expected));
+            ready(violation.map(|violation| (seed, violation)))
+        });
+
+        match detections.next().await {
+            Some((seed, violation)) => println!("{bug}: seed {seed}: {violation}"),
+            None => missed.push(bug),
+        }
+    }
+    assert!(missed.is_empty(), "no seed detected {missed:?}");
+}

@@ -1,0 +1,59 @@
+//! Runs seeds in child processes.
+
+use std::time::Duration;
+
+use futures::{Stream, StreamExt, stream};
+use tokio::process::Command;
+
+use crate::history::{REPORT_PREFIX, Report};
+
+pub(crate) const SEED_VARIABLE: &str = "STARLING_SIMULATION_SEED";
+/// One in this many seeds runs twice.
+const REPLAY_INTERVAL: u64 = 50;
+/// Real time after which a seed has deadlocked or spins.
+const SEED_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Runs the first `num_seeds` seeds on all cores. `bug` selects a planted bug.
+pub(crate) fn run_seeds(num_seeds: u64, bug: Option<&str>) -> impl Stream<Item = (u64, Report)> {
+    let parallelism = std::thread::available_parallelism().map_or(1, usize::from);
+    stream::iter(0..num_seeds)
+        .map(move |seed| check_seed(seed, bug))
+        .buffer_unordered(parallelism)
+}
+
+async fn check_seed(seed: u64, bug: Option<&str>) -> (u64, Report) {
+    let mut report = run_in_child(seed, bug).await;
+    if bug.is_none() && seed.is_multiple_of(REPLAY_INTERVAL) {
+        report.counts.insert("seed replayed".to_owned(), 1);
+        if run_in_child(seed, bug).await.digest != report.digest {
+            report
+                .violation
+                .get_or_insert("a second run had a different history".to_owned());
+        }
+    }
+    (seed, report)
+}
+
+async fn run_in_child(seed: u64, bug: Option<&str>) -> Report {
+    let child = Command::new(std::env::current_exe().unwrap())
+        .arg("--nocapture")
+        .env(SEED_VARIABLE, seed.to_string())
+        .envs(bug.map(|name| (format!("PLANTED_{name}"), "1")))
+        .kill_on_drop(true)
+        .output();
+
+    let violation = match tokio::time::timeout(SEED_TIMEOUT, child)
+        .await
+        .map(Result::unwrap)
+    {
+        Ok(output) => match String::from_utf8_lossy(&output.stdout).rsplit_once(REPORT_PREFIX) {
+            Some((_, report)) => return serde_json::from_str(report).unwrap(),
+            None => format!("the process ended with {} and no report", output.status),
+        },
+        Err(_) => "the process hangs".to_owned(),
+    };
+    Report {
+        violation: Some(violation),
+        ..Report::default()
+    }
+}

@@ -1,0 +1,117 @@
+//! Prompts, with the answers of an engine that runs outside the cluster with an empty cache.
+
+use rand::distr::{Alphanumeric, SampleString};
+use rand::random_range;
+use starling_engine::simulated::SimulatedModel;
+use starling_engine::{LoadedModel, ModelOptions, SequenceId, SequenceRequest};
+use starling_protocol::sampling::{SamplingParams, StopParams};
+use tokenizers::Tokenizer;
+
+use crate::history::{self, Invariant};
+use crate::scenario::{NUM_WEIGHTS, pick};
+
+const NUM_PROMPTS: usize = 6;
+
+#[derive(Clone)]
+pub(crate) struct Prompt {
+    pub(crate) text: String,
+    pub(crate) max_tokens: u32,
+    /// The answer of each set of weights.
+    answers: Vec<String>,
+}
+
+impl Prompt {
+    /// Draws prompts that share prefixes.
+    pub(crate) fn draw_all() -> Vec<Self> {
+        let model = load_model();
+        let tokenizer = model.bundle().tokenizer_json.parse().unwrap();
+        let random_text = |len| Alphanumeric.sample_string(&mut rand::rng(), len);
+        let prefixes = [0, 300, pick(&[400, 900])].map(random_text);
+
+        let draw = |_| {
+            let text = pick(&prefixes) + random_text(random_range(1..60)).as_str();
+            let max_tokens = random_range(16..40);
+            let answers = (0..NUM_WEIGHTS)
+                .map(|weights| generate(&model, &tokenizer, weights, &text, max_tokens));
+            Self {
+                answers: answers.collect(),
+                text,
+                max_tokens,
+            }
+        };
+        (0..NUM_PROMPTS).map(draw).collect()
+    }
+
+    /// Checks that one set of weights gives all `choices`, and returns it.
+    pub(crate) fn check_answer(&self, choices: &[String]) -> Option<usize> {
+        let mut answers = self.answers.iter();
+        let weights = answers.position(|answer| choices.iter().all(|choice| choice == answer));
+        if weights.is_none() {
+            history::violate(
+                Invariant::AnswersMatch,
+                format!("expected one of {:?}, got {choices:?}", self.answers),
+            );
+        }
+        weights
+    }
+}
+
+fn load_model() -> SimulatedModel {
+    let options = ModelOptions {
+        path: None,
+        overrides: Default::default(),
+        served_name: None,
+        kv_bytes: 8 << 20,
+        max_num_seqs: 1,
+        max_waiting: 1,
+        max_num_batched_tokens: 2_048,
+        identity: Default::default(),
+    };
+    SimulatedModel::load(&options).unwrap()
+}
+
+fn generate(
+    model: &SimulatedModel,
+    tokenizer: &Tokenizer,
+    weights: u32,
+    text: &str,
+    max_tokens: u32,
+) -> String {
+    let prompt = format!("<|im_start|>user\n{text}<|im_end|>\n<|im_start|>assistant\n");
+    let request = SequenceRequest {
+        id: SequenceId(1),
+        prompt: tokenizer
+            .encode_fast(prompt, false)
+            .unwrap()
+            .get_ids()
+            .into(),
+        resumed_tokens: 0,
+        adapter: None,
+        hash_seed: model.card().hash_seed,
+        sampling: SamplingParams::greedy(),
+        stop: StopParams {
+            max_tokens,
+            min_tokens: 0,
+            token_ids: Vec::new(),
+            ignore_eos: false,
+        },
+        logprobs: None,
+        priority: 0,
+        structured_output: None,
+        pass_through: None,
+        trace_parent: None,
+    };
+    let mut engine = model.create_engine();
+    engine.set_simulated_weights(weights);
+    engine.submit(request).unwrap();
+
+    let steps = std::iter::repeat_with(|| engine.step().unwrap());
+    let deltas = steps
+        .take_while(|step| !step.idle)
+        .flat_map(|step| step.deltas);
+    let tokens: Vec<_> = deltas
+        .flat_map(|delta| delta.tokens)
+        .map(|token| token.id)
+        .collect();
+    tokenizer.decode(&tokens, true).unwrap()
+}
