@@ -14,8 +14,8 @@ pub use rmp_serde::decode::Error as DecodeError;
 use serde::Deserialize;
 use skip_trailing::SkipTrailing;
 
-/// Arrays and maps must nest less deeply than this, as in `serde_json`. Decoding recurses, so a
-/// deeper message could overflow the stack.
+/// Arrays and maps must nest less deeply than this, as in `serde_json`, and so must enums.
+/// Decoding recurses, so a deeper message could overflow the stack.
 pub const MAX_DEPTH: usize = 128;
 
 /// Decodes a message, ignoring unknown fields of structs and enum variants.
@@ -29,11 +29,12 @@ pub const MAX_DEPTH: usize = 128;
 pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeError> {
     let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
     deserializer.set_max_depth(MAX_DEPTH);
-    T::deserialize(SkipTrailing(&mut deserializer))
+    T::deserialize(SkipTrailing(&mut deserializer, MAX_DEPTH - 1))
 }
 
 /// Like [`decode`], but adds no cost to a message without unknown fields. It decodes other messages
-/// twice and doubles the generated code, so it suits only per-token messages.
+/// twice and doubles the generated code, so it suits only per-token messages. `T` must not contain
+/// a recursive enum, whose depth only [`decode`] limits.
 ///
 /// # Errors
 /// See [`decode`].

@@ -1,7 +1,7 @@
 //! A serde adapter that discards the array elements after a struct's last known field.
 //!
 //! The adapter wraps every deserializer, accessor and seed on the way to a nested struct. Scalars
-//! and strings bypass it, and it holds no state.
+//! and strings bypass it. It also limits the nesting of enums, which `rmp_serde` does not count.
 
 use std::fmt;
 
@@ -10,12 +10,15 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
+/// The number of enums that may still be entered.
+type DepthLeft = usize;
+
 /// Wraps a deserializer, an accessor or a seed.
-pub(crate) struct SkipTrailing<T>(pub(crate) T);
+pub(crate) struct SkipTrailing<T>(pub(crate) T, pub(crate) DepthLeft);
 
 /// Wraps the visitor of a compound value. `HAS_FIELDS` is set for structs and enum variants, which
 /// may grow. Tuples and fixed-size arrays must keep their exact length.
-struct CompoundVisitor<V, const HAS_FIELDS: bool>(V);
+struct CompoundVisitor<V, const HAS_FIELDS: bool>(V, DepthLeft);
 
 /// Forwards `Deserializer` methods, with the visitor passed through `$wrap`.
 macro_rules! forward_deserialize {
@@ -26,7 +29,7 @@ macro_rules! forward_deserialize {
             $($argument: $type,)*
             visitor: V,
         ) -> Result<V::Value, Self::Error> {
-            self.0.$method($($argument,)* $wrap(visitor))
+            self.0.$method($($argument,)* $wrap(visitor, self.1))
         }
     )*};
 }
@@ -34,7 +37,7 @@ macro_rules! forward_deserialize {
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for SkipTrailing<D> {
     type Error = D::Error;
 
-    forward_deserialize! { std::convert::identity =>
+    forward_deserialize! { |visitor, _| visitor =>
         deserialize_any() deserialize_ignored_any() deserialize_identifier() deserialize_bool()
         deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128()
         deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128()
@@ -85,17 +88,17 @@ impl<'de, V: Visitor<'de>, const HAS_FIELDS: bool> Visitor<'de> for CompoundVisi
 
     #[inline]
     fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.0.visit_some(SkipTrailing(inner))
+        self.0.visit_some(SkipTrailing(inner, self.1))
     }
 
     #[inline]
     fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.0.visit_newtype_struct(SkipTrailing(inner))
+        self.0.visit_newtype_struct(SkipTrailing(inner, self.1))
     }
 
     #[inline]
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<V::Value, A::Error> {
-        let value = self.0.visit_seq(SkipTrailing(&mut elements))?;
+        let value = self.0.visit_seq(SkipTrailing(&mut elements, self.1))?;
         if HAS_FIELDS && elements.size_hint() != Some(0) {
             IgnoredAny.visit_seq(elements)?;
         }
@@ -104,12 +107,15 @@ impl<'de, V: Visitor<'de>, const HAS_FIELDS: bool> Visitor<'de> for CompoundVisi
 
     #[inline]
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
-        self.0.visit_map(SkipTrailing(entries))
+        self.0.visit_map(SkipTrailing(entries, self.1))
     }
 
     #[inline]
     fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<V::Value, A::Error> {
-        self.0.visit_enum(SkipTrailing(variant))
+        let Some(depth_left) = self.1.checked_sub(1) else {
+            return Err(Error::custom("depth limit exceeded"));
+        };
+        self.0.visit_enum(SkipTrailing(variant, depth_left))
     }
 }
 
@@ -118,7 +124,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for SkipTrailing<S> {
 
     #[inline]
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<S::Value, D::Error> {
-        self.0.deserialize(SkipTrailing(deserializer))
+        self.0.deserialize(SkipTrailing(deserializer, self.1))
     }
 }
 
@@ -130,7 +136,7 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for SkipTrailing<A> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        self.0.next_element_seed(SkipTrailing(seed))
+        self.0.next_element_seed(SkipTrailing(seed, self.1))
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -145,11 +151,11 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for SkipTrailing<A> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        self.0.next_key_seed(SkipTrailing(seed))
+        self.0.next_key_seed(SkipTrailing(seed, self.1))
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        self.0.next_value_seed(SkipTrailing(seed))
+        self.0.next_value_seed(SkipTrailing(seed, self.1))
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -166,7 +172,7 @@ impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for SkipTrailing<A> {
         seed: S,
     ) -> Result<(S::Value, Self::Variant), A::Error> {
         let (tag, content) = self.0.variant_seed(seed)?;
-        Ok((tag, SkipTrailing(content)))
+        Ok((tag, SkipTrailing(content, self.1)))
     }
 }
 
@@ -178,12 +184,12 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for SkipTrailing<A> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        self.0.newtype_variant_seed(SkipTrailing(seed))
+        self.0.newtype_variant_seed(SkipTrailing(seed, self.1))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, A::Error> {
         self.0
-            .tuple_variant(len, CompoundVisitor::<_, true>(visitor))
+            .tuple_variant(len, CompoundVisitor::<_, true>(visitor, self.1))
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -192,6 +198,6 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for SkipTrailing<A> {
         visitor: V,
     ) -> Result<V::Value, A::Error> {
         self.0
-            .struct_variant(fields, CompoundVisitor::<_, true>(visitor))
+            .struct_variant(fields, CompoundVisitor::<_, true>(visitor, self.1))
     }
 }

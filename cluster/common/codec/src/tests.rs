@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::decode;
+use super::{MAX_DEPTH, decode};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Old {
@@ -125,5 +125,21 @@ fn truncated_message_is_rejected() {
     let bytes = encode(&new_message().field);
     for len in 0..bytes.len() {
         assert!(decode::<Old>(&bytes[..len]).is_err(), "{len} bytes");
+    }
+}
+
+#[test]
+fn nested_variants_are_limited_in_depth() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    enum Chain {
+        Link(Box<Chain>),
+        End,
+    }
+    let chain = |depth: usize| [b"\x81\xa4Link".repeat(depth - 1), encode(&"End")].concat();
+
+    assert!(decode::<Chain>(&chain(MAX_DEPTH - 1)).is_ok());
+    for depth in [MAX_DEPTH, 100_000] {
+        let error = decode::<Chain>(&chain(depth)).unwrap_err();
+        assert_eq!(error.to_string(), "depth limit exceeded");
     }
 }
