@@ -226,7 +226,7 @@ impl EventCursor {
             .unwrap_or(usize::MAX)
             .min(events.len());
         output.duplicates += duplicates;
-        self.next_seq += (events.len() - duplicates) as u64;
+        self.next_seq = self.next_seq.max(seq.saturating_add(events.len() as u64));
         output.events.extend(events.drain(duplicates..));
     }
 }

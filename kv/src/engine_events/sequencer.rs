@@ -130,7 +130,7 @@ impl EventSequencer {
     /// Applies buffered messages up to the next gap.
     fn drain(&mut self, out: &mut Vec<KvEvent>) -> Result<(), BlockSizeMismatch> {
         while let Some(events) = self.buffered.remove(&self.next_seq) {
-            self.next_seq += 1;
+            self.next_seq = self.next_seq.saturating_add(1);
             self.translator.apply_batch(&events, out)?;
         }
         Ok(())

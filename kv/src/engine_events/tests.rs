@@ -886,3 +886,14 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn highest_sequence_number_does_not_overflow() {
+    let mut sequencer = EventSequencer::new(EventTranslator::new(SEED, 2, 100));
+    sequencer
+        .handle_message(u64::MAX, Vec::new(), MessageSource::Live)
+        .unwrap();
+
+    sequencer.finish_replay().unwrap();
+    assert_eq!(sequencer.gaps(), 1);
+}

@@ -48,6 +48,21 @@ fn index_with_workers(workers: u16) -> PrefixIndex {
 }
 
 #[test]
+fn cursor_does_not_wrap_at_the_highest_sequence_number() {
+    let mut cursor = EventCursor::new(INCARNATION);
+    cursor.finish_resync(INCARNATION, u64::MAX - 1).unwrap();
+
+    let batch = EventBatch {
+        worker: worker(0),
+        incarnation: INCARNATION,
+        seq: u64::MAX - 1,
+        events: vec![KvEvent::Cleared; 2],
+    };
+    cursor.accept(batch).unwrap();
+    assert_eq!(cursor.next_seq(), u64::MAX);
+}
+
+#[test]
 fn late_events_from_removed_worker_are_rejected() {
     let index = index_with_workers(1);
     let blocks = chain(1, 3);
