@@ -128,19 +128,21 @@ impl RemoteSequence {
             self.pending_cached_tokens = Some(0);
         }
 
+        // Callers expect `FinishReason::Stop` to follow a stop token, so append EOS if the server
+        // omitted it. It counts toward the token limit.
+        if let Some(StreamEnd::Stop { has_stop_token }) = chunk.end
+            && !has_stop_token
+            && let Some(eos) = codec.eos_ids.first()
+        {
+            tokens.push(SampledToken::without_logprobs(*eos));
+        }
+
         let finish = match self.truncate_at_stop(&mut tokens) {
             Some(finish) => Some(finish),
             None => match chunk.end {
                 None => None,
                 Some(StreamEnd::Length) => Some(FinishReason::Length),
-                Some(StreamEnd::Stop { has_stop_token }) => {
-                    // Callers expect `FinishReason::Stop` to follow a stop token, so append EOS if
-                    // the server omitted it.
-                    if !has_stop_token && let Some(eos) = codec.eos_ids.first() {
-                        tokens.push(SampledToken::without_logprobs(*eos));
-                    }
-                    Some(FinishReason::Stop)
-                }
+                Some(StreamEnd::Stop { .. }) => Some(FinishReason::Stop),
                 Some(StreamEnd::Error(error)) => return Err(error),
             },
         };

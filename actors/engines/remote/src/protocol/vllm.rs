@@ -148,7 +148,8 @@ impl ResponseParser for VllmParser {
             Some(other) => return Err(ResponseError::FinishReason(other.to_owned())),
         };
 
-        self.final_chunk = Some(ResponseChunk {
+        // A repeated finish reason must not replace the tokens that came with the first.
+        self.final_chunk.get_or_insert(ResponseChunk {
             tokens: sampled,
             end: Some(end),
             prompt_logprobs,

@@ -1,7 +1,12 @@
 //! Tests that parsers keep tokens and logprobs in position, and fail on inconsistent events.
 
+use std::time::Instant;
+
+use starling_protocol::sampling::FinishReason;
+
 use super::*;
 use crate::pass_through::stream_parser::StreamParser;
+use crate::sequence::RemoteSequence;
 
 fn parser(protocol: EngineProtocol) -> Box<dyn ResponseParser> {
     let request = SequenceRequest {
@@ -122,6 +127,16 @@ fn repeated_event_fails_the_stream() {
 }
 
 #[test]
+fn repeated_finish_reason_keeps_the_last_tokens() {
+    let mut parser = parser(EngineProtocol::Vllm);
+    for token_ids in [json!([7]), json!([])] {
+        let event = json!({"choices": [{"token_ids": token_ids, "finish_reason": "length"}]});
+        parser.parse_event(&event).unwrap();
+    }
+    assert_eq!(ids(&parser.finish()), [7]);
+}
+
+#[test]
 fn unpaired_logprobs_and_invalid_ids_fail_the_stream() {
     let logprobs = json!({"tokens": ["a", "b"], "token_logprobs": [-1.0]});
     for choice in [
@@ -145,4 +160,19 @@ fn llama_cpp_count_may_run_ahead_but_not_decrease() {
     parse("x", 88, 3).unwrap();
     assert_eq!(ids(&parse("é", character[1], 3).unwrap()), character);
     assert!(parse("x", 88, 2).is_err());
+}
+
+#[test]
+fn omitted_stop_token_counts_toward_the_token_limit() {
+    for (text, finish) in [
+        ("1234567", FinishReason::Stop),
+        ("12345678", FinishReason::Length),
+    ] {
+        let event = json!({"choices": [{"text": text, "finish_reason": "stop"}]});
+        let chunk = parser(EngineProtocol::OpenAi).parse_event(&event).unwrap();
+
+        let mut sequence = RemoteSequence::new(request(1, &[3, 4]), 0, Instant::now());
+        let delta = sequence.apply_chunk(chunk, &codec()).unwrap().unwrap();
+        assert_eq!((delta.tokens.len(), delta.finish), (8, Some(finish)));
+    }
 }
