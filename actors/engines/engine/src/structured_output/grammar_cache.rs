@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
-use llguidance::api::ParserLimits;
+use llguidance::api::{GrammarInit, ParserLimits, TopLevelGrammar};
 use llguidance::panic_utils::catch_unwind;
 use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
 use llguidance::{Matcher, ParserFactory, token_bytes_from_tokenizer_json};
@@ -30,6 +30,9 @@ const MAX_SOURCE_BYTES: usize = 4 * starling_protocol::structured_output::MAX_CO
 /// Stack size of the compiler thread. Only touched pages use memory, and a maximum-size grammar
 /// touches up to 60 MB.
 const STACK_BYTES: usize = 512 << 20;
+
+/// Lexer fuel for the first bytes of all lexemes together.
+const FIRST_BYTE_FUEL: u64 = 2_000_000;
 
 /// Tighter than llguidance's defaults, which allow a single mask to take 0.5 s.
 fn parser_limits() -> ParserLimits {
@@ -185,8 +188,9 @@ impl GrammarCache {
         let factory = factory.get_or_init(|| self.build_factory(has_markers));
         let factory = factory.as_ref().map_err(Clone::clone)?;
 
+        let grammar = check_lexer_cost(factory, grammar::from_constraint(constraint)?)?;
         let parser = factory
-            .create_parser(grammar::from_constraint(constraint)?)
+            .create_parser_from_init_default(grammar)
             .map_err(|error| to_client_error(&error))?;
 
         let pristine = Matcher::new(Ok(parser));
@@ -245,6 +249,34 @@ impl GrammarCache {
             ))
         })
     }
+}
+
+/// Computes the lexer's first transitions with limited fuel, and returns the parsed grammar.
+/// llguidance computes them without a limit, which takes gigabytes for a large `multipleOf`.
+fn check_lexer_cost(
+    factory: &ParserFactory,
+    grammar: TopLevelGrammar,
+) -> Result<GrammarInit, StructuredOutputError> {
+    let check = || {
+        let environment = Some(factory.tok_env().clone());
+        let (rules, lexemes) =
+            GrammarInit::Serialized(grammar).to_internal(environment, parser_limits())?;
+
+        let mut lexer = lexemes.to_regex_vec(&mut parser_limits())?;
+        lexer.set_fuel(FIRST_BYTE_FUEL);
+        let start = lexer.initial_state(&lexemes.all_lexemes());
+        let is_affordable = (0..=u8::MAX).all(|byte| {
+            lexer.transition(start, byte);
+            !lexer.has_error()
+        });
+        Ok(is_affordable.then_some(GrammarInit::Internal(rules, lexemes)))
+    };
+
+    let checked = catch_unwind(AssertUnwindSafe(check)).map_err(|error| to_client_error(&error))?;
+    checked.ok_or_else(|| {
+        let reason = "grammar is too complex; use simpler patterns or a smaller `multipleOf`";
+        StructuredOutputError::Invalid(reason.to_owned())
+    })
 }
 
 /// A slot in the bounded compilation queue.

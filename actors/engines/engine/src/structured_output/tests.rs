@@ -344,6 +344,16 @@ fn adversarial_grammars_do_not_crash() {
 }
 
 #[test]
+fn large_multiple_of_is_rejected_instead_of_exhausting_memory() {
+    let grammars = grammar_cache();
+    let compile = |divisor: u32| grammars.precompile(&schema(&json!({"multipleOf": divisor})));
+
+    assert_eq!(compile(60), Ok(()));
+    let error = compile(16_777_215).expect_err("rejected").to_string();
+    assert!(error.contains("multipleOf"), "{error}");
+}
+
+#[test]
 fn cache_is_bounded_by_count_and_size() {
     let grammars = grammar_cache();
     for index in 0..100 {
