@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs the tests. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate simulate-bugs valgrind miri model bench lint fmt doc docs docs-reference ci help test-dashboard test-durable test-sdk-package test-upgrade golden-fixtures dist release audit test-aarch64 test-deploy
+.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate simulate-bugs fuzz valgrind miri model bench lint fmt doc docs docs-reference ci help test-dashboard test-durable test-sdk-package test-upgrade golden-fixtures dist release audit test-aarch64 test-deploy
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -78,6 +78,9 @@ simulate-bugs:  ## patch bugs into the working tree for the time of the run, and
 	git apply $(PLANTED_BUGS)
 	trap 'git apply --reverse $(PLANTED_BUGS)' EXIT; trap 'exit 1' INT TERM; $(SIMULATE) --ignored
 
+fuzz:           ## run each fuzz target, or TARGET, for 600 s or SECONDS; ARGS is passed to libFuzzer
+	@scripts/fuzz.sh "$(TARGET)" $(or $(SECONDS),600) $(ARGS)
+
 UNSAFE_TESTS = tests::memory:: thread_pool::
 
 valgrind:       ## KV regions, page copies and the compute pool under Memcheck
@@ -107,7 +110,7 @@ lint:           ## check formatting, spelling, dependency policy, Markdown links
 	"$$(scripts/venv.sh)" -m ruff format --check
 	"$$(scripts/venv.sh)" -m ruff check
 	"$$(scripts/venv.sh)" -m mypy --config-file python/pyproject.toml
-	cargo clippy --locked --workspace --all-targets -- -D warnings
+	cargo clippy --locked --workspace --all-targets --features starling-fuzz/targets -- -D warnings
 
 audit:          ## check the Rust dependencies for security advisories, yanked releases and unknown sources
 	scripts/lint_tool.sh cargo-deny --locked --workspace --all-features check advisories sources

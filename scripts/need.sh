@@ -31,6 +31,7 @@ for prerequisite in "$@"; do
         [ "$version" -ge 89 ] 2>/dev/null || { log "Rust 1.89 or newer is required, found $(rustc --version). Run: rustup update stable"; exit 1; }
         ;;
     cc) need 'command -v cc' build-essential 'a C compiler' ;;
+    c++) need 'command -v c++' build-essential 'a C++ compiler' ;;
     nextest) cargo nextest --version >/dev/null 2>&1 || cargo install cargo-nextest --locked ;;
     chromium) need 'command -v chromium-headless-shell' chromium-headless-shell 'headless Chromium' ;;
     ip) need 'command -v ip' iproute2 'the ip command' ;;

@@ -17,7 +17,7 @@ use serde::Deserialize;
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 /// The workspace crates that each crate may depend on outside tests, without the `starling-`
-/// prefix. The root package and the benchmarks may depend on any of them.
+/// prefix. The root package, the benchmarks and the fuzz targets may depend on any of them.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ids", &[]),
     ("codec", &[]),
@@ -292,7 +292,7 @@ fn rust_files(directory: &Path) -> Vec<PathBuf> {
 fn crates_depend_only_on_allowed_crates() {
     for package in workspace_packages() {
         let name = short_name(&package.name);
-        if name == "starling" || is_under(&package.manifest_path, &["bench"]) {
+        if name == "starling" || is_under(&package.manifest_path, &["bench", "tests/fuzz"]) {
             continue;
         }
         let Some((_, allowed)) = ALLOWED_DEPENDENCIES

@@ -151,6 +151,12 @@ impl Gateway {
         }
     }
 
+    /// Returns the routes, to be called without a socket.
+    #[cfg(feature = "fuzzing")]
+    pub fn into_router(self) -> Router {
+        (self.routes)(self.app, self.storage)
+    }
+
     /// Returns the bound address.
     pub fn local_addr(&self) -> SocketAddr {
         self.address

@@ -15,6 +15,8 @@ mod completion_call;
 mod data_parallel;
 mod discovery;
 mod engine;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod health;
 mod http;
 mod io_thread;

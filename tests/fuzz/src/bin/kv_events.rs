@@ -1,0 +1,287 @@
+//! Fuzzes KV events on their way into the router's index: ZeroMQ frames, an engine's payloads, and
+//! a worker's own events.
+#![no_main]
+
+#[expect(dead_code, reason = "the target does not subscribe")]
+#[path = "../../../../actors/engines/remote/src/kv_events/zmtp.rs"]
+mod zmtp;
+
+use std::collections::BTreeSet;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use libfuzzer_sys::fuzz_target;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use starling_codec::decode;
+use starling_fuzz::{seeds, split_input};
+use starling_ids::{BlockHash, Incarnation, NodeId, WorkerId};
+use starling_kv::engine_events::{self, EventSequencer, EventTranslator, MessageSource};
+use starling_kv::events::{EventCursor, KvEvent};
+use starling_kv::groups::CacheGroups;
+use starling_kv::hash::tag::{HashTag, is_tagged};
+use starling_kv::hash::{BucketDigests, HashSeed, block_hash};
+use starling_kv::index::{CacheId, IndexLimits, PrefixIndex, Tier};
+use starling_kv::tagged_index::TaggedIndex;
+use starling_protocol::worker_events::WorkerEvent;
+
+const FRAMES: u8 = 0;
+const WORKER_EVENTS: u8 = 1;
+const ENGINE_EVENTS: u8 = 2;
+/// The incarnation in the golden fixtures.
+const INCARNATION: Incarnation = Incarnation(2);
+
+/// The prompt, the cached tokens and the event payloads of a request in `kv/tests/recordings`.
+type RecordedRequest<'a> = (IgnoredAny, IgnoredAny, Vec<&'a [u8]>);
+
+fuzz_target!(init: add_seeds(), |input| {
+    let ([kind, block_size, max_blocks], body) = split_input(input);
+    match kind {
+        FRAMES => assert_eq!(read_frames(body, usize::MAX), read_frames(body, 1)),
+        WORKER_EVENTS => index_worker_events(body),
+        _ => index_engine_events(body, block_size.into(), max_blocks.into()),
+    }
+});
+
+fn add_seeds() {
+    let frames = [
+        zmtp::greeting().to_vec(),
+        zmtp::ready(zmtp::SocketType::Sub),
+        zmtp::message(&[b"", &[0; 8], &[0; 256]]),
+    ];
+    seeds::add([FRAMES, 0, 0], frames.concat());
+
+    let mut messages = seeds::golden_messages();
+    messages.retain(|message| decode::<WorkerEvent>(message).is_ok());
+    seeds::add([WORKER_EVENTS, 0, 0], messages.concat());
+
+    for exchange in ["vllm", "sglang"]
+        .into_iter()
+        .flat_map(seeds::recorded_exchanges)
+    {
+        if let Some(payload) = exchange.events.first() {
+            let payload = BASE64_STANDARD.decode(payload).expect("payload is Base64");
+            seeds::add([ENGINE_EVENTS, 16, u8::MAX], payload);
+        }
+    }
+    for file in seeds::read_files("kv/tests/recordings") {
+        let (block_size, requests): (u16, Vec<RecordedRequest<'_>>) =
+            decode(&file).expect("recording should be valid");
+        for (.., payloads) in requests.iter().take(3) {
+            seeds::add(
+                [ENGINE_EVENTS, block_size as u8, u8::MAX],
+                payloads.concat(),
+            );
+        }
+    }
+
+    // With one-byte hashes, a mutation often names another block.
+    let batch = |medium: &str, group: u8, kind: &str| {
+        let stored = json!([
+            "BlockStored",
+            [1, 2],
+            null,
+            [1, 2, 3, 4],
+            2,
+            null,
+            medium,
+            null,
+            null,
+            group,
+            kind,
+            3
+        ]);
+        let child = json!([
+            "BlockStored",
+            [3],
+            2,
+            [5, 6],
+            2,
+            null,
+            medium,
+            null,
+            null,
+            group,
+            kind,
+            3
+        ]);
+        let events = json!([stored, child, ["BlockRemoved", [3], medium, group]]);
+        rmp_serde::to_vec(&(0, events)).expect("JSON should encode")
+    };
+    let batches = [
+        batch("GPU", 0, "full_attention"),
+        batch("GPU", 1, "sliding_window"),
+        batch("CPU", 0, "full_attention"),
+    ];
+    for block_size in [1, 2, 4] {
+        seeds::add([ENGINE_EVENTS, block_size, 8], batches.concat());
+    }
+}
+
+fn read_frames(stream: &[u8], chunk_size: usize) -> Result<Vec<zmtp::ZmtpItem>, zmtp::ZmtpError> {
+    let mut decoder = zmtp::Decoder::default();
+    let mut items = Vec::new();
+    for chunk in stream.chunks(chunk_size) {
+        decoder.push(chunk);
+        while let Some(item) = decoder.next()? {
+            items.push(item);
+        }
+    }
+    Ok(items)
+}
+
+/// Splits concatenated MessagePack values, which may be malformed.
+fn split_messages(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let start = rest;
+        rmpv::decode::read_value_ref(&mut rest).ok();
+        (!start.is_empty()).then(|| &start[..start.len() - rest.len()])
+    })
+}
+
+/// An integer between two payloads sets the sequence number, and a malformed payload ends a replay.
+fn index_engine_events(body: &[u8], block_size: usize, max_blocks: usize) {
+    let translator = EventTranslator::new(HashSeed(0), block_size, max_blocks);
+    let mut sequencer = EventSequencer::new(translator);
+    let mut index = CheckedIndex::new();
+
+    let mut next_seq = 0u64;
+    for message in split_messages(body) {
+        let output = if let Ok(seq) = decode::<i64>(message) {
+            next_seq = seq.cast_unsigned();
+            continue;
+        } else if let Ok(batch) = engine_events::decode(message) {
+            let seq = next_seq;
+            next_seq = seq.wrapping_add(1);
+            let source = match batch.rank {
+                0 => MessageSource::Live,
+                _ => MessageSource::Replayed,
+            };
+            sequencer.handle_message(seq, batch.events, source)
+        } else {
+            sequencer.finish_replay()
+        };
+
+        // An incompatible block size ends the subscription.
+        let Ok(output) = output else { return };
+        output
+            .events
+            .into_iter()
+            .for_each(|event| index.apply(event));
+    }
+
+    let translator = sequencer.translator();
+    for tier in Tier::ALL {
+        let tracked: BTreeSet<_> = translator.blocks(tier).collect();
+        assert_eq!(index.expected[tier as usize], tracked, "{tier:?}");
+    }
+    index.check(Some(translator.groups()));
+}
+
+fn index_worker_events(body: &[u8]) {
+    let mut cursor = EventCursor::new(INCARNATION);
+    let mut index = CheckedIndex::new();
+    let mut groups = None;
+
+    for message in split_messages(body).flat_map(decode::<WorkerEvent>) {
+        let position = cursor.next_seq();
+        let output = match message {
+            WorkerEvent::Events(batch) => cursor.accept(batch).ok(),
+            WorkerEvent::Snapshot(part) => {
+                let output = cursor.finish_resync(part.incarnation, part.seq);
+                output.ok().flatten()
+            }
+            WorkerEvent::Load(report) => {
+                groups = report.cache_groups;
+                None
+            }
+            WorkerEvent::Digests(_) | WorkerEvent::Bucket(_) => None,
+        };
+        assert!(cursor.next_seq() >= position);
+
+        for mut event in output.unwrap_or_default().events {
+            rehash(&mut event);
+            index.apply(event);
+        }
+    }
+    index.check(groups.as_ref());
+}
+
+/// The index relies on uniformly distributed hashes, which mutations do not produce.
+fn rehash(event: &mut KvEvent) {
+    let rehash = |hash: &mut BlockHash| {
+        let uniform = block_hash(HashSeed(hash.0), None, &[0]);
+        *hash = HashTag::of(*hash).map_or(uniform, |tag| tag.apply(uniform));
+    };
+
+    event.blocks_mut().into_iter().flatten().for_each(rehash);
+    if let KvEvent::Stored { parent, .. } | KvEvent::OffloadStored { parent, .. } = event {
+        parent.iter_mut().for_each(rehash);
+    }
+}
+
+/// The router's indexes of one worker, and a plain set per tier to compare them with.
+struct CheckedIndex {
+    worker: WorkerId,
+    prefixes: PrefixIndex,
+    tagged: TaggedIndex,
+    expected: [BTreeSet<BlockHash>; Tier::ALL.len()],
+    chains: Vec<Vec<BlockHash>>,
+}
+
+impl CheckedIndex {
+    fn new() -> Self {
+        let node = NodeId::new("a").expect("name should be valid");
+        let worker = WorkerId { node, index: 0 };
+        let prefixes = PrefixIndex::new(IndexLimits::default());
+        let added = prefixes.add_worker(worker.clone(), INCARNATION);
+        added.expect("index should have room");
+
+        Self {
+            worker,
+            prefixes,
+            tagged: TaggedIndex::default(),
+            expected: Default::default(),
+            chains: Vec::new(),
+        }
+    }
+
+    fn apply(&mut self, mut event: KvEvent) {
+        let expected = &mut self.expected[event.tier() as usize];
+        match &event {
+            KvEvent::Stored { blocks, .. } | KvEvent::OffloadStored { blocks, .. } => {
+                expected.extend(blocks);
+                self.chains.push(blocks.clone());
+            }
+            KvEvent::Removed { blocks } | KvEvent::OffloadRemoved { blocks, .. } => {
+                expected.retain(|hash| !blocks.contains(hash));
+            }
+            KvEvent::Cleared | KvEvent::OffloadCleared { .. } => expected.clear(),
+        }
+
+        self.tagged.extract(&self.worker, &mut event);
+        let applied = self.prefixes.apply(&self.worker, INCARNATION, &event);
+        applied.expect("worker should be registered");
+    }
+
+    fn check(&self, groups: Option<&CacheGroups>) {
+        for (tier, expected) in Tier::ALL.into_iter().zip(&self.expected) {
+            let cache = CacheId { rank: 0, tier };
+            let mut listed = self.prefixes.cached_blocks(&self.worker, cache, None);
+            listed.sort();
+            let untagged = expected.iter().filter(|hash| !is_tagged(**hash));
+            assert!(untagged.eq(&listed), "{listed:?} is not {expected:?}");
+
+            let mut digests = self.prefixes.digests(&self.worker, cache);
+            self.tagged.add_digests(&self.worker, tier, &mut digests);
+            expected.iter().for_each(|hash| digests.toggle(*hash));
+            assert_eq!(digests, BucketDigests::default(), "{tier:?}");
+        }
+
+        self.tagged.set_groups(&self.worker, groups);
+        for chain in &self.chains {
+            for overlap in self.tagged.overlaps(&self.prefixes, chain, 4096) {
+                assert!(overlap.device <= overlap.total && overlap.total as usize <= chain.len());
+            }
+        }
+    }
+}
