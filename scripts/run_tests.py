@@ -85,6 +85,7 @@ OPTIONAL_IN_CI = {"IPv6"}
 IGNORED = {
     "peer_process": "child process of another test",
     "consumer_process": "child process of the transport tests",
+    "every_planted_bug_is_detected": "needs the patch that `make simulate-bugs` applies",
     "join_with_500_workers_of_20_models": "manual benchmark",
     "update_cost_at_10_000_nodes": "manual benchmark",
 }
