@@ -228,8 +228,9 @@ impl RequestDispatcher {
                 dispatched,
                 Err(GenerateError::Unavailable(_) | GenerateError::Overloaded { .. })
             );
-            let has_changed =
-                || self.saw_stale_state || self.must_reroute() || self.needs_draining_worker();
+            // A best-effort request that waited would keep its batch from sending one that may queue.
+            let awaits_drain = || !self.route_request.best_effort && self.needs_draining_worker();
+            let has_changed = || self.saw_stale_state || self.must_reroute() || awaits_drain();
             if !is_transient || !has_changed() || self.is_stranded() {
                 return dispatched;
             }
