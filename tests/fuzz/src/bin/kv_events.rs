@@ -76,35 +76,25 @@ fn add_seeds() {
 
     // With one-byte hashes, a mutation often names another block.
     let batch = |medium: &str, group: u8, kind: &str| {
-        let stored = json!([
-            "BlockStored",
-            [1, 2],
-            null,
-            [1, 2, 3, 4],
-            2,
-            null,
-            medium,
-            null,
-            null,
-            group,
-            kind,
-            3
-        ]);
-        let child = json!([
-            "BlockStored",
-            [3],
-            2,
-            [5, 6],
-            2,
-            null,
-            medium,
-            null,
-            null,
-            group,
-            kind,
-            3
-        ]);
-        let events = json!([stored, child, ["BlockRemoved", [3], medium, group]]);
+        let stored = |hashes: &[u8], parent: Option<u8>, tokens: &[u8]| {
+            json!([
+                "BlockStored",
+                hashes,
+                parent,
+                tokens,
+                2,
+                null,
+                medium,
+                null,
+                null,
+                group,
+                kind,
+                3
+            ])
+        };
+        let root = stored(&[1, 2], None, &[1, 2, 3, 4]);
+        let child = stored(&[3], Some(2), &[5, 6]);
+        let events = json!([root, child, ["BlockRemoved", [3], medium, group]]);
         rmp_serde::to_vec(&(0, events)).expect("JSON should encode")
     };
     let batches = [
