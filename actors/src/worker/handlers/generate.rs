@@ -168,7 +168,7 @@ async fn admit(
     let mut in_flight = InFlightGuard::new(worker);
     // Check again now that the request counts as in flight, so that a concurrent drain either waits
     // for it or rejects it here.
-    check_admits(worker, &request)?;
+    check_admitting_or_continuing(worker, &request)?;
 
     let kv = worker.kv_pool_of(&engine);
     let allow_migration = request.supports_migration
@@ -378,7 +378,7 @@ pub(super) fn validate_request(
         return Err(invalid(message, "partial_outputs"));
     }
 
-    check_admits(worker, request)?;
+    check_admitting_or_continuing(worker, request)?;
     let engine = worker.engine_handle.get().ok_or_else(restarting)?;
     let limits = engine.limits.get().ok_or_else(restarting)?;
     if engine.load.borrow().load.waiting >= limits.max_waiting {
@@ -388,7 +388,10 @@ pub(super) fn validate_request(
 }
 
 /// A draining worker may be the last with its weights, so it still continues their responses.
-fn check_admits(worker: &WorkerContext, request: &WorkerRequest) -> Result<(), RpcError> {
+fn check_admitting_or_continuing(
+    worker: &WorkerContext,
+    request: &WorkerRequest,
+) -> Result<(), RpcError> {
     if request.is_continuation && worker.state().admits_continuations() {
         return Ok(());
     }

@@ -62,7 +62,7 @@ pub enum InjectedFault {
     #[display("pause")]
     Pause,
     /// Finishes the running sequences, and then serves other weights as another model version.
-    /// Engines start with weights 0. The active fault stays.
+    /// The default weights are 0. Unlike the other variants, this does not replace the active fault.
     #[display("weights={_0}")]
     Weights(u32),
 }
