@@ -1,0 +1,149 @@
+//! Tests for quorums, ballots and competing proposers.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::subsequence;
+
+use super::*;
+use crate::responses::store::log::{Entry, Section};
+
+/// The token is an index into the test's acceptors.
+fn voters(tokens: impl IntoIterator<Item = u64>) -> Vec<Voter> {
+    let voter = |token| Voter {
+        node: NodeId::new("n").unwrap(),
+        address: ([127, 0, 0, 1], 1).into(),
+        token,
+    };
+    tokens.into_iter().map(voter).collect()
+}
+
+fn undecided(num_voters: u64) -> Decision {
+    Decision {
+        version: 0,
+        voters: voters(0..num_voters),
+        outcome: Outcome::Undecided,
+    }
+}
+
+/// Runs a proposer against voters that are up (`u`), gone (`g`) or silent (`s`).
+fn run(goal: Goal, states: &str) -> Option<Step> {
+    let first = undecided(states.len() as u64);
+    let mut acceptors = [0, 1, 2].map(Acceptor::new);
+    let mut proposer = Proposer::new(goal, first.clone(), 1);
+    loop {
+        let voters = first.voters.iter().zip(states.chars());
+        let mut responding = voters.filter(|(_, state)| *state != 's');
+        let step = responding.find_map(|(voter, state)| {
+            let acceptor = &mut acceptors[voter.token as usize];
+            acceptor.handle(proposer.request());
+            proposer.on_reply(voter, (state == 'u').then(|| acceptor.clone()))
+        });
+        if step != Some(Step::Continue) {
+            return step;
+        }
+    }
+}
+
+#[test]
+fn a_silent_voter_is_outvoted_but_never_presumed_gone() {
+    for states in ["u", "uu", "ug", "usu", "guu"] {
+        assert_eq!(run(Goal::Delete, states), Some(Step::Chosen), "{states}");
+    }
+    for states in ["us", "gs", "uss", "ugs"] {
+        assert_eq!(run(Goal::Delete, states), None, "{states}");
+        assert_eq!(run(Goal::CheckQuorum, states), None, "{states}");
+    }
+}
+
+#[test]
+fn a_read_needs_half_of_the_voters() {
+    assert_eq!(run(Goal::Read, "us"), Some(Step::Confirmed));
+    assert_eq!(run(Goal::Read, "uss"), None);
+    assert_eq!(run(Goal::Read, "ugg"), Some(Step::Lost));
+}
+
+#[test]
+fn a_voter_that_left_after_enlisting_is_not_installed() {
+    let [with_leaver, without_leaver] = [0..2, 0..1].map(|tokens| Goal::Reconfigure {
+        after: 0,
+        voters: voters(tokens),
+    });
+
+    for num_voters in 1..=3 {
+        let left = without_leaver.next_decision(&undecided(num_voters));
+        assert_eq!(with_leaver.next_decision(&left.unwrap()), None);
+    }
+}
+
+fn goals() -> impl Strategy<Value = Goal> {
+    let end = |byte| Position::default().after(&Entry::Value(Section::Event, vec![byte].into()));
+    prop_oneof![
+        Just(Goal::Read),
+        Just(Goal::Delete),
+        any::<u8>().prop_map(move |byte| Goal::End(end(byte))),
+        (0..3u64, subsequence(voters(0..4), 1..=MAX_VOTERS))
+            .prop_map(|(after, voters)| Goal::Reconfigure { after, voters }),
+    ]
+}
+
+struct Attempt {
+    proposer: Proposer,
+    replied: Vec<u64>,
+    /// The latest version that was known anywhere at the first request.
+    floor: Option<usize>,
+}
+
+proptest! {
+    #[test]
+    fn decisions_hold_despite_rivals_lost_replies_and_restarts(
+        num_voters in 1..=3u64,
+        goals in vec(goals(), 8),
+        deliveries in vec((0..3usize, 0..6usize, 0..60u8), 300),
+    ) {
+        let mut history = vec![undecided(num_voters)];
+        let mut acceptors = [0, 1, 2, 3].map(Acceptor::new);
+        let start = |(goal, id)| Attempt {
+            proposer: Proposer::new(goal, undecided(num_voters), id),
+            replied: Vec::new(),
+            floor: None,
+        };
+        let mut attempts: Vec<_> = goals.into_iter().zip(1..).map(start).collect();
+
+        for (index, target, fault) in deliveries {
+            let Some(attempt) = attempts.get_mut(index) else { continue };
+            let floor = *attempt.floor.get_or_insert(history.len() - 1);
+            let request = attempt.proposer.request().clone();
+            let voter = &request.decided.voters[target % request.decided.voters.len()];
+
+            let acceptor = &mut acceptors[voter.token as usize];
+            if fault == 0 {
+                *acceptor = Acceptor::new(u64::MAX);
+            }
+            acceptor.handle(&request);
+            if fault > 45 || attempt.replied.contains(&voter.token) {
+                continue;
+            }
+
+            attempt.replied.push(voter.token);
+            let Some(step) = attempt.proposer.on_reply(voter, Some(acceptor.clone())) else {
+                continue;
+            };
+            attempt.replied.clear();
+
+            let decided = &attempt.proposer.request().decided;
+            let version = decided.version as usize;
+            if version == history.len() {
+                let before = history[version - 1].outcome;
+                let holds = [before, Outcome::Deleted].contains(&decided.outcome);
+                prop_assert!(holds || before == Outcome::Undecided);
+                history.push(decided.clone());
+            }
+            prop_assert_eq!(decided, &history[version]);
+
+            if matches!(step, Step::Confirmed | Step::Chosen | Step::Lost) {
+                prop_assert!(step != Step::Confirmed || version >= floor, "stale read");
+                attempts.remove(index);
+            }
+        }
+    }
+}
