@@ -308,3 +308,6 @@ impl Log {
         Position { len, hash }
     }
 }
+
+#[cfg(test)]
+mod tests;

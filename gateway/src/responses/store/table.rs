@@ -592,3 +592,6 @@ impl Records {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

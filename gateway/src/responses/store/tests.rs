@@ -9,6 +9,8 @@ use futures::future::BoxFuture;
 use starling_ids::{Incarnation, NodeId};
 
 use super::consensus::{Decision, Goal, Proposer, Step, Voter};
+use super::log::Entry;
+use super::request::WriteOperation;
 use super::*;
 
 const TTL: Duration = Duration::from_secs(60);
@@ -298,4 +300,70 @@ async fn a_running_response_is_evicted_only_for_another_tenant() {
     assert!(is_stored(&running[0]).await);
     store(&logs, "b", 20_000).await.unwrap();
     assert!(!is_stored(&running[0]).await && is_stored(&running[1]).await);
+}
+
+#[tokio::test]
+async fn a_reclaim_discards_uncommitted_values() {
+    let log = new_log(&SingleCopy::new(1 << 20), "a");
+    let mut writer = start(&log, b"0").await.unwrap();
+    writer.push(Section::Event, "flushed".into());
+    writer.flush().await.unwrap();
+    writer.push(Section::Event, "pending".into());
+
+    writer.reclaim().await.unwrap();
+    writer.end();
+    writer.flush().await.unwrap();
+
+    assert_eq!(values(&log, Selection::All).await.unwrap(), ["0"]);
+}
+
+#[tokio::test]
+async fn a_reader_notices_the_end_and_does_not_copy_short_values() {
+    let log = new_log(&SingleCopy::new(1 << 20), "a");
+    let mut writer = start(&log, b"0").await.unwrap();
+    let mut reader = log.reader(Selection::All);
+    reader.next_page(false).await.unwrap();
+    assert!(!reader.is_ended());
+
+    let event = Bytes::from("1");
+    writer.push(Section::Event, event.clone());
+    writer.end();
+    writer.flush().await.unwrap();
+
+    let page = reader.next_page(false).await.unwrap();
+    assert!(reader.is_ended());
+    assert_eq!(page[0].1.as_ptr(), event.as_ptr());
+}
+
+#[test]
+fn only_the_write_that_creates_a_log_keeps_its_end() {
+    let end_after = |after| LogWrite {
+        tenant: "a".to_owned(),
+        operation: WriteOperation::Append {
+            after,
+            entries: vec![Entry::Commit, Entry::End],
+            final_size: 0,
+        },
+    };
+
+    let mut first = end_after(Position::default());
+    assert_eq!(first.creates_for(), Some("a"));
+    assert!(!first.take_end());
+
+    let mut later = end_after(Position::default().after(&Entry::Commit));
+    assert_eq!(later.creates_for(), None);
+    assert!(later.take_end());
+    assert!(!later.take_end());
+}
+
+#[test]
+fn response_and_item_ids_round_trip() {
+    let text = format!("resp_07{}", "00".repeat(23));
+    let id = ResponseId::parse(&text).unwrap();
+    assert_eq!(id.to_string(), text);
+    assert_eq!(id.seed(), 7);
+
+    let item = id.item_id("msg", 12);
+    assert_eq!(ResponseId::parse_item_id(&item), Some((id, 12)));
+    assert_eq!(ResponseId::parse(&item), None);
 }

@@ -75,6 +75,73 @@ fn a_voter_that_left_after_enlisting_is_not_installed() {
     }
 }
 
+/// Runs one round against the only voter.
+fn run_round(proposer: &mut Proposer, acceptor: &mut Acceptor) -> Step {
+    let voter = &voters([acceptor.token])[0];
+    acceptor.handle(proposer.request());
+    proposer.on_reply(voter, Some(acceptor.clone())).unwrap()
+}
+
+#[test]
+fn only_a_deletion_follows_an_end_and_nothing_follows_a_deletion() {
+    let end = Goal::End(Position::default());
+
+    let ended = end.next_decision(&undecided(1)).unwrap();
+    assert_eq!(end.next_decision(&ended), None);
+
+    let deleted = Goal::Delete.next_decision(&ended).unwrap();
+    assert_eq!(deleted.version, 2);
+    assert_eq!(end.next_decision(&deleted), None);
+    assert_eq!(Goal::Delete.next_decision(&deleted), None);
+}
+
+#[test]
+fn a_preempted_proposal_is_refused_and_succeeds_with_a_higher_ballot() {
+    let mut acceptor = Acceptor::new(0);
+    let mut proposer = Proposer::new(Goal::Delete, undecided(1), 1);
+    let mut rival = Proposer::new(Goal::Delete, undecided(1), 2);
+    run_round(&mut proposer, &mut acceptor);
+    run_round(&mut rival, &mut acceptor);
+
+    assert_eq!(run_round(&mut proposer, &mut acceptor), Step::Preempted);
+    assert_eq!(acceptor.proposed_outcome(), None);
+
+    assert_eq!(run_round(&mut proposer, &mut acceptor), Step::Continue);
+    assert_eq!(run_round(&mut proposer, &mut acceptor), Step::Chosen);
+}
+
+#[test]
+fn a_read_completes_an_accepted_proposal() {
+    let mut acceptor = Acceptor::new(0);
+    let mut writer = Proposer::new(Goal::Delete, undecided(1), 1);
+    run_round(&mut writer, &mut acceptor);
+    run_round(&mut writer, &mut acceptor);
+
+    let mut reader = Proposer::new(Goal::Read, undecided(1), 2);
+    for step in [
+        Step::Preempted,
+        Step::Continue,
+        Step::Continue,
+        Step::Confirmed,
+    ] {
+        assert_eq!(run_round(&mut reader, &mut acceptor), step);
+    }
+
+    assert_eq!(acceptor.decided.unwrap().outcome, Outcome::Deleted);
+}
+
+#[test]
+fn an_outdated_proposer_learns_the_latest_decision() {
+    let deleted = Goal::Delete.next_decision(&undecided(1)).unwrap();
+    let mut acceptor = Acceptor::new(0);
+    acceptor.handle(&VoteRequest::learn(deleted.clone()));
+
+    let mut proposer = Proposer::new(Goal::End(Position::default()), undecided(1), 1);
+    assert_eq!(run_round(&mut proposer, &mut acceptor), Step::Continue);
+    assert_eq!(run_round(&mut proposer, &mut acceptor), Step::Confirmed);
+    assert_eq!(proposer.request().decided, deleted);
+}
+
 fn goals() -> impl Strategy<Value = Goal> {
     let end = |byte| Position::default().after(&Entry::Value(Section::Event, vec![byte].into()));
     prop_oneof![
