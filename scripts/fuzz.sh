@@ -8,6 +8,7 @@ targets=${1:-$(basename -s .rs tests/fuzz/src/bin/*.rs)}
 seconds=$2
 shift 2
 build=${CARGO_TARGET_DIR:-target}
+limits="-timeout=10 -rss_limit_mb=1024"
 scripts/need.sh cargo c++
 
 for target in $targets; do
@@ -16,12 +17,12 @@ for target in $targets; do
         --profile test --config profile.test.package.starling-engine.incremental=true \
         --features starling/test-dependencies,starling-fuzz/libfuzzer
     if [ -f "${1:-}" ]; then
-        exec "$build/debug/$target" "$@"
+        exec "$build/debug/$target" $limits "$@"
     fi
 
     corpus=$build/fuzz/$target
     mkdir -p "$corpus"
     STARLING_FUZZ_CORPUS=$corpus "$build/debug/$target" -max_total_time="$seconds" -max_len=4096 \
-        -timeout=10 -rss_limit_mb=1024 -entropic_scale_per_exec_time=1 -print_final_stats=1 \
+        $limits -entropic_scale_per_exec_time=1 -print_final_stats=1 \
         -artifact_prefix="$corpus-" "$@" "$corpus"
 done
