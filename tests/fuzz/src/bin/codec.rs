@@ -1,4 +1,6 @@
 //! Fuzzes the MessagePack codec with the messages of the request plane.
+//!
+//! The first header byte selects the message type.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,6 @@
 //! Fuzzes the response streams of remote engines, from server-sent events to output tokens.
+//!
+//! The header bytes select the protocol, the request's options and its token limit.
 #![no_main]
 
 use std::sync::{Arc, LazyLock};

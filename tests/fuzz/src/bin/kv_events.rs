@@ -1,5 +1,8 @@
 //! Fuzzes KV events on their way into the router's index: ZeroMQ frames, an engine's payloads, and
 //! a worker's own events.
+//!
+//! The header bytes are the kind of input and, for an engine's payloads, the block size and the
+//! number of blocks to track.
 #![no_main]
 
 #[expect(dead_code, reason = "the target does not subscribe")]

@@ -1,4 +1,6 @@
 //! Fuzzes the request bodies of every API, through the gateway's routes to a scripted backend.
+//!
+//! The first two header bytes select the route and the gateway's configuration.
 #![no_main]
 
 use std::sync::{Arc, LazyLock};

@@ -1,5 +1,8 @@
 //! Fuzzes the reduction, lowering and compilation of JSON schemas, regexes, grammars and choices,
 //! and samples an output from each.
+//!
+//! The header bytes select the syntax, strictness and the sampling seed. The body is JSON: an
+//! object is a schema, a string is a regex or a grammar, and an array lists choices.
 #![no_main]
 
 use std::sync::LazyLock;

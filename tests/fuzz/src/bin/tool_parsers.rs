@@ -1,4 +1,7 @@
 //! Fuzzes every tool call and reasoning parser, from output tokens to a chat message.
+//!
+//! The header bytes are the tool format, the reasoning format and five flags, of which the lowest
+//! three configure the parser.
 #![no_main]
 
 use std::sync::{Arc, LazyLock};
