@@ -40,11 +40,26 @@ fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, seed: u32| {
 
 fn add_seeds() {
     for (protocol, engine) in (0..).zip(["vllm", "sglang"]) {
+        let mut deltas = Vec::new();
         for exchange in seeds::recorded_exchanges(engine) {
             let events = parse_events(exchange.response.as_bytes());
             seeds::add([protocol, 0, 8], &exchange.response);
             seeds::add([protocol, 1, 8], json!(events).to_string());
+
+            let request = build_request(0, 9);
+            deltas.extend(parse_response(
+                *select(PROTOCOLS, protocol),
+                &request,
+                &CODEC,
+                &events,
+            ));
         }
+
+        // A parser that rejected everything would pass all other checks.
+        assert!(
+            deltas.iter().any(|delta| !delta.tokens.is_empty()),
+            "no recording of {engine} is parsed"
+        );
     }
 
     for protocol in 0..PROTOCOLS.len() as u8 {

@@ -7,8 +7,8 @@ use std::sync::{Arc, LazyLock};
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
-use axum::http::Request;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{Request, StatusCode};
 use futures::future::{BoxFuture, ready};
 use futures::{StreamExt, stream};
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
@@ -77,7 +77,7 @@ static GATEWAYS: LazyLock<Vec<Router>> = LazyLock::new(|| {
     (0..).zip(modes).map(start).collect()
 });
 
-fuzz_target!(init: add_seeds(), |input| {
+fuzz_target!(init: { check_valid_requests(); add_seeds() }, |input| {
     let ([route, gateway, _], body) = split_input(input);
     let (path, _) = select(ROUTES, route);
     RUNTIME.block_on(post(select(&GATEWAYS, gateway), path, body));
@@ -85,6 +85,19 @@ fuzz_target!(init: add_seeds(), |input| {
 fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, seed: u32| {
     MUTATOR.mutate(data, size, max_size, seed)
 });
+
+/// A gateway that refused everything would pass all other checks.
+fn check_valid_requests() {
+    for (path, required) in ROUTES.iter().filter(|(path, _)| !path.contains("audio")) {
+        let body = required.replacen('{', r#"{"model": "m", "#, 1);
+        let is_served = |gateway| {
+            RUNTIME
+                .block_on(post(gateway, path, body.as_bytes()))
+                .is_success()
+        };
+        assert!(GATEWAYS.iter().any(is_served), "no gateway serves {path}");
+    }
+}
 
 fn add_seeds() {
     for (route, (path, required)) in (0..).zip(ROUTES) {
@@ -152,7 +165,7 @@ async fn start_gateway(index: u8, processing: ProcessingMode) -> Router {
     gateway.expect("gateway should start").into_router()
 }
 
-async fn post(gateway: &Router, path: &str, body: &[u8]) {
+async fn post(gateway: &Router, path: &str, body: &[u8]) -> StatusCode {
     let content_type = if path.contains("audio") {
         FormWriter::new(BOUNDARY).content_type()
     } else {
@@ -184,6 +197,7 @@ async fn post(gateway: &Router, path: &str, body: &[u8]) {
             serde_json::from_str::<IgnoredAny>(event).expect(event);
         }
     }
+    status
 }
 
 /// Checks each request that passes validation, and answers it with a fixed output.
