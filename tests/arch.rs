@@ -149,6 +149,7 @@ const IO_FREE: &[&str] = &[
     "gateway/src/pass_through/decoder.rs",
     "gateway/src/postprocess",
     "gateway/src/preprocess",
+    "gateway/src/responses/store/consensus.rs",
     "gateway/src/responses/store/log.rs",
     "gateway/src/translate",
     "kv/direct/src/plan",
