@@ -70,6 +70,9 @@ pub struct RequestOutcome {
     /// How the response ended, as a turn of a session.
     #[serde(default)]
     pub ending: TurnEnding,
+    /// Prompt tokens as the engine counted them; 0 if unknown.
+    #[serde(default)]
+    pub prompt_tokens: u32,
 }
 
 impl RequestOutcome {

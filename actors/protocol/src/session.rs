@@ -12,6 +12,8 @@ pub enum TurnEnding {
     /// The response called no tool, so the next turn probably waits for a person.
     #[default]
     Answer,
+    /// The response was a plain completion, in which tool calls cannot be recognized.
+    RawText,
     /// The response called a tool.
     ToolCall,
     /// The client declared this turn to be its last.
@@ -32,8 +34,13 @@ impl SharedTurnEnding {
     /// Returns the ending recorded so far.
     pub fn get(&self) -> TurnEnding {
         let value = self.0.load(Ordering::Relaxed);
-        let mut endings = [TurnEnding::ToolCall, TurnEnding::SessionEnd].into_iter();
+        let endings = [
+            TurnEnding::RawText,
+            TurnEnding::ToolCall,
+            TurnEnding::SessionEnd,
+        ];
         endings
+            .into_iter()
             .find(|ending| *ending as u8 == value)
             .unwrap_or_default()
     }

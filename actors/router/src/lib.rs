@@ -13,6 +13,7 @@ pub mod core;
 pub mod disagg;
 pub mod explain;
 mod integer_hash;
+pub mod mechanisms;
 pub mod poison;
 pub mod policy;
 mod preemption;

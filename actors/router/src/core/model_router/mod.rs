@@ -30,6 +30,7 @@ use crate::explain::cache_miss::PromptHistory;
 use crate::explain::decision_log::{DecisionHeader, DecisionLog};
 use crate::explain::regret::{PrefillWork, RegretEstimator, RegretStats, SAMPLE_INTERVAL};
 use crate::integer_hash::mix;
+use crate::mechanisms::Interventions;
 use crate::policy::{LatencyScorer, Policy, ScoringBuffers, ScoringContext, Selection};
 use crate::request::{PeerPull, Placement, ReservationId, SchedulingRequest};
 use crate::stats::service_time::ServiceTimeModel;
@@ -77,6 +78,7 @@ pub struct ModelRouter {
     decision_log: DecisionLog,
     prompt_history: PromptHistory,
     eligibility: Eligibility,
+    pub(crate) interventions: Interventions,
     tenant_slots: TenantSlots,
     regret_estimator: RegretEstimator,
     rebalancer: Rebalancer,
@@ -117,6 +119,7 @@ impl ModelRouter {
             decision_log: DecisionLog::default(),
             prompt_history: PromptHistory::default(),
             eligibility: Eligibility::default(),
+            interventions: Interventions::default(),
             tenant_slots: TenantSlots::default(),
             regret_estimator: RegretEstimator::default(),
             rebalancer: Rebalancer::default(),
