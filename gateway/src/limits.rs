@@ -13,8 +13,8 @@ pub struct Limits {
     pub max_requests: usize,
     /// Maximum requests held for models that are scaled to zero.
     pub max_cold_start_requests: usize,
-    /// Time for which a request is held for a model that is scaled to zero.
-    pub cold_start_timeout: Duration,
+    /// Time from its arrival for which a request may wait for a worker.
+    pub queue_timeout: Duration,
     /// Maximum connections with a completion request in flight. Idle connections are evicted above
     /// this number.
     pub max_connections: usize,
@@ -78,7 +78,7 @@ impl Default for Limits {
         Self {
             max_requests: 4096,
             max_cold_start_requests: 256,
-            cold_start_timeout: Duration::from_secs(300),
+            queue_timeout: Duration::from_secs(300),
             max_connections: 8192,
             max_http2_streams: 256,
             max_header_size: 16 << 10,
@@ -131,9 +131,9 @@ impl Limits {
         check_range("tenant_share_percent", self.tenant_share_percent, 1, 100)?;
         check_range("tenant_slots_percent", self.tenant_slots_percent, 1, 100)?;
         check_range("tokenizer_threads", self.tokenizer_threads, 0, 1_024)?;
+        check_range("queue_timeout", self.queue_timeout.as_secs(), 1, 86_400)?;
 
         let durations = [
-            ("cold_start_timeout", self.cold_start_timeout),
             ("header_timeout", self.header_timeout),
             ("connection_idle_timeout", self.connection_idle_timeout),
             ("body_timeout", self.body_timeout),

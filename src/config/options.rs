@@ -17,7 +17,7 @@ impl Settings {
         Limits {
             max_requests: self.max_concurrent_requests,
             max_cold_start_requests: self.max_cold_start_requests,
-            cold_start_timeout: self.cold_start_timeout,
+            queue_timeout: self.queue_timeout,
             max_connections: self.max_connections,
             request_memory: self.request_memory as usize,
             response_store_size: self.response_store_size as usize,

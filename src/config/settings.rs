@@ -419,8 +419,9 @@ settings! {
         /// Maximum requests per model queued at the router while all workers are busy; 0 disables
         /// queueing
         max_queued_requests: usize = "max-queued-requests" "N" alias "queue-max", Integer(0..=1_048_576), Fixed("1024");
-        /// Maximum queueing time; requests predicted to exceed it are rejected immediately
-        queue_timeout: Duration = "queue-timeout-secs" "SECS" alias "queue-secs", Seconds(1..=86_400), Fixed("60");
+        /// Maximum wait for a worker, counted from a request's arrival and including a cold start;
+        /// requests predicted to exceed it are rejected immediately
+        queue_timeout: Duration = "queue-timeout-secs" "SECS" alias "queue-secs", Seconds(1..=86_400), Fixed("300");
         /// Longest wait for KV memory of a session that has lost its cache; 0 turns session
         /// scheduling off
         max_session_wait: Duration = "max-session-wait-secs" "SECS", Seconds(0..=86_400), Fixed("240");
@@ -476,8 +477,6 @@ settings! {
         /// Time without requests after which a model is scaled to zero, if --planner-min-replicas
         /// is 0
         planner_idle_timeout: Duration = "planner-idle-timeout-secs" "SECS", Seconds(1..=604_800), Fixed("300");
-        /// Maximum time that a gateway holds a request for a model that is scaled to zero
-        cold_start_timeout: Duration = "cold-start-timeout-secs" "SECS", Seconds(1..=3600), Fixed("300");
         /// Maximum number of requests that a gateway holds for models that are scaled to zero;
         /// further ones get 503, or 429 over the tenant share
         max_cold_start_requests: usize = "max-cold-start-requests" "N", Integer(0..=65_536), Fixed("256");

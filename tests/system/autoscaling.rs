@@ -462,7 +462,7 @@ async fn held_requests_are_bounded_in_number_and_time() {
     args.extend([
         "--max-cold-start-requests",
         "2",
-        "--cold-start-timeout-secs",
+        "--queue-timeout-secs",
         "3",
     ]);
     let gateway = cluster.up("gateway", &args).await;
@@ -478,7 +478,7 @@ async fn held_requests_are_bounded_in_number_and_time() {
                 .filter(|(_, error)| error.to_string().contains(flag))
                 .count()
         };
-        assert_eq!(count("--cold-start-timeout-secs"), 2, "{responses:?}");
+        assert_eq!(count("--queue-timeout-secs"), 2, "{responses:?}");
         assert_eq!(count("--max-cold-start-requests"), 1, "{responses:?}");
     }
 

@@ -89,6 +89,8 @@ pub(super) struct RequestDispatcher {
     pub(super) spec: GenerateSpec,
     pub(super) context: Context,
     pub(super) deadline: Instant,
+    /// When the request arrived at the gateway.
+    pub(super) arrived_at: Instant,
     pub(super) started_at: Instant,
     pub(super) num_failovers: u32,
     pub(super) trace: Option<DecisionTrace>,
@@ -139,6 +141,7 @@ impl RequestDispatcher {
             spec,
             context,
             deadline,
+            arrived_at: Instant::now(),
             started_at: Instant::now(),
             num_failovers: 0,
             trace: None,
@@ -322,6 +325,12 @@ impl RequestDispatcher {
             let catalog = self.client.catalog_cache.catalog();
             return assign_locally(&self.client, &catalog.draining, &self.route_request);
         }
+
+        // Attempts before the first token share one wait budget. Each later one has its own.
+        let now = Instant::now();
+        let has_output = !self.spec.partial_outputs.is_empty();
+        let waiting_since = if has_output { now } else { self.arrived_at };
+        self.route_request.timeouts.elapsed = now - waiting_since;
 
         let routed = {
             let routing = pin!(route(

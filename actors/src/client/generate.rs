@@ -25,8 +25,10 @@ pub(super) async fn generate(
     rate_limiter: &Arc<RateLimiter>,
     mut call: GenerateCall,
 ) -> Result<GenerateStream, GenerateError> {
-    let deadline = Instant::now() + call.time_left.min(NO_DEADLINE);
-    let wait_deadline = deadline.min(Instant::now() + MODEL_WAIT_TIMEOUT);
+    let now = Instant::now();
+    let arrived_at = now.checked_sub(call.timeouts.elapsed).unwrap_or(now);
+    let deadline = now + call.time_left.min(NO_DEADLINE);
+    let wait_deadline = deadline.min(now + MODEL_WAIT_TIMEOUT);
     client
         .catalog_cache
         .wait_for_model(&call.spec.model, wait_deadline)
@@ -70,6 +72,7 @@ pub(super) async fn generate(
         context,
         deadline,
     );
+    dispatcher.arrived_at = arrived_at;
     dispatcher.trace = call.trace;
     dispatcher.ending = call.ending;
     dispatcher.origin = call.origin;

@@ -28,7 +28,7 @@ use starling_protocol::routing::{
 use starling_router::catalog::{CatalogModel, CatalogWorker};
 use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 use starling_router::workers::saturation_thresholds::best_effort_limit;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::route_request::session_key;
 use super::state::ClientState;
@@ -177,7 +177,16 @@ pub(super) async fn route(
     spec: &GenerateSpec,
     context: &Context,
 ) -> Result<WorkerAssignment, RpcError> {
+    let started_at = Instant::now();
     for num_resubmits in 0..=MAX_RESUBMITS {
+        // The wait in a lost queue counts too. Boxing keeps the future small.
+        let resubmitted = (num_resubmits > 0).then(|| {
+            let mut request = Box::new(request.clone());
+            request.timeouts.elapsed += started_at.elapsed();
+            request
+        });
+        let request = resubmitted.as_deref().unwrap_or(request);
+
         match query_shards(client, request, spec, context).await {
             ShardOutcome::Routed(routed) => return Ok(*routed),
             ShardOutcome::Rejected(rejection) => return Err(rejection),

@@ -69,6 +69,8 @@ pub(crate) struct BatchDispatcher {
     /// One request per prompt, covering all `n` choices. Calls are cloned from these.
     prompts: Vec<BackendRequest>,
     deadline: Option<Instant>,
+    /// When the elapsed time in `prompts` was measured. `None` once the response has output.
+    waiting_since: Option<Instant>,
     /// Memory budget for buffering output that the client has not read yet. `None` unless
     /// streaming.
     buffer: Option<BufferBudget>,
@@ -110,6 +112,7 @@ impl BatchDispatcher {
             recorder: None,
             prompts,
             deadline,
+            waiting_since: Some(Instant::now()),
             buffer,
             pending: Vec::new(),
             running: VecDeque::new(),
@@ -158,6 +161,7 @@ impl BatchDispatcher {
             frame.choice = choice.ok_or(FrameError::UnknownChoice(frame.choice))?;
             let prompt = part.sequences.prompt;
             self.running.rotate_left(index + 1);
+            self.waiting_since = None;
             return Poll::Ready(Ok(Some((prompt, frame))));
         }
 
@@ -249,10 +253,15 @@ impl BatchDispatcher {
         };
         call.spec.choices = end - start;
         call.spec.sampling.seed = call.spec.sampling.seed.wrapping_add(start.into());
+
+        let elapsed = self
+            .waiting_since
+            .map(|since| call.timeouts.elapsed + since.elapsed());
         if self.admitted {
             // The client's timeouts decided whether to start the request. Now it is seen through.
             call.timeouts = Default::default();
         }
+        call.timeouts.elapsed = elapsed.unwrap_or_default();
         call.deadline = self.deadline.map_or(NO_DEADLINE, |deadline| {
             deadline.saturating_duration_since(Instant::now())
         });

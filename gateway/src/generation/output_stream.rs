@@ -202,12 +202,15 @@ impl OutputStream {
             ending,
         };
 
+        let queue_deadline = stream.permit.arrived_at() + app.config.limits.queue_timeout;
+        stream.timeouts.queue_deadline = Some(queue_deadline.into());
         let admitted = poll_fn(|cx| match stream.batch.poll_admitted(cx) {
             Poll::Pending => stream.poll_expired(cx).map(Err),
             ready @ Poll::Ready(_) => ready,
         });
         match admitted.await {
             Ok(()) => {
+                stream.timeouts.record_admission();
                 let is_timed = app.config.per_request_metrics && stream.num_choices() == 1;
                 stream.timing = is_timed.then(|| RequestTiming {
                     accepted: stream.permit.arrived_at().elapsed(),
@@ -390,6 +393,8 @@ impl OutputStream {
 /// The optional total timeout and the stream idle timeout, on one timer.
 struct Timeouts {
     deadline: Option<Instant>,
+    /// The end of the wait budget, until the request is admitted.
+    queue_deadline: Option<Instant>,
     idle_timeout: Duration,
     /// When the wait for the next frame began. Client backpressure does not count toward the idle
     /// timeout.
@@ -406,6 +411,7 @@ impl Timeouts {
         let idle_at = Instant::now() + idle_timeout;
         Self {
             deadline,
+            queue_deadline: None,
             idle_timeout,
             idle_since: None,
             origin,
@@ -413,12 +419,23 @@ impl Timeouts {
         }
     }
 
+    fn record_admission(&mut self) {
+        self.queue_deadline = None;
+        self.idle_since = None;
+    }
+
+    /// Whether the request waits for a worker, within its budget.
+    fn is_queued(&self) -> bool {
+        // A pass-through request has a worker before its first output admits it.
+        self.origin.weights().is_none() && self.queue_deadline.is_some_and(|at| Instant::now() < at)
+    }
+
     fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<RequestError> {
         let idle_at = *self.idle_since.get_or_insert_with(Instant::now) + self.idle_timeout;
         let due = self.deadline.map_or(idle_at, |at| at.min(idle_at));
         while self.timer.as_mut().poll(cx).is_ready() {
             if self.timer.deadline() >= due {
-                if due == idle_at && self.origin.take_pause() {
+                if due == idle_at && (self.origin.take_pause() || self.is_queued()) {
                     self.idle_since = None;
                     return self.poll_expired(cx);
                 }

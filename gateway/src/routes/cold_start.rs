@@ -25,7 +25,7 @@ pub(super) async fn wait_for_model(
     };
 
     let _reservation = permit.reserve_cold_start()?;
-    let timeout = app.config.limits.cold_start_timeout;
+    let timeout = app.config.limits.queue_timeout;
     let total = deadline
         .into_iter()
         .chain(app.config.request_timeout())
@@ -35,9 +35,9 @@ pub(super) async fn wait_for_model(
         () = cold_start => Ok(()),
         () = permit.revoked() => Err(HttpError::ShuttingDown.into()),
         () = sleep(total.saturating_sub(arrived_at.elapsed())) => Err(GenerateError::Deadline.into()),
-        () = sleep(timeout) => {
+        () = sleep(timeout.saturating_sub(arrived_at.elapsed())) => {
             let message = format!(
-                "model `{model}` did not start or resume within {timeout:?} (--cold-start-timeout-secs)"
+                "model `{model}` did not start or resume within {timeout:?} (--queue-timeout-secs)"
             );
             Err(GenerateError::Unavailable(message).into())
         }

@@ -388,7 +388,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
 }
 
 /// Resolves a request's `model` field to a base model, through an alias if necessary. If the field
-/// names a LoRA adapter, selects the adapter in `routing`. Waits for a cold start, under its own timeout.
+/// names a LoRA adapter, selects the adapter in `routing`. Waits for a cold start, up to the queue timeout.
 pub(super) async fn resolve_model(
     app: &AppState,
     permit: &AdmissionPermit,

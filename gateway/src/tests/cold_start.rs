@@ -96,7 +96,7 @@ async fn held_requests_outlast_the_stream_idle_timeout() {
         stream_idle_timeout_ms: 1_000,
         ..GatewayConfig::default()
     };
-    config.limits.cold_start_timeout = Duration::from_secs(2);
+    config.limits.queue_timeout = Duration::from_secs(2);
     let gateway = TestGateway::with_config(&cold_cluster(), config);
     let text = |field: &str| json!({"model": "m", field: "hi"}).to_string();
     let requests = [
@@ -112,7 +112,7 @@ async fn held_requests_outlast_the_stream_idle_timeout() {
     let responses = join_all(requests.map(|(path, body)| gateway.post(path, body))).await;
     for response in responses {
         let text = response.text();
-        assert!(text.contains("--cold-start-timeout-secs"), "{text}");
+        assert!(text.contains("--queue-timeout-secs"), "{text}");
     }
 }
 

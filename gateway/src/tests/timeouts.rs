@@ -1,12 +1,14 @@
 //! The total timeout and the stream idle timeout.
 
+use std::time::{Duration, Instant};
+
 use serde_json::json;
 use starling_protocol::generate::NO_DEADLINE;
 use starling_protocol::sampling::FinishReason;
 
 use super::harness::TestGateway;
 use crate::GatewayConfig;
-use crate::fixtures::cluster::{MockCluster, MockResponse};
+use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockResponse};
 use crate::fixtures::{byte_token, frame};
 
 #[tokio::test]
@@ -34,4 +36,25 @@ async fn silent_generation_hits_the_idle_timeout() {
         "stream_idle_timeout"
     );
     cluster.wait_for_running(0).await;
+}
+
+#[tokio::test]
+async fn idle_timeout_spares_a_queued_request_within_its_wait_budget() {
+    let cluster = MockCluster::new(|_| MockResponse {
+        accept: AcceptBehavior::Never,
+        ..MockResponse::hang(Vec::new())
+    });
+    let budget = Duration::from_secs(3);
+    let mut config = GatewayConfig {
+        stream_idle_timeout_ms: 1_000,
+        ..GatewayConfig::default()
+    };
+    config.limits.queue_timeout = budget;
+    let gateway = TestGateway::with_config(&cluster, config);
+
+    let sent_at = Instant::now();
+    let response = gateway.chat(json!({})).await;
+
+    assert_eq!(response.json()["error"]["code"], "stream_idle_timeout");
+    assert!(sent_at.elapsed() >= budget);
 }
