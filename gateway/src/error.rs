@@ -127,6 +127,9 @@ pub(crate) struct ApiError {
     pub(crate) retry_after: Option<Duration>,
 }
 
+/// Writes an API's events for a stream that is refused after its headers were sent.
+pub(crate) type RefusalWriter = Box<dyn Fn(&ApiError, &mut BytesMut) + Send + Sync>;
+
 const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl RequestError {
@@ -305,6 +308,13 @@ impl ApiError {
         out.extend_from_slice(b",\"code\":");
         json_writer::write_string(out, self.code);
         out.extend_from_slice(b"}}");
+    }
+
+    /// Writes the error envelope as a server-sent event.
+    pub(crate) fn write_event(&self, out: &mut BytesMut) {
+        out.extend_from_slice(b"data: ");
+        self.write_json(out);
+        out.extend_from_slice(b"\n\n");
     }
 
     /// Builds the response. The error is attached as an extension, so that other APIs can reword it.

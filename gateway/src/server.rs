@@ -25,6 +25,7 @@ use tower::{Layer as _, ServiceExt as _};
 
 use crate::admission::AdmissionController;
 use crate::error::HttpError;
+use crate::generation::waiting_stream;
 use crate::http::connection::Connections;
 use crate::http::tls::{ServerTls, TlsError};
 use crate::http::{json_response, origin_policy};
@@ -306,7 +307,9 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
         .route("/v1/models", get(models::list))
         .route("/v1/models/{*id}", get(models::retrieve));
 
-    with_admin(api, app)
+    let interval = app.config.limits.sse_keep_alive;
+    let keep_alive = middleware::from_fn_with_state(interval, waiting_stream::keep_alive);
+    with_admin(api.route_layer(keep_alive), app)
 }
 
 /// Health, metrics and UI routes only, for a node that does not serve the inference API.

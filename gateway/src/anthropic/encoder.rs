@@ -5,7 +5,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::error::error_object;
-use crate::error::ApiError;
+use crate::error::{ApiError, RefusalWriter};
 use crate::generation::encoder::{ApiAdapter, ResponseEncoder};
 use crate::openai::completion_writer::ResponseMetadata;
 use crate::postprocess::{AggregatedOutput, ChoiceDelta, ChoiceFinishReason, Usage};
@@ -31,6 +31,14 @@ impl ApiAdapter for MessagesAdapter {
             stop_sequence: None,
         })
     }
+
+    fn refusal_writer(&self) -> Option<RefusalWriter> {
+        Some(Box::new(write_error_event))
+    }
+}
+
+fn write_error_event(error: &ApiError, out: &mut BytesMut) {
+    ObjectWriter::event(out, "error").field("error", error_object(error));
 }
 
 struct MessageEncoder {
@@ -176,7 +184,7 @@ impl ResponseEncoder for MessageEncoder {
     }
 
     fn write_error(&mut self, out: &mut BytesMut, error: &ApiError, _usage: &Usage) {
-        ObjectWriter::event(out, "error").field("error", error_object(error));
+        write_error_event(error, out);
     }
 
     fn output_copies(&self) -> usize {

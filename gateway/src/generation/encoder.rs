@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use super::recording::Recorder;
-use crate::error::ApiError;
+use crate::error::{ApiError, RefusalWriter};
 use crate::openai::completion_writer::{ResponseMetadata, ResponseWriter};
 use crate::postprocess::{AggregatedOutput, ChoiceDelta, Usage};
 
@@ -43,6 +43,9 @@ pub(crate) trait ApiAdapter: Send + Sync {
     /// Creates the encoder for one attempt at the request.
     fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder>;
 
+    /// Returns the writer of a late refusal, or `None` if no client waits for the stream.
+    fn refusal_writer(&self) -> Option<RefusalWriter>;
+
     /// Returns the recorder of a request that another gateway may have to continue.
     fn recorder(&self) -> Option<Arc<Recorder>> {
         None
@@ -76,8 +79,6 @@ impl ResponseEncoder for ResponseWriter {
     }
 
     fn write_error(&mut self, out: &mut BytesMut, error: &ApiError, _usage: &Usage) {
-        out.extend_from_slice(b"data: ");
-        error.write_json(out);
-        out.extend_from_slice(b"\n\n");
+        error.write_event(out);
     }
 }

@@ -7,3 +7,4 @@ pub(crate) mod read_ahead;
 pub(crate) mod recording;
 pub(crate) mod respond;
 pub(crate) mod sse;
+pub(crate) mod waiting_stream;

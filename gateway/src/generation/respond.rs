@@ -26,8 +26,8 @@ const MAX_HEADER_CANDIDATES: usize = 3;
 /// tokenizer pool, which measures job cost in bytes to tokenize.
 pub(crate) const SERIALIZE_SPEEDUP: usize = 32;
 
-/// Sends the request to the workers and builds the response. On error, nothing has been sent to the
-/// client.
+/// Sends the request to the workers and builds the response. On error, no event has been sent to
+/// the client.
 pub(crate) async fn respond(
     app: &AppState,
     meta: RequestMeta<'_>,

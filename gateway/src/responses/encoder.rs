@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::output_item::{EventSequence, ItemKind, OutputItem};
 use super::store::ResponseId;
 use super::tools::ToolTable;
-use crate::error::ApiError;
+use crate::error::{ApiError, RefusalWriter};
 use crate::generation::encoder::{ApiAdapter, ResponseEncoder};
 use crate::generation::recording::{Recorder, Recording};
 use crate::openai::completion_writer::ResponseMetadata;
@@ -99,6 +99,21 @@ impl ResponseContext {
         })
     }
 
+    /// Writes all events of a stream that no worker accepted.
+    fn write_refusal(&self, error: &ApiError, out: &mut BytesMut) {
+        let created = self.in_progress_document();
+        let failed = self.document(Status::Failed(error), &[], None);
+
+        let mut events = EventSequence::starting_at(0);
+        events
+            .event(out, "response.created")
+            .raw_field("response", &created);
+        write_error_event(out, &mut events, error);
+        events
+            .event(out, "response.failed")
+            .raw_field("response", &failed);
+    }
+
     /// Only a background response is stored if it fails.
     fn is_stored(&self, status: Status<'_>) -> bool {
         self.target.is_stored && (self.is_background() || !matches!(status, Status::Failed(_)))
@@ -178,6 +193,15 @@ impl ApiAdapter for Arc<ResponseContext> {
             logprobs: Vec::new(),
             truncated: false,
         })
+    }
+
+    fn refusal_writer(&self) -> Option<RefusalWriter> {
+        if self.is_background() {
+            return None;
+        }
+        let context = self.clone();
+        let write = move |error: &ApiError, out: &mut BytesMut| context.write_refusal(error, out);
+        Some(Box::new(write))
     }
 
     fn recorder(&self) -> Option<Arc<Recorder>> {

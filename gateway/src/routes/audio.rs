@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::dispatch::{ReceivedRequest, resolve_model};
 use super::unary;
 use crate::admission::AdmissionPermit;
-use crate::error::{HttpError, RequestError};
+use crate::error::{ApiError, HttpError, RequestError};
 use crate::generation::sse;
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::{Route, StatusClass};
@@ -97,6 +97,9 @@ async fn prepare(
     let parsing = app.pool.run(permit.tenant(), cost, job);
     let mut audio = app.with_timeout(arrived_at, parsing).await??;
     permit.release_body();
+    if audio.is_streaming {
+        context.declare_stream(Box::new(ApiError::write_event));
+    }
 
     let name = std::mem::take(&mut audio.model);
     let model = resolve_model(app, permit, &name, &mut routing).await?;
@@ -213,9 +216,8 @@ impl TranscriptStream {
                 self.has_ended = true;
 
                 // The first line break ends an event that the failure may have interrupted.
-                let mut event = BytesMut::from("\ndata: ");
-                error.write_json(&mut event);
-                event.extend_from_slice(b"\n\n");
+                let mut event = BytesMut::from("\n");
+                error.write_event(&mut event);
                 Some(event.freeze())
             }
         }

@@ -27,7 +27,7 @@ use super::cold_start;
 use crate::admission::AdmissionPermit;
 use crate::anthropic::request::THINKING_BUDGET_FIELD;
 use crate::auth::identity::{Caller, RequestIdentity, header_priority};
-use crate::error::{ADAPTER_HEADER, RequestError};
+use crate::error::{ADAPTER_HEADER, ApiError, RequestError};
 use crate::fallback::Fallback;
 use crate::generation::encoder::ApiAdapter;
 use crate::generation::output_stream::{FailedRequest, RequestMeta};
@@ -36,7 +36,7 @@ use crate::http::routing_headers::RoutingHeaders;
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
 use crate::openai::completion_writer::CompletionKind;
-use crate::openai::request::ParsedRequest;
+use crate::openai::request::{ParsedRequest, ResponseMode};
 use crate::openai::validate::invalid_value;
 use crate::pass_through;
 use crate::preprocessed::PreprocessedRequest;
@@ -155,7 +155,8 @@ impl ReceivedRequest {
         context: &RequestContext,
         mut permit: AdmissionPermit,
     ) -> Response {
-        let mut admitted = match AdmittedRequest::<R>::admit(app, &mut permit, self).await {
+        let mut admitted = match AdmittedRequest::<R>::admit(app, context, &mut permit, self).await
+        {
             Ok(admitted) => admitted,
             Err(error) => return json_response::reject(&error, permit),
         };
@@ -170,6 +171,7 @@ impl ReceivedRequest {
 impl<R: ApiRequest> AdmittedRequest<R> {
     async fn admit(
         app: &AppState,
+        context: &RequestContext,
         permit: &mut AdmissionPermit,
         received: ReceivedRequest,
     ) -> Result<Self, RequestError> {
@@ -195,6 +197,14 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         let identity = caller.request_identity(priority, body_priority)?;
         let cache_salt = caller.cache_salt(params.cache_salt.as_deref());
         routing.session = routing.session.or(params.session.take());
+
+        if params.response_mode != ResponseMode::Unary {
+            match api_adapter.as_deref().map(ApiAdapter::refusal_writer) {
+                None => context.declare_stream(Box::new(ApiError::write_event)),
+                Some(Some(writer)) => context.declare_stream(writer),
+                Some(None) => {}
+            }
+        }
 
         let model = resolve_model(app, permit, &params.model, &mut routing).await?;
         // A joining node may have learned of API keys while it waited for the model.

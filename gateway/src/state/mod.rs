@@ -4,7 +4,7 @@ pub(crate) mod tokenizer_pool;
 pub(crate) mod tokenizer_registry;
 pub(crate) mod version_affinity;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use axum::body::Body;
@@ -24,7 +24,7 @@ use version_affinity::VersionAffinity;
 
 use crate::admission::{AdmissionController, AdmissionPermit};
 use crate::auth::identity::{Caller, Scope, is_visible_ascii};
-use crate::error::{ADAPTER_HEADER, HttpError, RequestError};
+use crate::error::{ADAPTER_HEADER, HttpError, RefusalWriter, RequestError};
 use crate::http::connection::OpenRequest;
 use crate::http::routing_headers::{DECISION_RECORD_HEADER, RoutingHeaders};
 use crate::openai::validate::invalid_value;
@@ -51,7 +51,7 @@ pub(crate) struct AppState {
 }
 
 /// The ID and trace context of one request.
-#[derive(Debug, Clone)]
+#[derive(derive_more::Debug, Clone)]
 pub(crate) struct RequestContext {
     pub(crate) request_id: RequestId,
     /// The response's `x-request-id`: the client's value if valid, otherwise `request_id`.
@@ -61,6 +61,9 @@ pub(crate) struct RequestContext {
     /// The client's W3C `baggage` headers, without malformed or excess entries.
     pub(crate) baggage: Baggage,
     pub(crate) record: RequestRecord,
+    /// Set once the response is known to be a stream.
+    #[debug(skip)]
+    pub(crate) refusal_writer: Arc<OnceLock<RefusalWriter>>,
 }
 
 impl RequestContext {
@@ -96,7 +99,13 @@ impl RequestContext {
             trace_parent,
             baggage: parse_baggage(headers),
             record,
+            refusal_writer: Arc::default(),
         }
+    }
+
+    /// Declares that the response is a stream, so that it gets keep-alives while it waits.
+    pub(crate) fn declare_stream(&self, refusal_writer: RefusalWriter) {
+        self.refusal_writer.get_or_init(|| refusal_writer);
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use http_body_util::BodyExt as _;
-use hyper::{HeaderMap, Request, StatusCode};
+use hyper::{HeaderMap, Request, Response, StatusCode};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -28,6 +28,21 @@ pub(super) struct TestResponse {
 }
 
 impl TestResponse {
+    pub(super) async fn read(response: Response<Body>) -> Self {
+        let (head, body) = response.into_parts();
+        let body = body
+            .collect()
+            .await
+            .expect("failed to read the response body")
+            .to_bytes()
+            .to_vec();
+        Self {
+            status: head.status,
+            headers: head.headers,
+            body,
+        }
+    }
+
     pub(super) fn text(&self) -> String {
         String::from_utf8(self.body.clone()).expect("UTF-8")
     }
@@ -95,7 +110,11 @@ impl TestResponse {
             assert_eq!(name.strip_prefix("event: "), data["type"].as_str());
             data
         };
-        self.text().split_terminator("\n\n").map(parse).collect()
+        self.text()
+            .split_terminator("\n\n")
+            .filter(|event| !event.starts_with(':'))
+            .map(parse)
+            .collect()
     }
 
     /// The text of each choice of a chat stream, and its finish reasons.
@@ -146,18 +165,7 @@ impl TestGateway {
             .oneshot(request)
             .await
             .expect("infallible");
-        let (head, body) = response.into_parts();
-        let body = body
-            .collect()
-            .await
-            .expect("failed to read the response body")
-            .to_bytes()
-            .to_vec();
-        TestResponse {
-            status: head.status,
-            headers: head.headers,
-            body,
-        }
+        TestResponse::read(response).await
     }
 
     pub(super) async fn get(&self, path: &str) -> TestResponse {

@@ -31,3 +31,4 @@ mod tenant_isolation;
 mod timeouts;
 mod tool_calling;
 mod ui;
+mod waiting_streams;

@@ -1,0 +1,125 @@
+//! Keeps the connection of a stream alive while the stream waits for a worker.
+//!
+//! A handler responds once a worker has accepted its request, so that a refusal has an HTTP status.
+//! If that takes a keep-alive interval, the client gets status 200, and the handler goes on within
+//! the response body. The handler still owns the admission permit, and dropping the body cancels it.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::middleware::Next;
+use axum::response::Response;
+use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
+use hyper::Request;
+use hyper::body::Frame;
+use tokio::time::{Interval, MissedTickBehavior, timeout};
+
+use super::sse::{KEEP_ALIVE_COMMENT, event_stream_response};
+use crate::auth::identity::Caller;
+use crate::error::{ApiError, RefusalWriter};
+use crate::request_record::{CANCELLED, RequestRecord};
+use crate::state::RequestContext;
+
+/// Middleware that starts the response `interval` after [`RequestContext::declare_stream`] at the
+/// latest.
+pub(crate) async fn keep_alive(
+    State(interval): State<Duration>,
+    request: Request<Body>,
+    next: Next,
+) -> Response {
+    // An in-process caller has no connection, and needs the status and the model version.
+    let is_in_process = request.extensions().get::<Caller>().is_some();
+    let shared = request
+        .extensions()
+        .get::<RequestContext>()
+        .map(|context| (context.record.clone(), context.refusal_writer.clone()));
+    let mut handler: BoxFuture<'static, Response> = Box::pin(next.run(request));
+    let Some((record, refusal_writer)) = shared.filter(|_| !is_in_process) else {
+        return handler.await;
+    };
+
+    // The handler declares a stream while it is polled, so the declaration needs no waker.
+    let until_declared = poll_fn(|cx| match handler.as_mut().poll(cx) {
+        Poll::Pending if refusal_writer.get().is_some() => Poll::Ready(None),
+        polled => polled.map(Some),
+    });
+    if let Some(response) = until_declared.await {
+        return response;
+    }
+    if let Ok(response) = timeout(interval, &mut handler).await {
+        return response;
+    }
+
+    // This outcome stands if the body is dropped before the handler responds.
+    record.update(|summary| summary.stream_error = Some(CANCELLED));
+    let mut ticks = tokio::time::interval(interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    event_stream_response(Body::new(WaitingBody {
+        pending: Some(PendingResponse {
+            record,
+            refusal_writer,
+            handler,
+            ticks,
+        }),
+        events: Body::empty(),
+    }))
+}
+
+/// A handler whose client already has the response headers.
+struct PendingResponse {
+    /// Declared before `handler`, so that a drain waits until the record is written.
+    record: RequestRecord,
+    refusal_writer: Arc<OnceLock<RefusalWriter>>,
+    handler: BoxFuture<'static, Response>,
+    ticks: Interval,
+}
+
+impl PendingResponse {
+    /// Resolves to the events of the handler's stream or of its refusal.
+    fn poll_events(&mut self, cx: &mut Context<'_>) -> Poll<Body> {
+        let (head, body) = ready!(self.handler.as_mut().poll(cx)).into_parts();
+        let error = head.extensions.get::<ApiError>();
+        self.record
+            .update(|summary| summary.stream_error = error.map(|error| error.code));
+
+        let Some((error, write_refusal)) = error.zip(self.refusal_writer.get()) else {
+            return Poll::Ready(body);
+        };
+        let mut events = BytesMut::new();
+        write_refusal(error, &mut events);
+        Poll::Ready(events.freeze().into())
+    }
+}
+
+/// Keep-alive comments while the response is pending, then its events.
+struct WaitingBody {
+    pending: Option<PendingResponse>,
+    events: Body,
+}
+
+impl hyper::body::Body for WaitingBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        if let Some(pending) = &mut self.pending {
+            let Poll::Ready(events) = pending.poll_events(cx) else {
+                let comment = Frame::data(Bytes::from_static(KEEP_ALIVE_COMMENT));
+                return pending.ticks.poll_tick(cx).map(|_| Some(Ok(comment)));
+            };
+            self.events = events;
+            self.pending = None;
+        }
+
+        Pin::new(&mut self.events).poll_frame(cx)
+    }
+}
