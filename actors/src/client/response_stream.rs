@@ -15,6 +15,7 @@ use starling_metrics::Metric;
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::generate::{GenerateError, GenerateFrame, MigrationEvent, WorkerMessage};
 use starling_protocol::routing::RequestProgress;
+use starling_protocol::session::TurnEnding;
 use tokio::time::Instant;
 
 use super::attempt::{Attempt, recv};
@@ -67,6 +68,11 @@ impl GenerateStream {
         let incarnation = attempt.incarnation;
         let hit_blocks = attempt.hit_blocks;
         let num_unfinished = dispatcher.spec.choices;
+        let outcome = RequestOutcome {
+            // Zero for a pass-through request, until the engine reports its usage.
+            prompt_tokens: u32::try_from(dispatcher.spec.prompt.len()).unwrap_or(u32::MAX),
+            ..RequestOutcome::default()
+        };
         let reader = ResponseReader {
             attempt,
             migration: MigrationState::Idle,
@@ -74,7 +80,7 @@ impl GenerateStream {
             dispatcher,
             num_unfinished,
             cached_tokens: vec![CachedTokens::default(); num_unfinished as usize],
-            outcome: RequestOutcome::default(),
+            outcome,
             failed: false,
         };
 
@@ -309,6 +315,14 @@ impl ResponseReader {
     fn record_progress(&mut self, frame: &GenerateFrame) {
         if !frame.has_output() {
             return;
+        }
+
+        if let Some(output) = &frame.pass_through {
+            self.outcome.prompt_tokens = output.prompt_tokens.unwrap_or(self.outcome.prompt_tokens);
+            // The outcome is reported before the gateway sees a call in the last frame.
+            if !output.tool_calls.is_empty() {
+                self.dispatcher.ending.record(TurnEnding::ToolCall);
+            }
         }
 
         let previous = self.pause.last_token.replace(Instant::now());

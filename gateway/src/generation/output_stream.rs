@@ -26,7 +26,7 @@ use crate::auth::identity::RequestIdentity;
 use crate::error::{HttpError, RequestError};
 use crate::http::routing_headers::RoutingHeaders;
 use crate::metrics::StatusClass;
-use crate::openai::completion_writer::buffered_bytes;
+use crate::openai::completion_writer::{CompletionKind, buffered_bytes};
 use crate::openai::structured_output;
 use crate::openai::validate::ValidationError;
 use crate::pass_through::decoder::PassThroughDecoder;
@@ -106,6 +106,7 @@ pub(crate) struct RequestMeta<'a> {
 pub(crate) struct OutputStreamParams<'a> {
     pub(crate) app: &'a AppState,
     pub(crate) meta: RequestMeta<'a>,
+    pub(crate) kind: CompletionKind,
     /// The request field to name in context length errors.
     pub(crate) prompt_field: &'static str,
     /// The request field to name in structured output errors.
@@ -155,6 +156,10 @@ impl OutputStream {
         let prompts = specs.iter().map(new_state).collect();
 
         let ending = meta.routing.initial_ending();
+        if params.kind == CompletionKind::Text {
+            ending.record(TurnEnding::RawText);
+        }
+
         let mut decision_traces = Vec::new();
         let mut calls = Vec::with_capacity(specs.len());
         for mut spec in specs {

@@ -69,6 +69,7 @@ pub(crate) async fn respond(
     let stream_params = OutputStreamParams {
         app,
         meta,
+        kind: job.kind,
         prompt_field: job.prompt_field,
         structured_output_field: job.params.structured_output.map(|output| output.field),
         postprocess: postprocess.map(Arc::new),

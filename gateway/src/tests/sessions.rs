@@ -109,6 +109,13 @@ async fn turn_ends_with_an_answer_a_tool_call_or_the_final_header() {
 }
 
 #[tokio::test]
+async fn text_completion_ends_as_raw_text() {
+    let cluster = cluster_that_says("hi");
+    TestGateway::new(&cluster).completions(json!({})).await;
+    assert_eq!(cluster.calls()[0].ending.get(), TurnEnding::RawText);
+}
+
+#[tokio::test]
 async fn router_is_told_the_stream_idle_timeout() {
     let expected = GatewayConfig::default().stream_idle_timeout();
     assert_eq!(routed(&[], json!({})).await.timeouts.idle, Some(expected));
