@@ -5,8 +5,11 @@
 //! waiting for another. Up to four sequences at a time may wait in the router queue like ordinary
 //! requests, which guarantees progress even with `max_num_seqs` of 1. All further calls are
 //! *best-effort*: the router rejects them unless a worker has spare capacity, so a large batch
-//! cannot crowd out other clients. The `n` choices of a prompt are first tried as one call. If that
-//! is rejected, they are sent one by one, and choice `i` still samples with `seed + i`.
+//! cannot crowd out other clients.
+//!
+//! The first sequence goes alone through the router queue, which admits the whole request. The
+//! remaining choices of each prompt are then tried as one call. If that is rejected, they are sent
+//! one by one. Choice `i` always samples with `seed + i`.
 //!
 //! Concurrency grows as in TCP slow start: each accepted call allows sending [`SLOW_START_GROWTH`]
 //! more, and each finished call one more. A rejection stops growth until an exponential backoff
@@ -240,7 +243,16 @@ impl BatchDispatcher {
         }
     }
 
-    fn send(&mut self, sequences: SequenceRange) {
+    fn send(&mut self, mut sequences: SequenceRange) {
+        // A call with several choices is best-effort, and would bypass the router's admission.
+        if !self.admitted && sequences.choices.len() > 1 {
+            self.unsent.push_front(SequenceRange {
+                prompt: sequences.prompt,
+                choices: 1..sequences.choices.end,
+            });
+            sequences.choices.end = 1;
+        }
+
         let Range { start, end } = sequences.choices;
         let best_effort = end - start > 1 || !self.may_queue();
 
@@ -291,18 +303,16 @@ impl BatchDispatcher {
     /// Requeues a rejected call as single sequences, or returns the error if it is not retryable.
     fn requeue(&mut self, part: InFlightCall, error: RequestError) -> Result<(), RequestError> {
         let retryable = match &error {
-            RequestError::Generate(GenerateError::Overloaded { .. }) => {
-                self.admitted || part.best_effort
-            }
-            RequestError::Generate(GenerateError::TenantLimit { .. }) => self.admitted,
+            RequestError::Generate(
+                GenerateError::Overloaded { .. } | GenerateError::TenantLimit { .. },
+            ) => true,
             RequestError::Generate(GenerateError::Unavailable(_)) => {
                 self.unavailable_retries += u32::from(!part.best_effort);
-                part.best_effort
-                    || (self.admitted && self.unavailable_retries <= MAX_UNAVAILABLE_RETRIES)
+                part.best_effort || self.unavailable_retries <= MAX_UNAVAILABLE_RETRIES
             }
             _ => false,
         };
-        if !retryable {
+        if !self.admitted || !retryable {
             return Err(error);
         }
 

@@ -87,3 +87,36 @@ async fn four_choices_run_in_parallel_without_spare_capacity() {
         () = cluster.wait_for_running(4) => {}
     }
 }
+
+#[tokio::test]
+async fn choices_fan_out_only_after_the_first_has_a_worker() {
+    for (is_held, expected) in [
+        (true, vec![(1, false)]),
+        (false, vec![(1, false), (3, true)]),
+    ] {
+        let cluster = MockCluster::new(move |_| MockResponse {
+            accept: if is_held {
+                AcceptBehavior::Never
+            } else {
+                AcceptBehavior::Immediately
+            },
+            frames: MockFrames::Hang(Vec::new()),
+        });
+        let gateway = TestGateway::new(&cluster);
+        tokio::select! {
+            _ = gateway.chat(json!({"n": 4, "prompt_cache_key": "s"})) => panic!("the request ended"),
+            () = cluster.wait_for_running(expected.len()) => {}
+        }
+
+        let calls = cluster.calls();
+        let parts = calls
+            .iter()
+            .map(|call| (call.spec.choices, call.part.best_effort));
+        assert_eq!(parts.collect::<Vec<_>>(), expected);
+        assert!(
+            calls
+                .iter()
+                .all(|call| call.session.as_deref() == Some("s"))
+        );
+    }
+}

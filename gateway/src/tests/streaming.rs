@@ -132,27 +132,32 @@ async fn choices_are_independent_and_usage_is_summed() {
             Some(FinishReason::Stop),
         ),
     ];
-    let gateway = TestGateway::new(&cluster_with_frames(frames));
+    let cluster = MockCluster::new(move |call| match call.part.index {
+        0 => MockResponse::text("z", FinishReason::Length),
+        _ => MockResponse::frames(frames.clone()),
+    });
+    let gateway = TestGateway::new(&cluster);
 
-    let unary = gateway.chat(json!({"n": 2})).await.json();
-    let texts: Vec<_> = (0..2)
+    let unary = gateway.chat(json!({"n": 3})).await.json();
+    let texts: Vec<_> = (0..3)
         .map(|index| unary["choices"][index]["message"]["content"].clone())
         .collect();
-    assert_eq!(texts, ["abc", "éxy"]);
-    assert_eq!(unary["usage"]["completion_tokens"], 8);
+    assert_eq!(texts, ["z", "abc", "éxy"]);
+    assert_eq!(unary["usage"]["completion_tokens"], 9);
 
-    let stream = gateway.chat(json!({"n": 2, "stream": true})).await;
+    let stream = gateway.chat(json!({"n": 3, "stream": true})).await;
     let expected = [
+        ("z".to_owned(), vec!["length".to_owned()]),
         ("abc".to_owned(), vec!["length".to_owned()]),
         ("éxy".to_owned(), vec!["stop".to_owned()]),
     ];
-    assert_eq!(stream.streamed_choices(2), expected);
+    assert_eq!(stream.streamed_choices(3), expected);
     let roles = stream
         .events()
         .iter()
         .filter(|event| event["choices"][0]["delta"]["role"].is_string())
         .count();
-    assert_eq!(roles, 2);
+    assert_eq!(roles, 3);
 }
 
 #[tokio::test]
