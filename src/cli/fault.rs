@@ -12,6 +12,7 @@ Examples:
   starling fault host-a/0 hang           block the next engine step
   starling fault host-a/0 none           clear the fault
   starling fault host-a/1 crash          panic once; the worker restarts
+  starling fault host-a/1 poison=77      panic on every prompt of 77 tokens
   starling fault host-b/0 slow=5         multiply step latency by 5 (at most 1000)
   starling fault host-b/0 reject         reject new requests as overloaded
   starling fault host-b/0 weights=1      reload with other weights, until weights=0
@@ -30,7 +31,7 @@ Exit codes: 0 success, 1 unknown worker or refused, 2 usage error, 3 no node rea
 pub(super) struct FaultArgs {
     /// The worker, as NODE/INDEX
     worker: String,
-    /// none, hang, crash, fail, pause, slow=FACTOR, reject, weights=NUMBER, wrong-events or output=IDS
+    /// none, hang, crash, fail, pause, poison=LENGTH, slow=FACTOR, reject, weights=NUMBER, wrong-events or output=IDS
     fault: InjectedFault,
     #[command(flatten)]
     admin: AdminArgs,

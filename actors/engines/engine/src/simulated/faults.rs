@@ -2,7 +2,7 @@
 //!
 //! [`FaultyEngine`] checks a shared [`FaultSwitch`] on every step. One fault is active at a time.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -65,6 +65,10 @@ pub enum InjectedFault {
     /// The default weights are 0. Unlike the other variants, this does not replace the active fault.
     #[display("weights={_0}")]
     Weights(u32),
+    /// Panics instead of returning a token for a prompt of exactly this many tokens, not counting
+    /// resumed output. The fault stays active.
+    #[display("poison={_0}")]
+    Poison(usize),
 }
 
 /// An invalid fault specification.
@@ -84,6 +88,7 @@ impl FromStr for InjectedFault {
                 Self::FixedOutput(tokens.try_collect().map_err(|_| invalid())?)
             }
             Some(("slow", factor)) => Self::Slow(factor.parse().map_err(|_| invalid())?),
+            Some(("poison", length)) => Self::Poison(length.parse().map_err(|_| invalid())?),
             Some(("weights", number)) => Self::Weights(number.parse().map_err(|_| invalid())?),
             _ => match text {
                 "none" => Self::None,
@@ -104,7 +109,7 @@ impl InjectedFault {
     /// Describes the text that parses to a fault.
     pub fn syntax() -> String {
         format!(
-            "none, hang, crash, fail, pause, slow=FACTOR (above 1, at most {MAX_SLOWDOWN}), reject, weights=NUMBER, wrong-events or output=ID,ID (1 to {MAX_FIXED_OUTPUT_TOKENS} token IDs)"
+            "none, hang, crash, fail, pause, poison=LENGTH, slow=FACTOR (above 1, at most {MAX_SLOWDOWN}), reject, weights=NUMBER, wrong-events or output=ID,ID (1 to {MAX_FIXED_OUTPUT_TOKENS} token IDs)"
         )
     }
 
@@ -171,6 +176,10 @@ pub struct FaultyEngine {
     reloaded: Option<Capabilities>,
     /// Number of `FixedOutput` tokens that each sequence has emitted so far.
     emitted: HashMap<SequenceId, usize>,
+    /// The sequences that match a `Poison` fault.
+    poisoned: HashSet<SequenceId>,
+    /// Whether one of them has run. The next step panics, so that the prefill takes its time.
+    has_run_poison: bool,
 }
 
 impl FaultyEngine {
@@ -182,6 +191,8 @@ impl FaultyEngine {
             weights: 0,
             reloaded: None,
             emitted: HashMap::new(),
+            poisoned: HashSet::new(),
+            has_run_poison: false,
         };
         engine.reload_if_idle();
         engine
@@ -251,7 +262,7 @@ impl FaultyEngine {
     }
 
     fn apply_submit_fault(
-        &self,
+        &mut self,
         mut request: SequenceRequest,
     ) -> Result<SequenceRequest, SubmitError> {
         if let Some(reason) = self.interruption() {
@@ -266,6 +277,15 @@ impl FaultyEngine {
             }
             // A grammar could end the sequence before the fixed output is complete.
             InjectedFault::FixedOutput(_) => request.structured_output = None,
+            InjectedFault::Poison(length)
+                if request
+                    .prompt
+                    .len()
+                    .checked_sub(request.resumed_tokens as usize)
+                    == Some(length) =>
+            {
+                self.poisoned.insert(request.id);
+            }
             _ => {}
         }
         Ok(request)
@@ -297,7 +317,8 @@ impl Engine for FaultyEngine {
     }
 
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
-        self.inner.submit(self.apply_submit_fault(request)?)
+        let request = self.apply_submit_fault(request)?;
+        self.inner.submit(request)
     }
 
     fn submit_phase(
@@ -311,12 +332,16 @@ impl Engine for FaultyEngine {
 
     fn cancel(&mut self, id: SequenceId) -> bool {
         self.emitted.remove(&id);
+        self.poisoned.remove(&id);
         self.inner.cancel(id)
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
         let fault = self.switch.for_step();
-        assert!(fault != InjectedFault::Crash, "injected crash");
+        assert!(
+            fault != InjectedFault::Crash && !self.has_run_poison,
+            "injected crash"
+        );
         if fault == InjectedFault::Pause {
             return Ok(StepOutput {
                 idle: true,
@@ -327,6 +352,11 @@ impl Engine for FaultyEngine {
         self.reload_if_idle();
         let mut output = self.inner.step()?;
         output.events = self.apply_event_fault(output.events);
+        let is_poisoned = |delta: &SequenceDelta| self.poisoned.contains(&delta.id);
+        if output.deltas.iter().any(is_poisoned) {
+            self.has_run_poison = true;
+            output.deltas.clear();
+        }
         if fault == InjectedFault::Fail {
             self.fail_sequences(&mut output);
         }
@@ -427,6 +457,7 @@ mod tests {
             InjectedFault::Reject,
             InjectedFault::WrongEvents,
             InjectedFault::Weights(3),
+            InjectedFault::Poison(64),
             fixed_output,
         ];
         for fault in all {
@@ -561,6 +592,27 @@ mod tests {
                 && !stored.is_empty()
                 && stored.iter().all(|hash| !cached.contains(hash))
         );
+    }
+
+    #[test]
+    fn poison_crashes_the_engine_only_for_a_prompt_of_its_length() {
+        for (length, resumed_tokens, should_crash) in
+            [(64, 0, true), (63, 0, false), (64, 1, false)]
+        {
+            let (mut engine, switch, model) = faulty_engine();
+            switch.set(InjectedFault::Poison(length));
+            let request = SequenceRequest {
+                resumed_tokens,
+                ..request(&model)
+            };
+            engine.submit(request).expect("accepted");
+
+            let run = || while !engine.step().expect("step should succeed").idle {};
+            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
+
+            assert_eq!(result.is_err(), should_crash, "{length}, {resumed_tokens}");
+            assert_eq!(switch.current(), InjectedFault::Poison(length));
+        }
     }
 
     #[test]
