@@ -162,6 +162,8 @@ pub struct RemoteCacheInfo {
     pub groups: CacheGroups,
     /// Whether the server offloads blocks to tiers of its own.
     pub has_offload_tiers: bool,
+    /// The capacity of the largest of those tiers in blocks, once evictions have shown it.
+    pub offload_capacity: Option<usize>,
 }
 
 /// Wakes the thread that steps an engine.

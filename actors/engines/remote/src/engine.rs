@@ -128,6 +128,7 @@ impl RemoteEngine {
             cache_info: RemoteCacheInfo {
                 groups: CacheGroups::dense(card.block_size as usize),
                 has_offload_tiers: false,
+                offload_capacity: None,
             },
             ignores_offload_events: false,
             state: StateTracker::default(),
@@ -255,6 +256,12 @@ impl RemoteEngine {
             self.inventory.apply(event);
         }
         output.events.extend(events);
+
+        let capacity = self.inventory.offload_capacity();
+        if capacity != self.cache_info.offload_capacity {
+            self.cache_info.offload_capacity = capacity;
+            output.remote_cache = Some(self.cache_info.clone());
+        }
     }
 
     fn update_state(&mut self, state: ServerState, now: Instant, output: &mut StepOutput) {

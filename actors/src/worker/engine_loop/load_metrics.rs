@@ -208,7 +208,7 @@ impl LoadMetrics {
             disk_ms: ENGINE_DISK_COST * block_ms,
             disk_wait_ms: 0.0,
             serves_peers: false,
-            max_blocks: 0,
+            max_blocks: u32::try_from(cache.offload_capacity.unwrap_or(0)).unwrap_or(u32::MAX),
         })
     }
 }

@@ -11,8 +11,6 @@ use starling_kv::hash::tag::shared_hash;
 use starling_kv::index::Tier;
 use starling_kv::offload::TierInventory;
 
-type ParentMap = HashMap<BlockHash, Option<BlockHash>>;
-
 /// The lengths in tokens of the prefixes of a prompt that a server need not compute.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PrefixHit {
@@ -21,18 +19,59 @@ pub(crate) struct PrefixHit {
     pub(crate) offloaded: usize,
 }
 
-/// Cached blocks per storage tier. Each maps to its parent, the preceding block of the prompt.
+/// The blocks of one storage tier.
+#[derive(Debug, Default)]
+struct TierBlocks {
+    /// Maps each block to the preceding block of its prompt.
+    parents: HashMap<BlockHash, Option<BlockHash>>,
+    /// The number of full-attention blocks, in which routers measure prompts.
+    num_full: usize,
+    peak_full: usize,
+    has_evicted: bool,
+}
+
+impl TierBlocks {
+    fn contains(&self, block: &BlockHash) -> bool {
+        self.parents.contains_key(block)
+    }
+
+    fn store(&mut self, mut parent: Option<BlockHash>, blocks: &[BlockHash]) {
+        for block in blocks {
+            if self.parents.insert(*block, parent).is_none() && !is_sparse(*block) {
+                self.num_full += 1;
+            }
+            parent = Some(*block);
+        }
+        self.peak_full = self.peak_full.max(self.num_full);
+    }
+
+    fn remove(&mut self, blocks: &[BlockHash]) {
+        for block in blocks {
+            if self.parents.remove(block).is_some() && !is_sparse(*block) {
+                self.num_full -= 1;
+                self.has_evicted = true;
+            }
+        }
+    }
+
+    /// A tier that evicts has been full. Taking the peak corrects for a removal with another cause.
+    fn capacity(&self) -> Option<usize> {
+        (self.has_evicted || self.peak_full == 0).then_some(self.peak_full)
+    }
+}
+
+/// Cached blocks per storage tier.
 #[derive(Debug, Default)]
 pub(crate) struct BlockInventory {
-    device: ParentMap,
+    device: TierBlocks,
     /// The sparse blocks on the device, which are not part of a chain.
     device_sparse: HashSet<BlockHash>,
-    host: ParentMap,
-    disk: ParentMap,
+    host: TierBlocks,
+    disk: TierBlocks,
 }
 
 impl BlockInventory {
-    fn tier_mut(&mut self, tier: Tier) -> &mut ParentMap {
+    fn tier_mut(&mut self, tier: Tier) -> &mut TierBlocks {
         match tier {
             Tier::Device => &mut self.device,
             Tier::Host => &mut self.host,
@@ -45,30 +84,37 @@ impl BlockInventory {
             KvEvent::Stored { blocks, .. } if blocks.iter().copied().all(is_sparse) => {
                 self.device_sparse.extend(blocks);
             }
-            KvEvent::Stored { parent, blocks } => store(&mut self.device, *parent, blocks),
+            KvEvent::Stored { parent, blocks } => self.device.store(*parent, blocks),
             KvEvent::OffloadStored {
                 tier,
                 parent,
                 blocks,
-            } => store(self.tier_mut(*tier), *parent, blocks),
+            } => self.tier_mut(*tier).store(*parent, blocks),
             KvEvent::Removed { blocks } => {
+                self.device.remove(blocks);
                 for block in blocks {
-                    self.device.remove(block);
                     self.device_sparse.remove(block);
                 }
             }
-            KvEvent::OffloadRemoved { tier, blocks } => remove(self.tier_mut(*tier), blocks),
+            KvEvent::OffloadRemoved { tier, blocks } => self.tier_mut(*tier).remove(blocks),
             KvEvent::Cleared => {
-                self.device.clear();
+                self.device = TierBlocks::default();
                 self.device_sparse.clear();
             }
-            KvEvent::OffloadCleared { tier } => self.tier_mut(*tier).clear(),
+            KvEvent::OffloadCleared { tier } => *self.tier_mut(*tier) = TierBlocks::default(),
         }
     }
 
     /// Number of full-attention blocks in device memory, excluding the offload tiers.
     pub(crate) fn len(&self) -> usize {
-        self.device.len()
+        self.device.parents.len()
+    }
+
+    /// Returns how many blocks the largest offload tier can hold, which servers do not report.
+    /// Returns `None` until every tier in use has evicted a block.
+    pub(crate) fn offload_capacity(&self) -> Option<usize> {
+        let largest = self.host.capacity()?.max(self.disk.capacity()?);
+        (largest > 0).then_some(largest)
     }
 
     /// Looks up a prompt of `prompt_len` tokens whose full blocks are `hashes`.
@@ -85,11 +131,11 @@ impl BlockInventory {
         }
 
         let is_offloaded = |hash| {
-            self.host.contains_key(&hash)
-                || self.disk.contains_key(&hash)
-                || self.disk.contains_key(&shared_hash(hash))
+            self.host.contains(&hash)
+                || self.disk.contains(&hash)
+                || self.disk.contains(&shared_hash(hash))
         };
-        let on_device = |hash: &&BlockHash| self.device.contains_key(hash);
+        let on_device = |hash: &&BlockHash| self.device.contains(hash);
         let on_any_tier = |hash: &&BlockHash| on_device(hash) || is_offloaded(**hash);
         let num_tokens = |num_blocks: usize| max_tokens.min(num_blocks * groups.block_size);
         let device = num_tokens(hashes.iter().take_while(on_device).count());
@@ -103,13 +149,13 @@ impl BlockInventory {
 
     /// Returns `(parent, block)` pairs, with parents before their children.
     pub(crate) fn device_blocks(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        let mut list = Vec::with_capacity(self.device.len());
+        let mut list = Vec::with_capacity(self.device.parents.len());
         let mut visited = HashSet::new();
-        for hash in self.device.keys() {
+        for hash in self.device.parents.keys() {
             let chain_start = list.len();
             let mut next = Some(*hash);
             while let Some(current) = next
-                && let Some(&parent) = self.device.get(&current)
+                && let Some(&parent) = self.device.parents.get(&current)
                 && visited.insert(current)
             {
                 list.push((parent, current));
@@ -125,25 +171,12 @@ impl BlockInventory {
     pub(crate) fn offloaded_blocks(&self) -> Vec<TierInventory> {
         let mut tiers = Vec::new();
         for (tier, blocks) in [(Tier::Host, &self.host), (Tier::Disk, &self.disk)] {
-            if !blocks.is_empty() {
-                let pairs = blocks.iter().map(|(hash, parent)| (*parent, *hash));
+            if !blocks.parents.is_empty() {
+                let pairs = blocks.parents.iter().map(|(hash, parent)| (*parent, *hash));
                 tiers.push((tier, pairs.collect()));
             }
         }
         tiers
-    }
-}
-
-fn store(parents: &mut ParentMap, mut parent: Option<BlockHash>, blocks: &[BlockHash]) {
-    for block in blocks {
-        parents.insert(*block, parent);
-        parent = Some(*block);
-    }
-}
-
-fn remove(parents: &mut ParentMap, blocks: &[BlockHash]) {
-    for block in blocks {
-        parents.remove(block);
     }
 }
 
@@ -221,6 +254,34 @@ mod tests {
         };
         assert_eq!([41, 40, 12].map(hit), [(40, 24), (12, 24), (0, 0)]);
         assert_eq!((inventory.len(), inventory.device_blocks().len()), (10, 12));
+    }
+
+    #[test]
+    fn offload_capacity_is_learned_from_evictions() {
+        let stored = |tier, range: std::ops::Range<u128>| KvEvent::OffloadStored {
+            tier,
+            parent: None,
+            blocks: range.map(hash).collect(),
+        };
+        let removed = |tier, range: std::ops::Range<u128>| KvEvent::OffloadRemoved {
+            tier,
+            blocks: range.map(hash).collect(),
+        };
+        let mut inventory = BlockInventory::default();
+
+        for (event, capacity) in [
+            (stored(Tier::Host, 0..10), None),
+            (removed(Tier::Host, 0..2), Some(10)),
+            (removed(Tier::Host, 2..4), Some(10)),
+            // The tier was not full after all.
+            (stored(Tier::Host, 8..24), Some(20)),
+            (stored(Tier::Disk, 0..50), None),
+            (removed(Tier::Disk, 0..1), Some(50)),
+            (KvEvent::OffloadCleared { tier: Tier::Disk }, Some(20)),
+        ] {
+            inventory.apply(&event);
+            assert_eq!(inventory.offload_capacity(), capacity, "{event:?}");
+        }
     }
 
     #[test]
