@@ -134,8 +134,33 @@ async fn request_that_every_engine_rejects_gets_its_error_and_ejects_none() {
         assert!(body.to_string().contains("as you wished"), "{body}");
     }
 
+    wait_until("a probe has failed", WAIT_TIMEOUT, async || {
+        let probes = fleet
+            .gateway
+            .metric("starling_router_probes_total", "failed");
+        probes.await > 0.0
+    })
+    .await;
     let ejections = fleet.gateway.metric("starling_router_ejections_total", "");
     assert_eq!(ejections.await, 0.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_model_leaves_no_gauge_with_an_old_value() {
+    let mut fleet = Fleet::start(1).await;
+    let gauge = "starling_router_ttft_error_seconds";
+    wait_until("the gauge has a value", WAIT_TIMEOUT, async || {
+        post(&fleet.url(), &fleet.request(0, 4)).await;
+        fleet.gateway.metric(gauge, "").await > 0.0
+    })
+    .await;
+
+    fleet.engines.clear();
+
+    wait_until("the gauge is zero", WAIT_TIMEOUT, async || {
+        fleet.gateway.metric(gauge, "").await == 0.0
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,7 +15,7 @@ use starling_ids::{ModelId, RequestId, WorkerId};
 pub enum Symptom {
     /// Requests fail.
     Errors,
-    /// Requests take several times as long as predicted.
+    /// Requests stall.
     Delays,
     /// Outputs end early.
     ShortOutputs,
@@ -28,7 +28,7 @@ pub enum Symptom {
 pub struct Ejection {
     /// Why the worker was ejected.
     pub reason: Symptom,
-    /// Whether the backoff has ended, and the worker gets a growing number of requests again.
+    /// Whether the worker is being probed for readmission.
     pub is_recovering: bool,
 }
 

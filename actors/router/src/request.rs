@@ -35,7 +35,7 @@ pub struct SchedulingRequest<'a> {
     pub session: Option<&'a str>,
     /// Workers that rejected or failed this request and must not be selected.
     pub exclude: &'a [WorkerId],
-    /// The excluded workers that failed. Other requests avoid them for a short cooldown.
+    /// Workers that failed this request. Unless excluded, they are its last resort.
     pub failed: &'a [WorkerId],
     /// The worker that the request is migrating from, which is excluded without a penalty.
     pub migration_source: Option<&'a WorkerId>,

@@ -7,19 +7,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::supervision::{Handle, TaskOwner};
-use starling_ids::{BlockHash, ModelId, WorkerId};
+use starling_ids::{BlockHash, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap};
 use starling_metrics::Metric;
 use starling_protocol::routing::{RequestProgress, RouteReply};
 use starling_router::core::decision::RoutingDecision;
 use starling_router::core::dispatch::CacheIndex;
 use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouterCore, TICK_INTERVAL};
-use starling_router::explain::regret::RegretStats;
 use starling_router::request::SchedulingRequest;
 use starling_router::sharding::partitioning::WINDOW;
 
 use super::handle::ShardHandle;
 use super::message::{ShardMsg, ShardQuery};
+use super::probes::send_pair;
+use super::regret_gauges::RegretGauges;
 use super::rejection::to_rpc_error;
 use super::route_stream::RouteStreams;
 use super::shard_ownership::{WARMUP_POLL_INTERVAL, WARMUP_TIMEOUT, is_ready};
@@ -42,6 +43,7 @@ pub(crate) struct ShardState {
     /// cannot reach a restarted actor.
     mailbox: Handle<ShardMsg>,
     tasks: TaskOwner,
+    regret: RegretGauges,
     is_queue_timer_armed: bool,
     warmup_deadline: Duration,
     next_health_scan: Duration,
@@ -75,6 +77,7 @@ impl Actor for RouterShard {
             shared,
             mailbox,
             tasks,
+            regret: RegretGauges::default(),
             is_queue_timer_armed: false,
             next_health_scan: Duration::ZERO,
             next_keepalive: Duration::ZERO,
@@ -120,6 +123,7 @@ impl Actor for RouterShard {
                 }
                 state.release(id, now);
             }
+            ShardMsg::Probed(probe, outcomes) => state.core.record_probe(&probe, outcomes, now),
             ShardMsg::TickQueues => state.tick_queues(now),
             ShardMsg::Tick => state.tick(now),
             ShardMsg::UpdateOwnership => state.update_ownership(now),
@@ -160,6 +164,8 @@ impl ShardState {
         self.core.tick(&*self.shared.index, now);
         self.core.rebalance(now);
 
+        self.regret
+            .clear_removed(&self.shared.catalog_cache.catalog());
         metrics::gauge!(Metric::RouterWorkersEjected.name()).set(self.core.num_ejected(now) as f64);
         metrics::gauge!(Metric::RouterSessionsWaiting.name())
             .set(self.core.num_waiting_sessions() as f64);
@@ -290,12 +296,15 @@ impl ShardState {
             Effect::Ejected(worker, reason) => {
                 metrics::counter!(Metric::RouterEjections.name(), "reason" => reason.to_string())
                     .increment(1);
-                tracing::warn!(%worker, %reason, "ejected a worker whose responses differ from those of its peers");
+                tracing::warn!(%worker, %reason, "ejected a worker that fails where its peers succeed");
             }
-            Effect::Diverted(worker, reason) => {
-                metrics::counter!(Metric::RouterDiversions.name(), "reason" => reason.to_string())
-                    .increment(1);
-                tracing::info!(%worker, %reason, "diverting a prefix, session or adapter from a worker");
+            Effect::Probe(probe) => {
+                let cache = self.shared.catalog_cache.clone();
+                let mailbox = self.mailbox.clone();
+                self.tasks.spawner().spawn(async move {
+                    let outcomes = send_pair(&cache, &probe).await;
+                    mailbox.cast(ShardMsg::Probed(probe.into(), outcomes)).ok();
+                });
             }
             Effect::Quarantined(entry) => tracing::warn!(
                 request = %entry.request,
@@ -304,7 +313,7 @@ impl ShardState {
                 engines = entry.workers.len(),
                 "quarantined a request that crashes engines; see `starling quarantine`"
             ),
-            Effect::RegretUpdated(model, regret) => publish_regret(&model, regret),
+            Effect::RegretUpdated(model, regret) => self.regret.publish(model, regret),
         }
         Ok(())
     }
@@ -349,16 +358,5 @@ impl CacheIndex for IndexHandle {
         max_blocks: u32,
     ) {
         self.record_routed_prompt(&decision.worker, decision.incarnation, request, max_blocks);
-    }
-}
-
-fn publish_regret(model: &ModelId, regret: RegretStats) {
-    let gauges = [
-        (Metric::RouterRegretSeconds, regret.regret_ms),
-        (Metric::RouterTtftErrorSeconds, regret.error_ms),
-        (Metric::RouterTtftBiasSeconds, regret.bias_ms),
-    ];
-    for (metric, ms) in gauges {
-        metrics::gauge!(metric.name(), "model" => model.to_string()).set(ms / 1e3);
     }
 }

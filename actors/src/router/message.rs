@@ -3,7 +3,8 @@
 //! The mailbox is unbounded, so senders are bounded instead. A route stream (a client's stream for
 //! one routing attempt) holds a semaphore permit from `Route` until its `Release` is handled, with
 //! at most three `Progress` messages in between. A query holds a permit until it is handled. A
-//! timer is rearmed only when its previous tick is handled.
+//! timer is rearmed only when its previous tick is handled. Each worker is the suspect of at most
+//! one probe at a time.
 
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use starling_protocol::health::{Fingerprint, QuarantinedRequest, WorkerStats};
 use starling_protocol::routing::RequestProgress;
 use starling_router::core::{RouteId, RouteInput};
 use starling_router::stats::traffic::TrafficSnapshot;
+use starling_router::workers::outliers::{Probe, ProbeOutcome};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::route_spans::RouteSpans;
@@ -37,10 +39,12 @@ pub(crate) enum ShardMsg {
         outcome: Option<RequestOutcome>,
         _permit: OwnedSemaphorePermit,
     },
+    /// Records the outcomes of a probe on the suspect and on the peer.
+    Probed(Box<Probe>, [ProbeOutcome; 2]),
     /// Timer, armed only while requests are queued: expires and dispatches them, and sends
     /// keepalives.
     TickQueues,
-    /// Timer: ejects outliers, preempts requests and migrates them off overloaded workers.
+    /// Timer: probes outliers, preempts requests and migrates them off overloaded workers.
     Tick,
     /// Timer: advertises whether the shard is ready to route, and into how many partitions it wants
     /// each model's traffic split.

@@ -177,7 +177,7 @@ impl StatusInputs<'_> {
         let workers = || self.workers.iter().filter(|row| row.stats.model == *name);
         let serving = workers()
             .filter(|row| routable.contains(&row.stats.worker))
-            .filter(|row| row.stats.ejection.is_none_or(|state| state.is_recovering));
+            .filter(|row| row.stats.ejection.is_none());
         let reports = || workers().filter(|row| row.is_routed).map(|row| &row.stats);
 
         ModelStatus {

@@ -46,6 +46,9 @@ class _Handler(BaseHTTPRequestHandler):
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
         if self.path == "/tokenize" and not self.server.script:
             return self.send(Reply({}, 404))
+        # A router's probe can arrive at any time, and must not take a test's reply.
+        if "Starling probe" in str(body):
+            return self.send(self.server.default)
         self.server.requests.append({"path": self.path, **body})
         self.send(self.server.script.popleft() if self.server.script else self.server.default)
 

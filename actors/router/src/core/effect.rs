@@ -12,6 +12,7 @@ use super::decision::RoutingDecision;
 use super::route_request::RouteId;
 use crate::explain::regret::RegretStats;
 use crate::queue::QueueRejection;
+use crate::workers::outliers::Probe;
 use crate::workers::rebalance::RebalancePlan;
 
 /// An event that the driver of a [`RouterCore`](super::RouterCore) delivers to a client or records.
@@ -32,8 +33,8 @@ pub enum Effect {
     Preempt(RouteId),
     /// A worker was ejected.
     Ejected(WorkerId, Symptom),
-    /// The requests with one prefix, session or adapter now avoid a worker.
-    Diverted(WorkerId, Symptom),
+    /// A worker should be compared with a peer.
+    Probe(Probe),
     /// A request was found to crash engines.
     Quarantined(QuarantinedRequest),
     /// A completed request updated the model's regret estimate: how much faster the best worker

@@ -49,6 +49,7 @@ use crate::request::{Placement, SchedulingRequest};
 use crate::sessions::{self, SessionScheduler};
 use crate::sharding::partitioning::{PartitionConfig, PartitionScaler};
 use crate::stats::traffic::{TrafficCounters, TrafficSnapshot};
+use crate::workers::outliers::{Probe, ProbeOutcome};
 use crate::workers::saturation_thresholds::QueueReason;
 use crate::workers::table::ReportedLoad;
 
@@ -148,6 +149,14 @@ impl RouterCore {
     /// Sets a worker's health. Unhealthy workers are selected only as a last resort.
     pub fn update_health(&mut self, worker: &WorkerId, is_healthy: bool) {
         self.models.update_health(worker, is_healthy);
+    }
+
+    /// Records the outcomes of an [`Effect::Probe`] on the suspect and on the peer.
+    pub fn record_probe(&mut self, probe: &Probe, outcomes: [ProbeOutcome; 2], now: Duration) {
+        if let Some(router) = self.models.router_for_worker(&probe.suspect) {
+            router.record_probe(probe, outcomes, now);
+            self.routes.effects.extend(router.poll_outliers(now));
+        }
     }
 
     /// Routes, queues or rejects a request. `overlaps` is the prefix index's result for its prompt.
@@ -281,7 +290,7 @@ impl RouterCore {
             && let Some(sessions) = self.routes.sessions.get_mut(model)
             && sessions.is_admission_due(now)
             && let Some(router) = self.models.router_mut(model)
-            && let eligible = router.unrestricted_workers(now)
+            && let eligible = router.unrestricted_workers()
             && let Some(admission) = sessions.admit(router.workers(), &eligible, now)
         {
             let mut route = admission.payload;
@@ -520,7 +529,6 @@ impl RouterCore {
                 self.routes.poison.release(&attempt);
                 self.routes.end_turn(id, &model, now);
                 if let Some(router) = self.models.router_mut(&model) {
-                    router.check_delay(reservation, now);
                     router.release(reservation);
                 }
                 self.dispatch_queued(&model, caches, now);
@@ -638,15 +646,7 @@ impl RouterCore {
             let Some(router) = self.models.router_mut(&model) else {
                 continue;
             };
-            router.check_workers(now);
-            let effects = &mut self.routes.effects;
-            for (worker, reason) in router.take_new_ejections() {
-                effects.push_back(Effect::Ejected(worker, reason));
-            }
-            for (worker, reason) in router.take_new_diversions() {
-                effects.push_back(Effect::Diverted(worker, reason));
-            }
-
+            self.routes.effects.extend(router.check_workers(now));
             self.preempt(&model, caches, now);
         }
     }

@@ -146,7 +146,7 @@ impl PreemptionPass {
             .claim(&request)
             .filter(|_| request.migration_source.is_none())
             .filter(|claim| self.shares.may_preempt(claim, &self.ranks))?;
-        let eligible = router.workers_for_preemption(&request, now);
+        let eligible = router.workers_for_preemption(&request);
 
         let plans = eligible.into_iter().filter_map(|slot| {
             let position = self.workers.get(&slot)?.occupants.len();

@@ -7,7 +7,7 @@
 //! cost         = ttft + interference + recompute + decode + checkpoint
 //! ttft         = queue + prefill + kv_load + slot_wait + kv_wait
 //!
-//! queue        = Q * r + ceil(Q / T) * s
+//! queue        = Q * r + ceil(Q / T) * s + measured lateness
 //! prefill      = P * r + ceil(P / T) * s
 //! slot_wait    = max(0, in_flight + 1 - max_num_seqs) * max(G, R * s / max_num_seqs)
 //! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * R * s
@@ -144,6 +144,7 @@ pub(crate) fn ttft_from_report(
         used_blocks: report.blocks_pinned.into(),
         output_tokens,
         since_turnover: Duration::ZERO,
+        lateness_ms: workers.lateness_ms[slot],
     };
 
     let mut columns = CostColumns::default();

@@ -26,6 +26,7 @@ use crate::integer_hash::mix;
 use crate::policy::PolicyConfig;
 use crate::queue::QueueConfig;
 use crate::request::SchedulingRequest;
+use crate::workers::outliers::{Probe, ProbeOutcome};
 
 /// Every running request gets one token per step.
 const STEP: Duration = Duration::from_millis(20);
@@ -177,6 +178,8 @@ pub(super) struct Fleet {
     pub(super) clients: Vec<Client>,
     pub(super) now: Duration,
     pub(super) ejections: Vec<(usize, Symptom)>,
+    /// The probes in flight, with their outcomes and end times.
+    probes: Vec<(Probe, [ProbeOutcome; 2], Duration)>,
     pub(super) num_preemptions: usize,
     /// What the engines report; their prefill is instant.
     pub(super) prefill_ms_per_token: f64,
@@ -229,6 +232,7 @@ impl Fleet {
             clients: Vec::new(),
             now: secs(1),
             ejections: Vec::new(),
+            probes: Vec::new(),
             num_preemptions: 0,
             prefill_ms_per_token: 0.001,
             tiers: None,
@@ -315,6 +319,9 @@ impl Fleet {
         }
 
         (0..self.engines.len()).for_each(|engine| self.step_engine(engine));
+        for (probe, outcomes, _) in self.probes.extract_if(.., |(.., end)| *end <= self.now) {
+            self.core.record_probe(&probe, outcomes, self.now);
+        }
         self.core.tick_queues(&self.caches, self.now);
         if self
             .now
@@ -445,6 +452,22 @@ impl Fleet {
                     Outcome::WrongLength
                 },
             );
+        }
+    }
+
+    fn answer_probe(&mut self, probe: &Probe, worker: &WorkerId) -> (ProbeOutcome, Duration) {
+        use ProbeOutcome::{Completed, Failed, Stalled, Unanswered};
+
+        let roll = self.random(100);
+        match self.engines[usize::from(worker.index)].sickness {
+            Some(Sickness::RejectsAll) => (Failed, STEP),
+            Some(Sickness::FailsAfterOneToken(percent)) if roll < percent => (Failed, STEP),
+            Some(Sickness::StopsAtOnce) => (Completed(1), STEP),
+            Some(Sickness::NeverStops) => (Completed(16), 16 * STEP),
+            Some(Sickness::NeverAnswers) => (Unanswered, probe.stall_timeout + secs(8)),
+            Some(Sickness::HangsAfterOneToken) => (Stalled, probe.stall_timeout),
+            Some(Sickness::Late(delay)) => (Completed(5), delay),
+            _ => (Completed(5), 5 * STEP),
         }
     }
 
@@ -580,6 +603,12 @@ impl Fleet {
                     self.release(index);
                     self.clients[index].is_preempted = true;
                     self.num_preemptions += 1;
+                }
+                Effect::Probe(probe) => {
+                    let (own, own_time) = self.answer_probe(&probe, &probe.suspect);
+                    let (peer, peer_time) = self.answer_probe(&probe, &probe.peer);
+                    let end = self.now + own_time.max(peer_time);
+                    self.probes.push((probe, [own, peer], end));
                 }
                 Effect::Ejected(worker, reason) => {
                     self.ejections.push((worker.index.into(), reason))

@@ -66,7 +66,10 @@ fn few_responses_are_bad_ten_seconds_after_an_engine_turns_sick() {
                 clients.len()
             );
             assert!(
-                fleet.ejections.iter().all(|(engine, _)| *engine == 0),
+                fleet
+                    .ejections
+                    .iter()
+                    .all(|(engine, _)| *engine == 0 && !is_slow),
                 "{sickness:?}, seed {seed}: {:?}",
                 fleet.ejections
             );
@@ -80,6 +83,7 @@ fn engine_that_has_healed_gets_its_share_again() {
         Sickness::RejectsAll,
         Sickness::StopsAtOnce,
         Sickness::Slow(10),
+        Sickness::Late(secs(3)),
     ] {
         let mut fleet = warm_fleet(4, 1);
         fleet.engines[0].sickness = Some(sickness);
@@ -173,7 +177,7 @@ fn bad_requests_do_not_keep_a_healed_worker_ejected() {
 }
 
 #[test]
-fn one_session_ejects_no_worker_but_leaves_a_sick_one() {
+fn one_session_is_enough_to_eject_a_sick_worker() {
     let mut fleet = warm_fleet(4, 1);
     fleet.engines[0].sickness = Some(Sickness::StopsAtOnce);
     let in_session = |fleet: &mut Fleet| Request {
@@ -184,7 +188,7 @@ fn one_session_ejects_no_worker_but_leaves_a_sick_one() {
 
     let later = fleet.run_with_load(secs(20), RATE, in_session);
 
-    assert_eq!(fleet.ejections, []);
+    assert_eq!(fleet.ejections.len(), 1);
     assert_eq!(share_of_first_engine(&fleet, later), 0);
 }
 
@@ -209,25 +213,6 @@ fn engine_that_cuts_short_half_of_its_sessions_turns_is_ejected() {
             fleet.ejections.iter().any(|(engine, _)| *engine == 0),
             "seed {seed}"
         );
-    }
-}
-
-#[test]
-fn session_whose_symptom_follows_it_uses_all_workers_again() {
-    let mut fleet = warm_fleet(4, 1);
-    let failing = |fleet: &mut Fleet| Request {
-        session: Some("one"),
-        defect: Some(Defect::FailsAfterOneToken),
-        ..ordinary(fleet)
-    };
-    fleet.run_with_load(secs(10), RATE, failing);
-
-    let later = fleet.run_with_load(secs(20), RATE, failing);
-
-    assert_eq!(fleet.ejections, []);
-    for engine in 0..4 {
-        let mut clients = fleet.clients[later.clone()].iter();
-        assert!(clients.any(|client| client.engines == [engine]), "{engine}");
     }
 }
 

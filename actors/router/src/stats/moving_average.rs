@@ -21,6 +21,10 @@ impl MovingAverage {
         self.mean += weight * (value - self.mean);
     }
 
+    pub(crate) fn is_warm(&self) -> bool {
+        self.num_samples == WINDOW
+    }
+
     pub(crate) fn mean(&self) -> Option<f64> {
         (self.num_samples > 0).then_some(self.mean)
     }

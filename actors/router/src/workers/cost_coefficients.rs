@@ -83,12 +83,13 @@ pub(crate) struct WorkerLoad {
     pub(crate) output_tokens: f64,
     /// How long the batch has been full without a request ending.
     pub(crate) since_turnover: Duration,
+    pub(crate) lateness_ms: f64,
 }
 
 /// Cost and capacity columns, indexed by worker slot.
 #[derive(Debug, Default)]
 pub(crate) struct CostColumns {
-    /// Time to clear the prefill backlog.
+    /// Time to clear the prefill backlog, plus the worker's lateness.
     queue_ms: Vec<f64>,
     prefill_ms_per_token: Vec<f64>,
     /// Step time at the current batch size.
@@ -317,7 +318,8 @@ impl CostColumns {
         let has_kv_usage = total_blocks > 0.0 && used_blocks > 0.0;
 
         self.queue_ms[slot] = queued_tokens * rates.prefill_ms_per_token
-            + (queued_tokens / step_tokens).ceil() * step_ms;
+            + (queued_tokens / step_tokens).ceil() * step_ms
+            + load.lateness_ms;
         self.prefill_ms_per_token[slot] = rates.prefill_ms_per_token;
         self.step_ms[slot] = step_ms;
         self.step_tokens[slot] = step_tokens;

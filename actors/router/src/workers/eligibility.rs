@@ -6,41 +6,33 @@
 use std::time::Duration;
 
 use starling_ids::WorkerId;
-use starling_protocol::routing::{AttemptFailure, FailureKind};
 
 use super::cost_coefficients::fast_max;
-use super::outliers::{OutlierDetector, Sample};
 use super::saturation_thresholds::QueueReason;
 use super::table::{WorkerHealth, WorkerSlot, WorkerTable};
 use crate::request::SchedulingRequest;
 
-/// How long a worker that failed a request is used only as a last resort.
-const FAILURE_COOLDOWN: Duration = Duration::from_millis(500);
-
 /// How long a worker that rejected a request counts as saturated, unless it reports its load first.
 const REJECTION_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Ejections and rejection backoffs, indexed by worker slot (row in the worker table).
+/// Rejection backoffs, indexed by worker slot (row in the worker table).
 #[derive(Debug, Default)]
 pub(crate) struct Eligibility {
-    pub(crate) outliers: OutlierDetector,
     backoff_until: Vec<Duration>,
     latest_backoff_end: Duration,
 }
 
 impl Eligibility {
     pub(crate) fn resize(&mut self, num_slots: usize) {
-        self.outliers.resize(num_slots);
         self.backoff_until.resize(num_slots, Duration::ZERO);
     }
 
     pub(crate) fn reset_slot(&mut self, slot: WorkerSlot) {
-        self.outliers.reset_slot(slot);
         self.backoff_until[slot] = Duration::ZERO;
     }
 
-    /// Starts a cooldown for the workers that failed the request and a backoff for those that
-    /// rejected it.
+    /// Starts a backoff for the workers that did not accept the request, because they were full or
+    /// unreachable. An error of an engine starts none, because the request may be at fault.
     pub(crate) fn record_exclusions(
         &mut self,
         request: &SchedulingRequest<'_>,
@@ -54,19 +46,10 @@ impl Eligibility {
             return;
         }
 
-        for worker in request.failed {
-            if let Some(slot) = workers.slot(worker) {
-                workers.start_cooldown(slot, now + FAILURE_COOLDOWN);
-            }
-        }
-
         let has_rejected = |worker: &&WorkerId| {
-            !request.failed.contains(worker)
-                && request.migration_source != Some(*worker)
-                && request
-                    .blamed
-                    .iter()
-                    .all(|blamed| blamed.worker != **worker)
+            let is_blamed = request.blamed.iter().any(|other| other.worker == **worker);
+            let is_invalid = is_blamed && !request.failed.contains(worker);
+            !is_invalid && request.migration_source != Some(*worker)
         };
         for worker in request.exclude.iter().filter(has_rejected) {
             if let Some(slot) = workers.slot(worker) {
@@ -78,37 +61,6 @@ impl Eligibility {
 
     pub(crate) fn on_load_report(&mut self, slot: WorkerSlot) {
         self.backoff_until[slot] = Duration::ZERO;
-    }
-
-    /// Fills `eligible` with the healthy workers that are neither in cooldown nor ejected,
-    /// regardless of capacity. With `last_resort`, includes all serving workers.
-    pub(crate) fn collect_candidates(
-        &self,
-        workers: &WorkerTable,
-        now: Duration,
-        last_resort: bool,
-        eligible: &mut Vec<WorkerSlot>,
-    ) {
-        eligible.clear();
-
-        // Fast path: all workers are healthy.
-        if !last_resort && !self.outliers.restricts_any() && workers.all_healthy(now) {
-            eligible.extend(0..workers.num_slots());
-            return;
-        }
-
-        let is_healthy = |slot: WorkerSlot| {
-            workers.health[slot] == WorkerHealth::Healthy
-                && !workers.is_in_cooldown(slot, now)
-                && self.outliers.allows(slot, workers.requests[slot], now)
-        };
-        eligible.extend((0..workers.num_slots()).filter(|slot| {
-            if last_resort {
-                is_serving(workers, *slot)
-            } else {
-                is_healthy(*slot)
-            }
-        }));
     }
 
     /// Retains the workers on which the request fits, or none if all have reached the admission
@@ -221,24 +173,6 @@ impl Eligibility {
         reason
     }
 
-    pub(crate) fn record_failure(
-        &mut self,
-        sample: Sample,
-        failure: AttemptFailure,
-        workers: &mut WorkerTable,
-        now: Duration,
-    ) {
-        match failure.kind {
-            // A saturated engine is not sick.
-            FailureKind::Busy if workers.reports[sample.slot].running > 1 => return,
-            // Clients cause these all the time, which must not move traffic around.
-            FailureKind::Invalid | FailureKind::Busy => {}
-            _ => workers.start_cooldown(sample.slot, now + FAILURE_COOLDOWN),
-        }
-        self.outliers
-            .record_failure(sample, failure.is_retryable, now);
-    }
-
     fn is_backing_off(&self, slot: WorkerSlot, now: Duration) -> bool {
         now < self.latest_backoff_end && now < self.backoff_until[slot]
     }
@@ -250,6 +184,29 @@ impl Eligibility {
     fn any_has_capacity(&self, workers: &WorkerTable, slots: &[WorkerSlot], now: Duration) -> bool {
         let has_capacity = |slot: &WorkerSlot| self.slot_has_capacity(workers, *slot, now);
         workers.columns.num_with_capacity > 0 && slots.iter().any(has_capacity)
+    }
+}
+
+/// Fills `eligible` with the healthy workers that are not ejected and have not failed the request,
+/// regardless of capacity. With `last_resort`, includes all serving workers.
+pub(crate) fn collect_candidates(
+    request: &SchedulingRequest<'_>,
+    workers: &WorkerTable,
+    last_resort: bool,
+    eligible: &mut Vec<WorkerSlot>,
+) {
+    eligible.clear();
+    eligible.extend(0..workers.num_slots());
+    if last_resort {
+        return eligible.retain(|slot| is_serving(workers, *slot));
+    }
+
+    if !workers.all_healthy() {
+        eligible.retain(|slot| workers.is_healthy(*slot));
+    }
+    let blamed = request.blamed.iter().map(|blamed| &blamed.worker);
+    for failed in blamed.chain(request.failed).map(|id| workers.slot(id)) {
+        eligible.retain(|slot| Some(*slot) != failed);
     }
 }
 

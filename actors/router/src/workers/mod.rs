@@ -7,7 +7,7 @@ pub(crate) mod eligibility;
 pub(crate) mod inflight_prefixes;
 mod median_rates;
 pub mod offloaded_hits;
-pub(crate) mod outliers;
+pub mod outliers;
 pub mod prefix_hits;
 pub mod pull_cost_model;
 pub(crate) mod rate_probes;

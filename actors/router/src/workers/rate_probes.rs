@@ -54,7 +54,9 @@ impl RateProbes {
                 of_all
             };
             let rates = workers.rates[*slot];
-            step_ms(rates) > SLOW_RATIO * step || rates.prefill_ms_per_token > SLOW_RATIO * prefill
+            step_ms(rates) > SLOW_RATIO * step
+                || rates.prefill_ms_per_token > SLOW_RATIO * prefill
+                || workers.lateness_ms[*slot] > 0.0
         };
 
         let schedule = |slot| match self.position(slot) {

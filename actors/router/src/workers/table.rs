@@ -124,7 +124,7 @@ pub struct WorkerTable {
     pub(crate) output_tokens: Vec<u64>,
     /// When a request last got a sequence slot, and how long ago that was at the last update.
     turnover: Vec<(Duration, Duration)>,
-    /// Whether the worker is ejected, as of the last check.
+    /// Whether the worker is ejected.
     pub(crate) is_ejected: Vec<bool>,
     /// Reserved sequences not yet included in a load report.
     pub unreported_seqs: Vec<u32>,
@@ -135,13 +135,12 @@ pub struct WorkerTable {
     /// The number of the last decision that selected the worker; 0 if none has.
     pub last_selected: Vec<u64>,
     recent_load: DecayedLoad,
-    /// The end of the cooldown after a failed request.
-    pub cooldown_until: Vec<Duration>,
+    /// How late the latest first token was, if far later than the load and rates explain.
+    pub(crate) lateness_ms: Vec<f64>,
     /// Derived from the other columns by [`Self::refresh`].
     pub(crate) columns: CostColumns,
     /// The admission thresholds and the model's block size.
     thresholds: Option<(AdmissionThresholds, u32)>,
-    latest_cooldown_end: Duration,
     /// The smallest KV pool of any current or past worker, in blocks.
     pub(crate) min_kv_blocks: Option<u32>,
     /// Prefill-only and decode-only workers.
@@ -215,11 +214,12 @@ impl WorkerTable {
         self.columns.free_seqs[slot]
     }
 
-    /// Returns whether every slot holds a healthy worker that is not in cooldown.
-    pub(crate) fn all_healthy(&self, now: Duration) -> bool {
+    /// Returns whether every slot holds a healthy worker that is not ejected.
+    pub(crate) fn all_healthy(&self) -> bool {
         let is_unhealthy = |health: &&WorkerHealth| **health != WorkerHealth::Healthy;
         // Unlike `any`, `count` vectorizes.
-        now >= self.latest_cooldown_end && self.health.iter().filter(is_unhealthy).count() == 0
+        self.is_ejected.iter().filter(|ejected| **ejected).count() == 0
+            && self.health.iter().filter(is_unhealthy).count() == 0
     }
 
     /// Returns the in-flight sequences of all workers.
@@ -242,21 +242,18 @@ impl WorkerTable {
         self.num_transfer_capable > 0
     }
 
-    /// Returns whether a worker is being avoided after a recent failure.
-    pub fn is_in_cooldown(&self, slot: WorkerSlot, now: Duration) -> bool {
-        now < self.latest_cooldown_end && now < self.cooldown_until[slot]
+    pub(crate) fn is_healthy(&self, slot: WorkerSlot) -> bool {
+        self.health[slot] == WorkerHealth::Healthy && !self.is_ejected[slot]
+    }
+
+    /// Returns whether all of a worker's sequence slots are taken.
+    pub(crate) fn is_full(&self, slot: WorkerSlot) -> bool {
+        (1..=self.in_flight(slot)).contains(&self.limits[slot].max_num_seqs)
     }
 
     /// Returns whether a worker is fit to send or receive KV blocks.
     pub(crate) fn can_transfer(&self, slot: WorkerSlot) -> bool {
-        self.health[slot] == WorkerHealth::Healthy
-            && !self.is_ejected[slot]
-            && self.reports[slot].transfer_rate.is_some()
-    }
-
-    pub(crate) fn start_cooldown(&mut self, slot: WorkerSlot, until: Duration) {
-        self.cooldown_until[slot] = until;
-        self.latest_cooldown_end = self.latest_cooldown_end.max(until);
+        self.is_healthy(slot) && self.reports[slot].transfer_rate.is_some()
     }
 
     /// Recomputes a worker's derived columns. Must be called after its load, limits or rates
@@ -276,6 +273,7 @@ impl WorkerTable {
                 requests => self.output_tokens[slot] as f64 / f64::from(requests),
             },
             since_turnover: self.turnover[slot].1,
+            lateness_ms: self.lateness_ms[slot],
         };
         self.columns
             .refresh(slot, self.rates[slot], self.limits[slot], load);
@@ -382,9 +380,11 @@ impl WorkerTable {
         self.recent_load.add(slot, work, now);
     }
 
-    /// Raises a recovered worker's recent load to the maximum, so that it does not attract a burst.
-    pub(crate) fn mark_recovered(&mut self, slot: WorkerSlot) {
-        self.recent_load.raise_to_max(slot);
+    /// Ends an ejection, and raises the worker's recent load so that it does not attract a burst.
+    pub(crate) fn readmit(&mut self, slot: WorkerSlot) {
+        if std::mem::take(&mut self.is_ejected[slot]) {
+            self.recent_load.raise_to_max(slot);
+        }
     }
 
     /// Returns a worker's labels, including those of its node.
@@ -536,7 +536,7 @@ impl WorkerTable {
         self.unreported_blocks.push(0);
         self.last_selected.push(0);
         self.recent_load.push_slot();
-        self.cooldown_until.push(Duration::ZERO);
+        self.lateness_ms.push(0.0);
         let empty_set = self.intern_labels(&Arc::default());
         self.label_set_ids.push(empty_set);
         self.columns.push_slot();
@@ -561,7 +561,7 @@ impl WorkerTable {
         self.unreported_blocks[slot] = 0;
         self.last_selected[slot] = 0;
         self.recent_load.reset_slot(slot);
-        self.cooldown_until[slot] = Duration::ZERO;
+        self.lateness_ms[slot] = 0.0;
         self.label_set_ids[slot] = 0;
         self.identities[slot] = None;
         self.refresh(slot);

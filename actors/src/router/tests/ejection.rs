@@ -70,15 +70,14 @@ async fn failing_worker_is_ejected_and_returns_after_recovery() {
         collect_frames(stream).await.expect("completed");
     }
 
-    // The router avoids a worker for 500 ms after each failure, and for longer after three, so the
-    // number of requests that reach it depends on machine speed.
+    // The count includes probes, so it depends on machine speed.
     assert!(
         (1..=30).contains(&*num_failures.borrow()),
         "{} of 60 requests reached the failing worker",
         *num_failures.borrow()
     );
 
-    // Three consecutive failures, each after the previous cooldown, eject the worker.
+    // Two failed requests that the peer has served eject the worker.
     wait_for_ejections(&harness, 1).await;
     let record = route_once(&harness).await;
     assert!(

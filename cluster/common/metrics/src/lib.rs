@@ -72,7 +72,7 @@ metrics! {
     RouterQueueRejected Counter "starling_router_queue_rejected_total" "Requests rejected or shed by the router queue, by `reason`."
     RouterWorkersEjected Gauge "starling_router_workers_ejected" "Workers that are ejected as outliers, or recovering from that."
     RouterEjections Counter "starling_router_ejections_total" "Ejections of workers by `reason`."
-    RouterDiversions Counter "starling_router_diversions_total" "Prefixes, sessions and adapters that were moved off a worker on which they kept showing a symptom, by `reason`."
+    RouterProbes Counter "starling_router_probes_total" "Requests that compare a worker with a peer, by `target` (`suspect` or `peer`) and `outcome`."
     RouterQuarantinedRequests Gauge "starling_router_quarantined_requests" "Requests that are refused because they crash engines."
     RouterPreemptions Counter "starling_router_preemptions_total" "Requests preempted for a higher priority or for another tenant's fair share."
     RouterSessionsWaiting Gauge "starling_router_sessions_waiting" "Sessions that have lost their cache and wait for KV memory."

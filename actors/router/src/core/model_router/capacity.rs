@@ -72,12 +72,12 @@ impl ModelRouter {
     }
 
     /// Returns the workers that a request without constraints may use, regardless of capacity.
-    pub(crate) fn unrestricted_workers(&mut self, now: Duration) -> Vec<WorkerSlot> {
+    pub(crate) fn unrestricted_workers(&mut self) -> Vec<WorkerSlot> {
         let request = SchedulingRequest {
             constraints: Some(&RoutingConstraints::default()),
             ..SchedulingRequest::default()
         };
-        self.collect_eligible(&request, 0, now);
+        self.collect_eligible(&request, 0);
         self.eligible.clone()
     }
 
@@ -95,7 +95,7 @@ impl ModelRouter {
         request: &SchedulingRequest<'_>,
         now: Duration,
     ) -> AvailableBlocks {
-        self.collect_eligible(request, 0, now);
+        self.collect_eligible(request, 0);
         let free_blocks =
             self.eligibility
                 .available_blocks(request, &self.workers, &self.eligible, now);

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use capacity::AvailableBlocks;
-use monitoring::{MedianLatency, WorkerLatency};
+use monitoring::{Measurements, Medians};
 use reservations::{Reservation, UnreportedReservation};
 use starling_ids::{Incarnation, RequestId, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap};
@@ -25,20 +25,22 @@ use starling_protocol::decision::{
 use starling_protocol::disagg::DirectRate;
 
 use super::decision::RoutingDecision;
+use super::effect::Effect;
 use crate::disagg;
 use crate::explain::cache_miss::PromptHistory;
 use crate::explain::decision_log::{DecisionHeader, DecisionLog};
 use crate::explain::regret::{PrefillWork, RegretEstimator, RegretStats, SAMPLE_INTERVAL};
 use crate::integer_hash::mix;
-use crate::mechanisms::Interventions;
+use crate::mechanisms::{Interventions, Mechanism};
 use crate::policy::{LatencyScorer, Policy, ScoringBuffers, ScoringContext, Selection};
 use crate::request::{PeerPull, Placement, ReservationId, SchedulingRequest};
 use crate::stats::service_time::ServiceTimeModel;
 use crate::tenant_concurrency::TenantSlots;
 use crate::workers::cost_coefficients::OwnerSlotCache;
-use crate::workers::eligibility::Eligibility;
+use crate::workers::eligibility::{Eligibility, collect_candidates};
 use crate::workers::inflight_prefixes::{InflightHit, InflightPrefixes};
 use crate::workers::offloaded_hits::OffloadedHits;
+use crate::workers::outliers::OutlierDetector;
 use crate::workers::rate_probes::RateProbes;
 use crate::workers::rebalance::Rebalancer;
 use crate::workers::saturation_thresholds::AdmissionThresholds;
@@ -85,8 +87,10 @@ pub struct ModelRouter {
     rate_probes: RateProbes,
     service_times: ServiceTimeModel,
     /// Indexed by worker slot.
-    latencies: Vec<WorkerLatency>,
-    median_latency: MedianLatency,
+    measurements: Vec<Measurements>,
+    medians: Medians,
+    outliers: OutlierDetector,
+    new_ejections: Vec<Effect>,
     num_decisions: u64,
     seed: u64,
     mean_output_tokens: f64,
@@ -125,8 +129,10 @@ impl ModelRouter {
             rebalancer: Rebalancer::default(),
             rate_probes: RateProbes::default(),
             service_times: ServiceTimeModel::default(),
-            latencies: Vec::new(),
-            median_latency: MedianLatency::default(),
+            measurements: Vec::new(),
+            medians: Medians::default(),
+            outliers: OutlierDetector::default(),
+            new_ejections: Vec::new(),
             num_decisions: 0,
             seed,
             mean_output_tokens: DEFAULT_OUTPUT_TOKENS,
@@ -182,8 +188,10 @@ impl ModelRouter {
             self.unreported
                 .resize_with(self.workers.num_slots(), VecDeque::new);
             self.hits.resize(self.workers.num_slots(), 0);
-            self.latencies
-                .resize(self.workers.num_slots(), WorkerLatency::default());
+            self.measurements
+                .resize(self.workers.num_slots(), Measurements::default());
+            let evidence = &mut self.outliers.evidence;
+            evidence.resize_with(self.workers.num_slots(), Default::default);
             self.eligibility.resize(self.workers.num_slots());
         }
 
@@ -362,6 +370,10 @@ impl ModelRouter {
         let due = self.rate_probes.due(&self.workers, self.num_decisions, now);
         let due = due.filter(is_affordable);
         let slot = due.min_by_key(|slot| !can_decode(*slot))?;
+        if !self.interventions.propose(Mechanism::Exploration) {
+            self.rate_probes.record_dispatch(slot, now);
+            return None;
+        }
 
         if can_decode(slot) {
             self.eligible.retain(|other| *other == slot);
@@ -400,7 +412,7 @@ impl ModelRouter {
             return self.eligible.clear();
         }
 
-        self.collect_eligible(request, seed, now);
+        self.collect_eligible(request, seed);
         let workers = &self.workers;
         match request.placement {
             Placement::WithCapacity | Placement::Preferring(_) => {
@@ -451,23 +463,13 @@ impl ModelRouter {
     }
 
     /// Fills `self.eligible` regardless of capacity. Workers that are suspected to have failed, are
-    /// in cooldown or are ejected are included only if no other worker qualifies.
-    fn collect_eligible(&mut self, request: &SchedulingRequest<'_>, seed: u64, now: Duration) {
+    /// ejected or have failed this request are included only if no other worker qualifies.
+    fn collect_eligible(&mut self, request: &SchedulingRequest<'_>, seed: u64) {
         let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, seed);
         for last_resort in [false, true] {
-            self.eligibility.collect_candidates(
-                &self.workers,
-                now,
-                last_resort,
-                &mut self.eligible,
-            );
+            collect_candidates(request, &self.workers, last_resort, &mut self.eligible);
             self.policy.apply_hard_filters(&ctx, &mut self.eligible);
             disagg::native::retain_decode_capable(&self.workers, &mut self.eligible);
-            if !last_resort
-                && let Some(diversion) = self.eligibility.outliers.diversions.find(request)
-            {
-                self.eligible.retain(|slot| Some(*slot) != diversion.from);
-            }
             if !self.eligible.is_empty() {
                 break;
             }
@@ -594,7 +596,7 @@ impl ModelRouter {
             |slot: WorkerSlot| LatencyScorer::default().cost_terms(&ctx, slot).ttft_ms();
 
         let entry = self.decision_log.push(reservation, header);
-        for (slot, ejection) in self.eligibility.outliers.ejections(now) {
+        for (slot, ejection) in self.outliers.ejections(workers, now) {
             if let Some(worker) = workers.worker_id(slot) {
                 entry.add_ejection(worker, ejection);
             }

@@ -1,5 +1,6 @@
 //! Turns the progress of reservations into evidence on their workers' health and speed.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use starling_ids::{ModelId, WorkerId};
@@ -8,28 +9,38 @@ use starling_protocol::health::{Ejection, Symptom, WorkerStats};
 use starling_protocol::routing::{AttemptFailure, BlamedWorker, FailureKind};
 
 use super::ModelRouter;
+use crate::core::effect::Effect;
+use crate::mechanisms::Mechanism;
 use crate::request::{ReservationId, SchedulingRequest};
 use crate::stats::moving_average::MovingAverage;
 use crate::stats::service_time::ServiceTime;
-use crate::workers::outliers::{AffinityKey, Sample};
+use crate::workers::outliers::Probe;
+use crate::workers::outliers::ProbeOutcome::{self, Busy, Completed, Failed, Stalled, Unanswered};
+use crate::workers::outliers::history::{RETENTION, RecentCount};
 use crate::workers::table::WorkerSlot;
 
 /// A request is delayed once it has taken this multiple of its predicted time, plus [`MIN_DELAY`].
 const DELAY_RATIO: f64 = 4.0;
 const MIN_DELAY: Duration = Duration::from_secs(2);
 
-/// A worker's own TTFT excuses delays up to this multiple of the median worker's.
-const MAX_EXCUSED_SLOWDOWN: f64 = 4.0;
+/// Output lengths differ grossly beyond this factor.
+const LENGTH_RATIO: f64 = 2.0;
 
 const OUTPUT_EWMA_ALPHA: f64 = 0.02;
 
 /// What is observed about one reservation.
 #[derive(Debug)]
 pub(super) struct Observation {
-    sample: Sample,
-    /// The same request on its prefill worker, until the first token.
-    prefill_sample: Option<Sample>,
-    /// When the request will count as delayed. `None` once its result has been recorded.
+    slot: WorkerSlot,
+    /// The remote prefill worker, until the first token.
+    prefill_slot: Option<WorkerSlot>,
+    dispatched_at: Duration,
+    adapter: Option<String>,
+    /// The client's media server can fail or delay the request on a worker of its choice.
+    fetches_media: bool,
+    expected_ttft_ms: f64,
+    expected_output_tokens: f64,
+    /// When the request will count as delayed. `None` once it has, or has ended.
     delayed_at: Option<Duration>,
     pub(super) first_token_at: Option<Duration>,
     prefill_ms: f64,
@@ -40,29 +51,43 @@ pub(super) struct Observation {
 }
 
 impl Observation {
-    fn is_due(&self, now: Duration) -> bool {
-        self.delayed_at.is_some_and(|at| at <= now)
+    fn slots(&self) -> impl Iterator<Item = WorkerSlot> + use<> {
+        std::iter::once(self.slot).chain(self.prefill_slot)
+    }
+
+    /// Returns how late a first token at `now` is, or 0 if it does not count as delayed.
+    fn lateness_ms(&self, now: Duration) -> f64 {
+        if self.fetches_media || now < self.dispatched_at + max_delay(self.expected_ttft_ms) {
+            return 0.0;
+        }
+        elapsed_ms(self.dispatched_at, now) - self.expected_ttft_ms
     }
 }
 
-/// The latencies that this router has measured on one worker.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct WorkerLatency {
+/// What this router has measured on one worker.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Measurements {
+    requests: RecentCount,
+    failures: RecentCount,
     ttft_ms: MovingAverage,
     itl_ms: MovingAverage,
+    log_output_tokens: MovingAverage,
+    last_first_token_at: Duration,
     last_completion_at: Duration,
+    last_delay_at: Duration,
 }
 
-/// The median latencies of the workers, which show what the current load explains.
+/// The medians over the workers, which show what the current load explains.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct MedianLatency {
+pub(super) struct Medians {
     ttft_ms: f64,
     itl_ms: f64,
+    output_tokens: f64,
 }
 
-impl MedianLatency {
-    fn of(workers: &[WorkerLatency]) -> Self {
-        let median = |field: fn(&WorkerLatency) -> MovingAverage| {
+impl Medians {
+    fn of(workers: &[Measurements]) -> Self {
+        let median = |field: fn(&Measurements) -> MovingAverage| {
             let mut means: Vec<_> = workers
                 .iter()
                 .filter_map(|worker| field(worker).mean())
@@ -74,13 +99,21 @@ impl MedianLatency {
         Self {
             ttft_ms: median(|worker| worker.ttft_ms),
             itl_ms: median(|worker| worker.itl_ms),
+            output_tokens: median(|worker| worker.log_output_tokens).exp_m1(),
         }
     }
 }
 
-fn delayed_at(now: Duration, predicted_ms: f64) -> Option<Duration> {
-    let allowed = Duration::try_from_secs_f64(DELAY_RATIO * predicted_ms / 1e3).ok()?;
-    now.checked_add(allowed.checked_add(MIN_DELAY)?)
+fn max_delay(predicted_ms: f64) -> Duration {
+    // The cast saturates and maps NaN to 0.
+    MIN_DELAY + Duration::from_millis((DELAY_RATIO * predicted_ms) as u64)
+}
+
+fn compare_lengths(own: f64, other: f64) -> Option<Symptom> {
+    if own * LENGTH_RATIO < other {
+        return Some(Symptom::ShortOutputs);
+    }
+    (own > other * LENGTH_RATIO).then_some(Symptom::LongOutputs)
 }
 
 fn elapsed_ms(since: Duration, now: Duration) -> f64 {
@@ -98,36 +131,26 @@ impl ModelRouter {
         predicted_ttft_ms: f64,
         now: Duration,
     ) -> Observation {
-        let is_restricted = request.constraints.is_some_and(|constraints| {
-            constraints.worker.is_some()
-                || !constraints.selector.is_empty()
-                || !constraints.tolerations.is_empty()
-        });
-        // A worker that is merely slow is left to the cost model: ejecting it would overload the rest.
-        let median_ms = self.median_latency.ttft_ms;
-        let own_ms = self.latencies[slot].ttft_ms.mean().unwrap_or(0.0);
-        let usual_ms = own_ms.min(MAX_EXCUSED_SLOWDOWN * median_ms).max(median_ms);
+        for slot in std::iter::once(slot).chain(prefill_slot) {
+            self.measurements[slot].requests.increment(now);
+            self.rate_probes.record_dispatch(slot, now);
+        }
+
         // A worker whose speed is overestimated attracts long prompts, and is not late with them.
         let backlog_ms = self.workers.typical_backlog_ms(slot);
-        let expected_ttft_ms = predicted_ttft_ms.max(usual_ms).max(backlog_ms);
+        let on_time_ms = predicted_ttft_ms - self.workers.lateness_ms[prefill_slot.unwrap_or(slot)];
+        let expected_ttft_ms = on_time_ms.max(self.medians.ttft_ms).max(backlog_ms);
 
-        let mut record_dispatch = |slot| {
-            let sample = Sample {
-                request: request.id,
-                slot,
-                dispatched_at: now,
-                is_comparable: !is_restricted,
-                affinity_key: self.affinity_key(request, slot),
-            };
-            self.eligibility.outliers.record_dispatch(sample);
-            self.rate_probes.record_dispatch(slot, now);
-            sample
-        };
-
+        let constraints = request.constraints;
         Observation {
-            sample: record_dispatch(slot),
-            prefill_sample: prefill_slot.map(record_dispatch),
-            delayed_at: delayed_at(now, expected_ttft_ms),
+            slot,
+            prefill_slot,
+            dispatched_at: now,
+            adapter: constraints.and_then(|constraints| constraints.adapter.clone()),
+            fetches_media: constraints.is_some_and(|constraints| constraints.fetches_media),
+            expected_ttft_ms,
+            expected_output_tokens: request.expected_output_tokens,
+            delayed_at: Some(now + max_delay(expected_ttft_ms)),
             first_token_at: None,
             prefill_ms: prefill_tokens as f64 * self.workers.rates[slot].prefill_ms_per_token,
             max_output_tokens: request.max_output_tokens,
@@ -136,62 +159,43 @@ impl ModelRouter {
         }
     }
 
-    fn affinity_key(
-        &self,
-        request: &SchedulingRequest<'_>,
-        slot: WorkerSlot,
-    ) -> Option<AffinityKey> {
-        // A diversion spreads the prefix, which would change its key.
-        if let Some(diversion) = self.eligibility.outliers.diversions.find(request) {
-            return Some(diversion.key);
-        }
-
-        AffinityKey::find(request, self.hits[slot], || {
-            let slots = self.workers.occupied_slots();
-            let mut hits: Vec<_> = slots.map(|slot| self.hits[slot]).collect();
-            let lower_quartile = (hits.len() - 1) / 4;
-            *hits.select_nth_unstable(lower_quartile).1
-        })
-    }
-
     pub(super) fn observe_first_token(&mut self, id: ReservationId, now: Duration) {
         let Some(observation) = self.observation_mut(id) else {
             return;
         };
-        let Sample { slot, .. } = observation.sample;
-        let ttft_ms = elapsed_ms(observation.sample.dispatched_at, now);
+        let slot = observation.slot;
+        let dispatched_at = observation.dispatched_at;
+        let ttft_ms = elapsed_ms(dispatched_at, now);
         let wait_ms = (ttft_ms - observation.prefill_ms).max(0.0);
-        let max_output_tokens = f64::from(observation.max_output_tokens);
+        let lateness_ms = observation.lateness_ms(now);
+        let slots = observation.slots();
+        let prefill_slot = observation.prefill_slot.take();
         observation.first_token_at = Some(now);
 
-        self.latencies[slot].ttft_ms.record(ttft_ms);
+        self.measurements[slot].ttft_ms.record(ttft_ms);
         self.service_times.wait_ms.record(wait_ms);
         self.workers.record_turnover(slot, now);
-        self.eligibility.outliers.record_first_token(slot);
+        for slot in slots {
+            self.measurements[slot].last_first_token_at = now;
+            self.workers.lateness_ms[slot] = lateness_ms;
+        }
+        if let Some(slot) = prefill_slot {
+            self.outliers.evidence[slot].record_success(dispatched_at);
+        }
         self.confirm_failures(id, false, now);
 
-        self.check_delay(id, now);
-        let typical_tokens = self.service_times.output_tokens.mean().unwrap_or(f64::MAX);
-        let decode_ms = max_output_tokens.min(typical_tokens) * self.expected_itl_ms(slot);
-        let Some(observation) = self.observation_mut(id) else {
-            return;
-        };
-        observation.delayed_at = observation.delayed_at.and(delayed_at(now, decode_ms));
-
-        let is_pending = observation.delayed_at.is_some();
-        if let Some(sample) = observation.prefill_sample.take() {
-            self.eligibility.outliers.record_first_token(sample.slot);
-            if is_pending {
-                self.eligibility.outliers.record_result(sample, None, now);
-            }
+        let itl_ms = self.expected_itl_ms(slot);
+        if let Some(observation) = self.observation_mut(id) {
+            let decode_ms = observation.expected_output_tokens * itl_ms;
+            observation.delayed_at = Some(now + max_delay(decode_ms));
         }
     }
 
     /// Unlike the step time, this includes the prefills of other requests.
     fn expected_itl_ms(&self, slot: WorkerSlot) -> f64 {
         let step_ms = self.workers.columns.worker(slot).step_ms;
-        let measured_ms = self.latencies[slot].itl_ms.mean().unwrap_or(0.0);
-        step_ms.max(measured_ms).max(self.median_latency.itl_ms)
+        let measured_ms = self.measurements[slot].itl_ms.mean().unwrap_or(0.0);
+        step_ms.max(measured_ms).max(self.medians.itl_ms)
     }
 
     /// Records the outcome of a request that has produced output.
@@ -206,40 +210,45 @@ impl ModelRouter {
         }
 
         self.confirm_failures(id, !outcome.is_stopped_early, now);
-        self.check_delay(id, now);
         let Some(observation) = self.observation_mut(id) else {
             return;
         };
-        let is_pending = observation.delayed_at.take().is_some();
+        observation.delayed_at = None;
+        let adapter = observation.adapter.take();
         let Observation {
-            sample,
+            slot,
+            dispatched_at,
             first_token_at,
-            max_output_tokens,
             is_whole_output,
             ..
         } = *observation;
 
-        let mut symptom = None;
+        self.outliers.evidence[slot].record_success(dispatched_at);
         if is_whole_output {
             let output_tokens = f64::from(outcome.output_tokens);
             self.service_times.output_tokens.record(output_tokens);
             if let Some(start) = first_token_at.filter(|_| outcome.output_tokens > 1) {
                 let itl_ms = elapsed_ms(start, now) / (output_tokens - 1.0);
-                self.latencies[sample.slot].itl_ms.record(itl_ms);
+                self.measurements[slot].itl_ms.record(itl_ms);
                 self.service_times.itl_ms.record(itl_ms);
             }
             if !outcome.is_stopped_early {
-                self.latencies[sample.slot].last_completion_at = now;
-                let outliers = &mut self.eligibility.outliers;
-                symptom =
-                    outliers.classify_output(sample, outcome.output_tokens, max_output_tokens);
+                let measured = &mut self.measurements[slot];
+                measured.last_completion_at = now;
+                measured.log_output_tokens.record(output_tokens.ln_1p());
+                let symptom = compare_lengths(output_tokens, self.medians.output_tokens);
+                if symptom.is_some() && symptom == self.length_symptom(slot) {
+                    self.outliers.evidence[slot].nominate(adapter.as_deref(), now);
+                }
             }
         }
-        if is_pending {
-            self.eligibility
-                .outliers
-                .record_result(sample, symptom, now);
-        }
+    }
+
+    /// Compares a worker's output lengths with those of the median worker.
+    fn length_symptom(&self, slot: WorkerSlot) -> Option<Symptom> {
+        let average = self.measurements[slot].log_output_tokens;
+        let mean = average.mean().filter(|_| average.is_warm())?;
+        compare_lengths(mean.exp_m1(), self.medians.output_tokens)
     }
 
     /// Records that a request failed on its worker.
@@ -252,13 +261,27 @@ impl ModelRouter {
         };
 
         observation.delayed_at = None;
-        let sample = match failure.kind {
-            FailureKind::PrefillLost => observation.prefill_sample,
-            _ => Some(observation.sample),
+        let adapter = observation.adapter.take();
+        let dispatched_at = observation.dispatched_at;
+        let is_urgent = !failure.is_retryable && !observation.fetches_media;
+        let slot = match (failure.kind, observation.prefill_slot) {
+            (FailureKind::PrefillLost, Some(slot)) => slot,
+            (FailureKind::PrefillLost, None) => return,
+            _ => observation.slot,
         };
-        if let Some(sample) = sample {
-            self.eligibility
-                .record_failure(sample, failure, &mut self.workers, now);
+
+        let evidence = &mut self.outliers.evidence[slot];
+        // A saturated engine is not sick.
+        if failure.kind == FailureKind::Busy && self.workers.reports[slot].running > 1 {
+            evidence.num_open_pairs = 0;
+            return;
+        }
+        self.measurements[slot].failures.increment(now);
+        if evidence.record_failure(dispatched_at, now) {
+            evidence.nominate(adapter.as_deref(), now);
+            if is_urgent {
+                evidence.expedite();
+            }
         }
     }
 
@@ -268,100 +291,146 @@ impl ModelRouter {
         let Some(observation) = self.observation_mut(id) else {
             return;
         };
-        let current = observation.sample;
+        let current = observation.slot;
+        let is_comparable = !observation.fetches_media;
         let blamed = &mut observation.blamed;
         let confirmed = blamed.extract_if(.., |blamed| is_complete || !blamed.had_output);
         let confirmed: Vec<_> = confirmed.collect();
 
         for BlamedWorker { worker, .. } in confirmed {
-            if let Some(slot) = self
-                .workers
-                .slot(&worker)
-                .filter(|slot| *slot != current.slot)
+            if let Some(slot) = self.workers.slot(&worker)
+                && is_comparable
+                && slot != current
+                && self.outliers.evidence[slot].num_open_pairs > 0
             {
-                let outliers = &mut self.eligibility.outliers;
-                outliers.confirm_failure(slot, current.request, &self.workers, now);
+                self.outliers.evidence[slot].num_open_pairs -= 1;
+                self.record_lost_pair(slot, Symptom::Errors, None, now);
             }
         }
     }
 
-    /// Counts a request against its worker if it has taken far longer than predicted.
-    pub(crate) fn check_delay(&mut self, id: ReservationId, now: Duration) {
-        let reservation = self.reservations.get(&id);
-        let observation = reservation.and_then(|reservation| reservation.observation.as_ref());
-        let Some(observation) = observation.filter(|observation| observation.is_due(now)) else {
+    /// Compares the outcomes of a probe on the suspect and on the peer.
+    pub fn record_probe(&mut self, probe: &Probe, outcomes: [ProbeOutcome; 2], now: Duration) {
+        let Some(slot) = self.workers.slot(&probe.suspect) else {
             return;
         };
-        let samples = [Some(observation.sample), observation.prefill_sample];
+        // The worker may have restarted or paused since.
+        let sent_at = &mut self.outliers.evidence[slot].probe_sent_at;
+        let is_current = sent_at.take_if(|at| *at == probe.sent_at).is_some();
+        let (true, [outcome, Completed(peer_tokens)]) = (is_current, outcomes) else {
+            return;
+        };
 
-        // While the worker completes other requests, this one is presumably just long.
-        let slot = observation.sample.slot;
-        let max_decode_ms = f64::from(observation.max_output_tokens) * self.expected_itl_ms(slot);
-        let postponed = observation
-            .first_token_at
-            .filter(|at| *at < self.latencies[slot].last_completion_at)
-            .and_then(|at| delayed_at(at, max_decode_ms))
-            .filter(|at| now < *at);
-        if let Some(observation) = self.observation_mut(id) {
-            observation.delayed_at = postponed;
+        let peer = self.workers.slot(&probe.peer);
+        let has_room = !self.may_be_saturated(slot, probe);
+        let report = &self.workers.reports[slot];
+        let symptom = match outcome {
+            // Not every engine is deterministic, so the worker's other responses must agree.
+            Completed(tokens) => compare_lengths(tokens.into(), peer_tokens.into())
+                .filter(|symptom| self.length_symptom(slot) == Some(*symptom)),
+            Failed => Some(Symptom::Errors),
+            Busy if has_room && report.running <= 1 => Some(Symptom::Errors),
+            Unanswered if has_room => Some(Symptom::Delays),
+            // A long prefill or a preemption also interrupts a response.
+            Stalled if report.waiting == 0 && report.prefill_tokens == 0 => Some(Symptom::Delays),
+            _ => return,
+        };
+        match symptom {
+            Some(symptom) => self.record_lost_pair(slot, symptom, peer, now),
+            None => self.outliers.evidence[slot].record_passed_pair(),
         }
+    }
 
-        // Either worker of a pair may be the cause. The comparison with their peers tells.
-        for sample in samples
-            .into_iter()
-            .flatten()
-            .filter(|_| postponed.is_none())
+    /// Returns whether other requests may have kept a probe from starting. An engine can have fewer
+    /// slots than its worker advertises.
+    fn may_be_saturated(&self, slot: WorkerSlot, probe: &Probe) -> bool {
+        let report = &self.workers.reports[slot];
+        let reservations = self.reservations.values();
+        let mut running = reservations.flat_map(|entry| &entry.observation);
+        self.workers.is_full(slot)
+            || (report.running > 0 && report.waiting > 0)
+            || self.measurements[slot].last_first_token_at > probe.sent_at
+            || running.any(|other| other.slot == slot && other.first_token_at.is_some())
+    }
+
+    fn record_lost_pair(
+        &mut self,
+        slot: WorkerSlot,
+        symptom: Symptom,
+        peer: Option<WorkerSlot>,
+        now: Duration,
+    ) {
+        let outliers = &mut self.outliers;
+        if outliers.record_lost_pair(slot, symptom, peer, &self.workers, now)
+            && self.interventions.propose(Mechanism::Ejection)
+            && let Some(worker) = self.workers.worker_id(slot).cloned()
         {
-            let outliers = &mut self.eligibility.outliers;
-            outliers.record_result(sample, Some(Symptom::Delays), now);
+            self.workers.is_ejected[slot] = true;
+            self.new_ejections.push(Effect::Ejected(worker, symptom));
+        }
+    }
+
+    /// Nominates the workers on which a request takes far longer than predicted while no other makes
+    /// progress. An overdue first token also raises the worker's cost.
+    fn check_delays(&mut self, now: Duration) {
+        let reservations = self.reservations.values_mut();
+        for observation in reservations.flat_map(|entry| &mut entry.observation) {
+            if observation.delayed_at.take_if(|at| *at <= now).is_none() {
+                continue;
+            }
+
+            for slot in observation.slots() {
+                let measured = &mut self.measurements[slot];
+                let is_stalled = match observation.first_token_at {
+                    Some(at) => measured.last_completion_at <= at,
+                    None => measured.last_first_token_at <= observation.dispatched_at,
+                };
+                if is_stalled && !self.workers.is_full(slot) {
+                    self.outliers.evidence[slot].nominate(observation.adapter.as_deref(), now);
+                }
+                if is_stalled && observation.first_token_at.is_none() {
+                    let lateness_ms = &mut self.workers.lateness_ms[slot];
+                    *lateness_ms = lateness_ms.max(observation.lateness_ms(now));
+                    measured.last_delay_at = now;
+                }
+            }
         }
     }
 
     /// Updates the conclusions that depend on the passage of time.
-    pub fn check_workers(&mut self, now: Duration) {
-        self.median_latency = MedianLatency::of(&self.latencies);
-
-        let is_delayed = |observation: &Observation| observation.is_due(now);
-        let mut delayed: Vec<_> = (self.reservations.iter())
-            .filter(|(_, reservation)| reservation.observation.as_ref().is_some_and(is_delayed))
-            .map(|(id, _)| *id)
-            .collect();
-        delayed.sort_unstable();
-        delayed.into_iter().for_each(|id| self.check_delay(id, now));
-
-        for slot in self.eligibility.outliers.evaluate(&self.workers, now) {
-            // The worker would otherwise look underused and attract a burst.
-            self.workers.mark_recovered(slot);
+    pub fn check_workers(&mut self, now: Duration) -> Vec<Effect> {
+        self.medians = Medians::of(&self.measurements);
+        self.check_delays(now);
+        for (slot, measured) in self.measurements.iter().enumerate() {
+            if now > measured.last_delay_at.max(measured.last_first_token_at) + RETENTION {
+                self.workers.lateness_ms[slot] = 0.0;
+            }
         }
-        for slot in 0..self.workers.num_slots() {
-            let num_requests = self.workers.requests[slot];
-            self.workers.is_ejected[slot] =
-                !self.eligibility.outliers.allows(slot, num_requests, now);
-        }
+        self.outliers.readmit(&mut self.workers, now);
         self.workers.update_slot_waits(now);
         self.rate_probes.update(&self.workers, now);
+        self.poll_outliers(now)
     }
 
-    /// Returns the workers that were ejected since the last call.
-    pub(crate) fn take_new_ejections(&mut self) -> Vec<(WorkerId, Symptom)> {
-        let ejections = self.eligibility.outliers.take_new_ejections();
-        self.with_worker_ids(ejections)
-    }
-
-    /// Returns the workers from which requests were diverted since the last call.
-    pub(crate) fn take_new_diversions(&mut self) -> Vec<(WorkerId, Symptom)> {
-        let diversions = self.eligibility.outliers.take_new_diversions();
-        self.with_worker_ids(diversions)
-    }
-
-    fn with_worker_ids(&self, events: Vec<(WorkerSlot, Symptom)>) -> Vec<(WorkerId, Symptom)> {
-        let with_id = |(slot, reason)| Some((self.workers.worker_id(slot)?.clone(), reason));
-        events.into_iter().filter_map(with_id).collect()
+    /// Returns the new ejections and the probes to send.
+    pub(crate) fn poll_outliers(&mut self, now: Duration) -> Vec<Effect> {
+        let mut effects = std::mem::take(&mut self.new_ejections);
+        if !self.interventions.is_off(Mechanism::Ejection) {
+            let workers = &self.workers;
+            let stall_timeout = |slot: WorkerSlot| {
+                let ttft_ms = self.measurements[slot].ttft_ms.mean().unwrap_or(0.0);
+                max_delay(ttft_ms + workers.typical_backlog_ms(slot))
+            };
+            let start = |slot| self.outliers.start_probe(slot, workers, stall_timeout, now);
+            let probes = workers.occupied_slots().filter_map(start);
+            effects.extend(probes.map(Effect::Probe));
+        }
+        effects
     }
 
     /// Iterates over the workers that are ejected or recovering.
     pub fn ejections(&self, now: Duration) -> impl Iterator<Item = (&WorkerId, Ejection)> {
-        let ejections = self.eligibility.outliers.ejections(now);
+        let ejections = self.outliers.ejections(&self.workers, now);
         ejections.filter_map(|(slot, ejection)| Some((self.workers.worker_id(slot)?, ejection)))
     }
 
@@ -372,23 +441,23 @@ impl ModelRouter {
 
     /// Describes each worker of `model`.
     pub fn worker_stats(&self, model: &ModelId, now: Duration) -> Vec<WorkerStats> {
+        let ejections: HashMap<_, _> = self.ejections(now).collect();
         let describe = |(worker, slot): (&WorkerId, WorkerSlot)| {
-            let (requests, errors) = self.eligibility.outliers.recent_counts(slot, now);
             let report = &self.workers.reports[slot];
             let kv_blocks = self.workers.limits[slot].kv_blocks;
             WorkerStats {
                 worker: worker.to_string(),
                 model: model.clone(),
-                requests,
-                errors,
-                ttft_ms: self.latencies[slot].ttft_ms.mean(),
-                itl_ms: self.latencies[slot].itl_ms.mean(),
+                requests: self.measurements[slot].requests.get(now),
+                errors: self.measurements[slot].failures.get(now),
+                ttft_ms: self.measurements[slot].ttft_ms.mean(),
+                itl_ms: self.measurements[slot].itl_ms.mean(),
                 running: report.running,
                 waiting: report.waiting,
                 kv_usage: (kv_blocks > 0)
                     .then(|| f64::from(report.blocks_pinned) / f64::from(kv_blocks)),
                 is_slow: self.workers.is_slow(slot),
-                ejection: self.eligibility.outliers.ejection(slot, now),
+                ejection: ejections.get(worker).copied(),
             }
         };
         self.workers.iter_slots().map(describe).collect()

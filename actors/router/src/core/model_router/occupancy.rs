@@ -120,12 +120,11 @@ impl ModelRouter {
     pub(crate) fn workers_for_preemption(
         &mut self,
         request: &SchedulingRequest<'_>,
-        now: Duration,
     ) -> Vec<WorkerSlot> {
         if self.exceeds_tenant_cap(request) {
             return Vec::new();
         }
-        self.collect_eligible(request, 0, now);
+        self.collect_eligible(request, 0);
         self.prefer_decoding_workers();
         self.eligible.clone()
     }

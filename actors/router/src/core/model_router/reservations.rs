@@ -13,7 +13,7 @@ use starling_protocol::decision::AttemptStatus;
 use starling_protocol::disagg::KvSource;
 
 use super::ModelRouter;
-use super::monitoring::{Observation, WorkerLatency};
+use super::monitoring::{Measurements, Observation};
 use super::occupancy::PreemptionState;
 use crate::core::decision::RoutingDecision;
 use crate::disagg::KvSourcePlan;
@@ -22,7 +22,7 @@ use crate::policy::{ScoringContext, Selection, ttft_from_report};
 use crate::request::{ReservationId, SchedulingRequest, uncached_demand};
 use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::rebalance::{RebalancePlan, StepEstimate};
-use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerSlot};
+use crate::workers::table::{ReportedLoad, WorkerSlot};
 
 /// How long a request must run on a worker before it may be migrated.
 const MIN_AGE_FOR_MIGRATION: Duration = Duration::from_secs(3);
@@ -86,7 +86,8 @@ impl ModelRouter {
 
         self.unreported[slot].clear();
         self.eligibility.reset_slot(slot);
-        self.latencies[slot] = WorkerLatency::default();
+        self.outliers.reset_slot(slot);
+        self.measurements[slot] = Measurements::default();
         self.owner_slots.clear();
         for scorer in self.policy.scorers_mut() {
             scorer.on_worker_removed(slot);
@@ -225,16 +226,13 @@ impl ModelRouter {
         let base_ms = rates.step_ms + prefill_tokens as f64 * rates.prefill_ms_per_token;
         let step = |running: u32| base_ms + f64::from(running) * rates.decode_ms_per_sequence;
 
-        let can_receive = workers.health[slot] == WorkerHealth::Healthy
-            && !workers.is_ejected[slot]
-            && report.transfer_rate.is_some();
         Some(StepEstimate {
             slot,
             step_ms: step(report.running),
             step_ms_with_extra_seq: step(report.running + 1),
             running: report.running,
             waiting: report.waiting,
-            accepts_migration: can_receive
+            accepts_migration: workers.can_transfer(slot)
                 && limits.role.can_decode()
                 && workers.in_flight(slot) < limits.max_num_seqs,
         })
@@ -345,7 +343,7 @@ impl ModelRouter {
             self.add_reservation(request, source.slot, 1, tokens, blocks, now)
         });
 
-        let (cache_misses, new_prefixes) = self.explain_misses(request, slot, prefill_tokens, now);
+        let (cache_misses, new_prefixes) = self.explain_misses(request, slot, prefill_tokens);
         let observation = self.observe(
             request,
             slot,
@@ -408,7 +406,6 @@ impl ModelRouter {
         request: &SchedulingRequest<'_>,
         selected: WorkerSlot,
         prefill_tokens: u64,
-        now: Duration,
     ) -> (Vec<CacheMiss>, Vec<Checkpoint>) {
         // A migration transfers its KV blocks, and a pass-through request has no token hashes.
         if request.migration_source.is_some() || request.is_pass_through() {
@@ -425,7 +422,7 @@ impl ModelRouter {
             seen_blocks,
         };
 
-        let is_ejected = |slot| self.eligibility.outliers.ejection(slot, now).is_some();
+        let is_ejected = |slot: WorkerSlot| self.workers.is_ejected[slot];
         (caches.explain_misses(request, is_ejected), new_prefixes)
     }
 

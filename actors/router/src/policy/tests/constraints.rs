@@ -294,10 +294,12 @@ fn unhealthy_workers_are_last_resort_and_excluded_are_never_selected() {
         Some(worker(2))
     );
     assert_eq!(
-        route(&[], &[], &mut fixture),
+        route(&[], &[worker(1)], &mut fixture),
         Some(worker(2)),
-        "worker 1 is in cooldown"
+        "a failover avoids the worker that failed"
     );
+    let others = [(); 2].map(|()| route(&[], &[], &mut fixture));
+    assert!(others.contains(&Some(worker(1))), "other requests do not");
     assert_eq!(
         route(&[worker(1), worker(2)], &[], &mut fixture),
         Some(worker(0))

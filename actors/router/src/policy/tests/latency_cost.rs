@@ -376,7 +376,7 @@ fn worker_that_has_only_prefilled_is_not_taken_for_faster() {
 }
 
 #[test]
-fn worker_whose_speed_is_overestimated_is_not_ejected_for_its_backlog() {
+fn worker_whose_speed_is_overestimated_is_not_probed_for_its_backlog() {
     let mut fixture = Fixture::new(PolicyName::RoundRobin, 4);
     let rates = StepRates {
         prefill_ms_per_token: 0.2,
@@ -401,9 +401,7 @@ fn worker_whose_speed_is_overestimated_is_not_ejected_for_its_backlog() {
                 .record_outcome(decision.reservation, outcome, now);
         }
     }
-    fixture
-        .router
-        .check_workers(fixture.now + Duration::from_secs(4));
 
-    assert_eq!(fixture.router.take_new_ejections(), []);
+    let later = fixture.now + Duration::from_secs(4);
+    assert!(fixture.router.check_workers(later).is_empty());
 }

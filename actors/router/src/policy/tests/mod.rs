@@ -19,6 +19,7 @@ mod composition;
 mod constraints;
 mod latency_cost;
 mod offload_tiers;
+mod outliers;
 mod reservations;
 mod vectorized;
 

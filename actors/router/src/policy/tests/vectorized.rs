@@ -124,6 +124,6 @@ proptest! {
         prop_assert_eq!(workers.columns.num_with_capacity, open);
         let fit = (0..workers.num_slots()).all(|slot| thresholds.fits(workers, slot, demand, 16));
         prop_assert_eq!(workers.columns.all_fit(sequences, blocks as f64 * 16.0, 16.0), fit);
-        prop_assert!(workers.all_healthy(Duration::from_secs(1)));
+        prop_assert!(workers.all_healthy());
     }
 }

@@ -107,7 +107,7 @@ const PLAN_COLUMNS = [
 
 function totals({ nodes, workers }, latest) {
   const unhealthy = nodes.filter(({ state }) => state !== "alive").length;
-  const routable = workers.filter((worker) => worker.routable === "yes" && worker.state !== "ejected").length;
+  const routable = workers.filter((worker) => worker.routable === "yes" && !["ejected", "recovering"].includes(worker.state)).length;
   const models = new Set(workers.map(({ model }) => model).filter(Boolean));
   const roles = Object.values(ROLE_NAMES)
     .map((role) => ({ role, count: workers.filter((worker) => worker.role === role).length }))
