@@ -28,6 +28,9 @@ pub const NATIVE_GROUP_LABEL: &str = "native-disaggregation";
 /// The worker label that is present if the engine can run only the phase of the worker's role.
 pub const SINGLE_PHASE_LABEL: &str = "single-phase";
 
+/// The worker label that is present if a crash of the engine can take its node down.
+pub const IN_PROCESS_LABEL: &str = "in-process";
+
 /// Prefix of the router label `parts.<model>`, which holds the desired number of partitions for
 /// spreading the model's requests over router shards.
 pub const PARTITIONS_LABEL_PREFIX: &str = "parts.";
@@ -77,6 +80,17 @@ impl CatalogWorker {
     pub fn is_single_phase(&self) -> bool {
         self.labels.contains_key(SINGLE_PHASE_LABEL)
     }
+}
+
+/// What a node reports about a worker's engine.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CatalogEngine {
+    /// See [`EPOCH_LABEL`]; 0 if unknown.
+    pub epoch: u64,
+    /// Whether the engine has failed or is starting.
+    pub is_down: bool,
+    /// See [`IN_PROCESS_LABEL`].
+    pub is_in_process: bool,
 }
 
 /// A model version and its workers.
@@ -177,6 +191,10 @@ pub struct Catalog {
     /// Workers that are draining, by version. They take only what remains of responses that began
     /// on their version.
     pub draining: BTreeMap<VersionedModel, CatalogModel>,
+    /// The nodes that are neither suspect nor unreachable.
+    pub nodes: BTreeSet<(NodeId, Incarnation)>,
+    /// The engines of all workers, routable or not, on [`Self::nodes`].
+    pub engines: BTreeMap<(WorkerId, Incarnation), CatalogEngine>,
     /// Serving workers excluded from the catalog, with the reason.
     pub rejected: Vec<(WorkerId, String)>,
     /// Nodes with a live router shard.

@@ -7,10 +7,11 @@
 //! if that engine dies too, or after a fourth death if it could not be isolated.
 //!
 //! A broken stream is not yet a death. A strike is dropped unless service discovery shows that the
-//! worker went down. Engines that are killed one after another also strike the long streams that
-//! fail over along the way, so a strike that ends a long run of output counts for less.
+//! engine died while its node lived, or that an in-process engine vanished with its node. Engines
+//! that are killed one after another also strike the long streams that fail over along the way, so
+//! a strike that ends a long run of output counts for less, and does not delay the stream.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,23 +19,21 @@ use starling_ids::{Incarnation, ModelId, RequestId, WorkerId};
 use starling_protocol::health::{Fingerprint, QuarantinedRequest};
 use starling_protocol::routing::FailureKind;
 
-use crate::catalog::{Catalog, CatalogWorker};
+use crate::catalog::{Catalog, CatalogEngine};
 
 /// How long a request stays in quarantine, and how long strikes are remembered.
 pub const QUARANTINE_DURATION: Duration = Duration::from_secs(600);
 
 const SUSPECT_STRIKES: usize = 2;
-/// Strikes that identify a poison request if it was isolated for the last one.
-const ISOLATED_STRIKES: usize = 3;
-const MAX_STRIKES: usize = 4;
+/// Strikes that identify a poison request if it was isolated for the last one. Otherwise it takes
+/// one more.
+const ISOLATED_STRIKES: usize = SUSPECT_STRIKES + 1;
 
 /// An attempt that produced output for this long probably did not cause the crash. A request that
 /// crashes engines at some length does so right away when it is resumed.
 const HARMLESS_OUTPUT_TIME: Duration = Duration::from_secs(3);
-/// Such attempts raise the number of strikes that are required, by at most this many.
-const MAX_FORGIVEN_STRIKES: usize = 3;
 
-/// How long service discovery may take to show that an engine has died.
+/// How long service discovery may take to show that an engine has died, or its node too.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a suspect waits for a worker of its own before it shares one.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,9 +57,47 @@ pub(crate) struct EngineRun {
     pub(crate) incarnation: Incarnation,
 }
 
-impl EngineRun {
-    fn is_running(&self, worker: &CatalogWorker) -> bool {
-        !worker.suspect && worker.incarnation == self.incarnation
+/// The engine deaths that a request may have caused, according to service discovery.
+#[derive(Debug, Default)]
+struct EngineDeaths {
+    engines: BTreeMap<(WorkerId, Incarnation), CatalogEngine>,
+    latest: BTreeMap<(WorkerId, Incarnation), EngineDeath>,
+}
+
+#[derive(Debug)]
+struct EngineDeath {
+    last_seen_at: Duration,
+    is_in_process: bool,
+}
+
+impl EngineDeaths {
+    fn observe(&mut self, catalog: &Catalog, now: Duration) {
+        for (key, before) in &self.engines {
+            let current = catalog.engines.get(key);
+            // A worker can restart between two catalogs, which only its epoch shows.
+            if current.is_none_or(|engine| engine.is_down || engine.epoch > before.epoch) {
+                let death = EngineDeath {
+                    last_seen_at: now,
+                    is_in_process: before.is_in_process,
+                };
+                self.latest.insert(key.clone(), death);
+            }
+        }
+
+        // This covers earlier deaths too: a machine may stop its engine before its node.
+        self.latest.retain(|(worker, incarnation), death| {
+            let is_node_alive = catalog.nodes.contains(&(worker.node.clone(), *incarnation));
+            (is_node_alive || death.is_in_process) && now < death.last_seen_at + QUARANTINE_DURATION
+        });
+        self.engines.clone_from(&catalog.engines);
+    }
+
+    /// Returns whether `engine` has died after `since`, or `None` if it was lost with its node.
+    fn has_died(&self, engine: &EngineRun, since: Duration) -> Option<bool> {
+        let key = (engine.worker.clone(), engine.incarnation);
+        let death = self.latest.get(&key);
+        let has_died = death.is_some_and(|death| death.last_seen_at > since);
+        (has_died || self.engines.contains_key(&key)).then_some(has_died)
     }
 }
 
@@ -75,6 +112,13 @@ pub(crate) struct Attempt {
     pub(crate) is_resumed: bool,
     pub(crate) dispatched_at: Duration,
     pub(crate) first_token_at: Option<Duration>,
+}
+
+impl Attempt {
+    fn has_progressed(&self, now: Duration) -> bool {
+        self.first_token_at
+            .is_some_and(|at| now >= at + HARMLESS_OUTPUT_TIME)
+    }
 }
 
 /// How a request may be routed.
@@ -113,6 +157,8 @@ struct Record {
     request: RequestId,
     /// Oldest first, and never empty.
     strikes: Vec<Strike>,
+    /// Whether the latest attempt produced output for [`HARMLESS_OUTPUT_TIME`].
+    has_progressed: bool,
 }
 
 impl Record {
@@ -122,13 +168,15 @@ impl Record {
 
     fn has_enough_strikes(&self) -> bool {
         let was_isolated = self.strikes.last().is_some_and(|last| last.was_isolated);
-        let required = if was_isolated {
-            ISOLATED_STRIKES
-        } else {
-            MAX_STRIKES
-        };
+        let required = ISOLATED_STRIKES + usize::from(!was_isolated);
+
+        // The limit stops a request that crashes every engine after a while.
         let harmless = self.strikes.iter().filter(|strike| strike.seemed_harmless);
-        self.strikes.len() >= required + harmless.count().min(MAX_FORGIVEN_STRIKES)
+        self.strikes.len() >= required + harmless.count().min(ISOLATED_STRIKES)
+    }
+
+    fn is_suspect(&self) -> bool {
+        self.has_enough_strikes() || (self.strikes.len() >= SUSPECT_STRIKES && !self.has_progressed)
     }
 }
 
@@ -157,6 +205,8 @@ pub(crate) struct PoisonTracker {
     records: BTreeMap<RequestKey, Record>,
     quarantine: BTreeMap<RequestKey, Record>,
     isolations: Vec<Isolation>,
+    deaths: EngineDeaths,
+    reviewed_at: Duration,
 }
 
 impl PoisonTracker {
@@ -215,6 +265,15 @@ impl PoisonTracker {
         model: &ModelId,
         now: Duration,
     ) -> bool {
+        let source = attempt
+            .source
+            .as_ref()
+            .filter(|_| kind == FailureKind::PrefillLost);
+        let engine = source.unwrap_or(&attempt.engine);
+        let Some(is_confirmed) = self.deaths.has_died(engine, attempt.dispatched_at) else {
+            return false;
+        };
+
         let is_full = self.records.len() + self.quarantine.len() >= MAX_TRACKED_REQUESTS;
         if is_full && !self.records.contains_key(&attempt.key) {
             return false;
@@ -223,35 +282,33 @@ impl PoisonTracker {
             model: model.clone(),
             request: attempt.request,
             strikes: Vec::new(),
+            has_progressed: false,
         });
 
         // Copies of a request that ran at the same time are one strike: engines that die together
         // have another cause.
         if record.strikes.is_empty() || attempt.dispatched_at >= record.last_strike_at() {
-            // Suspects may share a prefill worker.
-            let source = attempt
-                .source
-                .as_ref()
-                .filter(|_| kind == FailureKind::PrefillLost);
             let is_alone = |other: &Isolation| other.is_of(attempt) && !other.is_shared;
-            let output_time = now.saturating_sub(attempt.first_token_at.unwrap_or(now));
+            record.has_progressed = attempt.has_progressed(now);
             record.request = attempt.request;
             record.strikes.push(Strike {
-                engine: source.unwrap_or(&attempt.engine).clone(),
+                engine: engine.clone(),
                 at: now,
                 survived: now.saturating_sub(attempt.dispatched_at),
+                // Suspects may share a prefill worker.
                 was_isolated: source.is_none() && self.isolations.iter().any(is_alone),
-                seemed_harmless: attempt.is_resumed && output_time >= HARMLESS_OUTPUT_TIME,
-                is_confirmed: false,
+                seemed_harmless: attempt.is_resumed && record.has_progressed,
+                is_confirmed,
             });
         }
-        record.strikes.len() >= SUSPECT_STRIKES
+        record.is_suspect()
     }
 
-    /// Clears a request that an engine has completed. A suspect must have run from its start, because
-    /// a resumed attempt may have skipped the part that crashes engines.
+    /// Clears a request that an engine has completed. After several strikes it must have run from its
+    /// start, because a resumed attempt may have skipped the part that crashes engines.
     pub(crate) fn record_completion(&mut self, attempt: &Attempt) {
-        if !attempt.is_resumed || self.suspect(&attempt.key).is_none() {
+        let has_few_strikes = |record: &Record| record.strikes.len() < SUSPECT_STRIKES;
+        if !attempt.is_resumed || self.records.get(&attempt.key).is_some_and(has_few_strikes) {
             self.records.remove(&attempt.key);
         }
     }
@@ -269,25 +326,36 @@ impl PoisonTracker {
 
     pub(crate) fn release(&mut self, attempt: &Attempt) {
         self.isolations.retain(|other| !other.is_of(attempt));
+
+        // The request may be routed again without a new strike, as after a preemption.
+        if let Some(record) = self.records.get_mut(&attempt.key)
+            && attempt.dispatched_at >= record.last_strike_at()
+        {
+            record.has_progressed |= attempt.has_progressed(self.reviewed_at);
+        }
     }
 
     /// Confirms or drops strikes, and returns the requests that have now entered quarantine.
     pub(crate) fn review(&mut self, catalog: &Catalog, now: Duration) -> Vec<QuarantinedRequest> {
+        self.deaths.observe(catalog, now);
+        self.reviewed_at = now;
+
         let is_current = |record: &Record| now < record.last_strike_at() + QUARANTINE_DURATION;
         self.quarantine.retain(|_, record| is_current(record));
         if self.records.is_empty() {
             return Vec::new();
         }
 
-        let routable = catalog.workers().map(|(_, worker)| worker);
-        let alive = routable.chain(catalog.paused_workers());
-        let workers: HashMap<_, _> = alive.map(|worker| (&worker.id, worker)).collect();
         for record in self.records.values_mut() {
             record.strikes.retain_mut(|strike| {
-                let worker = workers.get(&strike.engine.worker);
-                strike.is_confirmed |=
-                    !worker.is_some_and(|worker| strike.engine.is_running(worker));
-                strike.is_confirmed || now < strike.at + CONFIRMATION_TIMEOUT
+                if now >= strike.at + CONFIRMATION_TIMEOUT {
+                    return strike.is_confirmed;
+                }
+                let has_died = self
+                    .deaths
+                    .has_died(&strike.engine, strike.at - strike.survived);
+                strike.is_confirmed = has_died == Some(true);
+                has_died.is_some()
             });
         }
 
@@ -332,7 +400,7 @@ impl PoisonTracker {
 
     fn suspect(&self, key: &RequestKey) -> Option<&Record> {
         let record = self.records.get(key);
-        record.filter(|record| record.strikes.len() >= SUSPECT_STRIKES)
+        record.filter(|record| record.is_suspect())
     }
 }
 
@@ -366,11 +434,45 @@ fn describe(key: &RequestKey, record: &Record, now: Duration) -> QuarantinedRequ
 #[cfg(test)]
 mod tests {
     use starling_ids::NodeId;
-    use starling_kv::hash::HashSeed;
-    use starling_protocol::model::{EngineLimits, ModelCard, VersionedModel};
 
     use super::*;
-    use crate::catalog::CatalogModel;
+
+    const RUNNING: CatalogEngine = CatalogEngine {
+        epoch: 1,
+        is_down: false,
+        is_in_process: false,
+    };
+    const DOWN: CatalogEngine = CatalogEngine {
+        is_down: true,
+        ..RUNNING
+    };
+    const RESTARTED: CatalogEngine = CatalogEngine {
+        epoch: 2,
+        ..RUNNING
+    };
+    const IN_PROCESS: CatalogEngine = CatalogEngine {
+        is_in_process: true,
+        ..RUNNING
+    };
+
+    /// A node with five engines in one state, or no node.
+    fn catalog(state: Option<CatalogEngine>) -> Catalog {
+        let entry = |run: EngineRun| Some(((run.worker, run.incarnation), state?));
+        Catalog {
+            nodes: state
+                .iter()
+                .map(|_| (engine(0).worker.node, Incarnation(1)))
+                .collect(),
+            engines: (0..5).map(engine).filter_map(entry).collect(),
+            ..Catalog::default()
+        }
+    }
+
+    fn tracker(state: CatalogEngine) -> PoisonTracker {
+        let mut tracker = PoisonTracker::default();
+        tracker.review(&catalog(Some(state)), Duration::ZERO);
+        tracker
+    }
 
     fn engine(index: u16) -> EngineRun {
         let node = NodeId::new("n").unwrap();
@@ -396,58 +498,66 @@ mod tests {
     }
 
     #[test]
-    fn pause_does_not_confirm_a_strike() {
-        let card = ModelCard {
-            id: ModelId::new("m").unwrap(),
-            architecture: String::new(),
-            checkpoint: String::new(),
-            context_length: 64,
-            vocab_size: 64,
-            block_size: 16,
-            bundle_digest: String::new(),
-            eos_ids: Vec::new(),
-            hash_seed: HashSeed(0),
-            processing: Default::default(),
-        };
-        let key = VersionedModel::from_card(&card);
-        let workers = vec![CatalogWorker {
-            id: engine(0).worker,
-            incarnation: engine(0).incarnation,
-            limits: EngineLimits {
-                max_num_seqs: 1,
-                max_waiting: 1,
-                max_num_batched_tokens: 1,
-                kv_blocks: 1,
-            },
-            role: Default::default(),
-            suspect: false,
-            labels: Arc::default(),
-        }];
-        let mut catalog = Catalog::default();
-        catalog.paused.insert(
-            key.clone(),
-            CatalogModel {
-                card,
-                bundle: None,
-                workers,
-            },
-        );
+    fn request_is_blamed_only_for_a_death_that_it_could_have_caused() {
+        let model = ModelId::new("m").unwrap();
+        let secs = Duration::from_secs;
+        for (before, after, is_blamed) in [
+            (RUNNING, [Some(RUNNING); 2], false),
+            (RUNNING, [Some(DOWN), Some(RUNNING)], true),
+            (RUNNING, [Some(RESTARTED); 2], true),
+            (RUNNING, [None; 2], false),
+            (RUNNING, [Some(DOWN), None], false),
+            (IN_PROCESS, [None; 2], true),
+        ] {
+            // The client's report may arrive before or after the catalog changes.
+            for reported_at in [1, 2] {
+                let mut tracker = tracker(before);
+                for (at, state) in [(1, after[0]), (2, after[1]), (10, after[1])] {
+                    if at == reported_at {
+                        tracker.record_loss(&attempt(0), FailureKind::EngineLost, &model, secs(at));
+                    }
+                    tracker.review(&catalog(state), secs(at));
+                }
 
-        let mut tracker = PoisonTracker::default();
-        tracker.record_loss(
-            &attempt(0),
-            FailureKind::EngineLost,
-            &key.name,
-            Duration::ZERO,
-        );
-        tracker.review(&catalog, CONFIRMATION_TIMEOUT);
+                assert_eq!(tracker.records.len(), usize::from(is_blamed), "{after:?}");
+            }
+        }
+    }
 
-        assert!(tracker.records.is_empty());
+    #[test]
+    fn worker_that_leaves_a_living_node_has_died() {
+        let mut deaths = tracker(RUNNING).deaths;
+        let mut without_workers = catalog(Some(RUNNING));
+        without_workers.engines.clear();
+
+        deaths.observe(&without_workers, Duration::from_secs(1));
+
+        assert_eq!(deaths.has_died(&engine(0), Duration::ZERO), Some(true));
+    }
+
+    #[test]
+    fn suspect_that_made_progress_is_not_isolated_again() {
+        let mut tracker = tracker(DOWN);
+        let model = ModelId::new("m").unwrap();
+        for lost in [attempt(1), attempt(2)] {
+            let now = lost.dispatched_at + Duration::from_secs(1);
+            tracker.record_loss(&lost, FailureKind::EngineLost, &model, now);
+            tracker.review(&catalog(Some(DOWN)), now);
+        }
+        let mut retry = attempt(3);
+        retry.first_token_at = Some(retry.dispatched_at);
+        let now = retry.dispatched_at + HARMLESS_OUTPUT_TIME;
+        tracker.review(&catalog(Some(RUNNING)), now);
+        assert_ne!(tracker.verdict(&retry.key, now), Verdict::Allow);
+
+        tracker.release(&retry);
+
+        assert_eq!(tracker.verdict(&retry.key, now), Verdict::Allow);
     }
 
     #[test]
     fn suspect_that_stops_early_is_cleared_if_it_outlasted_its_crashes() {
-        let mut tracker = PoisonTracker::default();
+        let mut tracker = tracker(RUNNING);
         let model = ModelId::new("m").unwrap();
         let after = |attempt: &Attempt, secs| attempt.dispatched_at + Duration::from_secs(secs);
         for lost in [attempt(1), attempt(2)] {
@@ -464,7 +574,7 @@ mod tests {
 
     #[test]
     fn request_that_crashes_prefill_workers_is_quarantined() {
-        let mut tracker = PoisonTracker::default();
+        let mut tracker = tracker(RUNNING);
         let mut found = Vec::new();
 
         for index in 1..=4 {
@@ -480,7 +590,7 @@ mod tests {
             tracker.record_dispatch(&attempt);
             tracker.record_loss(&attempt, FailureKind::PrefillLost, &model, now);
             tracker.release(&attempt);
-            found = tracker.review(&Catalog::default(), now);
+            found = tracker.review(&catalog(Some(DOWN)), now + Duration::from_millis(1));
         }
 
         assert_eq!(

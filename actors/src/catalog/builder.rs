@@ -15,8 +15,8 @@ use starling_protocol::endpoints;
 use starling_protocol::model::{Capabilities, ModelVersion, VersionedModel};
 use starling_protocol::phase::WorkerPhase;
 use starling_router::catalog::{
-    Catalog, CatalogModel, CatalogWorker, EPOCH_LABEL, MODEL_VERSION_LABEL, ON_DEMAND_LABEL_PREFIX,
-    PARTITIONS_LABEL_PREFIX,
+    Catalog, CatalogEngine, CatalogModel, CatalogWorker, EPOCH_LABEL, IN_PROCESS_LABEL,
+    MODEL_VERSION_LABEL, ON_DEMAND_LABEL_PREFIX, PARTITIONS_LABEL_PREFIX,
 };
 use starling_router::sharding::partitioning::MAX_PARTITIONS;
 
@@ -41,6 +41,7 @@ pub fn build_catalog(
     let mut catalog = Catalog::default();
     for (view, instance) in snapshot.instances(InstanceKind::Worker) {
         add_worker(&mut catalog, previous, view, instance, &cards);
+        add_engine(&mut catalog, previous, view, instance);
 
         catalog.announced.extend(instance.model.clone());
         for (name, _) in advertised_adapters(&instance.labels) {
@@ -59,6 +60,13 @@ pub fn build_catalog(
             catalog.disconnected.insert((id, view.record.incarnation));
         }
     }
+
+    catalog.nodes = snapshot
+        .nodes
+        .iter()
+        .filter(|view| view.state == NodeState::Alive)
+        .map(|view| (view.record.node.clone(), view.record.incarnation))
+        .collect();
 
     let has_unsynced_nodes = snapshot.nodes.iter().any(|view| view.record.version == 0);
     catalog.is_syncing = has_unsynced_nodes && catalog.announced.is_empty();
@@ -100,6 +108,25 @@ fn add_partition_counts(catalog: &mut Catalog, router: &Instance) {
             *partitions = desired.min(MAX_PARTITIONS).max(*partitions);
         }
     }
+}
+
+fn add_engine(catalog: &mut Catalog, previous: &Catalog, view: &NodeView, instance: &Instance) {
+    let Some(id) = worker_id(view, instance).filter(|_| view.state == NodeState::Alive) else {
+        return;
+    };
+    let key = (id, view.record.incarnation);
+
+    let labels = &instance.labels;
+    let epoch = labels.get(EPOCH_LABEL).and_then(|epoch| epoch.parse().ok());
+    let engine = match previous.engines.get(&key) {
+        Some(known) if view.record.partial => *known,
+        _ => CatalogEngine {
+            epoch: epoch.unwrap_or(0),
+            is_down: WorkerPhase::from_labels(labels) == Some(WorkerPhase::Down),
+            is_in_process: labels.contains_key(IN_PROCESS_LABEL),
+        },
+    };
+    catalog.engines.insert(key, engine);
 }
 
 fn add_worker(

@@ -17,7 +17,9 @@ use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::phase::WorkerPhase;
-use starling_router::catalog::{KV_EVENTS_LABEL, NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL};
+use starling_router::catalog::{
+    IN_PROCESS_LABEL, KV_EVENTS_LABEL, NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL,
+};
 use tokio::sync::{Semaphore, watch};
 
 use super::admin_endpoints::SCALE_DOWN_LABEL;
@@ -355,6 +357,9 @@ impl WorkerContext {
         }
         if self.is_single_phase() {
             labels.insert(SINGLE_PHASE_LABEL.to_owned(), "yes".to_owned());
+        }
+        if self.model.can_crash_node() {
+            labels.insert(IN_PROCESS_LABEL.to_owned(), "yes".to_owned());
         }
         if self.kv_events_disabled {
             labels.insert(KV_EVENTS_LABEL.to_owned(), "off".to_owned());

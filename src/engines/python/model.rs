@@ -78,6 +78,10 @@ impl LoadedModel for PythonModel {
         &self.context.capabilities.card
     }
 
+    fn can_crash_node(&self) -> bool {
+        false
+    }
+
     fn bundle(&self) -> &TokenizerBundle {
         &self.bundle
     }

@@ -78,6 +78,11 @@ pub trait LoadedModel: Send + Sync {
     fn native_disagg(&self) -> Option<NativeDisaggSupport> {
         None
     }
+    /// Returns whether an engine can take its node down, as one that computes in the node's process
+    /// can. Routers then count the loss of the node against the requests that it ran.
+    fn can_crash_node(&self) -> bool {
+        true
+    }
     /// Replaces shared resources that a hung engine may hold forever, so that other engines can
     /// run.
     fn recover_from_stall(&self) {}

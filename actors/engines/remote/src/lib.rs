@@ -280,6 +280,10 @@ impl LoadedModel for RemoteModel {
         &self.card
     }
 
+    fn can_crash_node(&self) -> bool {
+        false
+    }
+
     fn bundle(&self) -> &TokenizerBundle {
         &self.bundle
     }

@@ -18,7 +18,7 @@ use starling_protocol::routing::{
 };
 use starling_protocol::session::TurnEnding;
 
-use crate::catalog::{Catalog, CatalogModel, CatalogWorker};
+use crate::catalog::{Catalog, CatalogEngine, CatalogModel, CatalogWorker};
 use crate::core::decision::RoutingDecision;
 use crate::core::dispatch::CacheIndex;
 use crate::core::{Effect, RouteId, RouteInput, RouteRejection, RouterCore, TICK_INTERVAL};
@@ -649,7 +649,16 @@ impl Fleet {
             bundle: None,
             workers: alive.map(describe).collect(),
         };
+        let engines = self.engines.iter().enumerate().map(|(index, engine)| {
+            let reported = CatalogEngine {
+                is_down: engine.is_dead,
+                ..CatalogEngine::default()
+            };
+            ((worker(index), Incarnation(1)), reported)
+        });
         let catalog = Catalog {
+            nodes: [(worker(0).node, Incarnation(1))].into(),
+            engines: engines.collect(),
             models: [(model(), served)].into(),
             announced: [model().name].into(),
             ..Catalog::default()

@@ -84,7 +84,7 @@ fn identical_suspects_share_their_isolation() {
         });
     }
     for engine in 0..2 {
-        fleet.run(secs(15));
+        fleet.run(secs(2));
         fleet.crash(engine);
     }
 
@@ -172,4 +172,22 @@ fn long_stream_survives_engines_that_are_killed_one_after_another() {
     fleet.run(secs(20));
 
     assert!(fleet.clients[client].has_completed());
+}
+
+#[test]
+fn streams_that_made_progress_resume_at_once_after_a_second_crash() {
+    let mut fleet = Fleet::new(3, 64, 1);
+    for _ in 0..24 {
+        fleet.submit(Request::new(1_500));
+    }
+    for engine in 0..2 {
+        fleet.run(secs(5));
+        fleet.crash(engine);
+    }
+
+    fleet.run(secs(2));
+
+    for client in &fleet.clients {
+        assert_eq!(client.engines.last(), Some(&2));
+    }
 }

@@ -5,6 +5,7 @@ use starling_ids::{Incarnation, NodeId};
 use starling_kv::hash::HashSeed;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::model::{EngineLimits, ModelCard};
+use starling_protocol::phase::PHASE_LABEL;
 
 use super::*;
 
@@ -317,5 +318,30 @@ fn temporarily_unreachable_model_is_pending() {
             &[&caps],
         );
         assert!(!catalog.is_pending(model), "{lifecycle:?} may take minutes");
+    }
+}
+
+#[test]
+fn engine_is_down_only_if_a_reachable_node_says_so() {
+    let caps = capabilities("m", 16);
+    for (state, phase, expected) in [
+        (NodeState::Alive, WorkerPhase::Down, Some((2, true))),
+        (NodeState::Alive, WorkerPhase::Paused, Some((2, false))),
+        (NodeState::Alive, WorkerPhase::Draining, Some((2, false))),
+        (NodeState::Suspect, WorkerPhase::Down, None),
+        (NodeState::Unreachable, WorkerPhase::Down, None),
+    ] {
+        let mut instance = worker(0, Lifecycle::Warming, &caps);
+        let labels = &mut instance.labels;
+        labels.insert(PHASE_LABEL.to_owned(), phase.to_string());
+        labels.insert(EPOCH_LABEL.to_owned(), "2".to_owned());
+
+        let catalog = catalog_with_cards(vec![node("a", state, vec![instance])], &[&caps]);
+
+        let engine = catalog.engines.values().next();
+        assert_eq!(
+            engine.map(|engine| (engine.epoch, engine.is_down)),
+            expected
+        );
     }
 }

@@ -180,6 +180,10 @@ impl LoadedModel for SimulatedModel {
         &self.card
     }
 
+    fn can_crash_node(&self) -> bool {
+        false
+    }
+
     fn layout(&self) -> Option<KvLayout> {
         Some(Self::layout(self))
     }
