@@ -155,6 +155,6 @@ def test_groups_disaggregate_through_nixl(network: Network, cluster: Cluster) ->
         return (prompt, text) if transferred_tokens() - before >= len(prompt) - 1 else None
 
     prompt, text = wait_until(complete_remotely, "a remote prefill")
-    # The decode group prefills a request with several choices by itself.
-    local = gateway.complete(prompt, cache_salt="reference", n=2, temperature=1, top_k=1)
-    assert local.choices[0]["text"] == text
+    # The decode group prefills by itself for the choices after the first, which are one request.
+    local = gateway.complete(prompt, cache_salt="reference", n=3, temperature=1, top_k=1)
+    assert local.choices[1]["text"] == text
