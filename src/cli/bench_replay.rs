@@ -481,7 +481,7 @@ impl ReplayArgs {
             .as_mut()
             .filter(|_| self.no_session_scheduling)
         {
-            queue.max_session_wait_ms = 0;
+            queue.max_session_wait_ms = Some(0);
         }
 
         Ok(ReplayConfig {

@@ -80,16 +80,20 @@ fn print_decision(router: &str, record: &DecisionRecord) {
     if let Some(session) = &record.session {
         println!("{}", format_session(session));
     }
-    if record.waited_ms > 0.0 {
-        let reason = if record.queue_reason.is_empty() {
-            "worker capacity"
-        } else {
-            &record.queue_reason
-        };
+    if record.gateway_ms >= 1.0 {
         println!(
-            "queued at the router for {:.0} ms, waiting for {reason}",
-            record.waited_ms
+            "spent {:.0} ms before the router, on a cold start, tokenization or earlier attempts",
+            record.gateway_ms
         );
+    }
+    for wait in &record.waits {
+        println!(
+            "queued at the router for {:.0} ms, waiting for {}",
+            wait.ms, wait.reason
+        );
+    }
+    for mechanism in &record.observed {
+        println!("the {mechanism} mechanism would have acted, but only observes");
     }
 
     for (worker, ejection) in &record.ejections {

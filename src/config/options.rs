@@ -64,7 +64,8 @@ impl Settings {
             // Limit each named tenant to half the queue so that it cannot starve the others.
             tenant_capacity: self.max_queued_requests.div_ceil(2),
             max_wait_ms: self.queue_timeout.as_secs() * 1_000,
-            max_session_wait_ms: self.max_session_wait.as_secs() * 1_000,
+            max_session_wait_ms: self.max_session_wait.map(|wait| wait.as_secs() * 1_000),
+            mechanisms: self.mechanisms,
             order: self.queue_order,
             reorder_window_ms: self.queue_reorder_window.as_secs() * 1_000,
             thresholds: AdmissionThresholds {

@@ -30,6 +30,7 @@ use starling_ids::{ModelId, NodeId};
 use starling_kv_transport::TransportKind;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::pass_through::ProcessingMode;
+use starling_router::mechanisms::MechanismModes;
 use starling_router::policy::PolicyName;
 use starling_router::queue::QueueOrder;
 
@@ -422,9 +423,12 @@ settings! {
         /// Maximum wait for a worker, counted from a request's arrival and including a cold start;
         /// requests predicted to exceed it are rejected immediately
         queue_timeout: Duration = "queue-timeout-secs" "SECS" alias "queue-secs", Seconds(1..=86_400), Fixed("300");
-        /// Longest wait for KV memory of a session that has lost its cache; 0 turns session
-        /// scheduling off
-        max_session_wait: Duration = "max-session-wait-secs" "SECS", Seconds(0..=86_400), Fixed("240");
+        /// Wait target: how long an agent that has lost its cache waits before it takes the place of
+        /// another; longer raises throughput, and 0 holds no agent
+        max_session_wait: Option<Duration> = "max-session-wait-secs" "SECS", Optional(Seconds(0..=86_400)),
+            Unset("from the workers' speed and cache size");
+        /// Mode of each scheduling mechanism, such as all=observe,sessions=act
+        mechanisms: MechanismModes = "mechanisms" "LIST", Described(MechanismModes::syntax, from_str), Fixed("all=act");
         /// Order within a tenant and priority: deadline (earliest first), cached (deadline order,
         /// favoring cache hits within the reorder window) or shortest-miss (fewest uncached tokens
         /// first)

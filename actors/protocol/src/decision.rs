@@ -149,7 +149,7 @@ pub struct DecisionRecord {
     /// Set if the router asked to migrate the request to even out load: `(best target, step time on
     /// the current worker, step time on the target)`, in milliseconds.
     pub migration: Option<(WorkerId, f64, f64)>,
-    /// Why the request was queued; empty if it was not.
+    /// The reason of the longest of `waits`; empty if there is none.
     pub queue_reason: String,
     /// The parts of the prompt that were not reused from a cache, in prompt order.
     #[serde(default)]
@@ -161,6 +161,24 @@ pub struct DecisionRecord {
     /// The request's session; `None` if the prompt is too short to be tracked.
     #[serde(default)]
     pub session: Option<SessionRecord>,
+    /// The wait budget spent before the router: on a cold start, tokenization and earlier attempts.
+    #[serde(default)]
+    pub gateway_ms: f64,
+    /// The parts of `waited_ms`, in the order in which they began.
+    #[serde(default)]
+    pub waits: Vec<Wait>,
+    /// The mechanisms that would have acted on the request, but only observe.
+    #[serde(default)]
+    pub observed: Vec<String>,
+}
+
+/// The time that a request spent in the router's queue for one reason.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Wait {
+    /// What the request waited for, such as `a batch slot`.
+    pub reason: String,
+    /// The duration in milliseconds.
+    pub ms: f64,
 }
 
 impl DecisionRecord {

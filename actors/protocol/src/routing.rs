@@ -62,6 +62,34 @@ pub struct RouteRequest {
     pub is_preempted: bool,
 }
 
+impl RouteRequest {
+    /// Describes the first attempt of an unconstrained request for one token, with an empty prompt.
+    pub fn new(request: RequestId, model: VersionedModel) -> Self {
+        Self {
+            request,
+            model,
+            hashes: Vec::new(),
+            prompt_tokens: 0,
+            max_output_tokens: 1,
+            exclude: Vec::new(),
+            failed: Vec::new(),
+            choices: 1,
+            session: None,
+            allow_queueing: true,
+            is_resumed: false,
+            weight: 1,
+            constraints: RoutingConstraints::default(),
+            migrate_from: None,
+            best_effort: false,
+            fingerprint: Fingerprint::default(),
+            blamed: Vec::new(),
+            timeouts: ClientTimeouts::default(),
+            is_preemptible: false,
+            is_preempted: false,
+        }
+    }
+}
+
 /// A worker on which an attempt failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlamedWorker {

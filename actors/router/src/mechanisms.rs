@@ -66,6 +66,13 @@ impl MechanismModes {
         self.0[mechanism as usize]
     }
 
+    /// Describes the lists that can be parsed.
+    pub fn syntax() -> String {
+        let names: Vec<&str> = Mechanism::VARIANTS.iter().map(Into::into).collect();
+        let names = names.join(", ");
+        format!("a list of NAME=off, NAME=observe or NAME=act, where NAME is all or one of {names}")
+    }
+
     /// Sets the mode of `mechanism`.
     #[must_use]
     pub fn with(mut self, mechanism: Mechanism, mode: Mode) -> Self {
@@ -76,10 +83,7 @@ impl MechanismModes {
 
 /// An invalid entry in a list of [`MechanismModes`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{0:?} is not NAME=off, NAME=observe or NAME=act, where NAME is `all` or one of {names}",
-    names = Mechanism::VARIANTS.iter().map(<&str>::from).collect::<Vec<_>>().join(", ")
-)]
+#[error("invalid entry {0:?}; expected {syntax}", syntax = MechanismModes::syntax())]
 pub struct ParseModesError(String);
 
 impl FromStr for MechanismModes {

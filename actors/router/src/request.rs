@@ -7,8 +7,6 @@ use starling_protocol::constraints::{Labels, RoutingConstraints};
 use starling_protocol::routing::BlamedWorker;
 use twox_hash::XxHash3_64;
 
-use crate::tenant_concurrency::TenantCap;
-
 /// A borrowed view of a request for filters and scorers.
 #[derive(Debug, Clone, Copy)]
 pub struct SchedulingRequest<'a> {
@@ -49,29 +47,14 @@ pub struct SchedulingRequest<'a> {
     /// Whether the request has queued long enough to go to a worker that is short of KV blocks.
     /// This keeps large prompts from starving.
     pub overdue: bool,
-    /// Caps the concurrent sequences of the request's tenant.
-    pub tenant_cap: Option<TenantCap<'a>>,
-    /// On whose behalf the request runs. Without it, the request takes no part in preemption.
-    pub owner: Option<RequestOwner<'a>>,
+    /// On whose behalf the request runs.
+    pub tenant: Option<&'a Arc<str>>,
     /// Whether the request continues the output of an earlier attempt.
     pub is_resumed: bool,
     /// See [`starling_protocol::routing::RouteRequest::blamed`].
     pub blamed: &'a [BlamedWorker],
     /// Overrides of the admission thresholds.
     pub placement: Placement<'a>,
-}
-
-/// A request's standing in the competition for workers.
-#[derive(Debug, Clone, Copy)]
-pub struct RequestOwner<'a> {
-    /// The tenant; empty if anonymous.
-    pub tenant: &'a Arc<str>,
-    /// The tenant's fair-share weight.
-    pub weight: u32,
-    /// Lower values are more urgent.
-    pub priority: i32,
-    /// Whether the request can be stopped and resumed.
-    pub is_preemptible: bool,
 }
 
 /// Which of the eligible workers may get a request.
@@ -94,10 +77,15 @@ impl SchedulingRequest<'_> {
         matches!(self.placement, Placement::AwayFrom(_))
     }
 
+    /// Returns whether the worker in `slot` is among those of [`Placement::Preferring`].
+    pub(crate) fn prefers(&self, slot: usize) -> bool {
+        matches!(self.placement, Placement::Preferring(slots) if slots.binary_search(&slot).is_ok())
+    }
+
     /// Returns a hash of the client's name for the session, scoped to the tenant.
     pub(crate) fn session_key(&self) -> Option<u64> {
         let name = self.session?;
-        let tenant = self.owner.map_or("", |owner| owner.tenant);
+        let tenant = self.tenant.map_or("", |tenant| tenant);
         let seed = XxHash3_64::oneshot(tenant.as_bytes());
         Some(XxHash3_64::oneshot_with_seed(seed, name.as_bytes()))
     }
@@ -140,14 +128,18 @@ impl Default for SchedulingRequest<'_> {
             constraints: None,
             origin: None,
             overdue: false,
-            tenant_cap: None,
-            owner: None,
+            tenant: None,
             is_resumed: false,
             blamed: &[],
             placement: Placement::default(),
         }
     }
 }
+
+/// Identifies one routing attempt from submission to release. The caller assigns it and keeps it
+/// unique.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RouteId(pub u64);
 
 /// Identifies the capacity reserved on a worker for one routed request. Unique within one model
 /// router.

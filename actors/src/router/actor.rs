@@ -11,8 +11,8 @@ use starling_ids::{BlockHash, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap};
 use starling_metrics::Metric;
 use starling_protocol::routing::{RequestProgress, RouteReply};
+use starling_router::core::CacheIndex;
 use starling_router::core::decision::RoutingDecision;
-use starling_router::core::dispatch::CacheIndex;
 use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouterCore, TICK_INTERVAL};
 use starling_router::request::SchedulingRequest;
 use starling_router::sharding::partitioning::WINDOW;
@@ -288,6 +288,11 @@ impl ShardState {
                     "migrating a request to rebalance load"
                 );
                 self.streams.send(id, Bytes::from_static(MIGRATE_FRAME));
+            }
+            Effect::Intervened(mechanism, mode) => {
+                let labels: [(_, &str); 2] =
+                    [("mechanism", mechanism.into()), ("mode", mode.into())];
+                metrics::counter!(Metric::RouterInterventions.name(), &labels).increment(1);
             }
             Effect::Preempt(id) => {
                 metrics::counter!(Metric::RouterPreemptions.name()).increment(1);

@@ -31,10 +31,6 @@ pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
         RouteRejection::NoWorkerAvailable => {
             RpcError::overloaded("every worker rejected this request").retry_after_ms(1_000)
         }
-        RouteRejection::AwaitingIsolation => {
-            RpcError::overloaded("the request is waiting for a worker of its own")
-                .retry_after_ms(1_000)
-        }
         RouteRejection::Quarantined {
             fingerprint,
             time_left,
@@ -70,7 +66,9 @@ fn queue_rejection_error(rejection: QueueRejection) -> RpcError {
         ShedReason::Displaced => overloaded(
             "the request was evicted from the queue for a higher-priority request or another tenant's fair share",
         ),
-        ShedReason::Timeout => overloaded("the request exceeded the maximum queue time"),
+        ShedReason::Timeout => {
+            overloaded("the request exceeded the maximum queue time (--queue-timeout-secs)")
+        }
         ShedReason::ClientTimeout => {
             overloaded("the request can no longer finish within its client's timeout")
         }

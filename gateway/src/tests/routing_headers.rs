@@ -202,6 +202,9 @@ fn decision_record(worker: &str) -> DecisionRecord {
         regret_ms: None,
         migration: None,
         queue_reason: String::new(),
+        gateway_ms: 0.0,
+        waits: Vec::new(),
+        observed: Vec::new(),
         cache_misses: Vec::new(),
         session: None,
     }

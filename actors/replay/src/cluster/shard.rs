@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 
 use starling_ids::{BlockHash, RequestId, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap, PrefixIndex};
-use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::routing::{RequestProgress, RouteRequest};
+use starling_router::core::CacheIndex;
 use starling_router::core::decision::RoutingDecision;
-use starling_router::core::dispatch::CacheIndex;
 use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouteInput, RouterCore};
 use starling_router::policy::PolicyError;
 use starling_router::request::SchedulingRequest;
@@ -80,26 +79,11 @@ impl ReplayCluster<'_> {
         state.shard = Some(shard);
         let input = RouteInput {
             request: RouteRequest {
-                request: RequestId(request as u128),
-                model: self.model.clone(),
                 hashes: state.hashes.to_vec(),
                 prompt_tokens: state.stats.prompt_tokens,
                 max_output_tokens: self.context_length,
-                exclude: Vec::new(),
-                failed: Vec::new(),
-                choices: 1,
-                session: None,
                 allow_queueing: self.config.queue.is_some() && !self.config.per_gateway_routing,
-                is_resumed: false,
-                weight: 1,
-                constraints: RoutingConstraints::default(),
-                migrate_from: None,
-                best_effort: false,
-                fingerprint: Default::default(),
-                blamed: Vec::new(),
-                timeouts: Default::default(),
-                is_preemptible: false,
-                is_preempted: false,
+                ..RouteRequest::new(RequestId(request as u128), self.model.clone())
             },
             tenant: Arc::default(),
             priority: 0,

@@ -63,7 +63,7 @@ fn replay(clients: AgentClients, schedules_sessions: bool) -> ReplaySummary {
         ..ReplayConfig::default()
     };
     if let Some(queue) = config.queue.as_mut().filter(|_| !schedules_sessions) {
-        queue.max_session_wait_ms = 0;
+        queue.max_session_wait_ms = Some(0);
     }
     run_and_summarize(&config, &replay_sessions(&sessions(), clients, 1))
 }

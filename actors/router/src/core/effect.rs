@@ -9,9 +9,10 @@ use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::PrefetchPlan;
 
 use super::decision::RoutingDecision;
-use super::route_request::RouteId;
 use crate::explain::regret::RegretStats;
+use crate::mechanisms::{Mechanism, Mode};
 use crate::queue::QueueRejection;
+use crate::request::RouteId;
 use crate::workers::outliers::Probe;
 use crate::workers::rebalance::RebalancePlan;
 
@@ -29,6 +30,8 @@ pub enum Effect {
     Rejected(RouteId, RouteRejection),
     /// The running request should migrate off its overloaded worker.
     Migrate(RouteId, RebalancePlan),
+    /// A mechanism acted or, if it only observes, would have.
+    Intervened(Mechanism, Mode),
     /// The running request must stop and return to the queue.
     Preempt(RouteId),
     /// A worker was ejected.
@@ -51,7 +54,7 @@ pub struct Assignment {
     pub record: Option<Box<DecisionRecord>>,
     /// Time spent in the queue, or `None` if the request bypassed it.
     pub queue_time: Option<Duration>,
-    /// Time spent waiting for the session's KV memory, before the queue.
+    /// The part of `queue_time` spent waiting for the session's KV memory.
     pub session_wait: Duration,
 }
 
@@ -71,8 +74,6 @@ pub enum RouteRejection {
     },
     /// Every worker is excluded, or all are saturated and the request cannot be queued.
     NoWorkerAvailable,
-    /// The request was running on engines that failed, and cannot be retried safely yet.
-    AwaitingIsolation,
     /// The request has crashed engines.
     Quarantined {
         /// Identifies the request in the quarantine.

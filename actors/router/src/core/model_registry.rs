@@ -1,16 +1,20 @@
-//! Maintains one [`ModelRouter`] per model version, in sync with the catalog.
+//! Maintains one [`Scheduler`] per model version, in sync with the catalog.
 //!
 //! Up to [`MAX_RETIRED_VERSIONS`] versions that have lost their last worker keep their decision
 //! records, as long as some worker still advertises the model.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use starling_ids::WorkerId;
 use starling_protocol::model::VersionedModel;
 
+use super::context::SharedState;
 use super::model_router::ModelRouter;
+use super::scheduler::Scheduler;
 use crate::catalog::{Catalog, CatalogWorker};
+use crate::mechanisms::{Mechanism, Mode};
 use crate::policy::{PolicyConfig, PolicyError};
+use crate::queue::QueueConfig;
 use crate::workers::saturation_thresholds::AdmissionThresholds;
 use crate::workers::table::{WorkerHealth, WorkerLimits};
 
@@ -22,8 +26,8 @@ const MAX_RETIRED_VERSIONS: usize = 64;
 pub(super) struct ModelRegistry {
     policy: PolicyConfig,
     seed: u64,
-    thresholds: Option<AdmissionThresholds>,
-    pub(super) routers: HashMap<VersionedModel, ModelRouter>,
+    queue: Option<QueueConfig>,
+    pub(super) schedulers: BTreeMap<VersionedModel, Scheduler>,
     model_by_worker: HashMap<WorkerId, VersionedModel>,
     suspects: HashSet<WorkerId>,
     /// Versions without workers, oldest first.
@@ -34,27 +38,29 @@ impl ModelRegistry {
     /// Creates an empty registry, or fails if `policy` is invalid. `seed` breaks ties.
     pub(super) fn new(
         policy: PolicyConfig,
-        thresholds: Option<AdmissionThresholds>,
+        queue: Option<QueueConfig>,
         seed: u64,
     ) -> Result<Self, PolicyError> {
         policy.build()?;
         Ok(Self {
             policy,
             seed,
-            thresholds,
+            queue,
             ..Self::default()
         })
     }
 
-    pub(super) fn router_mut(&mut self, model: &VersionedModel) -> Option<&mut ModelRouter> {
-        self.routers.get_mut(model)
+    pub(super) fn routers(&self) -> impl Iterator<Item = (&VersionedModel, &ModelRouter)> {
+        let schedulers = self.schedulers.iter();
+        schedulers.map(|(model, scheduler)| (model, scheduler.router()))
     }
 
     pub(super) fn router_for_worker(&mut self, worker: &WorkerId) -> Option<&mut ModelRouter> {
-        self.routers.get_mut(self.model_by_worker.get(worker)?)
+        let scheduler = self.schedulers.get_mut(self.model_by_worker.get(worker)?)?;
+        Some(scheduler.router_mut())
     }
 
-    /// Adds and removes routers and workers to match `catalog`.
+    /// Adds schedulers, and adds and removes workers, to match `catalog`.
     pub(super) fn sync(&mut self, catalog: &Catalog) {
         self.suspects = catalog
             .workers()
@@ -64,19 +70,13 @@ impl ModelRegistry {
         self.remove_departed(catalog);
 
         for (model, catalog_model) in &catalog.models {
-            let router = match self.routers.get_mut(model) {
-                Some(router) => router,
-                None => {
-                    // `new` validated the policy.
-                    let Ok(policy) = self.policy.build() else {
-                        continue;
-                    };
-                    let mut router = ModelRouter::new(policy, self.seed);
-                    if let Some(thresholds) = self.thresholds {
-                        router = router.with_thresholds(thresholds);
-                    }
-                    self.routers.entry(model.clone()).or_insert(router)
-                }
+            if !self.schedulers.contains_key(model)
+                && let Some(scheduler) = self.new_scheduler(catalog_model.card.block_size)
+            {
+                self.schedulers.insert(model.clone(), scheduler);
+            }
+            let Some(router) = self.schedulers.get_mut(model).map(Scheduler::router_mut) else {
+                continue;
             };
 
             for worker in &catalog_model.workers {
@@ -94,6 +94,19 @@ impl ModelRegistry {
                     .insert(worker.id.clone(), model.clone());
             }
         }
+    }
+
+    fn new_scheduler(&self, block_size: u32) -> Option<Scheduler> {
+        // `new` validated the policy.
+        let mut router = ModelRouter::new(self.policy.build().ok()?, self.seed);
+        if let Some(queue) = &self.queue {
+            router = router.with_thresholds(match queue.mechanisms.get(Mechanism::Saturation) {
+                Mode::Act => queue.thresholds,
+                Mode::Observe | Mode::Off => AdmissionThresholds::HARD_LIMITS,
+            });
+        }
+        let config = self.queue.clone().unwrap_or_default();
+        Some(Scheduler::new(router, config, block_size))
     }
 
     /// Sets a worker's health. If its node is suspected to have failed, the worker stays `Suspect`
@@ -122,29 +135,35 @@ impl ModelRegistry {
         }
         self.model_by_worker.retain(|worker, model| {
             let is_current = current_models.get(worker).copied() == Some(model);
-            if !is_current && let Some(router) = self.routers.get_mut(model) {
-                router.remove_worker(worker);
+            if !is_current && let Some(scheduler) = self.schedulers.get_mut(model) {
+                scheduler.router_mut().remove_worker(worker);
             }
             is_current
         });
-        self.routers.retain(|model, _| {
-            catalog.announced.contains(&model.name) || catalog.models.contains_key(model)
-        });
-        self.evict_retired_versions(catalog);
     }
 
-    fn evict_retired_versions(&mut self, catalog: &Catalog) {
+    /// Empties the queues of versions that are gone, and drops them once nothing runs on them.
+    pub(super) fn retire_versions(&mut self, catalog: &Catalog, shared: &mut SharedState) {
         self.retired.retain(|model| {
-            self.routers.contains_key(model) && !catalog.models.contains_key(model)
+            self.schedulers.contains_key(model) && !catalog.models.contains_key(model)
         });
-        for model in self.routers.keys() {
+        for model in self.schedulers.keys() {
             if !catalog.models.contains_key(model) && !self.retired.contains(model) {
                 self.retired.push_back(model.clone());
             }
         }
+
         let excess = self.retired.len().saturating_sub(MAX_RETIRED_VERSIONS);
-        for model in self.retired.drain(..excess) {
-            self.routers.remove(&model);
+        for (index, model) in self.retired.iter().enumerate() {
+            let is_forgotten = index < excess || !catalog.announced.contains(&model.name);
+            if (is_forgotten || catalog.is_superseded(model))
+                && let Some(scheduler) = self.schedulers.get_mut(model)
+            {
+                scheduler.retire(shared);
+                if is_forgotten && scheduler.num_running() == 0 {
+                    self.schedulers.remove(model);
+                }
+            }
         }
     }
 }

@@ -18,13 +18,11 @@ use starling_protocol::disagg::{DirectPath, KvTransferRate, WorkerRole};
 
 use super::policy::{LatencyScorer, Scorer, ScoringContext};
 use crate::workers::offloaded_hits::TierReads;
+use crate::workers::pull_cost_model::OVERHEAD_MS;
 use crate::workers::table::WorkerSlot;
 
 /// Prefills of fewer tokens always run locally.
 pub const MIN_TRANSFER_TOKENS: u32 = 256;
-/// Fixed cost of a transfer: control messages, pinning the blocks on the producer and recomputing
-/// the last tokens.
-const OVERHEAD_MS: f64 = 5.0;
 /// Disaggregation is preferred up to this multiple of the local cost.
 const DISAGG_COST_TOLERANCE: f64 = 1.5;
 
@@ -131,6 +129,11 @@ fn plan_remote_prefill(
         .filter(|plan| plan.cost_ms <= max_cost_ms)
         .min_by(|a, b| {
             (is_unprobed(a).cmp(&is_unprobed(b)))
+                .then(
+                    ctx.request
+                        .prefers(b.slot)
+                        .cmp(&ctx.request.prefers(a.slot)),
+                )
                 .then(a.cost_ms.total_cmp(&b.cost_ms))
                 .then(is_aggregated(a).cmp(&is_aggregated(b)))
         })

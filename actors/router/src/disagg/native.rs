@@ -72,6 +72,7 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
         .min_by(|a, b| {
             has_failed(a.1)
                 .cmp(&has_failed(b.1))
+                .then(ctx.request.prefers(b.1).cmp(&ctx.request.prefers(a.1)))
                 .then(a.0.total_cmp(&b.0))
         })?;
 

@@ -7,7 +7,7 @@ use super::*;
 use crate::catalog::{NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL};
 use crate::core::model_router::ModelRouter;
 use crate::policy::{PolicyConfig, PolicyName};
-use crate::request::SchedulingRequest;
+use crate::request::{Placement, SchedulingRequest};
 use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
 
 fn worker(index: u16) -> WorkerId {
@@ -477,5 +477,22 @@ fn failed_native_prefill_worker_is_the_last_resort() {
         let decision = router.select_worker(&retry, &[], Duration::ZERO).unwrap();
         assert_eq!(decision.source.unwrap().worker, expected);
         router.remove_worker(&expected);
+    }
+}
+
+#[test]
+fn preferred_prefill_worker_prefills_but_does_not_decode() {
+    for preferred in [0, 1] {
+        let mut router =
+            new_router(&[WorkerRole::Prefill, WorkerRole::Prefill, WorkerRole::Decode]);
+        let request = SchedulingRequest {
+            placement: Placement::Preferring(&[usize::from(preferred)]),
+            ..request(1_500)
+        };
+
+        let decision = router.select_worker(&request, &[], Duration::ZERO).unwrap();
+
+        assert_eq!(decision.worker, worker(2));
+        assert_eq!(decision.source.unwrap().worker, worker(preferred));
     }
 }

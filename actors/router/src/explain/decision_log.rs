@@ -10,11 +10,14 @@ use std::time::Duration;
 
 use starling_ids::{RequestId, WorkerId};
 use starling_protocol::cache_miss::CacheMiss;
-use starling_protocol::decision::{AttemptStatus, CandidateScore, DecisionRecord, RequestOutcome};
+use starling_protocol::decision::{
+    AttemptStatus, CandidateScore, DecisionRecord, RequestOutcome, Wait,
+};
 use starling_protocol::disagg::KvSource;
 use starling_protocol::health::Ejection;
 use starling_protocol::session::SessionRecord;
 
+use crate::mechanisms::Mechanism;
 use crate::request::ReservationId;
 use crate::workers::saturation_thresholds::QueueReason;
 
@@ -36,8 +39,10 @@ pub(crate) struct Annotations {
     pub(crate) status: AttemptStatus,
     pub(crate) outcome: Option<RequestOutcome>,
     pub(crate) regret_ms: Option<f64>,
-    pub(crate) queue_ms: f64,
-    pub(crate) queue_reason: &'static str,
+    /// The time from the request's arrival at the gateway to its arrival at the router.
+    pub(crate) gateway_time: Duration,
+    pub(crate) waits: Vec<(QueueReason, Duration)>,
+    pub(crate) observed: Vec<Mechanism>,
     pub(crate) source: Option<(WorkerId, KvSource)>,
     pub(crate) migration: Option<(WorkerId, f64, f64)>,
     pub(crate) cache_misses: Vec<CacheMiss>,
@@ -92,13 +97,13 @@ impl LogEntry {
             ..row.score.clone()
         };
 
-        let session = self.annotations.session.as_ref();
-        let session_wait_ms = session.map_or(0.0, |session| session.waited_ms);
-        let queue_reason = if session_wait_ms > self.annotations.queue_ms {
-            QueueReason::WorkingSetFull.label()
-        } else {
-            self.annotations.queue_reason
+        let to_ms = |time: Duration| time.as_secs_f64() * 1e3;
+        let to_wait = |(reason, time): &(QueueReason, Duration)| Wait {
+            reason: reason.label().to_owned(),
+            ms: to_ms(*time),
         };
+        let waits = &self.annotations.waits;
+        let longest = waits.iter().max_by_key(|(_, time)| *time);
 
         DecisionRecord {
             candidates: self.rows.iter().map(to_candidate).collect(),
@@ -114,12 +119,20 @@ impl LogEntry {
             ejections: self.ejections.clone(),
             tenant: self.annotations.tenant.as_deref().unwrap_or("").to_owned(),
             status: self.annotations.status,
-            waited_ms: session_wait_ms + self.annotations.queue_ms,
-            queue_reason: queue_reason.to_owned(),
+            waited_ms: to_ms(waits.iter().map(|(_, time)| *time).sum()),
+            queue_reason: longest.map_or("", |(reason, _)| reason.label()).to_owned(),
             source: self.annotations.source.clone(),
             migration: self.annotations.migration.clone(),
             cache_misses: self.cache_misses(),
-            session: session.cloned(),
+            session: self.annotations.session.clone(),
+            gateway_ms: to_ms(self.annotations.gateway_time),
+            waits: waits.iter().map(to_wait).collect(),
+            observed: self
+                .annotations
+                .observed
+                .iter()
+                .map(Mechanism::to_string)
+                .collect(),
         }
     }
 

@@ -19,12 +19,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::request::ReservationId;
+use crate::stats::moving_average::MovingAverage;
 use crate::workers::table::WorkerSlot;
 
 /// One in this many decisions is sampled.
 pub const SAMPLE_INTERVAL: u64 = 16;
 const MAX_TRACKED: usize = 64;
-const EWMA_ALPHA: f64 = 0.05;
 
 /// EWMAs over the sampled decisions, in milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -68,7 +68,10 @@ pub(crate) struct RegretEstimator {
     /// For each worker slot, the number of tracked alternatives that await that worker's next load
     /// report.
     pending_reports: Vec<u32>,
-    stats: RegretStats,
+    num_samples: u64,
+    error_ms: MovingAverage,
+    bias_ms: MovingAverage,
+    regret_ms: MovingAverage,
 }
 
 impl RegretEstimator {
@@ -157,25 +160,27 @@ impl RegretEstimator {
         self.cancel_pending(&decision.alternatives);
 
         let error = ttft_ms - decision.predicted_ms;
-        let stats = &mut self.stats;
-        // Use the arithmetic mean for the first samples to avoid a bias toward zero.
-        stats.decisions += 1;
-        let alpha = EWMA_ALPHA.max(1.0 / stats.decisions as f64);
-        stats.bias_ms += (error - stats.bias_ms) * alpha;
-        stats.error_ms += (error.abs() - stats.error_ms) * alpha;
+        self.num_samples += 1;
+        self.bias_ms.record(error);
+        self.error_ms.record(error.abs());
 
         let best = decision
             .alternatives
             .iter()
             .filter_map(|alternative| alternative.hindsight_ttft_ms)
             .min_by(f64::total_cmp)?;
-        let regret = (ttft_ms - stats.bias_ms - best).max(0.0);
-        stats.regret_ms += (regret - stats.regret_ms) * alpha;
+        let regret = (ttft_ms - self.bias_ms.mean()? - best).max(0.0);
+        self.regret_ms.record(regret);
         Some(regret)
     }
 
     pub(crate) fn stats(&self) -> RegretStats {
-        self.stats
+        RegretStats {
+            decisions: self.num_samples,
+            error_ms: self.error_ms.mean().unwrap_or(0.0),
+            bias_ms: self.bias_ms.mean().unwrap_or(0.0),
+            regret_ms: self.regret_ms.mean().unwrap_or(0.0),
+        }
     }
 
     fn cancel_pending(&mut self, alternatives: &[Alternative]) {

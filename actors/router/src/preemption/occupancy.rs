@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::victims::{Candidate, Claim, Resources};
+use super::victims::Candidate;
+use crate::ledger::{Claim, Resources};
 use crate::request::ReservationId;
 use crate::workers::table::{WorkerSlot, WorkerTable};
 

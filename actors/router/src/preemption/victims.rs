@@ -8,51 +8,13 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::sync::Arc;
 
+use crate::ledger::{Claim, Holdings, Resources};
 use crate::request::ReservationId;
 
 /// A tenant is preempted only while it holds more than this multiple of the waiting tenant's share.
 /// Shares fluctuate as requests end, and fair queueing evens that out at no cost.
 const MIN_SHARE_RATIO: f64 = 1.5;
-
-/// An amount of a worker's capacity.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Resources {
-    pub(crate) sequences: u64,
-    pub(crate) blocks: u64,
-}
-
-impl Resources {
-    pub(crate) fn plus(self, other: Self) -> Self {
-        Self {
-            sequences: self.sequences + other.sequences,
-            blocks: self.blocks + other.blocks,
-        }
-    }
-
-    /// Subtracts `other`, stopping at zero.
-    pub(crate) fn minus(self, other: Self) -> Self {
-        Self {
-            sequences: self.sequences.saturating_sub(other.sequences),
-            blocks: self.blocks.saturating_sub(other.blocks),
-        }
-    }
-
-    pub(crate) fn is_zero(self) -> bool {
-        self == Self::default()
-    }
-}
-
-/// What a request needs, and on whose behalf.
-#[derive(Debug, Clone)]
-pub(crate) struct Claim {
-    pub(crate) tenant: Arc<str>,
-    pub(crate) weight: u32,
-    /// Lower values are more urgent.
-    pub(crate) priority: i32,
-    pub(crate) resources: Resources,
-}
 
 /// A request that may be preempted.
 #[derive(Debug, Clone, Copy)]
@@ -70,32 +32,14 @@ pub(crate) struct VictimRanks {
     largest_share: f64,
 }
 
-/// The resources that each tenant holds on the workers of one model version.
+/// The tenants' shares of the workers, as they will be after the preemptions planned so far.
 #[derive(Debug)]
 pub(crate) struct TenantShares {
-    capacity: Resources,
-    held: HashMap<Arc<str>, Resources>,
+    pub(crate) capacity: Resources,
+    pub(crate) holdings: Holdings,
 }
 
 impl TenantShares {
-    pub(crate) fn new(capacity: Resources) -> Self {
-        Self {
-            capacity,
-            held: HashMap::new(),
-        }
-    }
-
-    pub(crate) fn acquire(&mut self, claim: &Claim) {
-        let held = self.held.entry(claim.tenant.clone()).or_default();
-        *held = held.plus(claim.resources);
-    }
-
-    pub(crate) fn release(&mut self, claim: &Claim) {
-        if let Some(held) = self.held.get_mut(&claim.tenant) {
-            *held = held.minus(claim.resources);
-        }
-    }
-
     pub(crate) fn rank<'a>(&self, preemptible: impl Iterator<Item = &'a Claim>) -> VictimRanks {
         preemptible.fold(VictimRanks::default(), |ranks, claim| VictimRanks {
             lowest_priority: ranks.lowest_priority.max(Some(claim.priority)),
@@ -106,7 +50,7 @@ impl TenantShares {
     /// Returns `false` if [`Self::select_victims`] cannot succeed on any worker.
     pub(crate) fn may_preempt(&self, claim: &Claim, ranks: &VictimRanks) -> bool {
         ranks.lowest_priority > Some(claim.priority)
-            || (self.held.len() > usize::from(self.held.contains_key(&claim.tenant))
+            || (self.holdings.has_other_than(&claim.tenant)
                 && ranks.largest_share > MIN_SHARE_RATIO * self.share(claim, self.held(claim)))
     }
 
@@ -153,7 +97,7 @@ impl TenantShares {
     }
 
     fn held(&self, claim: &Claim) -> Resources {
-        self.held.get(&claim.tenant).copied().unwrap_or_default()
+        self.holdings.of(&claim.tenant)
     }
 
     fn share(&self, claim: &Claim, held: Resources) -> f64 {
@@ -164,6 +108,6 @@ impl TenantShares {
         };
         let sequences = fraction(held.sequences, self.capacity.sequences);
         let blocks = fraction(held.blocks, self.capacity.blocks);
-        sequences.max(blocks) / f64::from(claim.weight.max(1))
+        sequences.max(blocks) / f64::from(claim.weight)
     }
 }

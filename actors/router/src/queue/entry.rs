@@ -1,102 +1,99 @@
-//! Queue entries and rejection reasons.
+//! Queue entries, and the flows into which they are sorted.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_protocol::routing::TimeoutRange;
+use starling_ids::BlockHash;
 
-use crate::workers::prefix_hits::PrefixHits;
-use crate::workers::saturation_thresholds::QueueReason;
+use super::budget::WaitBudget;
+use super::config::{QueueConfig, QueueOrder};
 
-/// The attributes that determine a request's admission and position in the queue.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct QueueAttributes {
-    /// The tenant name; empty if anonymous.
-    pub tenant: Arc<str>,
-    /// The tenant's fair-share weight, from 1 to 1,000.
-    pub weight: u32,
-    /// The priority class. Lower values are dispatched first.
-    pub priority: i32,
-    /// Prompt tokens to compute, as estimated on arrival.
-    pub uncached_tokens: u64,
-    /// The estimated prefill time on the best worker.
-    pub prefill_time: Duration,
-    /// Uncached prompt tokens plus expected output tokens.
-    pub cost_tokens: u64,
-    /// The deadline on the queue's clock.
-    pub deadline: Duration,
-    /// Whether the request lost its worker mid-generation. Failovers are always admitted and
-    /// precede all classes.
-    pub is_failover: bool,
-    /// Whether an eligible worker has capacity on arrival. If so, the request is never rejected for
-    /// its predicted wait.
-    pub has_capacity: bool,
-    /// Whether the request was running and had to make room. It is always admitted.
-    pub is_preempted: bool,
-    /// The wait after which the request could not finish within its client's declared timeout.
-    pub max_queue_time: Option<Duration>,
-    /// When the tenant's clients have been disconnecting.
-    pub learned_timeouts: Option<TimeoutRange>,
-    /// The estimated time from dispatch to completion.
-    pub service_time: Duration,
+/// What an entry waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Lane {
+    /// A worker without another request that may crash engines.
+    Isolation,
+    /// Room for its session in a working set.
+    Session,
+    /// A worker with capacity.
+    Capacity,
 }
 
-/// Identifies a queued request. A queue never reuses an ID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct EntryId(pub(super) u64);
+/// Entries that wait for the same thing on behalf of one tenant. A blocked flow blocks no other.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Flow {
+    pub(crate) priority: i32,
+    pub(crate) tenant: Arc<str>,
+    pub(crate) lane: Lane,
+    /// Equal for requests that may use the same workers.
+    pub(crate) group: u64,
+}
+
+/// An optimistic estimate of the worker time that a request takes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Work {
+    pub(crate) prefill: Duration,
+    pub(crate) decode: Duration,
+    /// The first block that no worker has. Requests with the same one may share their prefill.
+    pub(crate) first_miss: Option<BlockHash>,
+}
 
 /// A waiting request.
 #[derive(Debug)]
-pub struct QueueEntry<T> {
-    /// Tenant, priority and cost.
-    pub attrs: QueueAttributes,
-    /// The arrival time on the queue's clock.
-    pub enqueued_at: Duration,
-    /// Why the request could not be routed on arrival.
-    pub queue_reason: QueueReason,
-    /// The caller's data.
-    pub payload: T,
-    pub(super) sort_key: u64,
-    pub(super) parked: bool,
-    /// The time and result of the last prefix index lookup.
-    pub(super) cached_hits: Option<(Duration, PrefixHits)>,
+pub(crate) struct Entry<T> {
+    pub(crate) flow: Flow,
+    pub(crate) weight: u32,
+    /// Whether the request has run before. It then leads its flow, and is exempt from the queue's bounds.
+    pub(crate) is_resumed: bool,
+    pub(crate) work: Work,
+    pub(crate) budget: WaitBudget,
+    pub(crate) enqueued_at: Duration,
+    /// When a wait in [`Lane::Session`] ends.
+    pub(crate) hold_until: Duration,
+    pub(crate) payload: T,
 }
 
-/// Why the queue rejected or dropped a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum ShedReason {
-    /// The tenant has used its share of the queue.
-    TenantShare,
-    /// The queue is full and no entry can be displaced.
-    Full,
-    /// The request would expire before dispatch at the current drain rate.
-    PredictedTimeout,
-    /// A request of higher priority, or of a tenant with a smaller backlog, displaced this one.
-    Displaced,
-    /// The maximum queue time elapsed.
-    Timeout,
-    /// The request could no longer finish within its client's timeout.
-    ClientTimeout,
-    /// The request's deadline passed.
-    Deadline,
-}
+impl<T> Entry<T> {
+    /// Returns when the entry begins to compete for capacity.
+    pub(crate) fn ready_at(&self) -> Duration {
+        match self.flow.lane {
+            Lane::Session => self.hold_until,
+            Lane::Isolation | Lane::Capacity => self.enqueued_at,
+        }
+    }
 
-impl ShedReason {
-    /// Returns the metric label value.
-    pub fn label(self) -> &'static str {
-        self.into()
+    /// Lower keys go first within a flow.
+    pub(super) fn sort_key(&self, config: &QueueConfig) -> Duration {
+        match self.flow.lane {
+            Lane::Session => self.hold_until,
+            Lane::Isolation | Lane::Capacity => self.urgency(config),
+        }
+    }
+
+    /// Lower values go first among a tenant's flows. A hold earns an agent no place ahead of others.
+    pub(super) fn urgency(&self, config: &QueueConfig) -> Duration {
+        let deadline = self.budget.deadline;
+        match config.order {
+            _ if self.is_resumed => Duration::ZERO,
+            QueueOrder::Cached | QueueOrder::Deadline if self.flow.lane == Lane::Session => {
+                deadline.saturating_add(self.hold_until.saturating_sub(self.enqueued_at))
+            }
+            QueueOrder::Deadline => deadline,
+            QueueOrder::ShortestMiss => self.work.prefill,
+            QueueOrder::Cached => {
+                // Cap the penalty, so that moving the request back does not make it time out in the
+                // queue. A client's own timeout has no part in this, or it would move it forward.
+                let time_left = deadline.saturating_sub(self.enqueued_at);
+                let max_penalty = time_left.min(Duration::from_millis(config.max_wait_ms)) / 4;
+                let window = Duration::from_millis(config.reorder_window_ms);
+                let penalty = self.work.prefill.saturating_mul(config.prefill_penalty);
+                deadline.saturating_add(penalty.min(window).min(max_penalty))
+            }
+        }
+    }
+
+    /// Held agents have a bound of their own, so that they cannot have other requests refused.
+    pub(super) fn counts_toward_capacity(&self) -> bool {
+        !self.is_resumed && self.flow.lane != Lane::Session
     }
 }
-
-/// A rejection with a retry hint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct QueueRejection {
-    /// The cause of the rejection.
-    pub reason: ShedReason,
-    /// The suggested retry delay, based on the drain rate.
-    pub retry_after: Duration,
-}
-
-/// The new entry's ID and any displaced entry, or the rejection and the payload.
-pub type EnqueueResult<T> = Result<(EntryId, Option<QueueEntry<T>>), (QueueRejection, T)>;

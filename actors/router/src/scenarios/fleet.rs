@@ -20,8 +20,9 @@ use starling_protocol::session::TurnEnding;
 
 use crate::catalog::{Catalog, CatalogEngine, CatalogModel, CatalogWorker};
 use crate::core::decision::RoutingDecision;
-use crate::core::dispatch::CacheIndex;
-use crate::core::{Effect, RouteId, RouteInput, RouteRejection, RouterCore, TICK_INTERVAL};
+use crate::core::{
+    CacheIndex, Effect, RouteId, RouteInput, RouteRejection, RouterCore, TICK_INTERVAL,
+};
 use crate::integer_hash::mix;
 use crate::policy::PolicyConfig;
 use crate::queue::QueueConfig;
@@ -34,7 +35,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) const BLOCK_SIZE: u32 = 16;
 pub(super) const KV_BLOCKS: u32 = 4_096;
 
-pub(super) const fn secs(secs: u64) -> Duration {
+pub(crate) const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
 }
 
@@ -81,7 +82,9 @@ pub(super) struct Request {
     /// Whether the router finds the whole prompt in some cache.
     pub(super) is_cached: bool,
     pub(super) ending: TurnEnding,
-    pub(super) fetches_media: bool,
+    pub(super) constraints: RoutingConstraints,
+    /// What the engine counts in a pass-through request.
+    pub(super) engine_prompt_tokens: u32,
     /// When its client leaves.
     pub(super) patience: Duration,
     pub(super) timeouts: ClientTimeouts,
@@ -103,7 +106,8 @@ impl Request {
             hashes: Vec::new(),
             is_cached: false,
             ending: TurnEnding::Answer,
-            fetches_media: false,
+            constraints: RoutingConstraints::default(),
+            engine_prompt_tokens: 0,
             patience: secs(3_600),
             timeouts: ClientTimeouts::default(),
             fingerprint: None,
@@ -193,7 +197,7 @@ pub(super) struct Fleet {
     random_state: u64,
 }
 
-fn worker(index: usize) -> WorkerId {
+pub(crate) fn worker(index: usize) -> WorkerId {
     WorkerId {
         node: NodeId::new("n").unwrap(),
         index: index as u16,
@@ -216,7 +220,7 @@ pub(crate) fn full_overlap(blocks: usize) -> Overlap {
     }
 }
 
-fn model() -> VersionedModel {
+pub(crate) fn model() -> VersionedModel {
     VersionedModel {
         name: ModelId::new("m").unwrap(),
         version: ModelVersion(1),
@@ -440,6 +444,7 @@ impl Fleet {
             let outcome = RequestOutcome {
                 output_tokens: num_tokens,
                 ending: client.request.ending,
+                prompt_tokens: client.request.engine_prompt_tokens,
                 ..RequestOutcome::default()
             };
             self.report(index, RequestProgress::Completed(outcome));
@@ -536,10 +541,7 @@ impl Fleet {
                 allow_queueing: true,
                 is_resumed: !is_new && !client.is_preempted,
                 weight: 1,
-                constraints: RoutingConstraints {
-                    fetches_media: request.fetches_media,
-                    ..RoutingConstraints::default()
-                },
+                constraints: request.constraints.clone(),
                 migrate_from: None,
                 best_effort: false,
                 fingerprint: Fingerprint(request.fingerprint.unwrap_or(u64::MAX - index as u64)),
@@ -630,7 +632,7 @@ impl Fleet {
             },
             role: WorkerRole::Both,
             suspect: false,
-            labels: Arc::default(),
+            labels: Arc::new([("adapter.tuned".to_owned(), String::new())].into()),
         };
         let alive = (0..self.engines.len()).filter(|index| !self.engines[*index].is_dead);
         let served = CatalogModel {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use starling_ids::{BlockHash, RequestId};
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::load::TierRates;
 use starling_protocol::routing::{ClientTimeouts, TimeoutRange};
 use starling_protocol::session::{SessionRecord, TurnEnding};
@@ -12,8 +13,9 @@ use super::fleet::{BLOCK_SIZE, Fleet, KV_BLOCKS, Request, secs};
 /// Four prompts fill a worker.
 const PROMPT_BLOCKS: u32 = KV_BLOCKS / 4 - 16;
 
-/// A worker fills its cache in 3.3 s, so a session waits for at most 23 s.
+/// A worker fills its cache in 3.3 s, so a paused agent keeps its place for 1.6 s.
 const PREFILL_MS_PER_TOKEN: f64 = 0.05;
+const WAIT_TARGET_SECS: std::ops::Range<f64> = 12.0..12.5;
 
 const ROUND: Duration = Duration::from_millis(500);
 
@@ -105,13 +107,13 @@ fn evicted_session_waits_until_another_one_leaves() {
     assert_eq!(agents.fleet.core.traffic().models[0].1.queue_depth, 1);
 
     agents.turns.pop();
-    agents.run(secs(1));
+    agents.run(secs(2));
 
     assert!(agents.fleet.clients[client].has_completed());
     let session = agents.session(client);
     assert_eq!(session.turn, 2);
     assert!(
-        (5_000.0..6_500.0).contains(&session.waited_ms),
+        (6_500.0..7_500.0).contains(&session.waited_ms),
         "{session:?}"
     );
 }
@@ -135,14 +137,14 @@ fn free_place_goes_to_the_session_that_has_waited_longest() {
     });
 
     agents.turns.pop();
-    agents.run(secs(1));
+    agents.run(secs(2));
 
     let attempts = clients.map(|client| agents.fleet.clients[client].engines.len());
     assert_eq!(attempts, [1, 0]);
 }
 
 #[test]
-fn wait_ends_before_any_timeout() {
+fn wait_ends_before_a_declared_timeout() {
     let wait_with = |timeouts| {
         Agents::filling_the_worker().wait_of(Request {
             timeouts,
@@ -154,7 +156,10 @@ fn wait_ends_before_any_timeout() {
     let learned = timeout.map(|min| TimeoutRange { min, max: secs(20) });
 
     let unlimited = wait_with(none);
-    assert!((22.5..23.5).contains(&unlimited), "{unlimited}");
+    assert!(WAIT_TARGET_SECS.contains(&unlimited), "{unlimited}");
+    // Cancelled autocompletes must not end the waits of the same tenant's agents.
+    assert_eq!(wait_with(ClientTimeouts { learned, ..none }), unlimited);
+
     for timeouts in [
         ClientTimeouts {
             total: timeout,
@@ -168,7 +173,6 @@ fn wait_ends_before_any_timeout() {
             idle: timeout,
             ..none
         },
-        ClientTimeouts { learned, ..none },
     ] {
         let wait = wait_with(timeouts);
         assert!((2.0..6.0).contains(&wait), "{wait} s with {timeouts:?}");
@@ -181,7 +185,7 @@ fn short_requests_and_cached_sessions_pass_a_waiting_session() {
     let waiting = agents.return_after_eviction(turn(9));
 
     let others =
-        [Request::new(2), turn(7), cached(turn(0))].map(|other| agents.fleet.submit(other));
+        [Request::new(2), cached(turn(0)), turn(7)].map(|other| agents.fleet.submit(other));
     agents.run(ROUND);
 
     assert!(
@@ -204,7 +208,7 @@ fn higher_priority_and_tenant_within_its_share_do_not_wait() {
 
     assert_eq!(wait_of("other", 0), 0.0);
     assert_eq!(wait_of("", -1), 0.0);
-    assert!(wait_of("other", 1) > 20.0);
+    assert!(WAIT_TARGET_SECS.contains(&wait_of("other", 1)));
 }
 
 #[test]
@@ -221,7 +225,7 @@ fn tenants_with_one_session_each_still_take_turns() {
         agents.wait_of(Request {
             tenant: "e",
             ..turn(9)
-        }) > 19.0
+        }) > WAIT_TARGET_SECS.start
     );
 }
 
@@ -283,10 +287,9 @@ fn session_survives_a_rewritten_end_but_not_a_new_start() {
 }
 
 #[test]
-fn session_gives_up_its_place_after_an_ending_that_predicts_a_long_pause() {
+fn session_gives_up_its_place_when_it_declares_its_end() {
     for (ending, waits) in [
         (TurnEnding::ToolCall, true),
-        (TurnEnding::Answer, false),
         (TurnEnding::SessionEnd, false),
     ] {
         let mut agents = Agents::filling_the_worker();
@@ -316,7 +319,7 @@ fn offload_tiers_count_as_room() {
 
     assert_eq!(wait_with(2 * KV_BLOCKS), 0.0);
     assert_eq!(wait_with(0), 0.0);
-    assert!(wait_with(KV_BLOCKS / 2) > 20.0);
+    assert!(WAIT_TARGET_SECS.contains(&wait_with(KV_BLOCKS / 2)));
 }
 
 #[test]
@@ -336,7 +339,7 @@ fn turn_that_is_cancelled_and_resent_keeps_its_place() {
     let session = agents.session(resent);
     assert_eq!(session.turn, 2);
     assert!(
-        (11_500.0..13_500.0).contains(&session.waited_ms),
+        (1_500.0..2_000.0).contains(&session.waited_ms),
         "{session:?}"
     );
 }
@@ -356,12 +359,96 @@ fn waiting_session_survives_the_restart_of_the_only_worker() {
 }
 
 #[test]
-fn long_chat_does_not_wait_behind_agents() {
-    let chat = Request {
-        ending: TurnEnding::Answer,
-        ..turn(9)
+fn resident_gives_its_place_to_a_session_at_the_wait_target() {
+    let mut agents = Agents::filling_the_worker();
+    assert!(WAIT_TARGET_SECS.contains(&agents.wait_of(turn(9))));
+
+    agents.run(ROUND);
+
+    assert_eq!(agents.fleet.core.num_waiting_sessions(), 1);
+}
+
+#[test]
+fn agents_wait_on_an_adapter_and_in_pass_through() {
+    let with_adapter = |content| Request {
+        constraints: RoutingConstraints {
+            adapter: Some("tuned".to_owned()),
+            ..RoutingConstraints::default()
+        },
+        ..turn(content)
     };
-    assert_eq!(Agents::filling_the_worker().wait_of(chat), 0.0);
+    // The routing key is half as long as the prompt.
+    let pass_through = |content| Request {
+        constraints: RoutingConstraints {
+            pass_through: true,
+            ..RoutingConstraints::default()
+        },
+        engine_prompt_tokens: PROMPT_BLOCKS * BLOCK_SIZE,
+        ..shortened(turn(content), PROMPT_BLOCKS / 2)
+    };
+
+    for turn in [with_adapter, pass_through] {
+        let wait = Agents::new((0..4).map(turn).map(cached)).wait_of(turn(9));
+        assert!(WAIT_TARGET_SECS.contains(&wait), "{wait}");
+    }
+}
+
+fn shortened(mut request: Request, num_blocks: u32) -> Request {
+    request.hashes.truncate(num_blocks as usize);
+    request.prompt_tokens = num_blocks * BLOCK_SIZE;
+    request
+}
+
+/// Returns whether a growing session is held once it has lost its cache, after turns with these endings
+/// and pauses in seconds. `edit` is applied to every request.
+fn is_held_after(turns: &[(TurnEnding, u64)], edit: fn(&mut Request)) -> bool {
+    let request = |number: usize, ending| {
+        let num_blocks = PROMPT_BLOCKS - (turns.len() - number) as u32;
+        let mut request = Request {
+            ending,
+            ..shortened(turn(9), num_blocks)
+        };
+        edit(&mut request);
+        request
+    };
+    let mut agents = Agents::new([]);
+    for (number, (ending, pause)) in turns.iter().enumerate() {
+        agents.fleet.submit(cached(request(number, *ending)));
+        agents.run(secs(*pause));
+    }
+
+    for content in 0..4 {
+        agents.fleet.submit(Request {
+            output_tokens: 100,
+            max_tokens: 100,
+            ..turn(content)
+        });
+    }
+    agents
+        .fleet
+        .submit(request(turns.len(), TurnEnding::Answer));
+    agents.run(ROUND);
+    agents.fleet.core.num_waiting_sessions() == 1
+}
+
+#[test]
+fn only_agents_are_held() {
+    use TurnEnding::{Answer, RawText, ToolCall};
+    let named = |request: &mut Request| request.session = Some("name");
+    let other_question = |request: &mut Request| {
+        *request.hashes.last_mut().unwrap() = BlockHash(request.prompt_tokens.into());
+    };
+
+    assert!(is_held_after(&[(ToolCall, 4)], |_| {}));
+    assert!(is_held_after(&[(Answer, 1); 3], |_| {}));
+    assert!(is_held_after(&[(RawText, 1), (RawText, 4)], |_| {}));
+    assert!(is_held_after(&[(RawText, 4)], named));
+
+    assert!(!is_held_after(&[(Answer, 4); 4], named));
+    assert!(!is_held_after(&[(Answer, 4), (Answer, 1)], |_| {}));
+    assert!(!is_held_after(&[(ToolCall, 1), (Answer, 4)], |_| {}));
+    assert!(!is_held_after(&[(RawText, 4); 4], |_| {}));
+    assert!(!is_held_after(&[(RawText, 1); 4], other_question));
 }
 
 #[test]

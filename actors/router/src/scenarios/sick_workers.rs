@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use starling_protocol::constraints::RoutingConstraints;
+
 use super::fleet::{Defect, Fleet, Request, Sickness, secs};
 
 const SEEDS: Range<u64> = 0..8;
@@ -133,7 +135,10 @@ fn media_server_that_fails_one_engine_does_not_eject_it() {
             0 => ordinary(fleet),
             _ => Request {
                 tenant: "attacker",
-                fetches_media: true,
+                constraints: RoutingConstraints {
+                    fetches_media: true,
+                    ..RoutingConstraints::default()
+                },
                 defect: Some(Defect::FailsOnFirstEngine),
                 ..ordinary(fleet)
             },

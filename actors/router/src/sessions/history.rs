@@ -5,17 +5,12 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use starling_ids::BlockHash;
 
 use super::turn::{PausedSession, Turn};
 
 const MAX_SESSIONS: usize = 65_536;
-
-/// How long a session is remembered after its last turn.
-const SESSION_TTL: Duration = Duration::from_secs(3_600);
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One tenant's sessions, by the hash of their name and their anchor.
 type TenantSessions = HashMap<(u64, BlockHash), PausedSession>;
@@ -25,7 +20,6 @@ type TenantSessions = HashMap<(u64, BlockHash), PausedSession>;
 pub(super) struct SessionHistory {
     tenants: HashMap<Arc<str>, TenantSessions>,
     num_sessions: usize,
-    next_expiry: Duration,
 }
 
 impl SessionHistory {
@@ -56,8 +50,13 @@ impl SessionHistory {
         }
 
         let sessions = self.tenants.entry(turn.claim.tenant.clone()).or_default();
-        let replaced = sessions.insert((turn.name_hash, anchor), session);
-        self.num_sessions += usize::from(replaced.is_none());
+        let key = (turn.name_hash, anchor);
+        if !sessions
+            .get(&key)
+            .is_some_and(|first| first.precedes_sibling(&session))
+        {
+            self.num_sessions += usize::from(sessions.insert(key, session).is_none());
+        }
     }
 
     /// Forgets the older half of the sessions of the tenant that has the most.
@@ -72,24 +71,14 @@ impl SessionHistory {
         let median = *times.select_nth_unstable(sessions.len() / 2).1;
         sessions.retain(|_, session| session.ended_at > median);
         self.num_sessions -= times.len() - sessions.len();
-    }
-
-    pub(super) fn expire(&mut self, now: Duration) {
-        if now < self.next_expiry {
-            return;
-        }
-
-        self.next_expiry = now + EXPIRY_INTERVAL;
-        self.tenants.retain(|_, sessions| {
-            sessions.retain(|_, session| now < session.ended_at + SESSION_TTL);
-            !sessions.is_empty()
-        });
-        self.num_sessions = self.tenants.values().map(HashMap::len).sum();
+        self.tenants.retain(|_, sessions| !sessions.is_empty());
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::request::SchedulingRequest;
 
@@ -99,7 +88,7 @@ mod tests {
             hashes: &hashes,
             ..SchedulingRequest::default()
         };
-        let mut turn = Turn::first(&request, Duration::ZERO);
+        let mut turn = Turn::first(&request, Default::default(), Duration::ZERO);
         turn.claim.tenant = tenant.into();
         turn
     }
@@ -118,8 +107,5 @@ mod tests {
         assert!(history.find(&turn("flood", 0)).is_none());
         assert!(history.find(&turn("flood", MAX_SESSIONS as u128)).is_some());
         assert!(history.find(&turn("quiet", 0)).is_some());
-
-        history.expire(2 * SESSION_TTL);
-        assert_eq!((history.num_sessions, history.tenants.len()), (0, 0));
     }
 }

@@ -3,82 +3,40 @@
 //! Sessions take turns, so when they outgrow an LRU cache each evicts the prefix that is needed
 //! next. The remedy is Denning's working set policy (1968):
 //!
-//! 1. A worker's *working set* is the sessions that run on it or will probably return soon. How soon
-//!    is learned in [`pauses`].
-//! 2. An agent whose prefix is evicted before its turn waits until a working set has room for it.
-//!    Every other request, including a first turn or a person's reply, is routed at once.
-//! 3. The wait ends early for a session within its [fair share](shares), and always before a timeout.
+//! 1. A worker's *working set* is its residents: the sessions that run on it or have just paused.
+//! 2. An agent that has lost its cache or its place is held until a working set has room for it.
+//! 3. At the *wait target* the agent is admitted anyway, and paused residents give up their places.
+//!
+//! Times are multiples of the *fill time*, in which a worker could prefill its whole cache. That
+//! makes them independent of the sizes of model, hardware and prompts.
 
 mod history;
-mod pauses;
-mod shares;
 mod turn;
 mod working_set;
 
-use std::cmp::Reverse;
 use std::time::Duration;
 
 use history::SessionHistory;
-use pauses::PauseModel;
+use starling_protocol::decision::RequestOutcome;
 use starling_protocol::session::TurnEnding;
 pub(crate) use turn::Turn;
 use working_set::WorkingSets;
 
+use crate::ledger::{Claim, Ledger};
 use crate::request::SchedulingRequest;
+use crate::stats::moving_average::MovingAverage;
 use crate::workers::table::{WorkerSlot, WorkerTable};
 
 /// A prompt is tracked if it fills this fraction of a worker's KV pool, or has [`LONG_PROMPT_TOKENS`].
 const MIN_POOL_FRACTION: u32 = 32;
 const LONG_PROMPT_TOKENS: u32 = 16_384;
 
-/// The longest wait, in multiples of the time that a worker takes to fill its cache. A lower limit
-/// admits so many sessions that the caches thrash again; a higher one lengthens the slowest turns.
-const MAX_WAIT_IN_FILL_TIMES: u32 = 7;
+/// The default wait target in fill times. With as many agents waiting as resident, workers then spend
+/// about a quarter of their time on recomputing.
+const WAIT_TARGET: f64 = 3.75;
 
-/// How long an admitted session holds its place before it is dispatched.
-const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The time between two looks at the waiting sessions.
-const ADMISSION_INTERVAL: Duration = Duration::from_millis(50);
-
-/// A session that waits for KV memory.
-#[derive(Debug)]
-struct Waiter<T> {
-    turn: Turn,
-    until: Duration,
-    payload: T,
-}
-
-/// A session whose wait has ended.
-#[derive(Debug)]
-pub(crate) struct Admission<T> {
-    pub(crate) turn: Turn,
-    /// The workers with room for the session in ascending order, or else the one with the most.
-    pub(crate) workers: Vec<WorkerSlot>,
-    pub(crate) payload: T,
-}
-
-/// The sessions of one model version. `T` is the caller's data for a waiting request.
-#[derive(Debug)]
-pub(crate) struct SessionScheduler<T> {
-    history: SessionHistory,
-    pauses: PauseModel,
-    working_sets: WorkingSets,
-    waiting: Vec<Waiter<T>>,
-    next_admission: Duration,
-}
-
-impl<T> Default for SessionScheduler<T> {
-    fn default() -> Self {
-        Self {
-            history: SessionHistory::default(),
-            pauses: PauseModel::default(),
-            working_sets: WorkingSets::default(),
-            waiting: Vec::new(),
-            next_admission: Duration::ZERO,
-        }
-    }
-}
+/// How long a paused agent keeps its place, in fill times.
+const RETENTION: f64 = 0.5;
 
 /// Returns whether a prompt is long enough to matter to a worker's cache.
 pub(crate) fn is_tracked(request: &SchedulingRequest<'_>, workers: &WorkerTable) -> bool {
@@ -88,228 +46,198 @@ pub(crate) fn is_tracked(request: &SchedulingRequest<'_>, workers: &WorkerTable)
         0 => min_blocks,
         _ => min_blocks.min(pool_blocks / MIN_POOL_FRACTION),
     };
-    request.hashes.len() >= min_blocks.max(2) as usize && !request.is_pass_through()
+    request.hashes.len() >= min_blocks.max(2) as usize
 }
 
-impl<T> SessionScheduler<T> {
+/// Returns the wait target that suits the workers.
+pub(crate) fn default_wait_target(workers: &WorkerTable, block_size: u32) -> Duration {
+    let fill_times =
+        (workers.occupied_slots()).map(|slot| workers.cache_fill_time(slot, block_size));
+    let known = fill_times.filter(|time| !time.is_zero());
+    known.min().unwrap_or_default().mul_f64(WAIT_TARGET)
+}
+
+/// The workers of a dispatched turn.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TurnWorkers {
+    pub(crate) decode: WorkerSlot,
+    /// Set for a remote prefill.
+    pub(crate) prefill: Option<WorkerSlot>,
+}
+
+/// The sessions of one model version.
+#[derive(Debug, Default)]
+pub(crate) struct Sessions {
+    history: SessionHistory,
+    working_sets: WorkingSets,
+    /// See [`Turn::size_ratio`].
+    pass_through_ratio: MovingAverage,
+    /// The share of residents' turns that have a remote prefill.
+    remote_prefills: MovingAverage,
+    cache_blocks: u64,
+}
+
+impl Sessions {
     /// Finds the session that a request continues, or starts one. `is_new` is false for a retry,
-    /// which repeats a turn.
+    /// which repeats a turn. The turn must later be passed to [`Self::leave`] or [`Self::end_turn`].
     pub(crate) fn identify(
         &mut self,
         request: &SchedulingRequest<'_>,
+        claim: Claim,
         is_new: bool,
         now: Duration,
     ) -> Turn {
-        let mut turn = Turn::first(request, now);
-        let Some((anchor, previous)) = self.history.find(&turn) else {
-            return turn;
-        };
+        let mut turn = Turn::first(request, claim, now);
+        turn.size_ratio = self.size_ratio(request);
 
-        if is_new && previous.returned_at.is_none() {
-            let pause = now.saturating_sub(previous.ended_at);
-            previous.returned_at = Some(now);
-            previous.is_agent |= pause < previous.retention;
-            if let Some(ending) = previous.observed_ending {
-                self.pauses.record_return(ending, pause);
+        if let Some((anchor, previous)) = self.history.find(&turn) {
+            turn.previous_anchor = Some(anchor);
+            turn.continue_from(previous, request, is_new);
+            if let Some(member) = previous.member.take() {
+                turn.member = self.working_sets.resume(member);
+                turn.is_evicted = turn.member.is_none() && now < previous.retained_until;
             }
         }
-        turn.continue_from(anchor, previous, is_new);
+
+        turn.claim.resources.blocks = turn.kv_blocks(0);
         turn
     }
 
-    /// Lets a session wait for up to `max_wait`, which is shortened to what the workers' speed
-    /// justifies.
-    pub(crate) fn wait(
-        &mut self,
-        mut turn: Turn,
-        payload: T,
-        max_wait: Duration,
-        workers: &WorkerTable,
-    ) {
-        if let Some(member) = turn.member.take() {
-            self.working_sets.remove(member);
-        }
-
-        let fill_time = |slot| workers.cache_fill_time(slot, turn.block_size);
-        let fill_time = workers
-            .occupied_slots()
-            .map(fill_time)
-            .min()
-            .unwrap_or_default();
-        let max_wait = max_wait.min(fill_time.saturating_mul(MAX_WAIT_IN_FILL_TIMES));
-        self.waiting.push(Waiter {
-            until: turn.returned_at + max_wait,
-            turn,
-            payload,
-        });
-        self.next_admission = Duration::ZERO;
+    /// Returns the usual number of KV blocks per block hash of such a request.
+    pub(crate) fn size_ratio(&self, request: &SchedulingRequest<'_>) -> f64 {
+        let learned = self.pass_through_ratio.mean();
+        learned.filter(|_| request.is_pass_through()).unwrap_or(1.0)
     }
 
-    /// Returns whether [`Self::admit`] should be called.
-    pub(crate) fn is_admission_due(&self, now: Duration) -> bool {
-        !self.waiting.is_empty() && now >= self.next_admission
+    /// Returns whether sessions reuse the caches of prefill workers, rather than of decode workers.
+    pub(crate) fn reside_on_prefill_workers(&self) -> bool {
+        self.remote_prefills.mean() > Some(0.5)
     }
 
-    /// Ends the wait of the next session that may run on one of the `eligible` workers. Call it again
-    /// once that session has been routed, until it returns `None`.
-    pub(crate) fn admit(
-        &mut self,
-        workers: &WorkerTable,
-        eligible: &[WorkerSlot],
-        now: Duration,
-    ) -> Option<Admission<T>> {
-        self.working_sets.expire(now);
-        let Some((index, mut slots)) = self.select_waiter(workers, eligible, now) else {
-            self.next_admission = now + ADMISSION_INTERVAL;
-            return None;
-        };
-
-        let Waiter {
-            mut turn, payload, ..
-        } = self.waiting.remove(index);
-        turn.waited = now.saturating_sub(turn.arrived_at);
-        if let Some(worker) = slots.first().and_then(|slot| workers.identity(*slot)) {
-            let member = self.working_sets.insert(worker, &turn);
-            turn.member = self.working_sets.pause(member, ADMISSION_TIMEOUT, now);
-        }
-
-        slots.sort_unstable();
-        Some(Admission {
-            turn,
-            workers: slots,
-            payload,
-        })
+    /// Returns the blocks that sessions can occupy in all, as of the last [`Self::expire`].
+    pub(crate) fn cache_blocks(&self) -> u64 {
+        self.cache_blocks
     }
 
-    /// Returns the index of the session to admit and its workers, the one with the most room first.
-    fn select_waiter(
+    /// Returns the workers among `holders` that have room for a session.
+    pub(crate) fn with_room(
         &self,
+        turn: &Turn,
         workers: &WorkerTable,
-        eligible: &[WorkerSlot],
-        now: Duration,
-    ) -> Option<(usize, Vec<WorkerSlot>)> {
-        let capacity = eligible.iter().map(|slot| workers.cache_blocks(*slot));
-        let capacity = capacity.fold(0, u64::saturating_add);
-        let claims = self.waiting.iter().map(|waiter| &waiter.turn.claim);
-        let shares = self.working_sets.usage().shares(capacity, claims);
-
-        let waiters = self.waiting.iter().enumerate();
-        let is_due = |waiter: &Waiter<T>| now >= waiter.until || shares.covers(&waiter.turn.claim);
-        let due = waiters.clone().find(|(_, waiter)| is_due(waiter));
-        let rank = |waiter: &Waiter<T>| {
-            // Highest response ratio next (Brinch Hansen 1971): small sessions go first, and large
-            // ones catch up by waiting.
-            let Turn {
-                claim, returned_at, ..
-            } = &waiter.turn;
-            let ratio = now
-                .saturating_sub(*returned_at)
-                .div_f64(claim.blocks.max(1) as f64);
-            (shares.rank(claim), Reverse(ratio))
+        holders: &[WorkerSlot],
+    ) -> Vec<WorkerSlot> {
+        // An idle worker has nothing better to do than recompute.
+        let is_idle = |slot| workers.in_flight(slot) == 0 && workers.limits[slot].role.can_decode();
+        let has_room = |slot: &WorkerSlot| {
+            is_idle(*slot) || self.working_sets.room_after(turn, workers, *slot) >= 0
         };
-        let next = || waiters.min_by_key(|(_, waiter)| rank(waiter));
-        let (index, waiter) = due.or_else(next)?;
-
-        let mut by_room: Vec<_> = eligible
-            .iter()
-            .map(|slot| {
-                (
-                    self.working_sets.room_after(&waiter.turn, workers, *slot),
-                    *slot,
-                )
-            })
-            .collect();
-        by_room.sort_by_key(|(room, _)| Reverse(*room));
-
-        // A saturated worker passes its sessions to others, so they need room too. An idle one has
-        // nothing better to do than recompute.
-        let occupied = |slot: &WorkerSlot| self.working_sets.occupied_blocks(workers, *slot);
-        let used: u64 = eligible.iter().map(occupied).sum();
-        let fits_anywhere = used + waiter.turn.claim.blocks <= capacity;
-        let accepts = |(room, slot): &&(i64, WorkerSlot)| {
-            workers.in_flight(*slot) == 0
-                || *room >= 0 && (fits_anywhere || workers.columns.has_capacity[*slot])
-        };
-
-        let mut slots: Vec<_> = by_room
-            .iter()
-            .filter(accepts)
-            .map(|(_, slot)| *slot)
-            .collect();
-        if slots.is_empty() && due.is_none() {
-            return None;
-        }
-        if slots.is_empty() {
-            slots.extend(by_room.first().map(|(_, slot)| *slot));
-        }
-        Some((index, slots))
+        holders.iter().copied().filter(has_room).collect()
     }
 
-    /// Records that a turn was dispatched to the worker in `slot`.
-    pub(crate) fn start_turn(&mut self, turn: &mut Turn, workers: &WorkerTable, slot: WorkerSlot) {
-        let Some(worker) = workers.identity(slot) else {
-            return;
-        };
+    /// Returns the worker among `holders` on which a session displaces the least.
+    pub(crate) fn roomiest(
+        &self,
+        turn: &Turn,
+        workers: &WorkerTable,
+        holders: &[WorkerSlot],
+    ) -> Option<WorkerSlot> {
+        let holders = holders.iter().copied();
+        holders.max_by_key(|slot| self.working_sets.room_after(turn, workers, *slot))
+    }
 
+    /// Gives up the place that a turn holds, if any.
+    pub(crate) fn leave(&mut self, turn: &mut Turn, ledger: &mut Ledger) {
+        if let Some(member) = turn.member.take() {
+            self.working_sets.remove(member, ledger);
+        }
+    }
+
+    /// Makes a dispatched turn a resident of the worker that will hold its prefix.
+    pub(crate) fn start_turn(
+        &mut self,
+        turn: &mut Turn,
+        selected: TurnWorkers,
+        workers: &WorkerTable,
+        ledger: &mut Ledger,
+        now: Duration,
+    ) {
+        if turn.member.is_some() {
+            self.remote_prefills
+                .record(selected.prefill.is_some().into());
+        }
+        self.leave(turn, ledger);
         self.history.remove_predecessor(turn);
-        turn.fill_time = workers.cache_fill_time(slot, turn.block_size);
-        let member = self.working_sets.insert(worker, turn);
-        if let Some(previous) = turn.member.replace(member) {
-            self.working_sets.remove(previous);
+
+        let prefill = selected
+            .prefill
+            .filter(|_| self.reside_on_prefill_workers());
+        let slot = prefill.unwrap_or(selected.decode);
+        if let Some(worker) = workers.identity(slot) {
+            turn.member = Some(self.working_sets.insert(worker, turn, ledger));
+            self.working_sets.trim(workers, slot, ledger, now);
+        }
+    }
+
+    pub(crate) fn record_outcome(
+        &mut self,
+        turn: &mut Turn,
+        outcome: &RequestOutcome,
+        is_pass_through: bool,
+    ) {
+        turn.ending = Some(outcome.ending);
+        if is_pass_through && outcome.prompt_tokens > 0 {
+            turn.size_ratio =
+                f64::from(outcome.prompt_tokens) / f64::from(turn.prompt_tokens.max(1));
+            // One tenant's media must not distort the sizes of everyone's text.
+            self.pass_through_ratio
+                .record(turn.size_ratio.clamp(0.5, 2.0));
         }
     }
 
     /// Records that a turn left its worker.
-    pub(crate) fn end_turn(&mut self, mut turn: Turn, now: Duration) {
-        let member = turn.member.take();
-        let Some(ending) = turn.ending else {
-            // The turn may have computed nothing.
-            member
-                .into_iter()
-                .for_each(|id| self.working_sets.remove(id));
-            return self.history.insert(&turn, turn.to_paused(now));
-        };
-
+    pub(crate) fn end_turn(
+        &mut self,
+        mut turn: Turn,
+        workers: &WorkerTable,
+        block_size: u32,
+        ledger: &mut Ledger,
+        now: Duration,
+    ) {
+        let may_return = turn.ending != Some(TurnEnding::SessionEnd);
         let mut paused = turn.to_paused(now);
-        let may_return = ending != TurnEnding::SessionEnd;
-        paused.retention = self.pauses.retention(ending, turn.fill_time);
-
-        // Most prompts are never extended, so only a session that has returned once is expected back.
-        let mut retention = Duration::ZERO;
-        if may_return && turn.record.turn > 1 {
-            self.pauses.record_pause(ending, now);
-            paused.observed_ending = Some(ending);
-            retention = paused.retention;
+        // A turn without an ending may have computed nothing.
+        if let Some(member) = turn.member.filter(|_| turn.ending.is_some())
+            && let Some(slot) = self.working_sets.slot_of(member, workers)
+        {
+            if turn.is_agent() && may_return {
+                paused.retained_until +=
+                    workers.cache_fill_time(slot, block_size).mul_f64(RETENTION);
+            }
+            paused.member = self.working_sets.pause(member, paused.retained_until);
+            self.working_sets.trim(workers, slot, ledger, now);
+        } else {
+            self.leave(&mut turn, ledger);
         }
 
-        paused.member = member.and_then(|id| self.working_sets.pause(id, retention, now));
         if may_return {
             self.history.insert(&turn, paused);
         }
     }
 
-    /// Removes and returns the waiting requests that match `predicate`.
-    pub(crate) fn remove_waiting(&mut self, predicate: impl Fn(&T) -> bool) -> Vec<T> {
-        let removed = self
-            .waiting
-            .extract_if(.., |waiter| predicate(&waiter.payload));
-        removed.map(|waiter| waiter.payload).collect()
+    /// Frees the places of sessions that have not returned, or whose worker is gone.
+    pub(crate) fn expire(&mut self, workers: &WorkerTable, ledger: &mut Ledger, now: Duration) {
+        self.working_sets.remove_departed(workers, ledger);
+        self.cache_blocks = 0;
+        for slot in workers.occupied_slots() {
+            self.working_sets.trim(workers, slot, ledger, now);
+            if workers.limits[slot].role.can_decode() != self.reside_on_prefill_workers() {
+                self.cache_blocks = self.cache_blocks.saturating_add(workers.cache_blocks(slot));
+            }
+        }
     }
 
-    pub(crate) fn num_waiting_of(&self, tenant: &str) -> usize {
-        let waiters = self.waiting.iter();
-        waiters
-            .filter(|waiter| *waiter.turn.claim.tenant == *tenant)
-            .count()
-    }
-
-    pub(crate) fn num_waiting(&self) -> usize {
-        self.waiting.len()
-    }
-
-    /// Frees the state of sessions that have not returned.
-    pub(crate) fn expire(&mut self, now: Duration) {
-        self.working_sets.expire(now);
-        self.history.expire(now);
+    /// Forgets the sessions that are between two turns.
+    pub(crate) fn clear_history(&mut self) {
+        self.history = SessionHistory::default();
     }
 }

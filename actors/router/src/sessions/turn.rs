@@ -1,11 +1,13 @@
 //! One request of a session, from its arrival to its last token.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::BlockHash;
+use starling_ids::{BlockHash, RequestId};
 use starling_protocol::session::{SessionRecord, TurnEnding};
 
+use crate::ledger::Claim;
 use crate::prefix_lengths::geometric_prefix_lengths;
 use crate::request::SchedulingRequest;
 
@@ -13,22 +15,20 @@ use crate::request::SchedulingRequest;
 const REWRITTEN_FRACTION: u32 = 16;
 
 /// A session that must recompute more than this fraction of its prompt has lost its cache.
-const LOST_FRACTION: u32 = 4;
+pub(super) const LOST_FRACTION: u32 = 8;
+
+/// No person reads an answer and replies within this time.
+const MACHINE_PAUSE: Duration = Duration::from_secs(2);
+
+/// The levels of evidence at which a session is an agent's. Each sign of a program adds one, and each
+/// sign of a person or of unrelated requests takes one away.
+const AGENT_EVIDENCE: RangeInclusive<u8> = 2..=8;
 
 /// A prefix of a prompt.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Prefix {
     pub(super) blocks: u32,
     pub(super) hash: BlockHash,
-}
-
-/// The memory that a session needs, and on whose behalf.
-#[derive(Debug, Clone)]
-pub(super) struct Claim {
-    pub(super) tenant: Arc<str>,
-    pub(super) weight: u32,
-    pub(super) priority: i32,
-    pub(super) blocks: u64,
 }
 
 /// Identifies a session's place in a working set. IDs increase with time.
@@ -38,119 +38,160 @@ pub(super) struct MemberId(pub(super) u64);
 /// What is kept of a session between its turns.
 #[derive(Debug)]
 pub(super) struct PausedSession {
-    pub(super) record: SessionRecord,
-    /// The prompt of the last turn; 0 if that turn failed.
-    pub(super) blocks: u32,
-    /// Whether the session has ever called a tool, or returned within its retention.
-    pub(super) is_agent: bool,
+    request: RequestId,
+    record: SessionRecord,
+    prompt: Option<Prefix>,
+    prompt_tokens: u32,
+    size_ratio: f64,
+    /// `None` if the last turn failed.
+    ending: Option<TurnEnding>,
+    evidence: u8,
     pub(super) ended_at: Duration,
     /// When the next turn first arrived, if it has not been dispatched since.
-    pub(super) returned_at: Option<Duration>,
-    /// How long a session is worth keeping after such a turn.
-    pub(super) retention: Duration,
-    /// Set if the pause model counted this pause.
-    pub(super) observed_ending: Option<TurnEnding>,
+    returned_at: Option<Duration>,
+    pub(super) retained_until: Duration,
     pub(super) member: Option<MemberId>,
+}
+
+impl PausedSession {
+    /// Returns whether `other` is a further choice of this request. Only the first one found the session.
+    pub(super) fn precedes_sibling(&self, other: &Self) -> bool {
+        self.request == other.request && self.record.turn > other.record.turn
+    }
+
+    /// Adds what the session's next request, sent after `pause`, says about its sender.
+    fn evidence_after(&self, next: &SchedulingRequest<'_>, pause: Duration) -> u8 {
+        // Questions about one document share most of a prompt, but not its end.
+        let is_prefix =
+            |last: &Prefix| next.hashes.get(last.blocks as usize - 1) == Some(&last.hash);
+        let extended = self.prompt.filter(is_prefix);
+        let is_extension = extended.is_some() && next.prompt_tokens > self.prompt_tokens;
+        let has_new_block = extended.is_some_and(|last| next.hashes.len() > last.blocks as usize);
+
+        // Tool calls are invisible in raw text, so the other signs weigh more there.
+        let is_raw = self.ending == Some(TurnEnding::RawText);
+        let is_named_agent = is_raw && is_extension && next.session.is_some();
+        let evidence = if self.ending == Some(TurnEnding::ToolCall) || is_named_agent {
+            (self.evidence + 1).max(*AGENT_EVIDENCE.start())
+        } else if !is_extension || pause >= MACHINE_PAUSE {
+            self.evidence.saturating_sub(1)
+        } else if has_new_block && is_raw {
+            self.evidence + 1 + AGENT_EVIDENCE.start()
+        } else {
+            self.evidence + u8::from(has_new_block)
+        };
+        evidence.min(*AGENT_EVIDENCE.end())
+    }
 }
 
 #[derive(Debug)]
 pub(crate) struct Turn {
+    /// Before the turn's arrival if the client has sent it before, so that a retry keeps its place.
+    pub(crate) returned_at: Duration,
+    /// Whether the session has lost its cache, or has had to give its place to another.
+    pub(crate) is_evicted: bool,
+    /// Its blocks are those of the prompt.
+    pub(crate) claim: Claim,
     /// Set once the turn has completed.
-    pub(crate) ending: Option<TurnEnding>,
-    pub(crate) waited: Duration,
-    pub(super) block_size: u32,
-    pub(super) arrived_at: Duration,
-    /// Earlier than `arrived_at` if the client has sent this turn before. A retry keeps its place.
-    pub(super) returned_at: Duration,
-    /// How long the turn's worker takes to fill its cache.
-    pub(super) fill_time: Duration,
-    pub(super) claim: Claim,
+    pub(super) ending: Option<TurnEnding>,
+    pub(super) prompt_tokens: u32,
+    /// KV blocks per block hash. It is not 1 in pass-through, where the hashes are of a routing key.
+    pub(super) size_ratio: f64,
     /// The hash of the client's name for the session, or 0.
     pub(super) name_hash: u64,
     /// The whole prompt and its prefixes of geometrically spaced lengths, longest first.
     pub(super) prefixes: Arc<[Prefix]>,
-    pub(super) record: SessionRecord,
     pub(super) member: Option<MemberId>,
+    pub(super) previous_anchor: Option<BlockHash>,
     /// The blocks that the previous turn computed; 0 for a first turn.
     previous_blocks: u32,
-    pub(super) previous_anchor: Option<BlockHash>,
-    is_agent: bool,
+    request: RequestId,
+    evidence: u8,
+    record: SessionRecord,
 }
 
 impl Turn {
     /// Describes `request` as the first turn of a session.
-    pub(super) fn first(request: &SchedulingRequest<'_>, now: Duration) -> Self {
+    pub(super) fn first(request: &SchedulingRequest<'_>, claim: Claim, now: Duration) -> Self {
         let prefixes = geometric_prefix_lengths(request.hashes.len()).map(|blocks| Prefix {
             blocks: u32::try_from(blocks).unwrap_or(u32::MAX),
             hash: request.hashes[blocks - 1],
         });
         let inferred_name = || format!("~{:08x}", request.id.0 as u32);
-        let owner = request.owner;
 
         Self {
-            ending: None,
-            waited: Duration::ZERO,
-            block_size: request.block_size,
-            arrived_at: now,
             returned_at: now,
-            fill_time: Duration::ZERO,
-            claim: Claim {
-                tenant: owner.map(|owner| owner.tenant.clone()).unwrap_or_default(),
-                weight: owner.map_or(1, |owner| owner.weight.max(1)),
-                priority: owner.map_or(0, |owner| owner.priority),
-                blocks: request.hashes.len() as u64,
-            },
+            is_evicted: false,
+            claim,
+            ending: None,
+            prompt_tokens: request.prompt_tokens,
+            size_ratio: 1.0,
             name_hash: request.session_key().unwrap_or(0),
             prefixes: prefixes.collect(),
+            member: None,
+            previous_anchor: None,
+            previous_blocks: 0,
+            request: request.id,
+            evidence: 0,
             record: SessionRecord {
                 name: request.session.map_or_else(inferred_name, str::to_owned),
                 turn: 1,
                 ..SessionRecord::default()
             },
-            member: None,
-            previous_blocks: 0,
-            previous_anchor: None,
-            is_agent: false,
         }
     }
 
-    /// Makes this the next turn of a session, or another attempt at its last one.
+    /// Makes this the next turn of a session or, unless `is_new`, another attempt at its last one.
     pub(super) fn continue_from(
         &mut self,
-        anchor: BlockHash,
-        previous: &PausedSession,
+        previous: &mut PausedSession,
+        request: &SchedulingRequest<'_>,
         is_new: bool,
     ) {
-        self.previous_anchor = Some(anchor);
         self.record = previous.record.clone();
-        self.member = previous.member;
-        self.is_agent = previous.is_agent;
-
-        if is_new && previous.blocks > 0 {
-            self.returned_at = previous.returned_at.unwrap_or(self.arrived_at);
-            let pause = self.returned_at.saturating_sub(previous.ended_at);
-            self.record.pause_ms = pause.as_secs_f64() * 1e3;
-            self.record.turn = self.record.turn.saturating_add(1);
-            self.previous_blocks = previous.blocks;
+        self.size_ratio = previous.size_ratio;
+        self.evidence = previous.evidence;
+        if !is_new || previous.request == self.request || previous.ending.is_none() {
+            return;
         }
+
+        self.returned_at = *previous.returned_at.get_or_insert(self.returned_at);
+        let pause = self.returned_at.saturating_sub(previous.ended_at);
+        self.record.pause_ms = pause.as_secs_f64() * 1e3;
+        self.record.turn = self.record.turn.saturating_add(1);
+        self.previous_blocks = previous.prompt.map_or(0, |prompt| prompt.blocks);
+        self.evidence = previous.evidence_after(request, pause);
     }
 
     /// Describes the session after this turn, without a place in a working set.
     pub(super) fn to_paused(&self, now: Duration) -> PausedSession {
         PausedSession {
+            request: self.request,
             record: self.record.clone(),
-            blocks: self.ending.map_or(0, |_| self.num_blocks()),
-            is_agent: self.is_agent || self.ending == Some(TurnEnding::ToolCall),
+            prompt: self.prefixes.first().copied(),
+            prompt_tokens: self.prompt_tokens,
+            size_ratio: self.size_ratio,
+            ending: self.ending,
+            evidence: self.evidence,
             ended_at: now,
             returned_at: None,
-            retention: Duration::ZERO,
-            observed_ending: None,
+            retained_until: now,
             member: None,
         }
     }
 
-    pub(super) fn num_blocks(&self) -> u32 {
+    pub(crate) fn is_agent(&self) -> bool {
+        AGENT_EVIDENCE.contains(&self.evidence)
+    }
+
+    fn num_blocks(&self) -> u32 {
         self.prefixes.first().map_or(0, |whole| whole.blocks)
+    }
+
+    /// Returns the KV blocks of `prefixes[index]`, or 0 past the end.
+    pub(super) fn kv_blocks(&self, index: usize) -> u64 {
+        let blocks = self.prefixes.get(index).map_or(0, |prefix| prefix.blocks);
+        (f64::from(blocks) * self.size_ratio).ceil() as u64
     }
 
     /// Returns the prefix by which the next turn is recognized.
@@ -161,22 +202,18 @@ impl Turn {
         Some(anchor.hash)
     }
 
-    /// Returns whether this is an agent that has lost much of its prompt, given the `hit_blocks` left.
-    pub(crate) fn is_evicted_agent(&self, hit_blocks: u32) -> bool {
+    /// Returns whether much of the previous turn's prompt is gone, given the `hit_blocks` left.
+    pub(crate) fn has_lost_cache(&self, hit_blocks: u32) -> bool {
         let reusable = stable_blocks(self.previous_blocks).min(self.num_blocks());
-        self.is_agent && reusable.saturating_sub(hit_blocks) > self.num_blocks() / LOST_FRACTION
+        reusable.saturating_sub(hit_blocks) > self.num_blocks() / LOST_FRACTION
     }
 
     /// Adds the turn to its session's totals, and returns them.
-    pub(crate) fn record_dispatch(
-        &mut self,
-        prompt_tokens: u32,
-        prefill_tokens: u64,
-    ) -> SessionRecord {
-        self.record.waited_ms = self.waited.as_secs_f64() * 1e3;
+    pub(crate) fn record_dispatch(&mut self, prefill_tokens: u64, held: Duration) -> SessionRecord {
+        self.record.waited_ms = held.as_secs_f64() * 1e3;
         self.record.total_waited_ms += self.record.waited_ms;
-        self.record.prompt_tokens += u64::from(prompt_tokens);
-        self.record.cached_tokens += u64::from(prompt_tokens).saturating_sub(prefill_tokens);
+        self.record.prompt_tokens += u64::from(self.prompt_tokens);
+        self.record.cached_tokens += u64::from(self.prompt_tokens).saturating_sub(prefill_tokens);
         self.record.clone()
     }
 }

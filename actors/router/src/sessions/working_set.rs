@@ -2,58 +2,67 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::{BlockHash, Incarnation, WorkerId};
 
-use super::shares::Usage;
-use super::turn::{Claim, MemberId, Prefix, Turn};
+use super::turn::{LOST_FRACTION, MemberId, Turn};
+use crate::ledger::{Claim, Ledger};
 use crate::workers::table::{WorkerSlot, WorkerTable};
 
 /// Includes the incarnation, because a restarted worker has an empty cache.
 type WorkerKey = (WorkerId, Incarnation);
 
+/// The blocks between a prefix of a prompt and the next shorter one.
+#[derive(Debug, Clone, Copy)]
+struct Segment {
+    hash: BlockHash,
+    blocks: u64,
+}
+
 #[derive(Debug)]
 struct Member {
     worker: WorkerKey,
-    prefixes: Arc<[Prefix]>,
+    segments: Vec<Segment>,
     claim: Claim,
 }
 
 /// A set of prompts in which a shared prefix is counted once.
 #[derive(Debug, Default)]
 struct PromptSet {
-    ref_counts: HashMap<BlockHash, u32>,
+    /// The reference count and the blocks of each segment.
+    segments: HashMap<BlockHash, (u32, u64)>,
     num_blocks: u64,
 }
 
 impl PromptSet {
-    fn insert(&mut self, prefixes: &[Prefix]) {
-        self.num_blocks += self.missing_blocks(prefixes);
-        for prefix in prefixes {
-            *self.ref_counts.entry(prefix.hash).or_default() += 1;
+    fn insert(&mut self, prompt: &[Segment]) {
+        for segment in prompt {
+            let (ref_count, _) = self.segments.entry(segment.hash).or_insert_with(|| {
+                self.num_blocks += segment.blocks;
+                (0, segment.blocks)
+            });
+            *ref_count += 1;
         }
     }
 
-    fn remove(&mut self, prefixes: &[Prefix]) {
-        for prefix in prefixes {
-            if let Entry::Occupied(mut count) = self.ref_counts.entry(prefix.hash) {
-                *count.get_mut() -= 1;
-                if *count.get() == 0 {
-                    count.remove();
+    fn remove(&mut self, prompt: &[Segment]) {
+        for segment in prompt {
+            if let Entry::Occupied(mut entry) = self.segments.entry(segment.hash) {
+                let (ref_count, blocks) = entry.get_mut();
+                *ref_count -= 1;
+                if *ref_count == 0 {
+                    self.num_blocks -= *blocks;
+                    entry.remove();
                 }
             }
         }
-        // Saturating, because a client of the router may send hashes that form no chain.
-        self.num_blocks = (self.num_blocks).saturating_sub(self.missing_blocks(prefixes));
     }
 
-    /// Returns the blocks of a prompt beyond its longest prefix in the set.
-    fn missing_blocks(&self, prefixes: &[Prefix]) -> u64 {
-        let shared = prefixes.partition_point(|prefix| !self.ref_counts.contains_key(&prefix.hash));
-        let blocks = |index: usize| prefixes.get(index).map_or(0, |prefix| prefix.blocks);
-        u64::from(blocks(0) - blocks(shared))
+    /// Returns the blocks of the turn's longest prefix in the set.
+    fn shared_blocks(&self, turn: &Turn) -> u64 {
+        let prefixes = &turn.prefixes;
+        turn.kv_blocks(prefixes.partition_point(|prefix| !self.segments.contains_key(&prefix.hash)))
     }
 }
 
@@ -61,17 +70,9 @@ impl PromptSet {
 #[derive(Debug, Default)]
 struct WorkingSet {
     all: PromptSet,
-    running: PromptSet,
+    active: PromptSet,
     /// When the retention of each paused session ends, least recently used first.
     paused: BTreeMap<MemberId, Duration>,
-}
-
-impl WorkingSet {
-    /// The engine evicts in LRU order, so a session frees no memory before all older ones have.
-    fn first_expired(&self, now: Duration) -> Option<MemberId> {
-        let (id, until) = self.paused.first_key_value()?;
-        (*until <= now).then_some(*id)
-    }
 }
 
 /// The working sets of all workers of a model version.
@@ -79,111 +80,143 @@ impl WorkingSet {
 pub(super) struct WorkingSets {
     members: HashMap<MemberId, Member>,
     workers: HashMap<WorkerKey, WorkingSet>,
-    usage: Usage,
     next_id: u64,
 }
 
 impl WorkingSets {
-    /// Adds a running session.
-    pub(super) fn insert(&mut self, worker: &WorkerKey, turn: &Turn) -> MemberId {
-        let set = self.workers.entry(worker.clone()).or_default();
-        set.all.insert(&turn.prefixes);
-        set.running.insert(&turn.prefixes);
-        self.usage.acquire(&turn.claim);
-
+    /// Adds an active session.
+    pub(super) fn insert(
+        &mut self,
+        worker: &WorkerKey,
+        turn: &Turn,
+        ledger: &mut Ledger,
+    ) -> MemberId {
+        let segments = turn
+            .prefixes
+            .iter()
+            .enumerate()
+            .map(|(index, prefix)| Segment {
+                hash: prefix.hash,
+                blocks: turn.kv_blocks(index) - turn.kv_blocks(index + 1),
+            });
         let member = Member {
             worker: worker.clone(),
-            prefixes: turn.prefixes.clone(),
+            segments: segments.collect(),
             claim: turn.claim.clone(),
         };
+
+        let set = self.workers.entry(worker.clone()).or_default();
+        set.all.insert(&member.segments);
+        set.active.insert(&member.segments);
+        ledger
+            .sessions_mut(turn.claim.priority)
+            .acquire(&turn.claim);
+
         self.next_id += 1;
         self.members.insert(MemberId(self.next_id), member);
         MemberId(self.next_id)
     }
 
-    /// Keeps a running session for `retention`, under a new ID.
-    pub(super) fn pause(
-        &mut self,
-        id: MemberId,
-        retention: Duration,
-        now: Duration,
-    ) -> Option<MemberId> {
+    /// Keeps an active session at least `until` then, under a new ID.
+    pub(super) fn pause(&mut self, id: MemberId, until: Duration) -> Option<MemberId> {
         let member = self.members.remove(&id)?;
-        let worker = member.worker.clone();
         self.next_id += 1;
         let id = MemberId(self.next_id);
 
-        let set = self.workers.get_mut(&worker)?;
-        set.running.remove(&member.prefixes);
-        set.paused.insert(id, now + retention);
+        let set = self.workers.get_mut(&member.worker)?;
+        set.active.remove(&member.segments);
+        set.paused.insert(id, until);
         self.members.insert(id, member);
-
-        self.expire_on(&worker, now);
         Some(id)
     }
 
-    /// Removes a session, unless it has expired.
-    pub(super) fn remove(&mut self, id: MemberId) {
+    /// Makes a paused session active. Returns `None` if it has lost its place.
+    pub(super) fn resume(&mut self, id: MemberId) -> Option<MemberId> {
+        let member = self.members.get(&id)?;
+        let set = self.workers.get_mut(&member.worker)?;
+        set.paused.remove(&id)?;
+        set.active.insert(&member.segments);
+        Some(id)
+    }
+
+    pub(super) fn remove(&mut self, id: MemberId, ledger: &mut Ledger) {
         let Some(member) = self.members.remove(&id) else {
             return;
         };
 
-        self.usage.release(&member.claim);
+        ledger
+            .sessions_mut(member.claim.priority)
+            .release(&member.claim);
         if let Entry::Occupied(mut set) = self.workers.entry(member.worker) {
             if set.get_mut().paused.remove(&id).is_none() {
-                set.get_mut().running.remove(&member.prefixes);
+                set.get_mut().active.remove(&member.segments);
             }
-            set.get_mut().all.remove(&member.prefixes);
-            if set.get().all.ref_counts.is_empty() {
+            set.get_mut().all.remove(&member.segments);
+            if set.get().all.segments.is_empty() {
                 set.remove();
             }
         }
     }
 
-    pub(super) fn expire(&mut self, now: Duration) {
-        let due = self
-            .workers
-            .iter()
-            .filter(|(_, set)| set.first_expired(now).is_some());
-        for worker in due.map(|(worker, _)| worker.clone()).collect::<Vec<_>>() {
-            self.expire_on(&worker, now);
-        }
+    pub(super) fn slot_of(&self, id: MemberId, workers: &WorkerTable) -> Option<WorkerSlot> {
+        workers.slot(&self.members.get(&id)?.worker.0)
     }
 
-    fn expire_on(&mut self, worker: &WorkerKey, now: Duration) {
-        while let Some(id) = self
-            .workers
-            .get(worker)
-            .and_then(|set| set.first_expired(now))
+    /// Removes a worker's paused sessions whose retention has ended, or that no longer fit. The engine
+    /// evicts in LRU order, so a session frees no memory before all older ones have.
+    pub(super) fn trim(
+        &mut self,
+        workers: &WorkerTable,
+        slot: WorkerSlot,
+        ledger: &mut Ledger,
+        now: Duration,
+    ) {
+        while let Some(set) = self.get(workers, slot)
+            && let Some((&id, &until)) = set.paused.first_key_value()
         {
-            self.remove(id);
+            let tolerance = self.members[&id].claim.resources.blocks / u64::from(LOST_FRACTION);
+            if now < until
+                && set.all.num_blocks.saturating_sub(tolerance) <= workers.cache_blocks(slot)
+            {
+                break;
+            }
+            self.remove(id, ledger);
         }
     }
 
-    /// Returns the blocks of a worker's sessions, plus the others that it has pinned: those of
-    /// outputs, of short requests and of other routers' requests.
-    pub(super) fn occupied_blocks(&self, workers: &WorkerTable, slot: WorkerSlot) -> u64 {
-        let pinned = workers.used_blocks(slot);
-        self.get(workers, slot).map_or(pinned, |set| {
-            set.all.num_blocks + pinned.saturating_sub(set.running.num_blocks)
-        })
+    /// Removes the sessions of workers that have left or restarted.
+    pub(super) fn remove_departed(&mut self, workers: &WorkerTable, ledger: &mut Ledger) {
+        let has_left = |key: &WorkerKey| {
+            workers.slot(&key.0).and_then(|slot| workers.identity(slot)) != Some(key)
+        };
+        if !self.workers.keys().any(has_left) {
+            return;
+        }
+
+        let departed = self
+            .members
+            .iter()
+            .filter(|(_, member)| has_left(&member.worker));
+        for id in departed.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.remove(id, ledger);
+        }
     }
 
     /// Returns the blocks that a worker would have left if `turn` joined it; negative if too few.
     pub(super) fn room_after(&self, turn: &Turn, workers: &WorkerTable, slot: WorkerSlot) -> i64 {
-        let set = self.get(workers, slot);
-        let missing = set.map_or(turn.claim.blocks, |set| {
-            set.all.missing_blocks(&turn.prefixes)
+        let pinned = workers.used_blocks(slot);
+        let needed = turn.kv_blocks(0);
+        let occupied = self.get(workers, slot).map_or(pinned + needed, |set| {
+            // Outputs, short requests and other routers' requests.
+            let others = pinned.saturating_sub(set.active.num_blocks);
+            set.all.num_blocks + others + needed - set.all.shared_blocks(turn)
         });
+
         let capacity = i64::try_from(workers.cache_blocks(slot)).unwrap_or(i64::MAX);
-        capacity.saturating_sub_unsigned(self.occupied_blocks(workers, slot) + missing)
+        capacity.saturating_sub_unsigned(occupied)
     }
 
     fn get(&self, workers: &WorkerTable, slot: WorkerSlot) -> Option<&WorkingSet> {
         self.workers.get(workers.identity(slot)?)
-    }
-
-    pub(super) fn usage(&self) -> &Usage {
-        &self.usage
     }
 }

@@ -29,6 +29,11 @@ impl MovingAverage {
         (self.num_samples > 0).then_some(self.mean)
     }
 
+    /// Returns a value that about nine samples in ten exceed, or 0 without samples.
+    pub(crate) fn lower_estimate(&self) -> f64 {
+        (self.mean - 2.0 * self.deviation).max(0.0)
+    }
+
     /// Returns a value that about nine samples in ten stay below, or 0 without samples.
     pub(crate) fn upper_estimate(&self) -> f64 {
         self.mean + 2.0 * self.deviation

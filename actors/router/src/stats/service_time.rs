@@ -18,14 +18,11 @@ pub(crate) struct ServiceTimeModel {
     /// The part of the time to the first token that is not the request's own prefill.
     pub(crate) wait_ms: MovingAverage,
     pub(crate) itl_ms: MovingAverage,
-    pub(crate) output_tokens: MovingAverage,
 }
 
 impl ServiceTimeModel {
-    pub(crate) fn estimate(&self, prefill: Duration, max_output_tokens: u32) -> ServiceTime {
+    pub(crate) fn estimate(&self, prefill: Duration, output_tokens: f64) -> ServiceTime {
         let to_duration = |ms: f64| Duration::try_from_secs_f64(ms / 1e3).unwrap_or_default();
-        let output_tokens = self.output_tokens.upper_estimate();
-        let output_tokens = output_tokens.min(f64::from(max_output_tokens));
 
         let first_token = prefill + to_duration(self.wait_ms.upper_estimate());
         let decode = to_duration(output_tokens * self.itl_ms.mean().unwrap_or(0.0));

@@ -8,7 +8,6 @@ pub(crate) mod inflight_prefixes;
 mod median_rates;
 pub mod offloaded_hits;
 pub mod outliers;
-pub mod prefix_hits;
 pub mod pull_cost_model;
 pub(crate) mod rate_probes;
 pub mod rebalance;

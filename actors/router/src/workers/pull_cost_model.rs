@@ -9,8 +9,9 @@ use std::time::Duration;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::StepRates;
 
-/// Fixed cost of setting up a transfer with the peer.
-const LEASE_OVERHEAD_MS: f64 = 5.0;
+/// Fixed cost of a transfer: control messages, pinning the blocks on the producer and recomputing
+/// the last tokens.
+pub(crate) const OVERHEAD_MS: f64 = 5.0;
 const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -43,7 +44,7 @@ impl PullCostModel {
         let compute_ms = tokens * rates.prefill_ms_per_token + steps * rates.step_ms;
         // With NaN rates this comparison is false, so the pull proceeds as if there were no
         // estimates.
-        if transfer_ms.max(f64::from(self.onboard_ms)) + LEASE_OVERHEAD_MS >= compute_ms {
+        if transfer_ms.max(f64::from(self.onboard_ms)) + OVERHEAD_MS >= compute_ms {
             return None;
         }
         // Allow twice the compute time to ride out load spikes. Blocks received before the timeout
@@ -150,7 +151,7 @@ mod tests {
         ) {
             let cost_model = cost_model(bytes_per_ms, ms);
             let compute_ms = f64::from(blocks * 16) * ms + (f64::from(blocks) / 16.0).ceil() * 2.0;
-            let transfer_ms = f64::from(blocks) * 1_000.0 / bytes_per_ms + LEASE_OVERHEAD_MS;
+            let transfer_ms = f64::from(blocks) * 1_000.0 / bytes_per_ms + OVERHEAD_MS;
             let timeout = cost_model.pull_timeout(blocks);
             prop_assert_eq!(timeout.is_some(), transfer_ms < compute_ms);
             prop_assert!(timeout.is_none_or(|wait| (MIN_TIMEOUT..=MAX_TIMEOUT).contains(&wait)));

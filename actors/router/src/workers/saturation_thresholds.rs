@@ -48,6 +48,10 @@ pub enum QueueReason {
     NoEligibleWorker,
     /// The request's session has lost its cache, and no worker has room for it.
     WorkingSetFull,
+    /// The request's tenant has reached its cap on sequence slots.
+    TenantCap,
+    /// The request may crash engines, and no worker is free of other such requests.
+    Isolation,
 }
 
 impl QueueReason {
@@ -60,6 +64,8 @@ impl QueueReason {
             Self::KvCacheFull => "KV blocks",
             Self::NoEligibleWorker => "an eligible worker",
             Self::WorkingSetFull => "KV memory for its session",
+            Self::TenantCap => "its tenant's other requests",
+            Self::Isolation => "a worker of its own",
         }
     }
 }
@@ -77,6 +83,13 @@ impl Default for AdmissionThresholds {
 }
 
 impl AdmissionThresholds {
+    /// Lets requests through until a worker's own queue is full.
+    pub(crate) const HARD_LIMITS: Self = Self {
+        lookahead_percent: u32::MAX,
+        prefill_steps: 0,
+        kv_percent: 0,
+    };
+
     /// Returns whether the worker is below all soft thresholds.
     pub fn has_capacity(&self, workers: &WorkerTable, slot: WorkerSlot, block_size: u32) -> bool {
         self.saturation_reason(workers, slot, block_size).is_none()
@@ -165,3 +178,6 @@ pub(crate) mod reference {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -314,6 +314,22 @@ impl WorkerTable {
         Duration::try_from_secs_f64(secs).unwrap_or_default()
     }
 
+    /// Returns the least worker time that `tokens` of output take: their part of a full batch's steps.
+    pub(crate) fn min_decode_time(&self, tokens: f64) -> Duration {
+        let decoding = (self.occupied_slots()).filter(|slot| self.limits[*slot].role.can_decode());
+        let ms_per_token = decoding.map(|slot| {
+            let batch_size = f64::from(self.limits[slot].max_num_seqs.max(1));
+            self.rates[slot].step_ms / batch_size + self.rates[slot].decode_ms_per_sequence
+        });
+        let ms = tokens * ms_per_token.fold(f64::INFINITY, f64::min);
+        Duration::try_from_secs_f64(ms / 1e3).unwrap_or_default()
+    }
+
+    /// Returns whether any worker has measured its prefill speed. Until then, times are guesses.
+    pub(crate) fn has_prefill_rate(&self) -> bool {
+        self.has_prefill_rate
+    }
+
     /// Returns how many blocks a worker caches in its largest tier; `u64::MAX` if that is unknown.
     pub(crate) fn cache_blocks(&self, slot: WorkerSlot) -> u64 {
         let device = self.limits[slot].kv_blocks;

@@ -1,38 +1,29 @@
-//! Measures the time to dispatch one queued request in a saturated cluster.
+//! Measures the time to release one request and dispatch a queued one in a saturated cluster.
 //!
 //! The queue holds 64 requests of 10,000 tokens, each partly cached on eight workers. One worker
 //! has spare capacity. Half of the others are busy but could be oversubscribed, and half are out of
 //! KV blocks. Dispatched requests are requeued to keep the depth constant.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use starling_ids::{BlockHash, WorkerId};
+use starling_ids::{BlockHash, ModelId, RequestId, WorkerId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::{HashSeed, block_hashes};
 use starling_kv::index::{CacheOwner, Overlap, PrefixIndex};
+use starling_protocol::model::{ModelVersion, VersionedModel};
+use starling_protocol::routing::RouteRequest;
 use starling_router::core::decision::RoutingDecision;
-use starling_router::core::dispatch::{CacheIndex, Schedulable, dispatch_queued};
+use starling_router::core::{CacheIndex, Effect, RouteId, RouteInput, Scheduler, SharedState};
 use starling_router::policy::PolicyName;
-use starling_router::queue::{FairQueue, QueueAttributes, QueueConfig};
+use starling_router::queue::QueueConfig;
 use starling_router::request::SchedulingRequest;
 
-use super::fixture::{BLOCK_SIZE, INCARNATION, RouterFixture, scheduling_request, worker_id};
+use super::fixture::{BLOCK_SIZE, INCARNATION, RouterFixture, worker_id};
 
 const QUEUE_DEPTH: usize = 64;
 const PROMPT_TOKENS: u32 = 10_000;
 const DISPATCH_INTERVAL: Duration = Duration::from_millis(1);
-
-#[derive(Debug)]
-struct BenchRequest {
-    number: usize,
-    hashes: Vec<BlockHash>,
-}
-
-impl Schedulable for BenchRequest {
-    fn scheduling_request(&self) -> SchedulingRequest<'_> {
-        scheduling_request(self.number, PROMPT_TOKENS, &self.hashes)
-    }
-}
 
 struct IndexLookup(PrefixIndex);
 
@@ -56,7 +47,7 @@ pub(super) fn measure_dispatch(
     workers: usize,
     samples: usize,
 ) -> Result<Vec<u64>, String> {
-    let (mut fixture, index) = RouterFixture::saturated(policy, workers)?;
+    let (fixture, index) = RouterFixture::saturated(policy, workers)?;
     let prompts: Vec<Vec<BlockHash>> = (0..QUEUE_DEPTH).map(prompt).collect();
     for (number, prompt) in prompts.iter().enumerate() {
         for part in 0..workers.min(8) {
@@ -72,61 +63,66 @@ pub(super) fn measure_dispatch(
     }
 
     let lookup = IndexLookup(index);
-    let mut queue: FairQueue<BenchRequest> = FairQueue::new(QueueConfig::default());
+    let model = VersionedModel {
+        name: ModelId::new("bench").map_err(|error| error.to_string())?,
+        version: ModelVersion(1),
+    };
+    let mut scheduler = Scheduler::new(fixture.router, QueueConfig::default(), BLOCK_SIZE);
+    let mut shared = SharedState::default();
     let mut now = Duration::from_secs(2);
-    for (number, hashes) in prompts.into_iter().enumerate() {
-        enqueue(&mut queue, BenchRequest { number, hashes }, now)?;
-    }
 
+    let mut unsent: Vec<_> = (0..QUEUE_DEPTH as u64).map(RouteId).collect();
+    let mut running = VecDeque::new();
     let mut times = Vec::with_capacity(samples);
     while times.len() < samples {
         now += DISPATCH_INTERVAL;
-        let start = Instant::now();
-        let dispatched = dispatch_queued(&mut queue, &mut fixture.router, &lookup, now).dispatched;
-        let elapsed = super::elapsed_ns(start);
-        let count = dispatched.len() as u64;
-        if count == 0 {
-            return Err("no request was dispatched".to_owned());
+        for id in unsent.drain(..) {
+            let input = route_input(id, &model, &prompts[id.0 as usize % QUEUE_DEPTH], now);
+            let overlaps = lookup.overlaps(&input.request.hashes, PROMPT_TOKENS);
+            scheduler.submit(id, input, &overlaps, &mut shared.context(&lookup, now));
         }
-        times.push(elapsed / count);
+        running.extend(take_routed(&mut shared));
 
-        for (entry, decision) in dispatched {
-            fixture.router.release(decision.reservation);
-            let BenchRequest { number, hashes } = entry.payload;
-            enqueue(
-                &mut queue,
-                BenchRequest {
-                    number: number + QUEUE_DEPTH,
-                    hashes,
-                },
-                now,
-            )?;
-        }
+        let ended = running.pop_front().ok_or("no request was dispatched")?;
+        let start = Instant::now();
+        scheduler.release(ended, &mut shared.context(&lookup, now));
+        let elapsed = super::elapsed_ns(start);
+
+        let dispatched = take_routed(&mut shared);
+        times.extend(elapsed.checked_div(dispatched.len() as u64));
+        running.extend(dispatched);
+        unsent.push(RouteId(ended.0 + QUEUE_DEPTH as u64));
     }
 
     Ok(times)
 }
 
-fn enqueue(
-    queue: &mut FairQueue<BenchRequest>,
-    request: BenchRequest,
+fn take_routed(shared: &mut SharedState) -> Vec<RouteId> {
+    let routed = shared.effects.drain(..).filter_map(|effect| match effect {
+        Effect::Routed(id, _) => Some(id),
+        _ => None,
+    });
+    routed.collect()
+}
+
+fn route_input(
+    id: RouteId,
+    model: &VersionedModel,
+    hashes: &[BlockHash],
     now: Duration,
-) -> Result<(), String> {
-    let prefill_time = Duration::from_millis(400);
-    let deadline = now + Duration::from_secs(60);
-    let cost_tokens = u64::from(PROMPT_TOKENS);
-    let attrs = QueueAttributes {
-        weight: 1,
-        deadline,
-        uncached_tokens: cost_tokens,
-        cost_tokens,
-        prefill_time,
-        ..QueueAttributes::default()
-    };
-    queue
-        .enqueue(attrs, request, now)
-        .map(|_| ())
-        .map_err(|(reason, _)| format!("{reason:?}"))
+) -> RouteInput {
+    RouteInput {
+        request: RouteRequest {
+            hashes: hashes.to_vec(),
+            prompt_tokens: PROMPT_TOKENS,
+            max_output_tokens: 256,
+            ..RouteRequest::new(RequestId(id.0.into()), model.clone())
+        },
+        tenant: "".into(),
+        priority: 0,
+        deadline: now + Duration::from_secs(60),
+        origin: None,
+    }
 }
 
 fn prompt(number: usize) -> Vec<BlockHash> {

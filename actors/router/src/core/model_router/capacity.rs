@@ -4,15 +4,11 @@ use std::time::Duration;
 
 use starling_ids::WorkerId;
 use starling_kv::index::{CacheOwner, Overlap};
-use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::session::SessionRecord;
 
 use super::ModelRouter;
 use crate::disagg::native::retain_decode_capable;
 use crate::policy::ScoringContext;
-use crate::request::{ReservationId, SchedulingRequest};
-use crate::workers::offloaded_hits::OffloadedHits;
-use crate::workers::prefix_hits::PrefixHits;
+use crate::request::SchedulingRequest;
 use crate::workers::saturation_thresholds::{QueueReason, best_effort_limit};
 use crate::workers::table::WorkerSlot;
 
@@ -71,13 +67,10 @@ impl ModelRouter {
         !self.eligible.is_empty()
     }
 
-    /// Returns the workers that a request without constraints may use, regardless of capacity.
-    pub(crate) fn unrestricted_workers(&mut self) -> Vec<WorkerSlot> {
-        let request = SchedulingRequest {
-            constraints: Some(&RoutingConstraints::default()),
-            ..SchedulingRequest::default()
-        };
-        self.collect_eligible(&request, 0);
+    /// Returns the workers that could generate the request's output if they had capacity.
+    pub(crate) fn eligible_workers(&mut self, request: &SchedulingRequest<'_>) -> Vec<WorkerSlot> {
+        self.collect_eligible(request, 0);
+        self.prefer_decoding_workers();
         self.eligible.clone()
     }
 
@@ -111,29 +104,6 @@ impl ModelRouter {
         }
     }
 
-    /// Converts prefix index results to cached prefix lengths per worker slot.
-    pub fn snapshot_hits(
-        &mut self,
-        overlaps: &[Overlap],
-        resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
-    ) -> PrefixHits {
-        let slot_hits = self.resolve_overlaps(overlaps, resolve_owner);
-        let slot_to_u32 = |slot: WorkerSlot| u32::try_from(slot).unwrap_or(u32::MAX);
-        let device = slot_hits
-            .iter()
-            .map(|(slot, depth)| (slot_to_u32(*slot), *depth))
-            .collect();
-        let offloaded = self
-            .offloaded
-            .drain(..)
-            .enumerate()
-            .filter(|(_, offloaded)| offloaded.has_blocks())
-            .map(|(slot, offloaded)| (slot_to_u32(slot), offloaded))
-            .collect();
-        self.slot_hits = slot_hits;
-        PrefixHits { device, offloaded }
-    }
-
     /// Returns the shortest time among available workers to prefill the prompt, including
     /// onboarding (loading offloaded blocks onto the device). Returns `None` if the prompt fits on
     /// no worker.
@@ -141,23 +111,10 @@ impl ModelRouter {
         &mut self,
         available: &AvailableBlocks,
         request: &SchedulingRequest<'_>,
-        snapshot: &PrefixHits,
+        overlaps: &[Overlap],
+        resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
     ) -> Option<Duration> {
-        let mut slot_hits = std::mem::take(&mut self.slot_hits);
-        slot_hits.clear();
-        let device_hits = snapshot.device.iter();
-        slot_hits.extend(device_hits.map(|(slot, depth)| (*slot as WorkerSlot, *depth)));
-
-        if !snapshot.offloaded.is_empty() {
-            self.offloaded
-                .resize(self.workers.num_slots(), OffloadedHits::default());
-            for (slot, offloaded) in &snapshot.offloaded {
-                if let Some(entry) = self.offloaded.get_mut(*slot as WorkerSlot) {
-                    *entry = *offloaded;
-                }
-            }
-        }
-
+        let slot_hits = self.resolve_overlaps(overlaps, resolve_owner);
         self.set_hits(request, &slot_hits);
         let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, 0);
         let min_ms = [&available.decode_free_blocks, &available.free_blocks]
@@ -166,6 +123,7 @@ impl ModelRouter {
 
         self.clear_hits(&slot_hits);
         self.offloaded.clear();
+        self.branch_points.clear();
         self.slot_hits = slot_hits;
         Duration::try_from_secs_f64(min_ms? / 1e3).ok()
     }
@@ -182,26 +140,7 @@ impl ModelRouter {
             free_blocks: (0..self.workers.num_slots()).map(unlimited).collect(),
             decode_free_blocks: Vec::new(),
         };
-        let snapshot = self.snapshot_hits(overlaps, resolve_owner);
-        self.min_prefill_time(&available, request, &snapshot)
-    }
-
-    /// Adds the request's session to the decision record.
-    pub(crate) fn record_session(&mut self, id: ReservationId, session: SessionRecord) {
-        if let Some(annotations) = self.decision_log.annotations_mut(id) {
-            annotations.session = Some(session);
-        }
-    }
-
-    /// Adds the queue time and its cause to the decision record.
-    pub fn record_queue_time(&mut self, id: ReservationId, time: Duration, reason: QueueReason) {
-        if let Some(annotations) = self.decision_log.annotations_mut(id) {
-            annotations.queue_ms = time.as_secs_f64() * 1e3;
-            annotations.queue_reason = reason.label();
-        }
-        if let Some(preemption) = self.preemption_state_mut(id) {
-            preemption.arrived_at = preemption.arrived_at.saturating_sub(time);
-        }
+        self.min_prefill_time(&available, request, overlaps, resolve_owner)
     }
 }
 
@@ -235,6 +174,7 @@ mod tests {
 
     use super::*;
     use crate::policy::PolicyConfig;
+    use crate::workers::offloaded_hits::OffloadedHits;
     use crate::workers::saturation_thresholds::AdmissionThresholds;
     use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
 

@@ -6,7 +6,6 @@
 
 mod capacity;
 mod monitoring;
-mod occupancy;
 mod reservations;
 
 use std::collections::{HashMap, VecDeque};
@@ -35,7 +34,6 @@ use crate::mechanisms::{Interventions, Mechanism};
 use crate::policy::{LatencyScorer, Policy, ScoringBuffers, ScoringContext, Selection};
 use crate::request::{PeerPull, Placement, ReservationId, SchedulingRequest};
 use crate::stats::service_time::ServiceTimeModel;
-use crate::tenant_concurrency::TenantSlots;
 use crate::workers::cost_coefficients::OwnerSlotCache;
 use crate::workers::eligibility::{Eligibility, collect_candidates};
 use crate::workers::inflight_prefixes::{InflightHit, InflightPrefixes};
@@ -77,11 +75,10 @@ pub struct ModelRouter {
     scratch: ScoringBuffers,
     /// Worker slots and costs of the candidates to list in the current decision record.
     top_candidates: Vec<(WorkerSlot, f64)>,
-    decision_log: DecisionLog,
+    pub(crate) decision_log: DecisionLog,
     prompt_history: PromptHistory,
     eligibility: Eligibility,
     pub(crate) interventions: Interventions,
-    tenant_slots: TenantSlots,
     regret_estimator: RegretEstimator,
     rebalancer: Rebalancer,
     rate_probes: RateProbes,
@@ -124,7 +121,6 @@ impl ModelRouter {
             prompt_history: PromptHistory::default(),
             eligibility: Eligibility::default(),
             interventions: Interventions::default(),
-            tenant_slots: TenantSlots::default(),
             regret_estimator: RegretEstimator::default(),
             rebalancer: Rebalancer::default(),
             rate_probes: RateProbes::default(),
@@ -159,6 +155,11 @@ impl ModelRouter {
     /// Returns the number of active reservations.
     pub fn num_reservations(&self) -> usize {
         self.reservations.len()
+    }
+
+    /// Returns the slot of a reservation's worker, unless that has left or restarted.
+    pub(crate) fn reserved_slot(&self, id: ReservationId) -> Option<WorkerSlot> {
+        Some(self.reservations.get(&id)?.slot)
     }
 
     /// Adds or updates a worker. If `incarnation` changed, the worker has restarted and its old
@@ -263,7 +264,7 @@ impl ModelRouter {
         {
             let source = decision.source.clone();
             annotations.source = source.map(|source| (decision.worker.clone(), source));
-            annotations.tenant = request.owner.map(|owner| owner.tenant.clone());
+            annotations.tenant = request.tenant.cloned();
             annotations.cache_misses.clone_from(&decision.cache_misses);
         }
 
@@ -408,10 +409,6 @@ impl ModelRouter {
         seed: u64,
         now: Duration,
     ) {
-        if self.exceeds_tenant_cap(request) {
-            return self.eligible.clear();
-        }
-
         self.collect_eligible(request, seed);
         let workers = &self.workers;
         match request.placement {
@@ -432,13 +429,11 @@ impl ModelRouter {
             }),
         }
 
-        if let Placement::Preferring(slots) = request.placement {
-            let is_preferred = |slot: &WorkerSlot| slots.binary_search(slot).is_ok();
-            if self.eligible.iter().any(is_preferred) {
-                self.eligible.retain(is_preferred);
-            }
-        }
         self.prefer_decoding_workers();
+        let has_preference = matches!(request.placement, Placement::Preferring([_, ..]));
+        if has_preference && self.eligible.iter().any(|slot| request.prefers(*slot)) {
+            self.eligible.retain(|slot| request.prefers(*slot));
+        }
     }
 
     fn prefer_decoding_workers(&mut self) {
@@ -446,20 +441,6 @@ impl ModelRouter {
         if self.workers.has_dedicated_roles() && self.eligible.iter().any(can_decode) {
             self.eligible.retain(can_decode);
         }
-    }
-
-    /// Returns whether the request would take its tenant over its cap on concurrent sequences.
-    /// Migration and failover are exempt, because they replace an existing reservation.
-    fn exceeds_tenant_cap(&self, request: &SchedulingRequest<'_>) -> bool {
-        let Some(cap) = request.tenant_cap else {
-            return false;
-        };
-        let limits = self.workers.limits.iter();
-        let decoding = limits.filter(|limits| limits.role.can_decode());
-        let total_slots = || decoding.map(|limits| u64::from(limits.max_num_seqs)).sum();
-        let is_exempt = request.migration_source.is_some() || !request.failed.is_empty();
-        let sequences = request.num_choices.max(1);
-        !is_exempt && !self.tenant_slots.allows(cap, sequences, total_slots)
     }
 
     /// Fills `self.eligible` regardless of capacity. Workers that are suspected to have failed, are

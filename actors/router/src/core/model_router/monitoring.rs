@@ -226,7 +226,6 @@ impl ModelRouter {
         self.outliers.evidence[slot].record_success(dispatched_at);
         if is_whole_output {
             let output_tokens = f64::from(outcome.output_tokens);
-            self.service_times.output_tokens.record(output_tokens);
             if let Some(start) = first_token_at.filter(|_| outcome.output_tokens > 1) {
                 let itl_ms = elapsed_ms(start, now) / (output_tokens - 1.0);
                 self.measurements[slot].itl_ms.record(itl_ms);
@@ -435,8 +434,8 @@ impl ModelRouter {
     }
 
     /// Estimates how long a request would take from its dispatch.
-    pub fn service_time(&self, prefill: Duration, max_output_tokens: u32) -> ServiceTime {
-        self.service_times.estimate(prefill, max_output_tokens)
+    pub fn service_time(&self, prefill: Duration, output_tokens: f64) -> ServiceTime {
+        self.service_times.estimate(prefill, output_tokens)
     }
 
     /// Describes each worker of `model`.

@@ -4,7 +4,6 @@
 //! added to the worker's reported load until a report includes the request, so each request is
 //! counted once.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::{Incarnation, RequestId, WorkerId};
@@ -14,10 +13,10 @@ use starling_protocol::disagg::KvSource;
 
 use super::ModelRouter;
 use super::monitoring::{Measurements, Observation};
-use super::occupancy::PreemptionState;
 use crate::core::decision::RoutingDecision;
 use crate::disagg::KvSourcePlan;
 use crate::explain::cache_miss::{CacheState, Checkpoint};
+use crate::mechanisms::Mechanism;
 use crate::policy::{ScoringContext, Selection, ttft_from_report};
 use crate::request::{ReservationId, SchedulingRequest, uncached_demand};
 use crate::workers::offloaded_hits::OffloadedHits;
@@ -44,13 +43,10 @@ pub(super) struct Reservation {
     created_at: Duration,
     /// Set at the first token and cleared when a migration is requested.
     can_migrate: bool,
-    /// The tenant whose concurrent sequence cap this reservation counts against.
-    tenant: Option<Arc<str>>,
     /// Prefixes that enter the prompt history at the first token, once they are cached.
     new_prefixes: Vec<Checkpoint>,
     /// `None` for the reservation on a remote prefill worker.
     pub(super) observation: Option<Observation>,
-    pub(super) preemption: Option<PreemptionState>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -73,9 +69,6 @@ impl ModelRouter {
         for (id, reservation) in self.reservations.extract_if(|_, entry| entry.slot == slot) {
             self.inflight.remove(id);
             remote_prefills.extend(reservation.remote_prefill);
-            if let Some(tenant) = &reservation.tenant {
-                self.tenant_slots.release(tenant, reservation.sequences);
-            }
         }
 
         // The removed worker will not decode these requests, so release their reservations on
@@ -201,6 +194,9 @@ impl ModelRouter {
             .filter(|(_, reservation)| is_candidate(reservation))
             .max_by_key(|(id, _)| **id)?;
         reservation.can_migrate = false;
+        if !self.interventions.propose(Mechanism::Rebalancing) {
+            return None;
+        }
 
         if let Some(target) = self.workers.worker_id(plan.target).cloned()
             && let Some(annotations) = self.decision_log.annotations_mut(id)
@@ -257,9 +253,6 @@ impl ModelRouter {
         let Some(reservation) = self.reservations.remove(&id) else {
             return false;
         };
-        if let Some(tenant) = &reservation.tenant {
-            self.tenant_slots.release(tenant, reservation.sequences);
-        }
         self.workers.requests[slot] -= 1;
         self.workers.sequences[slot] -= reservation.sequences;
         self.workers.output_tokens[slot] -= reservation.output_tokens;
@@ -352,16 +345,10 @@ impl ModelRouter {
             predicted_ttft_ms,
             now,
         );
-        let preemption = self.preemption_state(request, now);
         if let Some(reservation) = self.reservations.get_mut(&id) {
             reservation.observation = Some(observation);
-            reservation.preemption = preemption;
             reservation.remote_prefill = remote_prefill;
             reservation.new_prefixes = new_prefixes;
-            if let Some(cap) = request.tenant_cap {
-                self.tenant_slots.acquire(cap.tenant, sequences);
-                reservation.tenant = Some(cap.tenant.clone());
-            }
         }
 
         if self.uses_latency_cost && source.is_none() {
@@ -468,10 +455,8 @@ impl ModelRouter {
             remote_prefill: None,
             created_at: now,
             can_migrate: false,
-            tenant: None,
             new_prefixes: Vec::new(),
             observation: None,
-            preemption: None,
         };
         self.reservations.insert(id, reservation);
         id

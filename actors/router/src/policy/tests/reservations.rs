@@ -139,39 +139,3 @@ fn load_report_does_not_double_count_reservations() {
         (0, 0)
     );
 }
-
-#[test]
-fn tenant_slots_are_returned_on_release_and_when_a_worker_leaves() {
-    let mut fixture = Fixture::new(PolicyName::RoundRobin, 2);
-    let tenant = "greedy".into();
-    let tenant_cap = Some(crate::tenant_concurrency::TenantCap {
-        tenant: &tenant,
-        percent: 50,
-    });
-    let request = SchedulingRequest {
-        tenant_cap,
-        ..SchedulingRequest::default()
-    };
-    let fill = |router: &mut ModelRouter| {
-        (0..20)
-            .filter_map(|_| router.select_worker(&request, &[], Duration::ZERO))
-            .collect::<Vec<_>>()
-    };
-
-    let decisions = fill(&mut fixture.router);
-    assert_eq!(decisions.len(), 8);
-
-    fixture.router.release(decisions[0].reservation);
-    assert_eq!(fill(&mut fixture.router).len(), 1);
-
-    let limits = fixture.router.workers().limits[0];
-    for index in 0..2 {
-        fixture.router.add_worker(
-            &worker(index),
-            Incarnation(2),
-            limits,
-            WorkerHealth::Healthy,
-        );
-    }
-    assert_eq!(fill(&mut fixture.router).len(), 8);
-}

@@ -3,20 +3,16 @@
 use starling_kv::index::Overlap;
 use starling_protocol::routing::PrefetchPlan;
 
-use super::dispatch::CacheIndex;
-use super::route_request::PendingRoute;
+use super::route::PendingRoute;
+use crate::core::context::CacheIndex;
 use crate::disagg::MIN_TRANSFER_TOKENS;
 use crate::workers::table::WorkerTable;
-
-/// As many requests are prefetched as there are workers, up to this many. Loading further ahead
-/// would evict blocks that are needed sooner.
-pub(super) const MAX_PREFETCH_DEPTH: usize = 64;
 
 /// Returns a plan if the session's longest prefix is on disk, or on a worker without room for it.
 pub(super) fn plan_prefetch(
     route: &PendingRoute,
     workers: &WorkerTable,
-    caches: &impl CacheIndex,
+    caches: &dyn CacheIndex,
 ) -> Option<PrefetchPlan> {
     let request = &route.input.request;
     if route.turn.is_none() || request.constraints.is_restricted() {

@@ -1,5 +1,7 @@
 //! Tests of the admission thresholds.
 
+use std::time::Duration;
+
 use proptest::prelude::*;
 
 use super::*;

@@ -1,0 +1,139 @@
+//! The gates that a request passes before it gets a worker. Each is a pure function.
+
+use std::time::Duration;
+
+use starling_ids::WorkerId;
+
+use super::route::{PendingRoute, RouteInput};
+use crate::core::effect::RouteRejection;
+use crate::ledger::{Ledger, Resources};
+use crate::poison::{PoisonTracker, Verdict};
+use crate::sessions::{Sessions, Turn};
+use crate::workers::saturation_thresholds::QueueReason;
+use crate::workers::table::{WorkerSlot, WorkerTable};
+
+/// Why a request gets no worker now.
+#[derive(Debug)]
+pub(super) enum Blocked {
+    Hold(QueueReason),
+    Refuse(RouteRejection),
+}
+
+/// The workers that a request must avoid because it may crash engines.
+#[derive(Debug)]
+pub(super) struct Isolation {
+    pub(super) occupied: Vec<WorkerId>,
+    /// Whether the request may run on one of them if no other is left.
+    pub(super) may_share: bool,
+}
+
+/// A session's standing among those that wait for the same workers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// Earlier sessions wait, and get the next room.
+    Behind,
+    First,
+    /// The session may not be held any longer.
+    Due,
+}
+
+/// Returns `None` for a request that is under no suspicion.
+pub(super) fn quarantine(
+    route: &PendingRoute,
+    poison: &PoisonTracker,
+    workers: &WorkerTable,
+    now: Duration,
+) -> Option<Result<Isolation, Blocked>> {
+    Some(match poison.verdict(&route.input.key(), now) {
+        Verdict::Allow => return None,
+        Verdict::Isolate {
+            occupied,
+            may_share,
+        } => Ok(Isolation {
+            occupied,
+            may_share,
+        }),
+        Verdict::Join(worker) => {
+            let all = workers.iter_slots().map(|(id, _)| id);
+            Ok(Isolation {
+                occupied: all.filter(|id| **id != worker).cloned().collect(),
+                may_share: false,
+            })
+        }
+        Verdict::Wait => Err(Blocked::Hold(QueueReason::Isolation)),
+        Verdict::Quarantined(_) => Err(Blocked::Refuse(check_quarantine(
+            &route.input,
+            poison,
+            now,
+        )?)),
+    })
+}
+
+/// Returns the refusal of a request that is in quarantine.
+pub(crate) fn check_quarantine(
+    input: &RouteInput,
+    poison: &PoisonTracker,
+    now: Duration,
+) -> Option<RouteRejection> {
+    let Verdict::Quarantined(time_left) = poison.verdict(&input.key(), now) else {
+        return None;
+    };
+    Some(RouteRejection::Quarantined {
+        fingerprint: input.request.fingerprint,
+        time_left,
+    })
+}
+
+/// Returns whether the request would take its tenant over its cap on sequence slots. Migration and
+/// failover are exempt, because they replace a reservation, and so is a tenant that runs nothing.
+pub(super) fn exceeds_tenant_cap(
+    route: &PendingRoute,
+    ledger: &Ledger,
+    workers: &WorkerTable,
+) -> bool {
+    let request = &route.input.request;
+    let Some(percent) = request.constraints.tenant_slots_percent else {
+        return false;
+    };
+    let held = ledger.running.of(&route.claim.tenant).sequences;
+    if held == 0 || request.migrate_from.is_some() || !request.failed.is_empty() {
+        return false;
+    }
+
+    let total = decode_capacity(workers).sequences;
+    let limit = (total * u64::from(percent)).div_ceil(100);
+    limit < total && held + route.claim.resources.sequences > limit
+}
+
+/// Returns the workers among `holders` that an evicted agent should join, or `None` if it must wait.
+pub(super) fn session(
+    turn: &Turn,
+    may_displace: bool,
+    holders: &[WorkerSlot],
+    sessions: &Sessions,
+    workers: &WorkerTable,
+) -> Option<Vec<WorkerSlot>> {
+    // A full worker would pass the session on to one without room.
+    let mut with_room = sessions.with_room(turn, workers, holders);
+    if with_room.len() < holders.len() {
+        with_room.retain(|slot| workers.free_seqs(*slot) > 0);
+    }
+    if !with_room.is_empty() {
+        return Some(with_room);
+    }
+    may_displace.then(|| Vec::from_iter(sessions.roomiest(turn, workers, holders)))
+}
+
+/// Returns the sequence slots and KV blocks of the workers that generate output.
+pub(super) fn decode_capacity(workers: &WorkerTable) -> Resources {
+    let decoding = workers
+        .limits
+        .iter()
+        .filter(|limits| limits.role.can_decode());
+    decoding.fold(Resources::default(), |sum, limits| {
+        sum.plus(Resources {
+            sequences: limits.max_num_seqs.into(),
+            blocks: limits.kv_blocks.into(),
+        })
+    })
+}

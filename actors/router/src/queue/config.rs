@@ -1,0 +1,63 @@
+//! The scheduler's settings.
+
+use crate::mechanisms::MechanismModes;
+use crate::workers::saturation_thresholds::AdmissionThresholds;
+
+/// The order of requests within a tenant and priority. Ties are FIFO.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum QueueOrder {
+    /// Earliest deadline first, favoring cached prompts so that they run before eviction. The sort
+    /// key is `deadline + min(prefill_penalty * prefill_time, reorder_window, max_wait / 4)`.
+    #[default]
+    Cached,
+    /// Earliest deadline first.
+    Deadline,
+    /// Shortest prefill on arrival first. Improves median latency at the expense of long prompts.
+    ShortestMiss,
+}
+
+/// Settings of each model version's queue, and of the mechanisms that act on it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct QueueConfig {
+    /// Maximum requests that wait for a worker; 0 rejects requests as soon as all workers are
+    /// saturated. As many agents may wait for KV memory.
+    pub capacity: usize,
+    /// The part of `capacity` that one tenant may use. Anonymous requests are exempt.
+    pub tenant_capacity: usize,
+    /// The wait budget in milliseconds, from a request's arrival at the gateway.
+    pub max_wait_ms: u64,
+    /// The wait target: the time in milliseconds after which a held agent takes the place of a
+    /// resident. `None` derives it from the workers' speed and cache size.
+    pub max_session_wait_ms: Option<u64>,
+    /// Queue time in milliseconds after which a request may overtake higher priorities.
+    pub aging_threshold_ms: u64,
+    /// The order of requests within a tenant.
+    pub order: QueueOrder,
+    /// For [`QueueOrder::Cached`]: milliseconds added to the sort key per millisecond of remaining
+    /// prefill.
+    pub prefill_penalty: u32,
+    /// For [`QueueOrder::Cached`]: a request never overtakes one of the same tenant and class whose
+    /// deadline is earlier by more than this.
+    pub reorder_window_ms: u64,
+    /// The load at which a worker is saturated.
+    pub thresholds: AdmissionThresholds,
+    /// Which mechanisms act.
+    pub mechanisms: MechanismModes,
+}
+
+impl Default for QueueConfig {
+    fn default() -> Self {
+        Self {
+            capacity: 1_024,
+            tenant_capacity: 512,
+            max_wait_ms: 300_000,
+            max_session_wait_ms: None,
+            aging_threshold_ms: 5_000,
+            order: QueueOrder::Cached,
+            prefill_penalty: 10,
+            reorder_window_ms: 10_000,
+            thresholds: AdmissionThresholds::default(),
+            mechanisms: MechanismModes::default(),
+        }
+    }
+}
