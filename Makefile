@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs the tests. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate simulate-bugs fuzz valgrind miri model bench lint fmt doc docs docs-reference ci help test-dashboard test-durable test-sdk-package test-upgrade golden-fixtures dist release audit test-aarch64 test-deploy
+.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate simulate-bugs simulate-mechanisms fuzz valgrind miri model bench lint fmt doc docs docs-reference ci help test-dashboard test-durable test-sdk-package test-upgrade golden-fixtures dist release audit test-aarch64 test-deploy
 
 help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -72,11 +72,15 @@ SIMULATE = cargo test --locked --profile simulation --test simulation -- --nocap
 PLANTED_BUGS = tests/simulation/planted-bugs.patch
 
 simulate:       ## simulate real nodes under faults for 500 seeds, or for SEEDS; SEED=7 replays one with the nodes' logs
-	STARLING_SIMULATION_SEEDS=$(or $(SEEDS),500) $(if $(SEED),STARLING_SIMULATION_SEED=$(SEED)) $(SIMULATE)
+	STARLING_SIMULATION_SEEDS=$(or $(SEEDS),500) $(if $(SEED),STARLING_SIMULATION_SEED=$(SEED)) $(SIMULATE) invariants_hold
 
 simulate-bugs:  ## patch bugs into the working tree for the time of the run, and check that the simulation detects each
 	git apply $(PLANTED_BUGS)
-	trap 'git apply --reverse $(PLANTED_BUGS)' EXIT; trap 'exit 1' INT TERM; $(SIMULATE) --ignored
+	trap 'git apply --reverse $(PLANTED_BUGS)' EXIT; trap 'exit 1' INT TERM; $(SIMULATE) --ignored planted_bugs::
+
+simulate-mechanisms: ## compare the scheduler's mechanisms with having them off, for 20 seeds or SEEDS; also takes ONLY, COMPARE and TRIAL
+	STARLING_JUDGE_SEEDS=$(SEEDS) STARLING_JUDGE_ONLY=$(ONLY) STARLING_JUDGE_COMPARE=$(COMPARE) STARLING_JUDGE_TRIAL=$(TRIAL) \
+		$(SIMULATE) --ignored judge::
 
 fuzz:           ## run each fuzz target, or TARGET, for 600 s or SECONDS; ARGS is passed to libFuzzer
 	@scripts/fuzz.sh "$(TARGET)" $(or $(SECONDS),600) $(ARGS)

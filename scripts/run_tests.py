@@ -86,6 +86,7 @@ IGNORED = {
     "peer_process": "child process of another test",
     "consumer_process": "child process of the transport tests",
     "every_planted_bug_is_detected": "needs the patch that `make simulate-bugs` applies",
+    "mechanisms_do_no_harm_and_win_their_scenarios": "takes minutes; `make simulate-mechanisms` runs it",
     "join_with_500_workers_of_20_models": "manual benchmark",
     "update_cost_at_10_000_nodes": "manual benchmark",
 }

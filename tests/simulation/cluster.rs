@@ -22,8 +22,6 @@ use crate::scenario::{NodeSpec, Scenario, pick};
 
 const CLUSTER_PORT: u16 = 7400;
 const API_KEYS_FILE: &str = "api-keys";
-/// Steps take 100 ms, so that short answers overlap disturbances.
-const ENGINE_SPEEDUP: f64 = 0.07;
 /// How long the load balancer goes on using a gateway that was told to stop.
 const DEREGISTRATION_DELAY: Duration = Duration::from_secs(1);
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -302,11 +300,14 @@ impl Cluster {
             (Key::bind, format!("0.0.0.0:{CLUSTER_PORT}")),
             (Key::advertise, member.address()),
             (Key::http, format!("0.0.0.0:{HTTP_PORT}")),
-            (Key::seeds, seeds.join(",")),
             (Key::fault, format!("weights={}", self.weights.get())),
             (Key::workers, member.spec.num_workers.to_string()),
             (Key::worker_role, member.spec.worker_role.to_string()),
         ];
+        let has_peers = seeds.len() > 1;
+        if has_peers {
+            flags.push((Key::seeds, seeds.join(",")));
+        }
         if self.scenario.has_tenants {
             let path = self.directory.join(API_KEYS_FILE);
             flags.push((Key::api_keys_file, path.display().to_string()));
@@ -322,11 +323,11 @@ impl Cluster {
             (Key::drain_timeout, "100"),
             (Key::enable_debug_commands, "on"),
         ];
-        let others = fixed.iter().chain(&self.scenario.features);
-        flags.extend(others.map(|(key, value)| (*key, (*value).to_owned())));
+        flags.extend(fixed.map(|(key, value)| (key, value.to_owned())));
+        flags.extend(self.scenario.features.clone());
 
-        let mut config = Config::load(true, None, &flags).unwrap();
-        config.timing.speedup = ENGINE_SPEEDUP;
+        let mut config = Config::load(has_peers, None, &flags).unwrap();
+        config.timing = self.scenario.timing;
         config
     }
 }

@@ -227,7 +227,7 @@ async fn command(cluster: &Cluster, member: &Member, op: &str, argument: impl Se
 }
 
 /// Repeats a command until `worker` has taken it, or is gone.
-async fn command_to(
+pub(crate) async fn command_to(
     cluster: &Cluster,
     member: &Member,
     worker: &str,

@@ -32,10 +32,28 @@ pub(crate) enum Invariant {
     NodesKeepRunning,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    Completed,
+    Cancelled,
+    Failed,
+}
+
+/// A request as its client saw it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RequestRecord {
+    pub(crate) outcome: Outcome,
+    pub(crate) latency: Duration,
+    /// Whether the request ended while goodput was being measured.
+    pub(crate) is_in_window: bool,
+}
+
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Report {
     /// How often each disturbance, outcome and counter of the nodes occurred.
     pub(crate) counts: BTreeMap<String, u64>,
+    /// The requests that the judge measures.
+    pub(crate) requests: Vec<RequestRecord>,
     pub(crate) elapsed: Duration,
     /// Covers every packet and event, with its time.
     pub(crate) digest: u64,
@@ -61,6 +79,11 @@ pub(crate) fn record(kind: &str, detail: impl Display) {
     tracing::info!("{kind}: {detail}");
     count(kind, 1);
     trace((kind, detail.to_string()));
+}
+
+pub(crate) fn record_request(request: RequestRecord) {
+    tracing::info!("{request:?}");
+    REPORT.with_borrow_mut(|report| report.requests.push(request));
 }
 
 /// Ends the run after the current tick.

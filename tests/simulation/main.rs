@@ -2,7 +2,8 @@
 //!
 //! A seed draws a [`scenario`]. The [`cluster`] runs `Node::start` on a simulated [`os`], while the
 //! [`workload`] checks every answer and [`disturbance`]s are applied. Each seed has a process of its
-//! own, because the clock, the random numbers and ractor's registries are global.
+//! own, because the clock, the random numbers and ractor's registries are global. The [`judge`]
+//! runs fixed workloads on the same cluster, to compare the scheduler's mechanisms.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod application;
@@ -11,6 +12,7 @@ mod coverage;
 mod disturbance;
 mod history;
 mod http;
+mod judge;
 mod object_store;
 mod os;
 mod planted_bugs;
@@ -23,19 +25,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt;
-use runner::{SEED_VARIABLE, run_seeds};
+use runner::{SEED_VARIABLE, env, run_seeds};
 
 const DEFAULT_SEEDS: u64 = 8;
 
-fn env_u64(name: &str) -> Option<u64> {
-    std::env::var_os(name).map(|value| value.to_string_lossy().parse().expect(name))
-}
-
 #[test]
 fn invariants_hold_and_seeds_replay() {
-    match env_u64(SEED_VARIABLE) {
+    match env(SEED_VARIABLE) {
         Some(seed) => run::simulate(seed),
-        None => check_seeds(env_u64("STARLING_SIMULATION_SEEDS").unwrap_or(DEFAULT_SEEDS)),
+        None => check_seeds(env("STARLING_SIMULATION_SEEDS").unwrap_or(DEFAULT_SEEDS)),
     }
 }
 

@@ -43,6 +43,15 @@ const RESOURCE_GAUGES: &[Metric] = &[
 
 /// Runs `seed`, prints the nodes' logs and the report, and exits.
 pub(crate) fn simulate(seed: u64) {
+    simulate_with(seed, Scenario::draw, exercise);
+}
+
+/// Like [`simulate`], for any cluster and clients. Both functions run under the seed's control.
+pub(crate) fn simulate_with(
+    seed: u64,
+    scenario: impl FnOnce() -> Scenario + Send + 'static,
+    exercise: impl AsyncFnOnce(&Cluster) + Send + 'static,
+) {
     let filter = EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| "starling=info,simulation=info".into());
     tracing_subscriber::fmt()
@@ -67,7 +76,7 @@ pub(crate) fn simulate(seed: u64) {
     let thread = std::thread::Builder::new()
         .stack_size(STACK_BYTES)
         .spawn(move || {
-            let report = run(seed, directory.path());
+            let report = run(seed, directory.path(), scenario, exercise);
             drop(directory);
             println!("{REPORT_PREFIX}{}", serde_json::to_string(&report).unwrap());
             std::process::exit(report.violation.is_some().into());
@@ -85,9 +94,14 @@ impl FormatTime for TimeAndMachine {
     }
 }
 
-fn run(seed: u64, directory: &Path) -> Report {
+fn run(
+    seed: u64,
+    directory: &Path,
+    scenario: impl FnOnce() -> Scenario,
+    exercise: impl AsyncFnOnce(&Cluster) + 'static,
+) -> Report {
     let mut kernels = os::boot(seed);
-    let cluster = Rc::new(Cluster::new(Scenario::draw(), &mut kernels, directory));
+    let cluster = Rc::new(Cluster::new(scenario(), &mut kernels, directory));
     tracing::info!("{:?}", cluster.scenario);
 
     let main = os::spawn(&cluster.client.clone(), async move {
@@ -121,6 +135,7 @@ fn count_series(series: &str, value: f64) {
             label
                 .strip_prefix("reason=")
                 .or(label.strip_prefix("outcome="))
+                .or(label.strip_prefix("mechanism="))
         });
         history::count(
             format!("{name} {}", label.unwrap_or_default().trim_matches('"')).trim_end(),
@@ -187,7 +202,10 @@ async fn exercise(cluster: &Cluster) {
         check_resources(cluster)
     })
     .await;
-    if scenario.features.contains(&(Key::kv_events, "on")) {
+    if scenario
+        .features
+        .contains(&(Key::kv_events, "on".to_owned()))
+    {
         eventually(Invariant::IndexConverges, async || check_indexes(cluster)).await;
     }
 }
@@ -202,7 +220,7 @@ async fn send_load(max_gap_ms: u64, is_done: &Cell<bool>, request: impl AsyncFn(
 }
 
 /// Checks that every gateway sees every worker as serving and routed to.
-async fn check_workers(cluster: &Cluster) -> Result<(), String> {
+pub(crate) async fn check_workers(cluster: &Cluster) -> Result<(), String> {
     for gateway in cluster.with_role("gateway") {
         let reply = cluster.admin(gateway, op::WORKERS, ()).await;
         let reply = reply.map_err(|error| error.to_string())?;

@@ -1,5 +1,7 @@
 //! Runs seeds in child processes.
 
+use std::fmt::Debug;
+use std::str::FromStr;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
@@ -8,17 +10,27 @@ use tokio::process::Command;
 use crate::history::{REPORT_PREFIX, Report};
 
 pub(crate) const SEED_VARIABLE: &str = "STARLING_SIMULATION_SEED";
+const SEED_TEST: &str = "invariants_hold_and_seeds_replay";
 /// One in this many seeds runs twice.
 const REPLAY_INTERVAL: u64 = 50;
 /// Real time after which a seed has deadlocked or spins.
 const SEED_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Parses an environment variable, unless it is unset or empty.
+pub(crate) fn env<T: FromStr<Err: Debug>>(name: &str) -> Option<T> {
+    let value = std::env::var_os(name).filter(|value| !value.is_empty())?;
+    Some(value.to_string_lossy().parse().expect(name))
+}
+
+pub(crate) fn parallelism() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// Runs the first `num_seeds` seeds on all cores. `bug` selects a planted bug.
 pub(crate) fn run_seeds(num_seeds: u64, bug: Option<&str>) -> impl Stream<Item = (u64, Report)> {
-    let parallelism = std::thread::available_parallelism().map_or(1, usize::from);
     stream::iter(0..num_seeds)
         .map(move |seed| check_seed(seed, bug))
-        .buffer_unordered(parallelism)
+        .buffer_unordered(parallelism())
 }
 
 async fn check_seed(seed: u64, bug: Option<&str>) -> (u64, Report) {
@@ -35,10 +47,23 @@ async fn check_seed(seed: u64, bug: Option<&str>) -> (u64, Report) {
 }
 
 async fn run_in_child(seed: u64, bug: Option<&str>) -> Report {
+    let seed = seed.to_string();
+    let bug = bug.map(|name| format!("PLANTED_{name}"));
+    let variables = itertools::chain(
+        [(SEED_VARIABLE, seed.as_str())],
+        bug.as_deref().zip(Some("1")),
+    );
+    run_test_in_child(SEED_TEST, variables).await
+}
+
+/// Runs `test` with the environment `variables` that make it simulate once.
+pub(crate) async fn run_test_in_child(
+    test: &str,
+    variables: impl IntoIterator<Item = (&str, &str)>,
+) -> Report {
     let child = Command::new(std::env::current_exe().unwrap())
-        .arg("--nocapture")
-        .env(SEED_VARIABLE, seed.to_string())
-        .envs(bug.map(|name| (format!("PLANTED_{name}"), "1")))
+        .args(["--nocapture", "--include-ignored", "--exact", test])
+        .envs(variables)
         .kill_on_drop(true)
         .output();
 

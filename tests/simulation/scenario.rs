@@ -8,11 +8,27 @@ use std::time::Duration;
 
 use rand::{random_bool, random_range};
 use starling::config::Key;
+use starling_engine::simulated::TimingModel;
 use starling_protocol::disagg::WorkerRole;
+use starling_router::mechanisms::Mechanism;
 use strum::VariantArray;
 
 /// Rollouts and reloads move among this many sets of weights, so some are rollbacks.
 pub(crate) const NUM_WEIGHTS: u32 = 3;
+/// Steps take 100 ms, so that short answers overlap disturbances.
+const ENGINE_SPEEDUP: f64 = 0.07;
+
+/// The invariants hold in every mode of these mechanisms.
+const OPTIONAL_MECHANISMS: [Mechanism; 8] = [
+    Mechanism::EarlyRejection,
+    Mechanism::LearnedTimeouts,
+    Mechanism::TenantCap,
+    Mechanism::Preemption,
+    Mechanism::Sessions,
+    Mechanism::Prefetch,
+    Mechanism::Exploration,
+    Mechanism::Rebalancing,
+];
 
 pub(crate) fn pick<T: Clone>(choices: &[T]) -> T {
     choices[random_range(0..choices.len())].clone()
@@ -64,12 +80,13 @@ pub(crate) struct NodeSpec {
     pub(crate) worker_role: WorkerRole,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Scenario {
-    /// The last is a spare, which does not run at first.
+    /// In a drawn scenario, the last is a spare, which does not run at first.
     pub(crate) nodes: Vec<NodeSpec>,
     /// The flags of all nodes.
-    pub(crate) features: Vec<(Key, &'static str)>,
+    pub(crate) features: Vec<(Key, String)>,
+    pub(crate) timing: TimingModel,
     /// Applied one after another.
     pub(crate) changes: Vec<Change>,
     /// These overlap each other and the changes.
@@ -115,11 +132,21 @@ impl Scenario {
             features.push((Key::max_queued_requests, "1"));
         }
 
+        let modes = random_bool(0.25).then(draw_modes);
+        features.extend(modes.as_deref().map(|modes| (Key::mechanisms, modes)));
+        let features = features
+            .into_iter()
+            .map(|(key, value)| (key, value.to_owned()));
+
         let has_actors = faults.contains(&Fault::StoreOutage) || random_bool(0.35);
         let has_waiting_streams = random_bool(0.7);
         Self {
             nodes: draw_nodes(),
-            features,
+            features: features.collect(),
+            timing: TimingModel {
+                speedup: ENGINE_SPEEDUP,
+                ..TimingModel::default()
+            },
             harms_one_worker: changes.is_empty(),
             changes,
             faults,
@@ -131,6 +158,11 @@ impl Scenario {
             has_waiting_streams,
         }
     }
+}
+
+fn draw_modes() -> String {
+    let draw = |mechanism| format!("{mechanism}={}", pick(&["off", "observe", "act"]));
+    OPTIONAL_MECHANISMS.map(draw).join(",")
 }
 
 fn draw_nodes() -> Vec<NodeSpec> {
