@@ -108,9 +108,10 @@ struct ReplayArgs {
     #[arg(long, value_name = "PERCENT", default_value_t = 0, requires = "agent_sessions",
         value_parser = clap::value_parser!(u8).range(0..=90), help_heading = "Workload")]
     chat_percent: u8,
-    /// Turn off session scheduling in the starling policy
-    #[arg(long, help_heading = "Cluster")]
-    no_session_scheduling: bool,
+    /// Wait target of agents in the starling policy; 0 never holds one [default: as for a node]
+    #[arg(long, value_name = "SECS", help_heading = "Cluster",
+        value_parser = clap::value_parser!(u64).range(0..=86_400))]
+    max_session_wait_secs: Option<u64>,
     /// Session arrivals per second
     #[arg(
         long,
@@ -476,12 +477,8 @@ impl ReplayArgs {
     fn replay_config(&self, workers: usize, gateways: usize) -> Result<ReplayConfig, CliError> {
         let seconds = Duration::from_secs_f64;
         let mut defaults = ReplayConfig::default();
-        if let Some(queue) = defaults
-            .queue
-            .as_mut()
-            .filter(|_| self.no_session_scheduling)
-        {
-            queue.max_session_wait_ms = Some(0);
+        if let Some((queue, secs)) = defaults.queue.as_mut().zip(self.max_session_wait_secs) {
+            queue.max_session_wait_ms = Some(secs * 1_000);
         }
 
         Ok(ReplayConfig {
