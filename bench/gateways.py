@@ -30,13 +30,16 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
+import records
 from harness import (
     RELEASE,
     ROOT,
     Cluster,
+    cpu_seconds,
     free_port,
     print_header,
     print_row,
+    read_process_tree,
     run,
     run_json,
     serving_parser,
@@ -78,18 +81,6 @@ def pinned_to(core):
         yield
     finally:
         os.sched_setaffinity(0, previous)
-
-
-def read_process_tree(pid, file):
-    """Yields /proc/PID/FILE of a process and its descendants."""
-    yield Path(f"/proc/{pid}/{file}").read_text()
-    for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-        yield from read_process_tree(child, file)
-
-
-def cpu_seconds(pids):
-    stats = [text.rsplit(")", 1)[1].split() for pid in pids for text in read_process_tree(pid, "stat")]
-    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
 
 
 class Gateway(NamedTuple):
@@ -244,7 +235,9 @@ def main():
     parser.add_argument("--memory", action="store_true", help="also measure RSS after 100,000 unique 10 kB prompts")
     parser.add_argument("--peers", type=Path, default=ROOT / ".venv", metavar="DIR")
     parser.add_argument("--load", default=RELEASE / "http-load", help="load generator binary")
+    records.add_json_flag(parser)
     args = parser.parse_args()
+    recorder = records.Recorder(args.json, "gateways")
 
     _, max_open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_open_files, max_open_files))
@@ -271,6 +264,8 @@ def main():
                 before = gateway.rss_mb()
                 send_load(args, gateway, "--words 1500 --tokens 1 --requests 100000 --seconds 3600")
                 print_row(gateway.name, f"{before:,.0f}", f"{gateway.rss_mb():,.0f}")
+
+    recorder.save()
 
 
 if __name__ == "__main__":

@@ -20,8 +20,12 @@ ROOT = Path(__file__).resolve().parent.parent
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
 RELEASE = TARGET / "release"
 PEERS_TARGET = TARGET / "peers"
+# Virtual environments and input data.
+DOWNLOADS = TARGET / "bench"
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ANY_PORT = "127.0.0.1:0"
+# Outside the ephemeral range, where another socket could take a port while its server is still starting.
+CANDIDATE_PORTS = iter(random.sample(range(15_000, 20_000), 5_000))
 
 # Prefixes of the Prometheus series that several benchmarks read.
 MIGRATIONS = 'starling_gateway_migrations_total{outcome="migrated"}'
@@ -35,6 +39,9 @@ SINGLE_TOKEN_WORDS = (
     "garden bridge coast forest island morning path shadow spring"
 ).split()
 
+# What `print_header` and `print_row` have printed, for records.py.
+PRINTED_TABLES = []
+
 
 def argument_parser(description):
     return argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -45,6 +52,10 @@ def serving_parser(description):
     parser.add_argument("--binary", default=RELEASE / "starling")
     parser.add_argument("--model", default=DEFAULT_MODEL)
     return parser
+
+
+def integers(text):
+    return [int(item) for item in text.split(",")]
 
 
 def random_prompt(num_tokens, seed):
@@ -62,18 +73,28 @@ def count_equal(actual, expected):
     return sum(left == right for left, right in zip(actual, expected))
 
 
-def print_machine():
+def describe_machine():
     cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    print(f"machine: {cpu[1] if cpu else 'unknown CPU'}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
+    return f"{cpu[1] if cpu else 'unknown CPU'}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}"
+
+
+def print_machine():
+    print(f"machine: {describe_machine()}")
+
+
+def markdown_row(cells):
+    return "| " + " | ".join(map(str, cells)) + " |"
 
 
 def print_row(*cells):
-    print("| " + " | ".join(map(str, cells)) + " |", flush=True)
+    PRINTED_TABLES[-1]["rows"].append(cells)
+    print(markdown_row(cells), flush=True)
 
 
 def print_header(*columns):
+    PRINTED_TABLES.append({"columns": columns, "rows": []})
     print()
-    print_row(*columns)
+    print(markdown_row(columns))
     print("|---" * len(columns) + "|")
 
 
@@ -101,10 +122,23 @@ def terminate(process, timeout=60):
         process.wait()
 
 
+def read_process_tree(pid, file):
+    """Yields /proc/PID/FILE of a process and its descendants."""
+    yield Path(f"/proc/{pid}/{file}").read_text()
+    for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+        yield from read_process_tree(child, file)
+
+
+def cpu_seconds(pids):
+    stats = [text.rsplit(")", 1)[1].split() for pid in pids for text in read_process_tree(pid, "stat")]
+    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
+
+
 def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+    for port in CANDIDATE_PORTS:
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+    raise SystemExit("no free port")
 
 
 def wait_for(description, condition, timeout=60, interval=0.02):

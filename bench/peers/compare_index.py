@@ -9,6 +9,7 @@ import statistics
 import tempfile
 from pathlib import Path
 
+import records
 from harness import PEERS_TARGET, RELEASE, argument_parser, print_header, print_machine, print_row, run_json
 
 # Number of workers -> capacity of each worker's LRU cache, in blocks of 16 tokens.
@@ -72,7 +73,9 @@ def main():
     parser.add_argument("--trace", required=True, help="request trace in Mooncake's JSONL format")
     parser.add_argument("--pairs", type=int, default=5)
     parser.add_argument("--part", choices=PARTS, action="append", help="run only this part; repeatable")
+    records.add_json_flag(parser)
     args = parser.parse_args()
+    recorder = records.Recorder(args.json, "compare-index")
     with tempfile.TemporaryDirectory() as directory:
 
         def log_for(workers):
@@ -86,6 +89,8 @@ def main():
         print_header("measurement", "Starling", "Dynamo", "improvement")
         for part in args.part or PARTS:
             PARTS[part](args, log_for)
+
+    recorder.save()
 
 
 if __name__ == "__main__":

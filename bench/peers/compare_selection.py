@@ -8,6 +8,7 @@ import collections
 import itertools
 import statistics
 
+import records
 from harness import PEERS_TARGET, RELEASE, argument_parser, json_lines, print_header, print_machine, print_row, run
 
 TARGET_RATIO = 0.5
@@ -32,7 +33,9 @@ def main():
     parser.add_argument("--dynamo", default=PEERS_TARGET / "release/selection")
     parser.add_argument("--pairs", type=int, default=5)
     parser.add_argument("--samples", type=int, default=1_000)
+    records.add_json_flag(parser)
     args = parser.parse_args()
+    recorder = records.Recorder(args.json, "compare-selection")
     print_machine()
     flags = ["--workers", ",".join(map(str, DECISION_TARGET_US)), "--samples", args.samples]
     commands = [[args.starling, "selection", "--policy", policy] for policy in POLICIES] + [[args.dynamo]]
@@ -54,6 +57,8 @@ def main():
         rows = results[case, "starling", workers]
         target = "" if case == "decide" else verdict(median_us(rows, "p50"), DECISION_TARGET_US[workers])
         print_row(workers, DECISIONS[case], *(f"{median_us(rows, quantile):.3g}" for quantile in QUANTILES), target)
+
+    recorder.save()
 
 
 if __name__ == "__main__":

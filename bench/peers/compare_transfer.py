@@ -17,6 +17,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+import records
 from harness import RELEASE, argument_parser, json_lines, print_header, print_machine, print_row, run
 
 PEERS = Path(__file__).resolve().parent / "transfer"
@@ -117,7 +118,9 @@ def main():
     parser.add_argument("--peers-python", default=os.environ.get("STARLING_BENCH_PEERS_PYTHON"))
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--runs", type=int, default=10, help="repetitions of each fault")
+    records.add_json_flag(parser)
     args = parser.parse_args()
+    recorder = records.Recorder(args.json, "compare-transfer")
     print_machine()
     results = collections.defaultdict(lambda: collections.defaultdict(list))
     with tempfile.TemporaryDirectory() as directory:
@@ -131,6 +134,8 @@ def main():
             print(f"# round {index + 1}, load {os.getloadavg()[0]:.1f}", file=sys.stderr)
     report_transfers(results)
     report_faults(args.starling, args.runs)
+
+    recorder.save()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
 """Mock vLLM servers that run on the wall clock and share no code with any router.
 
 A step takes `step_ms + prefill_ms * prompt tokens + decode_ms * running sequences`. The scheduler follows vLLM's:
-running sequences first, then chunked prefill in arrival order, admitted only while KV blocks are available.
+running sequences first, then chunked prefill in arrival order, admitted only while KV blocks are available. Instead
+of preempting, it reserves the blocks of the output on admission.
 """
 
 import asyncio
@@ -9,10 +10,12 @@ import collections
 import contextlib
 import json
 import logging
+import math
 import time
 from dataclasses import dataclass, field
 
 import msgpack
+import orjson
 import uvloop
 import zmq
 from aiohttp import web
@@ -22,6 +25,9 @@ BLOCK_SIZE = 32
 MAX_MODEL_LEN = 65_536
 MAX_NUM_BATCHED_TOKENS = 2_048
 OUTPUT_WORD = "and"
+
+PROMPT_TOKENS = "vllm:prefix_cache_queries_total"
+CACHED_TOKENS = "vllm:prefix_cache_hits_total"
 
 
 @dataclass(frozen=True)
@@ -33,6 +39,14 @@ class EngineConfig:
     step_ms: float = 10
     prefill_ms: float = 0.05
     decode_ms: float = 0.15
+
+    @property
+    def url(self):
+        return f"http://127.0.0.1:{self.http_port}"
+
+    @property
+    def events_url(self):
+        return f"tcp://127.0.0.1:{self.events_port}"
 
 
 @dataclass(eq=False)
@@ -46,6 +60,14 @@ class Request:
     num_cached_tokens: int = 0
     num_computed_tokens: int = 0
     num_output_tokens: int = 0
+
+    @property
+    def num_output_blocks(self):
+        return math.ceil((len(self.prompt) + self.max_tokens) / BLOCK_SIZE) - len(self.block_hashes)
+
+
+def completion_body(prompt, max_tokens):
+    return {"model": MODEL, "prompt": prompt, "max_tokens": max_tokens, "stream": True}
 
 
 def hash_blocks(tokens):
@@ -78,13 +100,14 @@ class BlockPool:
         return len(hashes)
 
     def try_allocate(self, request):
-        """Pins the cached prefix and allocates the other prompt blocks, or returns False if they do not fit."""
+        """Pins the cached prefix and allocates the other blocks, or returns False if they do not fit."""
         hashes = request.block_hashes
-        if self.num_used + sum(block not in self.ref_counts for block in hashes) > self.num_blocks:
+        num_needed = sum(block not in self.ref_counts for block in hashes) + request.num_output_blocks
+        if self.num_used + num_needed > self.num_blocks:
             return False
         request.num_pinned_blocks = self.cached_blocks(hashes)
         self._pin(hashes[: request.num_pinned_blocks])
-        self.num_allocated += len(hashes) - request.num_pinned_blocks
+        self.num_allocated += len(hashes) - request.num_pinned_blocks + request.num_output_blocks
         excess = self.num_used + len(self.evictable) - self.num_blocks
         if evicted := [self.evictable.popitem(last=False)[0] for _ in range(excess)]:
             self._publish(type="BlockRemoved", block_hashes=evicted)
@@ -106,6 +129,7 @@ class BlockPool:
             )
 
     def free(self, request):
+        self.num_allocated -= request.num_output_blocks
         # The end of a prompt is evicted first.
         for block in reversed(request.block_hashes):
             self.ref_counts[block] -= 1
@@ -191,7 +215,7 @@ class MockEngine:
         request.finished.set()
 
     async def handle_completion(self, http_request):
-        body = await http_request.json()
+        body = orjson.loads(await http_request.read())
         prompt = body["prompt"]
         if isinstance(prompt, str):
             prompt = [self.token_ids[word] for word in prompt.split()]
@@ -209,8 +233,8 @@ class MockEngine:
             "vllm:num_requests_waiting": len(self.waiting),
             "vllm:kv_cache_usage_perc": self.pool.num_used / self.pool.num_blocks,
             f'vllm:cache_config_info{{block_size="{BLOCK_SIZE}",num_gpu_blocks="{self.pool.num_blocks}"}}': 1,
-            "vllm:prefix_cache_queries_total": self.totals["prompt_tokens"],
-            "vllm:prefix_cache_hits_total": self.totals["cached_tokens"],
+            PROMPT_TOKENS: self.totals["prompt_tokens"],
+            CACHED_TOKENS: self.totals["cached_tokens"],
         }
         return web.Response(text="".join(f"{series} {value}\n" for series, value in samples.items()))
 

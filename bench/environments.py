@@ -1,0 +1,28 @@
+"""Installs the virtual environments that bench/requirements describes. Standard library only."""
+
+import subprocess
+import sys
+
+from harness import DOWNLOADS, ROOT
+
+
+def install(name, *pip_flags):
+    """Returns the environment's Python, after installing it if it is missing or its requirements have changed."""
+    requirements = ROOT / f"bench/requirements/{name}.txt"
+    directory = DOWNLOADS / name
+    python = directory / "bin/python"
+    installed = directory / "requirements.txt"
+    if installed.exists() and installed.read_text() == requirements.read_text():
+        return python
+
+    if sys.version_info < (3, 11):
+        sys.exit("this benchmark needs Python 3.11 or newer")
+
+    print(f"installing {requirements.relative_to(ROOT)} in {directory}", file=sys.stderr)
+    create = [sys.executable, "-m", "venv", "--clear", directory]
+    populate = [python, "-m", "pip", "install", "--quiet", *pip_flags, "-r", requirements]
+    if subprocess.call(create) or subprocess.call(populate):
+        sys.exit(f"failed to install {requirements}")
+
+    installed.write_text(requirements.read_text())
+    return python

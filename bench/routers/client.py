@@ -1,0 +1,52 @@
+"""Streams completions from a router that fronts mock engines."""
+
+import asyncio
+import random
+import time
+from typing import NamedTuple
+
+import aiohttp
+
+from routers import mock_engine
+
+OUTPUT_TOKEN = f" {mock_engine.OUTPUT_WORD}".encode()
+
+
+class Outcome(NamedTuple):
+    e2e_seconds: float
+    ttft_seconds: float | None = None
+    error: str | None = None
+
+
+def connect(timeout_seconds):
+    timeout = aiohttp.ClientTimeout(total=timeout_seconds)
+    return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), timeout=timeout)
+
+
+async def complete(http, url, prompt, max_tokens, headers=None):
+    """Sends one request, which succeeds only if every token arrives."""
+    body = mock_engine.completion_body(prompt, max_tokens)
+    start = time.perf_counter()
+    ttft = None
+    received = bytearray()
+
+    try:
+        async with http.post(f"{url}/v1/completions", json=body, headers=headers) as response:
+            async for chunk in response.content.iter_any():
+                received += chunk
+                if ttft is None and OUTPUT_TOKEN in received:
+                    ttft = time.perf_counter() - start
+    except (aiohttp.ClientError, asyncio.TimeoutError) as error:
+        return Outcome(time.perf_counter() - start, error=repr(error))
+
+    elapsed = time.perf_counter() - start
+    if response.ok and received.count(OUTPUT_TOKEN) == max_tokens and b'"length"' in received:
+        return Outcome(elapsed, ttft)
+    return Outcome(elapsed, error=f"status {response.status}: {bytes(received[-300:])}")
+
+
+async def probe(urls, words):
+    """Sends a short unique prompt to each URL at once, and returns whether all succeeded."""
+    async with connect(timeout_seconds=10) as http:
+        requests = [complete(http, url, " ".join(["", *random.choices(words, k=64)]), 8) for url in urls]
+        return not any(outcome.error for outcome in await asyncio.gather(*requests))
