@@ -108,6 +108,7 @@ lint:           ## check formatting, spelling, dependency policy, Markdown links
 	scripts/lint_tool.sh typos
 	scripts/lint_tool.sh cargo-deny --locked --workspace --log-level error check licenses bans
 	python3 scripts/check_links.py
+	python3 bench/report.py --check
 	scripts/check_version.sh
 	scripts/lint_workflows.sh
 	git apply --check $(PLANTED_BUGS)

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from typing import NamedTuple
 
+import environments
 from harness import PEERS_TARGET, RELEASE, ROOT
 
 # Binaries that are built in workspaces of their own under bench/peers.
@@ -21,10 +22,16 @@ class Benchmark(NamedTuple):
     description: str
     command: list
     binaries: tuple
+    # Whether it runs in the environment of bench/requirements/harness.txt.
+    needs_packages: bool = False
 
 
 def script(description, module, *binaries):
     return Benchmark(description, [sys.executable, "-m", module], binaries)
+
+
+def script_with_packages(description, module, *binaries):
+    return script(description, module, *binaries)._replace(needs_packages=True)
 
 
 def serving(description, module):
@@ -61,10 +68,12 @@ GROUPS = {
     },
     "Simulations": {
         "replay": native("routing policies on a request trace", "starling", "bench", "replay"),
+        "wait-target": script_with_packages("agent throughput against tail latency", "routers.wait_target", "starling"),
         "membership": native("membership and discovery with up to 10,000 nodes", "membership-scale"),
     },
     "Comparisons": {
-        "routers": script("latency against load beside sglang-router", "routers.compare", "starling"),
+        "agents": script_with_packages("coding agents beside Dynamo and sglang-router", "routers.agents", "starling"),
+        "routers": script_with_packages("latency against load beside sglang-router", "routers.compare", "starling"),
         "compare-actors": script("Python actor calls against Ray", "peers.compare_actors", "starling"),
         "compare-engine": script("CPU engine against llama.cpp", "peers.compare_engine", "microbench"),
         "compare-index": script("prefix index against Dynamo", "peers.compare_index", "prefix-index", "dynamo-index"),
@@ -83,7 +92,7 @@ GROUPS = {
         "to-gguf": script("convert a Hugging Face model to GGUF", "tools.to_gguf"),
         "golden-outputs": script("regenerate the reference greedy outputs", "tools.golden_outputs"),
         "golden-tokens": script("regenerate the reference token IDs", "tools.golden_tokens"),
-        "plot-sessions": script("redraw the plot of agent sessions", "tools.plot_sessions"),
+        "report": script_with_packages("regenerate the tables and plots from bench/results", "report"),
     },
 }
 
@@ -115,7 +124,8 @@ def main():
         for binary in benchmark.binaries:
             build(binary)
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT / "bench"), os.environ.get("PYTHONPATH")]))
-    os.execv(benchmark.command[0], benchmark.command + arguments)
+    program = environments.install("harness") if benchmark.needs_packages else benchmark.command[0]
+    os.execv(program, [program, *benchmark.command[1:], *arguments])
 
 
 if __name__ == "__main__":

@@ -1,0 +1,109 @@
+"""Generates the tables of README.md and bench/RESULTS.md, and their plots, from bench/results/*.json.
+
+A page marks a generated part with `<!-- bench: NAME -->` and `<!-- end -->`. NAME is a file in bench/results, or
+`headline`. `python3 bench/report.py --check` needs only the standard library.
+"""
+
+import hashlib
+import re
+import sys
+from pathlib import Path
+
+import plots
+import records
+from harness import ROOT, argument_parser, markdown_row
+
+PAGES = [ROOT / "README.md", ROOT / "bench/RESULTS.md"]
+PLOTS = {
+    "agents": (ROOT / "docs/images/sessions.svg", plots.draw_agents),
+    "wait-target": (ROOT / "docs/images/wait-target.svg", plots.draw_wait_target),
+}
+GENERATED_PART = re.compile(r"(<!-- bench: (\S+) -->).*?(<!-- end -->)", re.DOTALL)
+
+# The load at which the peers were tuned.
+HEADLINE_AGENTS = 96
+HEADLINE_COLUMNS = ["Turns/s", "Hit rate", "TTFT p99, s", "Longest turn, s"]
+
+
+def format_column(values):
+    """Gives all numbers the same number of decimals."""
+    decimals = max((len(str(value).partition(".")[2]) for value in values if isinstance(value, float)), default=0)
+    return [value if isinstance(value, str) else f"{value:,.{decimals}f}" for value in values]
+
+
+def render_table(columns, rows):
+    cells = zip(*map(format_column, zip(*rows)))
+    return "\n".join([markdown_row(columns), "|---" * len(columns) + "|", *map(markdown_row, cells)])
+
+
+def render_record(name):
+    record = records.load(name)
+    origin = "**Transcribed** from a run" if record.get("transcribed") else "Measured"
+    source = f"{origin} at {record['commit']} on {record['machine']} ([data](results/{name}.json))."
+    tables = [render_table(**table) for table in record["tables"]]
+    return "\n\n".join([f"```sh\n{record['command']}\n```", *tables, f"{source}\n{record.get('note', '')}".strip()])
+
+
+def select_rows(name, conditions):
+    rows = [row for row in records.rows(records.load(name)["tables"][0]) if conditions.items() <= row.items()]
+    if not rows:
+        sys.exit(f"the README needs a row with {conditions} in bench/results/{name}.json")
+    return rows
+
+
+def render_headline():
+    rows = []
+    for row in select_rows("agents", {"Agents": HEADLINE_AGENTS}):
+        label = row["Router"]
+        label += " (short of CPU)" if row.get("Short of CPU") == "yes" else ""
+        label += f" ({row['Failed']} turns failed)" if row["Failed"] else ""
+        rows.append([label, *(row[column] for column in HEADLINE_COLUMNS)])
+    table = render_table([f"{HEADLINE_AGENTS} agents", *HEADLINE_COLUMNS], rows)
+
+    (off,) = select_rows("wait-target", {"Sizes": "real", "Wait target, s": 0})
+    (on,) = select_rows("wait-target", {"Sizes": "real", "Wait target, s": "default"})
+    text = (
+        "Starling makes some agents wait so that the rest keep their cache. In a simulation "
+        "[at real sizes](bench/RESULTS.md#wait-target), that takes\n"
+        f"throughput from {off['Turns/s']:.1f} to {on['Turns/s']:.1f} turns/s, "
+        f"and TTFT p99 from {off['TTFT p99, s']:.0f} to {on['TTFT p99, s']:.0f} s."
+    )
+    if any(records.load(name).get("transcribed") for name in ("agents", "wait-target")):
+        text += " These figures are transcribed from runs of an earlier build."
+    return f"{table}\n\n{text}"
+
+
+def render_part(match):
+    start, name, end = match.groups()
+    return "\n\n".join([start, render_headline() if name == "headline" else render_record(name), end])
+
+
+def main():
+    parser = argument_parser(__doc__)
+    parser.add_argument("--check", action="store_true", help="write nothing, and fail if a file is out of date")
+    args = parser.parse_args()
+    stale = []
+
+    for path in PAGES:
+        current = path.read_text(encoding="utf-8")
+        expected = GENERATED_PART.sub(render_part, current)
+        if not args.check:
+            path.write_text(expected, encoding="utf-8")
+        elif current != expected:
+            stale.append(path)
+
+    for name, (path, draw) in PLOTS.items():
+        # A plot carries a digest of its data and code, so that checking it needs no matplotlib.
+        rows = records.rows(records.load(name)["tables"][0])
+        digest = hashlib.sha256(repr(rows).encode() + Path(plots.__file__).read_bytes()).hexdigest()
+        if not args.check:
+            plots.save(path, draw, rows, digest)
+        elif not path.exists() or digest not in path.read_text(encoding="utf-8"):
+            stale.append(path)
+
+    if stale:
+        sys.exit(f"out of date: {', '.join(str(path.relative_to(ROOT)) for path in stale)}; run bench/run.py report")
+
+
+if __name__ == "__main__":
+    main()
