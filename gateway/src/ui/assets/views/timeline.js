@@ -90,6 +90,8 @@ function describeMiss(miss) {
   return h("div", {}, `tokens ${formatInteger(miss.start_token)} to ${formatInteger(miss.end_token)}: ${reason}`);
 }
 
+const describeWait = ({ ms, reason }) => h("div", {}, `${formatMs(ms)}, waiting for ${reason}`);
+
 function candidateTable({ candidates, chosen }) {
   const isChosen = (candidate) => candidate === candidates[chosen];
   // A cost term may apply to only some candidates.
@@ -118,7 +120,7 @@ function decisionCard([router, record], index, decisions) {
   const details = facts({
     Router: `${router}, ${record.policy} policy, ${plural(record.workers, "worker")}`,
     Session: record.session && `${record.session.name}, turn ${record.session.turn}`,
-    Queued: record.waited_ms > 0 && `${formatMs(record.waited_ms)}, waiting for ${record.queue_reason || "capacity"}`,
+    Queued: record.waits?.length > 0 && record.waits.map(describeWait),
     "KV transfer": record.source && `${describeSource(record)}; decode on ${servingWorker(record)}`,
     "Cache miss": record.cache_misses?.length > 0 && record.cache_misses.map(describeMiss),
     Ejected: record.ejections.map(([id, { reason }]) => `${workerName(id)} (${formatSymptom(reason)})`).join(", "),
