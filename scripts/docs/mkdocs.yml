@@ -121,6 +121,7 @@ nav:
           - Troubleshooting: troubleshooting.md
   - Concepts:
       - KV-aware routing: kv-aware-routing.md
+      - Scheduling: scheduling.md
       - Agent sessions: sessions.md
       - Disaggregated serving: disaggregation.md
       - KV transfer between GPUs: gpu.md
