@@ -117,6 +117,7 @@ impl RouterCore {
             received_at,
             running: report.load.running,
             waiting: report.load.waiting,
+            tokens_generated: report.load.tokens_generated,
             prefill_tokens: report.load.prefill_tokens,
             blocks_pinned: report.load.blocks_pinned,
             admitted: report.admitted,

@@ -61,6 +61,8 @@ pub(super) enum Defect {
     Invalid,
     FailsAfterOneToken,
     FailsOnFirstEngine,
+    /// Has its first token this late on any engine.
+    Late(Duration),
     /// Crashes its engine this many tokens into each attempt.
     Poison(u32),
 }
@@ -158,6 +160,7 @@ pub(super) struct Engine {
     /// Client indexes, running ones first.
     requests: Vec<usize>,
     num_admitted: u64,
+    tokens_generated: u64,
 }
 
 /// The prompts that were cached when they were last sent.
@@ -184,6 +187,7 @@ pub(super) struct Fleet {
     pub(super) ejections: Vec<(usize, Symptom)>,
     /// The probes in flight, with their outcomes and end times.
     probes: Vec<(Probe, [ProbeOutcome; 2], Duration)>,
+    pub(super) num_probes: usize,
     pub(super) num_preemptions: usize,
     /// What the engines report; their prefill is instant.
     pub(super) prefill_ms_per_token: f64,
@@ -237,6 +241,7 @@ impl Fleet {
             now: secs(1),
             ejections: Vec::new(),
             probes: Vec::new(),
+            num_probes: 0,
             num_preemptions: 0,
             prefill_ms_per_token: 0.001,
             tiers: None,
@@ -379,6 +384,7 @@ impl Fleet {
                 running: num_running as u32,
                 waiting: (engine.requests.len() - num_running) as u32,
                 blocks_pinned,
+                tokens_generated: engine.tokens_generated,
                 ..EngineLoad::default()
             },
             rates: Some(StepRates {
@@ -416,6 +422,7 @@ impl Fleet {
             return self.fail(index, FailureKind::Error);
         } else if sickness == Some(Sickness::NeverAnswers)
             || matches!(sickness, Some(Sickness::Late(delay)) if self.now < client.arrived_at + delay)
+            || matches!(defect, Some(Defect::Late(delay)) if self.now < client.arrived_at + delay)
             || (sickness == Some(Sickness::HangsAfterOneToken) && position == 1)
         {
             return;
@@ -427,6 +434,7 @@ impl Fleet {
             return self.fail(index, FailureKind::EngineLost);
         }
 
+        self.engines[engine].tokens_generated += 1;
         if position == 0 {
             self.report(index, RequestProgress::Prefilled);
         }
@@ -607,6 +615,7 @@ impl Fleet {
                     self.num_preemptions += 1;
                 }
                 Effect::Probe(probe) => {
+                    self.num_probes += 1;
                     let (own, own_time) = self.answer_probe(&probe, &probe.suspect);
                     let (peer, peer_time) = self.answer_probe(&probe, &probe.peer);
                     let end = self.now + own_time.max(peer_time);

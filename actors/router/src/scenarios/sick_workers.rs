@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::health::Symptom;
 
 use super::fleet::{Defect, Fleet, Request, Sickness, secs};
 
@@ -236,4 +237,69 @@ fn at_most_half_of_the_workers_are_ejected_and_never_the_last() {
         }
         assert_eq!(max_ejected, expected, "{num_sick} of {num_engines}");
     }
+}
+
+#[test]
+fn one_slow_first_token_does_not_cost_a_worker_its_share() {
+    // Without other requests, only a probe shows that the worker is on time.
+    for rate in [0, RATE] {
+        let mut fleet = warm_fleet(4, 1);
+        fleet.run(secs(2));
+        let slow = fleet.submit(Request {
+            defect: Some(Defect::Late(secs(10))),
+            ..Request::new(1_000)
+        });
+        fleet.run_with_load(secs(10), rate, ordinary);
+
+        let later = fleet.run_with_load(secs(1), 5 * RATE, ordinary);
+
+        let engines = &fleet.clients[slow].engines;
+        let on_same = fleet.clients[later]
+            .iter()
+            .filter(|client| client.engines == *engines);
+        assert!(on_same.count() >= 10, "rate {rate}");
+    }
+}
+
+#[test]
+fn engine_that_freezes_with_streams_in_flight_is_ejected() {
+    let mut fleet = warm_fleet(4, 1);
+    fleet.run_with_load(secs(1), RATE, |_| Request::new(500));
+
+    fleet.engines[0].sickness = Some(Sickness::NeverAnswers);
+    fleet.run_with_load(secs(30), RATE, |_| Request::new(20));
+
+    assert_eq!(fleet.ejections, [(0, Symptom::Delays)]);
+}
+
+#[test]
+fn one_request_that_holds_up_every_probe_ejects_no_worker() {
+    let mut fleet = warm_fleet(4, 1);
+    fleet.run(secs(2));
+    let slow = fleet.submit(Request {
+        defect: Some(Defect::Late(secs(40))),
+        ..Request::new(10)
+    });
+    fleet.run(secs(1));
+
+    let engine = fleet.clients[slow].engines[0];
+    fleet.engines[engine].sickness = Some(Sickness::NeverAnswers);
+    fleet.run(secs(39));
+
+    assert!(fleet.num_probes >= 3);
+    assert_eq!(fleet.ejections, []);
+}
+
+#[test]
+fn recovery_from_a_long_backoff_takes_few_probes() {
+    let mut fleet = warm_fleet(4, 1);
+    fleet.engines[0].sickness = Some(Sickness::RejectsAll);
+    fleet.run_with_load(secs(40), RATE, ordinary);
+
+    fleet.engines[0].sickness = None;
+    fleet.num_probes = 0;
+    fleet.run(secs(61));
+
+    assert!((1..=12).contains(&fleet.num_probes), "{}", fleet.num_probes);
+    assert_eq!(fleet.core.num_ejected(fleet.now), 0);
 }

@@ -79,7 +79,8 @@ impl RateProbes {
         now: Duration,
     ) -> impl Iterator<Item = WorkerSlot> {
         let is_unused = move |slot: &WorkerSlot| {
-            workers.in_flight(*slot) == 0
+            // Running requests update the step rates, but only a new one can be on time.
+            (workers.in_flight(*slot) == 0 || workers.lateness_ms[*slot] > 0.0)
                 && num_decisions - workers.last_selected[*slot] >= MIN_MISSED_DECISIONS
         };
         let due = self.0.iter().filter(move |probe| probe.due_at <= now);

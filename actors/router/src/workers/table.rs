@@ -66,6 +66,8 @@ pub struct ReportedLoad {
     pub waiting: u32,
     /// Prompt tokens not computed yet.
     pub prefill_tokens: u64,
+    /// Output tokens since the engine started.
+    pub tokens_generated: u64,
     /// KV blocks held by live sequences.
     pub blocks_pinned: u32,
     /// Requests admitted since the worker started. Workers number their admissions, so the report

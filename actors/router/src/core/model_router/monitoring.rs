@@ -44,7 +44,6 @@ pub(super) struct Observation {
     delayed_at: Option<Duration>,
     pub(super) first_token_at: Option<Duration>,
     prefill_ms: f64,
-    pub(super) max_output_tokens: u32,
     /// Unset if the output is only the rest of a response, or the sum of several.
     is_whole_output: bool,
     blamed: Vec<BlamedWorker>,
@@ -53,6 +52,10 @@ pub(super) struct Observation {
 impl Observation {
     fn slots(&self) -> impl Iterator<Item = WorkerSlot> + use<> {
         std::iter::once(self.slot).chain(self.prefill_slot)
+    }
+
+    fn awaits_prefill_on(&self, slot: WorkerSlot) -> bool {
+        self.first_token_at.is_none() && self.prefill_slot.unwrap_or(self.slot) == slot
     }
 
     /// Returns how late a first token at `now` is, or 0 if it does not count as delayed.
@@ -75,6 +78,10 @@ pub(super) struct Measurements {
     last_first_token_at: Duration,
     last_completion_at: Duration,
     last_delay_at: Duration,
+    /// When a load report last showed new output tokens.
+    pub(super) last_output_at: Duration,
+    /// When the last unanswered probe that counted as a lost pair was sent.
+    last_unanswered_at: Option<Duration>,
 }
 
 /// The medians over the workers, which show what the current load explains.
@@ -153,7 +160,6 @@ impl ModelRouter {
             delayed_at: Some(now + max_delay(expected_ttft_ms)),
             first_token_at: None,
             prefill_ms: prefill_tokens as f64 * self.workers.rates[slot].prefill_ms_per_token,
-            max_output_tokens: request.max_output_tokens,
             is_whole_output: !request.is_resumed && request.num_choices <= 1,
             blamed: request.blamed.to_vec(),
         }
@@ -175,9 +181,17 @@ impl ModelRouter {
         self.measurements[slot].ttft_ms.record(ttft_ms);
         self.service_times.wait_ms.record(wait_ms);
         self.workers.record_turnover(slot, now);
+        self.record_lateness(
+            prefill_slot.unwrap_or(slot),
+            dispatched_at,
+            lateness_ms,
+            now,
+        );
         for slot in slots {
             self.measurements[slot].last_first_token_at = now;
-            self.workers.lateness_ms[slot] = lateness_ms;
+            if lateness_ms <= 0.0 {
+                self.workers.lateness_ms[slot] = 0.0;
+            }
         }
         if let Some(slot) = prefill_slot {
             self.outliers.evidence[slot].record_success(dispatched_at);
@@ -188,6 +202,22 @@ impl ModelRouter {
         if let Some(observation) = self.observation_mut(id) {
             let decode_ms = observation.expected_output_tokens * itl_ms;
             observation.delayed_at = Some(now + max_delay(decode_ms));
+        }
+    }
+
+    /// Raises the cost of the worker that prefills a late request. If another request has had its
+    /// first token there meanwhile, the delay may be the request's own.
+    fn record_lateness(
+        &mut self,
+        slot: WorkerSlot,
+        dispatched_at: Duration,
+        lateness_ms: f64,
+        now: Duration,
+    ) {
+        let measured = &mut self.measurements[slot];
+        if lateness_ms > 0.0 && measured.last_first_token_at <= dispatched_at {
+            self.workers.lateness_ms[slot] = lateness_ms;
+            measured.last_delay_at = now;
         }
     }
 
@@ -320,6 +350,11 @@ impl ModelRouter {
             return;
         };
 
+        if matches!(outcome, Completed(_)) && now < probe.sent_at + MIN_DELAY {
+            self.measurements[slot].last_first_token_at = now;
+            self.workers.lateness_ms[slot] = 0.0;
+        }
+
         let peer = self.workers.slot(&probe.peer);
         let has_room = !self.may_be_saturated(slot, probe);
         let report = &self.workers.reports[slot];
@@ -329,7 +364,11 @@ impl ModelRouter {
                 .filter(|symptom| self.length_symptom(slot) == Some(*symptom)),
             Failed => Some(Symptom::Errors),
             Busy if has_room && report.running <= 1 => Some(Symptom::Errors),
-            Unanswered if has_room => Some(Symptom::Delays),
+            Unanswered if self.has_frozen_streams(slot, probe) => Some(Symptom::Delays),
+            Unanswered if has_room && !self.is_same_delay(slot) => {
+                self.measurements[slot].last_unanswered_at = Some(probe.sent_at);
+                Some(Symptom::Delays)
+            }
             // A long prefill or a preemption also interrupts a response.
             Stalled if report.waiting == 0 && report.prefill_tokens == 0 => Some(Symptom::Delays),
             _ => return,
@@ -344,12 +383,35 @@ impl ModelRouter {
     /// slots than its worker advertises.
     fn may_be_saturated(&self, slot: WorkerSlot, probe: &Probe) -> bool {
         let report = &self.workers.reports[slot];
-        let reservations = self.reservations.values();
-        let mut running = reservations.flat_map(|entry| &entry.observation);
         self.workers.is_full(slot)
             || (report.running > 0 && report.waiting > 0)
             || self.measurements[slot].last_first_token_at > probe.sent_at
-            || running.any(|other| other.slot == slot && other.first_token_at.is_some())
+            || self.has_streams(slot)
+    }
+
+    fn has_streams(&self, slot: WorkerSlot) -> bool {
+        self.observations()
+            .any(|other| other.slot == slot && other.first_token_at.is_some())
+    }
+
+    /// Returns whether a worker with streams and a free slot reports no output since a probe was sent.
+    fn has_frozen_streams(&self, slot: WorkerSlot, probe: &Probe) -> bool {
+        let measured = &self.measurements[slot];
+        self.has_streams(slot)
+            && !self.workers.is_full(slot)
+            && self.workers.reports[slot].received_at > probe.sent_at
+            && measured.last_output_at.max(measured.last_first_token_at) <= probe.sent_at
+    }
+
+    /// Returns whether a request that was ahead of the last unanswered probe still has no token. On a
+    /// worker that serves one request at a time, it holds up every probe.
+    fn is_same_delay(&self, slot: WorkerSlot) -> bool {
+        let counted_at = self.measurements[slot].last_unanswered_at;
+        let mut waiting = self
+            .observations()
+            .filter(|other| other.awaits_prefill_on(slot));
+        !self.workers.is_ejected[slot]
+            && waiting.any(|other| Some(other.dispatched_at) <= counted_at)
     }
 
     fn record_lost_pair(
@@ -387,7 +449,7 @@ impl ModelRouter {
                 if is_stalled && !self.workers.is_full(slot) {
                     self.outliers.evidence[slot].nominate(observation.adapter.as_deref(), now);
                 }
-                if is_stalled && observation.first_token_at.is_none() {
+                if is_stalled && observation.awaits_prefill_on(slot) {
                     let lateness_ms = &mut self.workers.lateness_ms[slot];
                     *lateness_ms = lateness_ms.max(observation.lateness_ms(now));
                     measured.last_delay_at = now;
@@ -401,7 +463,7 @@ impl ModelRouter {
         self.medians = Medians::of(&self.measurements);
         self.check_delays(now);
         for (slot, measured) in self.measurements.iter().enumerate() {
-            if now > measured.last_delay_at.max(measured.last_first_token_at) + RETENTION {
+            if now > measured.last_delay_at + RETENTION {
                 self.workers.lateness_ms[slot] = 0.0;
             }
         }
@@ -460,6 +522,12 @@ impl ModelRouter {
             }
         };
         self.workers.iter_slots().map(describe).collect()
+    }
+
+    fn observations(&self) -> impl Iterator<Item = &Observation> {
+        self.reservations
+            .values()
+            .flat_map(|entry| &entry.observation)
     }
 
     fn observation_mut(&mut self, id: ReservationId) -> Option<&mut Observation> {

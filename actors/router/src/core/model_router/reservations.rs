@@ -104,6 +104,9 @@ impl ModelRouter {
             return;
         }
 
+        if report.tokens_generated != self.workers.reports[slot].tokens_generated {
+            self.measurements[slot].last_output_at = report.received_at;
+        }
         self.workers.update_load(slot, report);
         self.eligibility.on_load_report(slot);
         self.regret_estimator

@@ -80,6 +80,7 @@ pub(crate) struct Evidence {
     lost: Option<LostPair>,
     backoff: Duration,
     backoff_end: Duration,
+    next_recovery_round_at: Duration,
 }
 
 impl Evidence {
@@ -134,6 +135,7 @@ impl Evidence {
         }
         self.backoff = (2 * self.backoff).clamp(MIN_BACKOFF, RETENTION);
         self.backoff_end = now + self.backoff;
+        self.next_recovery_round_at = now + self.backoff / 2;
     }
 
     fn accepts_probes(&self, now: Duration) -> bool {
@@ -224,7 +226,9 @@ impl OutlierDetector {
             if is_excess || (now >= evidence.backoff_end && evidence.probe_sent_at.is_none()) {
                 self.convicted.remove(&slot);
                 workers.readmit(slot);
-            } else if evidence.accepts_probes(now) && now < evidence.backoff_end {
+            } else if (evidence.next_recovery_round_at..evidence.backoff_end).contains(&now) {
+                // Four rounds, so that a long backoff is no harder to pass than a short one.
+                evidence.next_recovery_round_at = now + evidence.backoff / 8;
                 evidence.expedite();
             }
         }
