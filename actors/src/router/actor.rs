@@ -19,7 +19,7 @@ use starling_router::sharding::partitioning::WINDOW;
 
 use super::handle::ShardHandle;
 use super::message::{ShardMsg, ShardQuery};
-use super::probes::send_pair;
+use super::probes::{register_metrics, send_pair};
 use super::regret_gauges::RegretGauges;
 use super::rejection::to_rpc_error;
 use super::route_stream::RouteStreams;
@@ -65,6 +65,7 @@ impl Actor for RouterShard {
         let tasks = TaskOwner::new(usize::MAX, &myself);
         let mailbox = shared.handle().pinned_to(myself);
         shared.index.mark_reports_unread();
+        register_metrics();
 
         Ok(ShardState {
             core: RouterCore::new(

@@ -52,12 +52,21 @@ pub(super) async fn send_pair(cache: &Arc<CatalogCache>, probe: &Probe) -> [Prob
     }
 
     tracing::debug!(suspect = %probe.suspect, peer = %probe.peer, ?outcomes, "probed a worker");
+    count_pairs(outcomes, 1);
+    outcomes
+}
+
+/// Exports the counter before the first probe, which a healthy fleet may never need.
+pub(super) fn register_metrics() {
+    count_pairs([ProbeOutcome::Completed(0); 2], 0);
+}
+
+fn count_pairs(outcomes: [ProbeOutcome; 2], count: u64) {
     for (target, outcome) in ["suspect", "peer"].into_iter().zip(outcomes) {
         let outcome: &'static str = outcome.into();
         metrics::counter!(Metric::RouterProbes.name(), "target" => target, "outcome" => outcome)
-            .increment(1);
+            .increment(count);
     }
-    outcomes
 }
 
 /// Returns a request for each API that the model may serve. `None` stands for a tokenized prompt.
