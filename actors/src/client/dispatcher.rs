@@ -89,7 +89,7 @@ pub(super) struct RequestDispatcher {
     pub(super) spec: GenerateSpec,
     pub(super) context: Context,
     pub(super) deadline: Instant,
-    /// When the request arrived at the gateway.
+    /// When the request arrived at the gateway, plus the time that it has waited for paused workers.
     pub(super) arrived_at: Instant,
     pub(super) started_at: Instant,
     pub(super) num_failovers: u32,
@@ -207,8 +207,7 @@ impl RequestDispatcher {
             match self.pin_status() {
                 PinStatus::Paused if Instant::now() < pause_deadline => {
                     gossip_deadline = None;
-                    self.origin.record_pause();
-                    sleep(CATALOG_POLL_INTERVAL).await;
+                    self.sleep_during_pause().await;
                     continue;
                 }
                 PinStatus::Paused => {
@@ -248,6 +247,25 @@ impl RequestDispatcher {
                 return dispatched;
             }
             sleep(CATALOG_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits for one poll interval without spending the wait budget.
+    async fn sleep_during_pause(&mut self) {
+        self.origin.record_pause();
+        let since = Instant::now();
+        sleep(CATALOG_POLL_INTERVAL).await;
+        let paused = since.elapsed();
+        self.arrived_at += paused;
+
+        // The client's own timeouts keep running.
+        let timeouts = &mut self.route_request.timeouts;
+        for timeout in timeouts.first_token.iter_mut().chain(&mut timeouts.total) {
+            *timeout = timeout.saturating_sub(paused);
+        }
+        if let Some(range) = &mut timeouts.learned {
+            range.min = range.min.saturating_sub(paused);
+            range.max = range.max.saturating_sub(paused);
         }
     }
 
