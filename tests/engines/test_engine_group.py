@@ -1,5 +1,6 @@
 """A vLLM engine whose two tensor-parallel ranks run in different network namespaces. Needs root."""
 
+import json
 import os
 import random
 import re
@@ -7,7 +8,7 @@ import secrets
 import signal
 import subprocess
 from collections.abc import Iterator
-from urllib.request import ProxyHandler, build_opener
+from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
@@ -155,6 +156,10 @@ def test_groups_disaggregate_through_nixl(network: Network, cluster: Cluster) ->
         return (prompt, text) if transferred_tokens() - before >= len(prompt) - 1 else None
 
     prompt, text = wait_until(complete_remotely, "a remote prefill")
-    # The decode group prefills by itself for the choices after the first, which are one request.
-    local = gateway.complete(prompt, cache_salt="reference", n=3, temperature=1, top_k=1)
-    assert local.choices[1]["text"] == text
+
+    # A direct request bypasses the transfer, and a new salt bypasses the prefix cache.
+    body = {"prompt": prompt, "max_tokens": 8, "temperature": 0, "cache_salt": "reference"}
+    url = f"http://{network.subnet}.2:8000/v1/completions"
+    request = Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+    local = json.load(build_opener(ProxyHandler({})).open(request, timeout=60))
+    assert local["choices"][0]["text"] == text
