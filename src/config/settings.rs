@@ -549,7 +549,8 @@ settings! {
         /// Share of requests, connections, memory and tokenizer threads that one of several tenants
         /// may use
         tenant_share_percent: usize = "tenant-share-percent" "PERCENT", Integer(1..=100), Fixed("50");
-        /// Share of a model's sequence slots that one of several tenants may occupy, rounded up
+        /// Share of a model's sequence slots that one of several tenants may occupy, rounded up; requests
+        /// that can be preempted may exceed it
         tenant_slots_percent: u8 = "tenant-slots-percent" "PERCENT", Integer(1..=100), Fixed("90");
         /// Maximum concurrent streams of one HTTP/2 connection
         max_http2_streams: u32 = "max-http2-streams" "N" alias "http2-streams-max", Integer(1..=65_536), Fixed("256");

@@ -24,7 +24,7 @@ pub enum Mechanism {
     EarlyRejection,
     /// Serves younger requests before one whose client will probably leave.
     LearnedTimeouts,
-    /// Limits one tenant's share of the sequence slots.
+    /// Limits one tenant's share of the sequence slots, for requests that cannot be preempted.
     TenantCap,
     /// Stops running requests for a higher priority, or for a tenant below its share.
     Preemption,

@@ -14,6 +14,7 @@ pub(super) fn workloads() -> Vec<Workload> {
         rag(),
         classifier(),
         autocomplete(),
+        batch(),
         agents_within_capacity(),
         agents_beyond_capacity(),
         mixed_hardware(),
@@ -102,6 +103,19 @@ fn autocomplete() -> Workload {
         max_num_seqs: 4,
         has_api_keys: false,
         ..Workload::new("autocomplete", 20, vec![editors, patient])
+    }
+}
+
+/// One of several tenants keeps every slot busy, while the others send nothing.
+fn batch() -> Workload {
+    let jobs = ClientGroup {
+        output_tokens: 15..25,
+        max_turns: usize::MAX,
+        ..ClientGroup::new(16, 0..2_000)
+    };
+    Workload {
+        max_num_seqs: 5,
+        ..Workload::new("batch", 15, vec![jobs])
     }
 }
 

@@ -214,10 +214,15 @@ fn simulate_trial(trial: &str) {
 
 /// A harmful setting, which leaves each tenant one slot.
 fn tiny_tenant_cap() -> Workload {
+    let mut classifier = healthy::classifier();
+    for group in &mut classifier.clients {
+        group.is_preemptible = false;
+    }
+
     Workload {
         name: "tiny-tenant-cap",
         flags: vec![(Key::tenant_slots_percent, "1".to_owned())],
-        ..healthy::classifier()
+        ..classifier
     }
 }
 

@@ -86,6 +86,7 @@ pub(crate) fn check_quarantine(
 
 /// Returns whether the request would take its tenant over its cap on sequence slots. Migration and
 /// failover are exempt, because they replace a reservation, and so is a tenant that runs nothing.
+/// So is a request that can be preempted, for which an idle slot would be a loss without a gain.
 pub(super) fn exceeds_tenant_cap(
     route: &PendingRoute,
     ledger: &Ledger,
@@ -96,7 +97,8 @@ pub(super) fn exceeds_tenant_cap(
         return false;
     };
     let held = ledger.running.of(&route.claim.tenant).sequences;
-    if held == 0 || request.migrate_from.is_some() || !request.failed.is_empty() {
+    let is_replacement = request.migrate_from.is_some() || !request.failed.is_empty();
+    if held == 0 || is_replacement || request.is_preemptible {
         return false;
     }
 
