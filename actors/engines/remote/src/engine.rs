@@ -651,10 +651,13 @@ impl RemoteEngine {
                     let mut sequence = RemoteSequence::new(request, cached.max(loadable), now);
                     sequence.num_loaded_tokens = loadable.saturating_sub(cached);
                     sequence.is_prefilled_remotely = has_ticket;
-                    if self.inventory.len() == 0
-                        && let Some(sent) = &mut self.sent_prefixes
-                    {
-                        sequence.has_new_prompt = sent.insert(&sequence.request.prompt);
+                    if let Some(sent) = &mut self.sent_prefixes {
+                        sequence.has_new_prompt = match &sequence.request.pass_through {
+                            Some(request) => !request.has_media && sent.insert_json(&request.body),
+                            None => {
+                                self.inventory.len() == 0 && sent.insert(&sequence.request.prompt)
+                            }
+                        };
                     }
                     self.running
                         .insert(id, InflightRequest { sequence, _cancel });

@@ -4,9 +4,7 @@
 //! of two, which bounds a hit to within a factor of two.
 
 use std::collections::HashSet;
-use std::hash::{BuildHasher, RandomState};
-
-use starling_ids::TokenId;
+use std::hash::{BuildHasher, Hash, RandomState};
 
 const MIN_PREFIX_TOKENS: usize = 16;
 /// All prefixes are forgotten at this count. By then the server has evicted most of them.
@@ -20,7 +18,7 @@ pub(crate) struct SentPrefixes {
 
 impl SentPrefixes {
     /// Records `prompt`. Returns `true` if earlier prompts share less than a quarter of it.
-    pub(crate) fn insert(&mut self, prompt: &[TokenId]) -> bool {
+    pub(crate) fn insert(&mut self, prompt: &[impl Hash]) -> bool {
         if self.hashes.len() >= MAX_PREFIXES {
             self.hashes.clear();
         }
@@ -35,6 +33,17 @@ impl SentPrefixes {
             (start, end) = (end, 2 * end);
         }
         is_new
+    }
+
+    /// Like [`Self::insert`], for the body of a pass-through request. The fields before the prompt are
+    /// skipped, because they may differ between the turns of a session.
+    pub(crate) fn insert_json(&mut self, body: &[u8]) -> bool {
+        let mut suffixes = (0..body.len()).map(|start| &body[start..]);
+        let is_prompt =
+            |rest: &&[u8]| rest.starts_with(br#""messages":"#) || rest.starts_with(br#""prompt":"#);
+        suffixes
+            .find(is_prompt)
+            .is_some_and(|prompt| self.insert(prompt))
     }
 }
 
@@ -54,6 +63,23 @@ mod tests {
         assert!(sent.insert(&prompt(100, 1)));
         assert!(!sent.insert(&prompt(300, 2)));
         assert!(!sent.insert(&[7; 20]), "too short to measure anything");
+    }
+
+    #[test]
+    fn pass_through_prompt_is_recognized_after_other_fields() {
+        let mut sent = SentPrefixes::default();
+        let mut insert = |max_tokens: u32, text: &str| {
+            let body = format!(
+                r#"{{"max_tokens":{max_tokens},"prompt":"{}"}}"#,
+                text.repeat(999)
+            );
+            sent.insert_json(body.as_bytes())
+        };
+
+        assert_eq!(
+            [insert(1, "a"), insert(2, "a"), insert(2, "b")],
+            [true, false, true]
+        );
     }
 
     #[test]

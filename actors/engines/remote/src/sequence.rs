@@ -199,6 +199,7 @@ impl RemoteSequence {
             .num_output_tokens
             .saturating_add_signed(output.new_tokens);
         self.num_cached_tokens = chunk.cached_tokens.unwrap_or(0);
+        self.cached_reported |= chunk.cached_tokens.is_some();
         if !output.document.is_empty() {
             // The prefill is complete, although no token will arrive.
             self.last_token_at = Some(self.sent_at);
