@@ -21,7 +21,8 @@ def gateways() -> Iterator[Gateways]:
     """A worker, slow enough that no response ends before the fault, and three gateways."""
     with Cluster() as cluster:
         flags = ["--engine", "simulated", "--served-model-name", "m", "--max-num-seqs", 128]
-        worker = cluster.up("--role", "router,worker", *flags, "--fault", "slow=3")
+        faults = ["--enable-debug-commands", "--fault", "slow=3"]
+        worker = cluster.up("--role", "router,worker", *flags, *faults)
         nodes = [cluster.join(worker, "--role", "gateway") for _ in range(3)]
 
         def is_ready(node: Node) -> bool:
@@ -47,7 +48,9 @@ def request(number: int) -> dict[str, Any]:
 def test_streams_resume_on_another_gateway(
     gateways: Gateways, fault: str, num_streams: int
 ) -> None:
-    _, (lost, *others) = gateways
+    worker, (lost, *others) = gateways
+    # On a busy machine, the SDK takes longer to open the streams than the worker to finish them.
+    worker.cli("fault", f"{worker.name}/0", "slow=30")
 
     async def read(number: int, events: list[Any]) -> None:
         stream = await first.responses.create(**request(number), background=True, stream=True)
@@ -77,6 +80,7 @@ def test_streams_resume_on_another_gateway(
             await asyncio.sleep(0.01)
 
         getattr(lost, fault)()
+        worker.cli("fault", f"{worker.name}/0", "slow=3")
         for reader in readers:
             reader.cancel()
         await asyncio.wait(readers)
