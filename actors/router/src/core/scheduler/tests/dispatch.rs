@@ -209,3 +209,24 @@ fn prompt_that_only_a_saturated_worker_can_hold_blocks_nobody() {
 
     assert_eq!(fixture.dispatch([FULL, 0]), [(1, 1)]);
 }
+
+#[test]
+fn requests_with_shared_prefix_are_dispatched_together() {
+    let mut fixture = Fixture::new();
+    let sibling = |number: u128| [chain(2, 200), chain(10 + number, 2)].concat();
+    let prompts = (0..6).flat_map(|number| [sibling(number), chain(100 + number, 200)]);
+    let prompts: Vec<_> = prompts.collect();
+    for prompt in &prompts {
+        fixture.submit(with_prompt("", prompt.clone()));
+    }
+
+    let mut order = Vec::new();
+    while let Some(id) = fixture.pop() {
+        fixture.store(0, prompts[id as usize].clone());
+        order.push(id);
+    }
+
+    assert_eq!(order.len(), 12);
+    let last_sibling = order.iter().rposition(|id| id % 2 == 0).unwrap();
+    assert!(last_sibling <= 7, "{order:?}");
+}

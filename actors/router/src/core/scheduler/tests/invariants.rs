@@ -11,6 +11,7 @@ use super::*;
 use crate::queue::Lane;
 
 const CAPACITY: usize = 6;
+const TENANT_CAPACITY: usize = 4;
 const TENANTS: [&str; 2] = ["a", "b"];
 
 #[derive(Debug, Clone)]
@@ -102,7 +103,10 @@ proptest! {
 
     #[test]
     fn every_request_leaves_once_and_no_state_leaks(steps in prop::collection::vec(step(), 150)) {
-        let mut fixture = Fixture::with_config(|config| config.capacity = CAPACITY);
+        let mut fixture = Fixture::with_config(|config| {
+            config.capacity = CAPACITY;
+            config.tenant_capacity = TENANT_CAPACITY;
+        });
         let mut open = BTreeSet::new();
         let mut decided = BTreeSet::new();
 
@@ -116,8 +120,15 @@ proptest! {
             }
 
             let Scheduler { queue, allocator, .. } = &fixture.scheduler;
-            let new = queue.lane(Lane::Capacity).filter(|id| !queue.get(*id).unwrap().is_resumed);
-            prop_assert!(new.count().max(queue.lane(Lane::Session).len()) <= CAPACITY);
+            for lane in [Lane::Capacity, Lane::Session] {
+                let entries = queue.lane(lane).map(|id| queue.get(id).unwrap());
+                let new: Vec<_> = entries.filter(|entry| !entry.is_resumed).collect();
+                prop_assert!(new.len() <= CAPACITY);
+                for tenant in TENANTS {
+                    let own = new.iter().filter(|entry| &*entry.flow.tenant == tenant);
+                    prop_assert!(own.count() <= TENANT_CAPACITY);
+                }
+            }
             prop_assert_eq!(queue.len() + allocator.running.len(), open.len());
         }
 
