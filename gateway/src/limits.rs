@@ -13,7 +13,7 @@ pub struct Limits {
     pub max_requests: usize,
     /// Maximum requests held for models that are scaled to zero.
     pub max_cold_start_requests: usize,
-    /// Time from its arrival for which a request may wait for a worker.
+    /// Maximum wait for a worker, counted from the request's arrival.
     pub queue_timeout: Duration,
     /// Maximum connections with a completion request in flight. Idle connections are evicted above
     /// this number.

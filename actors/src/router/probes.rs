@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::catalog::cache::CatalogCache;
 
 const MAX_TOKENS: u32 = 16;
-/// How much longer than any other token the first may take. A late worker is slow, not sick.
+/// Extra time allowed for the first token, so that a slow prefill does not count as a stall.
 const FIRST_TOKEN_GRACE: Duration = Duration::from_secs(8);
 /// A request that takes longer without stalling is inconclusive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -56,7 +56,7 @@ pub(super) struct PendingRoute {
     pub(super) expected_output_tokens: f64,
     /// `None` if the prompt is too short to be tracked as a session.
     pub(super) turn: Option<Turn>,
-    /// Until when the request may be held for its session's KV memory.
+    /// The deadline of the request's wait for KV memory.
     pub(super) hold_until: Duration,
     /// The workers with room for the session, in ascending order, if it needs a new place.
     pub(super) preferred_workers: Vec<WorkerSlot>,
