@@ -33,7 +33,7 @@ const LONG_PROMPT_TOKENS: u32 = 16_384;
 
 /// The default wait target in fill times. With as many agents waiting as resident, workers then spend
 /// about a quarter of their time on recomputing.
-const WAIT_TARGET: f64 = 3.75;
+const WAIT_TARGET: f64 = 3.5;
 
 /// How long a paused agent keeps its place, in fill times.
 const RETENTION: f64 = 0.5;
