@@ -23,6 +23,8 @@ mod medium;
 mod sequencer;
 mod sparse_blocks;
 
+use std::collections::BTreeMap;
+
 pub use decode::{
     EngineBatch, EngineEvent, EngineHash, EventDecodeError, MAX_BLOCK_SIZE, MAX_PAYLOAD_BYTES,
     RemovedBlocks, StoredBlocks, UnnamedAdapter, decode,
@@ -89,6 +91,8 @@ pub struct EventTranslator {
     seed: HashSeed,
     /// Maps a cache salt to the seed it encodes.
     salt_resolver: Option<fn(&str) -> Option<HashSeed>>,
+    /// The digest of each LoRA adapter, by name.
+    adapter_digests: BTreeMap<String, String>,
     block_size: usize,
     max_blocks: usize,
     /// The tracked full-attention group, set by the first eligible event.
@@ -110,6 +114,7 @@ impl EventTranslator {
         Self {
             seed,
             salt_resolver: None,
+            adapter_digests: BTreeMap::new(),
             block_size,
             max_blocks,
             group: None,
@@ -128,6 +133,12 @@ impl EventTranslator {
     pub fn with_salt_resolver(mut self, resolve_salt: fn(&str) -> Option<HashSeed>) -> Self {
         self.salt_resolver = Some(resolve_salt);
         self
+    }
+
+    /// Sets the digest of each loaded LoRA adapter, by name. A digest normally reaches the block
+    /// hashes through the salt, which some engines leave out of their events.
+    pub fn set_adapter_digests(&mut self, digests: BTreeMap<String, String>) {
+        self.adapter_digests = digests;
     }
 
     /// Returns the cumulative skip counts.
@@ -325,6 +336,10 @@ impl EventTranslator {
         let seed = match (&stored.adapter, self.salt_resolver, cache_salt(stored)) {
             (Err(UnnamedAdapter), ..) => None,
             (Ok(_), Some(resolve_salt), Some(salt)) => resolve_salt(salt),
+            (Ok(Some(name)), _, None) if stored.extra_keys.is_empty() => {
+                let digest = self.adapter_digests.get(name).map(String::as_str);
+                Some(self.seed.scoped(digest, None).scoped(Some(name), None))
+            }
             (Ok(adapter), _, salt) => Some(self.seed.scoped(adapter.as_deref(), salt)),
         };
         self.has_scoped_blocks |= seed != Some(self.seed);

@@ -60,6 +60,11 @@ impl EventSequencer {
         &self.translator
     }
 
+    /// Returns the translator, to change how it hashes later events.
+    pub fn translator_mut(&mut self) -> &mut EventTranslator {
+        &mut self.translator
+    }
+
     /// Returns the number of unrecovered gaps, each of which cleared the tracked blocks.
     pub fn gaps(&self) -> u64 {
         self.gaps

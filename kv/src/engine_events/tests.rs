@@ -395,6 +395,27 @@ fn resolved_salt_seeds_adapter_blocks_of_vllm_and_sglang() {
 }
 
 #[test]
+fn adapter_blocks_get_the_digest_only_if_the_engine_reports_no_salts() {
+    // An engine that lists extra keys would have listed our salt, so those blocks are not ours.
+    let unsalted = serde_json::json!([["sql"]]);
+    for (extra_keys, digest) in [(serde_json::Value::Null, Some("v2")), (unsalted, None)] {
+        let mut translator = EventTranslator::new(SEED, 2, 100);
+        translator.set_adapter_digests([("sql".to_owned(), "v2".to_owned())].into());
+        let event = serde_json::json!({
+            "type": "BlockStored", "block_hashes": [1], "token_ids": [10, 11],
+            "block_size": 2, "lora_name": "sql", "extra_keys": extra_keys,
+        });
+
+        let seed = SEED.scoped(digest, None).scoped(Some("sql"), None);
+        let expected = KvEvent::Stored {
+            parent: None,
+            blocks: block_hashes(seed, &[10, 11], 2),
+        };
+        assert_eq!(apply(&mut translator, event), [expected]);
+    }
+}
+
+#[test]
 fn hashes_include_adapter_and_salt_and_skip_multimodal_blocks() {
     let stored = |extra: serde_json::Value, lora: serde_json::Value, hash: u64| {
         serde_json::json!([

@@ -327,6 +327,7 @@ impl LoadedModel for RemoteModel {
             checkpoint: self.source.clone(),
             health_check_trigger: Notify::new(),
             confirmed_at: watch::Sender::new(None),
+            adapter_digests: watch::Sender::default(),
             report: None.into(),
             has_new_tokens: AtomicBool::new(false),
             has_requests: AtomicBool::new(false),

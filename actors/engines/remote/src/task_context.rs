@@ -11,6 +11,7 @@ use starling_engine::{SequenceId, SequenceRequest, Waker};
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
+use starling_protocol::model::LoraAdapters;
 use starling_protocol::pass_through::PassThroughRequest;
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -108,6 +109,8 @@ pub(crate) struct TaskContext {
     pub(crate) health_check_trigger: Notify,
     /// The [`ServerState::confirmed_at`] of the last state in the event channel.
     pub(crate) confirmed_at: watch::Sender<Option<Instant>>,
+    /// The digests of that state's LoRA adapters, by name.
+    pub(crate) adapter_digests: watch::Sender<LoraAdapters>,
     /// The KV connector's latest report, for the health check to identify.
     pub(crate) report: Mutex<Option<Arc<StateReport>>>,
     /// Set when a token arrives, and cleared by the health check.

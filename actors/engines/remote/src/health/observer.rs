@@ -188,6 +188,9 @@ impl Observer {
             return Err(ObserveError::PauseTimeout(phase, limit));
         }
 
+        let digests = self.state.identity().adapters;
+        self.context.adapter_digests.send_replace(digests);
+
         self.state.phase = phase;
         self.sender
             .send(IoEvent::State(Box::new(self.state.clone())))

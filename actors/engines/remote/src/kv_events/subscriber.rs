@@ -17,8 +17,10 @@ use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::index::Tier;
 use starling_metrics::Metric;
+use starling_protocol::model::LoraAdapters;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::zmtp;
@@ -56,6 +58,11 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
                 // ZeroMQ does not acknowledge subscriptions. Wait for this one to take effect
                 // before requesting the replay, or events published in between would be missed.
                 sleep(SUBSCRIBE_DELAY).await;
+
+                // Replayed blocks need the adapters' digests, which the first health check finds.
+                let mut confirmed_at = context.confirmed_at.subscribe();
+                let _ = timeout(CONNECT_TIMEOUT, confirmed_at.wait_for(Option::is_some)).await;
+
                 let mut subscriber = Subscriber::new(&context, &sender);
                 let Err(error) = subscriber.run(socket).await;
 
@@ -162,6 +169,7 @@ struct Subscriber<'a> {
     context: &'a TaskContext,
     sender: &'a EventSender,
     sequencer: EventSequencer,
+    adapter_digests: watch::Receiver<LoraAdapters>,
     /// Open only during a replay.
     replay: Option<ZmtpSocket>,
     replay_deadline: Instant,
@@ -181,12 +189,16 @@ impl<'a> Subscriber<'a> {
             EventTranslator::new(context.hash_seed, block_size, MAX_TRACKED_BLOCKS)
                 .with_salt_resolver(seed_from_salt),
         );
+        let mut adapter_digests = context.adapter_digests.subscribe();
+        adapter_digests.mark_changed();
+
         // Start with a full replay to learn the existing cache contents.
         let pending_replay_from = context.options.replay.is_some().then_some(0);
         Self {
             context,
             sender,
             sequencer,
+            adapter_digests,
             replay: None,
             replay_deadline: Instant::now(),
             pending_replay_from,
@@ -268,6 +280,12 @@ impl<'a> Subscriber<'a> {
             self.record_malformed("invalid sequence number frame");
             return Ok(());
         };
+
+        if self.adapter_digests.has_changed().unwrap_or(false) {
+            let digests = self.adapter_digests.borrow_and_update().clone();
+            self.sequencer.translator_mut().set_adapter_digests(digests);
+        }
+
         match decode(payload) {
             Ok(batch) => {
                 let output = self.sequencer.handle_message(seq, batch.events, source)?;
