@@ -148,7 +148,7 @@ impl RequestError {
             status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS;
         let retry_after = match self {
             Self::Generate(
-                GenerateError::Overloaded { retry_after_ms }
+                GenerateError::Overloaded { retry_after_ms, .. }
                 | GenerateError::TenantLimit { retry_after_ms, .. },
             ) => Duration::from_millis(*retry_after_ms),
             _ => DEFAULT_RETRY_AFTER,
@@ -390,7 +390,13 @@ mod tests {
                 },
                 400,
             ),
-            (GenerateError::Overloaded { retry_after_ms: 1 }, 503),
+            (
+                GenerateError::Overloaded {
+                    reason: "all workers are busy".to_owned(),
+                    retry_after_ms: 1,
+                },
+                503,
+            ),
             (
                 GenerateError::TenantLimit {
                     reason: String::new(),
@@ -418,6 +424,7 @@ mod tests {
         }
 
         let busy = RequestError::Generate(GenerateError::Overloaded {
+            reason: "all workers are busy".to_owned(),
             retry_after_ms: 1_200,
         })
         .to_api_error()

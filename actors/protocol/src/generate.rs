@@ -278,8 +278,10 @@ pub enum GenerateError {
         context: usize,
     },
     /// No worker has capacity.
-    #[error("all workers are busy")]
+    #[error("{reason}")]
     Overloaded {
+        /// Why the request could not wait. Clients see it, so it names no worker.
+        reason: String,
         /// Suggested delay before retrying.
         retry_after_ms: u64,
     },

@@ -18,6 +18,8 @@ pub(super) struct AttemptHistory {
     /// Workers that failed, as opposed to rejecting the request.
     pub(super) failed: Vec<WorkerId>,
     retry_after_ms: Option<u64>,
+    /// Why the router could not queue the request.
+    overload_reason: Option<String>,
     reason: Option<String>,
     /// A router rejection that takes precedence over earlier errors.
     terminal_error: Option<GenerateError>,
@@ -72,6 +74,7 @@ impl AttemptHistory {
         };
         if rpc_error.kind == RpcErrorKind::Overloaded && self.exclude.is_empty() {
             self.retry_after_ms = Some(retry_after_ms);
+            self.overload_reason = Some(rpc_error.message.clone());
         }
         self.reason.get_or_insert(rpc_error.message);
     }
@@ -83,7 +86,12 @@ impl AttemptHistory {
             return error;
         }
         match (self.retry_after_ms, self.reason) {
-            (Some(retry_after_ms), _) => GenerateError::Overloaded { retry_after_ms },
+            (Some(retry_after_ms), _) => GenerateError::Overloaded {
+                reason: self
+                    .overload_reason
+                    .unwrap_or_else(|| "all workers are busy".to_owned()),
+                retry_after_ms,
+            },
             (None, Some(reason)) => GenerateError::Unavailable(reason),
             (None, None) => GenerateError::Unavailable("no worker is left to try".to_owned()),
         }
@@ -326,6 +334,15 @@ mod tests {
     }
 
     #[test]
+    fn refusal_by_the_queue_tells_the_client_why() {
+        let mut history = AttemptHistory::default();
+
+        history.record_router_rejection(RpcError::overloaded("the queue is full"));
+
+        assert_eq!(history.into_error().to_string(), "the queue is full");
+    }
+
+    #[test]
     fn final_error_reports_retry_delay_and_names_no_worker() {
         let mut history = AttemptHistory::default();
         history
@@ -340,6 +357,7 @@ mod tests {
         assert_eq!(
             history.into_error(),
             GenerateError::Overloaded {
+                reason: "all workers are busy".to_owned(),
                 retry_after_ms: 700
             }
         );

@@ -248,6 +248,7 @@ impl RateLimiter {
             // The choices together exceed the tenant's burst. This error makes the gateway resubmit
             // them one by one, each with its own admission check.
             return Err(GenerateError::Overloaded {
+                reason: "the choices together exceed the tenant's burst".to_owned(),
                 retry_after_ms: RETRY_AFTER_MS,
             });
         }

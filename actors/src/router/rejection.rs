@@ -59,7 +59,9 @@ fn queue_rejection_error(rejection: QueueRejection) -> RpcError {
             param: Some(TENANT_PARAM.to_owned()),
             ..overloaded("this tenant has reached its limit of queued requests")
         },
-        ShedReason::Full => overloaded("the queue is full"),
+        ShedReason::Full => {
+            overloaded("all workers are busy and the queue is full (--max-queued-requests)")
+        }
         ShedReason::PredictedTimeout => {
             overloaded("the estimated queue time exceeds the time the request can wait")
         }

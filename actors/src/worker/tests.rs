@@ -294,7 +294,7 @@ async fn full_worker_rejects_at_admission() {
         .await
         .expect_err("rejected");
     assert!(
-        matches!(error, GenerateError::Overloaded { retry_after_ms } if retry_after_ms > 0),
+        matches!(error, GenerateError::Overloaded { retry_after_ms, .. } if retry_after_ms > 0),
         "{error:?}"
     );
 

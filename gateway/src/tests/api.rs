@@ -382,6 +382,7 @@ async fn engine_error_returns_500_or_one_error_event() {
 #[tokio::test]
 async fn overload_returns_503_with_retry_after() {
     let gateway = TestGateway::new(&rejecting_cluster(GenerateError::Overloaded {
+        reason: "all workers are busy".to_owned(),
         retry_after_ms: 2_500,
     }));
     let response = gateway.chat(json!({"stream": true})).await;

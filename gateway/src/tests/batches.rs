@@ -11,7 +11,10 @@ use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResp
 
 fn overloaded() -> MockResponse {
     MockResponse {
-        accept: AcceptBehavior::Reject(GenerateError::Overloaded { retry_after_ms: 1 }),
+        accept: AcceptBehavior::Reject(GenerateError::Overloaded {
+            reason: "all workers are busy".to_owned(),
+            retry_after_ms: 1,
+        }),
         frames: MockFrames::List(Vec::new()),
     }
 }

@@ -63,7 +63,10 @@ async fn context_overflow_is_reported_only_if_no_version_fits() {
 
 #[tokio::test]
 async fn overloaded_version_spills_over_but_never_turns_into_a_client_error() {
-    let gateway = gateway(Some(GenerateError::Overloaded { retry_after_ms: 1 }));
+    let gateway = gateway(Some(GenerateError::Overloaded {
+        reason: "all workers are busy".to_owned(),
+        retry_after_ms: 1,
+    }));
     for index in 0..20 {
         assert_eq!(
             gateway

@@ -39,7 +39,10 @@ fn queueing_cluster() -> Arc<MockCluster> {
 
 fn overloaded_cluster() -> Arc<MockCluster> {
     MockCluster::new(|_| MockResponse {
-        accept: AcceptBehavior::Reject(GenerateError::Overloaded { retry_after_ms: 1 }),
+        accept: AcceptBehavior::Reject(GenerateError::Overloaded {
+            reason: "all workers are busy".to_owned(),
+            retry_after_ms: 1,
+        }),
         ..MockResponse::hang(Vec::new())
     })
 }

@@ -265,7 +265,8 @@ async fn queued_request_fails_on_deadline_or_queue_timeout() {
         matches!(
             rejected,
             Err(GenerateError::Overloaded {
-                retry_after_ms: 1_000..
+                retry_after_ms: 1_000..,
+                ..
             })
         ),
         "{rejected:?}"
