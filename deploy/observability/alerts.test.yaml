@@ -123,7 +123,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: s}
             exp_annotations:
-              summary: "A worker's responses keep differing from those of its peers. `starling workers` names it."
+              summary: "A worker keeps failing where its peers succeed. `starling workers` names it."
   - interval: 1m
     input_series:
       - {series: 'starling_router_workers_ejected{job="s", instance="a"}', values: 0x40}

@@ -52,7 +52,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A worker's responses keep differing from those of its peers. `starling workers` names it."
+          summary: "A worker keeps failing where its peers succeed. `starling workers` names it."
       - alert: StarlingRequestQuarantined
         expr: max by (job) (starling_router_quarantined_requests) > 0
         labels: {severity: warning}
