@@ -50,7 +50,8 @@ const MAX_RETRY_AFTER_SECS: u64 = 60;
 pub struct Scheduler {
     queue: FairQueue<PendingRoute>,
     allocator: Allocator,
-    num_dequeued: u64,
+    /// Counts the dispatches from the queue, for aging.
+    num_dispatched: u64,
 }
 
 impl Scheduler {
@@ -60,7 +61,7 @@ impl Scheduler {
         Self {
             queue: FairQueue::new(config),
             allocator: Allocator::new(router, block_size),
-            num_dequeued: 0,
+            num_dispatched: 0,
         }
     }
 
@@ -329,7 +330,7 @@ impl Scheduler {
     fn dispatch(&mut self, preemption: Option<&mut PreemptionPass>, cx: &mut Context<'_>) {
         if self.queue.len() > 0 && (preemption.is_some() || self.router().has_capacity(cx.now)) {
             let pass = DispatchPass::new(&mut self.queue, &mut self.allocator, preemption, cx);
-            pass.run(&mut self.num_dequeued);
+            pass.run(&mut self.num_dispatched);
         }
     }
 

@@ -39,10 +39,12 @@ pub(super) fn lane_for(reason: QueueReason, current: Lane) -> Lane {
 
 /// Returns the standing of an agent that is not among the held ones.
 pub(super) fn standing_of_newcomer(queue: &FairQueue<PendingRoute>, tenant: &str) -> Standing {
-    match queue.lane(Lane::Session).len() {
-        _ if !queue.may_hold(tenant) => Standing::Due,
-        0 => Standing::First,
-        _ => Standing::Behind,
+    if !queue.may_hold(tenant) {
+        Standing::Due
+    } else if queue.lane(Lane::Session).len() == 0 {
+        Standing::First
+    } else {
+        Standing::Behind
     }
 }
 
@@ -53,12 +55,14 @@ pub(super) struct DispatchPass<'a, 'cx> {
     preemption: Option<&'a mut PreemptionPass>,
     cx: &'a mut Context<'cx>,
     cursor: Cursor,
-    /// The groups that have run out of what a lane waits for. A pass frees nothing.
-    exhausted: HashSet<(Lane, u64)>,
+    /// The groups whose workers are all saturated. A pass frees nothing.
+    saturated_groups: HashSet<u64>,
+    /// The groups in which an agent stays held. Later agents must not take the room that it needs.
+    held_groups: HashSet<u64>,
     /// Requests that did not fit although a smaller one would have.
     num_misfits: usize,
     /// The flows whose other requests would be held like one that has been tried.
-    blocked: HashSet<Flow>,
+    blocked_flows: HashSet<Flow>,
 }
 
 impl<'a, 'cx> DispatchPass<'a, 'cx> {
@@ -70,9 +74,10 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
     ) -> Self {
         Self {
             cursor: Cursor::new(queue, &allocator.ledger),
-            exhausted: HashSet::new(),
+            saturated_groups: HashSet::new(),
+            held_groups: HashSet::new(),
             num_misfits: 0,
-            blocked: HashSet::new(),
+            blocked_flows: HashSet::new(),
             queue,
             allocator,
             preemption,
@@ -82,7 +87,7 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
 
     /// Runs the pass. `num_dispatched` counts the dispatches of all passes.
     pub(super) fn run(mut self, num_dispatched: &mut u64) {
-        let mut is_rescored = self.preemption.is_some();
+        let mut needs_rescore = self.preemption.is_none();
         while (self.preemption.is_some() || self.allocator.router.has_capacity(self.cx.now))
             && let Some(flow) = self.cursor.current_flow(self.queue, &self.allocator.ledger)
         {
@@ -90,8 +95,9 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
                 self.cursor.skip_current_flow();
                 continue;
             }
-            if flow.lane == Lane::Capacity && !std::mem::replace(&mut is_rescored, true) {
+            if flow.lane == Lane::Capacity && needs_rescore {
                 self.rescore(&flow, *num_dispatched);
+                needs_rescore = false;
             }
             let Some(in_turn) = self.next_in(&flow) else {
                 self.cursor.skip_current_flow();
@@ -103,7 +109,7 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
                 Ok(decision) => {
                     self.dispatch(id, decision, &flow);
                     *num_dispatched += 1;
-                    is_rescored = self.preemption.is_some();
+                    needs_rescore = self.preemption.is_none();
                 }
                 Err(Blocked::Hold(reason)) => self.hold(id, reason),
                 Err(Blocked::Refuse(rejection)) => {
@@ -127,7 +133,17 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
         if flow.lane != Lane::Capacity {
             return Some(head);
         }
-        let objections = self.queue.get(head)?.budget.objections(self.cx.now);
+
+        let mut objections = self
+            .queue
+            .get(head)?
+            .budget
+            .objections(self.cx.now)
+            .peekable();
+        if objections.peek().is_none() {
+            return Some(head);
+        }
+
         let promising = (others.clone().take(LOOKAHEAD)).find(|id| self.is_promising(*id));
         let alternative = promising.or_else(|| others.next_back());
         drop(others);
@@ -146,16 +162,17 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
     }
 
     fn is_blocked(&self, flow: &Flow) -> bool {
-        self.blocked.contains(flow) || self.exhausted.contains(&(Lane::Capacity, flow.group))
+        self.blocked_flows.contains(flow) || self.saturated_groups.contains(&flow.group)
     }
 
+    /// Returns whether no acting mechanism expects the request's client to leave.
     fn is_promising(&self, id: RouteId) -> bool {
         let acts = |mechanism| self.allocator.router.interventions.acts(mechanism);
         let entry = self.queue.get(id);
         entry.is_some_and(|entry| !entry.budget.objections(self.cx.now).any(acts))
     }
 
-    /// Returns the oldest request if the next dispatch is its due.
+    /// Returns the oldest request if the next dispatch is reserved for aging.
     fn next_by_age(&self, num_dispatched: u64) -> Option<RouteId> {
         if self.preemption.is_some() || !(num_dispatched + 1).is_multiple_of(AGING_INTERVAL) {
             return None;
@@ -178,7 +195,7 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
             Some(flow) if flow.lane != Lane::Session => {
                 standing_of_newcomer(self.queue, &flow.tenant)
             }
-            Some(flow) if !self.exhausted.contains(&(Lane::Session, flow.group)) => Standing::First,
+            Some(flow) if !self.held_groups.contains(&flow.group) => Standing::First,
             _ => Standing::Behind,
         };
         let route =
@@ -194,6 +211,7 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
         decision.ok_or_else(|| Blocked::Hold(allocator.router.queue_reason()))
     }
 
+    /// Starts a request in the turn of `current`, which is its own flow unless aging chose it.
     fn dispatch(&mut self, id: RouteId, decision: RoutingDecision, current: &Flow) {
         let Some(entry) = self.queue.remove(id) else {
             return;
@@ -218,11 +236,12 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
         let lane = lane_for(reason, flow.lane);
 
         let blocks_flow = match reason {
+            // The request leaves this flow.
             _ if lane != flow.lane => false,
             QueueReason::Isolation => false,
             QueueReason::TenantCap => true,
             _ if lane == Lane::Session => {
-                self.exhausted.insert((lane, flow.group));
+                self.held_groups.insert(flow.group);
                 true
             }
             _ if self.preemption.is_some() => true,
@@ -235,7 +254,9 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
                     ..entry.payload.scheduling_request(now)
                 };
                 let is_full = !self.allocator.router.has_capacity_for(&smallest, now);
-                self.exhausted.extend(is_full.then_some((lane, flow.group)));
+                if is_full {
+                    self.saturated_groups.insert(flow.group);
+                }
                 self.num_misfits += 1;
                 is_full || self.num_misfits >= LOOKAHEAD
             }
@@ -243,7 +264,7 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
 
         self.cursor.skip(id, &flow);
         if blocks_flow {
-            self.blocked.insert(flow);
+            self.blocked_flows.insert(flow);
         }
         if entry.payload.waits.current() != Some(reason) {
             self.queue.update(id, |entry| {
