@@ -31,6 +31,7 @@ use starling_protocol::routing::RequestProgress;
 
 use crate::catalog::Catalog;
 use crate::mechanisms::{Mechanism, Mode};
+use crate::poison::Verdict;
 use crate::policy::{PolicyConfig, PolicyError};
 use crate::queue::QueueConfig;
 pub use crate::request::RouteId;
@@ -158,13 +159,19 @@ impl RouterCore {
         let is_served = self.catalog.models.contains_key(&model);
         let Some(scheduler) = self.models.schedulers.get_mut(&model).filter(|_| is_served) else {
             // The request may be the reason why no worker is left.
-            let quarantined = scheduler::check_quarantine(&input, &self.shared.poison, now);
-            let quarantined = quarantined.filter(|_| self.is_quarantine_enforced);
-            let rejection = quarantined.unwrap_or(RouteRejection::ModelNotServed(model));
-            return self
-                .shared
+            let rejection = match self.shared.poison.verdict(&input.key(), now) {
+                Verdict::Quarantined(time_left) if self.is_quarantine_enforced => {
+                    RouteRejection::Quarantined {
+                        fingerprint: input.request.fingerprint,
+                        time_left,
+                    }
+                }
+                _ => RouteRejection::ModelNotServed(model),
+            };
+            self.shared
                 .effects
                 .push_back(Effect::Rejected(id, rejection));
+            return;
         };
 
         let scaler = self.partitions.entry(model.name.clone()).or_default();

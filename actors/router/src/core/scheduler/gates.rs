@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use starling_ids::WorkerId;
 
-use super::route::{PendingRoute, RouteInput};
+use super::route::PendingRoute;
 use crate::core::effect::RouteRejection;
 use crate::ledger::{Ledger, Resources};
 use crate::poison::{PoisonTracker, Verdict};
@@ -61,26 +61,10 @@ pub(super) fn quarantine(
             })
         }
         Verdict::Wait => Err(Blocked::Hold(QueueReason::Isolation)),
-        Verdict::Quarantined(_) => Err(Blocked::Refuse(check_quarantine(
-            &route.input,
-            poison,
-            now,
-        )?)),
-    })
-}
-
-/// Returns the refusal of a request that is in quarantine.
-pub(crate) fn check_quarantine(
-    input: &RouteInput,
-    poison: &PoisonTracker,
-    now: Duration,
-) -> Option<RouteRejection> {
-    let Verdict::Quarantined(time_left) = poison.verdict(&input.key(), now) else {
-        return None;
-    };
-    Some(RouteRejection::Quarantined {
-        fingerprint: input.request.fingerprint,
-        time_left,
+        Verdict::Quarantined(time_left) => Err(Blocked::Refuse(RouteRejection::Quarantined {
+            fingerprint: route.input.request.fingerprint,
+            time_left,
+        })),
     })
 }
 

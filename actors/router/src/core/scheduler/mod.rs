@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use allocator::{Allocator, Lookup};
 use gates::Blocked;
-pub(super) use gates::check_quarantine;
 pub use pass::QUEUE_TICK_INTERVAL;
 use pass::{DispatchPass, lane_for, standing_of_newcomer};
 use prefetch::plan_prefetch;

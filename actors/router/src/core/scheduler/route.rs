@@ -35,7 +35,7 @@ pub struct RouteInput {
 }
 
 impl RouteInput {
-    pub(super) fn key(&self) -> RequestKey {
+    pub(crate) fn key(&self) -> RequestKey {
         RequestKey {
             tenant: self.tenant.clone(),
             fingerprint: self.request.fingerprint,
