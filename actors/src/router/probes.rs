@@ -45,6 +45,8 @@ pub(super) async fn send_pair(cache: &Arc<CatalogCache>, probe: &Probe) -> [Prob
             let on_suspect = send(cache, suspect, &spec, probe.stall_timeout);
             let on_peer = send(cache, peer, &spec, probe.stall_timeout);
             outcomes = Box::pin(join(on_suspect, on_peer)).await.into();
+
+            // If the peer fails, the model may not serve this API.
             if outcomes[1] != ProbeOutcome::Failed {
                 break;
             }

@@ -21,7 +21,7 @@ use crate::workers::rebalance::RebalancePlan;
 pub enum Effect {
     /// A worker was selected. Its capacity stays reserved until the route is released.
     Routed(RouteId, Assignment),
-    /// The request is waiting for capacity. `Routed` or `Rejected` follows unless the route is
+    /// The request is in the queue. `Routed` or `Rejected` follows unless the route is
     /// released first.
     Queued(RouteId),
     /// A queued request is nearly due, and its prompt's blocks should be loaded now.

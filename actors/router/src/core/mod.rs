@@ -51,7 +51,7 @@ pub struct RouterCore {
     /// The model version of each route that is queued or running.
     routes: HashMap<RouteId, VersionedModel>,
     shared: SharedState,
-    /// Unset if the quarantine only observes, and so refuses no request.
+    /// False if the quarantine is off or only observes, and so refuses no request.
     is_quarantine_enforced: bool,
     partitions: HashMap<ModelId, PartitionScaler>,
     /// Identifies this instance in traffic snapshots, so that readers can detect a counter reset.

@@ -36,7 +36,7 @@ pub struct QueueConfig {
     /// For [`QueueOrder::Cached`]: milliseconds added to the sort key per millisecond of remaining
     /// prefill.
     pub prefill_penalty: u32,
-    /// For [`QueueOrder::Cached`]: a request never overtakes one of the same tenant and class whose
+    /// For [`QueueOrder::Cached`]: a request never overtakes one of the same tenant and priority whose
     /// deadline is earlier by more than this.
     pub reorder_window_ms: u64,
     /// The load at which a worker is saturated.

@@ -58,7 +58,7 @@ impl Cursor {
         loop {
             let (old_rank, flow) = self.flows.pop_first()?;
             let num_skipped = self.num_skipped.get(&(flow.tenant.clone(), flow.lane));
-            if num_skipped < Some(&LOOKAHEAD)
+            if num_skipped.is_none_or(|count| *count < LOOKAHEAD)
                 && let Some(rank) = Rank::of(&flow, queue, ledger)
             {
                 self.flows.insert((rank, flow.clone()));

@@ -9,7 +9,7 @@ use super::entry::{Entry, Flow, Lane};
 use super::rejection::ShedReason;
 use crate::request::RouteId;
 
-/// Routes in the order of some time.
+/// Routes sorted by a time, then by ID.
 type Timeline = BTreeSet<(Duration, RouteId)>;
 
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl<T> FairQueue<T> {
         self.lanes[lane as usize].iter().map(|(_, id)| *id)
     }
 
-    /// Iterates over the flows, most urgent first.
+    /// Iterates over the flows, by ascending priority value.
     pub(crate) fn flows(&self) -> impl Iterator<Item = &Flow> {
         self.flows.keys()
     }
@@ -172,6 +172,7 @@ impl<T> FairQueue<T> {
             return Some((victim, ShedReason::Displaced));
         }
 
+        // Before `newest` arrived, the tenant already had more entries than the average one.
         let is_above_average = (size_of(new) - 1) * self.tenant_sizes.len() >= self.size;
         if is_above_average {
             Some((newest, ShedReason::TenantShare))

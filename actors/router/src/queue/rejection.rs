@@ -16,7 +16,7 @@ pub enum ShedReason {
     Displaced,
     /// The wait budget is spent.
     Timeout,
-    /// The request could no longer finish within its client's timeout.
+    /// Not even the request's first token could meet its client's timeout.
     ClientTimeout,
     /// The request's deadline passed.
     Deadline,

@@ -117,7 +117,7 @@ impl WorkingSets {
         MemberId(self.next_id)
     }
 
-    /// Keeps an active session at least `until` then, under a new ID.
+    /// Pauses an active session, whose retention ends at `until`. Its new ID puts it last in LRU order.
     pub(super) fn pause(&mut self, id: MemberId, until: Duration) -> Option<MemberId> {
         let member = self.members.remove(&id)?;
         self.next_id += 1;
@@ -174,6 +174,7 @@ impl WorkingSets {
         while let Some(set) = self.get(workers, slot)
             && let Some((&id, &until)) = set.paused.first_key_value()
         {
+            // A session that loses only the end of its prompt still counts as cached.
             let tolerance = self.members[&id].claim.resources.blocks / u64::from(LOST_FRACTION);
             if now < until
                 && set.all.num_blocks.saturating_sub(tolerance) <= workers.cache_blocks(slot)

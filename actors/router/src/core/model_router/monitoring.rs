@@ -44,7 +44,7 @@ pub(super) struct Observation {
     delayed_at: Option<Duration>,
     pub(super) first_token_at: Option<Duration>,
     prefill_ms: f64,
-    /// Unset if the output is only the rest of a response, or the sum of several.
+    /// False if the output is only the rest of a response, or the sum of several.
     is_whole_output: bool,
     blamed: Vec<BlamedWorker>,
 }

@@ -173,6 +173,7 @@ impl Allocator {
 
         if cx.now >= route.hold_until {
             standing = Standing::Due;
+            // No pass runs while workers are saturated, so the hold may have ended a while ago.
             if route.waits.current() == Some(QueueReason::WorkingSetFull) {
                 route
                     .waits
@@ -292,7 +293,7 @@ impl Allocator {
         Some(decision)
     }
 
-    /// Enters a route that has a worker reserved in the accounts, and tells its client.
+    /// Records a route's reservation in the ledger and the working sets, and tells its client.
     pub(super) fn start(
         &mut self,
         mut route: PendingRoute,
@@ -469,8 +470,8 @@ impl Allocator {
         self.ledger.record_output(&route.claim.tenant, per_choice);
         if let Some(charged) = route.charged_output_tokens {
             let workers = self.router.workers();
-            let [charged, used] =
-                [charged, output_tokens].map(|tokens| workers.min_decode_time(tokens));
+            let charged = workers.min_decode_time(charged);
+            let used = workers.min_decode_time(output_tokens);
             self.ledger.correct(&route.claim, charged, used);
         }
         if let Some(turn) = &mut route.turn {

@@ -38,7 +38,7 @@ use crate::queue::{
     Work,
 };
 use crate::request::RouteId;
-use crate::sessions::{Turn, default_wait_target};
+use crate::sessions::default_wait_target;
 use crate::workers::saturation_thresholds::QueueReason;
 
 /// The longest `Retry-After`. The OpenAI and Anthropic SDKs ignore longer ones.
@@ -104,18 +104,16 @@ impl Scheduler {
         let request = &route.input.request;
         let may_wait = route.is_new() && request.allow_queueing && !request.best_effort;
         let is_on = !self.router().interventions.is_off(Mechanism::Sessions);
-        let is_held = |turn: &&Turn| is_on && may_wait && turn.is_agent();
-        let Some(turn) = route.turn.as_ref().filter(is_held) else {
+        let agent_turn = route.turn.as_ref().filter(|turn| turn.is_agent());
+        let Some(turn) = agent_turn.filter(|_| is_on && may_wait) else {
             return Duration::ZERO;
         };
 
         let workers = self.router().workers();
-        let target = self
-            .queue
-            .config()
-            .max_session_wait_ms
-            .map(Duration::from_millis);
-        let target = target.unwrap_or_else(|| default_wait_target(workers, route.block_size));
+        let target = match self.queue.config().max_session_wait_ms {
+            Some(ms) => Duration::from_millis(ms),
+            None => default_wait_target(workers, route.block_size),
+        };
         let prefill = workers.typical_prefill_time(request.prompt_tokens.into());
         (turn.returned_at + target).min(self.budget(route, prefill, now).hold_limit(now))
     }
@@ -129,6 +127,7 @@ impl Scheduler {
         } = &route.input;
         let max_tokens = request.max_output_tokens / request.choices.max(1);
         let output_tokens = self.allocator.ledger.output_tokens(tenant).upper_estimate();
+        // A default prefill speed is a guess, which must not have a request refused.
         let is_measured = self.router().workers().has_prefill_rate();
         let prefill = if is_measured { prefill } else { Duration::ZERO };
         let service = self
@@ -167,11 +166,11 @@ impl Scheduler {
             return Err(Blocked::Refuse(RouteRejection::NoSpareCapacity));
         }
 
-        let is_observed = self.observes_saturation(route.block_size);
+        let would_queue = self.observes_saturation(route.block_size);
         let decision = is_next
             .then(|| self.allocator.reserve(route, &lookup, cx))
             .flatten();
-        if is_observed || (is_next && decision.is_none()) {
+        if would_queue || (is_next && decision.is_none()) {
             route.propose(
                 Mechanism::Saturation,
                 &mut self.allocator.router.interventions,
@@ -315,6 +314,7 @@ impl Scheduler {
         (self.queue.payload_mut(id)).is_some_and(|route| route.propose(mechanism, interventions))
     }
 
+    /// Rejects a queued request, and tells its client to retry after about `wait`.
     fn shed(&mut self, id: RouteId, reason: ShedReason, wait: Duration, shared: &mut SharedState) {
         if let Some(entry) = self.queue.remove(id) {
             let retry_after = Duration::from_secs(wait.as_secs().clamp(1, MAX_RETRY_AFTER_SECS));
@@ -348,7 +348,8 @@ impl Scheduler {
     /// Cancels a queued request, or frees a reservation and dispatches queued requests in its place.
     pub fn release(&mut self, id: RouteId, cx: &mut Context<'_>) {
         if let Some(entry) = self.queue.remove(id) {
-            return self.allocator.abandon(entry.payload);
+            self.allocator.abandon(entry.payload);
+            return;
         }
         self.allocator.release(id, cx);
 
