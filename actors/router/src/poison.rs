@@ -257,26 +257,26 @@ impl PoisonTracker {
         });
     }
 
-    /// Records that an engine failed while it ran a request. Returns whether the request is a suspect.
+    /// Records that an engine failed while it ran a request.
     pub(crate) fn record_loss(
         &mut self,
         attempt: &Attempt,
         kind: FailureKind,
         model: &ModelId,
         now: Duration,
-    ) -> bool {
+    ) {
         let source = attempt
             .source
             .as_ref()
             .filter(|_| kind == FailureKind::PrefillLost);
         let engine = source.unwrap_or(&attempt.engine);
         let Some(is_confirmed) = self.deaths.has_died(engine, attempt.dispatched_at) else {
-            return false;
+            return;
         };
 
         let is_full = self.records.len() + self.quarantine.len() >= MAX_TRACKED_REQUESTS;
         if is_full && !self.records.contains_key(&attempt.key) {
-            return false;
+            return;
         }
         let record = self.records.entry(attempt.key.clone()).or_insert(Record {
             model: model.clone(),
@@ -301,7 +301,6 @@ impl PoisonTracker {
                 is_confirmed,
             });
         }
-        record.is_suspect()
     }
 
     /// Clears a request that an engine has completed. After several strikes it must have run from its
