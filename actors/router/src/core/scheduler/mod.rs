@@ -252,10 +252,10 @@ impl Scheduler {
 
         // A request that can run at once is never refused.
         self.dispatch(None, cx);
-        if let Some(excess) = self.predict_overrun(id, cx.now)
+        if let Some((reason, excess)) = self.predict_overrun(id, cx.now)
             && self.propose(id, Mechanism::EarlyRejection)
         {
-            self.shed(id, ShedReason::PredictedTimeout, excess, cx.shared);
+            self.shed(id, reason, excess, cx.shared);
         } else if let Some((victim, reason)) = self.queue.overflow(id) {
             self.shed(victim, reason, self.drain_time(), cx.shared);
         }
@@ -290,15 +290,22 @@ impl Scheduler {
         }
     }
 
-    /// Returns by how much the work ahead of a new request outlasts its budget, if it does.
-    fn predict_overrun(&self, id: RouteId, now: Duration) -> Option<Duration> {
+    /// Returns why a new request cannot start within its budget, and by how much it would miss it.
+    fn predict_overrun(&self, id: RouteId, now: Duration) -> Option<(ShedReason, Duration)> {
         let entry = self.queue.get(id).filter(|entry| !entry.is_resumed)?;
-        let time_left = entry.budget.expiry().0.saturating_sub(now);
+        let (expires_at, expiry_reason) = entry.budget.expiry();
+        let time_left = expires_at.saturating_sub(now);
         if !self.router().workers().has_prefill_rate() || self.drain_time() < time_left {
             return None;
         }
+
+        let reason = if time_left.is_zero() {
+            expiry_reason
+        } else {
+            ShedReason::PredictedTimeout
+        };
         let min_wait = self.queue.min_wait(id, self.num_workers(), now);
-        min_wait.checked_sub(time_left)
+        Some((reason, min_wait.checked_sub(time_left)?))
     }
 
     fn drain_time(&self) -> Duration {

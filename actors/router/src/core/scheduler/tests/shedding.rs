@@ -136,6 +136,17 @@ fn request_expires_at_the_first_of_its_limits() {
 }
 
 #[test]
+fn request_that_arrives_out_of_time_is_refused_for_its_own_limit() {
+    let mut fixture = Fixture::with_config(|config| config.max_wait_ms = 5_000);
+    let long = || request("a", 0, 9_000);
+    fixture.submit(declaring(secs(1), long()));
+    fixture.submit(edited(long(), |new| new.timeouts.elapsed = secs(5)));
+
+    let expected = [(0, ShedReason::ClientTimeout), (1, ShedReason::Timeout)];
+    assert_eq!(fixture.take_rejected(), expected);
+}
+
+#[test]
 fn declared_timeout_refuses_nothing_without_early_rejection() {
     let modes = "early-rejection=observe".parse().unwrap();
     let mut fixture = Fixture::with_config(|config| config.mechanisms = modes);
