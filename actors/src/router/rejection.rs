@@ -72,7 +72,7 @@ fn queue_rejection_error(rejection: QueueRejection) -> RpcError {
             overloaded("the request exceeded the maximum queue time (--queue-timeout-secs)")
         }
         ShedReason::ClientTimeout => {
-            overloaded("the request can no longer finish within its client's timeout")
+            overloaded("the first token can no longer arrive within the client's timeout")
         }
         ShedReason::Deadline => {
             RpcError::deadline_exceeded("the request's deadline expired in the queue")

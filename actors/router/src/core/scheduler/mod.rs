@@ -366,13 +366,34 @@ impl Scheduler {
         }
     }
 
+    /// Returns until when a request that seems out of time can still start, because others have cached
+    /// its prefix while it waited.
+    fn later_useful_start(&mut self, id: RouteId, cx: &Context<'_>) -> Option<Duration> {
+        let route = &self.queue.get(id)?.payload;
+        let request = route.scheduling_request(cx.now);
+        let overlaps = cx.caches.overlaps(request.hashes, request.prompt_tokens);
+        let resolve_owner = |owner| cx.caches.resolve_owner(owner);
+        let router = &mut self.allocator.router;
+        let prefill = router.estimate_prefill_time(&request, &overlaps, resolve_owner)?;
+
+        let budget = self.budget(route, prefill, route.arrived_at);
+        budget.last_useful_start.filter(|at| *at > cx.now)
+    }
+
     /// Rejects the requests whose budget is spent, and dispatches those that can now run.
     pub(super) fn tick_queue(&mut self, cx: &mut Context<'_>) {
         let expired = self.queue.by_expiry().take_while(|(at, _)| *at <= cx.now);
         let expired =
             expired.filter_map(|(_, id)| Some((id, self.queue.get(id)?.budget.expiry().1)));
         for (id, reason) in expired.collect::<Vec<_>>() {
-            if reason == ShedReason::ClientTimeout && !self.propose(id, Mechanism::EarlyRejection) {
+            if reason == ShedReason::ClientTimeout
+                && let Some(at) = self.later_useful_start(id, cx)
+            {
+                self.queue
+                    .update(id, |entry| entry.budget.last_useful_start = Some(at));
+            } else if reason == ShedReason::ClientTimeout
+                && !self.propose(id, Mechanism::EarlyRejection)
+            {
                 self.queue
                     .update(id, |entry| entry.budget.last_useful_start = None);
             } else {

@@ -147,6 +147,23 @@ fn request_that_arrives_out_of_time_is_refused_for_its_own_limit() {
 }
 
 #[test]
+fn request_whose_prefix_was_cached_meanwhile_may_wait_longer() {
+    let mut fixture = Fixture::new();
+    let [cached, uncached] = [1, 2]
+        .map(|content| fixture.submit(declaring(secs(20), with_prompt("a", chain(content, 500)))));
+    assert_eq!(fixture.take_rejected(), []);
+
+    fixture.store(0, chain(1, 490));
+    fixture.now = secs(15);
+
+    assert_eq!(fixture.pop(), Some(cached));
+    assert_eq!(
+        fixture.take_rejected(),
+        [(uncached, ShedReason::ClientTimeout)]
+    );
+}
+
+#[test]
 fn declared_timeout_refuses_nothing_without_early_rejection() {
     let modes = "early-rejection=observe".parse().unwrap();
     let mut fixture = Fixture::with_config(|config| config.mechanisms = modes);
