@@ -170,7 +170,8 @@ impl Scheduler {
         let decision = is_next
             .then(|| self.allocator.reserve(route, &lookup, cx))
             .flatten();
-        if would_queue || (is_next && decision.is_none()) {
+        let is_saturated = decision.is_none() && (is_next || !self.router().has_capacity(cx.now));
+        if would_queue || is_saturated {
             route.propose(
                 Mechanism::Saturation,
                 &mut self.allocator.router.interventions,

@@ -230,3 +230,14 @@ fn requests_with_shared_prefix_are_dispatched_together() {
     let last_sibling = order.iter().rposition(|id| id % 2 == 0).unwrap();
     assert!(last_sibling <= 7, "{order:?}");
 }
+
+#[test]
+fn saturation_counts_the_same_requests_whether_it_acts_or_observes() {
+    for modes in ["saturation=act", "saturation=observe"] {
+        let mut fixture = Fixture::with_config(|config| config.mechanisms = modes.parse().unwrap());
+
+        fixture.submit_many(3, || request("a", 0, 100));
+
+        assert_eq!(fixture.interventions, [Mechanism::Saturation; 3], "{modes}");
+    }
+}

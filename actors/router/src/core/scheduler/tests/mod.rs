@@ -19,6 +19,7 @@ use crate::core::context::{CacheIndex, Context, SharedState};
 use crate::core::decision::RoutingDecision;
 use crate::core::effect::{Effect, RouteRejection};
 use crate::core::model_router::ModelRouter;
+use crate::mechanisms::Mechanism;
 use crate::policy::PolicyConfig;
 use crate::queue::{QueueConfig, QueueRejection, ShedReason};
 use crate::request::{RouteId, SchedulingRequest};
@@ -96,6 +97,7 @@ struct Fixture {
     num_submitted: u64,
     routed: Vec<(u64, RoutingDecision)>,
     rejected: Vec<(u64, QueueRejection)>,
+    interventions: Vec<Mechanism>,
 }
 
 impl Fixture {
@@ -133,6 +135,7 @@ impl Fixture {
             num_submitted: 0,
             routed: Vec::new(),
             rejected: Vec::new(),
+            interventions: Vec::new(),
         };
         fixture.report_backlogs([FULL; 2]);
         fixture
@@ -179,6 +182,7 @@ impl Fixture {
                 Effect::Routed(id, assignment) => self.routed.push((id.0, assignment.decision)),
                 Effect::Rejected(id, RouteRejection::Queue(why)) => self.rejected.push((id.0, why)),
                 Effect::Rejected(..) => panic!("{effect:?}"),
+                Effect::Intervened(mechanism, _) => self.interventions.push(mechanism),
                 _ => {}
             }
         }
