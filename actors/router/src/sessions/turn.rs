@@ -184,6 +184,11 @@ impl Turn {
         AGENT_EVIDENCE.contains(&self.evidence)
     }
 
+    /// Returns a key that the choices of one prompt of a request share.
+    pub(crate) fn prompt_key(&self) -> Option<(RequestId, BlockHash)> {
+        Some((self.request, self.prefixes.first()?.hash))
+    }
+
     fn num_blocks(&self) -> u32 {
         self.prefixes.first().map_or(0, |whole| whole.blocks)
     }

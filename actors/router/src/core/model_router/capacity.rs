@@ -8,7 +8,7 @@ use starling_kv::index::{CacheOwner, Overlap};
 use super::ModelRouter;
 use crate::disagg::native::retain_decode_capable;
 use crate::policy::ScoringContext;
-use crate::request::SchedulingRequest;
+use crate::request::{Placement, SchedulingRequest};
 use crate::workers::saturation_thresholds::{QueueReason, best_effort_limit};
 use crate::workers::table::WorkerSlot;
 
@@ -37,17 +37,20 @@ impl ModelRouter {
     }
 
     /// Whether an eligible worker can run the request and still keep headroom for new arrivals: a
-    /// quarter of its sequence slots and KV blocks, and less than one step of queued prefill.
+    /// quarter of its sequence slots and KV blocks, and less than one step of queued prefill. A choice
+    /// that is placed with its first choice adds no prefill.
     pub fn has_spare_capacity(&mut self, request: &SchedulingRequest<'_>, now: Duration) -> bool {
         self.collect_available(request, false, 0, now);
         let workers = &self.workers;
         let sequences = request.num_choices.max(1);
+        let shares_prefill = matches!(request.placement, Placement::On(_));
         self.eligible.iter().any(|&slot| {
             let limits = workers.limits[slot];
             let in_flight = workers.in_flight(slot).saturating_add(sequences);
             let max_blocks = u64::from(best_effort_limit(limits.kv_blocks));
             in_flight <= best_effort_limit(limits.max_num_seqs)
-                && workers.queued_tokens(slot) < u64::from(limits.max_num_batched_tokens)
+                && (shares_prefill
+                    || workers.queued_tokens(slot) < u64::from(limits.max_num_batched_tokens))
                 && (limits.kv_blocks == 0 || workers.used_blocks(slot) <= max_blocks)
         })
     }

@@ -2,10 +2,10 @@
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use starling_ids::{ModelId, WorkerId};
+use starling_ids::{BlockHash, ModelId, RequestId, WorkerId};
 use starling_kv::index::Overlap;
 use starling_protocol::decision::{AttemptStatus, RequestOutcome};
 use starling_protocol::routing::RequestProgress;
@@ -50,6 +50,8 @@ pub(super) struct Allocator {
     pub(super) ledger: Ledger,
     pub(super) sessions: Sessions,
     pub(super) running: BTreeMap<RouteId, RunningRoute>,
+    /// The running choice that prefills each long prompt on its own worker.
+    first_choices: HashMap<(RequestId, BlockHash), ReservationId>,
     block_size: u32,
 }
 
@@ -60,6 +62,7 @@ impl Allocator {
             ledger: Ledger::default(),
             sessions: Sessions::default(),
             running: BTreeMap::new(),
+            first_choices: HashMap::new(),
             block_size: block_size.max(1),
         }
     }
@@ -221,6 +224,18 @@ impl Allocator {
         self.router.eligible_workers(&route.scheduling_request(now))
     }
 
+    /// Returns the worker that runs an earlier choice of the same prompt, if it has slots for more.
+    pub(super) fn first_choice_worker(&self, route: &PendingRoute) -> Option<WorkerSlot> {
+        let turn = route.turn.as_ref().filter(|_| route.is_new())?;
+        let reservation = self.first_choices.get(&turn.prompt_key()?)?;
+        let slot = self.router.reserved_slot(*reservation)?;
+
+        let workers = self.router.workers();
+        let sequences = u64::from(workers.in_flight(slot)) + route.claim.resources.sequences;
+        let fits = sequences <= u64::from(workers.limits[slot].max_num_seqs);
+        (fits && workers.is_healthy(slot)).then_some(slot)
+    }
+
     /// Reserves a worker that has capacity for the request.
     pub(super) fn reserve(
         &mut self,
@@ -269,7 +284,7 @@ impl Allocator {
         Some(decision)
     }
 
-    fn select(
+    pub(super) fn select(
         &mut self,
         route: &PendingRoute,
         placement: Placement<'_>,
@@ -317,6 +332,11 @@ impl Allocator {
             };
             self.sessions
                 .start_turn(turn, selected, workers, &mut self.ledger, cx.now);
+            if let Some(key) = turn.prompt_key().filter(|_| decision.source.is_none()) {
+                self.first_choices
+                    .entry(key)
+                    .or_insert(decision.reservation);
+            }
         }
 
         let attempt = new_attempt(&route, &decision, cx.now);
@@ -490,6 +510,12 @@ impl Allocator {
         self.ledger.running.release(&route.claim);
         self.router.release(route.reservation);
         if let Some(turn) = route.turn {
+            if let Some(key) = turn.prompt_key()
+                && self.first_choices.get(&key) == Some(&route.reservation)
+            {
+                self.first_choices.remove(&key);
+            }
+
             let workers = self.router.workers();
             self.sessions
                 .end_turn(turn, workers, self.block_size, &mut self.ledger, cx.now);

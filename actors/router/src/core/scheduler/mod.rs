@@ -37,7 +37,7 @@ use crate::queue::{
     Entry, FairQueue, Flow, LOOKAHEAD, Lane, QueueConfig, QueueRejection, ShedReason, WaitBudget,
     Work,
 };
-use crate::request::RouteId;
+use crate::request::{Placement, RouteId};
 use crate::sessions::default_wait_target;
 use crate::workers::saturation_thresholds::QueueReason;
 
@@ -144,8 +144,8 @@ impl Scheduler {
         WaitBudget::new(max_wait, *deadline, &timeouts, prefill, service, now)
     }
 
-    /// Reserves a worker for a request that need not queue. Only a request that was dispatched before
-    /// may overtake those that wait for capacity.
+    /// Reserves a worker for a request that need not queue. Only a request that was dispatched before,
+    /// in whole or in part, may overtake those that wait for capacity.
     fn try_bypass(
         &mut self,
         route: &mut PendingRoute,
@@ -159,11 +159,20 @@ impl Scheduler {
         }
 
         let is_next = route.is_retry() || self.queue.lane(Lane::Capacity).len() == 0;
-        let request = route.scheduling_request(cx.now);
+        let with_first_choice = self.allocator.first_choice_worker(route).map(Placement::On);
+        let mut request = route.scheduling_request(cx.now);
+        request.placement = with_first_choice.unwrap_or(request.placement);
         if route.input.request.best_effort
             && !(is_next && self.router_mut().has_spare_capacity(&request, cx.now))
         {
             return Err(Blocked::Refuse(RouteRejection::NoSpareCapacity));
+        }
+
+        // The first choice may have saturated its worker, but any other would prefill the prompt again.
+        if let Some(placement) = with_first_choice
+            && let Some(decision) = self.allocator.select(route, placement, &lookup, cx)
+        {
+            return Ok(decision);
         }
 
         let would_queue = self.observes_saturation(route.block_size);

@@ -31,6 +31,25 @@ fn queued_request_uses_cache_state_at_dispatch() {
 }
 
 #[test]
+fn further_choices_join_the_worker_that_prefills_their_prompt() {
+    for (content, choices, joins) in [(1, 1, true), (1, 3, true), (2, 1, false)] {
+        let mut fixture = Fixture::new();
+        fixture.report_backlogs([0; 2]);
+        let first = fixture.submit(with_prompt("", chain(1, 400)));
+
+        let further = edited(with_prompt("", chain(content, 400)), |request| {
+            request.request = RequestId(first.into());
+            request.choices = choices;
+            request.best_effort = choices > 1;
+        });
+        fixture.run(|scheduler, cx| scheduler.submit(RouteId(1), further, &[], cx));
+
+        let workers = [0, 1].map(|index| &fixture.routed[index].1.worker);
+        assert_eq!(workers[0] == workers[1], joins);
+    }
+}
+
+#[test]
 fn evicted_prefix_loses_its_priority() {
     let mut fixture = Fixture::new();
     let blocks = chain(2, 40);
