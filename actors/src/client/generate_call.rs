@@ -39,7 +39,8 @@ pub struct GenerateCall {
     pub tokens_per_minute: Option<u64>,
     /// The client's name for the session.
     pub session: Option<String>,
-    /// How the response ends, which the caller may set until it has read the last frame.
+    /// How the response ends, which the caller may set until it drops the stream or reads past the
+    /// last frame.
     pub ending: SharedTurnEnding,
     /// The weights that answer. Until there is output, they may replace those that `spec` names.
     pub origin: ResponseOrigin,

@@ -103,9 +103,9 @@ impl GenerateStream {
 }
 
 impl Drop for ResponseReader {
-    /// Reports the outcome of a stream that is dropped early, for example on a stop string match.
+    /// Reports the outcome of a stream that is dropped at its last frame, or earlier at a stop string.
     fn drop(&mut self) {
-        if self.outcome.output_tokens > 0 {
+        if self.outcome.output_tokens > 0 || self.num_unfinished == 0 {
             self.finish();
         }
     }
@@ -134,6 +134,11 @@ struct ResponseReader {
 
 impl ResponseReader {
     async fn next(&mut self) -> Option<Result<GenerateFrame, GenerateError>> {
+        // Reported only now, because the caller may have found a tool call in the last frame.
+        if self.num_unfinished == 0 {
+            self.finish();
+        }
+
         while !self.failed {
             let received = tokio::select! {
                 biased;
@@ -302,11 +307,6 @@ impl ResponseReader {
         self.record_progress(&frame);
         if frame.finish.is_some() {
             self.num_unfinished = self.num_unfinished.saturating_sub(1);
-            if self.num_unfinished == 0 {
-                // Release the reservation now, so that the next routing decision sees the free
-                // capacity.
-                self.finish();
-            }
         }
         frame
     }
@@ -319,7 +319,7 @@ impl ResponseReader {
 
         if let Some(output) = &frame.pass_through {
             self.outcome.prompt_tokens = output.prompt_tokens.unwrap_or(self.outcome.prompt_tokens);
-            // The outcome is reported before the gateway sees a call in the last frame.
+            // A gateway that buffers for a slow client sees the call after the outcome is reported.
             if !output.tool_calls.is_empty() {
                 self.dispatcher.ending.record(TurnEnding::ToolCall);
             }

@@ -9,8 +9,10 @@ mod sharding;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use futures::StreamExt;
 use futures::future::join_all;
 use starling_protocol::generate::GenerateError;
+use starling_protocol::session::TurnEnding;
 use starling_router::queue::QueueConfig;
 
 use crate::test_harness::{
@@ -313,5 +315,31 @@ async fn every_decision_can_be_explained() {
 
     // The client's trace matches the shard's record.
     assert_eq!(trace.records(), [record]);
+    harness.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tool_call_found_in_the_last_frame_is_reported() {
+    let harness = TestNode::start_ready("shard-ending", TestModel::new(), 1).await;
+    let call = harness.call(spec(prompt(1, 60), 1), Duration::from_secs(20));
+    let request = call.request;
+    let ending = call.ending.clone();
+    let mut stream = harness
+        .node
+        .client()
+        .generate(call)
+        .await
+        .expect("accepted");
+
+    while let Some(frame) = stream.next().await {
+        if frame.expect("a frame").finish.is_some() {
+            ending.record(TurnEnding::ToolCall);
+        }
+    }
+
+    harness.wait_until_idle().await;
+    let record = harness.node.explain(request).await.remove(0);
+    let outcome = record.outcome.expect("the outcome is recorded");
+    assert_eq!(outcome.ending, TurnEnding::ToolCall);
     harness.shutdown().await;
 }
