@@ -14,7 +14,7 @@ from .process import free_port
 @dataclass
 class Reply:
     body: Any
-    """A JSON document, or a list of events to stream."""
+    """A JSON document, raw bytes, or a list of events to stream."""
     status: int = 200
     hold: bool = False
     """Keeps the response open until the client disconnects."""
@@ -40,6 +40,8 @@ class _Handler(BaseHTTPRequestHandler):
         replies = {"/health": Reply({}), "/v1/models": Reply({"data": self.server.models})}
         if self.server.is_pooling:
             replies["/pooling"] = Reply({}, 405)
+        if self.server.metrics:
+            replies["/metrics"] = Reply(self.server.metrics.encode())
         self.send(replies.get(self.path, Reply({}, 404)))
 
     def do_POST(self) -> None:
@@ -50,7 +52,7 @@ class _Handler(BaseHTTPRequestHandler):
         if "Starling probe" in str(body):
             return self.send(self.server.default)
         self.server.requests.append({"path": self.path, **body})
-        self.send(self.server.script.popleft() if self.server.script else self.server.default)
+        self.send(self.server.respond(body))
 
     def send(self, reply: Reply) -> None:
         with contextlib.suppress(ConnectionError):
@@ -59,6 +61,8 @@ class _Handler(BaseHTTPRequestHandler):
             if isinstance(reply.body, list):
                 for event in reply.body:
                     self.wfile.write(f"data: {json.dumps(event)}\n\n".encode())
+            elif isinstance(reply.body, bytes):
+                self.wfile.write(reply.body)
             else:
                 self.wfile.write(json.dumps(reply.body).encode())
             if reply.hold:
@@ -74,6 +78,7 @@ class ScriptedServer(ThreadingHTTPServer):
     """Responds to POST requests from `script`, and with `default` once that is empty."""
 
     request_queue_size = 128
+    metrics = ""
 
     def __init__(self, owner: str = "vllm", is_pooling: bool = False) -> None:
         super().__init__(("127.0.0.1", free_port()), _Handler)
@@ -87,6 +92,9 @@ class ScriptedServer(ThreadingHTTPServer):
         self.requests: list[Any] = []
         self.disconnected = threading.Event()
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
+
+    def respond(self, body: Any) -> Reply:
+        return self.script.popleft() if self.script else self.default
 
     def __exit__(self, *_: object) -> None:
         self.shutdown()
