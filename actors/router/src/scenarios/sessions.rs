@@ -45,8 +45,12 @@ struct Agents {
 
 impl Agents {
     fn new(turns: impl IntoIterator<Item = Request>) -> Self {
+        Self::with_speed(PREFILL_MS_PER_TOKEN, turns)
+    }
+
+    fn with_speed(prefill_ms_per_token: f64, turns: impl IntoIterator<Item = Request>) -> Self {
         let mut fleet = Fleet::new(1, 64, 1);
-        fleet.prefill_ms_per_token = PREFILL_MS_PER_TOKEN;
+        fleet.prefill_ms_per_token = prefill_ms_per_token;
         let turns = turns.into_iter().collect();
         let mut agents = Self { fleet, turns };
         agents.run(secs(10));
@@ -116,6 +120,13 @@ fn evicted_session_waits_until_another_one_leaves() {
         (6_500.0..7_500.0).contains(&session.waited_ms),
         "{session:?}"
     );
+}
+
+#[test]
+fn no_agent_is_held_before_the_prefill_speed_is_measured() {
+    let mut agents = Agents::with_speed(0.0, (0..4).map(turn).map(cached));
+
+    assert_eq!(agents.wait_of(turn(9)), 0.0);
 }
 
 #[test]

@@ -51,6 +51,11 @@ pub(crate) fn is_tracked(request: &SchedulingRequest<'_>, workers: &WorkerTable)
 
 /// Returns the wait target that suits the workers.
 pub(crate) fn default_wait_target(workers: &WorkerTable, block_size: u32) -> Duration {
+    // A guessed speed can be off by a factor of a hundred, and so would the hold.
+    if !workers.has_prefill_rate() {
+        return Duration::ZERO;
+    }
+
     let fill_times =
         (workers.occupied_slots()).map(|slot| workers.cache_fill_time(slot, block_size));
     let known = fill_times.filter(|time| !time.is_zero());
