@@ -53,6 +53,7 @@ GROUPS = {
         "rolling-replacement": serving("hit rate of agent sessions while workers are replaced", "rolling_replacement"),
         "peer-kv-pull": serving("TTFT with KV blocks pulled from a peer", "peer_kv_pull"),
         "disk-offload": serving("TTFT with KV blocks restored from disk", "disk_offload"),
+        "queued-prefetch": serving("agents on a disk tier, with and without prefetching", "queued_prefetch"),
         "output-equivalence": serving("identical output on every KV transfer path", "output_equivalence"),
         "remote-engine": serving("Starling in front of vLLM or llama.cpp", "remote_engine"),
         "network-faults": serving("recovery from partitions, freezes and packet loss (root)", "network_faults"),

@@ -26,7 +26,7 @@ pub(super) fn scenario(mechanism: Mechanism) -> Result<(Workload, Measure), NotS
         Mechanism::Sessions => (cache_thrashing(), Measure::Goodput),
         Mechanism::Prefetch => {
             return Err(NotSimulated(
-                "disk reads and KV copies take no simulated time",
+                "needs a disk tier; run `bench/run.py queued-prefetch`",
             ));
         }
         Mechanism::Quarantine => (poison_request(), Measure::Restarts),
