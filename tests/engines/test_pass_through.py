@@ -2,6 +2,8 @@
 
 import json
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from typing import Any
 
 import pytest
@@ -267,6 +269,30 @@ def test_pooling_model_rejects_chat_and_recovers_from_a_stall(cluster: Cluster) 
         body = {"model": "ours", "query": "a", "documents": ["b"]}
         assert node.post("/v1/rerank", body) == {"results": []}
         assert "the server has recovered" in node.log()
+
+
+def test_queued_request_is_refused_when_its_adapter_is_unloaded(cluster: Cluster) -> None:
+    with ScriptedServer() as server, ExitStack() as connections:
+        server.models.append({"id": "tuned", "parent": "theirs", "root": "tuned"})
+        node = start_node(cluster, server, "--max-num-seqs", 1, "--queue-timeout-secs", 40)
+
+        def send(model: str) -> HTTPConnection:
+            body = {"model": model, "messages": HI}
+            return connections.enter_context(closing(node.send("/v1/chat/completions", body)))
+
+        # One running and one waiting request saturate the worker.
+        for _ in range(2):
+            server.script.append(Reply([chunk(content="Hi")], hold=True))
+            send("ours")
+        wait_until(lambda: node.metric("starling_router_decisions_total") == 2, "a full worker")
+        queued = send("tuned")
+        wait_until(lambda: node.metric("starling_router_queue_depth") == 1, "a queued request")
+
+        server.models.pop()
+
+        response = queued.getresponse()
+        assert response.status == 503
+        assert "tuned" in json.load(response)["error"]["message"]
 
 
 def test_aliases_of_the_flag_and_the_engine_select_one_model(cluster: Cluster) -> None:

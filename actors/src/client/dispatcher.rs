@@ -357,14 +357,7 @@ impl RequestDispatcher {
                 &self.spec,
                 &self.context
             ));
-            let changed = pin!(async {
-                loop {
-                    sleep(CATALOG_POLL_INTERVAL).await;
-                    if self.must_reroute() || self.is_stranded() || self.needs_draining_worker() {
-                        break;
-                    }
-                }
-            });
+            let changed = pin!(self.workers_changed());
             match select(routing, changed).await {
                 Either::Left((routed, _)) => Some(routed),
                 Either::Right(_) => None,
@@ -382,6 +375,31 @@ impl RequestDispatcher {
             None => true,
         };
         routed.unwrap_or_else(|| Err(RpcError::unavailable("the workers are updating; retry")))
+    }
+
+    /// Completes when a queued request has nothing left to wait for.
+    async fn workers_changed(&self) {
+        let mut last_eligible_at = Instant::now();
+        loop {
+            sleep(CATALOG_POLL_INTERVAL).await;
+            if self.must_reroute() || self.is_stranded() || self.needs_draining_worker() {
+                return;
+            }
+
+            // An unloaded adapter looks the same as a worker that is about to restart.
+            if !self.has_only_ineligible_workers() {
+                last_eligible_at = Instant::now();
+            } else if last_eligible_at.elapsed() >= FAILOVER_TIMEOUT {
+                return;
+            }
+        }
+    }
+
+    fn has_only_ineligible_workers(&self) -> bool {
+        let request = &self.route_request;
+        let catalog = self.client.catalog_cache.catalog();
+        let model = catalog.models.get(&request.model);
+        model.is_some_and(|model| !model.has_eligible_worker(&request.constraints))
     }
 
     fn has_eligible_decoder(&self) -> bool {
