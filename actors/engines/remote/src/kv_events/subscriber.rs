@@ -61,7 +61,10 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
 
                 // Replayed blocks need the adapters' digests, which the first health check finds.
                 let mut confirmed_at = context.confirmed_at.subscribe();
-                let _ = timeout(CONNECT_TIMEOUT, confirmed_at.wait_for(Option::is_some)).await;
+                let confirmed = timeout(CONNECT_TIMEOUT, confirmed_at.wait_for(Option::is_some));
+                if confirmed.await.is_err() {
+                    tracing::debug!(%endpoint, "reading KV events before the adapters are known");
+                }
 
                 let mut subscriber = Subscriber::new(&context, &sender);
                 let Err(error) = subscriber.run(socket).await;
