@@ -377,7 +377,7 @@ impl RequestDispatcher {
         routed.unwrap_or_else(|| Err(RpcError::unavailable("the workers are updating; retry")))
     }
 
-    /// Completes when a queued request has nothing left to wait for.
+    /// Completes when the request's eligible workers pause, drain, change weights or are gone.
     async fn workers_changed(&self) {
         let mut last_eligible_at = Instant::now();
         loop {

@@ -109,7 +109,7 @@ pub(crate) struct TaskContext {
     pub(crate) health_check_trigger: Notify,
     /// The [`ServerState::confirmed_at`] of the last state in the event channel.
     pub(crate) confirmed_at: watch::Sender<Option<Instant>>,
-    /// The digests of that state's LoRA adapters, by name.
+    /// The digests of the loaded LoRA adapters, by name.
     pub(crate) adapter_digests: watch::Sender<LoraAdapters>,
     /// The KV connector's latest report, for the health check to identify.
     pub(crate) report: Mutex<Option<Arc<StateReport>>>,

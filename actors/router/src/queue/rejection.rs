@@ -16,7 +16,7 @@ pub enum ShedReason {
     Displaced,
     /// The wait budget is spent.
     Timeout,
-    /// Not even the request's first token could meet its client's timeout.
+    /// The first token would arrive after the client's timeout.
     ClientTimeout,
     /// The request's deadline passed.
     Deadline,

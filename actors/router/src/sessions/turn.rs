@@ -184,7 +184,7 @@ impl Turn {
         AGENT_EVIDENCE.contains(&self.evidence)
     }
 
-    /// Returns a key that the choices of one prompt of a request share.
+    /// Identifies a prompt within its request. All `n` choices have the same key.
     pub(crate) fn prompt_key(&self) -> Option<(RequestId, BlockHash)> {
         Some((self.request, self.prefixes.first()?.hash))
     }

@@ -50,7 +50,7 @@ pub(super) struct Allocator {
     pub(super) ledger: Ledger,
     pub(super) sessions: Sessions,
     pub(super) running: BTreeMap<RouteId, RunningRoute>,
-    /// The running choice that prefills each long prompt on its own worker.
+    /// The reservation of each long prompt's first choice, unless its prefill is remote.
     first_choices: HashMap<(RequestId, BlockHash), ReservationId>,
     block_size: u32,
 }

@@ -127,7 +127,7 @@ impl Scheduler {
         } = &route.input;
         let max_tokens = request.max_output_tokens / request.choices.max(1);
         let output_tokens = self.allocator.ledger.output_tokens(tenant).upper_estimate();
-        // A default prefill speed is a guess, which must not have a request refused.
+        // Never refuse a request based on an unmeasured prefill speed.
         let is_measured = self.router().workers().has_prefill_rate();
         let prefill = if is_measured { prefill } else { Duration::ZERO };
         let service = self
@@ -144,8 +144,8 @@ impl Scheduler {
         WaitBudget::new(max_wait, *deadline, &timeouts, prefill, service, now)
     }
 
-    /// Reserves a worker for a request that need not queue. Only a request that was dispatched before,
-    /// in whole or in part, may overtake those that wait for capacity.
+    /// Reserves a worker for a request that need not queue. Only retries and further choices of a
+    /// running prompt may overtake queued requests.
     fn try_bypass(
         &mut self,
         route: &mut PendingRoute,
@@ -376,8 +376,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns until when a request that seems out of time can still start, because others have cached
-    /// its prefix while it waited.
+    /// Recomputes the latest start that meets the client's timeout, because the prefix may have been
+    /// cached since the request arrived. Returns `None` if that time has passed.
     fn later_useful_start(&mut self, id: RouteId, cx: &Context<'_>) -> Option<Duration> {
         let route = &self.queue.get(id)?.payload;
         let request = route.scheduling_request(cx.now);

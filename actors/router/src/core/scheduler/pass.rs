@@ -55,7 +55,7 @@ pub(super) struct DispatchPass<'a, 'cx> {
     preemption: Option<&'a mut PreemptionPass>,
     cx: &'a mut Context<'cx>,
     cursor: Cursor,
-    /// The groups whose workers are all saturated. A pass frees nothing.
+    /// The groups whose workers are all saturated. They stay so for the rest of the pass.
     saturated_groups: HashSet<u64>,
     /// The groups in which an agent stays held. Later agents must not take the room that it needs.
     held_groups: HashSet<u64>,
