@@ -136,6 +136,7 @@ def test_agents_keep_their_cache_when_a_worker_is_replaced(cluster: Cluster, rev
     agents.run(1)
 
     cluster.join(node, *worker, "--label", f"revision={revision}")
+    wait_until(lambda: node.count_routable_workers() == 2, "the new worker")
     with ThreadPoolExecutor(1) as pool:
         stopped = pool.submit(old.terminate)
         agents.assert_cache_is_kept()

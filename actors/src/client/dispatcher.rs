@@ -38,8 +38,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::attempt::Attempt;
 use super::error_classification::{
-    AttemptHistory, failure_kind, is_interruption, is_prefill_failure, is_worker_failure,
-    to_generate_error,
+    AttemptHistory, failure_kind, is_interruption, is_prefill_failure, is_rejected,
+    is_worker_failure, to_generate_error,
 };
 use super::route_request::{RouteRequestBuilder, selection_key};
 use super::routing::{ReservationGuard, WorkerAssignment, assign_locally, route};
@@ -699,7 +699,8 @@ impl RequestDispatcher {
             }
 
             let is_interrupted = is_interruption(&error);
-            self.saw_stale_state |= is_interrupted;
+            // The successor of a draining worker may be missing from this node's catalog too.
+            self.saw_stale_state |= is_interrupted || is_rejected(&error, RpcErrorKind::Draining);
             if is_interrupted && (history.exclude.contains(worker) || num_requeues == MAX_REQUEUES)
             {
                 break;
@@ -707,8 +708,8 @@ impl RequestDispatcher {
 
             // If a router shard picked an overloaded or changed worker, its view was stale. Queue at
             // the router again without using up an attempt.
-            let is_overloaded = reservation.is_from_shard()
-                && matches!(&error, StreamError::Rejected(error) if error.kind == RpcErrorKind::Overloaded);
+            let is_overloaded =
+                reservation.is_from_shard() && is_rejected(&error, RpcErrorKind::Overloaded);
             if (is_interrupted || is_overloaded) && num_requeues < MAX_REQUEUES {
                 num_requeues += 1;
             } else {

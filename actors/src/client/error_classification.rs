@@ -139,6 +139,11 @@ pub(super) fn is_interruption(error: &StreamError) -> bool {
     error.param.as_deref() == Some(INTERRUPTED_PARAM)
 }
 
+/// Returns whether the worker refused the attempt with an error of `kind`.
+pub(super) fn is_rejected(error: &StreamError, kind: RpcErrorKind) -> bool {
+    matches!(error, StreamError::Rejected(error) if error.kind == kind)
+}
+
 fn is_engine_busy(error: &StreamError) -> bool {
     matches!(error, StreamError::Failed(error) if error.kind == RpcErrorKind::Overloaded && error.param.is_none())
 }

@@ -83,11 +83,7 @@ class Cluster:
         ]
         self.wait_ready()
 
-        def num_routable() -> int:
-            rows = gateway.cli_json("instances")
-            return sum(row["kind"] == "worker" and row["routable"] == "yes" for row in rows)
-
-        wait_until(lambda: num_routable() == len(nodes), "all workers")
+        wait_until(lambda: gateway.count_routable_workers() == len(nodes), "all workers")
         return gateway, nodes
 
     def wait_ready(self) -> None:

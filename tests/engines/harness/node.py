@@ -63,3 +63,7 @@ class Node(Process, Client):
 
     def cli_json(self, *arguments: str) -> Any:
         return json.loads(self.cli(*arguments, "--json"))
+
+    def count_routable_workers(self) -> int:
+        rows = self.cli_json("instances")
+        return sum(row["kind"] == "worker" and row["routable"] == "yes" for row in rows)
