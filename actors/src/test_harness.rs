@@ -587,6 +587,7 @@ pub(crate) fn spec(prompt: Vec<TokenId>, max_tokens: u32) -> GenerateSpec {
         structured_output: None,
         version: None,
         pass_through: None,
+        media: Vec::new(),
     }
 }
 

@@ -9,6 +9,7 @@ use starling_kv::hash::HashSeed;
 use thiserror::Error;
 
 use crate::disagg::KvSource;
+use crate::media::MediaItem;
 use crate::model::ModelVersion;
 use crate::pass_through::{PassThroughOutput, PassThroughRequest};
 use crate::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
@@ -51,6 +52,9 @@ pub struct GenerateSpec {
     /// Set if the engine renders and parses the request. `prompt` is then only a routing key, which
     /// workers do not receive, and of the sampling parameters only the seed applies.
     pub pass_through: Option<Arc<PassThroughRequest>>,
+    /// The [media](crate::media) in `prompt`, in order.
+    #[serde(default)]
+    pub media: Vec<MediaItem>,
 }
 
 /// Error `param` for a rejected structured output constraint. The gateway maps it to the API field
@@ -96,6 +100,7 @@ impl GenerateSpec {
             structured_output: None,
             version: self.version,
             pass_through: None,
+            media: Vec::new(),
         }
     }
 

@@ -29,6 +29,7 @@ pub mod generate;
 mod golden_tests;
 pub mod health;
 pub mod load;
+pub mod media;
 pub mod model;
 pub mod multipart;
 pub mod origin;

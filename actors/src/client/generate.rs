@@ -49,6 +49,7 @@ pub(super) async fn generate(
     let route_builder = RouteRequestBuilder::new(&call.spec, &card);
     let route_request = route_builder.build(&call);
     let is_pass_through = call.spec.pass_through.is_some();
+    let has_media = !call.spec.media.is_empty();
     if is_pass_through {
         // The routing key is not made of tokens, so it must never reach an engine.
         call.spec.prompt = Vec::new();
@@ -79,7 +80,7 @@ pub(super) async fn generate(
 
     let attempt = dispatcher.dispatch().await?;
     let stream = GenerateStream::new(attempt, dispatcher, charge);
-    if is_pass_through {
+    if is_pass_through || has_media {
         // Only the engine can validate the request, and its rejection must precede HTTP 200.
         return stream.wait_for_output().await;
     }

@@ -7,6 +7,7 @@ use starling_engine::{DisaggPhase, SubmitError};
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
+use starling_protocol::media::MediaItem;
 use starling_protocol::model::ModelVersion;
 use starling_protocol::pass_through::PassThroughRequest;
 use starling_protocol::sampling::{SamplingParams, StopParams};
@@ -51,6 +52,7 @@ pub(crate) struct EngineRequest {
     pub(crate) structured_output: Option<StructuredOutput>,
     pub(crate) priority: i32,
     pub(crate) pass_through: Option<Arc<PassThroughRequest>>,
+    pub(crate) media: Vec<MediaItem>,
     pub(crate) trace_parent: Option<String>,
     /// Output channel, sized for the request's maximum output so that the engine thread never
     /// blocks.
@@ -88,6 +90,7 @@ impl EngineRequest {
             structured_output: spec.structured_output,
             priority: context.priority,
             pass_through: spec.pass_through,
+            media: spec.media,
             trace_parent: context.trace_parent.clone(),
             outbox,
             admission,

@@ -140,6 +140,7 @@ fn build_spec(
         structured_output: None,
         version: Some(ModelVersion::from_card(card)),
         pass_through,
+        media: Vec::new(),
     }
 }
 

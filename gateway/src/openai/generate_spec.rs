@@ -80,6 +80,7 @@ pub fn build_spec(
         cache_salt: params.cache_salt.clone(),
         structured_output: params.constraint().cloned(),
         pass_through: None,
+        media: Vec::new(),
     })
 }
 

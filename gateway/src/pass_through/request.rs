@@ -245,5 +245,6 @@ pub(super) fn wrap_request(
         partial_outputs: Vec::new(),
         structured_output: None,
         pass_through: Some(Arc::new(request)),
+        media: Vec::new(),
     }
 }

@@ -16,6 +16,7 @@ use twox_hash::XxHash3_128;
 use super::dynamic_value::DynamicValue;
 use super::medium::Medium;
 use crate::groups::{SparseGroup, SparseKind};
+use crate::hash::media::MediaDigest;
 
 /// Maximum payload size, far above what one engine step produces.
 pub const MAX_PAYLOAD_BYTES: usize = 16 << 20;
@@ -53,7 +54,8 @@ pub struct StoredBlocks {
     pub adapter: Result<Option<String>, UnnamedAdapter>,
     /// The tenant's cache salt, if reported explicitly.
     pub salt: Option<String>,
-    /// Additional hash inputs per block; may be empty. Non-string keys are `None`.
+    /// Additional hash inputs per block; may be empty. Non-string keys are `None`. Media that
+    /// Starling sent is [marked](crate::hash::media) in `tokens` instead.
     pub extra_keys: Vec<Vec<Option<String>>>,
     /// Storage medium, such as `GPU` or `CPU`; `None` means device memory.
     pub medium: Option<String>,
@@ -340,19 +342,40 @@ impl EventFields {
         }
     }
 
-    fn into_stored(self) -> StoredBlocks {
+    /// Marks the media items that `extra_keys` name in the tokens, and returns the other keys.
+    fn mark_media(&mut self) -> Vec<Vec<Option<String>>> {
+        let mut blocks = self.tokens.chunks_mut(self.block_size.max(1));
+        let mark_block = |keys: &DynamicValue| {
+            let tokens = blocks.next().unwrap_or_default();
+            let mut others = Vec::new();
+            for key in keys.items() {
+                if let [DynamicValue::Text(id), DynamicValue::Integer(offset)] = key.items()
+                    && let Some(digest) = MediaDigest::from_engine_id(id)
+                {
+                    // The offset is negative if the item starts in an earlier block.
+                    if let Ok(offset) = usize::try_from(*offset) {
+                        digest.toggle_mark(tokens, offset);
+                    }
+                } else {
+                    others.push(key.as_str().map(str::to_owned));
+                }
+            }
+            others
+        };
+        self.extra_keys.items().iter().map(mark_block).collect()
+    }
+
+    fn into_stored(mut self) -> StoredBlocks {
         // SGLang sends a map containing the salt at the position of `lora_name`.
         let sglang_salt = self.lora.get("cache_salt").and_then(DynamicValue::as_str);
-        let salt = self.salt.or_else(|| sglang_salt.map(str::to_owned));
+        let salt = self.salt.take().or_else(|| sglang_salt.map(str::to_owned));
         let adapter = match (self.lora.as_str(), self.lora_id) {
             (Some(name), _) => Ok(Some(name.to_owned())),
             (None, None | Some(0)) => Ok(None),
             (None, Some(_)) => Err(UnnamedAdapter),
         };
-        let key = |key: &DynamicValue| key.as_str().map(str::to_owned);
-        let keys = |block: &DynamicValue| block.items().iter().map(key).collect();
         StoredBlocks {
-            extra_keys: self.extra_keys.items().iter().map(keys).collect(),
+            extra_keys: self.mark_media(),
             hashes: self.hashes,
             parent: self.parent,
             tokens: self.tokens,

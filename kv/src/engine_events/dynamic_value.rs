@@ -5,15 +5,16 @@ use std::fmt;
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-/// Preserves strings, lists and string-keyed maps, and discards other values.
+/// Preserves strings, integers, lists and string-keyed maps, and discards other values.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) enum DynamicValue {
     #[default]
     Nil,
     Text(String),
+    Integer(i128),
     List(Vec<DynamicValue>),
     Map(Vec<(String, DynamicValue)>),
-    /// A number, byte string or boolean.
+    /// A float, byte string or boolean.
     Other,
 }
 
@@ -64,11 +65,11 @@ impl<'de> Deserialize<'de> for DynamicValue {
             fn visit_bool<E>(self, _: bool) -> Result<DynamicValue, E> {
                 Ok(DynamicValue::Other)
             }
-            fn visit_u64<E>(self, _: u64) -> Result<DynamicValue, E> {
-                Ok(DynamicValue::Other)
+            fn visit_u64<E>(self, number: u64) -> Result<DynamicValue, E> {
+                Ok(DynamicValue::Integer(number.into()))
             }
-            fn visit_i64<E>(self, _: i64) -> Result<DynamicValue, E> {
-                Ok(DynamicValue::Other)
+            fn visit_i64<E>(self, number: i64) -> Result<DynamicValue, E> {
+                Ok(DynamicValue::Integer(number.into()))
             }
             fn visit_f64<E>(self, _: f64) -> Result<DynamicValue, E> {
                 Ok(DynamicValue::Other)

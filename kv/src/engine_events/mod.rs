@@ -10,7 +10,7 @@
 //! own offload tiers become the host and disk tiers, and a store that it shares with other engines
 //! is published on the disk tier under [tagged](crate::hash::tag) hashes.
 //!
-//! Blocks with unknown hash inputs (multimodal data, an unnamed LoRA adapter) are skipped along
+//! Blocks with unknown hash inputs (other clients' media, an unnamed LoRA adapter) are skipped along
 //! with their descendants, so a published hash never aliases other content. At most `max_blocks`
 //! full-attention engine blocks are tracked, and about as many sparse ones.
 
@@ -45,7 +45,7 @@ use crate::tier::Tier;
 /// Cumulative counts of skipped blocks and events, by reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SkipCounts {
-    /// Blocks with unknown hash inputs: multimodal data, prompt embeddings or an unnamed adapter.
+    /// Blocks with unknown hash inputs: other clients' media, prompt embeddings or an unnamed adapter.
     pub unhashable: u64,
     /// Blocks whose parent was skipped or never received, or that are named by an unknown hash.
     pub orphans: u64,

@@ -4,6 +4,7 @@
 //! the token IDs as little-endian u32. Golden vectors keep hashes stable across releases.
 //! Specification: <https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>.
 
+pub mod media;
 pub mod tag;
 pub mod xxh3;
 mod xxh3_16_tokens;

@@ -99,6 +99,7 @@ fn generate(
         priority: 0,
         structured_output: None,
         pass_through: None,
+        media: Vec::new(),
         trace_parent: None,
     };
     let mut engine = model.create_engine();

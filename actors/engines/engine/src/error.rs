@@ -134,6 +134,9 @@ pub enum SequenceError {
     /// The engine rejected the request as invalid.
     #[error("{0}")]
     Rejected(String),
+    /// The engine takes no media with token IDs, or expanded it to another prompt.
+    #[error("{0}")]
+    Media(String),
     /// The engine failed on this request, and another worker must not continue it.
     #[error("{0}")]
     Failed(String),

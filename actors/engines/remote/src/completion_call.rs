@@ -19,6 +19,7 @@ use crate::http::{HttpError, read_body};
 use crate::pass_through::document;
 use crate::pass_through::request::classify_response;
 use crate::protocol::json_fields::{classify_error, error_message};
+use crate::protocol::media::{self, ExpectedPrompt};
 use crate::protocol::pin_rank;
 use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseError, StreamEnd};
 use crate::sse::SseDecoder;
@@ -64,7 +65,7 @@ pub(crate) async fn run(
             "gone"
         }
         Some(StreamEnd::Error(SequenceError::Busy(_))) => "busy",
-        Some(StreamEnd::Error(SequenceError::Rejected(_))) => "rejected",
+        Some(StreamEnd::Error(SequenceError::Rejected(_) | SequenceError::Media(_))) => "rejected",
         Some(StreamEnd::Error(SequenceError::Interrupted(_))) => "interrupted",
         _ => "ok",
     };
@@ -85,7 +86,18 @@ struct Attempt {
 }
 
 async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSender) -> Attempt {
-    let HttpRequest { path, body } = &request.http_request;
+    let (converted, expected_prompt) = match media::convert(&request.http_request, &request.media) {
+        Ok(converted) => converted.unzip(),
+        Err(error) => {
+            return Attempt {
+                final_chunk: ResponseChunk::error(error),
+                response: None,
+                has_output: false,
+            };
+        }
+    };
+
+    let HttpRequest { path, body } = converted.as_ref().unwrap_or(&request.http_request);
     let trace_parent = request.trace_parent.as_deref();
     let client = &context.client;
     let mut response = match request.pass_through.as_deref() {
@@ -100,9 +112,21 @@ async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSend
         }
     };
 
+    drop(converted);
+
     let mut has_output = false;
     let result = match &mut response {
-        Ok(response) => stream_response(context, response, request, sender, &mut has_output).await,
+        Ok(response) => {
+            stream_response(
+                context,
+                response,
+                request,
+                expected_prompt,
+                sender,
+                &mut has_output,
+            )
+            .await
+        }
         Err(error) => Err(error.clone()),
     };
     let final_chunk = result.unwrap_or_else(|error| {
@@ -148,9 +172,13 @@ async fn stream_response(
     context: &TaskContext,
     response: &mut Response,
     request: &mut IoRequest,
+    mut expected_prompt: Option<ExpectedPrompt>,
     sender: &EventSender,
     has_output: &mut bool,
 ) -> Result<ResponseChunk, HttpError> {
+    if expected_prompt.is_some() && response.status() != 200 {
+        return Ok(not_started(parse_media_error(response).await));
+    }
     if request.has_adapter && response.status() == 404 {
         // Try another worker without counting a failure against this one.
         let reason = "the server has unloaded the LoRA adapter".to_owned();
@@ -195,13 +223,18 @@ async fn stream_response(
             if event == b"[DONE]" {
                 break 'stream;
             }
-            let chunk = match serde_json::from_slice(&event) {
-                Ok(data) => request
-                    .parser
-                    .parse_event(&data)
-                    .unwrap_or_else(invalid_event),
-                Err(_) => unavailable("the server sent an event that is not JSON"),
+            let Ok(data) = serde_json::from_slice::<Value>(&event) else {
+                return Ok(unavailable("the server sent an event that is not JSON"));
             };
+            let chunk = request
+                .parser
+                .parse_event(&data)
+                .unwrap_or_else(invalid_event);
+            if !matches!(chunk.end, Some(StreamEnd::Error(_)))
+                && let Some(Err(error)) = expected_prompt.take().map(|prompt| prompt.check(&data))
+            {
+                return Ok(ResponseChunk::error(error));
+            }
 
             if chunk.end.is_some() {
                 return Ok(chunk);
@@ -229,6 +262,22 @@ async fn stream_response(
     Ok(unavailable(
         "the server closed the stream before the response was complete",
     ))
+}
+
+/// Classifies a non-200 response to a request with media.
+async fn parse_media_error(response: &mut Response) -> SequenceError {
+    let error = parse_error_response(response).await;
+    let reason = error.to_string();
+    match response.status().as_u16() {
+        // The LoRA adapter was unloaded.
+        404 if reason.contains("model") => SequenceError::Interrupted(reason),
+        403..=405 => SequenceError::Media(format!(
+            "the engine takes no media with token IDs ({reason}); start vLLM with --enable-scale-out"
+        )),
+        // Servers also report unusable media with this status.
+        500 => SequenceError::Busy(reason),
+        _ => error,
+    }
 }
 
 /// Classifies a non-200 response.

@@ -21,6 +21,7 @@ use starling_kv::hash::{HashSeed, block_hashes};
 use starling_kv::index::Tier;
 use starling_metrics::Metric;
 use starling_protocol::load::EngineLoad;
+use starling_protocol::media::toggle_marks;
 use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
@@ -377,6 +378,7 @@ impl RemoteEngine {
             priority: 0,
             structured_output: None,
             pass_through: None,
+            media: Vec::new(),
             trace_parent: None,
         };
 
@@ -732,7 +734,8 @@ impl Engine for RemoteEngine {
         if prompt >= context {
             return Err(SubmitError::TooLong { prompt, context });
         }
-        if let Some(id) = request.prompt.iter().copied().find(|id| *id >= vocab) {
+        let unmarked = toggle_marks(&request.prompt, &request.media);
+        if let Some(id) = unmarked.iter().copied().find(|id| *id >= vocab) {
             return Err(SubmitError::UnknownToken { id, vocab });
         }
 

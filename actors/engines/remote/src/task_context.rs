@@ -11,6 +11,7 @@ use starling_engine::{SequenceId, SequenceRequest, Waker};
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
+use starling_protocol::media::MediaItem;
 use starling_protocol::model::LoraAdapters;
 use starling_protocol::pass_through::PassThroughRequest;
 use tokio::sync::{Notify, mpsc, watch};
@@ -68,6 +69,7 @@ pub(crate) struct IoRequest {
     pub(crate) parser: Box<dyn ResponseParser>,
     /// Holds the client's fields, which are sent along with those of `http_request`.
     pub(crate) pass_through: Option<Arc<PassThroughRequest>>,
+    pub(crate) media: Vec<MediaItem>,
     /// The sequence, if it has a structured output constraint and may have to be resent.
     pub(crate) constrained: Option<Box<SequenceRequest>>,
     pub(crate) trace_parent: Option<String>,
@@ -89,6 +91,7 @@ impl IoRequest {
             http_request,
             parser,
             pass_through: None,
+            media: sequence.media.clone(),
             constrained: is_constrained.then(|| Box::new(sequence.clone())),
             trace_parent: sequence.trace_parent.clone(),
         }

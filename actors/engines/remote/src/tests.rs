@@ -69,6 +69,7 @@ pub(crate) fn request(id: u64, prompt: &[TokenId]) -> SequenceRequest {
         priority: 0,
         structured_output: None,
         pass_through: None,
+        media: Vec::new(),
         trace_parent: None,
     }
 }

@@ -64,6 +64,7 @@ impl ReplayCluster<'_> {
             priority: 0,
             structured_output: None,
             pass_through: None,
+            media: Vec::new(),
             trace_parent: None,
         }
     }

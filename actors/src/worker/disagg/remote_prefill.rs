@@ -14,6 +14,7 @@ use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::block_hashes;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
+use starling_protocol::media::toggle_marks;
 use starling_protocol::sampling::FinishReason;
 use starling_router::disagg::MIN_TRANSFER_TOKENS;
 use starling_router::workers::pull_cost_model::PullCostModel;
@@ -73,7 +74,8 @@ pub(crate) fn is_eligible(model: &dyn LoadedModel, spec: &GenerateSpec, kv_block
     let card = model.card();
     let tokens = spec.prompt.len();
     let block_size = card.block_size as usize;
-    let valid_tokens = spec.prompt.iter().all(|id| *id < card.vocab_size);
+    let unmarked = toggle_marks(&spec.prompt, &spec.media);
+    let valid_tokens = unmarked.iter().all(|id| *id < card.vocab_size);
     let fits_in_pool = tokens < card.context_length as usize
         && tokens / block_size.max(1) + 2 < kv_blocks as usize;
     spec.choices == 1

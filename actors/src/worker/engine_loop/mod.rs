@@ -29,6 +29,7 @@ use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::{OffloadOptions, OffloadStats};
 use starling_kv_transport::EngineCache;
 use starling_protocol::load::LoadReport;
+use starling_protocol::media::MEDIA_PARAM;
 use starling_protocol::model::EngineLimits;
 use starling_protocol::routing::{ENGINE_PARAM, INTERRUPTED_PARAM, NOT_STARTED_PARAM};
 use tokio::sync::{mpsc, watch};
@@ -634,6 +635,7 @@ fn to_rpc_error(error: &SequenceError) -> RpcError {
         SequenceError::Failed(_) => (RpcErrorKind::Internal, None),
         SequenceError::Busy(_) => (RpcErrorKind::Overloaded, None),
         SequenceError::Rejected(_) => (RpcErrorKind::Invalid, Some(ENGINE_PARAM)),
+        SequenceError::Media(_) => (RpcErrorKind::Invalid, Some(MEDIA_PARAM)),
     };
     RpcError {
         param: param.map(str::to_owned),
@@ -670,6 +672,7 @@ fn build_sequence_request(
         priority: engine_request.priority,
         structured_output: engine_request.structured_output.clone(),
         pass_through: engine_request.pass_through.clone(),
+        media: engine_request.media.clone(),
         trace_parent: engine_request.trace_parent.clone(),
     }
 }

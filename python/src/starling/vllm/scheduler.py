@@ -146,6 +146,9 @@ class ConnectorScheduler:
         session = self._client.session
         match request.kv_transfer_params:
             case {"starling": dict(params)} if session and params.get("session") == session.id:
+                # If vLLM expanded media to another length, the node's hashes name other blocks.
+                if params.get("num_prompt_tokens") not in (None, request.num_prompt_tokens):
+                    return
                 self._requests[request.request_id] = _RequestState(
                     request,
                     session,

@@ -138,6 +138,7 @@ fn build_request(options: u8, max_tokens: u32) -> SequenceRequest {
         priority: 0,
         structured_output: None,
         pass_through: is_pass_through.then(|| Arc::new(pass_through)),
+        media: Vec::new(),
         trace_parent: None,
     }
 }

@@ -80,6 +80,7 @@ pub(super) fn request(
         priority: 0,
         structured_output: None,
         pass_through: None,
+        media: Vec::new(),
         trace_parent: None,
     }
 }

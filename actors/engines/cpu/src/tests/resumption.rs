@@ -37,6 +37,7 @@ fn generate(
         priority: 0,
         structured_output: None,
         pass_through: None,
+        media: Vec::new(),
         trace_parent: None,
     };
     engine.submit(request).unwrap();

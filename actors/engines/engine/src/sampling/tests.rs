@@ -31,6 +31,7 @@ fn request(prompt: &[TokenId], sampling: SamplingParams) -> SequenceRequest {
         priority: 0,
         structured_output: None,
         pass_through: None,
+        media: Vec::new(),
         trace_parent: None,
     }
 }

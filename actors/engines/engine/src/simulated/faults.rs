@@ -442,6 +442,7 @@ mod tests {
             priority: 0,
             structured_output: None,
             pass_through: None,
+            media: Vec::new(),
             trace_parent: None,
         }
     }

@@ -55,6 +55,7 @@ fn request(model: &SimulatedModel, id: u64, prompt: &[TokenId]) -> SequenceReque
         priority: 0,
         structured_output: None,
         pass_through: None,
+        media: Vec::new(),
         trace_parent: None,
     }
 }

@@ -23,6 +23,7 @@ use crate::completion_call;
 use crate::http::read_body;
 use crate::options::NativeDisaggOptions;
 use crate::protocol::json_fields::{epoch_salt, parse_count, parse_token_ids, without_logprobs};
+use crate::protocol::media;
 use crate::protocol::types::{HttpRequest, ResponseChunk, StreamEnd};
 use crate::protocol::{EngineProtocol, response_parser};
 use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
@@ -134,6 +135,10 @@ impl NativeCall {
     ) -> Result<(), SequenceError> {
         params::merge(&mut request.body, params::prefill_params(context.protocol));
         let epoch = self.begin_request(context, &mut request, None);
+        // The decode worker checks the prompt.
+        if let Some((converted, _)) = media::convert(&request, &self.sequence.media)? {
+            request = converted;
+        }
 
         let transport_error = |error| {
             context.health_check_trigger.notify_one();

@@ -11,6 +11,7 @@
 pub(crate) mod json_fields;
 mod kind;
 mod llama_cpp;
+pub(crate) mod media;
 mod openai;
 mod sglang;
 pub(crate) mod structured_output;
@@ -25,6 +26,7 @@ use serde_json::json;
 use starling_engine::SequenceRequest;
 use starling_kv::hash::HashSeed;
 use starling_protocol::extra_params::{LLAMA_CPP_PARAMS, ParamTable, VLLM_PARAMS};
+use starling_protocol::media::MEDIA_PARAM;
 use starling_protocol::sampling::SamplingDefaults;
 use types::{HttpRequest, RequestContext, RequestError, ResponseParser};
 
@@ -64,7 +66,9 @@ pub(crate) fn unsupported_param(
     let salted = request.hash_seed != seed;
 
     let params: &[(bool, &'static str)] = match protocol {
-        EngineProtocol::Vllm | EngineProtocol::Sglang => &[],
+        EngineProtocol::Vllm => &[],
+        _ if !request.media.is_empty() => &[(true, MEDIA_PARAM)],
+        EngineProtocol::Sglang => &[],
         _ if sampling.prompt_logprobs.is_some() => &[(true, "prompt_logprobs")],
         EngineProtocol::Trtllm => &[
             (salted, "cache_salt"),

@@ -4,15 +4,16 @@
 //! `--enable-prompt-tokens-details`. Priority is not sent because servers without priority
 //! scheduling reject it.
 
+use itertools::Itertools;
 use serde_json::{Value, json};
 use starling_engine::{SequenceError, SequenceRequest};
 use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_fields::{
-    add_extended_sampling, cache_salt, check_list_length, check_token_count, max_event_entries,
-    num_top_logprobs, parse_count, parse_error_event, parse_optional_token_ids, parse_token_ids,
-    remaining_min_tokens,
+    add_extended_sampling, array_items, cache_salt, check_list_length, check_token_count,
+    max_event_entries, num_top_logprobs, parse_count, parse_error_event, parse_optional_token_ids,
+    parse_token_id, parse_token_ids, remaining_min_tokens,
 };
 use super::types::{
     HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
@@ -131,7 +132,11 @@ impl ResponseParser for VllmParser {
         let num_scored = echoed_ids.len() + ids.len();
         check_list_length(&choice["logprobs"], "token_logprobs", num_scored)?;
         let prompt_logprobs = attach_logprobs(&echoed_ids, &choice["logprobs"], 0)?;
-        let sampled = attach_logprobs(&ids, &choice["logprobs"], echoed_ids.len())?;
+        check_list_length(&choice["logprobs"], "content", ids.len())?;
+        let sampled = match choice["logprobs"]["content"].as_array() {
+            Some(entries) => ids.iter().zip(entries).map(parse_entry).try_collect()?,
+            None => attach_logprobs(&ids, &choice["logprobs"], echoed_ids.len())?,
+        };
 
         let end = match choice["finish_reason"].as_str() {
             None => {
@@ -192,6 +197,22 @@ fn attach_logprobs(
         })
     };
     (start..).zip(ids).map(parse_token).collect()
+}
+
+/// Parses a token's logprobs in the format of the endpoint for [media](super::media).
+fn parse_entry((&id, entry): (&TokenId, &Value)) -> Result<SampledToken, ResponseError> {
+    let logprob = |entry: &Value| entry["logprob"].as_f64().map(|value| value as f32);
+    let mut top = Vec::new();
+    for candidate in array_items(&entry["top_logprobs"]) {
+        top.push(TokenLogprob {
+            id: parse_token_id(&candidate["token_id"])?,
+            logprob: logprob(candidate).unwrap_or(f32::NEG_INFINITY),
+        });
+    }
+    top.sort_by(|a, b| b.logprob.total_cmp(&a.logprob));
+
+    let logprob = logprob(entry);
+    Ok(SampledToken { id, logprob, top })
 }
 
 /// Parses a `top_logprobs` entry with a key such as `token_id:17`.

@@ -89,6 +89,7 @@ impl Runner {
             priority: 0,
             structured_output: self.structured_output.clone(),
             pass_through: None,
+            media: Vec::new(),
             trace_parent: None,
         })?;
         Ok(())

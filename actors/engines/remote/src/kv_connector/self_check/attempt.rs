@@ -112,9 +112,9 @@ impl Attempt {
         }
 
         self.outcome = error.map(|error| match error {
-            SequenceError::Rejected(reason) | SequenceError::Failed(reason) => {
-                CheckError::Refused(reason).into()
-            }
+            SequenceError::Rejected(reason)
+            | SequenceError::Media(reason)
+            | SequenceError::Failed(reason) => CheckError::Refused(reason).into(),
             other => Outcome::Interrupted(other.to_string()),
         });
     }

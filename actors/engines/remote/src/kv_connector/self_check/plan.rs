@@ -178,6 +178,7 @@ impl Plan {
                 priority: i32::MIN,
                 structured_output: None,
                 pass_through: None,
+                media: Vec::new(),
                 trace_parent: None,
             };
             (run, request)
