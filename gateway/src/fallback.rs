@@ -16,6 +16,8 @@ pub(crate) enum Fallback {
     ReasoningTagRemoved,
     /// The engine processed a chat because the gateway has no parser for its reasoning.
     ReasoningPassThrough,
+    /// The engine processed a chat because its media cannot take the token path.
+    MediaPassThrough,
     /// The arguments of a past call were not a JSON object and became `{}`.
     HistoryArgumentsReplaced,
     /// Past messages were rewritten into a form that the chat template accepts.

@@ -14,6 +14,7 @@ pub mod config;
 mod generation;
 mod http;
 mod in_process;
+mod media;
 pub mod openai;
 mod output_constraint;
 mod parser_choice;

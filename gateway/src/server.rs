@@ -257,6 +257,7 @@ pub(crate) fn build_state(
         config,
         backend,
         render_metrics,
+        media: Default::default(),
         version_affinity: Default::default(),
         inspection_permits: Semaphore::new(ui::MAX_CONCURRENT_QUERIES),
     })

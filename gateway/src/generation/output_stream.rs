@@ -92,6 +92,7 @@ pub(crate) struct OutputStream {
 }
 
 /// A request's identity and routing inputs.
+#[derive(Clone, Copy)]
 pub(crate) struct RequestMeta<'a> {
     pub(crate) context: &'a RequestContext,
     pub(crate) identity: &'a RequestIdentity,

@@ -7,7 +7,7 @@ use super::json_parser::ValueBudget;
 use crate::fallback::Fallback;
 use crate::openai::validate::{ValidationError, invalid_value};
 
-/// Content parts that only an engine can process.
+/// Content parts that hold media.
 pub(crate) const MEDIA_PART_TYPES: [&str; 4] =
     ["image_url", "audio_url", "video_url", "input_audio"];
 pub(crate) const PART_TYPE_RULE: &str =
@@ -39,7 +39,7 @@ pub(crate) fn text_field(kind: &str) -> Option<&'static str> {
 
 /// Validates `messages`. Each returned object has `role`, `content` (string or null) and, if
 /// present, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`. Content with media stays a
-/// list of parts, which the gateway cannot render.
+/// list of parts.
 pub fn parse_messages(
     value: Option<Value>,
     max: usize,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{ModelCard, ModelVersion};
 use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
@@ -159,12 +159,25 @@ impl UnaryRequest {
     }
 }
 
-/// Estimates the memory that the body of `spec` needs: one copy, and one in transit per choice.
+/// Builds the request that makes an engine tokenize `messages` with media.
+pub(crate) fn build_tokenize_spec(messages: &[Value], card: &ModelCard) -> GenerateSpec {
+    let request = PassThroughRequest {
+        api: EngineApi::Tokenize,
+        body: json!({"messages": messages}).to_string().into(),
+        extensions: Vec::new(),
+        estimated_prompt_tokens: 0,
+        has_media: true,
+    };
+    wrap_request(request, RoutingKey::new(0), card)
+}
+
+/// Estimates the memory that the body or media of `spec` needs: one copy, and one in transit per
+/// choice.
 pub(crate) fn body_bytes(spec: &GenerateSpec) -> usize {
-    let bytes = spec
-        .pass_through
-        .as_ref()
-        .map_or(0, |request| request.body.len());
+    let bytes = match &spec.pass_through {
+        Some(request) => request.body.len(),
+        None => spec.media.iter().map(|item| item.media.url.len()).sum(),
+    };
     bytes * (1 + spec.choices as usize)
 }
 

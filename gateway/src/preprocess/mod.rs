@@ -2,6 +2,7 @@
 
 pub mod chat_template;
 mod history_rules;
+mod media_parts;
 pub mod parser_selection;
 pub mod pretokenizer;
 pub mod prompt_end;
@@ -11,7 +12,7 @@ pub mod reasoning_effort;
 pub mod render_tool_calls;
 pub mod special_tokens;
 pub mod template_capabilities;
-mod tokenization_cache;
+pub(crate) mod tokenization_cache;
 pub mod tokenizer;
 
 pub use prompt_end::PromptEnd;
@@ -63,7 +64,7 @@ pub enum PromptError {
     /// The model's workers publish no tokenizer.
     #[error("only the engine can tokenize for this model")]
     NoTokenizer,
-    /// A message contains an image, audio or video.
+    /// A message contains media that the gateway cannot render.
     #[error(
         "this model accepts only text; media needs a remote engine with --processing auto or engine"
     )]

@@ -20,7 +20,7 @@ const GENERATION_BYTES: usize = 32 << 20;
 type SegmentMap = HashMap<Box<str>, Box<[TokenId]>, RandomState>;
 
 #[derive(Debug, Default)]
-pub(super) struct TokenizationCache(Mutex<Generations>);
+pub(crate) struct TokenizationCache(Mutex<Generations>);
 
 #[derive(Debug, Default)]
 struct Generations {
@@ -42,16 +42,23 @@ impl TokenizationCache {
             return encode();
         }
         let key = [&salt.len().to_string(), ":", salt, text].concat();
-        // A hit can evict the old generation. `get` returns it so that it is freed after the lock
-        // is released.
-        let hit = self.0.lock().get(&key);
-        if let Some((ids, _evicted)) = hit {
+        if let Some(ids) = self.get(&key) {
             return Ok(ids);
         }
         let ids = encode()?;
-        let cached = ids.as_slice().into();
-        let _evicted = self.0.lock().insert(key.into(), cached);
+        self.insert(key, &ids);
         Ok(ids)
+    }
+
+    pub(crate) fn get(&self, key: &str) -> Option<Vec<TokenId>> {
+        // A hit can evict the old generation, which is freed after the lock is released.
+        let (ids, _evicted) = self.0.lock().get(key)?;
+        Some(ids)
+    }
+
+    pub(crate) fn insert(&self, key: String, ids: &[TokenId]) {
+        let ids = ids.into();
+        let _evicted = self.0.lock().insert(key.into(), ids);
     }
 }
 

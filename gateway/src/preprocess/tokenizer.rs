@@ -8,6 +8,7 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizers::Tokenizer;
 
 use super::chat_template::{ChatTemplate, TemplateLimits};
+use super::media_parts::MediaParts;
 use super::parser_selection::ParserSelection;
 use super::pretokenizer::CachedBpeEncoder;
 use super::reasoning_effort::EffortMapping;
@@ -172,13 +173,7 @@ impl ModelTokenizer {
         unix_s: i64,
         options: &EncodeOptions,
     ) -> Result<ChatPrompt, PromptError> {
-        if conversation
-            .messages
-            .iter()
-            .any(|message| message["content"].is_array())
-        {
-            return Err(PromptError::Media);
-        }
+        let media = MediaParts::flatten(&mut conversation.messages)?;
 
         let (Some(template), Some(capabilities)) = (&self.template, self.capabilities) else {
             return Err(PromptError::NoTemplate);
@@ -189,6 +184,7 @@ impl ModelTokenizer {
         let open_bytes = conversation.end.mark(&mut conversation.messages);
         let suffix_bytes = open_bytes.unwrap_or(SUFFIX_BYTES);
         capabilities.adapt(&mut conversation, format);
+        media.restore(&mut conversation.messages)?;
 
         let context = options.context_length;
         let needs_escaping = |texts: &[_]| self.special_tokens.occurs_in_json(texts);
@@ -236,6 +232,12 @@ impl ModelTokenizer {
     /// Returns a token as the vocabulary spells it.
     pub fn vocabulary_entry(&self, id: TokenId) -> Option<String> {
         self.tokenizer.id_to_token(id)
+    }
+
+    /// Returns whether a token was added to the trained vocabulary, as special tokens are.
+    pub fn is_added_token(&self, id: TokenId) -> bool {
+        let added = self.tokenizer.get_added_vocabulary();
+        added.get_added_tokens_decoder().contains_key(&id)
     }
 
     /// Decodes token IDs, including special tokens.

@@ -1,20 +1,24 @@
 //! `POST /v1/chat/completions`.
 
 use starling_ids::TokenId;
+use starling_protocol::media::toggle_marks;
 use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::ProcessingMode;
 
 use super::dispatch::ApiRequest;
+use super::media::MediaResolver;
 use super::prompt_output::{self, PromptTexts};
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::fallback::Fallback;
+use crate::media::expansion::PromptMedia;
 use crate::metrics::Route;
 use crate::openai::completion_writer::CompletionKind;
 use crate::openai::generate_spec::build_spec;
 use crate::openai::request::{ChatRequest, CommonParams};
 use crate::openai::tools::{ToolChoice, ToolParams};
 use crate::output_constraint::{self, Framing};
+use crate::pass_through::request::body_bytes;
 use crate::postprocess::MessageParserConfig;
 use crate::postprocess::reasoning_parser::ReasoningConfig;
 use crate::postprocess::tool_parsers::{ToolFormat, ToolParserConfig, next_call_number};
@@ -35,10 +39,11 @@ impl ApiRequest for ChatRequest {
     }
 
     async fn preprocess(
-        self,
+        mut self,
         app: &AppState,
         permit: &mut AdmissionPermit,
         card: ModelCard,
+        resolver: Option<&mut MediaResolver<'_>>,
     ) -> Result<PreprocessedRequest, RequestError> {
         let mut tools = self.tools;
         let mut params = self.params;
@@ -66,6 +71,7 @@ impl ApiRequest for ChatRequest {
             format => format?,
         };
 
+        let media = resolve_media(resolver, permit, &mut self.messages, &params).await?;
         let first_call_number = next_call_number(&self.messages);
         let echo = echoed_message(&self.messages, &params);
         let conversation = Conversation {
@@ -102,8 +108,12 @@ impl ApiRequest for ChatRequest {
             .await?;
 
         let mut tokens = params.prompt.chat_tokens(prompt.ids, tokenizer.added_bos());
+        let media = media.expand(&mut tokens.ids).ok_or(PromptError::Media)?;
         let available = params.max_prompt_tokens(card.context_length as usize);
         params.prompt.truncate(&mut tokens, available);
+        if tokens.is_truncated && !media.is_empty() {
+            return Err(PromptError::Media.into());
+        }
 
         let mut texts = PromptTexts {
             echo,
@@ -119,7 +129,12 @@ impl ApiRequest for ChatRequest {
         }
 
         let prompt_output = prompt_output::prepare(&params, permit, &tokens, texts)?;
-        let spec = build_spec(&params, &card, tokens.ids, PROMPT_FIELD, rand::random())?;
+        let mut spec = build_spec(&params, &card, tokens.ids, PROMPT_FIELD, rand::random())?;
+        if !media.is_empty() {
+            spec.prompt = toggle_marks(&spec.prompt, &media).into_owned();
+            spec.media = media;
+            permit.add_memory(body_bytes(&spec) + size_of_val(&*spec.prompt))?;
+        }
         Ok(PreprocessedRequest {
             tokenizer: Some(tokenizer),
             params,
@@ -130,6 +145,22 @@ impl ApiRequest for ChatRequest {
             prompt_outputs: Vec::from_iter(prompt_output),
         })
     }
+}
+
+async fn resolve_media(
+    resolver: Option<&mut MediaResolver<'_>>,
+    permit: &AdmissionPermit,
+    messages: &mut Vec<serde_json::Value>,
+    params: &CommonParams,
+) -> Result<PromptMedia, RequestError> {
+    if !messages.iter().any(|message| message["content"].is_array()) {
+        return Ok(PromptMedia::default());
+    }
+
+    // Engines stream no prompt logprobs for token IDs with media.
+    let resolver = resolver.filter(|_| params.output.engine_prompt_logprobs().is_none());
+    let resolver = resolver.ok_or(PromptError::Media)?;
+    Box::pin(resolver.resolve(permit, messages, params.cache_salt.clone())).await
 }
 
 /// Returns the prompt of a chat for counting, which must work beyond the context length.
@@ -146,7 +177,7 @@ pub(super) async fn tokenize_chat(
         card.processing = ProcessingMode::Gateway;
     }
 
-    let specs = request.preprocess(app, permit, card).await?.specs;
+    let specs = request.preprocess(app, permit, card, None).await?.specs;
     Ok(specs.into_iter().flat_map(|spec| spec.prompt).collect())
 }
 

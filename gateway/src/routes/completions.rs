@@ -3,6 +3,7 @@
 use starling_protocol::model::ModelCard;
 
 use super::dispatch::ApiRequest;
+use super::media::MediaResolver;
 use super::prompt_output::{self, PromptTexts};
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
@@ -33,6 +34,7 @@ impl ApiRequest for CompletionRequest {
         app: &AppState,
         permit: &mut AdmissionPermit,
         card: ModelCard,
+        _: Option<&mut MediaResolver<'_>>,
     ) -> Result<PreprocessedRequest, RequestError> {
         let bytes = permit.body_bytes();
         let mut params = self.params;

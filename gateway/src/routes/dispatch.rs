@@ -24,6 +24,7 @@ use starling_protocol::origin::ResponseOrigin;
 use starling_telemetry::request_span;
 
 use super::cold_start;
+use super::media::MediaResolver;
 use crate::admission::AdmissionPermit;
 use crate::anthropic::request::THINKING_BUDGET_FIELD;
 use crate::auth::identity::{Caller, RequestIdentity, header_priority};
@@ -48,19 +49,21 @@ pub(crate) const MODEL_VERSION_HEADER: &str = "x-starling-model-version";
 const MAX_VERSIONS_TRIED: usize = 8;
 
 /// The request type of one generation endpoint.
-pub(crate) trait ApiRequest: ParsedRequest + Send + 'static {
+pub(crate) trait ApiRequest: ParsedRequest + Send + Sync + 'static {
     const ROUTE: Route;
     const KIND: CompletionKind;
 
     /// Identifies the conversation, so that its later turns prefer the same model version.
     fn conversation_key(&self, tenant: &str) -> ConversationKey;
 
-    /// Renders, tokenizes and validates the request for one model version.
+    /// Renders, tokenizes and validates the request for one model version. Without a `resolver`,
+    /// media is an error.
     fn preprocess(
         self,
         app: &AppState,
         permit: &mut AdmissionPermit,
         card: ModelCard,
+        resolver: Option<&mut MediaResolver<'_>>,
     ) -> impl Future<Output = Result<PreprocessedRequest, RequestError>> + Send;
 }
 
@@ -301,15 +304,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         permit.set_model(&served_model.card.id);
 
         loop {
-            let span = request_span!(context.trace_parent.as_deref(), "preprocess");
-            let deadline = self.routing.timeouts.deadline;
-            let preprocessing = self.preprocess(app, &mut permit, served_model.card.clone(), path);
-            let job = app.with_deadline(arrived_at, deadline, preprocessing).await;
-            drop(span);
-            let has_limit = job
-                .as_ref()
-                .is_ok_and(|job| job.params.max_tokens.is_some());
-
+            let parsed = self.parsed.take();
             let meta = RequestMeta {
                 context,
                 identity: &self.identity,
@@ -318,6 +313,22 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 origin,
                 api_adapter: self.api_adapter.as_deref(),
             };
+            let mut media = MediaResolver {
+                app,
+                meta,
+                card: &served_model.card,
+                resolved: None,
+            };
+
+            let span = request_span!(context.trace_parent.as_deref(), "preprocess");
+            let deadline = self.routing.timeouts.deadline;
+            let preprocessing = self.preprocess(app, &mut permit, parsed, &mut media, path);
+            let job = app.with_deadline(arrived_at, deadline, preprocessing).await;
+            drop(span);
+            let has_limit = job
+                .as_ref()
+                .is_ok_and(|job| job.params.max_tokens.is_some());
+
             let result = match job {
                 Ok(job) => respond(app, meta, permit, job).await,
                 Err(error) => Err(FailedRequest { error, permit }),
@@ -340,6 +351,9 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             }
 
             path = match path {
+                ProcessingPath::Gateway if media.record_failure(&failure.error) => {
+                    ProcessingPath::Engine
+                }
                 ProcessingPath::Gateway if pass_through::should_fall_back(mode, &failure.error) => {
                     ProcessingPath::Engine
                 }
@@ -372,13 +386,15 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     }
 
     async fn preprocess(
-        &mut self,
+        &self,
         app: &AppState,
         permit: &mut AdmissionPermit,
-        card: ModelCard,
+        parsed: Option<R>,
+        media: &mut MediaResolver<'_>,
         path: ProcessingPath,
     ) -> Result<PreprocessedRequest, RequestError> {
-        let mut request = match self.parsed.take() {
+        let card = media.card.clone();
+        let mut request = match parsed {
             Some(request) => request,
             None => parse(app, permit, self.body.clone()).await?,
         };
@@ -393,7 +409,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             let body = self.body.clone();
             return pass_through::preprocess(app, permit, card, R::KIND, body, params).await;
         }
-        request.preprocess(app, permit, card).await
+        request.preprocess(app, permit, card, Some(media)).await
     }
 }
 

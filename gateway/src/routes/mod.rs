@@ -7,6 +7,7 @@ pub(crate) mod completions;
 pub(crate) mod dispatch;
 pub(crate) mod invocations;
 pub(crate) mod json_endpoint;
+mod media;
 pub(crate) mod messages;
 pub(crate) mod models;
 pub(crate) mod openapi;

@@ -27,6 +27,7 @@ use crate::auth::identity::{Caller, Scope, is_visible_ascii};
 use crate::error::{ADAPTER_HEADER, HttpError, RefusalWriter, RequestError};
 use crate::http::connection::OpenRequest;
 use crate::http::routing_headers::{DECISION_RECORD_HEADER, RoutingHeaders};
+use crate::media::cache::MediaCache;
 use crate::openai::validate::invalid_value;
 use crate::request_record::RequestRecord;
 use crate::state::tokenizer_registry::TokenizerRegistry;
@@ -42,6 +43,7 @@ pub(crate) struct AppState {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) admission: Arc<AdmissionController>,
     pub(crate) tokenizers: TokenizerRegistry,
+    pub(crate) media: MediaCache,
     pub(crate) version_affinity: Mutex<VersionAffinity>,
     pub(crate) pool: Arc<TokenizerPool>,
     pub(crate) render_metrics: crate::MetricsRenderer,

@@ -119,7 +119,7 @@ impl MessageFormat {
         let mut fields = Vec::new();
         for (key, value) in message.as_object().into_iter().flatten() {
             let mut value = Value::from(Serde(value));
-            if key == "content" && needs_parts && !value.is_none() {
+            if key == "content" && needs_parts && value.as_str().is_some() {
                 value = vec![context! { type => "text", text => value }].into();
             } else if key == "reasoning_content" {
                 fields.extend(alias.map(|alias| (alias, value.clone())));

@@ -1,0 +1,192 @@
+//! Prepares the media of a chat for the token path, or decides that it must pass through.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use starling_ids::{RequestId, TokenId};
+use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
+use starling_protocol::media::{MEDIA_PARAM, Media, MediaDigest};
+use starling_protocol::model::{ModelCard, ModelVersion};
+use starling_protocol::pass_through::ProcessingMode;
+use starling_protocol::routing::ClientTimeouts;
+
+use crate::BackendRequest;
+use crate::admission::AdmissionPermit;
+use crate::error::RequestError;
+use crate::fallback::Fallback;
+use crate::generation::output_stream::RequestMeta;
+use crate::media::cache::FallbackScope;
+use crate::media::expansion::{Expansion, ProbePrompt, PromptMedia, probe_messages};
+use crate::media::parts::take_media;
+use crate::pass_through::request::build_tokenize_spec;
+use crate::preprocess::PromptError;
+use crate::state::{AppState, unix_time_secs};
+
+/// The items of one request that engines process at a time.
+const MAX_CONCURRENT_PROBES: usize = 4;
+
+/// Finds the expansions of one request's media on one model version.
+pub(crate) struct MediaResolver<'a> {
+    pub(super) app: &'a AppState,
+    pub(super) meta: RequestMeta<'a>,
+    pub(super) card: &'a ModelCard,
+    /// Set once the request is known to have media.
+    pub(super) resolved: Option<(FallbackScope, Vec<MediaDigest>)>,
+}
+
+#[derive(Deserialize)]
+struct TokenizeResponse {
+    tokens: Vec<TokenId>,
+}
+
+impl MediaResolver<'_> {
+    /// Takes the media out of `messages`, and asks the engines about the items that are new.
+    pub(super) async fn resolve(
+        &mut self,
+        permit: &AdmissionPermit,
+        messages: &mut Vec<Value>,
+        cache_salt: Option<String>,
+    ) -> Result<PromptMedia, RequestError> {
+        if self.card.processing != ProcessingMode::Auto {
+            return Err(PromptError::Media.into());
+        }
+
+        let mut taken = std::mem::take(messages);
+        let job = move || take_media(&mut taken, cache_salt.as_deref()).zip(Some(taken));
+        let taking = self.app.pool.run(permit.tenant(), permit.body_bytes(), job);
+        let (media, taken) = taking.await?.ok_or(PromptError::Media)?;
+        *messages = taken;
+
+        let scope = FallbackScope {
+            version: ModelVersion::from_card(self.card),
+            tenant: self.meta.identity.tenant.clone(),
+            modalities: media.iter().map(|item| item.modality).collect(),
+        };
+        let falls_back = self.app.media.falls_back(&scope, Instant::now());
+        self.resolved = Some((scope, media.iter().map(|item| item.digest).collect()));
+        if falls_back {
+            return Err(PromptError::Media.into());
+        }
+
+        let this = &*self;
+        let mut expansions = stream::iter(media)
+            .map(|item| this.expand(permit, item))
+            .buffered(MAX_CONCURRENT_PROBES);
+        let context = self.card.context_length as usize;
+        let mut resolved = PromptMedia::default();
+        let mut num_tokens = 0;
+        while let Some((item, expansion)) = expansions.try_next().await? {
+            num_tokens += expansion.tokens.len();
+            if num_tokens > context {
+                let param = "messages";
+                return Err(PromptError::TooLong { param, context }.into());
+            }
+            resolved.0.push((item, expansion));
+        }
+        Ok(resolved)
+    }
+
+    async fn expand(
+        &self,
+        permit: &AdmissionPermit,
+        media: Media,
+    ) -> Result<(Media, Expansion), RequestError> {
+        let Self { app, card, .. } = *self;
+        let version = ModelVersion::from_card(card);
+        if let Some(expansion) = app.media.get(version, media.digest) {
+            return Ok((media, expansion));
+        }
+
+        let tokenizer = app.tokenizers.get(&*app.backend, card).await?;
+        let (modality, url, card) = (media.modality, Arc::clone(&media.url), card.clone());
+        let now = unix_time_secs().cast_signed();
+        let job = move || {
+            let prompt = ProbePrompt::render(&tokenizer, modality, now)?;
+            let kind = format!("{modality}_url");
+            let messages = probe_messages(vec![json!({"type": kind, &kind: {"url": url}})]);
+            Some((prompt, build_tokenize_spec(&messages, &card)))
+        };
+        let rendered = app.pool.run(permit.tenant(), media.url.len(), job).await?;
+        let (prompt, spec) =
+            rendered.ok_or_else(|| mismatch("the chat template writes no placeholder"))?;
+
+        let engine_ids = self.tokenize(permit, spec).await?;
+        let expansion = prompt
+            .find_expansion(&engine_ids)
+            .ok_or_else(|| mismatch("the engine renders another prompt than the gateway"))?;
+        app.media.insert(version, media.digest, &expansion);
+        Ok((media, expansion))
+    }
+
+    /// Runs `spec` as a request of its own, outside the client's session.
+    async fn tokenize(
+        &self,
+        permit: &AdmissionPermit,
+        spec: GenerateSpec,
+    ) -> Result<Vec<TokenId>, GenerateError> {
+        let meta = &self.meta;
+        let call = BackendRequest {
+            request: RequestId(rand::random()),
+            spec,
+            part: BatchPart::default(),
+            deadline: NO_DEADLINE,
+            timeouts: ClientTimeouts {
+                elapsed: permit.arrived_at().elapsed(),
+                ..ClientTimeouts::default()
+            },
+            trace_parent: meta.context.trace_parent.clone(),
+            baggage: meta.context.baggage.clone(),
+            identity: meta.identity.clone(),
+            session: None,
+            ending: Default::default(),
+            origin: Default::default(),
+            constraints: meta.routing.constraints.clone(),
+            decision_trace: None,
+        };
+
+        let frames = self.app.backend.generate(call).await?;
+        let chunks =
+            frames.map_ok(|frame| frame.pass_through.unwrap_or_default().document.to_vec());
+        let response = serde_json::from_slice::<TokenizeResponse>(&chunks.try_concat().await?);
+        Ok(response
+            .map_err(|_| mismatch("the engine returns no tokens"))?
+            .tokens)
+    }
+
+    /// Records a failure on the token path, and returns whether media may be its cause.
+    pub(super) fn record_failure(&self, error: &RequestError) -> bool {
+        let Some((scope, digests)) = &self.resolved else {
+            return false;
+        };
+
+        match error {
+            RequestError::Generate(GenerateError::Invalid { message, param })
+                if param.as_deref() == Some(MEDIA_PARAM) =>
+            {
+                let cache = &self.app.media;
+                for digest in digests {
+                    cache.remove(scope.version, *digest);
+                }
+                if cache.start_fallback(scope.clone(), Instant::now()) {
+                    tracing::warn!(model = %self.card.id, reason = message, "requests with media use pass-through");
+                }
+            }
+            // The engine's chat endpoint decides whether the request is invalid.
+            RequestError::Generate(GenerateError::Invalid { .. })
+            | RequestError::Prompt(PromptError::Media | PromptError::Rejected(_)) => {}
+            _ => return false,
+        }
+        Fallback::MediaPassThrough.record();
+        true
+    }
+}
+
+fn mismatch(reason: &str) -> GenerateError {
+    GenerateError::Invalid {
+        message: reason.to_owned(),
+        param: Some(MEDIA_PARAM.to_owned()),
+    }
+}
