@@ -7,6 +7,7 @@
 mod actor;
 mod connector_probe;
 mod error;
+mod flag_probe;
 pub(crate) mod group;
 mod log;
 mod monitor;
@@ -14,7 +15,6 @@ mod plan;
 mod process;
 mod python_probe;
 mod resources;
-mod streaming_probe;
 mod watchdog;
 
 use std::io::ErrorKind;
@@ -75,8 +75,10 @@ impl EngineLaunch {
             (ConnectorMode::Auto, false) | (ConnectorMode::Off, _) => false,
         };
 
-        let incremental_streaming = plan::accepts_incremental_streaming(&command)
-            && streaming_probe::supports_incremental_streaming(&command).await;
+        let optional_flag = match plan::optional_flag(&command) {
+            Some(flag) if flag_probe::supports_optional_flag(&command).await => Some(flag),
+            _ => None,
+        };
 
         let runtime_dir = RuntimeDir::create()?;
         let port = PortReservation::acquire()?;
@@ -84,7 +86,7 @@ impl EngineLaunch {
             runtime_dir: &runtime_dir.path,
             free_port: port.port,
             connector,
-            incremental_streaming,
+            optional_flag,
         };
         let mut plan = LaunchPlan::new(&command, settings, &resources)?;
         plan.warnings.extend(obstacle);

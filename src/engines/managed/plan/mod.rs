@@ -23,6 +23,8 @@ pub(super) const API_KEY_FILE: &str = "api-key";
 const DEFAULT_NIXL_LEASE_SECS: u64 = 30;
 /// Default `--native-disaggregation` of an engine group.
 const NIXL_GROUP: &str = "nixl";
+/// Makes vLLM take media along with token IDs.
+const SCALE_OUT_FLAG: &str = "enable-scale-out";
 /// Makes SGLang send only the new tokens in each event.
 const INCREMENTAL_STREAMING_FLAG: &str = "incremental-streaming-output";
 
@@ -34,8 +36,8 @@ pub(super) struct LaunchResources<'a> {
     pub(super) free_port: u16,
     /// Whether to load Starling's KV connector.
     pub(super) connector: bool,
-    /// Whether to enable SGLang's incremental streaming.
-    pub(super) incremental_streaming: bool,
+    /// The [`optional_flag`], if the installed release supports it.
+    pub(super) optional_flag: Option<&'static str>,
 }
 
 /// How to start an engine and connect to it. Not `Debug`, because it may contain API keys.
@@ -69,10 +71,14 @@ pub(super) fn accepts_connector(command: &EngineCommand) -> bool {
         && !command.flags.contains("kv-offloading-size")
 }
 
-/// Whether the engine is SGLang and the user has not chosen its streaming mode.
-pub(super) fn accepts_incremental_streaming(command: &EngineCommand) -> bool {
-    command.protocol == EngineProtocol::Sglang
-        && !command.flags.contains(INCREMENTAL_STREAMING_FLAG)
+/// Returns the flag to add that only newer releases have, unless the user has set it.
+pub(super) fn optional_flag(command: &EngineCommand) -> Option<&'static str> {
+    let flag = match command.protocol {
+        EngineProtocol::Vllm => SCALE_OUT_FLAG,
+        EngineProtocol::Sglang => INCREMENTAL_STREAMING_FLAG,
+        _ => return None,
+    };
+    (!command.flags.contains(flag)).then_some(flag)
 }
 
 impl LaunchPlan {
@@ -98,9 +104,8 @@ impl LaunchPlan {
         plan.configure_connector(command, resources);
         plan.configure_lease(command)?;
 
-        if resources.incremental_streaming {
-            plan.added_args
-                .push(format!("--{INCREMENTAL_STREAMING_FLAG}"));
+        if let Some(flag) = resources.optional_flag {
+            plan.added_args.push(format!("--{flag}"));
         }
         if command.disables_prefix_cache() {
             plan.warnings.push("the engine's prefix cache is off, so every prompt is recomputed; remove --no-enable-prefix-caching or --disable-radix-cache");

@@ -19,7 +19,7 @@ fn try_plan(line: &str, yaml: &str, settings: &[(Key, &str)]) -> Result<LaunchPl
         runtime_dir: "/run/s",
         free_port: 9000,
         connector: accepts_connector(&command) && !is_group,
-        incremental_streaming: accepts_incremental_streaming(&command),
+        optional_flag: optional_flag(&command),
     };
     LaunchPlan::new(&command, settings.collect(), &resources)
 }
@@ -92,7 +92,10 @@ fn engine_config_file_is_not_overridden() {
     let yaml = "host: '0.0.0.0' # public\nport: 1\napi_key:\n  - one\n  - two\n\
                 kv-events-config:\n  enable_kv_cache_events: true\nkv-offloading-size: 4\n";
     let plan = try_plan("vllm serve --config c.yaml --port 2", yaml, &[]).unwrap();
-    assert_eq!(plan.added_args, ["--enable-prompt-tokens-details"]);
+    assert_eq!(
+        plan.added_args,
+        ["--enable-prompt-tokens-details", "--enable-scale-out"]
+    );
     assert_eq!(plan.address, "127.0.0.1:2");
     assert_eq!(plan.api_key.as_deref(), Some("one"));
     assert_eq!(
