@@ -124,6 +124,7 @@ async fn run_prompt(
         structured_output: None,
         priority: 0,
         pass_through: None,
+        media: Vec::new(),
         trace_parent: None,
         outbox,
         admission,

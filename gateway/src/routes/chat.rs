@@ -157,10 +157,8 @@ async fn resolve_media(
         return Ok(PromptMedia::default());
     }
 
-    // Engines stream no prompt logprobs for token IDs with media.
-    let resolver = resolver.filter(|_| params.output.engine_prompt_logprobs().is_none());
     let resolver = resolver.ok_or(PromptError::Media)?;
-    Box::pin(resolver.resolve(permit, messages, params.cache_salt.clone())).await
+    Box::pin(resolver.resolve(permit, messages, params)).await
 }
 
 /// Returns the prompt of a chat for counting, which must work beyond the context length.

@@ -21,6 +21,7 @@ use crate::generation::output_stream::RequestMeta;
 use crate::media::cache::FallbackScope;
 use crate::media::expansion::{Expansion, ProbePrompt, PromptMedia, probe_messages};
 use crate::media::parts::take_media;
+use crate::openai::request::CommonParams;
 use crate::pass_through::request::build_tokenize_spec;
 use crate::preprocess::PromptError;
 use crate::state::{AppState, unix_time_secs};
@@ -48,12 +49,13 @@ impl MediaResolver<'_> {
         &mut self,
         permit: &AdmissionPermit,
         messages: &mut Vec<Value>,
-        cache_salt: Option<String>,
+        params: &CommonParams,
     ) -> Result<PromptMedia, RequestError> {
         if self.card.processing != ProcessingMode::Auto {
             return Err(PromptError::Media.into());
         }
 
+        let cache_salt = params.cache_salt.clone();
         let mut taken = std::mem::take(messages);
         let job = move || take_media(&mut taken, cache_salt.as_deref()).zip(Some(taken));
         let taking = self.app.pool.run(permit.tenant(), permit.body_bytes(), job);
@@ -67,7 +69,8 @@ impl MediaResolver<'_> {
         };
         let falls_back = self.app.media.falls_back(&scope, Instant::now());
         self.resolved = Some((scope, media.iter().map(|item| item.digest).collect()));
-        if falls_back {
+        // Engines stream no prompt logprobs for token IDs with media.
+        if falls_back || params.output.engine_prompt_logprobs().is_some() {
             return Err(PromptError::Media.into());
         }
 

@@ -16,6 +16,7 @@ mod extensions;
 mod harness;
 mod in_process;
 mod malformed;
+mod media;
 mod metrics;
 mod model_families;
 mod model_versions;

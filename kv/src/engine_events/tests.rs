@@ -395,6 +395,29 @@ fn resolved_salt_seeds_adapter_blocks_of_vllm_and_sglang() {
 }
 
 #[test]
+fn media_blocks_have_the_hashes_of_the_marked_prompt() {
+    let digest = crate::hash::media::MediaDigest(u128::MAX / 7);
+    let mut marked = [5; 16];
+    digest.toggle_mark(&mut marked, 6);
+    let blocks = block_hashes(SEED.scoped(None, Some("salt")), &marked, 8);
+
+    let translate = |id: &str| {
+        let event = serde_json::json!({
+            "type": "BlockStored", "block_hashes": [1, 2], "token_ids": vec![5; 16],
+            "block_size": 8, "extra_keys": [[[id, 6], "salt"], [[id, -2]]],
+        });
+        apply(&mut EventTranslator::new(SEED, 8, 100), event)
+    };
+    let expected = [KvEvent::Stored {
+        parent: None,
+        blocks,
+    }];
+    assert_eq!(translate(&digest.to_string()), expected);
+    assert_eq!(translate(&format!("uuid:{digest}")), expected);
+    assert_eq!(translate("content:1f"), []);
+}
+
+#[test]
 fn adapter_blocks_get_the_digest_only_if_the_engine_reports_no_salts() {
     // An engine that lists extra keys would have listed our salt, so those blocks are not ours.
     let unsalted = serde_json::json!([["sql"]]);

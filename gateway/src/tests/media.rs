@@ -1,0 +1,151 @@
+//! Tests for chats with media on the token path.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use starling_ids::TokenId;
+use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
+use starling_protocol::media::{MEDIA_PARAM, toggle_marks};
+use starling_protocol::pass_through::{EngineApi, PassThroughOutput};
+use starling_protocol::sampling::FinishReason;
+
+use super::harness::TestGateway;
+use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockResponse};
+use crate::fixtures::{frame, tokenizer};
+
+const PLACEHOLDER: &str = "<|endoftext|>";
+const TEMPLATE: &str = "{% for message in messages %}\
+    {% if message.content is string %}{{ message.content }}{% else %}\
+    {% for part in message.content %}{{ part.text or '<|endoftext|>' }}{% endfor %}\
+    {% endif %}|{% endfor %}";
+const PROBE: &str = "#What is this?|A test.|Go on.|";
+
+/// Tokenizes `text`, in which each `#` is an image of eight tokens.
+fn encode(text: &str) -> Vec<TokenId> {
+    let expanded = text.replace('#', &PLACEHOLDER.repeat(8));
+    let encoding = tokenizer()
+        .encode(expanded, false)
+        .expect("any text encodes");
+    encoding.get_ids().to_vec()
+}
+
+/// An engine that renders the probe conversation as `probe`.
+fn engine(probe: &'static str, takes_media: bool) -> Arc<MockCluster> {
+    MockCluster::with_template(TEMPLATE, move |call| {
+        if call.spec.pass_through.is_some() {
+            let output = PassThroughOutput {
+                document: json!({"tokens": encode(probe)}).to_string().into(),
+                ..PassThroughOutput::default()
+            };
+            return MockResponse::frames(vec![GenerateFrame {
+                pass_through: Some(Box::new(output)),
+                ..frame(0, &[], Some(FinishReason::Stop))
+            }]);
+        }
+
+        let mut response = MockResponse::text("ok", FinishReason::Stop);
+        if !takes_media {
+            response.accept = AcceptBehavior::Reject(GenerateError::Invalid {
+                message: "no media".to_owned(),
+                param: Some(MEDIA_PARAM.to_owned()),
+            });
+        }
+        response
+    })
+    .with_pass_through()
+}
+
+/// A chat of one message. The parts that are `data:` URLs are images.
+fn chat(parts: &[&str]) -> Value {
+    let to_part = |part: &&str| {
+        if part.starts_with("data:") {
+            json!({"type": "image_url", "image_url": {"url": part}})
+        } else {
+            json!({"type": "text", "text": part})
+        }
+    };
+    let content: Value = parts.iter().map(to_part).collect();
+    json!({"messages": [{"role": "user", "content": content}]})
+}
+
+/// Sends `chats` to one gateway, and returns the request that served each.
+async fn serve<const N: usize>(cluster: &Arc<MockCluster>, chats: [Value; N]) -> [GenerateSpec; N] {
+    let gateway = TestGateway::new(cluster);
+    let mut specs = Vec::new();
+    for chat in chats {
+        let response = gateway.chat(chat).await;
+        assert_eq!(response.status, 200, "{}", response.text());
+        specs.extend(cluster.calls().pop().map(|call| call.spec));
+    }
+    specs.try_into().expect("one request per chat")
+}
+
+/// Returns the endpoint of each request, or `None` for the token path.
+fn endpoints(cluster: &MockCluster) -> Vec<Option<EngineApi>> {
+    let calls = cluster.calls().into_iter();
+    calls
+        .map(|call| Some(call.spec.pass_through?.api))
+        .collect()
+}
+
+#[tokio::test]
+async fn engine_is_asked_once_about_each_image() {
+    let cluster = engine(PROBE, true);
+    let chats = [
+        chat(&["ab", "data:,1"]),
+        chat(&["ab", "data:,1", "c", "data:,2"]),
+    ];
+    let [first, second] = serve(&cluster, chats).await;
+
+    assert_eq!(
+        toggle_marks(&second.prompt, &second.media),
+        encode("ab#c#|")
+    );
+    assert_eq!(first.prompt[..8], second.prompt[..8]);
+    let probe = Some(EngineApi::Tokenize);
+    assert_eq!(endpoints(&cluster), [probe, None, probe, None]);
+}
+
+#[tokio::test]
+async fn other_bytes_or_another_salt_make_another_prompt() {
+    let mut salted = chat(&["data:,1"]);
+    salted["cache_salt"] = "other".into();
+    let chats = [chat(&["data:,1"]), chat(&["data:,2"]), salted];
+    let [first, other, salted] = serve(&engine(PROBE, true), chats).await;
+
+    assert_ne!(first.prompt, other.prompt);
+    assert_ne!(first.media[0].media.digest, salted.media[0].media.digest);
+}
+
+#[tokio::test]
+async fn text_cannot_stand_in_for_an_image() {
+    let chats = [
+        chat(&[PLACEHOLDER, "data:,1"]),
+        chat(&["\u{fdd1}0", "data:,1"]),
+    ];
+    let [escaped, forged] = serve(&engine(PROBE, true), chats).await;
+
+    assert_eq!(escaped.media[0].span.start, PLACEHOLDER.len());
+    assert!(forged.pass_through.is_some());
+}
+
+#[tokio::test]
+async fn model_whose_engine_renders_another_prompt_passes_through() {
+    let cluster = engine("#What is this?|A test.|Go on.|Assistant:", true);
+    serve(&cluster, [chat(&["data:,1"]), chat(&["data:,2"])]).await;
+
+    let expected = [EngineApi::Tokenize, EngineApi::Chat, EngineApi::Chat];
+    assert_eq!(endpoints(&cluster), expected.map(Some));
+}
+
+#[tokio::test]
+async fn engine_without_the_token_endpoint_is_tried_once() {
+    let cluster = engine(PROBE, false);
+    serve(&cluster, [chat(&["data:,1"]), chat(&["data:,2"])]).await;
+
+    let chat = Some(EngineApi::Chat);
+    assert_eq!(
+        endpoints(&cluster),
+        [Some(EngineApi::Tokenize), None, chat, chat]
+    );
+}
