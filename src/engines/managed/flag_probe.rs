@@ -1,6 +1,6 @@
 //! Checks that the engine's installed release supports its [optional flag](super::plan::optional_flag).
 
-use starling_engine_remote::EngineProtocol;
+use starling_backend_remote::EngineProtocol;
 
 use super::plan::EngineCommand;
 use super::python_probe::run_probe;
