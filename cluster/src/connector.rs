@@ -9,7 +9,7 @@ use crate::discovery::DirectoryHandle;
 use crate::limits;
 use crate::supervision::TaskSpawner;
 use crate::transport::link::LinkLayer;
-use crate::transport::stream::{Context, Endpoints, OpenedStream, StreamError, local};
+use crate::transport::stream::{Context, Endpoints, OpenedStream, StreamError, local, upload};
 use crate::transport::wire::OpenHeader;
 
 /// Looks up a stream's target node in service discovery. Rejects streams addressed to an earlier
@@ -47,10 +47,10 @@ impl Connector {
         context: Context,
         body: Bytes,
     ) -> Result<OpenedStream, StreamError> {
-        if body.len() > limits::MAX_FRAME_PAYLOAD {
+        if body.len() > limits::MAX_OPEN_BODY {
             return Err(StreamError::TooLarge {
                 len: body.len(),
-                limit: limits::MAX_FRAME_PAYLOAD,
+                limit: limits::MAX_OPEN_BODY,
             });
         }
 
@@ -80,6 +80,15 @@ impl Connector {
                     body,
                 )
                 .await
+            }
+            Some(_) if body.len() > limits::MAX_FRAME_PAYLOAD => {
+                let limit = context.open_timeout() + limits::upload_time(body.len());
+                let target = Bytes::from(endpoint.to_string());
+                let endpoint = EndpointName::new(upload::UPLOAD_ENDPOINT).expect("a valid name");
+                let header = OpenHeader { endpoint, context };
+                let stream = self.links.open(node, incarnation, header, target).await?;
+                let sent = tokio::time::timeout(limit, Box::pin(upload::send(stream, body))).await;
+                sent.unwrap_or(Err(StreamError::Deadline))
             }
             Some(_) => {
                 let endpoint = endpoint.clone();

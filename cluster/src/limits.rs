@@ -4,8 +4,10 @@
 
 use std::time::Duration;
 
-/// Maximum payload of a data, open or accept frame. The gateway's body limit must be lower.
+/// Maximum payload of a data, open or accept frame.
 pub const MAX_FRAME_PAYLOAD: usize = 8 << 20;
+/// Maximum initial body of a stream. The gateway's body limit must be lower.
+pub const MAX_OPEN_BODY: usize = 128 << 20;
 /// Maximum size of a frame's MessagePack header.
 pub const MAX_FRAME_HEADER: usize = 64 << 10;
 /// Maximum frame size, excluding the length prefix.
@@ -62,6 +64,11 @@ pub const STREAM_INACTIVITY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum length of a label key or value.
 pub const MAX_LABEL_BYTES: usize = 1024;
+
+/// Returns the time to allow for sending a stream's initial body of `len` bytes, at 4 MB/s.
+pub const fn upload_time(len: usize) -> Duration {
+    Duration::from_millis(len as u64 / 4_000)
+}
 
 const _: () = {
     assert!(MAX_FRAME_PAYLOAD < MAX_FRAME_BYTES);

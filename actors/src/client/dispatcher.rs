@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::future::{Either, select};
 use serde::Serialize;
+use starling_cluster::limits::upload_time;
 use starling_cluster::transport::stream::{
     Context, OpenedStream, RpcError, RpcErrorKind, StreamError,
 };
@@ -815,8 +816,9 @@ impl RequestDispatcher {
         let mesh = self.client.catalog_cache.mesh();
         let node = &routed.worker.node;
         let context = self.context.clone();
+        let limit = ACCEPT_TIMEOUT + upload_time(body.len());
         let opening = mesh.open(node, routed.incarnation, &endpoint, context, body.into());
-        timeout(ACCEPT_TIMEOUT, opening)
+        timeout(limit, opening)
             .await
             .map_err(|_| StreamError::Deadline)?
     }

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_cluster::limits::upload_time;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{Context, OpenedStream};
 use starling_ids::{AttemptId, TokenId};
@@ -207,10 +208,11 @@ async fn open_stream(
     let endpoint = endpoints::worker_kv(producer.worker.index);
     let mesh = request.mesh;
     let context = request.context.clone();
+    let limit = OPEN_TIMEOUT + upload_time(body.len());
     let opening = mesh.open(node, producer.incarnation, &endpoint, context, body.into());
     let opened = tokio::select! {
         biased;
-        opened = timeout(OPEN_TIMEOUT, opening) => opened,
+        opened = timeout(limit, opening) => opened,
         () = request.wait_for_deadline() => return Err(LeaseOutcome::TimedOut),
     };
 

@@ -29,6 +29,7 @@ use crate::supervision::{
 };
 use crate::transport::link::{CONTROL_ENDPOINT, ControlEndpoint, LinkLayer, LinkLayerArgs};
 use crate::transport::stream::Endpoints;
+use crate::transport::stream::upload::{UPLOAD_ENDPOINT, UploadHandler};
 use crate::transport::wire::{Hello, PROTOCOL, PeerKind};
 
 pub(super) struct NodeStartup {
@@ -55,6 +56,8 @@ impl NodeStartup {
         let blob_cache = Arc::new(BlobCache::default());
         let blob_handler = Arc::new(BlobHandler(blob_cache.clone()));
         endpoints.serve(EndpointName::new(BLOB_ENDPOINT)?, blob_handler);
+        let upload_handler = Arc::new(UploadHandler(Arc::downgrade(&endpoints.table)));
+        endpoints.serve(EndpointName::new(UPLOAD_ENDPOINT)?, upload_handler);
 
         let directory = DirectoryHandle::new(self.initial_record());
         let membership = MembershipHandle::default();

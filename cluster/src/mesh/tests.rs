@@ -235,3 +235,48 @@ async fn node_recovers_from_actor_panics() {
         mesh.leave().await;
     }
 }
+
+/// Rejects any other initial body than its own, and otherwise behaves like [`Echo`].
+struct ExpectBody(Bytes);
+
+impl StreamHandler for ExpectBody {
+    fn open(&self, mut incoming: IncomingStream) -> BoxFuture<'static, ()> {
+        if incoming.body != self.0 {
+            incoming.acceptor.reject(RpcError::invalid("another body"));
+            return Box::pin(async {});
+        }
+        incoming.body = Bytes::from_static(b"accepted");
+        Echo.open(incoming)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn body_larger_than_a_frame_is_accepted_or_rejected_like_any_other() {
+    let key = ClusterKey::generate();
+    let dir = tempfile::tempdir().unwrap();
+    let a = start(&key, "upload-a", dir.path(), &[]).await;
+    let b = start(&key, "upload-b", dir.path(), &[a.address()]).await;
+    wait_for_snapshot(&a, "b", |snapshot| snapshot.node(b.node()).is_some()).await;
+    wait_for_snapshot(&b, "a", |snapshot| snapshot.node(a.node()).is_some()).await;
+
+    let body = Bytes::from(b"abc".repeat(crate::limits::MAX_FRAME_PAYLOAD / 2));
+    let name = EndpointName::new("t/large/run").unwrap();
+    b.endpoints()
+        .serve(name.clone(), Arc::new(ExpectBody(body.clone())));
+
+    for from in [&a, &b] {
+        let context = Context::new(RequestId(1), Duration::from_secs(60));
+        let open = |body| from.open(b.node(), b.incarnation(), &name, context.clone(), body);
+
+        let mut opened = open(body.clone()).await.unwrap();
+        assert_eq!(opened.reply, "accepted");
+        opened.tx.send(Bytes::from("next")).await.unwrap();
+        assert_eq!(opened.rx.recv().await, Some(Ok(Bytes::from("next"))));
+
+        let rejection = StreamError::Rejected(RpcError::invalid("another body"));
+        assert_eq!(open(body.slice(1..)).await.unwrap_err(), rejection);
+
+        let excessive = open(vec![0; crate::limits::MAX_OPEN_BODY + 1].into()).await;
+        assert!(matches!(excessive, Err(StreamError::TooLarge { .. })));
+    }
+}

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use starling_cluster::limits::upload_time;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{Context, OpenedStream};
 use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
@@ -45,13 +46,11 @@ impl SenderAddress {
         request: &DirectRequest,
         limit: Duration,
     ) -> Result<OpenedStream, ReceiveError> {
-        let opening = self.mesh.open(
-            &self.node,
-            self.incarnation,
-            &self.endpoint,
-            context,
-            encode(request),
-        );
+        let body = encode(request);
+        let limit = limit + upload_time(body.len());
+        let opening = self
+            .mesh
+            .open(&self.node, self.incarnation, &self.endpoint, context, body);
         let opened = timeout(limit, opening).await;
         opened
             .map_err(|_| ReceiveError::Peer(LeaseOutcome::PeerLost))?

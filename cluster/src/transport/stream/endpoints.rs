@@ -74,11 +74,13 @@ impl Drop for Acceptor {
     }
 }
 
+pub(crate) type HandlerTable = RwLock<HashMap<EndpointName, Arc<dyn StreamHandler>>>;
+
 /// The endpoints of this node, for both remote and in-process callers. Cheap to clone.
 #[derive(Clone, Default, derive_more::Debug)]
 #[debug("Endpoints")]
 pub struct Endpoints {
-    table: Arc<RwLock<HashMap<EndpointName, Arc<dyn StreamHandler>>>>,
+    pub(crate) table: Arc<HandlerTable>,
 }
 
 impl Endpoints {

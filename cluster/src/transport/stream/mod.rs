@@ -12,6 +12,7 @@ pub(crate) mod receive_queue;
 pub(crate) mod receiver;
 pub(crate) mod send_credits;
 pub(crate) mod sender;
+pub(crate) mod upload;
 pub(crate) mod window;
 
 #[cfg(test)]
