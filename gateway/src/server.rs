@@ -248,6 +248,7 @@ pub(crate) fn build_state(
     Arc::new(AppState {
         admission: AdmissionController::new(&config.limits),
         tokenizers: TokenizerRegistry::new(pool.clone(), TemplateLimits::from(&config.limits)),
+        media_clients: Default::default(),
         pool,
         stream_buffer: Quota::new(Resource {
             capacity: config.max_stream_buffer_bytes,

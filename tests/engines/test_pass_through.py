@@ -17,7 +17,7 @@ OPINIONS = 2
 TOOLS = [{"type": "function", "function": {"name": "f", "parameters": {"type": "object"}}}]
 
 
-def with_image(url: str = "https://example.com/a.png", **fields: Any) -> list[Any]:
+def with_image(url: str = "data:image/png;base64,AAAA", **fields: Any) -> list[Any]:
     image = {"type": "image_url", "image_url": {"url": url}, **fields}
     return [{"role": "user", "content": [image, {"type": "text", "text": "What is this?"}]}]
 
@@ -49,7 +49,7 @@ def gateway(module_cluster: Cluster, shared_server: ScriptedServer) -> Node:
     with (module_cluster.dir / "api.keys").open("a") as keys:
         keys.write("secret-key-of-a tenant=a\nsecret-key-of-b tenant=b\n")
         keys.write("secret-key-of-limited tenant=limited budget=6000\n")
-    gateway = module_cluster.up("--role", "gateway,router", "--allowed-media-hosts", "example.com")
+    gateway = module_cluster.up("--role", "gateway,router")
     flags = ["--engine-url", shared_server.url, "--served-model-name", "ours"]
     # With an event source, routers keep an exact index for the workers.
     flags += ["--kv-events-endpoint", f"tcp://127.0.0.1:{free_port()}"]

@@ -47,9 +47,6 @@ pub struct RoutingConstraints {
     /// Whether the engine tokenizes the prompt. The request's block hashes then match no KV event,
     /// and its blocks cannot be transferred.
     pub pass_through: bool,
-    /// Whether the engine may fetch media from a server that the client controls.
-    #[serde(default)]
-    pub fetches_media: bool,
 }
 
 impl RoutingConstraints {

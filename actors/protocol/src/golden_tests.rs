@@ -119,7 +119,7 @@ fn route_messages() {
     let constraints = json!({
         "worker": worker(3), "selector": "zone=a", "tolerations": ["batch"], "explain": true,
         "revision": "r", "adapter": "lora", "adapter_digest": "digest", "tenant_slots_percent": 9,
-        "pass_through": false, "fetches_media": false,
+        "pass_through": false,
     });
     let request = json!({
         "request": 1, "model": {"name": "m", "version": 2}, "hashes": [3], "prompt_tokens": 4,

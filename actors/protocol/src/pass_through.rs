@@ -103,15 +103,8 @@ pub struct PassThroughRequest {
     pub extensions: Vec<String>,
     /// Stands in for the prompt length until the engine reports its usage.
     pub estimated_prompt_tokens: u32,
-    /// Whether the engine has to fetch or decode images, audio or video.
+    /// Whether the engine has to decode images, audio or video.
     pub has_media: bool,
-}
-
-impl PassThroughRequest {
-    /// Returns whether the engine may have to fetch a URL, whose content can change between attempts.
-    pub fn may_fetch_media(&self) -> bool {
-        self.has_media && !self.api.is_audio() && self.body.windows(3).any(|bytes| bytes == b"://")
-    }
 }
 
 /// Maximum size of a response that is one JSON document.

@@ -434,10 +434,7 @@ impl RequestDispatcher {
     /// Reports a failed attempt to the router and releases its reservation.
     pub(super) async fn record_failure(&mut self, attempt: &mut Attempt, error: &StreamError) {
         let kind = failure_kind(error).filter(|_| Instant::now() < self.deadline);
-        // A client's media server could fail one attempt and not the next, to have a worker blamed.
-        let pass_through = self.spec.pass_through.as_ref();
-        let is_retryable = self.can_resume(error)
-            && !pass_through.is_some_and(|request| request.may_fetch_media());
+        let is_retryable = self.can_resume(error);
         let reservation = attempt.reservation.take();
 
         if let Some(kind) = kind {

@@ -67,8 +67,6 @@ impl RouteRequestBuilder {
             constraints: RoutingConstraints {
                 explain: call.trace.is_some(),
                 pass_through: spec.pass_through.is_some(),
-                fetches_media: (spec.pass_through.as_ref())
-                    .is_some_and(|request| request.may_fetch_media()),
                 adapter: spec.adapter.clone(),
                 adapter_digest: spec.adapter_digest.clone(),
                 ..call.constraints.clone()

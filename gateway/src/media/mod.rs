@@ -2,4 +2,5 @@
 
 pub(crate) mod cache;
 pub(crate) mod expansion;
+pub(crate) mod hosts;
 pub(crate) mod parts;

@@ -3,7 +3,6 @@
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::media_hosts::MediaHost;
 use crate::fallback::Fallback;
 use crate::openai::messages::{MEDIA_PART_TYPES, PART_TYPE_RULE, strip_billing_line, text_field};
 use crate::openai::validate::{ValidationError, invalid_value};
@@ -24,11 +23,7 @@ const MESSAGE_FIELDS: [&str; 8] = [
 ];
 
 /// Removes unknown message fields, validates the content parts and returns whether any is media.
-/// Adds the hosts of media URLs to `hosts`.
-pub(super) fn sanitize_messages(
-    messages: &mut [Value],
-    hosts: &mut Vec<MediaHost>,
-) -> Result<bool, ValidationError> {
+pub(super) fn sanitize_messages(messages: &mut [Value]) -> Result<bool, ValidationError> {
     let mut has_media = false;
     for (index, message) in messages.iter_mut().enumerate() {
         let param = || format!("messages[{index}].content");
@@ -40,7 +35,7 @@ pub(super) fn sanitize_messages(
         match message.get_mut("content") {
             Some(Value::Array(parts)) => {
                 for (index, part) in parts.iter_mut().enumerate() {
-                    has_media |= sanitize_part(&format!("{}[{index}]", param()), part, hosts)?;
+                    has_media |= sanitize_part(&format!("{}[{index}]", param()), part)?;
                 }
             }
             None | Some(Value::Null | Value::String(_)) if is_object => {}
@@ -92,11 +87,7 @@ fn remove_billing_line(content: &mut Value) {
 
 /// Keeps only a part's type and payload, and returns whether it is media. In particular, vLLM uses
 /// `uuid` as the key of a media cache that all tenants share.
-fn sanitize_part(
-    param: &str,
-    part: &mut Value,
-    hosts: &mut Vec<MediaHost>,
-) -> Result<bool, ValidationError> {
+fn sanitize_part(param: &str, part: &mut Value) -> Result<bool, ValidationError> {
     if part.is_string() {
         return Ok(false);
     }
@@ -136,9 +127,6 @@ fn sanitize_part(
             let rule =
                 "must start with https://, http:// or data:; send a local file as a data: URL";
             return Err(invalid_value(format!("{param}.{kind}.url"), rule));
-        }
-        if !url.starts_with("data:") {
-            hosts.push(MediaHost::parse(format!("{param}.{kind}.url"), url)?);
         }
     }
 

@@ -10,7 +10,6 @@ use starling_protocol::extra_params::{LLAMA_CPP_PARAMS, ParamTable, VLLM_PARAMS}
 use starling_protocol::pass_through::{EngineApi, NAMED_TOOL_CHOICE};
 
 use super::content::sanitize_messages;
-use super::media_hosts::MediaHost;
 use crate::openai::field_policy::equals_json;
 use crate::openai::field_reader::FieldReader;
 use crate::openai::template_params::parse_template_kwargs;
@@ -107,7 +106,6 @@ pub(crate) struct ForwardedFields {
     pub(super) members: Map<String, Value>,
     pub(super) extensions: Vec<String>,
     pub(super) has_media: bool,
-    pub(super) media_hosts: Vec<MediaHost>,
 }
 
 impl ForwardedFields {
@@ -205,7 +203,7 @@ impl ForwardedFields {
         let Some(mut messages) = fields.list("messages")? else {
             return Ok(());
         };
-        self.has_media = sanitize_messages(&mut messages, &mut self.media_hosts)?;
+        self.has_media = sanitize_messages(&mut messages)?;
         self.insert("messages", messages);
         self.take_extensions(fields, MESSAGE_EXTENSIONS);
         reject_server_arguments("mm_processor_kwargs", self.get("mm_processor_kwargs"))?;

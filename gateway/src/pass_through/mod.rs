@@ -4,7 +4,6 @@ pub(crate) mod audio;
 mod content;
 pub(crate) mod decoder;
 mod fields;
-pub(crate) mod media_hosts;
 mod preprocess;
 pub(crate) mod request;
 mod routing_key;

@@ -5,7 +5,6 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::{EngineApi, ProcessingMode};
 
-use super::media_hosts::check_media_hosts;
 use super::request::{body_bytes, build_generation_specs};
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
@@ -78,11 +77,9 @@ pub(crate) async fn preprocess(
     let cost = body.len();
     let job = move || {
         build_generation_specs(api, &body, &params, &card, efforts, &limits, rand::random())
-            .map(|built| (built, params))
+            .map(|specs| (specs, params))
     };
-    let ((specs, media_hosts), params) = app.pool.run(permit.tenant(), cost, job).await??;
-    let allowed_hosts = &app.config.allowed_media_hosts;
-    check_media_hosts(&media_hosts, allowed_hosts, permit.tenant()).await?;
+    let (specs, params) = app.pool.run(permit.tenant(), cost, job).await??;
 
     let sizes = specs
         .iter()

@@ -9,7 +9,6 @@ use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
 use starling_protocol::sampling::{SamplingParams, StopParams};
 
 use super::fields::ForwardedFields;
-use super::media_hosts::MediaHost;
 use super::routing_key::RoutingKey;
 use crate::Limits;
 use crate::fallback::Fallback;
@@ -21,8 +20,7 @@ use crate::openai::validate::{ValidationError, invalid_value};
 use crate::preprocess::reasoning_effort::EffortMapping;
 
 /// Builds the specs of a chat or text completion. `body` is already validated, and `params` were
-/// parsed from it. `seed` is used if the client sent none. Also returns the media hosts, which the
-/// caller must check.
+/// parsed from it. `seed` is used if the client sent none.
 pub(crate) fn build_generation_specs(
     api: EngineApi,
     body: &[u8],
@@ -31,7 +29,7 @@ pub(crate) fn build_generation_specs(
     efforts: EffortMapping,
     limits: &Limits,
     seed: u64,
-) -> Result<(Vec<GenerateSpec>, Vec<MediaHost>), ValidationError> {
+) -> Result<Vec<GenerateSpec>, ValidationError> {
     let mut reader = FieldReader::parse(body, &ValueBudget::new(limits.request.max_json_values))?;
     let mut fields = ForwardedFields::take(api, &mut reader)?;
 
@@ -64,7 +62,7 @@ pub(crate) fn build_generation_specs(
         spec.sampling.is_seed_generated = params.seed.is_none();
     }
 
-    Ok((specs, fields.media_hosts))
+    Ok(specs)
 }
 
 fn split_by_prompt(
@@ -137,8 +135,8 @@ impl UnaryRequest {
         Ok(request)
     }
 
-    pub(crate) fn media_hosts(&self) -> &[MediaHost] {
-        &self.fields.media_hosts
+    pub(crate) fn messages_mut(&mut self) -> Option<&mut Value> {
+        self.fields.members.get_mut("messages")
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {

@@ -34,6 +34,10 @@ impl ApiRequest for ChatRequest {
     const ROUTE: Route = Route::Chat;
     const KIND: CompletionKind = CompletionKind::Chat;
 
+    fn has_media_urls(&self) -> bool {
+        super::media_urls::has_urls(&self.messages)
+    }
+
     fn conversation_key(&self, tenant: &str) -> ConversationKey {
         ConversationKey::from_messages((tenant, &self.params.model), &self.messages)
     }

@@ -21,10 +21,12 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
 use starling_protocol::origin::ResponseOrigin;
+use starling_protocol::pass_through::ProcessingMode;
 use starling_telemetry::request_span;
 
 use super::cold_start;
 use super::media::MediaResolver;
+use super::media_urls;
 use crate::admission::AdmissionPermit;
 use crate::anthropic::request::THINKING_BUDGET_FIELD;
 use crate::auth::identity::{Caller, RequestIdentity, header_priority};
@@ -56,6 +58,11 @@ pub(crate) trait ApiRequest: ParsedRequest + Send + Sync + 'static {
     /// Identifies the conversation, so that its later turns prefer the same model version.
     fn conversation_key(&self, tenant: &str) -> ConversationKey;
 
+    /// Returns whether the request has media that must be fetched.
+    fn has_media_urls(&self) -> bool {
+        false
+    }
+
     /// Renders, tokenizes and validates the request for one model version. Without a `resolver`,
     /// media is an error.
     fn preprocess(
@@ -84,6 +91,8 @@ struct AdmittedRequest<R> {
     api_adapter: Option<Box<dyn ApiAdapter>>,
     /// Consumed by the first attempt. Later attempts parse `body` again.
     parsed: Option<R>,
+    /// Whether `body` has media that is not fetched yet.
+    has_media_urls: bool,
     identity: RequestIdentity,
     /// The client's `cache_salt` combined with its tenant's cache namespace.
     cache_salt: Option<String>,
@@ -221,6 +230,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         Ok(Self {
             body,
             api_adapter,
+            has_media_urls: parsed.has_media_urls(),
             parsed: Some(parsed),
             identity,
             cache_salt,
@@ -303,6 +313,12 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             .update(|summary| summary.model = Some(served_model.card.id.clone()));
         permit.set_model(&served_model.card.id);
 
+        if mode != ProcessingMode::Gateway
+            && let Err(error) = self.fetch_media(app, &mut permit).await
+        {
+            return Err(FailedRequest { error, permit });
+        }
+
         loop {
             let parsed = self.parsed.take();
             let meta = RequestMeta {
@@ -366,6 +382,23 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             };
             permit = failure.permit;
         }
+    }
+
+    /// Replaces the media URLs in the body with their content.
+    async fn fetch_media(
+        &mut self,
+        app: &AppState,
+        permit: &mut AdmissionPermit,
+    ) -> Result<(), RequestError> {
+        if self.has_media_urls {
+            self.parsed = None;
+            let arrived_at = permit.arrived_at();
+            let deadline = self.routing.timeouts.deadline;
+            let fetching = Box::pin(media_urls::inline_body(app, permit, self.body.clone()));
+            self.body = app.with_deadline(arrived_at, deadline, fetching).await?;
+            self.has_media_urls = false;
+        }
+        Ok(())
     }
 
     /// Returns the preferred version that has not been tried. Queries the backend on every call,

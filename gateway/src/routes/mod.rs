@@ -8,6 +8,7 @@ pub(crate) mod dispatch;
 pub(crate) mod invocations;
 pub(crate) mod json_endpoint;
 mod media;
+mod media_urls;
 pub(crate) mod messages;
 pub(crate) mod models;
 pub(crate) mod openapi;

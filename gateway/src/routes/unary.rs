@@ -14,12 +14,12 @@ use starling_protocol::routing::ClientTimeouts;
 use starling_protocol::version_selection;
 
 use super::dispatch::{ReceivedRequest, resolve_model};
+use super::media_urls;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::generation::respond::SERIALIZE_SPEEDUP;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::openai::validate::invalid_value;
-use crate::pass_through::media_hosts::check_media_hosts;
 use crate::pass_through::request::{UnaryRequest, body_bytes};
 use crate::state::{AppState, RequestContext};
 use crate::{BackendRequest, GenerationStream, RequestIdentity};
@@ -43,7 +43,7 @@ pub(super) async fn call_engine(
     } = received;
 
     let limits = app.config.limits;
-    let cost = body.len();
+    let mut cost = body.len();
     let job = move || UnaryRequest::parse(api, &body, model, &limits);
     let arrived_at = permit.arrived_at();
     let parsing = app.pool.run(permit.tenant(), cost, job);
@@ -59,8 +59,16 @@ pub(super) async fn call_engine(
     let card = select_version(app, &model, &routing, api)?;
     permit.set_model(&model);
     context.record.update(|summary| summary.model = Some(model));
-    let allowed_hosts = &app.config.allowed_media_hosts;
-    check_media_hosts(request.media_hosts(), allowed_hosts, permit.tenant()).await?;
+
+    if let Some(messages) = request.messages_mut()
+        && messages
+            .as_array()
+            .is_some_and(|list| media_urls::has_urls(list))
+    {
+        let fetching = Box::pin(media_urls::inline_messages(app, permit, messages, cost));
+        let deadline = routing.timeouts.deadline;
+        cost = app.with_deadline(arrived_at, deadline, fetching).await?;
+    }
 
     let job = move || request.into_spec(&card);
     let converting = app.pool.run(permit.tenant(), cost, job);

@@ -4,6 +4,7 @@ pub(crate) mod tokenizer_pool;
 pub(crate) mod tokenizer_registry;
 pub(crate) mod version_affinity;
 
+use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -28,6 +29,7 @@ use crate::error::{ADAPTER_HEADER, HttpError, RefusalWriter, RequestError};
 use crate::http::connection::OpenRequest;
 use crate::http::routing_headers::{DECISION_RECORD_HEADER, RoutingHeaders};
 use crate::media::cache::MediaCache;
+use crate::media::hosts::MediaClient;
 use crate::openai::validate::invalid_value;
 use crate::request_record::RequestRecord;
 use crate::state::tokenizer_registry::TokenizerRegistry;
@@ -45,6 +47,8 @@ pub(crate) struct AppState {
     pub(crate) tokenizers: TokenizerRegistry,
     pub(crate) media: MediaCache,
     pub(crate) version_affinity: Mutex<VersionAffinity>,
+    /// By tenant, created on first use.
+    pub(crate) media_clients: Mutex<HashMap<Option<Arc<str>>, Arc<MediaClient>>>,
     pub(crate) pool: Arc<TokenizerPool>,
     pub(crate) render_metrics: crate::MetricsRenderer,
     /// Limits concurrent cluster inspection queries.

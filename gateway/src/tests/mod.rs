@@ -17,6 +17,7 @@ mod harness;
 mod in_process;
 mod malformed;
 mod media;
+mod media_urls;
 mod metrics;
 mod model_families;
 mod model_versions;

@@ -72,7 +72,6 @@ async fn transcription_forwards_only_the_audio_and_known_fields() {
         expected.finish_with_file("audio.wav", b"RIFF\r\n--://")
     );
     assert_eq!(request.api, EngineApi::Transcription);
-    assert!(!request.may_fetch_media());
 }
 
 #[tokio::test]

@@ -107,7 +107,7 @@ impl ServerWatchdog {
         let sequences: Vec<_> = sequences.collect();
         let has_refused = std::mem::take(&mut self.has_refused);
         if sequences.is_empty() && !self.stalled {
-            // The wait for a request that was answered, such as one whose image cannot be fetched,
+            // The wait for a request that was answered, such as one whose image cannot be decoded,
             // is explained. The wait of clients that gave up is not, and adds up.
             if has_refused {
                 self.timer.reset();
@@ -275,7 +275,7 @@ mod tests {
     fn requests_that_are_refused_slowly_do_not_add_up_to_a_stall() {
         let mut watchdog = ServerWatchdog::new(StallConfig::default());
         let start = Instant::now();
-        let error = SequenceError::Rejected("the image cannot be fetched".to_owned());
+        let error = SequenceError::Rejected("the image cannot be decoded".to_owned());
         let refusal = ResponseChunk {
             end: Some(StreamEnd::Error(error)),
             ..ResponseChunk::default()

@@ -60,7 +60,6 @@ pub(super) enum Sickness {
 pub(super) enum Defect {
     Invalid,
     FailsAfterOneToken,
-    FailsOnFirstEngine,
     /// Has its first token this late on any engine.
     Late(Duration),
     /// Crashes its engine this many tokens into each attempt.
@@ -416,7 +415,6 @@ impl Fleet {
         let position = client.num_attempt_tokens;
 
         let breaks_off = defect == Some(Defect::FailsAfterOneToken)
-            || (defect == Some(Defect::FailsOnFirstEngine) && engine == 0)
             || matches!(sickness, Some(Sickness::FailsAfterOneToken(percent)) if roll < percent);
         if self.engines[engine].is_dead {
             return self.fail(index, FailureKind::Error);

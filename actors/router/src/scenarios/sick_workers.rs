@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::health::Symptom;
 
 use super::fleet::{Defect, Fleet, Request, Sickness, secs};
@@ -123,28 +122,6 @@ fn bad_requests_and_changing_workloads_eject_no_worker() {
                 });
             }
         }
-        assert_eq!(fleet.ejections, [], "seed {seed}");
-    }
-}
-
-#[test]
-fn media_server_that_fails_one_engine_does_not_eject_it() {
-    for seed in SEEDS {
-        let mut fleet = warm_fleet(4, seed);
-
-        fleet.run_with_load(secs(30), 2 * RATE, |fleet| match fleet.random(2) {
-            0 => ordinary(fleet),
-            _ => Request {
-                tenant: "attacker",
-                constraints: RoutingConstraints {
-                    fetches_media: true,
-                    ..RoutingConstraints::default()
-                },
-                defect: Some(Defect::FailsOnFirstEngine),
-                ..ordinary(fleet)
-            },
-        });
-
         assert_eq!(fleet.ejections, [], "seed {seed}");
     }
 }

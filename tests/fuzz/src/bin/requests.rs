@@ -79,6 +79,10 @@ static GATEWAYS: LazyLock<Vec<Router>> = LazyLock::new(|| {
 
 fuzz_target!(init: { check_valid_requests(); add_seeds() }, |input| {
     let ([route, gateway, _], body) = split_input(input);
+    // The gateway would fetch the URLs that the fuzzer makes up.
+    if body.windows(4).any(|bytes| bytes == b"http") {
+        return;
+    }
     let (path, _) = select(ROUTES, route);
     RUNTIME.block_on(post(select(&GATEWAYS, gateway), path, body));
 });
@@ -146,8 +150,6 @@ async fn start_gateway(index: u8, processing: ProcessingMode) -> Router {
     let tool_format = *select(ToolFormat::VARIANTS, index);
     let config = GatewayConfig {
         http: ([127, 0, 0, 1], 0).into(),
-        // Any other setting would look up the hosts that the fuzzer makes up.
-        allowed_media_hosts: vec!["*".to_owned().try_into().expect("a valid host")],
         tool_parser: ParserChoice::Fixed(tool_format),
         reasoning_parser: ParserChoice::Fixed(*select(ReasoningFormat::VARIANTS, index)),
         ..GatewayConfig::default()

@@ -36,8 +36,6 @@ pub(super) struct Observation {
     prefill_slot: Option<WorkerSlot>,
     dispatched_at: Duration,
     adapter: Option<String>,
-    /// The client's media server can fail or delay the request on a worker of its choice.
-    fetches_media: bool,
     expected_ttft_ms: f64,
     expected_output_tokens: f64,
     /// When the request will count as delayed. `None` once it has, or has ended.
@@ -60,7 +58,7 @@ impl Observation {
 
     /// Returns how late a first token at `now` is, or 0 if it does not count as delayed.
     fn lateness_ms(&self, now: Duration) -> f64 {
-        if self.fetches_media || now < self.dispatched_at + max_delay(self.expected_ttft_ms) {
+        if now < self.dispatched_at + max_delay(self.expected_ttft_ms) {
             return 0.0;
         }
         elapsed_ms(self.dispatched_at, now) - self.expected_ttft_ms
@@ -154,7 +152,6 @@ impl ModelRouter {
             prefill_slot,
             dispatched_at: now,
             adapter: constraints.and_then(|constraints| constraints.adapter.clone()),
-            fetches_media: constraints.is_some_and(|constraints| constraints.fetches_media),
             expected_ttft_ms,
             expected_output_tokens: request.expected_output_tokens,
             delayed_at: Some(now + max_delay(expected_ttft_ms)),
@@ -292,7 +289,6 @@ impl ModelRouter {
         observation.delayed_at = None;
         let adapter = observation.adapter.take();
         let dispatched_at = observation.dispatched_at;
-        let is_urgent = !failure.is_retryable && !observation.fetches_media;
         let slot = match (failure.kind, observation.prefill_slot) {
             (FailureKind::PrefillLost, Some(slot)) => slot,
             (FailureKind::PrefillLost, None) => return,
@@ -308,7 +304,7 @@ impl ModelRouter {
         self.measurements[slot].failures.increment(now);
         if evidence.record_failure(dispatched_at, now) {
             evidence.nominate(adapter.as_deref(), now);
-            if is_urgent {
+            if !failure.is_retryable {
                 evidence.expedite();
             }
         }
@@ -321,14 +317,12 @@ impl ModelRouter {
             return;
         };
         let current = observation.slot;
-        let is_comparable = !observation.fetches_media;
         let blamed = &mut observation.blamed;
         let confirmed = blamed.extract_if(.., |blamed| is_complete || !blamed.had_output);
         let confirmed: Vec<_> = confirmed.collect();
 
         for BlamedWorker { worker, .. } in confirmed {
             if let Some(slot) = self.workers.slot(&worker)
-                && is_comparable
                 && slot != current
                 && self.outliers.evidence[slot].num_open_pairs > 0
             {
