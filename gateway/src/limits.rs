@@ -5,6 +5,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+/// Bounds the text in a body that is sized for media. Tokenizing takes about 50 times as much memory.
+pub(crate) const MAX_TEXT_BYTES: usize = 8 << 20;
+
 /// Bounds on the connections, memory and CPU time that clients can consume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -47,7 +50,7 @@ pub struct Limits {
     pub header_timeout: Duration,
     /// Time from the end of a response to the end of the next request's headers.
     pub connection_idle_timeout: Duration,
-    /// Time to receive a request body.
+    /// Time to receive a request body. Each MiB received adds a second.
     pub body_timeout: Duration,
     /// Time that a client may go without accepting any pending response data.
     pub write_timeout: Duration,
@@ -82,8 +85,8 @@ impl Default for Limits {
             max_connections: 8192,
             max_http2_streams: 256,
             max_header_size: 16 << 10,
-            max_body_size: 8 << 20,
-            request_memory: 256 << 20,
+            max_body_size: 64 << 20,
+            request_memory: 1 << 30,
             response_store_size: 256 << 20,
             response_store_ttl: Duration::from_secs(24 * 3_600),
             tenant_share_percent: 50,

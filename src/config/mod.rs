@@ -372,11 +372,11 @@ mod tests {
         );
         let flags = [
             ("engine", "simulated"),
-            ("request-memory", "1GiB"),
+            ("request-memory", "2GiB"),
             ("write-timeout-secs", "5"),
         ];
         let expected = Limits {
-            request_memory: 1 << 30,
+            request_memory: 2 << 30,
             write_timeout: Duration::from_secs(5),
             ..Limits::default()
         };

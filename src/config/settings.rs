@@ -539,7 +539,7 @@ settings! {
         /// the open file limit
         max_connections: usize = "max-connections" "N" alias "connections-max", Integer(1..=1_000_000), Fixed("8192");
         /// Memory for the bodies, prompts and non-streaming responses of all requests in flight
-        request_memory: u64 = "request-memory" "BYTES", Bytes(MIB..=TIB), Fixed("256MiB");
+        request_memory: u64 = "request-memory" "BYTES", Bytes(MIB..=TIB), Fixed("1GiB");
         /// Total memory for output buffered for slow clients
         stream_buffer_size: u64 = "stream-buffer-size" "BYTES", Bytes(0..=TIB), Fixed("64MiB");
         /// Memory for this gateway's copies of stored responses; 0 disables storage
@@ -557,7 +557,7 @@ settings! {
         /// Maximum size of a request's headers
         max_header_size: u64 = "max-header-size" "BYTES" alias "header-size-max", Bytes(8 * KIB..=MIB), Fixed("16KiB");
         /// Maximum size of a request body
-        max_body_size: u64 = "max-body-size" "BYTES" alias "body-size-max", Bytes(KIB..=64 * MIB), Fixed("8MiB");
+        max_body_size: u64 = "max-body-size" "BYTES" alias "body-size-max", Bytes(KIB..=64 * MIB), Fixed("64MiB");
         /// Maximum JSON array elements and object members in a request, not counting prompt token
         /// ids
         max_json_values: usize = "max-json-values" "N" alias "json-values-max", Integer(64..=10_000_000),
@@ -587,7 +587,7 @@ settings! {
         /// Seconds from a response to the end of the next request's headers; keep above the load
         /// balancer's idle timeout
         connection_idle_timeout: Duration = "connection-idle-timeout-secs" "SECS", Seconds(1..=3600), Fixed("75");
-        /// Seconds for a client to send a request body
+        /// Seconds for a client to send a request body, plus one for each MiB received
         body_timeout: Duration = "body-timeout-secs" "SECS", Seconds(1..=3600), Fixed("30");
         /// Seconds that a client may go without reading pending response data
         write_timeout: Duration = "write-timeout-secs" "SECS", Seconds(1..=3600), Fixed("30");

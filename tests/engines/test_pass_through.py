@@ -243,7 +243,7 @@ def test_engine_internals_never_reach_the_engine(gateway: Node, server: Scripted
 
 
 def test_large_bodies_cross_the_link(gateway: Node, server: ScriptedServer) -> None:
-    messages = with_image("data:image/png;base64," + "A" * (7 << 20))
+    messages = with_image("data:image/png;base64," + "A" * (33 << 20))
     assert gateway.chat("", messages=messages).text == "Hello"
     assert server.requests[0]["messages"] == messages
     data = [{"embedding": "A" * (10 << 20)}]

@@ -10,8 +10,10 @@ use starling_protocol::extra_params::{LLAMA_CPP_PARAMS, ParamTable, VLLM_PARAMS}
 use starling_protocol::pass_through::{EngineApi, NAMED_TOOL_CHOICE};
 
 use super::content::sanitize_messages;
+use crate::limits::MAX_TEXT_BYTES;
 use crate::openai::field_policy::equals_json;
 use crate::openai::field_reader::FieldReader;
+use crate::openai::json_parser::heap_bytes;
 use crate::openai::template_params::parse_template_kwargs;
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::preprocess::reasoning_effort::EffortMapping;
@@ -151,6 +153,22 @@ impl ForwardedFields {
 
     pub(super) fn insert(&mut self, name: &str, value: impl Into<Value>) {
         self.members.insert(name.to_owned(), value.into());
+    }
+
+    /// Rejects a body with too much text, which an engine would tokenize whole before refusing it.
+    pub(super) fn check_text_size(&self, body_bytes: usize) -> Result<(), ValidationError> {
+        let messages = self.get("messages").as_array().into_iter().flatten();
+        let parts = messages.filter_map(|message| message["content"].as_array());
+        let is_media = |part: &&Value| part.is_object() && part["type"] != "text";
+        let media_bytes: usize = parts.flatten().filter(is_media).map(heap_bytes).sum();
+        if body_bytes <= MAX_TEXT_BYTES + media_bytes {
+            return Ok(());
+        }
+
+        let mut names = ["messages", "input", "documents", "text_2"].into_iter();
+        let param = names.find(|name| self.members.contains_key(*name));
+        let rule = format!("is too long: a request may have {MAX_TEXT_BYTES} bytes besides media");
+        Err(invalid_value(param.unwrap_or("prompt"), rule))
     }
 
     /// Replaces a reasoning effort that the model's chat template rejects.

@@ -32,6 +32,7 @@ pub(crate) fn build_generation_specs(
 ) -> Result<Vec<GenerateSpec>, ValidationError> {
     let mut reader = FieldReader::parse(body, &ValueBudget::new(limits.request.max_json_values))?;
     let mut fields = ForwardedFields::take(api, &mut reader)?;
+    fields.check_text_size(body.len())?;
 
     let context = card.context_length;
     // Without a limit, the engine stops at the end of the context instead of rejecting.
@@ -129,6 +130,7 @@ impl UnaryRequest {
             cache_salt: reader.bounded_string("cache_salt")?,
             fields: ForwardedFields::take(api, &mut reader)?,
         };
+        request.fields.check_text_size(body.len())?;
         if !is_validated {
             reader.finish_request()?;
         }

@@ -271,6 +271,9 @@ impl ModelTokenizer {
         if text.len() <= unchecked_bytes.clamp(CHUNK_BYTES, MAX_UNCHECKED_BYTES) {
             return Ok(());
         }
+        if text.len() > unchecked_bytes.max(crate::limits::MAX_TEXT_BYTES) {
+            return Err(PromptError::TooLong { param, context });
+        }
 
         let mut tokens = 0;
         let mut add_tokens = |num_tokens: usize| {

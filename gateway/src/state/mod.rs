@@ -341,34 +341,34 @@ impl AppState {
             return Err(HttpError::BodyTooLarge { limit });
         }
 
-        let read = async {
-            let mut buffer = Vec::new();
-            while let Some(frame) = body.frame().await {
-                let Ok(data) = frame.map_err(|_| HttpError::IncompleteBody)?.into_data() else {
-                    continue;
-                };
-                let length = buffer.len() + data.len();
-                if length > limit {
-                    return Err(HttpError::BodyTooLarge { limit });
-                }
+        let started_at = tokio::time::Instant::now();
+        let mut buffer = Vec::new();
+        loop {
+            let extension = Duration::from_secs((buffer.len() >> 20) as u64);
+            let timeout = self.config.limits.body_timeout + extension;
+            let next = tokio::time::timeout_at(started_at + timeout, body.frame()).await;
+            let Some(frame) = next.map_err(|_| HttpError::BodyTimeout(timeout))? else {
+                return Ok(buffer);
+            };
 
-                if length > buffer.capacity() {
-                    let capacity = length
-                        .next_power_of_two()
-                        .min(expected as usize)
-                        .max(length);
-                    permit.set_memory(capacity)?;
-                    buffer.reserve_exact(capacity - buffer.len());
-                }
-                buffer.extend_from_slice(&data);
+            let Ok(data) = frame.map_err(|_| HttpError::IncompleteBody)?.into_data() else {
+                continue;
+            };
+            let length = buffer.len() + data.len();
+            if length > limit {
+                return Err(HttpError::BodyTooLarge { limit });
             }
-            Ok(buffer)
-        };
 
-        let timeout = self.config.limits.body_timeout;
-        tokio::time::timeout(timeout, read)
-            .await
-            .unwrap_or(Err(HttpError::BodyTimeout(timeout)))
+            if length > buffer.capacity() {
+                let capacity = length
+                    .next_power_of_two()
+                    .min(expected as usize)
+                    .max(length);
+                permit.set_memory(capacity)?;
+                buffer.reserve_exact(capacity - buffer.len());
+            }
+            buffer.extend_from_slice(&data);
+        }
     }
 }
 

@@ -129,7 +129,7 @@ async fn oversize_body_is_rejected_before_100_continue() {
         )
     };
 
-    let rejected = read_to_end(connect_and_send(&server, head(9 << 20).as_bytes()).await).await;
+    let rejected = read_to_end(connect_and_send(&server, head(65 << 20).as_bytes()).await).await;
     assert!(
         rejected.starts_with("HTTP/1.1 413") && rejected.contains("request_too_large"),
         "{rejected}"

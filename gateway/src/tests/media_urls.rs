@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use axum::response::Redirect;
 use axum::routing::get;
+use futures::StreamExt;
 use serde_json::{Value, json};
 use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::ProcessingMode;
@@ -180,4 +182,45 @@ async fn fetched_media_counts_toward_the_memory_budget() {
 
     assert_eq!(response.status, 413);
     assert_eq!(fixture.gateway.app.admission.available_memory(), 1 << 20);
+}
+
+#[tokio::test]
+async fn default_limits_admit_32_mib_of_media_on_every_api() {
+    let fixture = Fixture::start(ProcessingMode::Engine, Limits::default()).await;
+    let url = format!("data:image/png;base64,{}", "A".repeat(32 << 20));
+
+    let urls = fixture.send_to_every_api(&url).await;
+
+    assert_eq!(urls.iter().filter(|sent| **sent == url).count(), 6);
+}
+
+#[tokio::test]
+async fn text_of_the_size_of_media_reaches_no_engine() {
+    for mode in [ProcessingMode::Gateway, ProcessingMode::Engine] {
+        let fixture = Fixture::start(mode, Limits::default()).await;
+        let text = json!({"type": "text", "text": "a".repeat(9 << 20)});
+
+        let response = fixture.gateway.chat(with_part(text)).await;
+
+        assert_eq!(response.status, 400);
+        assert!(response.text().contains("too long"), "{}", response.text());
+        assert!(fixture.cluster.calls().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn each_mib_received_extends_the_body_timeout() {
+    let limits = Limits {
+        body_timeout: Duration::from_millis(100),
+        ..Limits::default()
+    };
+    let fixture = Fixture::start(ProcessingMode::Engine, limits).await;
+    let chunks = futures::stream::iter([Ok::<_, std::io::Error>(vec![b' '; 1 << 20])]);
+    let body = Body::from_stream(chunks.chain(futures::stream::pending()));
+    let started_at = tokio::time::Instant::now();
+
+    let response = fixture.gateway.post("/v1/chat/completions", body).await;
+
+    assert_eq!(response.status, 408);
+    assert!(started_at.elapsed() >= Duration::from_millis(1_100));
 }
