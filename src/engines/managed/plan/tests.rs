@@ -74,7 +74,7 @@ fn user_flags_are_read_in_any_spelling_and_never_overridden() {
     let plan = plan(
         "vllm serve a/b --host :: --port 1 --port=8001 --no-enable_prompt_tokens_details \
          --kv_events_config.enable_kv_cache_events true --kv-events-config.endpoint=tcp://*:7000 \
-         --kv-transfer-config={} --max_num_seqs 8 --revision v1",
+         --kv-transfer-config={} --max_num_seqs 8 --revision v1 --no-enable-scale-out",
     );
     assert!(plan.added_args.is_empty());
     assert_eq!(plan.address, "[::1]:8001");
