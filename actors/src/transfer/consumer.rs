@@ -193,9 +193,15 @@ async fn open_stream(
         numerics_digest: kv.pool.numerics_digest,
     };
 
+    let mut spec = request.spec.clone();
+    if !request.source.compute {
+        // The prompt alone identifies cached blocks.
+        spec.media.clear();
+    }
+
     let transfer_request = KvTransferRequest {
         lease_request,
-        spec: request.spec.clone(),
+        spec,
         run_prefill: request.source.compute,
         max_blocks: u32::try_from(request.max_blocks).unwrap_or(u32::MAX),
         priority: request.context.priority,
