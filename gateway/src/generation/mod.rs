@@ -1,6 +1,7 @@
 //! Runs a preprocessed request on the cluster and turns its output into an HTTP response.
 
 pub(crate) mod batch;
+pub(crate) mod call;
 pub(crate) mod encoder;
 pub(crate) mod output_stream;
 pub(crate) mod read_ahead;

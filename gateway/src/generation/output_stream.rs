@@ -11,16 +11,15 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use starling_protocol::decision_trace::DecisionTrace;
-use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
+use starling_protocol::generate::{GenerateError, GenerateSpec};
 use starling_protocol::origin::ResponseOrigin;
-use starling_protocol::routing::ClientTimeouts;
 use starling_protocol::session::{SharedTurnEnding, TurnEnding};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::batch::BatchDispatcher;
+use super::call::build_call;
 use super::encoder::ApiAdapter;
 use super::read_ahead::BufferBudget;
-use crate::BackendRequest;
 use crate::admission::AdmissionPermit;
 use crate::auth::identity::RequestIdentity;
 use crate::error::{HttpError, RequestError};
@@ -131,10 +130,6 @@ impl OutputStream {
         let choices_per_prompt = specs.first().map_or(1, |spec| spec.choices);
         let headers = meta.routing.timeouts;
         let idle_timeout = app.config.stream_idle_timeout();
-        let timeouts = permit.client_timeouts(ClientTimeouts {
-            idle: Some(idle_timeout),
-            ..headers.to_client_timeouts(params.streaming)
-        });
         let to_deadline = |timeout| Instant::from(permit.arrived_at() + timeout);
         // Routers order requests by `deadline`, so a client's own would let it jump the queue.
         let deadline = app.config.request_timeout().map(to_deadline);
@@ -163,26 +158,20 @@ impl OutputStream {
 
         let mut decision_traces = Vec::new();
         let mut calls = Vec::with_capacity(specs.len());
-        for mut spec in specs {
-            spec.adapter.clone_from(&meta.routing.adapter);
-            let constraints = meta.routing.constraints.clone();
-            let decision_trace = constraints.explain.then(DecisionTrace::default);
-            decision_traces.extend(decision_trace.clone());
-            calls.push(BackendRequest {
-                request: meta.context.request_id,
+        for spec in specs {
+            let mut call = build_call(
+                app,
+                meta.context,
+                &mut permit,
+                meta.identity,
+                meta.routing,
                 spec,
-                part: BatchPart::default(),
-                deadline: NO_DEADLINE,
-                timeouts,
-                trace_parent: meta.context.trace_parent.clone(),
-                baggage: meta.context.baggage.clone(),
-                identity: meta.identity.clone(),
-                session: meta.routing.session.clone(),
-                ending: ending.clone(),
-                origin: meta.origin.clone(),
-                constraints,
-                decision_trace,
-            });
+                params.streaming,
+            );
+            call.ending = ending.clone();
+            call.origin = meta.origin.clone();
+            decision_traces.extend(call.decision_trace.clone());
+            calls.push(call);
         }
 
         let tenant = permit.tenant().filter(|_| params.streaming).cloned();

@@ -21,6 +21,7 @@ use super::dispatch::{ReceivedRequest, resolve_model};
 use super::unary;
 use crate::admission::AdmissionPermit;
 use crate::error::{ApiError, HttpError, RequestError};
+use crate::generation::call::build_call;
 use crate::generation::sse;
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::{Route, StatusClass};
@@ -40,8 +41,8 @@ struct AudioCall {
     /// The client's name for the model.
     name: String,
     is_streaming: bool,
-    /// When the client's deadline or the total timeout expires.
-    expiry: Instant,
+    /// The client's deadline or the total timeout, counted from the request's arrival.
+    limit: Option<Duration>,
 }
 
 async fn serve(
@@ -113,13 +114,19 @@ async fn prepare(
     permit.set_memory(body_bytes(&spec))?;
 
     let limits = [routing.timeouts.deadline, app.config.request_timeout()];
-    let limit = limits.into_iter().flatten().min().unwrap_or(NO_DEADLINE);
-    let timeouts = unary::client_timeouts(app, permit, &routing, is_streaming);
     Ok(AudioCall {
-        call: unary::build_call(context, spec, identity, routing, timeouts),
+        call: build_call(
+            app,
+            context,
+            permit,
+            &identity,
+            &routing,
+            spec,
+            is_streaming,
+        ),
         name,
         is_streaming,
-        expiry: (arrived_at + limit).into(),
+        limit: limits.into_iter().flatten().min(),
     })
 }
 
@@ -134,8 +141,7 @@ fn parse_boundary(content_type: Option<HeaderValue>) -> Result<String, HttpError
 async fn respond_unary(app: &AppState, mut permit: AdmissionPermit, audio: AudioCall) -> Response {
     let arrived_at = permit.arrived_at();
     let fetching = unary::fetch_document(app, &mut permit, audio.call, &audio.name);
-    let fetched = timeout_at(audio.expiry, app.with_timeout(arrived_at, fetching)).await;
-    let transcript = match fetched.unwrap_or(Err(GenerateError::Deadline.into())) {
+    let transcript = match app.with_deadline(arrived_at, audio.limit, fetching).await {
         Ok(transcript) => transcript,
         Err(error) => return json_response::reject(&error, permit),
     };
@@ -152,12 +158,8 @@ async fn respond_unary(app: &AppState, mut permit: AdmissionPermit, audio: Audio
 
 async fn respond_streaming(app: &AppState, permit: AdmissionPermit, audio: AudioCall) -> Response {
     let starting = unary::start_call(app, audio.call, &audio.name);
-    let started = timeout_at(
-        audio.expiry,
-        app.with_timeout(permit.arrived_at(), starting),
-    )
-    .await;
-    let frames = match started.unwrap_or(Err(GenerateError::Deadline.into())) {
+    let arrived_at = permit.arrived_at();
+    let frames = match app.with_deadline(arrived_at, audio.limit, starting).await {
         Ok(frames) => frames,
         Err(error) => return json_response::reject(&error, permit),
     };
@@ -167,7 +169,7 @@ async fn respond_streaming(app: &AppState, permit: AdmissionPermit, audio: Audio
         pending: BytesMut::new(),
         name: audio.name,
         idle_timeout: app.config.stream_idle_timeout(),
-        expiry: audio.expiry,
+        expiry: (arrived_at + audio.limit.unwrap_or(NO_DEADLINE)).into(),
         has_ended: false,
         permit,
     };

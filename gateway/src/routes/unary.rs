@@ -7,22 +7,22 @@ use futures::TryStreamExt;
 use serde_json::value::{RawValue, to_raw_value};
 use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
+use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::{EngineApi, ProcessingMode};
-use starling_protocol::routing::ClientTimeouts;
 use starling_protocol::version_selection;
 
 use super::dispatch::{ReceivedRequest, resolve_model};
 use super::media_urls;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
+use crate::generation::call::build_call;
 use crate::generation::respond::SERIALIZE_SPEEDUP;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::openai::validate::invalid_value;
 use crate::pass_through::request::{UnaryRequest, body_bytes};
 use crate::state::{AppState, RequestContext};
-use crate::{BackendRequest, GenerationStream, RequestIdentity};
+use crate::{BackendRequest, GenerationStream};
 
 /// Routes a request to an engine and returns the response. For `model`, see
 /// [`UnaryRequest::parse`].
@@ -72,15 +72,11 @@ pub(super) async fn call_engine(
 
     let job = move || request.into_spec(&card);
     let converting = app.pool.run(permit.tenant(), cost, job);
-    let spec = app
-        .with_deadline(arrived_at, routing.timeouts.deadline, converting)
-        .await?;
+    let deadline = routing.timeouts.deadline;
+    let spec = app.with_deadline(arrived_at, deadline, converting).await?;
     permit.set_memory(body_bytes(&spec))?;
 
-    let expiry = arrived_at + routing.timeouts.deadline.unwrap_or(NO_DEADLINE);
-    let timeouts = client_timeouts(app, permit, &routing, false);
-    let call = build_call(context, spec, identity, routing, timeouts);
-
+    let call = build_call(app, context, permit, &identity, &routing, spec, false);
     let fetching = async {
         let document = fetch_document(app, permit, call, &name).await?;
         let cost = document.len() / SERIALIZE_SPEEDUP;
@@ -88,47 +84,7 @@ pub(super) async fn call_engine(
         let renamed = app.pool.run(permit.tenant(), cost, job).await?;
         renamed.map_err(|_| malformed_response())
     };
-    let fetching = app.with_timeout(arrived_at, fetching);
-    let document = tokio::time::timeout_at(expiry.into(), fetching).await;
-    document.unwrap_or(Err(GenerateError::Deadline.into()))
-}
-
-pub(super) fn client_timeouts(
-    app: &AppState,
-    permit: &mut AdmissionPermit,
-    routing: &RoutingHeaders,
-    is_streaming: bool,
-) -> ClientTimeouts {
-    permit.client_timeouts(ClientTimeouts {
-        idle: Some(app.config.stream_idle_timeout()),
-        ..routing.timeouts.to_client_timeouts(is_streaming)
-    })
-}
-
-pub(super) fn build_call(
-    context: &RequestContext,
-    mut spec: GenerateSpec,
-    identity: RequestIdentity,
-    routing: RoutingHeaders,
-    timeouts: ClientTimeouts,
-) -> BackendRequest {
-    let ending = routing.initial_ending();
-    spec.adapter = routing.adapter;
-    BackendRequest {
-        request: context.request_id,
-        spec,
-        part: BatchPart::default(),
-        deadline: NO_DEADLINE,
-        timeouts,
-        trace_parent: context.trace_parent.clone(),
-        baggage: context.baggage.clone(),
-        identity,
-        session: routing.session,
-        ending,
-        origin: Default::default(),
-        constraints: routing.constraints,
-        decision_trace: None,
-    }
+    app.with_deadline(arrived_at, deadline, fetching).await
 }
 
 /// Routes `call`. An engine's rejection is attributed to the model `name`.
