@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from typing import Any
@@ -185,14 +186,30 @@ def test_failure_before_the_first_token_is_retried(gateway: Node, server: Script
     assert len(server.requests) == 2
 
 
-@pytest.mark.parametrize("stream", [False, True])
-def test_failure_after_the_first_token_is_an_error(
-    gateway: Node, server: ScriptedServer, stream: bool
-) -> None:
+def test_failure_after_streamed_output_is_an_error(gateway: Node, server: ScriptedServer) -> None:
     server.script.append(Reply([chunk(content="He")]))
     with pytest.raises(HttpError, match="worker_lost"):
-        gateway.chat("Hi", stream=stream)
+        gateway.chat("Hi", stream=True)
     assert len(server.requests) == 1
+
+
+def test_failure_after_unsent_output_restarts(gateway: Node, server: ScriptedServer) -> None:
+    server.script.append(Reply([chunk(content="Lost")]))
+    reply = gateway.chat("Restart", stream=False)
+    assert (reply.text, reply.usage["completion_tokens"]) == ("Hello", 3)
+    assert len(server.requests) == 2
+
+
+def test_request_with_unsent_output_is_preempted(cluster: Cluster) -> None:
+    with ScriptedServer() as server, ThreadPoolExecutor(1) as pool:
+        node = start_node(cluster, server, "--max-num-seqs", 1)
+        server.script.append(Reply([chunk(content="Lost")], hold=True))
+        preempted = pool.submit(node.chat, "Later", stream=False, priority=10)
+        wait_until(lambda: not server.script, "the first attempt")
+
+        assert node.chat("Now").text == "Hello"
+        assert preempted.result().text == "Hello"
+        assert node.metric("starling_router_preemptions_total") == 1
 
 
 def test_disconnect_cancels_the_engine_request(gateway: Node, server: ScriptedServer) -> None:

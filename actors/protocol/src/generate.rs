@@ -217,7 +217,7 @@ pub enum Admission {
 }
 
 /// The output of one engine step for one choice.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct GenerateFrame {
     /// Zero-based choice index.
     pub choice: u32,
@@ -233,6 +233,10 @@ pub struct GenerateFrame {
     pub prompt_logprobs: Vec<SampledToken>,
     /// Replaces `tokens` for a pass-through request.
     pub pass_through: Option<Box<PassThroughOutput>>,
+    /// Set by the client if the choice starts again with this frame, to the number of tokens that it
+    /// had. See [`BatchPart::is_buffered`].
+    #[serde(skip)]
+    pub discarded_tokens: Option<u32>,
 }
 
 impl GenerateFrame {
@@ -243,10 +247,11 @@ impl GenerateFrame {
 
     /// Returns the change in the number of output tokens; see [`PassThroughOutput::new_tokens`].
     pub fn num_new_tokens(&self) -> i32 {
-        match &self.pass_through {
+        let added = match &self.pass_through {
             Some(output) => output.new_tokens,
             None => i32::try_from(self.tokens.len()).unwrap_or(i32::MAX),
-        }
+        };
+        added.saturating_sub_unsigned(self.discarded_tokens.unwrap_or(0))
     }
 }
 
@@ -333,6 +338,8 @@ pub struct BatchPart {
     /// Whether another sub-request with the same prompt already counts the prompt tokens against
     /// the rate limit.
     pub prompt_charged: bool,
+    /// Whether the caller holds back the output until it is complete, so that it can start again.
+    pub is_buffered: bool,
 }
 
 /// Formats a truncated list of adapters for an error message.
@@ -376,6 +383,7 @@ mod tests {
                 finish: None,
                 pass_through: None,
                 prompt_logprobs: Vec::new(),
+                discarded_tokens: None,
             };
             let bytes = rmp_serde::to_vec(&frame).expect("encodes");
             assert_eq!(

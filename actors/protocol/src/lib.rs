@@ -36,6 +36,7 @@ pub mod origin;
 pub mod pass_through;
 pub mod phase;
 pub mod rate_limit;
+pub mod request_kind;
 pub mod routing;
 pub mod sampling;
 pub mod session;

@@ -14,6 +14,7 @@ use crate::decision::{DecisionRecord, RequestOutcome};
 use crate::disagg::KvSource;
 use crate::health::Fingerprint;
 use crate::model::VersionedModel;
+use crate::request_kind::RequestKind;
 
 /// A request to select and reserve a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,10 +57,13 @@ pub struct RouteRequest {
     pub blamed: Vec<BlamedWorker>,
     /// How long the client will wait.
     pub timeouts: ClientTimeouts,
-    /// Whether the request can be stopped and resumed with the same output distribution.
+    /// Whether the request can be stopped, and resumed or restarted with the same output distribution.
     pub is_preemptible: bool,
     /// Whether the request is returning to the queue after preemption.
     pub is_preempted: bool,
+    /// What limits the capabilities of the request.
+    #[serde(default)]
+    pub kind: RequestKind,
 }
 
 impl RouteRequest {
@@ -86,6 +90,7 @@ impl RouteRequest {
             timeouts: ClientTimeouts::default(),
             is_preemptible: false,
             is_preempted: false,
+            kind: RequestKind::default(),
         }
     }
 }

@@ -20,6 +20,8 @@ pub(super) struct Attempt {
     pub(super) predicted_cached_tokens: u32,
     pub(super) reservation: Option<ReservationGuard>,
     pub(super) has_first_token: bool,
+    /// Whether the attempt continues earlier output.
+    pub(super) is_resumed: bool,
 }
 
 /// Receives the next frame of an attempt, unless it has been canceled.

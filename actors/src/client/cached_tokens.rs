@@ -63,6 +63,7 @@ mod tests {
                 finish: (index == 2).then_some(FinishReason::Length),
                 pass_through: None,
                 prompt_logprobs: Vec::new(),
+                discarded_tokens: None,
             };
             cached.apply(&mut frame, 96);
             frame.cached_tokens

@@ -4,6 +4,7 @@
 //! client's retry budget. If a worker fails mid-stream, another resumes from the prompt and the
 //! tokens received so far. Sampling depends only on the seed and position, so the output is
 //! unchanged. A preempted request resumes in the same way.
+//! If that is impossible, a request whose caller still holds all of its output starts again.
 //!
 //! A pause or a change of weights is no failure, and uses up no retries. The request waits for a
 //! paused worker, and switches to new weights as long as its response has no output.
@@ -65,6 +66,8 @@ const MAX_FAILOVERS_WITHOUT_PROGRESS: u32 = 2;
 const MAX_UNTRACKED_LOSSES: u32 = 2;
 /// Limits all failovers, in case a request fails on every engine after some output.
 const MAX_FAILOVERS: u32 = 16;
+/// Limits how often a request discards its output.
+const MAX_RESTARTS: u32 = 3;
 
 /// How long a failover waits for a worker. Covers an actor restart, which takes seconds.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -97,8 +100,8 @@ pub(super) struct RequestDispatcher {
     pub(super) trace: Option<DecisionTrace>,
     pub(super) ending: SharedTurnEnding,
     pub(super) origin: ResponseOrigin,
-    /// Whether the request may switch to other weights while it has no output. After admission only
-    /// an interruption allows that, because the response headers may have named the version.
+    /// Whether the request may switch to other weights while it has no output. A stream that was
+    /// admitted needs an interruption, because its headers may have named the version.
     may_switch_weights: bool,
     /// Whether the last dispatch failed because nodes disagreed about a worker's state.
     saw_stale_state: bool,
@@ -106,6 +109,7 @@ pub(super) struct RequestDispatcher {
     errors_without_progress: u32,
     losses_without_progress: u32,
     num_untracked_losses: u32,
+    pub(super) num_restarts: u32,
     /// Whether an engine has called the request invalid.
     was_rejected: bool,
     /// The worker to migrate from. Set only by [`Self::fork_for_migration`].
@@ -154,6 +158,7 @@ impl RequestDispatcher {
             errors_without_progress: 0,
             losses_without_progress: 0,
             num_untracked_losses: 0,
+            num_restarts: 0,
             was_rejected: false,
             migrate_from: None,
         }
@@ -473,8 +478,35 @@ impl RequestDispatcher {
         // Pass-through output has no token IDs to resume from.
         let would_restart =
             self.spec.pass_through.is_some() && !self.spec.partial_outputs.is_empty();
-        !would_restart
+        (!would_restart || self.can_restart())
             && (can_fail_over(error) || failure_kind(error) == Some(FailureKind::Invalid))
+    }
+
+    fn can_restart(&self) -> bool {
+        self.route_request.kind.is_buffered
+            && !self.spec.partial_outputs.is_empty()
+            && self.num_restarts < MAX_RESTARTS
+    }
+
+    /// Discards the output of the unfinished choices if that is allowed, and returns whether it was.
+    fn try_restart(&mut self) -> bool {
+        if !self.can_restart() {
+            return false;
+        }
+        tracing::info!(request = %self.route_request.request, "cannot resume request; restarting");
+        metrics::counter!(Metric::GatewayRestarts.name()).increment(1);
+
+        let outputs = &mut self.spec.partial_outputs;
+        outputs.iter_mut().for_each(|output| output.tokens.clear());
+        if outputs.iter().all(|output| !output.finished) {
+            outputs.clear();
+        }
+
+        self.num_restarts += 1;
+        self.route_request.is_preemptible = false;
+        // Like a failover after the first token, a restart has its own wait budget.
+        self.arrived_at = Instant::now();
+        true
     }
 
     /// Resumes the request after `attempt` failed, or returns the error to report to the caller.
@@ -485,7 +517,11 @@ impl RequestDispatcher {
     ) -> Result<Attempt, GenerateError> {
         let worker = failed_worker(attempt, &error);
         let request = self.route_request.request;
+        // The engine may have failed to reproduce the earlier output.
+        let has_failed_to_resume =
+            attempt.is_resumed && !can_fail_over(&error) && Instant::now() < self.deadline;
         let resumed = match failure_kind(&error) {
+            _ if has_failed_to_resume && self.try_restart() => Some(self.resume(None).await),
             _ if !self.can_resume(&error) => None,
             _ if is_interruption(&error) => self.resume_interrupted().await,
             Some(FailureKind::Invalid) => self.retry_rejected(worker).await.map(Ok),
@@ -556,6 +592,7 @@ impl RequestDispatcher {
             return None;
         }
 
+        self.try_restart();
         self.route_request.allow_queueing = false;
         let history = AttemptHistory::excluding(Some(worker));
         let dispatched = timeout_at(self.deadline, self.dispatch_with_retries(history)).await;
@@ -567,6 +604,8 @@ impl RequestDispatcher {
     pub(super) async fn requeue(&mut self) -> Result<Attempt, GenerateError> {
         self.route_request.is_resumed = false;
         self.route_request.is_preempted = true;
+        // A request that loses its work at each preemption might never finish.
+        self.route_request.is_preemptible &= self.route_request.kind.is_resumable();
         let resumed = self.resume(None).await;
         self.route_request.is_preempted = false;
         resumed
@@ -575,6 +614,10 @@ impl RequestDispatcher {
     /// Dispatches the request until a worker accepts it. [`FAILOVER_TIMEOUT`] limits the retries, but
     /// not a wait in the router's queue, nor a preempted request's wait for capacity.
     async fn resume(&mut self, failed: Option<&WorkerId>) -> Result<Attempt, GenerateError> {
+        if !self.route_request.kind.is_resumable() {
+            self.try_restart();
+        }
+
         let deadline = self.deadline;
         let mut retry_until = Instant::now() + FAILOVER_TIMEOUT;
         let resume = async {
@@ -585,6 +628,7 @@ impl RequestDispatcher {
                     }
                     Err(GenerateError::Unavailable(_) | GenerateError::Overloaded { .. })
                         if Instant::now() < retry_until && !self.is_stranded() => {}
+                    Err(GenerateError::Invalid { .. }) if self.try_restart() => {}
                     dispatched => return dispatched,
                 }
                 sleep(FAILOVER_RETRY_INTERVAL).await;
@@ -732,7 +776,7 @@ impl RequestDispatcher {
         reservation: ReservationGuard,
     ) -> Attempt {
         self.pin_revision(&routed.worker);
-        self.may_switch_weights = false;
+        self.may_switch_weights = self.route_request.kind.is_buffered;
         self.origin.record_admission(self.weights());
 
         let predicted_cached_tokens = self.predict_cached_tokens(&routed).unwrap_or(0);
@@ -758,6 +802,7 @@ impl RequestDispatcher {
             predicted_cached_tokens,
             reservation: Some(reservation),
             has_first_token: false,
+            is_resumed: self.num_unfinished_output_tokens() > 0,
         }
     }
 

@@ -79,7 +79,7 @@ impl GenerateStream {
             pause: MigrationPause::default(),
             dispatcher,
             num_unfinished,
-            cached_tokens: vec![CachedTokens::default(); num_unfinished as usize],
+            choices: vec![ChoiceProgress::default(); num_unfinished as usize],
             outcome,
             failed: false,
         };
@@ -120,14 +120,22 @@ struct MigrationPause {
     migrated: bool,
 }
 
+/// What the caller has received of one choice.
+#[derive(Debug, Clone, Default)]
+struct ChoiceProgress {
+    cached: CachedTokens,
+    num_tokens: u32,
+    /// The number of the request's restarts at the last frame.
+    num_restarts: u32,
+}
+
 struct ResponseReader {
     attempt: Attempt,
     migration: MigrationState,
     pause: MigrationPause,
     dispatcher: RequestDispatcher,
     num_unfinished: u32,
-    /// Indexed by choice.
-    cached_tokens: Vec<CachedTokens>,
+    choices: Vec<ChoiceProgress>,
     outcome: RequestOutcome,
     failed: bool,
 }
@@ -290,10 +298,9 @@ impl ResponseReader {
     /// This holds even if the previous worker reported no count, as remote engines report it only
     /// at the end.
     fn switch_to(&mut self, attempt: Attempt) {
-        let outputs = &self.dispatcher.spec.partial_outputs;
-        for (cached, output) in self.cached_tokens.iter_mut().zip(outputs) {
-            if !output.tokens.is_empty() {
-                cached.ignore_reports();
+        for choice in &mut self.choices {
+            if choice.num_tokens > 0 {
+                choice.cached.ignore_reports();
             }
         }
         self.attempt = attempt;
@@ -301,8 +308,15 @@ impl ResponseReader {
 
     fn handle_frame(&mut self, mut frame: GenerateFrame) -> GenerateFrame {
         self.dispatcher.record_output(&frame);
-        if let Some(cached) = self.cached_tokens.get_mut(frame.choice as usize) {
-            cached.apply(&mut frame, self.attempt.predicted_cached_tokens);
+        if let Some(choice) = self.choices.get_mut(frame.choice as usize) {
+            if choice.num_restarts < self.dispatcher.num_restarts {
+                choice.num_restarts = self.dispatcher.num_restarts;
+                frame.discarded_tokens = Some(choice.num_tokens);
+            }
+            let new_tokens = frame.num_new_tokens();
+            choice.num_tokens = choice.num_tokens.saturating_add_signed(new_tokens);
+            let predicted = self.attempt.predicted_cached_tokens;
+            choice.cached.apply(&mut frame, predicted);
         }
         self.record_progress(&frame);
         if frame.finish.is_some() {
@@ -358,7 +372,7 @@ impl ResponseReader {
             let outcome = RequestOutcome {
                 total_ms: elapsed_ms(self.dispatcher.started_at),
                 resumed: self.dispatcher.num_failovers,
-                cached_tokens: self.cached_tokens.iter().map(CachedTokens::count).sum(),
+                cached_tokens: self.choices.iter().map(|each| each.cached.count()).sum(),
                 is_stopped_early: self.num_unfinished > 0,
                 ending: self.dispatcher.ending.get(),
                 ..self.outcome

@@ -10,6 +10,7 @@ use starling_kv::hash::{HashSeed, block_hash, block_hashes};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{ModelCard, ModelVersion, PYTHON_ARCHITECTURE, VersionedModel};
+use starling_protocol::request_kind::RequestKind;
 use starling_protocol::routing::RouteRequest;
 use twox_hash::XxHash3_64;
 
@@ -40,6 +41,12 @@ impl RouteRequestBuilder {
         let spec = &call.spec;
         let hashes = block_hashes(self.seed, &spec.prompt, self.block_size);
         let tail = &spec.prompt[hashes.len() * self.block_size..];
+        let kind = RequestKind {
+            is_pass_through: spec.pass_through.is_some(),
+            is_python: !self.can_resume,
+            has_sampler_state: spec.pass_through.is_none() && !is_preemptible(spec),
+            is_buffered: call.part.is_buffered,
+        };
 
         RouteRequest {
             request: call.request,
@@ -61,8 +68,9 @@ impl RouteRequestBuilder {
             is_resumed: false,
             blamed: Vec::new(),
             timeouts: call.timeouts,
-            is_preemptible: self.can_resume && is_preemptible(spec),
+            is_preemptible: kind.is_resumable() || kind.is_buffered,
             is_preempted: false,
+            kind,
             weight: call.weight,
             constraints: RoutingConstraints {
                 explain: call.trace.is_some(),
@@ -87,12 +95,11 @@ impl RouteRequestBuilder {
         }
     }
 
-    /// Extends `request` with the output of the longest unfinished choice. Does nothing if there is
-    /// no output yet.
+    /// Extends `request` with the output of the longest unfinished choice.
     pub(super) fn update_for_resume(self, request: &mut RouteRequest, spec: &GenerateSpec) {
         let unfinished = spec.unfinished_choices().map(|(_, output)| output);
         let longest = unfinished.clone().max_by_key(|output| output.len());
-        let Some(output) = longest.filter(|output| !output.is_empty()) else {
+        let Some(output) = longest.filter(|_| spec.pass_through.is_none()) else {
             return;
         };
         // Drop the output hashes added by an earlier resume, since a different choice may now be

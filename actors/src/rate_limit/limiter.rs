@@ -88,11 +88,8 @@ impl QuotaCharge {
                     Some(frames) => frames.next().await?,
                     None => Ok(GenerateFrame {
                         choice: charge.unfinished.pop()?,
-                        tokens: Vec::new(),
-                        cached_tokens: None,
                         finish: Some(FinishReason::Length),
-                        pass_through: None,
-                        prompt_logprobs: Vec::new(),
+                        ..GenerateFrame::default()
                     }),
                 };
 

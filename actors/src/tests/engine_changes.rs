@@ -485,3 +485,25 @@ async fn repeated_mass_interruptions_use_no_retries_and_blame_nothing() {
     }
     fixture.assert_no_errors_counted().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn buffered_request_restarts_only_if_it_cannot_resume() {
+    let fixture = Fixture::start(1).await;
+    for cannot_resume in [false, true] {
+        let mut call = fixture.call();
+        call.part.is_buffered = true;
+        let stream = fixture.start_stream(call).await;
+
+        fixture.model.edit(0, |script| {
+            script.cannot_resume = cannot_resume;
+            script.should_interrupt = true;
+            resume(script);
+        });
+
+        let frames = collect_frames(stream).await.unwrap();
+        assert_eq!(frames[0].discarded_tokens, cannot_resume.then_some(1));
+        assert_eq!(frames[0].tokens[0].id, OUTPUT[usize::from(!cannot_resume)]);
+        let charged: i32 = frames.iter().map(|frame| frame.num_new_tokens()).sum();
+        assert_eq!(charged, 2);
+    }
+}

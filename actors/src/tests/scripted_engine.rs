@@ -30,6 +30,8 @@ pub(super) struct Script {
     pub(super) should_interrupt: bool,
     /// Refuses requests without reporting a phase.
     pub(super) should_refuse: bool,
+    /// Rejects requests that have earlier output.
+    pub(super) cannot_resume: bool,
     /// The number of steps with output that remain, if limited.
     pub(super) steps_left: Option<u32>,
     /// A change that the engine notices only after it has taken another request.
@@ -121,6 +123,12 @@ impl Engine for ScriptedEngine {
         let mut script = self.script.lock();
         if script.should_refuse {
             return Err(SubmitError::Interrupted("scripted".to_owned()));
+        }
+        if script.cannot_resume && request.resumed_tokens > 0 {
+            return Err(SubmitError::Unsupported {
+                param: "partial_outputs",
+                engine: "scripted",
+            });
         }
         if let Some(change) = script.on_submit.take() {
             change(&mut script);

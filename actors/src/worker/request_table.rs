@@ -149,6 +149,7 @@ impl<O> RequestTable<O> {
             finish: delta.finish,
             pass_through: delta.pass_through,
             prompt_logprobs: delta.prompt_logprobs,
+            discarded_tokens: None,
         };
         DeltaOutcome::Frame { key, frame, last }
     }

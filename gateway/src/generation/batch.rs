@@ -262,6 +262,7 @@ impl BatchDispatcher {
             index,
             best_effort,
             prompt_charged: start > 0,
+            ..call.part
         };
         call.spec.choices = end - start;
         call.spec.sampling.seed = call.spec.sampling.seed.wrapping_add(start.into());

@@ -22,7 +22,10 @@ pub(crate) fn build_call(
     BackendRequest {
         request: context.request_id,
         spec,
-        part: BatchPart::default(),
+        part: BatchPart {
+            is_buffered: !is_streaming,
+            ..BatchPart::default()
+        },
         deadline: NO_DEADLINE,
         timeouts: permit.client_timeouts(ClientTimeouts {
             idle: Some(app.config.stream_idle_timeout()),

@@ -346,8 +346,12 @@ impl OutputStream {
     pub(crate) async fn collect(&mut self) -> Result<AggregatedOutput, RequestError> {
         let mut output = AggregatedOutput::new(self.num_choices());
         let mut delta = ChoiceDelta::default();
+        let mut choice_bytes = vec![0; self.num_choices()];
         while let Some(choice) = poll_fn(|cx| self.poll_delta(cx, &mut delta)).await? {
-            self.permit.add_memory(buffered_bytes(&delta))?;
+            let bytes = &mut choice_bytes[choice as usize];
+            let other_bytes = self.permit.memory_bytes() - *bytes;
+            *bytes = buffered_bytes(&delta) + if delta.is_restart { 0 } else { *bytes };
+            self.permit.set_memory(other_bytes + *bytes)?;
             output.append(choice as usize, &mut delta);
         }
         Ok(output)

@@ -133,11 +133,7 @@ impl Recorder {
 
 fn length_limit_frame() -> GenerateFrame {
     GenerateFrame {
-        choice: 0,
-        tokens: Vec::new(),
-        cached_tokens: None,
         finish: Some(FinishReason::Length),
-        prompt_logprobs: Vec::new(),
-        pass_through: None,
+        ..GenerateFrame::default()
     }
 }

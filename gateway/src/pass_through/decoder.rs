@@ -52,13 +52,17 @@ impl PassThroughDecoder {
             return Err(FrameError::UnknownChoice(frame.choice));
         };
 
+        if frame.discarded_tokens.is_some() {
+            *choice = ChoiceState::default();
+            out.is_restart = true;
+        }
+
+        let new_tokens = i64::from(frame.num_new_tokens());
         // The rate limiter ends a choice with a frame that has no output.
         let output = *frame.pass_through.take().unwrap_or_default();
         let usage = &mut self.usage;
         usage.prompt_tokens = output.prompt_tokens.map_or(usage.prompt_tokens, u64::from);
-        usage.completion_tokens = usage
-            .completion_tokens
-            .saturating_add_signed(output.new_tokens.into());
+        usage.completion_tokens = usage.completion_tokens.saturating_add_signed(new_tokens);
         usage.reasoning_tokens += u64::from(output.reasoning_tokens);
         if let Some(cached) = frame.cached_tokens.filter(|_| frame.choice == 0) {
             usage.cached_tokens = cached.into();

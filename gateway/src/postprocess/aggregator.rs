@@ -94,6 +94,11 @@ impl FrameDecoder {
             self.cached_tokens = frame.cached_tokens;
         }
 
+        // A choice that has ended at a stop string keeps its output.
+        if frame.discarded_tokens.is_some() && choice.finish_reason().is_none() {
+            *choice = ChoiceDecoder::new(self.config.clone());
+            out.is_restart = true;
+        }
         if choice.finish_reason().is_some() || (frame.tokens.is_empty() && frame.finish.is_none()) {
             return Ok(());
         }
@@ -205,6 +210,10 @@ impl AggregatedOutput {
         let Some(output) = self.outputs.get_mut(choice) else {
             return;
         };
+        if delta.is_restart {
+            *output = ChoiceOutput::default();
+        }
+
         output.text.push_str(&delta.text);
         output.reasoning.push_str(&delta.reasoning);
         for call_delta in delta.tool_calls.drain(..) {

@@ -70,6 +70,8 @@ pub struct ChoiceDelta {
     pub token_ids: Vec<TokenId>,
     /// Set in the first delta of the choice, if requested.
     pub prompt: Option<Box<PromptDetails>>,
+    /// Whether the delta replaces the choice's earlier output. Never set in a streamed response.
+    pub is_restart: bool,
 }
 
 impl ChoiceDelta {
@@ -83,6 +85,7 @@ impl ChoiceDelta {
         self.stop_reason = None;
         self.token_ids.clear();
         self.prompt = None;
+        self.is_restart = false;
     }
 
     /// Whether there is nothing to send to the client.
@@ -91,6 +94,6 @@ impl ChoiceDelta {
             self.text.is_empty() && self.reasoning.is_empty() && self.tool_calls.is_empty();
         let no_details =
             self.logprobs.is_empty() && self.token_ids.is_empty() && self.prompt.is_none();
-        no_content && no_details && self.finish_reason.is_none()
+        no_content && no_details && self.finish_reason.is_none() && !self.is_restart
     }
 }

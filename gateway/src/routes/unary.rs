@@ -111,6 +111,11 @@ pub(super) async fn fetch_document(
     let mut frames = start_call(app, call, name).await?;
     let mut document = Vec::new();
     while let Some(frame) = frames.try_next().await? {
+        if frame.discarded_tokens.is_some() {
+            permit.set_memory(permit.memory_bytes() - 2 * document.len())?;
+            document = Vec::new();
+        }
+
         let bytes = frame.pass_through.unwrap_or_default().document;
         // Renaming the model makes a second copy.
         permit.add_memory(2 * bytes.len())?;

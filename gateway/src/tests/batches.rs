@@ -3,11 +3,12 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::json;
-use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::{GenerateError, GenerateFrame};
 use starling_protocol::sampling::FinishReason;
 
 use super::harness::TestGateway;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
+use crate::fixtures::{byte_token, frame};
 
 fn overloaded() -> MockResponse {
     MockResponse {
@@ -122,4 +123,28 @@ async fn choices_fan_out_only_after_the_first_has_a_worker() {
                 .all(|call| call.session.as_deref() == Some("s"))
         );
     }
+}
+
+#[tokio::test]
+async fn restart_replaces_the_output_of_only_its_choice() {
+    let cluster = MockCluster::new(|call| {
+        assert!(call.part.is_buffered);
+        if call.part.index == 0 {
+            return MockResponse::text("kept", FinishReason::Length);
+        }
+
+        // The two outputs would form the stop string if they were spliced.
+        let restarted = GenerateFrame {
+            discarded_tokens: Some(2),
+            ..frame(0, &b"YbXY".map(byte_token), None)
+        };
+        MockResponse::frames(vec![frame(0, &b"aX".map(byte_token), None), restarted])
+    });
+
+    let gateway = TestGateway::new(&cluster);
+    let body = gateway.chat(json!({"n": 2, "stop": "XY"})).await.json();
+
+    assert_eq!(body["choices"][0]["message"]["content"], "kept");
+    assert_eq!(body["choices"][1]["message"]["content"], "Yb");
+    assert_eq!(body["usage"]["completion_tokens"], 8);
 }

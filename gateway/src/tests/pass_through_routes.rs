@@ -171,3 +171,21 @@ async fn score_rejects_objects_that_could_name_media() {
     let response = gateway.post("/v1/score", body.to_string()).await;
     assert_eq!(response.error_param().unwrap(), "items");
 }
+
+#[tokio::test]
+async fn restart_replaces_a_partial_document() {
+    let to_frame = |chunk: &'static str, discarded_tokens| GenerateFrame {
+        pass_through: Some(Box::new(PassThroughOutput {
+            document: Bytes::from(chunk),
+            ..PassThroughOutput::default()
+        })),
+        discarded_tokens,
+        ..frame(0, &[], None)
+    };
+    let frames = vec![to_frame("lost", None), to_frame("hi", Some(0))];
+    let cluster = MockCluster::new(move |_| MockResponse::frames(frames.clone()));
+
+    let response = transcribe(&cluster.with_pass_through(), form(&[("model", "m")])).await;
+
+    assert_eq!(response.text(), "hi");
+}

@@ -559,6 +559,7 @@ impl Fleet {
                 },
                 is_preemptible: request.is_resumable,
                 is_preempted: client.is_preempted,
+                kind: Default::default(),
             },
             tenant: request.tenant.into(),
             priority: request.priority,

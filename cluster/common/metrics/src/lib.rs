@@ -61,6 +61,7 @@ metrics! {
     GatewayRetries Counter "starling_gateway_retries_total" "Requests retried on another worker before the first token."
     GatewayRetriesDenied Counter "starling_gateway_retries_denied_total" "Retries skipped because the retry budget was exhausted."
     GatewayFailovers Counter "starling_gateway_failovers_total" "Request failovers after a worker failure, by `outcome`."
+    GatewayRestarts Counter "starling_gateway_restarts_total" "Requests that discarded their unsent output and started again."
     GatewayMigrations Counter "starling_gateway_migrations_total" "Live request migrations by `outcome`."
     GatewayMigrationPauseSeconds Histogram "starling_gateway_migration_pause_seconds" "Time between the source worker's last token and the target worker's first token."
     RouterDecisions Counter "starling_router_decisions_total" "Routing decisions by `outcome`."

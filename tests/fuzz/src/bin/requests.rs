@@ -262,6 +262,7 @@ impl ScriptedBackend {
             cached_tokens: None,
             finish: Some(FinishReason::Stop),
             prompt_logprobs: scored.into_iter().flatten().copied().map(token).collect(),
+            discarded_tokens: None,
             pass_through: pass_through.map(Box::new),
         }
     }
