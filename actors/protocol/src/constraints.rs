@@ -47,6 +47,9 @@ pub struct RoutingConstraints {
     /// Whether the engine tokenizes the prompt. The request's block hashes then match no KV event,
     /// and its blocks cannot be transferred.
     pub pass_through: bool,
+    /// Identifies a conversation whose turns may differ in `pass_through`, within its tenant.
+    #[serde(default)]
+    pub conversation: Option<u64>,
 }
 
 impl RoutingConstraints {

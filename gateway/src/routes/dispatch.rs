@@ -302,6 +302,8 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     ) -> Result<Response, FailedRequest> {
         let arrived_at = permit.arrived_at();
         let mode = served_model.card.processing;
+        self.routing.constraints.conversation =
+            (mode == ProcessingMode::Auto).then_some(self.conversation.id());
         let mut path = if mode.has_tokenizer() {
             ProcessingPath::Gateway
         } else {

@@ -39,6 +39,13 @@ pub(crate) enum ConversationKey {
 }
 
 impl ConversationKey {
+    /// Returns a hash that all turns of the conversation share.
+    pub(crate) fn id(self) -> u64 {
+        match self {
+            Self::Session(id) | Self::FirstTurn(id) | Self::FollowUp { first: id, .. } => id,
+        }
+    }
+
     pub(crate) fn from_session(scope: impl Hash, session: &str) -> Self {
         Self::Session(hasher_for((scope, session)).finish())
     }

@@ -11,12 +11,14 @@
 //! makes them independent of the sizes of model, hardware and prompts.
 
 mod history;
+mod path_affinity;
 mod turn;
 mod working_set;
 
 use std::time::Duration;
 
 use history::SessionHistory;
+use path_affinity::PathAffinity;
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::session::TurnEnding;
 pub(crate) use turn::Turn;
@@ -73,6 +75,7 @@ pub(crate) struct TurnWorkers {
 /// The sessions of one model version.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
+    pub(crate) paths: PathAffinity,
     history: SessionHistory,
     working_sets: WorkingSets,
     /// See [`Turn::size_ratio`].

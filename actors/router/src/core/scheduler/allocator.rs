@@ -93,13 +93,13 @@ impl Allocator {
                     blocks: tokens.div_ceil(self.block_size.into()),
                 },
             },
+            preferred_workers: Vec::from_iter(self.sessions.paths.find(&request.constraints)),
             input,
             block_size: self.block_size,
             arrived_at: now,
             expected_output_tokens: output_tokens,
             turn: None,
             hold_until: Duration::ZERO,
-            preferred_workers: Vec::new(),
             waits: Waits::default(),
             proposals: Vec::new(),
             next_rescore: now,
@@ -323,11 +323,14 @@ impl Allocator {
             self.ledger.charge(&route.claim, prefill + decode);
         }
         self.ledger.running.acquire(&route.claim);
+        let slot = decision.selection.slot;
+        let constraints = &route.input.request.constraints;
+        self.sessions.paths.record(constraints, slot);
 
         if let Some(turn) = &mut route.turn {
             let prefill = decision.source.as_ref().filter(|source| source.compute);
             let selected = TurnWorkers {
-                decode: decision.selection.slot,
+                decode: slot,
                 prefill: prefill.and_then(|source| workers.slot(&source.worker)),
             };
             self.sessions

@@ -58,7 +58,8 @@ pub(super) struct PendingRoute {
     pub(super) turn: Option<Turn>,
     /// The deadline of the request's wait for KV memory.
     pub(super) hold_until: Duration,
-    /// The workers with room for the session, in ascending order, if it needs a new place.
+    /// The workers with room for the session, in ascending order, if it needs a new place. Otherwise
+    /// the worker with its cache, if the block hashes cannot show that.
     pub(super) preferred_workers: Vec<WorkerSlot>,
     pub(super) waits: Waits,
     /// The mechanisms that have wanted to act on the request.
