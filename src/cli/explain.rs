@@ -79,6 +79,11 @@ fn print_decision(router: &str, record: &DecisionRecord) {
 
     if let Some(session) = &record.session {
         println!("{}", format_session(session));
+    } else {
+        println!("no session scheduling: the prompt is too short to need it");
+    }
+    for (capability, reason) in record.kind.missing_capabilities() {
+        println!("no {capability}: {reason}");
     }
     if record.gateway_ms >= 1.0 {
         println!(

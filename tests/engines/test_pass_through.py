@@ -212,6 +212,15 @@ def test_request_with_unsent_output_is_preempted(cluster: Cluster) -> None:
         assert node.metric("starling_router_preemptions_total") == 1
 
 
+@pytest.mark.usefixtures("server")
+@pytest.mark.parametrize("stream", [False, True])
+def test_missing_capabilities_are_explained(gateway: Node, stream: bool) -> None:
+    request = gateway.chat("Hi", stream=stream).headers["x-request-id"]
+    explanation = gateway.cli("requests", request)
+    assert "no migration: the request is passed through" in explanation
+    assert ("no failover" in explanation) == ("no preemption" in explanation) == stream
+
+
 def test_disconnect_cancels_the_engine_request(gateway: Node, server: ScriptedServer) -> None:
     server.script.append(Reply([chunk(content="He")], hold=True))
     gateway.stream("Hi").close()

@@ -10,6 +10,7 @@ use crate::cache_miss::CacheMiss;
 use crate::disagg::KvSource;
 use crate::health::Ejection;
 use crate::load::TierRates;
+use crate::request_kind::RequestKind;
 use crate::session::{SessionRecord, TurnEnding};
 
 /// Maximum number of candidates in a record, including the selected one.
@@ -170,6 +171,9 @@ pub struct DecisionRecord {
     /// The mechanisms that would have acted on the request, but only observe.
     #[serde(default)]
     pub observed: Vec<String>,
+    /// What limits the capabilities of the request.
+    #[serde(default)]
+    pub kind: RequestKind,
 }
 
 /// The time that a request spent in the router's queue for one reason.

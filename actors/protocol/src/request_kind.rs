@@ -20,4 +20,24 @@ impl RequestKind {
     pub fn is_resumable(self) -> bool {
         !self.is_pass_through && !self.is_python && !self.has_sampler_state
     }
+
+    /// Returns the capabilities that such a request lacks, each with the reason.
+    pub fn missing_capabilities(self) -> Vec<(&'static str, &'static str)> {
+        let (mut missing, reason) = if self.is_pass_through {
+            (vec!["exact cache routing"], "the request is passed through")
+        } else if self.is_python {
+            (Vec::new(), "the model is a Python generator")
+        } else {
+            (Vec::new(), "sampling depends on the earlier output")
+        };
+
+        if self.is_pass_through || self.is_python {
+            missing.extend(["migration", "offloading", "disaggregation"]);
+            missing.extend((!self.is_buffered).then_some("failover in mid-stream"));
+        }
+        if !self.is_resumable() && !self.is_buffered {
+            missing.push("preemption");
+        }
+        missing.into_iter().map(|name| (name, reason)).collect()
+    }
 }

@@ -205,6 +205,7 @@ fn decision_record(worker: &str) -> DecisionRecord {
         gateway_ms: 0.0,
         waits: Vec::new(),
         observed: Vec::new(),
+        kind: Default::default(),
         cache_misses: Vec::new(),
         session: None,
     }

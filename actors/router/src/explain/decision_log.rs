@@ -15,6 +15,7 @@ use starling_protocol::decision::{
 };
 use starling_protocol::disagg::KvSource;
 use starling_protocol::health::Ejection;
+use starling_protocol::request_kind::RequestKind;
 use starling_protocol::session::SessionRecord;
 
 use crate::mechanisms::Mechanism;
@@ -47,6 +48,7 @@ pub(crate) struct Annotations {
     pub(crate) migration: Option<(WorkerId, f64, f64)>,
     pub(crate) cache_misses: Vec<CacheMiss>,
     pub(crate) session: Option<SessionRecord>,
+    pub(crate) kind: RequestKind,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -119,6 +121,7 @@ impl LogEntry {
             ejections: self.ejections.clone(),
             tenant: self.annotations.tenant.as_deref().unwrap_or("").to_owned(),
             status: self.annotations.status,
+            kind: self.annotations.kind,
             waited_ms: to_ms(waits.iter().map(|(_, time)| *time).sum()),
             queue_reason: longest.map_or("", |(reason, _)| reason.label()).to_owned(),
             source: self.annotations.source.clone(),

@@ -401,6 +401,7 @@ impl Allocator {
             let turn = route.turn.as_mut();
             annotations.session =
                 turn.map(|turn| turn.record_dispatch(decision.prefill_tokens, session_wait));
+            annotations.kind = request.kind;
             annotations.gateway_time = request.timeouts.elapsed;
             annotations.waits = std::mem::take(&mut route.waits.totals);
             annotations.observed = std::mem::take(&mut route.proposals);
