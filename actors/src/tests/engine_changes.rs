@@ -14,6 +14,7 @@ use starling_cluster::discovery::Instance;
 use starling_cluster::transport::stream::Context;
 use starling_engine::{ConnectorStatus, SubmitError, UnavailableError};
 use starling_ids::{RequestId, TokenId};
+use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::health::WorkerStats;
@@ -22,6 +23,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::scripted_engine::{Script, ScriptedModel};
+use crate::catalog::instance_registration::replace_instance;
 use crate::client::{GenerateCall, GenerateStream};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::request::EngineRequest;
@@ -157,6 +159,18 @@ impl Fixture {
             .unwrap()
             .unwrap();
         stream
+    }
+
+    async fn count_attempts(&self, request: RequestId) -> usize {
+        let mesh = &self.gateway.mesh;
+        let reply = mesh.call(
+            mesh.node(),
+            endpoints::OP_EXPLAIN,
+            request.to_string().into_bytes().into(),
+            Duration::from_secs(20),
+        );
+        let records: Vec<DecisionRecord> = starling_codec::decode(&reply.await.unwrap()).unwrap();
+        records.len()
     }
 
     async fn assert_no_errors_counted(&self) {
@@ -506,4 +520,33 @@ async fn buffered_request_restarts_only_if_it_cannot_resume() {
         let charged: i32 = frames.iter().map(|frame| frame.num_new_tokens()).sum();
         assert_eq!(charged, 2);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_rejected_by_a_draining_worker_waits_for_the_catalog_to_show_its_successor() {
+    let fixture = Fixture::start(2).await;
+    let workers = fixture.workers.node.workers();
+    workers[1].set_suspended(true);
+    fixture.model.edit(1, reload_weights);
+    fixture.wait_for_label(1, WEIGHTS_EPOCH_LABEL, "w").await;
+
+    // The old worker rejects requests as draining, while its record says that it serves.
+    let mut stale = fixture.instance(0);
+    stale.labels.insert("record".to_owned(), "stale".to_owned());
+    workers[0].set_suspended(true);
+    replace_instance(&fixture.workers.mesh, stale);
+    fixture.wait_for_label(0, "record", "stale").await;
+
+    let call = fixture.call();
+    let waiting = fixture.send(call.clone());
+    with_timeout("several rejections", async {
+        while !waiting.is_finished() && fixture.count_attempts(call.request).await < 4 {}
+    })
+    .await;
+    workers[1].set_suspended(false);
+    workers[0].drain();
+
+    assert_eq!(waiting.await.unwrap().unwrap(), OUTPUT);
+    let version = call.origin.weights().map(|weights| weights.version);
+    assert_eq!(version, workers[1].state().version());
 }
