@@ -16,9 +16,14 @@ pub struct RequestKind {
 }
 
 impl RequestKind {
+    /// Returns whether no worker can continue the output or transfer its KV blocks.
+    pub fn is_opaque(self) -> bool {
+        self.is_pass_through || self.is_python
+    }
+
     /// Returns whether any worker can continue the output unchanged.
     pub fn is_resumable(self) -> bool {
-        !self.is_pass_through && !self.is_python && !self.has_sampler_state
+        !self.is_opaque() && !self.has_sampler_state
     }
 
     /// Returns the capabilities that such a request lacks, each with the reason.
@@ -31,7 +36,7 @@ impl RequestKind {
             (Vec::new(), "sampling depends on the earlier output")
         };
 
-        if self.is_pass_through || self.is_python {
+        if self.is_opaque() {
             missing.extend(["migration", "offloading", "disaggregation"]);
             missing.extend((!self.is_buffered).then_some("failover in mid-stream"));
         }

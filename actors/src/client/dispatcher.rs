@@ -475,9 +475,8 @@ impl RequestDispatcher {
 
     /// Returns whether another worker could continue the request after `error`.
     fn can_resume(&self, error: &StreamError) -> bool {
-        // Pass-through output has no token IDs to resume from.
         let would_restart =
-            self.spec.pass_through.is_some() && !self.spec.partial_outputs.is_empty();
+            self.route_request.kind.is_opaque() && !self.spec.partial_outputs.is_empty();
         (!would_restart || self.can_restart())
             && (can_fail_over(error) || failure_kind(error) == Some(FailureKind::Invalid))
     }

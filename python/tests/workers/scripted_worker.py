@@ -27,6 +27,7 @@ async def run(request: Any) -> AsyncIterator[Any]:
         match command:
             case "hold":
                 yield "held"
+                Path("held").touch()
                 while not Path("release").exists():
                     await asyncio.sleep(0.01)
                 yield "released"

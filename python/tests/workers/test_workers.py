@@ -203,8 +203,8 @@ def test_killed_process_fails_its_streams_and_is_deregistered(node: Node) -> Non
     worker = node.start_worker()
     streams = [hold(node.call("hold")), hold(node.generate("hold"))]
     worker.kill()
-    for stream in streams:
-        with pytest.raises(CallError, match="Python process disconnected"):
+    for stream, error in zip(streams, ["Python process disconnected", "worker_lost"], strict=True):
+        with pytest.raises(CallError, match=error):
             next(stream)
     node.wait_for_no_worker()
     node.start_worker(revision="2")
@@ -219,6 +219,19 @@ def test_partial_output_is_not_repeated_by_another_worker(node: Node) -> None:
     worker.kill()
     with pytest.raises(CallError):
         next(stream)
+
+
+def test_unsent_output_is_generated_again_by_another_worker(node: Node) -> None:
+    worker = node.start_worker()
+    with ThreadPoolExecutor(1) as pool:
+        response = pool.submit(node.complete, "hold")
+        wait_until((node.home / "held").exists)
+        node.spawn_worker()
+        wait_until(lambda: "worker-1" in node.instances())
+        worker.kill()
+        worker.wait()
+        release(node)
+        assert response.result()["choices"][0]["text"] == "heldreleased"
 
 
 def test_frozen_process_is_deregistered_until_it_resumes(stopped_node: Node) -> None:

@@ -167,7 +167,7 @@ impl Sequence {
         context: &EngineContext,
         output: &mut Vec<SampledToken>,
     ) -> Result<Option<FinishReason>, SequenceError> {
-        let Some(chunk) = item.transpose().map_err(|error| self.classify(error))? else {
+        let Some(chunk) = item.transpose().map_err(classify)? else {
             // `FinishReason::Stop` must follow a stop token, which the gateway then omits.
             let eos = context.capabilities.card.eos_ids.first().copied();
             output.extend(eos.map(SampledToken::without_logprobs));
@@ -185,16 +185,13 @@ impl Sequence {
         }
         Ok(None)
     }
+}
 
-    /// Allows failover only before the first token.
-    fn classify(&self, error: RpcError) -> SequenceError {
-        match error.kind {
-            RpcErrorKind::Invalid => SequenceError::Rejected(error.message),
-            RpcErrorKind::Unavailable if self.num_output_tokens == 0 => {
-                SequenceError::Unavailable(error.message)
-            }
-            _ => SequenceError::Failed(error.message),
-        }
+fn classify(error: RpcError) -> SequenceError {
+    match error.kind {
+        RpcErrorKind::Invalid => SequenceError::Rejected(error.message),
+        RpcErrorKind::Unavailable => SequenceError::Unavailable(error.message),
+        _ => SequenceError::Failed(error.message),
     }
 }
 
