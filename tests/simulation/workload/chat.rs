@@ -1,4 +1,5 @@
-//! Chat completions with shared prefixes, sessions, tenants, adapters, deadlines and cancellations.
+//! Chat completions with shared prefixes, sessions, tenants, adapters, tools, schemas, penalties,
+//! deadlines and cancellations.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -18,6 +19,9 @@ use crate::scenario::{Scenario, pick, random_ms};
 
 /// How long after its deadline a request may end.
 const DEADLINE_SLACK: Duration = Duration::from_millis(500);
+
+/// The only answer that the schema of a response or tool allows.
+const CONSTRAINED_ANSWER: &str = r#"{"city":"Oslo"}"#;
 
 pub(crate) struct Chats<'a> {
     cluster: &'a Cluster,
@@ -117,7 +121,16 @@ impl<'a> Chats<'a> {
         }
 
         let response = response?;
-        let weights = prompt.check_answer(&parse_choices(&body, response.body())?);
+        let choices = parse_choices(&body, response.body())?;
+        if body["tools"].is_array() || body["response_format"].is_object() {
+            if choices.iter().any(|choice| choice != CONSTRAINED_ANSWER) {
+                let detail = format!("expected {CONSTRAINED_ANSWER}, got {choices:?}");
+                history::violate(Invariant::AnswersMatch, detail);
+            }
+            return Ok(());
+        }
+
+        let weights = prompt.check_answer(&choices);
         // A stream may move to other weights between its headers and its first token.
         if body["stream"] == false {
             let version = &response.headers()["x-starling-model-version"];
@@ -153,10 +166,37 @@ fn draw_body(prompt: &Prompt, scenario: &Scenario) -> Value {
     if random_bool(0.3) {
         body["cache_salt"] = json!(rand::random::<u32>().to_string());
     }
+    draw_kind(&mut body);
     body
 }
 
-/// Returns the text of each choice in the `response` to `request`.
+/// Adds a schema, a forced tool call or a penalty to some requests.
+fn draw_kind(body: &mut Value) {
+    let schema = json!({
+        "type": "object",
+        "properties": {"city": {"enum": ["Oslo"]}},
+        "required": ["city"],
+        "additionalProperties": false,
+    });
+    match rand::random_range(0..10) {
+        0 => {
+            let format = json!({"name": "answer", "strict": true, "schema": schema});
+            body["response_format"] = json!({"type": "json_schema", "json_schema": format});
+            body["max_tokens"] = json!(64);
+        }
+        1 => {
+            let function = json!({"name": "f", "strict": true, "parameters": schema});
+            body["tools"] = json!([{"type": "function", "function": function}]);
+            body["tool_choice"] = json!({"type": "function", "function": {"name": "f"}});
+            body["max_tokens"] = json!(64);
+        }
+        // Too small to change the simulated engine's greedy answer.
+        2 => body["presence_penalty"] = json!(0.1),
+        _ => {}
+    }
+}
+
+/// Returns the text or tool arguments of each choice in the `response` to `request`.
 fn parse_choices(request: &Value, response: &str) -> Result<Vec<String>, HttpError> {
     let mut answers = vec![String::new(); request["n"].as_u64().unwrap() as usize];
     let (documents, field) = if request["stream"] == true {
@@ -175,6 +215,8 @@ fn parse_choices(request: &Value, response: &str) -> Result<Vec<String>, HttpErr
         for choice in choices {
             let index = choice["index"].as_u64().unwrap() as usize;
             answers[index] += choice[field]["content"].as_str().unwrap_or_default();
+            let arguments = &choice[field]["tool_calls"][0]["function"]["arguments"];
+            answers[index] += arguments.as_str().unwrap_or_default();
         }
     }
     Ok(answers)
