@@ -7,6 +7,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_ids::{RequestId, TokenId};
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
 use starling_protocol::media::{MEDIA_PARAM, Media, MediaDigest};
 use starling_protocol::model::{ModelCard, ModelVersion};
@@ -146,7 +147,10 @@ impl MediaResolver<'_> {
             session: None,
             ending: Default::default(),
             origin: Default::default(),
-            constraints: meta.routing.constraints.clone(),
+            constraints: RoutingConstraints {
+                conversation: None,
+                ..meta.routing.constraints.clone()
+            },
             decision_trace: None,
         };
 
