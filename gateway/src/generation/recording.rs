@@ -11,7 +11,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec, PartialOutput};
-use starling_protocol::model::ModelVersion;
+use starling_protocol::model::{ModelVersion, hash_fields};
 use starling_protocol::origin::WeightsId;
 use starling_protocol::sampling::FinishReason;
 
@@ -26,12 +26,16 @@ pub(crate) struct Recording {
     frames: Vec<GenerateFrame>,
     #[serde(default)]
     adapter_digest: Option<String>,
+    /// A digest of the prompt's media, which the next gateway fetches again.
+    #[serde(default)]
+    media_digest: Option<u128>,
 }
 
 impl Recording {
     pub(crate) fn extend(&mut self, later: Self) {
         self.version = later.version;
         self.adapter_digest = later.adapter_digest;
+        self.media_digest = later.media_digest;
         self.seed = later.seed;
         self.frames.extend(later.frames);
     }
@@ -50,10 +54,15 @@ impl Recording {
         if self.frames.iter().any(|frame| frame.finish.is_some()) {
             return Ok(false);
         }
-        if self.frames.iter().any(|frame| frame.pass_through.is_some()) {
+        if spec.pass_through.is_some()
+            || self.frames.iter().any(|frame| frame.pass_through.is_some())
+        {
             return Err(refuse(
                 "the output of a pass-through request cannot be continued",
             ));
+        }
+        if media_digest(spec) != self.media_digest {
+            return Err(refuse("the media at one of its URLs has changed"));
         }
 
         let tokens = self.frames.iter().flat_map(|frame| &frame.tokens);
@@ -64,6 +73,14 @@ impl Recording {
         }];
         Ok(spec.unfinished_choices().next().is_some())
     }
+}
+
+fn media_digest(spec: &GenerateSpec) -> Option<u128> {
+    let digests = spec
+        .media
+        .iter()
+        .map(|item| item.media.digest.0.to_le_bytes());
+    (!spec.media.is_empty()).then(|| hash_fields(digests))
 }
 
 /// Replays earlier frames and records new ones.
@@ -88,7 +105,7 @@ impl Recorder {
     }
 
     /// Like [`Backend::generate`].
-    pub(super) fn generate(
+    pub(crate) fn generate(
         self: Arc<Self>,
         backend: Arc<dyn Backend>,
         mut call: BackendRequest,
@@ -113,6 +130,7 @@ impl Recorder {
             let origin = call.origin.clone();
             let version = call.spec.version;
             let seed = call.spec.sampling.seed;
+            let media_digest = media_digest(&call.spec);
             let recorded = backend.generate(call).await?.map_ok(move |mut frame| {
                 // The worker's count would include blocks that this request computed itself.
                 frame.cached_tokens.take_if(|_| is_resumed);
@@ -121,6 +139,7 @@ impl Recorder {
                 self.unsaved.lock().extend(Recording {
                     version: weights.as_ref().map(|weights| weights.version).or(version),
                     adapter_digest: weights.and_then(|weights| weights.adapter_digest),
+                    media_digest,
                     seed,
                     frames,
                 });

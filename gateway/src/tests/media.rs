@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::StreamExt;
 use serde_json::{Value, json};
 use starling_ids::TokenId;
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
@@ -10,8 +11,10 @@ use starling_protocol::pass_through::{EngineApi, PassThroughOutput};
 use starling_protocol::sampling::FinishReason;
 
 use super::harness::TestGateway;
+use crate::BackendRequest;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockResponse};
 use crate::fixtures::{frame, tokenizer};
+use crate::generation::recording::Recorder;
 
 const PLACEHOLDER: &str = "<|endoftext|>";
 const TEMPLATE: &str = "{% for message in messages %}\
@@ -115,6 +118,29 @@ async fn other_bytes_or_another_salt_make_another_prompt() {
 
     assert_ne!(first.prompt, other.prompt);
     assert_ne!(first.media[0].media.digest, salted.media[0].media.digest);
+}
+
+#[tokio::test]
+async fn recorded_output_is_continued_only_with_the_same_media() {
+    let cluster = engine(PROBE, true);
+    let [same, other] = serve(&cluster, [chat(&["data:,1"]), chat(&["data:,2"])]).await;
+    let call = |spec: &GenerateSpec| BackendRequest {
+        spec: spec.clone(),
+        ..cluster.calls().remove(1)
+    };
+
+    for (spec, is_continued) in [(&same, true), (&other, false)] {
+        let recorder = Recorder::new(Default::default());
+        let frames = recorder
+            .clone()
+            .generate(cluster.clone(), call(&same))
+            .await;
+        frames.expect("accepted").next().await;
+
+        let successor = Recorder::new(recorder.take_unsaved().expect("one frame"));
+        let continued = successor.generate(cluster.clone(), call(spec)).await;
+        assert_eq!(continued.is_ok(), is_continued);
+    }
 }
 
 #[tokio::test]
