@@ -19,7 +19,7 @@ from vllm.distributed.kv_transfer.kv_connector import utils as connector_utils
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.v1.request import RequestStatus
 
-from . import compatibility, cuda_ipc, layout, releases, shared_memory
+from . import compatibility, cuda_ipc, layout, releases, resume, shared_memory
 from .client import Message, NodeClient, logger
 from .errors import UnsupportedEngineError
 from .fence import WeightFence, wrap_engine_core
@@ -101,6 +101,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             self._release = Release.parse(vllm.__version__)
             if role == base.KVConnectorRole.SCHEDULER:
                 self._install_fence()
+            self._install_resume_hook()
             compatibility.check_config(vllm_config)
             compatibility.check_cache(self._release, vllm_config, kv_cache_config)
         except Exception as error:  # An exception in a hook stops the engine.
@@ -132,6 +133,14 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             loader.startup_source, compatibility.describe_configuration(config)
         )
         self.weight_fence = WeightFence(self._state, loader, self._announce, self._release_blocks)
+
+    def _install_resume_hook(self) -> None:
+        if self.role == base.KVConnectorRole.SCHEDULER:
+            from vllm.v1.engine.core import EngineCore
+
+            resume.wrap_preprocessing(EngineCore)
+        elif (state_class := releases.v1_request_state(self._vllm_config)) is not None:
+            resume.wrap_request_state(state_class)
 
     def _announce(self) -> None:
         if self._client is not None and self._state is not None:

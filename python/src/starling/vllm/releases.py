@@ -70,6 +70,16 @@ def detached_checkpoints(step: SchedulerOutput) -> dict[str, dict[int, int]]:
     return pages
 
 
+def v1_request_state(config: Any) -> Any:
+    """Returns model runner V1's class for a request, or None with V2, the only runner of 0.36."""
+    if getattr(config, "use_v2_model_runner", True):
+        return None
+
+    from vllm.v1.worker.gpu_input_batch import CachedRequestState
+
+    return CachedRequestState
+
+
 def legacy_ipc_access() -> Any:
     """Keeps vLLM from allocating a CUDA cache that legacy IPC cannot export. Called from 0.34."""
     from vllm.config.kv_transfer import KVCacheAccess

@@ -14,7 +14,7 @@ use starling_kv_transport::{CudaAllocation, Segment};
 use crate::server_state::report::StateReport;
 
 /// Part of the layout digest, so blocks saved under another version are never loaded.
-pub(super) const PROTOCOL_VERSION: u8 = 5;
+pub(super) const PROTOCOL_VERSION: u8 = 6;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Hello {

@@ -1,0 +1,114 @@
+"""Makes vLLM treat the end of a prompt as output that another engine has generated.
+
+The node appends the earlier output to the prompt, reduces the token limits, and sends the output's
+length in `kv_transfer_params`. Those tokens become the request's output, as if vLLM had preempted
+it, so the grammar and the penalties go on where they were. The API server still sees a longer
+prompt, and returns and counts only new tokens.
+
+Nothing here depends on the session with the node, so losing it cannot restart a grammar.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
+PARAM = "starling_resume"
+
+
+@functools.cache
+def wrap_preprocessing(core_class: Any) -> None:
+    """Resumes requests in `EngineCore`'s input thread, where an error fails only its request."""
+    preprocess = core_class.preprocess_add_request
+
+    @functools.wraps(preprocess)
+    def wrapper(core: Any, *args: Any, **kwargs: Any) -> Any:
+        result = preprocess(core, *args, **kwargs)
+        resume_request(result[0], core.structured_output_manager)
+        return result
+
+    core_class.preprocess_add_request = wrapper
+
+
+@functools.cache
+def wrap_request_state(state_class: Any) -> None:
+    """Passes the output to model runner V1, which assumes that a new request has none."""
+    initialize = state_class.__post_init__
+
+    @functools.wraps(initialize)
+    def wrapper(state: Any) -> None:
+        initialize(state)
+        if (params := _find_params(state.sampling_params)) is not None:
+            state.output_token_ids = list(params["token_ids"])
+
+    state_class.__post_init__ = wrapper
+
+
+def resume_request(request: Request, grammar_manager: Any) -> None:
+    sampling = request.sampling_params
+    if (params := _find_params(sampling)) is None:
+        return
+
+    count = params["num_tokens"]
+    prompt = request.prompt_token_ids
+    media_ends = (item.mm_position.offset + item.mm_position.length for item in request.mm_features)
+    # Any client can set `kv_transfer_params`.
+    if not 0 < count <= len(prompt) - max(media_ends, default=1):
+        raise ValueError(f"the prompt does not end with {count} output tokens")
+    if sampling.prompt_logprobs is not None:
+        raise ValueError("a resumed request cannot return prompt logprobs")
+
+    # `num_prompt_tokens` stays: vLLM asserts that a new request's cache hit does not exceed it, and
+    # the node expects saves to report only the tokens after it.
+    params["token_ids"] = list(prompt[-count:])
+    request._output_token_ids.extend(params["token_ids"])
+    del prompt[-count:]
+
+    request.max_tokens += count
+    sampling.max_tokens += count
+    if sampling.min_tokens:
+        sampling.min_tokens += count
+
+    if request.structured_output_request is not None:
+        _advance_grammar(request, params["token_ids"], grammar_manager)
+
+
+def _advance_grammar(request: Request, output: list[int], manager: Any) -> None:
+    """Keeps the request waiting for its grammar until that has also accepted `output`."""
+    structured = request.structured_output_request
+    compiled = structured._grammar
+
+    # The manager, which knows where reasoning ends, reads the grammar from a request.
+    private = copy.copy(request)
+    private.structured_output_request = state = copy.copy(structured)
+    advanced: Future[Any] = Future()
+    structured.grammar = advanced
+
+    def advance(_: object) -> None:
+        try:
+            if isinstance(state.grammar, Exception):
+                raise state.grammar
+            if not manager.accept_tokens(private, output):
+                raise ValueError("the grammar rejects the earlier output")
+            structured.reasoning_ended = state.reasoning_ended
+            structured.reasoner = state.reasoner
+            advanced.set_result(state.grammar)
+        except Exception as error:  # The scheduler fails the request.
+            advanced.set_exception(error)
+
+    if isinstance(compiled, Future):
+        compiled.add_done_callback(advance)
+    else:
+        advance(compiled)
+
+
+def _find_params(sampling: Any) -> Any:
+    match sampling and sampling.extra_args:
+        case {"kv_transfer_params": dict(params)}:
+            return params.get(PARAM)
+    return None
