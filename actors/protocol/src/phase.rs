@@ -14,6 +14,9 @@ pub const WEIGHTS_EPOCH_LABEL: &str = "weights-epoch";
 pub const CONFIGURATION_LABEL: &str = "model-config";
 /// The worker label that holds the status of its engine's KV connector.
 pub const KV_CONNECTOR_LABEL: &str = "kv-connector";
+/// The worker label that is present if its KV connector restores the grammar and the penalties of a
+/// resumed request.
+pub const RESUMES_OUTPUT_LABEL: &str = "resumes-output";
 
 /// What a worker is doing. Only serving workers are routable.
 #[derive(

@@ -141,6 +141,9 @@ pub const NOT_STARTED_PARAM: &str = "not_started";
 /// weights or adapter.
 pub const INTERRUPTED_PARAM: &str = "interrupted";
 
+/// Error `param` marking a resumed request whose earlier output the engine could not reproduce.
+pub const DIVERGED_PARAM: &str = "diverged";
+
 /// Error `param` marking an invalid request according to the engine, rather than to the worker.
 pub const ENGINE_PARAM: &str = "engine";
 

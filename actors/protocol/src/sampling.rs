@@ -38,8 +38,8 @@ pub struct SamplingParams {
     pub prompt_logprobs: Option<u8>,
     /// Engine-specific parameters.
     pub extra: ExtraParams,
-    /// Whether `seed` was generated because the client gave none. Remote engines do not receive
-    /// such a seed: seeded requests take a slower sampling path.
+    /// Whether `seed` was generated because the client gave none. Seeded requests take a slower
+    /// sampling path, so remote engines receive such a seed only if a failover may need it.
     #[serde(default)]
     pub is_seed_generated: bool,
 }
@@ -61,6 +61,11 @@ impl SamplingParams {
             extra: ExtraParams::default(),
             is_seed_generated: false,
         }
+    }
+
+    /// Returns whether sampling may treat output tokens differently from prompt tokens.
+    pub fn depends_on_output(&self) -> bool {
+        self.presence_penalty != 0.0 || self.frequency_penalty != 0.0 || !self.extra.is_empty()
     }
 }
 

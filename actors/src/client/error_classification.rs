@@ -4,8 +4,8 @@ use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamError};
 use starling_ids::WorkerId;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::routing::{
-    ENGINE_PARAM, FailureKind, INTERRUPTED_PARAM, NOT_STARTED_PARAM, PREFILL_WORKER_PARAM,
-    QUARANTINE_PARAM, TENANT_PARAM,
+    DIVERGED_PARAM, ENGINE_PARAM, FailureKind, INTERRUPTED_PARAM, NOT_STARTED_PARAM,
+    PREFILL_WORKER_PARAM, QUARANTINE_PARAM, TENANT_PARAM,
 };
 
 const DEFAULT_RETRY_AFTER_MS: u64 = 1_000;
@@ -131,6 +131,11 @@ fn has_param(error: &StreamError, param: &str) -> bool {
     matches!(error, StreamError::Failed(error) if error.param.as_deref() == Some(param))
 }
 
+/// Returns whether the engine could not reproduce the earlier output of a resumed request.
+pub(super) fn is_diverged(error: &StreamError) -> bool {
+    has_param(error, DIVERGED_PARAM)
+}
+
 /// Returns whether a pause, or a change of weights or adapter, ended or refused the attempt.
 pub(super) fn is_interruption(error: &StreamError) -> bool {
     let (StreamError::Rejected(error) | StreamError::Failed(error)) = error else {
@@ -189,6 +194,7 @@ pub(super) fn is_worker_failure(error: &StreamError) -> bool {
         | StreamError::Failed(RpcError { kind, .. }) => {
             matches!(kind, RpcErrorKind::Internal | RpcErrorKind::Unavailable)
                 && !is_prefill_failure(error)
+                && !is_diverged(error)
         }
         StreamError::UnknownNode(_) | StreamError::Down { .. } | StreamError::Stale { .. } => false,
         StreamError::Cancelled | StreamError::TooLarge { .. } => false,
@@ -207,6 +213,9 @@ pub(super) fn to_generate_error(worker: &WorkerId, error: StreamError) -> Genera
                 message: rpc_error.message,
                 param: rpc_error.param.filter(|param| param != ENGINE_PARAM),
             }
+        }
+        StreamError::Failed(ref rpc_error) if is_diverged(&error) => {
+            GenerateError::Unavailable(rpc_error.message.clone())
         }
         StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::Internal => {
             GenerateError::Internal(rpc_error.message)
@@ -236,6 +245,19 @@ mod tests {
             node: NodeId::new("n").expect("name"),
             index: 0,
         }
+    }
+
+    #[test]
+    fn diverged_output_is_not_the_fault_of_the_worker() {
+        let error = StreamError::Failed(RpcError {
+            param: Some(DIVERGED_PARAM.to_owned()),
+            ..RpcError::new(RpcErrorKind::Internal, "differs")
+        });
+        assert!(failure_kind(&error).is_none());
+        assert!(matches!(
+            to_generate_error(&worker(), error),
+            GenerateError::Unavailable(_)
+        ));
     }
 
     fn rejected(kind: RpcErrorKind) -> StreamError {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::dispatcher::RequestDispatcher;
 use super::generate_call::GenerateCall;
 use super::response_stream::GenerateStream;
-use super::route_request::{RouteRequestBuilder, selection_key};
+use super::route_request::{RouteRequestBuilder, selection_key, workers_resume_output};
 use super::state::ClientState;
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 use crate::rate_limit::limiter::{ChargeRequest, RateLimiter};
@@ -47,7 +47,14 @@ pub(super) async fn generate(
         .map_err(|_| GenerateError::Deadline)??;
 
     let route_builder = RouteRequestBuilder::new(&call.spec, &card);
-    let route_request = route_builder.build(&call);
+    let mut route_request = route_builder.build(&call);
+    if route_request.kind.has_sampler_state
+        && workers_resume_output(&client.catalog_cache.catalog(), &route_request)
+    {
+        route_request.kind.has_sampler_state = false;
+        route_request.is_preemptible = true;
+    }
+
     let is_pass_through = call.spec.pass_through.is_some();
     let has_media = !call.spec.media.is_empty();
     if is_pass_through {

@@ -10,8 +10,10 @@ use starling_kv::hash::{HashSeed, block_hash, block_hashes};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{ModelCard, ModelVersion, PYTHON_ARCHITECTURE, VersionedModel};
+use starling_protocol::phase::RESUMES_OUTPUT_LABEL;
 use starling_protocol::request_kind::RequestKind;
 use starling_protocol::routing::RouteRequest;
+use starling_router::catalog::Catalog;
 use twox_hash::XxHash3_64;
 
 use super::fingerprint::fingerprint;
@@ -119,14 +121,22 @@ impl RouteRequestBuilder {
     }
 }
 
-/// A remote engine resumes a request by treating its output as part of the prompt. That restarts a
-/// grammar and resets the penalties and engine-specific samplers that look only at the output.
+/// Returns whether any engine resumes the request unchanged. One that has to regenerate the output
+/// to restore a grammar or penalties may produce another, which ends the request.
 fn is_preemptible(spec: &GenerateSpec) -> bool {
     spec.pass_through.is_none()
         && spec.structured_output.is_none()
-        && spec.sampling.presence_penalty == 0.0
-        && spec.sampling.frequency_penalty == 0.0
-        && spec.sampling.extra.is_empty()
+        && !spec.sampling.depends_on_output()
+}
+
+/// Returns whether all workers that could continue `request` restore its grammar and penalties.
+pub(super) fn workers_resume_output(catalog: &Catalog, request: &RouteRequest) -> bool {
+    let model = catalog.models.get(&request.model);
+    !request.constraints.pass_through
+        && model.is_some_and(|model| {
+            let mut workers = model.workers.iter();
+            workers.all(|worker| worker.labels.contains_key(RESUMES_OUTPUT_LABEL))
+        })
 }
 
 /// Returns the key that selects among model versions and adapter digests.
@@ -152,8 +162,11 @@ fn saturating_u32(count: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use starling_ids::{ModelId, TokenId};
+    use starling_ids::{Incarnation, ModelId, NodeId, TokenId, WorkerId};
+    use starling_protocol::disagg::WorkerRole;
     use starling_protocol::generate::PartialOutput;
+    use starling_protocol::model::EngineLimits;
+    use starling_router::catalog::{CatalogModel, CatalogWorker};
 
     use super::*;
     use crate::test_harness::{TestModel, spec};
@@ -229,6 +242,40 @@ mod tests {
                 ..card
             }
         ));
+    }
+
+    #[test]
+    fn one_worker_without_a_connector_rules_out_preemption() {
+        let card = TestModel::new().card;
+        let spec = spec(vec![7], 1);
+        let request = build_request(&spec, RouteRequestBuilder::new(&spec, &card));
+        let worker = |label: &str| CatalogWorker {
+            id: WorkerId {
+                node: NodeId::new("n").expect("name"),
+                index: 0,
+            },
+            incarnation: Incarnation(1),
+            limits: EngineLimits {
+                max_num_seqs: 1,
+                max_waiting: 1,
+                max_num_batched_tokens: 1,
+                kv_blocks: 1,
+            },
+            role: WorkerRole::Decode,
+            suspect: false,
+            labels: std::sync::Arc::new([(label.to_owned(), "on".to_owned())].into()),
+        };
+
+        for (label, expected) in [(RESUMES_OUTPUT_LABEL, true), ("other", false)] {
+            let model = CatalogModel {
+                card: card.clone(),
+                bundle: None,
+                workers: vec![worker(RESUMES_OUTPUT_LABEL), worker(label)],
+            };
+            let mut catalog = Catalog::default();
+            catalog.models.insert(request.model.clone(), model);
+            assert_eq!(workers_resume_output(&catalog, &request), expected);
+        }
     }
 
     #[test]

@@ -10,8 +10,8 @@ use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
 use starling_protocol::phase::{
-    CONFIGURATION_LABEL, KV_CONNECTOR_LABEL, PHASE_LABEL, PHASE_REASON_LABEL, WEIGHTS_EPOCH_LABEL,
-    WorkerPhase,
+    CONFIGURATION_LABEL, KV_CONNECTOR_LABEL, PHASE_LABEL, PHASE_REASON_LABEL, RESUMES_OUTPUT_LABEL,
+    WEIGHTS_EPOCH_LABEL, WorkerPhase,
 };
 use starling_router::catalog::{EPOCH_LABEL, MODEL_VERSION_LABEL};
 
@@ -298,6 +298,10 @@ impl WorkerState {
     /// Returns the instance labels that describe the state.
     pub(crate) fn labels(&self) -> Labels {
         let version = self.version().map(|version| version.to_string());
+        let has_connector = matches!(
+            self.connector,
+            Some(ConnectorStatus::Qualified | ConnectorStatus::SelfChecked)
+        );
         let values = [
             ("role", Some(self.role.to_string())),
             (EPOCH_LABEL, Some(self.epoch.to_string())),
@@ -316,6 +320,7 @@ impl WorkerState {
                 KV_CONNECTOR_LABEL,
                 self.connector.as_ref().map(ToString::to_string),
             ),
+            (RESUMES_OUTPUT_LABEL, has_connector.then(|| "on".to_owned())),
         ];
         let known = values.into_iter().filter_map(|(key, value)| {
             let value = value.filter(|value| !value.is_empty())?;

@@ -140,6 +140,10 @@ pub enum SequenceError {
     /// The engine failed on this request, and another worker must not continue it.
     #[error("{0}")]
     Failed(String),
+    /// The engine had to regenerate the earlier output of a resumed sequence, and produced other
+    /// tokens. The worker is not at fault.
+    #[error("the engine could not reproduce the output so far; retry")]
+    Diverged,
 }
 
 impl SequenceError {

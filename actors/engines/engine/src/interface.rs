@@ -68,7 +68,7 @@ impl SequenceRequest {
     }
 
     /// Splits `prompt` into the original prompt and the resumed output.
-    pub(crate) fn split_resumed(&self) -> (&[TokenId], &[TokenId]) {
+    pub fn split_resumed(&self) -> (&[TokenId], &[TokenId]) {
         let resumed = self.resumed_tokens as usize;
         self.prompt
             .split_at(self.prompt.len().saturating_sub(resumed))

@@ -32,6 +32,7 @@ use crate::pass_through::stream_parser::StreamParser;
 use crate::protocol::EngineProtocol;
 use crate::protocol::json_fields::epoch_salt;
 use crate::protocol::types::{RequestContext, RequestError, ResponseChunk};
+use crate::resume::{self, ResumeMethod};
 use crate::sent_prefixes::SentPrefixes;
 use crate::sequence::{RemoteSequence, is_self_check};
 use crate::server_metrics::ServerLoad;
@@ -84,6 +85,8 @@ pub(crate) struct RemoteEngine {
     cache_info: RemoteCacheInfo,
     /// Whether to drop the events of the server's own offload tiers.
     ignores_offload_events: bool,
+    /// Whether a KV connector that has passed the self-check is connected.
+    pub(crate) has_connector: bool,
     state: StateTracker,
     /// The hash seed of requests without a cache salt: that of the weights at start-up.
     pub(crate) unsalted_seed: HashSeed,
@@ -132,6 +135,7 @@ impl RemoteEngine {
                 offload_capacity: None,
             },
             ignores_offload_events: false,
+            has_connector: false,
             state: StateTracker::default(),
             unsalted_seed: card.hash_seed,
             revision: context.checkpoint.options.revision.clone(),
@@ -407,6 +411,12 @@ impl RemoteEngine {
             has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
         };
 
+        let is_resumed = request.resumed_tokens > 0;
+        let method = ResumeMethod::select(self.protocol, request, self.has_connector);
+        let original =
+            (method == ResumeMethod::Regenerate).then(|| resume::original_request(request));
+        let request = original.as_ref().unwrap_or(request);
+
         let adapter = request.adapter.as_deref();
         let epoch = self.state.cache_epoch(adapter).unwrap_or_else(rand::random);
 
@@ -435,14 +445,20 @@ impl RemoteEngine {
         if epoch != 0 && self.protocol == EngineProtocol::Vllm {
             body["cache_salt"] = epoch_salt(request.hash_seed, epoch).into();
         }
-        if let Some(params) = self.connector_params.get(&request.id) {
+        // The connector's parameters describe the prompt with the earlier output.
+        if let Some(params) = self.connector_params.get(&request.id)
+            && original.is_none()
+        {
             body["kv_transfer_params"] = params.kv_transfer_params.clone();
+        }
+        if method == ResumeMethod::Connector {
+            resume::mark_output(body, request);
         }
 
         let state = self.state.observed();
         call.adapter_files = adapter.and_then(|name| state.adapters.get(name)?.files.clone());
         let is_polled = state.are_weights_polled || (adapter.is_some() && state.report.is_none());
-        call.needs_confirmation = request.resumed_tokens > 0 && is_polled;
+        call.needs_confirmation = is_resumed && is_polled;
         io.try_submit(call, native).ok_or(SendError::Full)
     }
 
@@ -502,6 +518,10 @@ impl RemoteEngine {
         let Some(inflight) = self.running.get_mut(&id) else {
             return;
         };
+        if (1..=inflight.sequence.num_tokens_to_verify).contains(&chunk.tokens.len()) {
+            // Regenerated tokens yield no delta, but their time is not prefill time.
+            inflight.sequence.last_token_at = Some(now);
+        }
         let delta = match inflight.sequence.apply_chunk(chunk, &self.codec) {
             Ok(Some(delta)) => delta,
             Ok(None) => return,
@@ -642,6 +662,8 @@ impl RemoteEngine {
             }
 
             let has_ticket = self.native.has_ticket(id);
+            let is_prefill_only = self.native.is_prefill(id);
+            let method = ResumeMethod::select(self.protocol, &request, self.has_connector);
             match self.try_send(&request) {
                 Ok(_cancel) => {
                     let connector = self.connector_params.remove(&id);
@@ -653,6 +675,9 @@ impl RemoteEngine {
                     let mut sequence = RemoteSequence::new(request, cached.max(loadable), now);
                     sequence.num_loaded_tokens = loadable.saturating_sub(cached);
                     sequence.is_prefilled_remotely = has_ticket;
+                    if sequence.request.resumed_tokens > 0 && !is_prefill_only {
+                        sequence.resume(method);
+                    }
                     if let Some(sent) = &mut self.sent_prefixes {
                         sequence.has_new_prompt = match &sequence.request.pass_through {
                             Some(request) => !request.has_media && sent.insert_json(&request.body),
@@ -724,6 +749,10 @@ impl Engine for RemoteEngine {
 
     fn submit(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
         protocol::strip_model_defaults(self.protocol, &mut request, self.codec.sampling_defaults);
+        if resume::depends_on_output(self.protocol, &request) {
+            // Another server may have to regenerate the output, for which it needs the same seed.
+            request.sampling.is_seed_generated = false;
+        }
 
         let prompt = request.prompt.len();
         let context = self.max_context();
@@ -750,13 +779,6 @@ impl Engine for RemoteEngine {
         if let Some(structured_output) = &request.structured_output {
             structured_output.validate()?;
             protocol::structured_output::request_field(self.protocol, structured_output)?;
-            if request.resumed_tokens > 0 {
-                // The server would restart the grammar in the middle of the output.
-                return Err(SubmitError::StructuredOutput(format!(
-                    "{} cannot resume a partial structured output",
-                    self.protocol
-                )));
-            }
         }
 
         self.check_admissible(&request)?;

@@ -26,6 +26,7 @@ mod native_disagg;
 mod options;
 mod pass_through;
 mod protocol;
+mod resume;
 mod sent_prefixes;
 mod sequence;
 mod server_metrics;
@@ -347,19 +348,16 @@ impl LoadedModel for RemoteModel {
         }
     }
 
-    /// Only KV blocks move between servers. The state of the sampler and the grammar does not.
+    /// Only KV blocks move between servers. The KV connector rebuilds the state of the sampler and
+    /// the grammar from the output.
     fn transfer_support(&self, spec: &GenerateSpec) -> TransferSupport {
         let adapter = spec.adapter.as_deref();
         let blocks = spec.pass_through.is_none()
             && ConnectorEngine::can_share_blocks(&self.source.options, adapter);
-        let sampling = &spec.sampling;
-        let depends_on_output = sampling.presence_penalty != 0.0
-            || sampling.frequency_penalty != 0.0
-            || !sampling.extra.is_empty();
         TransferSupport {
             blocks,
             first_token: false,
-            migration: blocks && !depends_on_output && spec.structured_output.is_none(),
+            migration: blocks,
         }
     }
 }

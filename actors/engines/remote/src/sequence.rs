@@ -7,10 +7,12 @@ use std::time::Instant;
 
 use starling_engine::stall::StallTimer;
 use starling_engine::{SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepMeasurement};
+use starling_metrics::Metric;
 use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::sampling::{FinishReason, SampledToken};
 
 use crate::protocol::types::{ResponseChunk, StreamEnd};
+use crate::resume::ResumeMethod;
 use crate::tokenizer::TextCodec;
 
 /// The sequence IDs reserved for the KV connector's self-check.
@@ -26,6 +28,8 @@ pub(crate) struct RemoteSequence {
     /// For a pass-through request, an estimate until the server reports its usage.
     pub(crate) num_prompt_tokens: u64,
     pub(crate) num_output_tokens: u32,
+    /// The tokens at the end of the resumed output that the server has yet to regenerate.
+    pub(crate) num_tokens_to_verify: usize,
     /// Cached prompt tokens, as reported by the server or estimated from KV events.
     pub(crate) num_cached_tokens: u32,
     /// The cached tokens that the server loads through the KV connector.
@@ -53,6 +57,7 @@ impl RemoteSequence {
             num_prompt_tokens: request.num_prompt_tokens() as u64,
             request,
             num_output_tokens: 0,
+            num_tokens_to_verify: 0,
             num_cached_tokens,
             num_loaded_tokens: 0,
             cached_reported: false,
@@ -63,6 +68,20 @@ impl RemoteSequence {
             last_token_at: None,
             prefill_step: None,
             stall_timer: StallTimer::default(),
+        }
+    }
+
+    /// Records how the server was asked to continue the earlier output.
+    pub(crate) fn resume(&mut self, method: ResumeMethod) {
+        let label: &'static str = method.into();
+        metrics::counter!(Metric::EngineResumes.name(), "method" => label).increment(1);
+
+        if method == ResumeMethod::Regenerate {
+            self.num_tokens_to_verify = self.request.split_resumed().1.len();
+            tracing::info!(
+                tokens = self.num_tokens_to_verify,
+                "regenerating the output of a resumed request"
+            );
         }
     }
 
@@ -104,6 +123,8 @@ impl RemoteSequence {
         }
 
         let mut tokens = chunk.tokens;
+        self.skip_regenerated(&mut tokens, chunk.end.as_ref())?;
+
         let vocab = codec.vocab_size;
         if let Some(invalid) = tokens.iter().find(|token| token.id >= vocab) {
             let reason = format!(
@@ -212,6 +233,29 @@ impl RemoteSequence {
             pass_through: Some(output),
             ..SequenceDelta::default()
         }))
+    }
+
+    /// Removes the tokens that repeat the earlier output. Fails at the first difference.
+    fn skip_regenerated(
+        &mut self,
+        tokens: &mut Vec<SampledToken>,
+        end: Option<&StreamEnd>,
+    ) -> Result<(), SequenceError> {
+        let prompt = &self.request.prompt;
+        let expected = &prompt[prompt.len() - self.num_tokens_to_verify..];
+        let count = expected.len().min(tokens.len());
+        let differs = tokens
+            .drain(..count)
+            .zip(expected)
+            .any(|(token, id)| token.id != *id);
+        self.num_tokens_to_verify -= count;
+
+        let has_finished = matches!(end, Some(StreamEnd::Length | StreamEnd::Stop { .. }));
+        if differs || (has_finished && self.num_tokens_to_verify > 0) {
+            tracing::warn!("the regenerated output of a resumed request differs");
+            return Err(SequenceError::Diverged);
+        }
+        Ok(())
     }
 
     fn check_prompt_logprobs(&self, scored: &[SampledToken]) -> Result<(), SequenceError> {

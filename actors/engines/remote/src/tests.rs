@@ -26,6 +26,7 @@ mod fake_engine;
 #[allow(dead_code, reason = "the system tests use the rest")]
 #[path = "../../../../tests/system/support/ports.rs"]
 mod ports;
+mod resumption;
 mod state_changes;
 
 use fake_engine::{FakeEngine, InjectedFault, expected_tokens};
@@ -463,7 +464,7 @@ fn server_failures_map_to_typed_errors() {
             SequenceError::Rejected(_) => 0,
             SequenceError::Busy(_) => 1,
             SequenceError::Unavailable(_) | SequenceError::NotStarted(_) => 2,
-            SequenceError::Failed(_) => 3,
+            SequenceError::Failed(_) | SequenceError::Diverged => 3,
             SequenceError::Interrupted(_) => 4,
         };
         assert!(
@@ -877,26 +878,4 @@ fn recorded_payloads() -> Vec<Vec<u8>> {
         payloads.push(payload);
     }
     payloads
-}
-
-/// Resuming is rejected because the server would restart the grammar in the middle of the output.
-#[test]
-fn structured_output_is_forwarded_but_cannot_be_resumed() {
-    let server = FakeEngine::start();
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
-    let constrained = |id| SequenceRequest {
-        structured_output: Some(StructuredOutput::Regex("[a-z]+".to_owned())),
-        ..request(id, &prompt(9))
-    };
-    let resumed = SequenceRequest {
-        hash_seed: fixture.seed,
-        resumed_tokens: 3,
-        ..constrained(1)
-    };
-    assert!(matches!(
-        fixture.engine.submit(resumed),
-        Err(SubmitError::StructuredOutput(_))
-    ));
-    fixture.run_request(constrained(2));
-    assert_eq!(server.calls()[0].1["structured_outputs"]["regex"], "[a-z]+");
 }

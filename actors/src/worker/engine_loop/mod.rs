@@ -31,7 +31,9 @@ use starling_kv_transport::EngineCache;
 use starling_protocol::load::LoadReport;
 use starling_protocol::media::MEDIA_PARAM;
 use starling_protocol::model::EngineLimits;
-use starling_protocol::routing::{ENGINE_PARAM, INTERRUPTED_PARAM, NOT_STARTED_PARAM};
+use starling_protocol::routing::{
+    DIVERGED_PARAM, ENGINE_PARAM, INTERRUPTED_PARAM, NOT_STARTED_PARAM,
+};
 use tokio::sync::{mpsc, watch};
 
 use super::errors::WEIGHTS_CHANGED;
@@ -633,6 +635,7 @@ fn to_rpc_error(error: &SequenceError) -> RpcError {
         SequenceError::NotStarted(_) => (RpcErrorKind::Unavailable, Some(NOT_STARTED_PARAM)),
         SequenceError::Interrupted(_) => (RpcErrorKind::Draining, Some(INTERRUPTED_PARAM)),
         SequenceError::Failed(_) => (RpcErrorKind::Internal, None),
+        SequenceError::Diverged => (RpcErrorKind::Internal, Some(DIVERGED_PARAM)),
         SequenceError::Busy(_) => (RpcErrorKind::Overloaded, None),
         SequenceError::Rejected(_) => (RpcErrorKind::Invalid, Some(ENGINE_PARAM)),
         SequenceError::Media(_) => (RpcErrorKind::Invalid, Some(MEDIA_PARAM)),

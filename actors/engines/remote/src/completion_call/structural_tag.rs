@@ -7,6 +7,7 @@
 //! `/v1/completions` neither reports nor overrides that. A one-token probe detects such a server,
 //! which gets the tag without its reasoning block. If the model then skips reasoning, the grammar
 //! would never apply, so the request is resent with an empty block appended to the prompt.
+//! A resumed request's earlier output shows whether it needs that block.
 
 use std::sync::Arc;
 
@@ -21,6 +22,7 @@ use super::{Attempt, parse_error_response, send};
 use crate::http::read_body;
 use crate::protocol::types::{ResponseChunk, ResponseError, ResponseParser, StreamEnd};
 use crate::protocol::{EngineProtocol, response_parser, structured_output};
+use crate::resume;
 use crate::task_context::{EventSender, IoRequest, TaskContext};
 use crate::tokenizer::TextCodec;
 
@@ -43,6 +45,11 @@ pub(super) async fn run(
         && defers_grammar(context, block).await?
     {
         deferred = tag.reasoning.take();
+        if let Some(block) =
+            deferred.take_if(|block| has_skipped_reasoning(&context.codec, sequence, block))
+        {
+            append_empty_reasoning(context, &mut request.http_request.body, sequence, &block)?;
+        }
         prepare_request(context, request, sequence, &tag, deferred.as_ref())?;
     }
 
@@ -87,7 +94,7 @@ fn prepare_request(
 
     let inner = response_parser(context.protocol, sequence, &context.codec);
     request.parser = match deferred {
-        Some(block) if !block.is_open => Box::new(ReasoningGuard {
+        Some(block) if !block.is_open && sequence.resumed_tokens == 0 => Box::new(ReasoningGuard {
             inner,
             codec: context.codec.clone(),
             begin: block.begin.trim().to_owned(),
@@ -140,6 +147,18 @@ async fn defers_grammar(
     Ok(defers)
 }
 
+/// Returns whether the sequence has earlier output that does not begin with reasoning.
+fn has_skipped_reasoning(
+    codec: &TextCodec,
+    sequence: &SequenceRequest,
+    block: &ReasoningBlock,
+) -> bool {
+    let (_, output) = sequence.split_resumed();
+    let start = &output[..output.len().min(MAX_HELD_TOKENS)];
+    let text = codec.decode(start).unwrap_or_default();
+    !block.is_open && !output.is_empty() && !text.trim_start().starts_with(block.begin.trim())
+}
+
 fn append_empty_reasoning(
     context: &TaskContext,
     body: &mut Value,
@@ -149,17 +168,19 @@ fn append_empty_reasoning(
     let empty = context
         .codec
         .encode(&format!("{}{}", block.begin, block.end));
-    let prompt = [
-        &sequence.prompt[..],
-        &empty.map_err(SequenceError::rejected)?,
-    ]
-    .concat();
+    let empty = empty.map_err(SequenceError::rejected)?;
+    let (prompt, output) = sequence.split_resumed();
+    let prompt = [prompt, &empty[..], output].concat();
     let context_length = context.expected.context_length.unwrap_or(u32::MAX) as usize;
     let remaining_context = context_length.saturating_sub(prompt.len());
     body["max_tokens"] = json!(remaining_context.min(sequence.stop.max_tokens as usize));
     body["prompt"] = json!(prompt);
-    // The first attempt completed the KV transfer, so its blocks are now in the prefix cache.
+
+    // The parameters of a KV transfer describe the prompt without the block.
     body["kv_transfer_params"] = Value::Null;
+    if !output.is_empty() {
+        resume::mark_output(body, sequence);
+    }
     Ok(())
 }
 

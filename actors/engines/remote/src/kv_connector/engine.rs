@@ -447,6 +447,7 @@ impl Engine for ConnectorEngine {
         }
 
         let now = Instant::now();
+        self.inner.has_connector = self.connection.is_some();
         let mut output = self.inner.step()?;
         for event in self.receive_events()? {
             output.idle = false;

@@ -43,6 +43,11 @@ impl NativeDisagg {
         matches!(self.waiting.get(&id), Some(NativePhase::Decode(_)))
     }
 
+    /// Whether another server generates the output of this waiting sequence.
+    pub(crate) fn is_prefill(&self, id: SequenceId) -> bool {
+        matches!(self.waiting.get(&id), Some(NativePhase::Prefill(_)))
+    }
+
     /// Returns the call that runs `sequence`, or `None` if native disaggregation is off. Sequences
     /// without a phase need one too, because they share the server's prefix cache.
     pub(crate) fn take_call(

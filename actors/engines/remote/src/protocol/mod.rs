@@ -2,11 +2,8 @@
 //!
 //! Parameters that a protocol cannot express are rejected before sending ([`unsupported_param`]).
 //!
-//! A request that resumes after a failure is sent with its earlier output appended to the prompt
-//! and its token limits reduced. The server treats that output as prompt, so seeded sampling and
-//! the presence and frequency penalties start over (except llama.cpp's penalties, which also count
-//! the prompt). Greedy decoding and the repetition penalty resume exactly. Structured output cannot
-//! be resumed.
+//! A resumed request is sent with its earlier output appended to the prompt and its token limits
+//! reduced. [`crate::resume`] handles the requests for which that is not enough.
 
 pub(crate) mod json_fields;
 mod kind;

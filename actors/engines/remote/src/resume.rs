@@ -1,0 +1,63 @@
+//! Decides how a server continues the output of another worker.
+//!
+//! A resumed request has its earlier output at the end of its prompt. A server that took it for
+//! prompt would restart the grammar and the penalties in the middle of the answer.
+
+use serde_json::{Value, json};
+use starling_engine::SequenceRequest;
+
+use crate::protocol::EngineProtocol;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum ResumeMethod {
+    /// The server takes the earlier output, if any, for prompt, which makes no difference.
+    Prompt,
+    /// The KV connector turns it back into output. `resume.py` is the other side.
+    Connector,
+    /// The server runs the original request, and must generate the earlier output again.
+    Regenerate,
+}
+
+impl ResumeMethod {
+    pub(crate) fn select(
+        protocol: EngineProtocol,
+        request: &SequenceRequest,
+        has_connector: bool,
+    ) -> Self {
+        if request.resumed_tokens == 0 || !depends_on_output(protocol, request) {
+            Self::Prompt
+        } else if has_connector {
+            Self::Connector
+        } else {
+            Self::Regenerate
+        }
+    }
+}
+
+/// Returns whether the server's next token depends on where the prompt ends and the output begins.
+pub(crate) fn depends_on_output(protocol: EngineProtocol, request: &SequenceRequest) -> bool {
+    let is_sampler_affected = match protocol {
+        // llama.cpp's penalties also count the prompt.
+        EngineProtocol::LlamaCpp => !request.sampling.extra.is_empty(),
+        _ => request.sampling.depends_on_output(),
+    };
+    request.pass_through.is_none() && (is_sampler_affected || request.structured_output.is_some())
+}
+
+/// Returns the request as it was before it had output.
+pub(crate) fn original_request(request: &SequenceRequest) -> SequenceRequest {
+    let mut original = request.clone();
+    original.prompt = request.split_resumed().0.into();
+    original.resumed_tokens = 0;
+    original.stop.max_tokens = request
+        .stop
+        .max_tokens
+        .saturating_add(request.resumed_tokens);
+    original
+}
+
+/// Tells the KV connector how many tokens at the end of the prompt in `body` are output.
+pub(crate) fn mark_output(body: &mut Value, request: &SequenceRequest) {
+    body["kv_transfer_params"]["starling_resume"] = json!({"num_tokens": request.resumed_tokens});
+}
