@@ -45,13 +45,18 @@ class Engine(Process, Client, ABC):
     def base_env(cls) -> dict[str, str]:
         return {"PYTHONPATH": str(ROOT / "python/src"), "OMP_NUM_THREADS": "1"}
 
+    @classmethod
+    def node_model(cls) -> str:
+        """Returns the model from which a node takes its tokenizer and chat template."""
+        return MODEL
+
     def event_flags(self) -> list[str]:
         return []
 
     @property
     def node_flags(self) -> list[str]:
         """The flags that connect a Starling node to this server."""
-        flags = ["--engine", self.kind, "--engine-url", self.url, "--model", MODEL]
+        flags = ["--engine", self.kind, "--engine-url", self.url, "--model", self.node_model()]
         if self.event_flags():
             flags += ["--kv-events-endpoint", f"tcp://127.0.0.1:{self.events_port}"]
             flags += ["--kv-events-replay-endpoint", f"tcp://127.0.0.1:{self.replay_port}"]

@@ -3,7 +3,6 @@
 import hashlib
 import json
 import os
-import shutil
 import subprocess
 import tempfile
 from pathlib import Path
@@ -37,7 +36,8 @@ WRITE_CHECKPOINT = """
 import json, sys, transformers
 transformers.set_seed(0)
 config = transformers.AutoConfig.for_model(**json.loads(sys.argv[1]))
-model = transformers.AutoModelForCausalLM.from_config(config).float()
+task = "ImageTextToText" if hasattr(config, "vision_config") else "CausalLM"
+model = getattr(transformers, f"AutoModelFor{task}").from_config(config).float()
 for name, weight in model.named_parameters():
     # As initialized, a recurrent state decays within a few tokens, and a wrong one would not show.
     if name.endswith("A_log"):
@@ -65,10 +65,17 @@ class TinyVllm(ForkedVllm):
         return [*super().base_command(), *cls.model_flags]
 
     @classmethod
+    def processor_files(cls) -> dict[str, str]:
+        """Returns the contents of the files that turn a request into the model's input."""
+        names = ["tokenizer.json", "tokenizer_config.json"]
+        return {name: (model_dir() / name).read_text() for name in names}
+
+    @classmethod
     def checkpoint(cls) -> str:
         """Builds the model on first use."""
         config = json.dumps(BASE_CONFIG | cls.config)
-        digest = hashlib.sha256((WRITE_CHECKPOINT + config).encode()).hexdigest()
+        inputs = [WRITE_CHECKPOINT, config, *cls.processor_files().values()]
+        digest = hashlib.sha256("".join(inputs).encode()).hexdigest()
         directory = ENGINES / "tiny-models" / digest[:16]
         with build_lock(directory):
             if not directory.exists():
@@ -80,8 +87,8 @@ class TinyVllm(ForkedVllm):
         partial = Path(tempfile.mkdtemp(dir=directory.parent))
         command = [cls.python(), "-c", WRITE_CHECKPOINT, config, partial]
         subprocess.run(command, env={**os.environ, **Vllm.base_env()}, check=True)
-        for name in ["tokenizer.json", "tokenizer_config.json"]:
-            shutil.copyfile(model_dir() / name, partial / name)
+        for name, text in cls.processor_files().items():
+            (partial / name).write_text(text)
         partial.rename(directory)
 
 

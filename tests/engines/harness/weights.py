@@ -12,6 +12,7 @@ RANK = 8
 def write_adapter(directory: Path, base: Path, seed: int) -> None:
     """Writes a PEFT adapter with random weights for the query and value projections."""
     model = json.loads((base / "config.json").read_text())
+    model = model.get("text_config", model)
     hidden = model["hidden_size"]
     head = model.get("head_dim") or hidden // model["num_attention_heads"]
     widths = {

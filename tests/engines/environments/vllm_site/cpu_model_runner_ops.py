@@ -100,16 +100,21 @@ def prepare_pos_seq_lens_cpu(
 
 def prepare_mrope_positions_cpu(
     positions: Tensor,
-    _prefill_positions: Tensor,
-    _prefill_deltas: Tensor,
+    prefill_positions: Tensor,
+    prefill_deltas: Tensor,
     slots: Tensor,
     query_starts: Tensor,
-    _prefill_lens: Tensor,
+    prefill_lens: Tensor,
     num_computed: Tensor,
 ) -> None:
-    """Covers text only, whose position is the same in every dimension."""
+    """`prefill_positions` has a row for each dimension of each slot."""
+    by_slot = prefill_positions.unflatten(0, (-1, len(positions)))
     for query in queries(slots, query_starts):
-        positions[:, query.span] = query.positions(num_computed)
+        indexes = query.positions(num_computed)
+        if num_computed[query.slot] < prefill_lens[query.slot]:
+            positions[:, query.span] = by_slot[query.slot][:, indexes]
+        else:
+            positions[:, query.span] = indexes + prefill_deltas[query.slot]
 
 
 def combine_sampled_and_draft_tokens_cpu(
