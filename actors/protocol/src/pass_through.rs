@@ -88,6 +88,9 @@ impl EngineApi {
 
 /// The entry of [`PassThroughRequest::extensions`] for a `tool_choice` that names a function.
 pub const NAMED_TOOL_CHOICE: &str = "tool_choice.function";
+/// The entry of [`PassThroughRequest::extensions`] for a tokenization that must expand media. The
+/// response may be a chat completion with `prompt_token_ids`.
+pub const EXPAND_MEDIA: &str = "expand_media";
 
 /// A request in the format of the engine's API, with one prompt.
 #[derive(derive_more::Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{ModelCard, ModelVersion};
-use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
+use starling_protocol::pass_through::{EXPAND_MEDIA, EngineApi, PassThroughRequest};
 use starling_protocol::sampling::{SamplingParams, StopParams};
 
 use super::fields::ForwardedFields;
@@ -164,7 +164,7 @@ pub(crate) fn build_tokenize_spec(messages: &[Value], card: &ModelCard) -> Gener
     let request = PassThroughRequest {
         api: EngineApi::Tokenize,
         body: json!({"messages": messages}).to_string().into(),
-        extensions: Vec::new(),
+        extensions: vec![EXPAND_MEDIA.to_owned()],
         estimated_prompt_tokens: 0,
         has_media: true,
     };

@@ -39,11 +39,6 @@ pub(crate) struct MediaResolver<'a> {
     pub(super) resolved: Option<(FallbackScope, Vec<MediaDigest>)>,
 }
 
-#[derive(Deserialize)]
-struct TokenizeResponse {
-    tokens: Vec<TokenId>,
-}
-
 impl MediaResolver<'_> {
     /// Takes the media out of `messages`, and asks the engines about the items that are new.
     pub(super) async fn resolve(
@@ -157,10 +152,10 @@ impl MediaResolver<'_> {
         let frames = self.app.backend.generate(call).await?;
         let chunks =
             frames.map_ok(|frame| frame.pass_through.unwrap_or_default().document.to_vec());
-        let response = serde_json::from_slice::<TokenizeResponse>(&chunks.try_concat().await?);
-        Ok(response
-            .map_err(|_| mismatch("the engine returns no tokens"))?
-            .tokens)
+        let body: Value = serde_json::from_slice(&chunks.try_concat().await?).unwrap_or_default();
+        let chat_prompt = &body["choices"][0]["prompt_token_ids"];
+        Vec::deserialize(body.get("tokens").unwrap_or(chat_prompt))
+            .map_err(|_| mismatch("the engine returns no tokens"))
     }
 
     /// Records a failure on the token path, and returns whether media may be its cause.

@@ -7,6 +7,7 @@
 
 use std::fmt;
 use std::num::NonZeroU32;
+use std::ops::Range;
 
 use serde::de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -16,13 +17,16 @@ use twox_hash::XxHash3_128;
 use super::dynamic_value::DynamicValue;
 use super::medium::Medium;
 use crate::groups::{SparseGroup, SparseKind};
-use crate::hash::media::MediaDigest;
+use crate::hash::media::{MediaDigest, MediaLabel};
 
 /// Maximum payload size, far above what one engine step produces.
 pub const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 
 /// Maximum tokens per engine block.
 pub const MAX_BLOCK_SIZE: usize = 4096;
+
+/// Stands for the 62-bit pad values that SGLang reports in place of media tokens.
+pub(super) const PAD_TOKEN: TokenId = TokenId::MAX >> 1;
 
 /// KV cache kinds that retain the full prefix, unlike sliding windows and Mamba states.
 const FULL_ATTENTION_KINDS: [&str; 3] = ["full_attention", "mla_attention", "sink_full_attention"];
@@ -57,6 +61,8 @@ pub struct StoredBlocks {
     /// Additional hash inputs per block; may be empty. Non-string keys are `None`. Media that
     /// Starling sent is [marked](crate::hash::media) in `tokens` instead.
     pub extra_keys: Vec<Vec<Option<String>>>,
+    /// Per block, the runs of media tokens that SGLang labeled, which are not marked; may be empty.
+    pub media_spans: Vec<Vec<(Range<usize>, MediaLabel)>>,
     /// Storage medium, such as `GPU` or `CPU`; `None` means device memory.
     pub medium: Option<String>,
     /// KV cache group index, for hybrid-attention models.
@@ -260,6 +266,9 @@ const STORED_FIELDS: [&str; 12] = [
 ];
 const REMOVED_FIELDS: [&str; 4] = ["block_hashes", "medium", "group_idx", "locality"];
 
+/// The start, length and label of a run of SGLang's pad values in a block.
+type RoutingSpan = (usize, usize, String);
+
 /// Union of all event fields, buffered because `type` may come last in the map encoding.
 #[derive(Default)]
 struct EventFields {
@@ -271,6 +280,7 @@ struct EventFields {
     lora: DynamicValue,
     salt: Option<String>,
     extra_keys: DynamicValue,
+    routing_spans: Option<Vec<Vec<RoutingSpan>>>,
     medium: Option<String>,
     group: Option<u32>,
     kind: Option<String>,
@@ -310,7 +320,13 @@ impl EventFields {
         match name {
             "block_hashes" => self.hashes = values.value()?,
             "parent_block_hash" => self.parent = values.value()?,
-            "token_ids" => self.tokens = values.value()?,
+            "token_ids" => {
+                let ids = values.value::<Vec<u64>>()?.into_iter();
+                self.tokens = ids
+                    .map(|id| TokenId::try_from(id).unwrap_or(PAD_TOKEN))
+                    .collect();
+            }
+            "mm_routing_spans" => self.routing_spans = values.value()?,
             "block_size" => self.block_size = values.value()?,
             "lora_id" => self.lora_id = values.value()?,
             "lora_name" => self.lora = values.value()?,
@@ -365,6 +381,22 @@ impl EventFields {
         self.extra_keys.items().iter().map(mark_block).collect()
     }
 
+    /// Replaces the pad values that have a [`MediaLabel`] with their token, and returns those runs.
+    fn restore_media_tokens(&mut self) -> Vec<Vec<(Range<usize>, MediaLabel)>> {
+        let restore_block = |(tokens, spans): (&mut [TokenId], &Vec<RoutingSpan>)| {
+            let restored = spans.iter().filter_map(|(start, len, label)| {
+                let label = MediaLabel::parse(label)?;
+                let span = *start..start.checked_add(*len)?;
+                tokens.get_mut(span.clone())?.fill(label.token);
+                Some((span, label))
+            });
+            restored.collect::<Vec<_>>()
+        };
+        let blocks = self.tokens.chunks_mut(self.block_size.max(1));
+        let spans = self.routing_spans.iter().flatten();
+        blocks.zip(spans).map(restore_block).collect()
+    }
+
     fn into_stored(mut self) -> StoredBlocks {
         // SGLang sends a map containing the salt at the position of `lora_name`.
         let sglang_salt = self.lora.get("cache_salt").and_then(DynamicValue::as_str);
@@ -376,6 +408,7 @@ impl EventFields {
         };
         StoredBlocks {
             extra_keys: self.mark_media(),
+            media_spans: self.restore_media_tokens(),
             hashes: self.hashes,
             parent: self.parent,
             tokens: self.tokens,

@@ -2,10 +2,13 @@
 //! into store events. A *router block* has the router's block size, which may differ from the
 //! engine's.
 
+use std::ops::Range;
+
 use starling_ids::{BlockHash, TokenId};
 
 use super::medium::Medium;
 use crate::events::KvEvent;
+use crate::hash::media::{MediaDigest, MediaLabel};
 use crate::hash::{HashSeed, block_hash};
 
 /// The value that the next block hash chains from.
@@ -40,9 +43,24 @@ impl ChainParent {
 pub(super) struct ChainCursor {
     pub(super) parent: ChainParent,
     pub(super) pending_tokens: Box<[TokenId]>,
+    /// The media items that start after `parent`, by offset. A mark can span several engine blocks,
+    /// so it is applied once its router block is full.
+    pub(super) pending_marks: Vec<(usize, MediaDigest)>,
+    /// The labeled tokens of the last item that are still to come.
+    pub(super) remaining_media_tokens: usize,
 }
 
 impl ChainCursor {
+    /// Records a run of media tokens in the next engine block.
+    pub(super) fn add_media_span(&mut self, span: &Range<usize>, label: &MediaLabel) {
+        if self.remaining_media_tokens == 0 {
+            let offset = self.pending_tokens.len() + span.start;
+            self.pending_marks.push((offset, label.digest));
+            self.remaining_media_tokens = label.count;
+        }
+        self.remaining_media_tokens = self.remaining_media_tokens.saturating_sub(span.len());
+    }
+
     /// Returns the router block that ends exactly here, if any.
     pub(super) fn last_block(&self) -> Option<BlockHash> {
         self.parent
@@ -88,25 +106,25 @@ impl StoredEventBuilder {
 
 /// Appends `tokens` and returns the hashes of the completed blocks with the new cursor.
 pub(super) fn advance_cursor(
-    cursor: ChainCursor,
+    mut cursor: ChainCursor,
     tokens: &[TokenId],
     block_size: usize,
 ) -> (Box<[BlockHash]>, ChainCursor) {
-    let pending = [&cursor.pending_tokens, tokens].concat();
-    let mut parent = cursor.parent;
-    let mut hashes = Vec::with_capacity(pending.len() / block_size);
-    let full_blocks = pending.chunks_exact(block_size);
-    let pending_tokens = full_blocks.remainder().into();
-    for block in full_blocks {
-        let hash = parent.hash_child(block);
-        hashes.push(hash);
-        parent = ChainParent::Block(hash);
+    let mut pending = [&cursor.pending_tokens, tokens].concat();
+    let num_hashed = pending.len() - pending.len() % block_size;
+    for (offset, digest) in std::mem::take(&mut cursor.pending_marks) {
+        match offset.checked_sub(num_hashed) {
+            Some(offset) => cursor.pending_marks.push((offset, digest)),
+            None => digest.toggle_mark(&mut pending, offset),
+        }
     }
-    (
-        hashes.into(),
-        ChainCursor {
-            parent,
-            pending_tokens,
-        },
-    )
+
+    let mut hashes = Vec::with_capacity(pending.len() / block_size);
+    for block in pending.chunks_exact(block_size) {
+        let hash = cursor.parent.hash_child(block);
+        hashes.push(hash);
+        cursor.parent = ChainParent::Block(hash);
+    }
+    cursor.pending_tokens = pending[num_hashed..].into();
+    (hashes.into(), cursor)
 }

@@ -309,7 +309,8 @@ impl EventTranslator {
         for (index, (hash, tokens)) in stored.hashes.iter().zip(blocks).enumerate() {
             let remaining = (stored.hashes.len() - index) as u64;
             let is_new = self.full.end(hash).is_none();
-            if !is_hashable(stored, index) || is_new && is_scope_unknown {
+            let is_content_unknown = is_scope_unknown || tokens.contains(&decode::PAD_TOKEN);
+            if !is_hashable(stored, index) || is_new && is_content_unknown {
                 self.skipped.unhashable += remaining;
                 return;
             }
@@ -318,6 +319,9 @@ impl EventTranslator {
                 return;
             }
 
+            for (span, label) in stored.media_spans.get(index).into_iter().flatten() {
+                cursor.add_media_span(span, label);
+            }
             cursor = self.full.insert(*hash, parent, tokens, cursor);
             self.full.acquire(hash, chain, out);
             parent = Some(*hash);
@@ -348,6 +352,8 @@ impl EventTranslator {
         Some(ChainCursor {
             parent: ChainParent::Seed(seed?),
             pending_tokens: Box::default(),
+            pending_marks: Vec::new(),
+            remaining_media_tokens: 0,
         })
     }
 

@@ -7,6 +7,7 @@ use starling_ids::{BlockHash, TokenId};
 
 use super::*;
 use crate::hash::block_hashes;
+use crate::hash::media::MediaDigest;
 
 const SEED: HashSeed = HashSeed(7);
 
@@ -396,7 +397,7 @@ fn resolved_salt_seeds_adapter_blocks_of_vllm_and_sglang() {
 
 #[test]
 fn media_blocks_have_the_hashes_of_the_marked_prompt() {
-    let digest = crate::hash::media::MediaDigest(u128::MAX / 7);
+    let digest = MediaDigest(u128::MAX / 7);
     let mut marked = [5; 16];
     digest.toggle_mark(&mut marked, 6);
     let blocks = block_hashes(SEED.scoped(None, Some("salt")), &marked, 8);
@@ -415,6 +416,74 @@ fn media_blocks_have_the_hashes_of_the_marked_prompt() {
     assert_eq!(translate(&digest.to_string()), expected);
     assert_eq!(translate(&format!("uuid:{digest}")), expected);
     assert_eq!(translate("content:1f"), []);
+}
+
+/// Recorded from SGLang 1.0.1 with Qwen2-VL and a page size of 16.
+#[test]
+fn recorded_sglang_images_have_the_hashes_of_the_marked_prompt() {
+    let batch = decode(include_bytes!("sglang_images.msgpack")).unwrap();
+    let image = [vec![5], vec![7; 24], vec![6]].concat();
+    let mut prompt: Vec<TokenId> = (100..113).chain(image.repeat(2)).chain(100..115).collect();
+    MediaDigest(1).toggle_mark(&mut prompt, 14);
+    MediaDigest(2).toggle_mark(&mut prompt, 40);
+
+    for block_size in [8, 16, 32] {
+        let mut translator = EventTranslator::new(SEED, block_size, 100);
+        let mut out = Vec::new();
+        translator.apply_batch(&batch.events, &mut out).unwrap();
+
+        let blocks = block_hashes(SEED, &prompt, block_size);
+        assert_eq!(
+            out,
+            [KvEvent::Stored {
+                parent: None,
+                blocks
+            }]
+        );
+    }
+}
+
+#[test]
+fn adjacent_sglang_images_are_marked_across_single_token_events() {
+    let label = format!("7:6:{}", MediaDigest(1));
+    let mut translator = EventTranslator::new(SEED, 8, 100);
+    for position in 0..16_u32 {
+        let mut event = serde_json::json!({
+            "type": "BlockStored", "block_hashes": [position], "token_ids": [7],
+            "parent_block_hash": position.checked_sub(1), "block_size": 1,
+        });
+        if (3..15).contains(&position) {
+            event["token_ids"] = serde_json::json!([1_u64 << 60]);
+            event["mm_routing_spans"] = serde_json::json!([[[0, 1, label]]]);
+        }
+        apply(&mut translator, event);
+    }
+
+    let mut prompt = [7; 16];
+    MediaDigest(1).toggle_mark(&mut prompt, 3);
+    MediaDigest(1).toggle_mark(&mut prompt, 9);
+    let actual: BTreeSet<_> = translator.blocks(Tier::Device).collect();
+    assert_eq!(actual, BTreeSet::from_iter(block_hashes(SEED, &prompt, 8)));
+}
+
+#[test]
+fn unlabeled_sglang_image_does_not_discard_the_batch() {
+    let event = serde_json::json!({
+        "type": "BlockStored", "block_hashes": [1, 2], "block_size": 2,
+        "token_ids": [1, 4093, 5, 2_593_598_738_359_613_882_u64],
+    });
+    let mut translator = EventTranslator::new(SEED, 2, 100);
+    let out = apply(&mut translator, event);
+
+    let blocks = block_hashes(SEED, &[1, 4093], 2);
+    assert_eq!(
+        out,
+        [KvEvent::Stored {
+            parent: None,
+            blocks
+        }]
+    );
+    assert_eq!(translator.skipped().unhashable, 1);
 }
 
 #[test]
@@ -802,6 +871,7 @@ impl ReferenceEngine {
             adapter: Ok(None),
             salt: None,
             extra_keys: Vec::new(),
+            media_spans: Vec::new(),
             medium: None,
             group: None,
             kind: None,

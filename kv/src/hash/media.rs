@@ -38,6 +38,29 @@ impl MediaDigest {
     }
 }
 
+/// Describes an item to SGLang, whose KV events repeat the label but hide the item's tokens.
+#[derive(Debug, Display, Clone, Copy, PartialEq, Eq)]
+#[display("{token}:{count}:{digest}")]
+pub struct MediaLabel {
+    /// The token that SGLang replaces with pad values.
+    pub token: TokenId,
+    /// How often `token` occurs in the item.
+    pub count: usize,
+    /// The item's identity.
+    pub digest: MediaDigest,
+}
+
+impl MediaLabel {
+    pub(crate) fn parse(label: &str) -> Option<Self> {
+        let mut parts = label.split(':');
+        Some(Self {
+            token: parts.next()?.parse().ok()?,
+            count: parts.next()?.parse().ok()?,
+            digest: MediaDigest::from_engine_id(parts.next()?)?,
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -325,6 +325,9 @@ impl LaunchPlan {
         let mut config = json!({"publisher": "zmq", "endpoint": events, "replay_endpoint": replay});
         if command.protocol == EngineProtocol::Vllm {
             config["enable_kv_cache_events"] = true.into();
+        } else {
+            // Only this format identifies images. Releases without it ignore the key.
+            config["format"] = "dynamo".into();
         }
         self.add_flag("--kv-events-config", config);
         self.set_default(Key::kv_events_endpoint, events);

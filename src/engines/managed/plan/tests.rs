@@ -105,6 +105,12 @@ fn engine_config_file_is_not_overridden() {
 }
 
 #[test]
+fn sglang_labels_images_in_its_kv_events() {
+    let added = flags::EngineFlags::parse(&plan("sglang serve").added_args);
+    assert_eq!(added.object("kv-events-config")["format"], "dynamo");
+}
+
+#[test]
 fn sglang_streams_incrementally_unless_the_user_chose_a_mode() {
     for (line, yaml, is_added) in [
         ("sglang serve", "", true),

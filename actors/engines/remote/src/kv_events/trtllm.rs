@@ -172,6 +172,7 @@ impl CacheTracker {
                     adapter: Ok(None),
                     salt: block.cache_salt,
                     extra_keys: Vec::new(),
+                    media_spans: Vec::new(),
                     medium: None,
                     group: None,
                     kind: None,

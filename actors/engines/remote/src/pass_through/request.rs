@@ -8,7 +8,7 @@ use starling_engine::{SequenceError, SequenceRequest};
 use starling_protocol::extra_params::LLAMA_CPP_PARAMS;
 use starling_protocol::multipart::FormWriter;
 use starling_protocol::pass_through::{
-    EngineApi, NAMED_TOOL_CHOICE, PassThroughRequest, ProcessingMode,
+    EXPAND_MEDIA, EngineApi, NAMED_TOOL_CHOICE, PassThroughRequest, ProcessingMode,
 };
 
 use crate::protocol::EngineProtocol;
@@ -55,8 +55,17 @@ pub(crate) fn build_request(
         }
     }
 
+    let expands_media = request.extensions.iter().any(|name| name == EXPAND_MEDIA);
     let path = match (request.api, protocol) {
         (EngineApi::Classify, EngineProtocol::Sglang) => "/v1/classify",
+        // SGLang's `/tokenize` does not expand placeholders.
+        (EngineApi::Tokenize, EngineProtocol::Sglang) if expands_media => {
+            body["max_tokens"] = json!(1);
+            body["return_prompt_token_ids"] = json!(true);
+            // Routers cannot identify this prompt's blocks, so no other prompt may build on them.
+            body["cache_salt"] = json!(format!("probe-{}", sequence.id.0));
+            EngineApi::Chat.path()
+        }
         (api, _) => api.path(),
     };
     Ok(HttpRequest { path, body })
@@ -86,7 +95,7 @@ fn find_unsupported(protocol: EngineProtocol, request: &PassThroughRequest) -> O
         "repetition_penalty" | "min_tokens" | "stop_token_ids" | "skip_special_tokens" => {
             matches!(protocol, Vllm | Sglang | Trtllm)
         }
-        "continue_final_message" => matches!(protocol, Vllm | Sglang),
+        "continue_final_message" | EXPAND_MEDIA => matches!(protocol, Vllm | Sglang),
         "add_special_tokens" if request.api.is_tokenization() => true,
         // SGLang has no such field, but continuing a message implies it.
         "add_generation_prompt" if protocol == Sglang => {

@@ -1,4 +1,5 @@
-//! Sends media along with token IDs, through vLLM's `/inference/v1/generate`.
+//! Sends media along with token IDs, through vLLM's `/inference/v1/generate` or SGLang's
+//! `/generate`.
 //!
 //! A request is built as for text and converted just before it is sent, so that disaggregation and
 //! structured output need no case for media. The server expands the placeholders itself, and its
@@ -7,9 +8,10 @@
 use serde_json::{Value, json};
 use starling_engine::SequenceError;
 use starling_ids::TokenId;
+use starling_kv::hash::media::MediaLabel;
 use starling_protocol::media::{MediaItem, collapse, toggle_marks};
 
-use super::json_fields::parse_token_ids;
+use super::json_fields::{parse_count, parse_token_ids};
 use super::types::HttpRequest;
 
 /// The expanded prompt that the request's block hashes stand for.
@@ -25,10 +27,21 @@ pub(crate) fn convert(
         return Ok(None);
     }
 
-    let marked = parse_token_ids(&request.body["prompt"]).map_err(SequenceError::rejected)?;
+    let sglang_ids = request.body.get("input_ids");
+    let marked = parse_token_ids(sglang_ids.unwrap_or(&request.body["prompt"]))
+        .map_err(SequenceError::rejected)?;
     let prompt = toggle_marks(&marked, items).into_owned();
     let token_ids = collapse(&prompt, items)
         .ok_or_else(|| SequenceError::rejected("a media item lies outside the prompt"))?;
+
+    if sglang_ids.is_some() {
+        let labels = items.iter().map(|item| label(item, &prompt).to_string());
+        let mut request = request.clone();
+        request.body["input_ids"] = token_ids.into();
+        request.body["image_data"] = items.iter().map(|item| &*item.media.url).collect();
+        request.body["mm_routing_labels"] = labels.collect();
+        return Ok(Some((request, ExpectedPrompt(prompt))));
+    }
 
     let to_part = |MediaItem { media, .. }: &MediaItem| {
         let kind = format!("{}_url", media.modality);
@@ -56,15 +69,27 @@ pub(crate) fn convert(
     Ok(Some((HttpRequest { path, body }, ExpectedPrompt(prompt))))
 }
 
+fn label(item: &MediaItem, prompt: &[TokenId]) -> MediaLabel {
+    let tokens = prompt.get(item.span.clone()).unwrap_or_default();
+    MediaLabel {
+        token: item.placeholder,
+        count: tokens.iter().filter(|id| **id == item.placeholder).count(),
+        digest: item.media.digest,
+    }
+}
+
 impl ExpectedPrompt {
     /// Compares the prompt with that in the first event of the response.
     pub(crate) fn check(&self, event: &Value) -> Result<(), SequenceError> {
-        let actual = parse_token_ids(&event["prompt_token_ids"]).unwrap_or_default();
-        if actual == self.0 {
+        let expected = self.0.len();
+        let ids = parse_token_ids(&event["prompt_token_ids"]).unwrap_or_default();
+        // SGLang would repeat the token IDs in every event, so only their number is compared.
+        let count = parse_count(&event["meta_info"]["prompt_tokens"]).map(|count| count as usize);
+        if ids == self.0 || count == Some(expected) {
             return Ok(());
         }
 
-        let (actual, expected) = (actual.len(), self.0.len());
+        let actual = count.unwrap_or(ids.len());
         Err(SequenceError::Media(format!(
             "the engine's prompt of {actual} tokens differs from the expected one of {expected}"
         )))
@@ -79,8 +104,8 @@ mod tests {
 
     const PROMPT: [TokenId; 8] = [1, 2, 8, 9, 9, 9, 8, 3];
 
-    fn request() -> (HttpRequest, ExpectedPrompt) {
-        let items = [MediaItem {
+    fn items() -> [MediaItem; 1] {
+        [MediaItem {
             media: Media {
                 modality: Modality::Image,
                 url: "data:,a".into(),
@@ -88,7 +113,11 @@ mod tests {
             },
             placeholder: 9,
             span: 2..7,
-        }];
+        }]
+    }
+
+    fn request() -> (HttpRequest, ExpectedPrompt) {
+        let items = items();
         let body = json!({
             "prompt": toggle_marks(&PROMPT, &items),
             "max_tokens": 4,
@@ -112,6 +141,27 @@ mod tests {
             "sampling_params": {"max_tokens": 4, "extra_args": {"a": 1}},
         });
         assert_eq!(request().0.body, expected);
+    }
+
+    #[test]
+    fn sglang_receives_labeled_images_and_must_report_the_expanded_length() {
+        let body = json!({"input_ids": toggle_marks(&PROMPT, &items()), "stream": true});
+        let path = "/generate";
+        let (request, prompt) = convert(&HttpRequest { path, body }, &items())
+            .unwrap()
+            .unwrap();
+
+        let body = json!({
+            "input_ids": [1, 2, 9, 3],
+            "image_data": ["data:,a"],
+            "mm_routing_labels": [format!("9:3:starling-media-{}", "5".repeat(32))],
+            "stream": true,
+        });
+        assert_eq!(request, HttpRequest { path, body });
+
+        let check = |count: u32| prompt.check(&json!({"meta_info": {"prompt_tokens": count}}));
+        assert_eq!(check(8), Ok(()));
+        assert!(matches!(check(7), Err(SequenceError::Media(_))));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use serde_json::json;
 use starling_engine::SequenceRequest;
 use starling_kv::hash::HashSeed;
 use starling_protocol::extra_params::{LLAMA_CPP_PARAMS, ParamTable, VLLM_PARAMS};
-use starling_protocol::media::MEDIA_PARAM;
+use starling_protocol::media::{MEDIA_PARAM, MediaItem, Modality};
 use starling_protocol::sampling::SamplingDefaults;
 use types::{HttpRequest, RequestContext, RequestError, ResponseParser};
 
@@ -61,11 +61,13 @@ pub(crate) fn unsupported_param(
     let sampling = &request.sampling;
     let stop = &request.stop;
     let salted = request.hash_seed != seed;
+    let is_image = |item: &MediaItem| item.media.modality == Modality::Image;
 
     let params: &[(bool, &'static str)] = match protocol {
         EngineProtocol::Vllm => &[],
+        // SGLang tokenizes a prompt with audio or video again, which can change its tokens.
+        EngineProtocol::Sglang => &[(!request.media.iter().all(is_image), MEDIA_PARAM)],
         _ if !request.media.is_empty() => &[(true, MEDIA_PARAM)],
-        EngineProtocol::Sglang => &[],
         _ if sampling.prompt_logprobs.is_some() => &[(true, "prompt_logprobs")],
         EngineProtocol::Trtllm => &[
             (salted, "cache_salt"),
