@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import ClassVar, TypeVar
 
 from .client import API_KEY
-from .engines import LlamaCpp, Sglang, Vllm
+from .engines import Engine, LlamaCpp, Sglang, Vllm
 from .node import Node
 from .paths import starling_binary
 from .process import Process, release_port, wait_until
@@ -74,7 +74,7 @@ class Cluster:
             process.wait_ready()
         return process
 
-    def serve(self, engines: Sequence[Vllm]) -> tuple[Node, list[Node]]:
+    def serve(self, engines: Sequence[Engine]) -> tuple[Node, list[Node]]:
         """Starts a gateway and a worker node per engine, and waits until all are routable."""
         gateway = self.up("--role", "router,gateway")
         nodes = [

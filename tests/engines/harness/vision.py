@@ -64,6 +64,7 @@ class TinyQwen2Vl(TinyVllm):
         "rope_parameters": {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [4, 6, 6]},
         "vision_config": {
             "depth": 1,
+            "in_chans": 3,
             "embed_dim": 64,
             "num_heads": 2,
             "hidden_size": 128,
