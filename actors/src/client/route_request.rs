@@ -46,7 +46,8 @@ impl RouteRequestBuilder {
         let kind = RequestKind {
             is_pass_through: spec.pass_through.is_some(),
             is_python: !self.can_resume,
-            has_sampler_state: spec.pass_through.is_none() && !is_preemptible(spec),
+            has_sampler_state: spec.pass_through.is_none()
+                && (spec.structured_output.is_some() || spec.sampling.depends_on_output()),
             is_buffered: call.part.is_buffered,
         };
 
@@ -121,22 +122,13 @@ impl RouteRequestBuilder {
     }
 }
 
-/// Returns whether any engine resumes the request unchanged. One that has to regenerate the output
-/// to restore a grammar or penalties may produce another, which ends the request.
-fn is_preemptible(spec: &GenerateSpec) -> bool {
-    spec.pass_through.is_none()
-        && spec.structured_output.is_none()
-        && !spec.sampling.depends_on_output()
-}
-
 /// Returns whether all workers that could continue `request` restore its grammar and penalties.
 pub(super) fn workers_resume_output(catalog: &Catalog, request: &RouteRequest) -> bool {
     let model = catalog.models.get(&request.model);
-    !request.constraints.pass_through
-        && model.is_some_and(|model| {
-            let mut workers = model.workers.iter();
-            workers.all(|worker| worker.labels.contains_key(RESUMES_OUTPUT_LABEL))
-        })
+    model.is_some_and(|model| {
+        let mut workers = model.workers.iter();
+        workers.all(|worker| worker.labels.contains_key(RESUMES_OUTPUT_LABEL))
+    })
 }
 
 /// Returns the key that selects among model versions and adapter digests.
