@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_ids::{RequestId, TokenId};
 use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
 use starling_protocol::media::{MEDIA_PARAM, Media, MediaDigest};
 use starling_protocol::model::{ModelCard, ModelVersion};
@@ -65,8 +66,12 @@ impl MediaResolver<'_> {
         };
         let falls_back = self.app.media.falls_back(&scope, Instant::now());
         self.resolved = Some((scope, media.iter().map(|item| item.digest).collect()));
-        // Engines stream no prompt logprobs for token IDs with media.
-        if falls_back || params.output.engine_prompt_logprobs().is_some() {
+        // Engines stream no prompt logprobs for token IDs with media, and vLLM drops the last of
+        // the listed tokens.
+        if falls_back
+            || params.output.engine_prompt_logprobs().is_some()
+            || params.extra.contains(LOGPROB_TOKEN_IDS)
+        {
             return Err(PromptError::Media.into());
         }
 

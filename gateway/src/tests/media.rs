@@ -175,3 +175,14 @@ async fn engine_without_the_token_endpoint_is_tried_once() {
         [Some(EngineApi::Tokenize), None, chat, chat]
     );
 }
+
+#[tokio::test]
+async fn logprobs_of_listed_tokens_pass_through() {
+    let cluster = engine(PROBE, true);
+    let mut listed = chat(&["data:,1"]);
+    listed["logprobs"] = true.into();
+    listed["logprob_token_ids"] = json!([5, 6]);
+    serve(&cluster, [listed]).await;
+
+    assert_eq!(endpoints(&cluster), [Some(EngineApi::Chat)]);
+}
