@@ -40,8 +40,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::attempt::Attempt;
 use super::error_classification::{
-    AttemptHistory, failure_kind, is_interruption, is_prefill_failure, is_rejected,
-    is_worker_failure, to_generate_error,
+    AttemptHistory, failure_kind, is_interruption, is_media_refused, is_prefill_failure,
+    is_rejected, is_worker_failure, to_generate_error,
 };
 use super::route_request::{RouteRequestBuilder, selection_key};
 use super::routing::{ReservationGuard, WorkerAssignment, assign_locally, route};
@@ -475,6 +475,11 @@ impl RequestDispatcher {
 
     /// Returns whether another worker could continue the request after `error`.
     fn can_resume(&self, error: &StreamError) -> bool {
+        if is_media_refused(error) {
+            // Before any output, the gateway falls back to pass-through instead.
+            return self.num_unfinished_output_tokens() > 0;
+        }
+
         let would_restart =
             self.route_request.kind.is_opaque() && !self.spec.partial_outputs.is_empty();
         (!would_restart || self.can_restart())

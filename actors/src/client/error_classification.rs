@@ -3,6 +3,7 @@
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamError};
 use starling_ids::WorkerId;
 use starling_protocol::generate::GenerateError;
+use starling_protocol::media::MEDIA_PARAM;
 use starling_protocol::routing::{
     DIVERGED_PARAM, ENGINE_PARAM, FailureKind, INTERRUPTED_PARAM, NOT_STARTED_PARAM,
     PREFILL_WORKER_PARAM, QUARANTINE_PARAM, TENANT_PARAM,
@@ -134,6 +135,11 @@ fn has_param(error: &StreamError, param: &str) -> bool {
 /// Returns whether the engine could not reproduce the earlier output of a resumed request.
 pub(super) fn is_diverged(error: &StreamError) -> bool {
     has_param(error, DIVERGED_PARAM)
+}
+
+/// Returns whether the engine takes no media with token IDs, or expands it to another prompt.
+pub(super) fn is_media_refused(error: &StreamError) -> bool {
+    has_param(error, MEDIA_PARAM)
 }
 
 /// Returns whether a pause, or a change of weights or adapter, ended or refused the attempt.

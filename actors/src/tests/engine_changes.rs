@@ -12,7 +12,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use starling_cluster::discovery::Instance;
 use starling_cluster::transport::stream::Context;
-use starling_engine::{ConnectorStatus, SubmitError, UnavailableError};
+use starling_engine::{ConnectorStatus, SequenceError, SubmitError, UnavailableError};
 use starling_ids::{RequestId, TokenId};
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
@@ -549,4 +549,21 @@ async fn request_rejected_by_a_draining_worker_waits_for_the_catalog_to_show_its
     assert_eq!(waiting.await.unwrap().unwrap(), OUTPUT);
     let version = call.origin.weights().map(|weights| weights.version);
     assert_eq!(version, workers[1].state().version());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_with_output_moves_on_from_an_engine_that_refuses_its_media() {
+    let fixture = Fixture::start(2).await;
+    let stream = fixture.start_stream(fixture.call()).await;
+
+    for index in 0..2 {
+        fixture.model.edit(index, |script| {
+            script.error = Some(SequenceError::Media("scripted".to_owned()));
+            script.should_interrupt = script.steps_left == Some(0);
+            resume(script);
+        });
+    }
+
+    assert_eq!(read_tokens(stream).await.unwrap(), OUTPUT[1..]);
+    fixture.assert_no_errors_counted().await;
 }

@@ -28,6 +28,8 @@ pub(super) struct Script {
     pub(super) layout_digest: Option<u64>,
     /// Interrupts the running sequences once.
     pub(super) should_interrupt: bool,
+    /// Replaces the error of interrupted sequences.
+    pub(super) error: Option<SequenceError>,
     /// Refuses requests without reporting a phase.
     pub(super) should_refuse: bool,
     /// Rejects requests that have earlier output.
@@ -163,6 +165,11 @@ impl Engine for ScriptedEngine {
 
         if std::mem::take(&mut script.should_interrupt) || script.identity != self.identity {
             self.interrupt_all(&mut output);
+            if let Some(scripted) = &script.error {
+                for error in output.errors.values_mut() {
+                    error.clone_from(scripted);
+                }
+            }
             self.identity = script.identity.clone();
             output.identity = Some(self.identity.clone());
 
