@@ -9,7 +9,7 @@ use starling_protocol::media::{Media, MediaDigest, Modality};
 use crate::openai::messages::text_field;
 
 /// Returns the media in normalized messages, and leaves parts such as `{"type": "image"}` for the
-/// chat template. Returns `None` if a part is malformed.
+/// chat template. Returns `None` if a part is malformed or has options for the engine.
 pub(crate) fn take_media(messages: &mut [Value], cache_salt: Option<&str>) -> Option<Vec<Media>> {
     let mut media = Vec::new();
     let contents = messages.iter_mut().map(|message| &mut message["content"]);
@@ -35,6 +35,13 @@ fn parse_media(part: &Value, cache_salt: &str) -> Option<Media> {
         "video_url" => Modality::Video,
         _ => return None,
     };
+
+    let is_option = |name: &str| !matches!(name, "url" | "detail" | "data" | "format");
+    let mut fields = payload.as_object().into_iter().flatten();
+    if fields.any(|(name, value)| is_option(name) && !value.is_null()) {
+        return None;
+    }
+
     let url: Arc<str> = if kind == "input_audio" {
         let (format, data) = (payload["format"].as_str()?, payload["data"].as_str()?);
         format!("data:audio/{format};base64,{data}").into()

@@ -110,6 +110,8 @@ pub struct ChatRequest {
     pub template_kwargs: Value,
     /// How the rendered prompt ends.
     pub prompt_end: PromptEnd,
+    /// Whether the request sets options of the engine's media processor.
+    pub has_media_options: bool,
     /// Sampling, stopping and streaming parameters.
     pub params: CommonParams,
 }
@@ -221,6 +223,10 @@ impl ChatRequest {
         let tools = tools::parse_tools(&mut fields, limits.max_tools)?;
         let template_kwargs = parse_template_kwargs(&mut fields)?;
         let prompt_end = parse_prompt_end(&mut fields)?;
+        let has_media_options = ["mm_processor_kwargs", "media_io_kwargs"]
+            .into_iter()
+            .filter_map(|name| fields.peek(name).as_object())
+            .any(|options| !options.is_empty());
         let params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
         fields.finish_request()?;
 
@@ -229,6 +235,7 @@ impl ChatRequest {
             tools,
             template_kwargs,
             prompt_end,
+            has_media_options,
             params,
         })
     }

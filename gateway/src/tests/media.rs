@@ -186,3 +186,14 @@ async fn logprobs_of_listed_tokens_pass_through() {
 
     assert_eq!(endpoints(&cluster), [Some(EngineApi::Chat)]);
 }
+
+#[tokio::test]
+async fn options_of_the_media_processor_reach_the_engine() {
+    let cluster = engine(PROBE, true);
+    let mut chats = [chat(&["data:,1"]), chat(&["data:,1"])];
+    chats[0]["mm_processor_kwargs"] = json!({"max_pixels": 784});
+    chats[1]["messages"][0]["content"][0]["image_url"]["max_dynamic_patch"] = 1.into();
+    serve(&cluster, chats).await;
+
+    assert_eq!(endpoints(&cluster), [Some(EngineApi::Chat); 2]);
+}
