@@ -133,7 +133,7 @@ fn has_param(error: &StreamError, param: &str) -> bool {
 }
 
 /// Returns whether the engine could not reproduce the earlier output of a resumed request.
-pub(super) fn is_diverged(error: &StreamError) -> bool {
+fn is_diverged(error: &StreamError) -> bool {
     has_param(error, DIVERGED_PARAM)
 }
 
@@ -226,7 +226,7 @@ pub(super) fn to_generate_error(worker: &WorkerId, error: StreamError) -> Genera
         StreamError::Failed(rpc_error) if rpc_error.kind == RpcErrorKind::Internal => {
             GenerateError::Internal(rpc_error.message)
         }
-        // The engine's reason may concern the request, such as media that cannot be fetched.
+        // The engine's reason may concern the request, such as media that cannot be decoded.
         StreamError::Failed(ref rpc_error) if is_engine_busy(&error) => {
             GenerateError::Unavailable(rpc_error.message.clone())
         }

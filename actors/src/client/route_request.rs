@@ -25,8 +25,7 @@ pub(super) struct RouteRequestBuilder {
     version: ModelVersion,
     seed: HashSeed,
     block_size: usize,
-    /// Whether the model's engines can continue an output.
-    can_resume: bool,
+    is_python: bool,
 }
 
 impl RouteRequestBuilder {
@@ -35,7 +34,7 @@ impl RouteRequestBuilder {
             version: ModelVersion::from_card(card),
             seed: spec.hash_seed(card.hash_seed),
             block_size: (card.block_size as usize).max(1),
-            can_resume: card.architecture != PYTHON_ARCHITECTURE,
+            is_python: card.architecture == PYTHON_ARCHITECTURE,
         }
     }
 
@@ -45,7 +44,7 @@ impl RouteRequestBuilder {
         let tail = &spec.prompt[hashes.len() * self.block_size..];
         let kind = RequestKind {
             is_pass_through: spec.pass_through.is_some(),
-            is_python: !self.can_resume,
+            is_python: self.is_python,
             has_sampler_state: spec.pass_through.is_none()
                 && (spec.structured_output.is_some() || spec.sampling.depends_on_output()),
             is_buffered: call.part.is_buffered,
