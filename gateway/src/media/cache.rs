@@ -51,6 +51,7 @@ impl MediaCache {
         self.expansions.insert(key(version, digest), &entry);
     }
 
+    /// Leaves an empty entry, which reads as a miss.
     pub(crate) fn remove(&self, version: ModelVersion, digest: MediaDigest) {
         self.expansions.insert(key(version, digest), &[]);
     }

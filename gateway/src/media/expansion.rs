@@ -55,15 +55,11 @@ impl ProbePrompt {
                 context_length: u32::MAX as usize,
                 cache_salt: None,
             };
-            Some(
-                tokenizer
-                    .encode_chat(conversation, format, unix_s, &options)
-                    .ok()?
-                    .ids,
-            )
+            tokenizer.encode_chat(conversation, format, unix_s, &options)
         };
-        let text_ids = encode(Vec::new())?;
-        let ids = encode(vec![json!({"type": modality.to_string()})])?;
+        let text_ids = encode(Vec::new()).ok()?.ids;
+        let part = json!({"type": modality.to_string()});
+        let ids = encode(vec![part]).ok()?.ids;
 
         let is_candidate = |id: &TokenId| tokenizer.is_added_token(*id) && !text_ids.contains(id);
         let candidates: Vec<_> = ids.iter().positions(is_candidate).collect();
@@ -83,12 +79,10 @@ impl ProbePrompt {
         });
 
         // The delimiters around a placeholder fit too, but the engine does not repeat them.
-        expansions.max_by_key(
-            |Expansion {
-                 placeholder,
-                 tokens,
-             }| { tokens.iter().filter(|id| *id == placeholder).count() },
-        )
+        expansions.max_by_key(|expansion| {
+            let tokens = expansion.tokens.iter();
+            tokens.filter(|id| **id == expansion.placeholder).count()
+        })
     }
 }
 

@@ -60,19 +60,17 @@ pub(super) async fn call_engine(
     permit.set_model(&model);
     context.record.update(|summary| summary.model = Some(model));
 
+    let deadline = routing.timeouts.deadline;
     if let Some(messages) = request.messages_mut()
-        && messages
-            .as_array()
-            .is_some_and(|list| media_urls::has_urls(list))
+        && let Some(list) = messages.as_array()
+        && media_urls::has_urls(list)
     {
         let fetching = Box::pin(media_urls::inline_messages(app, permit, messages, cost));
-        let deadline = routing.timeouts.deadline;
         cost = app.with_deadline(arrived_at, deadline, fetching).await?;
     }
 
     let job = move || request.into_spec(&card);
     let converting = app.pool.run(permit.tenant(), cost, job);
-    let deadline = routing.timeouts.deadline;
     let spec = app.with_deadline(arrived_at, deadline, converting).await?;
     permit.set_memory(body_bytes(&spec))?;
 
