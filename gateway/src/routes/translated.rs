@@ -26,7 +26,7 @@ pub(crate) async fn generate(
     }
     received.body = translation.body;
     received.api_adapter = Some(translation.adapter);
-    let response = received.generate::<ChatRequest>(app, context, permit).await;
+    let response = Box::pin(received.generate::<ChatRequest>(app, context, permit)).await;
     with_client_field_names(response, &translation.paths)
 }
 

@@ -461,7 +461,7 @@ fn server_failures_map_to_typed_errors() {
 
         let error = &fixture.errors[&SequenceId(id as u64)];
         let found = match error {
-            SequenceError::Rejected(_) => 0,
+            SequenceError::Rejected(_) | SequenceError::Media(_) => 0,
             SequenceError::Busy(_) => 1,
             SequenceError::Unavailable(_) | SequenceError::NotStarted(_) => 2,
             SequenceError::Failed(_) | SequenceError::Diverged => 3,

@@ -34,7 +34,7 @@ pub(super) const SECRET_FLAGS: &[&str] = &["api-key", "admin-api-key", "hf-token
 /// The command that follows `--`. Not `Debug`, because it may contain API keys.
 pub(crate) struct EngineCommand {
     pub(super) argv: Vec<String>,
-    pub(super) protocol: EngineProtocol,
+    pub(crate) protocol: EngineProtocol,
     pub(super) flags: EngineFlags,
     /// Index of the engine's program or of Python's `-m`. `None` for an unrecognized script.
     entry_point: Option<usize>,
