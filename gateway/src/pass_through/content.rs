@@ -109,6 +109,11 @@ fn sanitize_part(param: &str, part: &mut Value) -> Result<bool, ValidationError>
         members.retain(|name, _| name == "type" || name == kind);
     }
 
+    if let Some(Value::Object(payload)) = part.get_mut(kind) {
+        // SGLang's counterpart of `uuid`.
+        payload.shift_remove("content_hash");
+    }
+
     let payload = &part[kind];
     if kind == "input_audio" {
         let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || b"+/=\r\n".contains(&byte);

@@ -197,3 +197,15 @@ async fn options_of_the_media_processor_reach_the_engine() {
 
     assert_eq!(endpoints(&cluster), [Some(EngineApi::Chat); 2]);
 }
+
+#[tokio::test]
+async fn client_cannot_choose_a_key_in_the_media_cache() {
+    let mut keyed = chat(&["data:,1"]);
+    let part = &mut keyed["messages"][0]["content"][0];
+    part["uuid"] = "chosen".into();
+    part["image_url"]["content_hash"] = "chosen".into();
+    let [spec] = serve(&engine(PROBE, false), [keyed]).await;
+
+    let request = spec.pass_through.expect("the request passes through");
+    assert!(!String::from_utf8_lossy(&request.body).contains("chosen"));
+}
