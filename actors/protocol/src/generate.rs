@@ -340,6 +340,8 @@ pub struct BatchPart {
     pub prompt_charged: bool,
     /// Whether the caller holds back the output until it is complete, so that it can start again.
     pub is_buffered: bool,
+    /// Whether more choices of the same prompt are sent once this sub-request is accepted.
+    pub precedes_choices: bool,
 }
 
 /// Formats a truncated list of adapters for an error message.

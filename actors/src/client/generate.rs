@@ -86,9 +86,12 @@ pub(super) async fn generate(
     dispatcher.origin = call.origin;
 
     let attempt = dispatcher.dispatch().await?;
+    // The other choices would prefill the prompt again while its blocks are on their way.
+    let awaits_blocks = call.part.precedes_choices && attempt.source.is_some();
     let stream = GenerateStream::new(attempt, dispatcher, charge);
-    if is_pass_through || has_media {
-        // Only the engine can validate the request, and its rejection must precede HTTP 200.
+    // Only the engine can validate these requests, and its rejection must precede HTTP 200.
+    let awaits_validation = is_pass_through || has_media;
+    if awaits_blocks || awaits_validation {
         return stream.wait_for_output().await;
     }
     Ok(stream)

@@ -262,6 +262,7 @@ impl BatchDispatcher {
             index,
             best_effort,
             prompt_charged: start > 0,
+            precedes_choices: !self.admitted && end < call.spec.choices,
             ..call.part
         };
         call.spec.choices = end - start;
