@@ -99,7 +99,6 @@ pub trait LoadedModel: Send + Sync {
         TransferSupport {
             blocks: true,
             first_token: true,
-            migration: true,
         }
     }
     /// Returns the KV block layout, if known. Workers compare layouts before transferring blocks.
@@ -116,12 +115,10 @@ pub trait LoadedModel: Send + Sync {
 /// See [`LoadedModel::transfer_support`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TransferSupport {
-    /// The request can use KV blocks from another worker.
+    /// The request can use KV blocks from another worker, and thus migrate.
     pub blocks: bool,
     /// A decode worker can continue from a prefill worker's token instead of sampling its own.
     pub first_token: bool,
-    /// The request can migrate while it is generating.
-    pub migration: bool,
 }
 
 /// How an engine isolates the prefix caches of requests with different cache salts.

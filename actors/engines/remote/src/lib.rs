@@ -357,7 +357,6 @@ impl LoadedModel for RemoteModel {
         TransferSupport {
             blocks,
             first_token: false,
-            migration: blocks,
         }
     }
 }

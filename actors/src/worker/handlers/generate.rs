@@ -173,7 +173,7 @@ async fn admit(
     let kv = worker.kv_pool_of(&engine);
     let allow_migration = request.supports_migration
         && kv.is_some()
-        && worker.model.transfer_support(&request.spec).migration;
+        && worker.model.transfer_support(&request.spec).blocks;
     let plan = AdmissionPlan::select(worker, &request, kv)?;
     let is_moved = matches!(plan, AdmissionPlan::Migrate(..));
     in_flight.record_prompt(&request.spec, is_moved);
