@@ -80,7 +80,7 @@ fn print_decision(router: &str, record: &DecisionRecord) {
     if let Some(session) = &record.session {
         println!("{}", format_session(session));
     } else {
-        println!("no session scheduling: the prompt is too short to need it");
+        println!("no session scheduling: the prompt is too short to need it, or sessions are off");
     }
     for (capability, reason) in record.kind.missing_capabilities() {
         println!("no {capability}: {reason}");

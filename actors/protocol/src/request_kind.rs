@@ -33,12 +33,18 @@ impl RequestKind {
         } else if self.is_python {
             (Vec::new(), "the model is a Python generator")
         } else {
-            (Vec::new(), "sampling depends on the earlier output")
+            (
+                Vec::new(),
+                "a grammar or penalties need the KV connector on every worker",
+            )
         };
 
         if self.is_opaque() {
             missing.extend(["migration", "offloading", "disaggregation"]);
             missing.extend((!self.is_buffered).then_some("failover in mid-stream"));
+        }
+        if self.has_sampler_state && !self.is_opaque() {
+            missing.push("migration between remote engines");
         }
         if !self.is_resumable() && !self.is_buffered {
             missing.push("preemption");
