@@ -7,6 +7,8 @@ import pytest
 from harness import Cluster
 from harness.paths import NEWEST_VLLM, VLLM_RELEASES
 
+pytest.register_assert_rewrite("harness.capabilities")
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--full", action="store_true", help="run every model, release and round")

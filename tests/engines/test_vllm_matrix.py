@@ -4,7 +4,6 @@ The oracle is a cold run of the same prompt, sent straight to an engine. vLLM's 
 that the prefill was skipped. `-s` prints the figures of docs/engines/vllm-connector.md.
 """
 
-import contextlib
 import os
 import re
 import subprocess
@@ -25,7 +24,7 @@ from harness.kv_connector import (
     Worker,
     connector_flags,
     logprobs,
-    prompt_tokens,
+    measure,
     random_prompt,
 )
 from harness.selection import full_only
@@ -98,32 +97,6 @@ def assert_same_logprobs(
     error = largest_error(actual, expected)
     print(f"\n{engine.release} {type(engine).__name__} {feature}: largest error {error:.1e}")
     assert error <= engine.logprob_tolerance, feature
-
-
-@contextlib.contextmanager
-def measure(worker: Worker) -> Iterator[Counter[str]]:
-    """Yields a counter that, after the block, holds what the worker did in it."""
-
-    def read() -> Counter[str]:
-        fetched = "starling_kv_tier_fetched_blocks_total"
-        remote = "starling_worker_remote_kv_requests_total"
-        return Counter(
-            computed_tokens=prompt_tokens(worker.engine, "local_compute"),
-            loaded_tokens=prompt_tokens(worker.engine, "external_kv_transfer"),
-            host_blocks=worker.node.metric(fetched, tier="host"),
-            disk_blocks=worker.node.metric(fetched, tier="disk"),
-            received_bytes=worker.node.metric("starling_transfer_bytes_total"),
-            direct_bytes=worker.node.metric(
-                "starling_transfer_bytes_total", transport="direct-ipc"
-            ),
-            remote_prefills=worker.node.metric(remote, kind="remote_prefill", outcome="complete"),
-        )
-
-    counts: Counter[str] = Counter()
-    before = read()
-    yield counts
-    worker.wait_idle()
-    counts.update(read() - before)
 
 
 def shared_prefix_prompts(prefix_tokens: int, lengths: list[int]) -> Prompts:

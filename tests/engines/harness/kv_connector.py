@@ -1,11 +1,13 @@
 """A frontend and two workers whose engines run Starling's KV connector."""
 
+import contextlib
 import heapq
 import json
 import random
 import re
 import sys
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -102,6 +104,32 @@ class Worker:
                     if rng.random() < 0.5:
                         memory.seek(start + rng.randrange(block_bytes - 8))
                         memory.write(rng.randbytes(8))
+
+
+@contextlib.contextmanager
+def measure(worker: Worker) -> Iterator[Counter[str]]:
+    """Yields a counter that, after the block, holds what the worker did in it."""
+
+    def read() -> Counter[str]:
+        fetched = "starling_kv_tier_fetched_blocks_total"
+        remote = "starling_worker_remote_kv_requests_total"
+        return Counter(
+            computed_tokens=prompt_tokens(worker.engine, "local_compute"),
+            loaded_tokens=prompt_tokens(worker.engine, "external_kv_transfer"),
+            host_blocks=worker.node.metric(fetched, tier="host"),
+            disk_blocks=worker.node.metric(fetched, tier="disk"),
+            received_bytes=worker.node.metric("starling_transfer_bytes_total"),
+            direct_bytes=worker.node.metric(
+                "starling_transfer_bytes_total", transport="direct-ipc"
+            ),
+            remote_prefills=worker.node.metric(remote, kind="remote_prefill", outcome="complete"),
+        )
+
+    counts: Counter[str] = Counter()
+    before = read()
+    yield counts
+    worker.wait_idle()
+    counts.update(read() - before)
 
 
 class Deployment:
@@ -205,4 +233,5 @@ class Deployment:
             self.gateway.complete([1000], node.pin, max_tokens=1)
         except (HttpError, IndexError):
             return False
-        return node.metric("starling_kv_connector_up") == 1
+        passes_through = node.env.get("STARLING_PROCESSING") == "engine"
+        return passes_through or node.metric("starling_kv_connector_up") == 1
