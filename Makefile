@@ -130,8 +130,9 @@ doc:            ## build the Rust API documentation; warnings are errors
 docs:           ## build the documentation site in target/site; a broken link is an error; ARGS=serve serves it
 	@scripts/docs.sh $(ARGS)
 
-docs-reference: ## regenerate the command-line, settings and metrics references
+docs-reference: ## regenerate the command-line, settings and metrics references, and the feature matrix
 	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --test reference_docs
+	UPDATE_REFERENCE_DOCS=1 "$$(scripts/venv.sh)" -m pytest -q tests/engines/test_feature_matrix.py -m "not vllm"
 
 ci:             ## run the CI pipeline
 	bash .ci/run
