@@ -86,6 +86,7 @@ nav:
           - Engines that span machines: engines/multi-node.md
           - Pauses and weight updates: engines/state.md
           - Tokenizers and chat templates: models.md
+          - Feature matrix: features.md
           - Media: media.md
           - Pass-through: pass-through.md
           - LoRA adapters: lora.md
