@@ -22,7 +22,7 @@ def gateways() -> Iterator[Gateways]:
     with Cluster() as cluster:
         flags = ["--engine", "simulated", "--served-model-name", "m", "--max-num-seqs", 128]
         faults = ["--enable-debug-commands", "--fault", "slow=3"]
-        worker = cluster.up("--role", "router,worker", *flags, *faults)
+        worker = cluster.up("--role", "router,worker", "--workers", 1, *flags, *faults)
         nodes = [cluster.join(worker, "--role", "gateway") for _ in range(3)]
 
         def is_ready(node: Node) -> bool:
@@ -36,7 +36,8 @@ def gateways() -> Iterator[Gateways]:
 
 
 def client(node: Node) -> AsyncOpenAI:
-    return AsyncOpenAI(base_url=f"{node.url}/v1", api_key=API_KEY, max_retries=0)
+    # Building 100 requests can block the event loop for longer than the default connect timeout.
+    return AsyncOpenAI(base_url=f"{node.url}/v1", api_key=API_KEY, max_retries=0, timeout=120)
 
 
 def request(number: int) -> dict[str, Any]:
