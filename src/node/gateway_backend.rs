@@ -19,23 +19,28 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
-use starling_router::catalog::Catalog;
 
 use super::cluster_auth;
 use super::readiness::ReadinessProbe;
 use crate::admin;
 
-/// Backend for nodes with the gateway role.
+/// The backend of a node's HTTP server.
 #[derive(Debug)]
 pub(crate) struct ClusterBackend {
     pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
     pub(crate) activator: Arc<ModelActivator>,
     pub(super) readiness: Arc<ReadinessProbe>,
+    /// False without the gateway role, which leaves only health, metrics and the dashboard.
+    pub(super) serve_api: bool,
 }
 
 impl Backend for ClusterBackend {
     fn models(&self) -> Vec<ServedModel> {
+        // The server preloads the tokenizer of every listed model.
+        if !self.serve_api {
+            return Vec::new();
+        }
         self.client.models()
     }
 
@@ -133,7 +138,18 @@ impl Backend for ClusterBackend {
     }
 
     fn inspect(&self, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
-        dashboard_view(self.mesh.clone(), self.client.catalog(), view)
+        let mesh = self.mesh.clone();
+        let catalog = self.client.catalog();
+        async move {
+            let json = admin::dashboard_json(&mesh, &catalog, view).await;
+            // Checked last, because the query may have reached members that joined while it ran.
+            if !cluster_auth::wait_for_auth_state(mesh.watch(), mesh.node()).await {
+                let message = "this node is still joining the cluster; retry".to_owned();
+                return Err(GenerateError::Unavailable(message));
+            }
+            json.map_err(|error| GenerateError::Unavailable(error.to_string()))
+        }
+        .boxed()
     }
 
     fn cluster_uses_api_keys(&self) -> bool {
@@ -145,69 +161,6 @@ impl Backend for ClusterBackend {
     }
 
     fn lacks_workers(&self) -> bool {
-        !self.client.is_ready()
-    }
-}
-
-fn dashboard_view(
-    mesh: Mesh,
-    catalog: Arc<Catalog>,
-    view: InspectionQuery,
-) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
-    async move {
-        let json = admin::dashboard_json(&mesh, &catalog, view).await;
-        // Checked last, because the query may have reached members that joined while it ran.
-        if !cluster_auth::wait_for_auth_state(mesh.watch(), mesh.node()).await {
-            let message = "this node is still joining the cluster; retry".to_owned();
-            return Err(GenerateError::Unavailable(message));
-        }
-        json.map_err(|error| GenerateError::Unavailable(error.to_string()))
-    }
-    .boxed()
-}
-
-/// Backend for nodes without the gateway role. Serves only health, metrics and the dashboard.
-#[derive(Debug)]
-pub(crate) struct AdminBackend {
-    pub(crate) client: ClusterClient,
-    pub(crate) mesh: Mesh,
-    pub(super) readiness: Arc<ReadinessProbe>,
-}
-
-impl AdminBackend {
-    fn no_gateway() -> GenerateError {
-        GenerateError::Unavailable("this node has no gateway".to_owned())
-    }
-}
-
-impl Backend for AdminBackend {
-    fn models(&self) -> Vec<ServedModel> {
-        Vec::new()
-    }
-
-    fn bundle(
-        &self,
-        _card: &ModelCard,
-    ) -> BoxFuture<'static, Result<Arc<TokenizerBundle>, GenerateError>> {
-        std::future::ready(Err(Self::no_gateway())).boxed()
-    }
-
-    fn generate(
-        &self,
-        _call: BackendRequest,
-    ) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
-        std::future::ready(Err(Self::no_gateway())).boxed()
-    }
-
-    fn inspect(&self, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
-        dashboard_view(self.mesh.clone(), self.client.catalog(), view)
-    }
-
-    fn cluster_uses_api_keys(&self) -> bool {
-        cluster_auth::uses_api_keys(&self.mesh.snapshot())
-    }
-
-    fn readiness(&self) -> Readiness {
-        self.readiness.check()
+        self.serve_api && !self.client.is_ready()
     }
 }

@@ -36,7 +36,7 @@ use api_keys_file::ApiKeysError;
 use data_dir::{DataDir, DataDirError, NodeFile};
 pub use engine_discovery::EngineSetupError;
 use futures::future::OptionFuture;
-use gateway_backend::{AdminBackend, ClusterBackend};
+use gateway_backend::ClusterBackend;
 pub use http_server::HttpError;
 use http_server::{HttpServer, HttpSettings};
 pub use kubernetes::KubernetesError;
@@ -59,7 +59,7 @@ use starling_cluster::mesh::{ClusterError, FatalError};
 use starling_cluster::security::{KeyFileError, KeyRing};
 use starling_cluster::supervision::{RestartPolicy, SupervisorError};
 use starling_engine::{LoadError, LoadedModel};
-use starling_gateway::{Backend, GatewayConfig, Limits};
+use starling_gateway::{GatewayConfig, Limits};
 use starling_hub::HubError;
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
 use starling_kv_transport::{TransportPreference, UcxConfig};
@@ -728,21 +728,13 @@ async fn start_http(
 
     let serve_api = config.roles.gateway;
     let client = actors.client().clone();
-    let backend_mesh = starling_cluster::mesh::Mesh::clone(mesh);
-    let backend: Arc<dyn Backend> = if serve_api {
-        Arc::new(ClusterBackend {
-            activator: Arc::new(client.model_activator()),
-            client,
-            mesh: backend_mesh,
-            readiness,
-        })
-    } else {
-        Arc::new(AdminBackend {
-            client,
-            mesh: backend_mesh,
-            readiness,
-        })
-    };
+    let backend = Arc::new(ClusterBackend {
+        activator: Arc::new(client.model_activator()),
+        client,
+        mesh: starling_cluster::mesh::Mesh::clone(mesh),
+        readiness,
+        serve_api,
+    });
 
     let metrics = metrics.clone();
     let supervisor = mesh
