@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use starling_backend_remote::MetricLine;
 use starling_metrics::Metric;
 
 /// Values by series name. A missing series is zero.
@@ -133,37 +134,6 @@ fn counter_name(line: &MetricLine<'_>) -> Option<String> {
 fn series_name(table: &[(Metric, &'static str)], metric_name: &str) -> Option<&'static str> {
     let mut entries = table.iter();
     entries.find_map(|(metric, name)| (metric.name() == metric_name).then_some(*name))
-}
-
-/// `name{label="value",...} value`
-struct MetricLine<'a> {
-    name: &'a str,
-    labels: &'a str,
-    value: f64,
-}
-
-impl<'a> MetricLine<'a> {
-    fn parse(line: &'a str) -> Option<Self> {
-        if line.starts_with('#') {
-            return None;
-        }
-        let (key, value) = line.rsplit_once(' ')?;
-        let (name, labels) = key.split_once('{').unwrap_or((key, ""));
-        Some(Self {
-            name,
-            labels: labels.trim_end_matches('}'),
-            value: value.parse().ok()?,
-        })
-    }
-
-    /// The labels read here need no unescaping. A model whose name has a comma is not found.
-    fn label(&self, name: &str) -> Option<&'a str> {
-        let mut pairs = self.labels.split(',');
-        pairs.find_map(|pair| {
-            let value = pair.strip_prefix(name)?.strip_prefix("=\"")?;
-            value.strip_suffix('"')
-        })
-    }
 }
 
 #[cfg(test)]

@@ -50,6 +50,7 @@ pub use options::{
     ServerOptions, ZmqEndpoint,
 };
 pub use protocol::EngineProtocol;
+pub use server_metrics::MetricLine;
 pub use server_state::configuration::MODEL_SETTINGS;
 use starling_engine::identity::KvIdentity;
 use starling_engine::model_files::{ModelMetadata, ModelOverrides};

@@ -30,7 +30,7 @@ pub(crate) struct ServerLoad {
 /// Extracts the load from `/metrics` text, accepting the metric names of vLLM, SGLang and
 /// llama.cpp. If `rank` is set, the series of other data-parallel ranks are ignored.
 pub(crate) fn parse(text: &str, rank: Option<u32>) -> ServerLoad {
-    let mut samples: Vec<Sample<'_>> = text.lines().filter_map(Sample::parse).collect();
+    let mut samples: Vec<MetricLine<'_>> = text.lines().filter_map(MetricLine::parse).collect();
     let num_ranks = samples
         .iter()
         .filter(|sample| sample.name == VLLM_CACHE_CONFIG)
@@ -89,8 +89,10 @@ pub(crate) fn parse(text: &str, rank: Option<u32>) -> ServerLoad {
 /// of all cache groups.
 pub(crate) fn vllm_block_size(text: &str) -> Option<u32> {
     vllm_cache_configs(text).find_map(|sample| {
-        let size = sample.label("effective_attention_block_size");
-        size.or_else(|| sample.label("block_size"))?.try_into().ok()
+        let size = sample.integer_label("effective_attention_block_size");
+        size.or_else(|| sample.integer_label("block_size"))?
+            .try_into()
+            .ok()
     })
 }
 
@@ -108,7 +110,7 @@ pub(crate) fn is_vllm_prefix_cache_disabled(text: &str) -> bool {
 
 /// Returns whether vLLM is asleep, which its API does not tell apart from a pause.
 pub(crate) fn is_vllm_asleep(text: &str) -> bool {
-    text.lines().filter_map(Sample::parse).any(|sample| {
+    text.lines().filter_map(MetricLine::parse).any(|sample| {
         sample.name == "vllm:engine_sleep_state"
             && sample.labels.contains("sleep_state=\"awake\"")
             && sample.value == 0.0
@@ -124,21 +126,25 @@ pub(crate) fn sglang_weight_loads(text: &str) -> Vec<String> {
     series.map(str::to_owned).sorted().collect()
 }
 
-fn vllm_cache_configs(text: &str) -> impl Iterator<Item = Sample<'_>> {
+fn vllm_cache_configs(text: &str) -> impl Iterator<Item = MetricLine<'_>> {
     text.lines()
-        .filter_map(Sample::parse)
+        .filter_map(MetricLine::parse)
         .filter(|sample| sample.name == VLLM_CACHE_CONFIG)
 }
 
-/// One line: `name{label="value",…} value`.
-struct Sample<'a> {
-    name: &'a str,
+/// One line of a Prometheus text exposition: `name{label="value",…} value`.
+#[derive(Debug)]
+pub struct MetricLine<'a> {
+    /// The metric's name.
+    pub name: &'a str,
     labels: &'a str,
-    value: f64,
+    /// The sample's value.
+    pub value: f64,
 }
 
-impl<'a> Sample<'a> {
-    fn parse(line: &'a str) -> Option<Self> {
+impl<'a> MetricLine<'a> {
+    /// Returns `None` for a comment or a malformed line.
+    pub fn parse(line: &'a str) -> Option<Self> {
         if line.starts_with('#') {
             return None;
         }
@@ -151,19 +157,24 @@ impl<'a> Sample<'a> {
         })
     }
 
-    fn label(&self, name: &str) -> Option<u64> {
+    /// Returns a label's value without unescaping it. A value with a comma is not found.
+    pub fn label(&self, name: &str) -> Option<&'a str> {
         // Match from the start, because `block_size` is a suffix of `hash_block_size`.
-        let prefix = format!("{name}=\"");
-        let value = self
-            .labels
-            .split(',')
-            .find_map(|label| label.trim_start().strip_prefix(&prefix))?;
-        value.trim_end_matches('"').parse().ok()
+        self.labels.split(',').find_map(|pair| {
+            let value = pair.trim_start().strip_prefix(name)?.strip_prefix("=\"")?;
+            value.strip_suffix('"')
+        })
+    }
+
+    fn integer_label(&self, name: &str) -> Option<u64> {
+        self.label(name)?.parse().ok()
     }
 
     /// The data-parallel rank, from vLLM's or SGLang's label.
     fn rank(&self) -> Option<u32> {
-        let rank = self.label("engine").or_else(|| self.label("dp_rank"))?;
+        let rank = self
+            .integer_label("engine")
+            .or_else(|| self.integer_label("dp_rank"))?;
         rank.try_into().ok()
     }
 
@@ -174,11 +185,11 @@ impl<'a> Sample<'a> {
             return None;
         }
         let blocks = || {
-            self.label("num_gpu_blocks")?
+            self.integer_label("num_gpu_blocks")?
                 .checked_div(num_ranks as u64)?
-                .checked_mul(self.label("block_size")?)
+                .checked_mul(self.integer_label("block_size")?)
         };
-        self.label("kv_cache_size_tokens").or_else(blocks)
+        self.integer_label("kv_cache_size_tokens").or_else(blocks)
     }
 }
 
