@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use starling_protocol::pass_through::ToolCallChunk;
 
 use crate::fallback::Fallback;
-use crate::postprocess::delta::{ChoiceDelta, ToolCallDelta};
+use crate::postprocess::delta::ChoiceDelta;
 use crate::postprocess::tool_parsers::find_tool;
 
 /// The function names in a request. The body is parsed at the first call.
@@ -87,7 +87,7 @@ impl ToolCallChecker {
             return out.text.push_str(&chunk.arguments);
         };
         self.arguments[index as usize].push_str(&chunk.arguments);
-        out.tool_calls.push(ToolCallDelta {
+        out.tool_calls.push(ToolCallChunk {
             index,
             id: chunk.id,
             name: declared.map(str::to_owned),
@@ -100,7 +100,7 @@ impl ToolCallChecker {
         let mut are_valid = !self.arguments.is_empty();
         for (index, arguments) in (0..).zip(std::mem::take(&mut self.arguments)) {
             if arguments.trim().is_empty() {
-                out.tool_calls.push(ToolCallDelta {
+                out.tool_calls.push(ToolCallChunk {
                     index,
                     id: None,
                     name: None,
@@ -142,7 +142,7 @@ mod tests {
         let are_valid = checker.finish(&mut out);
 
         let by_call = out.tool_calls.chunk_by(|a, b| a.index == b.index);
-        let join = |deltas: &[ToolCallDelta]| {
+        let join = |deltas: &[ToolCallChunk]| {
             let fragments = deltas.iter().map(|delta| delta.arguments.as_str());
             (deltas[0].index, fragments.collect())
         };

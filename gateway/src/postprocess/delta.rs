@@ -1,7 +1,7 @@
 //! Incremental output of one choice: text, reasoning, tool calls, logprobs and finish reason.
 
 use starling_ids::TokenId;
-use starling_protocol::pass_through::TextLogprob;
+use starling_protocol::pass_through::{TextLogprob, ToolCallChunk};
 use starling_protocol::sampling::SampledToken;
 
 /// The `finish_reason` reported to the client.
@@ -27,19 +27,6 @@ pub struct LogprobEntry {
     pub engine_tokens: Vec<TextLogprob>,
 }
 
-/// An incremental update to a tool call.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ToolCallDelta {
-    /// Index of the call within its choice.
-    pub index: u32,
-    /// The engine's ID for the call, if it parsed the call. Set together with `name`.
-    pub id: Option<String>,
-    /// The function name; set only in the call's first delta.
-    pub name: Option<String>,
-    /// The next fragment of the arguments.
-    pub arguments: String,
-}
-
 /// The prompt in the forms that the client requested. The others are empty.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PromptDetails {
@@ -59,7 +46,7 @@ pub struct ChoiceDelta {
     /// New reasoning, which precedes `text`.
     pub reasoning: String,
     /// Tool call updates in output order.
-    pub tool_calls: Vec<ToolCallDelta>,
+    pub tool_calls: Vec<ToolCallChunk>,
     /// Logprobs of the emitted tokens, if requested.
     pub logprobs: Vec<LogprobEntry>,
     /// Set in the last delta of the choice.

@@ -20,7 +20,7 @@ pub mod usage;
 
 pub use aggregator::{AggregatedOutput, ChoiceOutput, FrameDecoder, FrameError, ToolCall};
 pub use choice::{ChoiceDecoder, PostprocessConfig};
-pub use delta::{ChoiceDelta, ChoiceFinishReason, LogprobEntry, PromptDetails, ToolCallDelta};
+pub use delta::{ChoiceDelta, ChoiceFinishReason, LogprobEntry, PromptDetails};
 pub use detokenize::Detokenizer;
 pub use message_parser::MessageParserConfig;
 pub use output_options::OutputOptions;

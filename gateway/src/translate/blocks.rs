@@ -6,9 +6,9 @@
 use std::mem::take;
 
 use starling_protocol::generate::GenerateError;
+use starling_protocol::pass_through::ToolCallChunk;
 
 use crate::error::{ApiError, RequestError};
-use crate::postprocess::delta::ToolCallDelta;
 use crate::postprocess::{AggregatedOutput, ChoiceDelta};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,7 +126,7 @@ pub(crate) fn into_delta(mut output: AggregatedOutput) -> ChoiceDelta {
     let choice = output.outputs.pop().unwrap_or_default();
     let calls = (0..)
         .zip(choice.tool_calls)
-        .map(|(index, call)| ToolCallDelta {
+        .map(|(index, call)| ToolCallChunk {
             index,
             name: Some(call.name),
             arguments: call.arguments,
@@ -150,7 +150,7 @@ mod tests {
     use crate::postprocess::ChoiceFinishReason;
 
     fn call(index: u32, name: Option<&str>, arguments: &str) -> ChoiceDelta {
-        let call = ToolCallDelta {
+        let call = ToolCallChunk {
             index,
             name: name.map(Into::into),
             arguments: arguments.into(),

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use itertools::Itertools;
 use serde_json::Value as Json;
+use starling_protocol::pass_through::ToolCallChunk;
 
 use super::argument_stream::{ArgumentStream, ArgumentTags};
 use crate::fallback::Fallback;
-use crate::postprocess::delta::{ChoiceDelta, ToolCallDelta};
+use crate::postprocess::delta::ChoiceDelta;
 use crate::postprocess::stray_tag::StrayTagFilter;
 
 /// Bounds the text that is held back as the name of a function or an argument.
@@ -141,7 +142,7 @@ impl ToolCallSink<'_> {
         self.calls.pending_whitespace.clear();
         let count = u64::from(self.calls.count);
         let format_id = |first: u64| format!("functions.{declared}:{}", first + count);
-        self.delta.tool_calls.push(ToolCallDelta {
+        self.delta.tool_calls.push(ToolCallChunk {
             index: self.calls.count,
             name: Some(declared.clone()),
             arguments: String::new(),
@@ -222,7 +223,7 @@ impl ToolCallSink<'_> {
         let index = self.calls.count.saturating_sub(1);
         match self.delta.tool_calls.last_mut() {
             Some(last) if last.index == index => last.arguments.push_str(&json),
-            _ => self.delta.tool_calls.push(ToolCallDelta {
+            _ => self.delta.tool_calls.push(ToolCallChunk {
                 index,
                 name: None,
                 arguments: json,
