@@ -9,6 +9,7 @@ use starling_protocol::structured_output::{
 };
 
 use super::call_syntax::XmlSyntax;
+use crate::preprocess::render_tool_calls::type_of;
 
 /// Bounds references, unions and nested elements, because a [`Format`] cannot be recursive.
 const MAX_DEPTH: usize = 10;
@@ -201,16 +202,5 @@ impl<'a> ElementBuilder<'a> {
         };
         let items = self.element("item", item, depth)?.repeated();
         Ok(Format::sequence([items, Format::literal(end)]))
-    }
-}
-
-fn type_of(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "boolean",
-        Value::Number(_) => "number",
-        Value::String(_) => "string",
-        Value::Array(_) => "array",
-        Value::Object(_) => "object",
     }
 }

@@ -109,7 +109,7 @@ fn render_fields(format: ToolFormat, arguments: &Json) -> String {
             ToolFormat::Glm47 => format!("<arg_key>{key}</arg_key><arg_value>{text}</arg_value>"),
             ToolFormat::KimiK3 => format!(
                 "<|open|>argument key=\"{key}\" type=\"{}\"<|sep|>{text}<|close|>argument<|sep|>",
-                type_name(value)
+                type_of(value)
             ),
             ToolFormat::MinimaxM2 => format!("<parameter name=\"{key}\">{text}</parameter>\n"),
             ToolFormat::MinimaxM3 => format!("{M3}<{key}>{text}{M3}</{key}>"),
@@ -129,7 +129,7 @@ fn render_fields(format: ToolFormat, arguments: &Json) -> String {
     fields.map(render).join(separator)
 }
 
-fn type_name(value: &Json) -> &'static str {
+pub(crate) fn type_of(value: &Json) -> &'static str {
     match value {
         Json::Null => "null",
         Json::Bool(_) => "boolean",
