@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::sync::oneshot;
 
 use super::background::follow::EventFollower;
-use super::background::start::{self, BackgroundRequest};
+use super::background::start::{self, NewResponse};
 use super::background::terminate::cancel;
 use super::encoder::{ResponseTarget, is_background};
 use super::input_items::PageQuery;
@@ -63,33 +63,22 @@ async fn create(
     let mut permit = app.admission.begin_request(Route::Responses);
     let arrived_at = permit.arrived_at();
     let work = translate(&app, &storage, &mut permit, request);
-    let NewResponse {
-        received,
-        translated,
-        log,
-        streams,
-    } = match app.with_timeout(arrived_at, work).await {
+    let (new, log) = match app.with_timeout(arrived_at, work).await {
         Ok(new) => new,
         Err(error) => return json_response::reject(&error, permit),
     };
 
     match log {
-        Some(log) if translated.response.is_background() => {
-            let request = BackgroundRequest {
-                received,
-                translated,
-                log,
-                streams,
-            };
-            Box::pin(start::start(app, &storage, context, permit, request)).await
+        Some(log) if new.translated.response.is_background() => {
+            Box::pin(start::start(app, &storage, context, permit, new, log)).await
         }
         log => {
             let TranslatedRequest {
                 translation,
                 response: encoding,
-            } = translated;
+            } = new.translated;
             let response =
-                translated::generate(&app, &context, permit, received, translation).await;
+                translated::generate(&app, &context, permit, new.received, translation).await;
             match log {
                 Some(log) => save_before_end(response, encoding, log).await,
                 None => response,
@@ -98,20 +87,13 @@ async fn create(
     }
 }
 
-struct NewResponse {
-    received: ReceivedRequest,
-    translated: TranslatedRequest,
-    /// `None` if the response is not stored.
-    log: Option<LogHandle>,
-    streams: bool,
-}
-
+/// Also returns the log that will hold the response, if it is stored.
 async fn translate(
     app: &AppState,
     storage: &ResponseStorage,
     permit: &mut AdmissionPermit,
     request: Request<Body>,
-) -> Result<NewResponse, RequestError> {
+) -> Result<(NewResponse, Option<LogHandle>), RequestError> {
     let received = ReceivedRequest::receive(app, permit, request).await?;
     let tenant = &received.caller.tenant;
     let limits = app.config.limits;
@@ -147,12 +129,12 @@ async fn translate(
     let streams = request.streams;
     let translate = move || request.translate(target);
     let translated = app.pool.run(permit.tenant(), bytes, translate).await??;
-    Ok(NewResponse {
+    let new = NewResponse {
         received,
         translated,
-        log,
         streams,
-    })
+    };
+    Ok((new, log))
 }
 
 /// Fetches the items that `reference` stands for.

@@ -27,11 +27,10 @@ use crate::state::{AppState, RequestContext};
 /// A request that is rejected within this time gets an HTTP error instead of a failed response.
 const REJECTION_WINDOW: Duration = Duration::from_secs(1);
 
-/// A translated request and the log that will hold its response.
-pub(crate) struct BackgroundRequest {
+/// A translated request to create a response.
+pub(crate) struct NewResponse {
     pub(crate) received: ReceivedRequest,
     pub(crate) translated: TranslatedRequest,
-    pub(crate) log: LogHandle,
     pub(crate) streams: bool,
 }
 
@@ -41,7 +40,8 @@ pub(crate) async fn start(
     storage: &ResponseStorage,
     context: RequestContext,
     permit: AdmissionPermit,
-    mut request: BackgroundRequest,
+    mut request: NewResponse,
+    log: LogHandle,
 ) -> Response {
     // The job keeps `permit`, so the client's stream needs another.
     let mut client_permit = app.admission.begin_request(Route::StoredResponses);
@@ -53,15 +53,14 @@ pub(crate) async fn start(
 
     // The client's timeouts apply to this HTTP request, which does not wait for the output.
     request.received.routing.timeouts = Default::default();
-    let writer = match create_log(&context, &request).await {
+    let writer = match create_log(&context, &request, &log).await {
         Ok(writer) => writer,
         Err(error) => return json_response::reject(&error, client_permit),
     };
 
-    let BackgroundRequest {
+    let NewResponse {
         received,
         translated,
-        log,
         streams,
     } = request;
     let TranslatedRequest {
@@ -95,7 +94,8 @@ pub(crate) async fn start(
 /// rejected from here on never runs.
 async fn create_log(
     context: &RequestContext,
-    request: &BackgroundRequest,
+    request: &NewResponse,
+    log: &LogHandle,
 ) -> Result<LogWriter, RequestError> {
     let received = &request.received;
     let response = &request.translated.response;
@@ -109,7 +109,7 @@ async fn create_log(
         created_s: response.target.created_s,
     };
 
-    let mut writer = request.log.writer(Position::default());
+    let mut writer = log.writer(Position::default());
     writer.begin();
     writer.push(Section::Request, encode(&saved)?);
     for item in &response.input_items {
