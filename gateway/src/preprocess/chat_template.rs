@@ -85,21 +85,6 @@ pub struct ChatTemplate {
 }
 
 impl ChatTemplate {
-    /// Compiles a template.
-    pub fn new(
-        source: &str,
-        bos_token: Option<&str>,
-        eos_token: Option<&str>,
-        limits: TemplateLimits,
-    ) -> Result<Self, PromptError> {
-        let bundle = TokenizerBundle {
-            bos_token: bos_token.map(str::to_owned),
-            eos_token: eos_token.map(str::to_owned),
-            ..TokenizerBundle::default()
-        };
-        Self::compile(source, &bundle, limits)
-    }
-
     /// Compiles a model's templates, if it has any.
     pub fn from_bundle(
         bundle: &TokenizerBundle,

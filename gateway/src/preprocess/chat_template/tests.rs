@@ -7,6 +7,23 @@ use super::*;
 /// 2024-02-29 13:05:09 UTC.
 const NOW: i64 = 1_709_211_909;
 
+impl ChatTemplate {
+    /// Compiles a template.
+    pub(crate) fn new(
+        source: &str,
+        bos_token: Option<&str>,
+        eos_token: Option<&str>,
+        limits: TemplateLimits,
+    ) -> Result<Self, PromptError> {
+        let bundle = TokenizerBundle {
+            bos_token: bos_token.map(str::to_owned),
+            eos_token: eos_token.map(str::to_owned),
+            ..TokenizerBundle::default()
+        };
+        Self::compile(source, &bundle, limits)
+    }
+}
+
 fn conversation(messages: &[Json]) -> Conversation {
     Conversation {
         messages: messages.to_vec(),
