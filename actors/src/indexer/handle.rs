@@ -178,26 +178,6 @@ impl IndexHandle {
         self.index.resolve_owner(owner).map(|(worker, ..)| worker)
     }
 
-    /// Returns the number of indexed (worker, block) pairs.
-    pub fn num_entries(&self) -> usize {
-        self.index.num_entries()
-    }
-
-    /// Returns how many leading blocks of `chain` the worker has cached.
-    pub fn prefix_depth(&self, worker: &WorkerId, chain: &[BlockHash]) -> usize {
-        self.index.depth(worker, chain)
-    }
-
-    /// Returns the number of healthy workers whose snapshot has been indexed.
-    pub fn num_synced_workers(&self) -> usize {
-        let now = self.now();
-        self.statuses
-            .borrow()
-            .values()
-            .filter(|status| status.synced && status.is_healthy(now))
-            .count()
-    }
-
     /// Returns whether the snapshots of all `workers` have been indexed.
     pub(crate) fn is_synced_with<'a>(
         &self,
@@ -250,15 +230,41 @@ impl IndexHandle {
         }
     }
 
-    /// Makes one of the indexer's tasks panic.
-    #[cfg(test)]
-    pub(crate) fn inject_task_panic(&self) {
-        self.send(IndexerMsg::InjectTaskPanic);
-    }
-
     fn send(&self, message: IndexerMsg) {
         if let Some(indexer) = self.indexer.get() {
             indexer.send_or_drop(message);
+        }
+    }
+}
+
+#[cfg(test)]
+mod inspection {
+    use super::*;
+
+    impl IndexHandle {
+        /// Returns the number of indexed (worker, block) pairs.
+        pub(crate) fn num_entries(&self) -> usize {
+            self.index.num_entries()
+        }
+
+        /// Returns how many leading blocks of `chain` the worker has cached.
+        pub(crate) fn prefix_depth(&self, worker: &WorkerId, chain: &[BlockHash]) -> usize {
+            self.index.depth(worker, chain)
+        }
+
+        /// Returns the number of healthy workers whose snapshot has been indexed.
+        pub(crate) fn num_synced_workers(&self) -> usize {
+            let now = self.now();
+            self.statuses
+                .borrow()
+                .values()
+                .filter(|status| status.synced && status.is_healthy(now))
+                .count()
+        }
+
+        /// Makes one of the indexer's tasks panic.
+        pub(crate) fn inject_task_panic(&self) {
+            self.send(IndexerMsg::InjectTaskPanic);
         }
     }
 }
