@@ -115,16 +115,18 @@ pub(crate) enum RequestError {
 
 /// An error as reported to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ApiError {
+pub struct ApiError {
     /// The HTTP status. Unused once streaming has started, when the error is sent as a final SSE
     /// event.
-    pub(crate) status: StatusCode,
+    pub status: StatusCode,
     /// Machine-readable error code.
-    pub(crate) code: &'static str,
+    pub code: &'static str,
     /// The offending request field.
-    pub(crate) param: Option<String>,
-    pub(crate) message: String,
-    pub(crate) retry_after: Option<Duration>,
+    pub param: Option<String>,
+    /// Describes the error.
+    pub message: String,
+    /// The suggested retry delay.
+    pub retry_after: Option<Duration>,
 }
 
 /// Writes an API's events for a stream that is refused after its headers were sent.

@@ -48,32 +48,8 @@ pub struct InProcessRequest {
     pub baggage: Baggage,
 }
 
-/// The error that an HTTP client would have received.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InProcessError {
-    /// The HTTP status. An error in the middle of a stream has 500.
-    pub status: u16,
-    /// Describes the error.
-    pub message: String,
-    /// The offending request field.
-    pub param: Option<String>,
-    /// The suggested retry delay.
-    pub retry_after: Option<Duration>,
-}
-
-impl From<ApiError> for InProcessError {
-    fn from(error: ApiError) -> Self {
-        Self {
-            status: error.status.as_u16(),
-            message: error.message,
-            param: error.param,
-            retry_after: error.retry_after,
-        }
-    }
-}
-
 /// A response document, or the chunks of a stream. Each has the added field `model_version`.
-pub type InProcessResponse = BoxStream<'static, Result<Value, InProcessError>>;
+pub type InProcessResponse = BoxStream<'static, Result<Value, ApiError>>;
 
 /// Calls a gateway from its own process. Cheap to clone.
 #[derive(Clone)]
@@ -84,16 +60,13 @@ pub struct InProcessClient {
 
 impl InProcessClient {
     /// Resolves when an HTTP client would have the status.
-    pub async fn call(
-        &self,
-        request: InProcessRequest,
-    ) -> Result<InProcessResponse, InProcessError> {
+    pub async fn call(&self, request: InProcessRequest) -> Result<InProcessResponse, ApiError> {
         let request = self
             .to_http(request)
             .map_err(|error| error.to_api_error())?;
         let Ok(response) = self.router.clone().oneshot(request).await;
         match response.extensions().get::<ApiError>() {
-            Some(error) => Err(error.clone().into()),
+            Some(error) => Err(error.clone()),
             None => Ok(parse_response(response)),
         }
     }
@@ -145,7 +118,7 @@ fn parse_response(response: Response) -> InProcessResponse {
         } else {
             vec![chunk]
         };
-        stream::iter(documents).map(Ok::<_, InProcessError>)
+        stream::iter(documents).map(Ok::<_, ApiError>)
     };
     let parse = move |json: Bytes| {
         let mut document: Value = serde_json::from_slice(&json).map_err(internal)?;
@@ -166,7 +139,7 @@ fn event_data(event: Bytes) -> Option<Bytes> {
     data.starts_with(b"{").then(|| event.slice_ref(data))
 }
 
-fn internal(message: impl ToString) -> InProcessError {
+fn internal(message: impl ToString) -> ApiError {
     let error = RequestError::from(GenerateError::Internal(message.to_string()));
-    error.to_api_error().into()
+    error.to_api_error()
 }

@@ -6,7 +6,7 @@ use futures::future::{Either, select};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use serde_json::Value;
-use starling_gateway::{InProcessClient, InProcessError, InProcessRequest};
+use starling_gateway::{ApiError, InProcessClient, InProcessRequest};
 use starling_sdk::{Endpoint, Mesh, ModelApi, ModelCall, RpcError, RpcErrorKind, current_call};
 use tokio::time::sleep;
 
@@ -56,8 +56,8 @@ fn to_request(call: ModelCall) -> Result<InProcessRequest, RpcError> {
     })
 }
 
-fn to_rpc_error(error: InProcessError) -> RpcError {
-    let kind = match error.status {
+fn to_rpc_error(error: ApiError) -> RpcError {
+    let kind = match error.status.as_u16() {
         404 => RpcErrorKind::NotFound,
         408 | 504 => RpcErrorKind::DeadlineExceeded,
         429 => RpcErrorKind::Overloaded,

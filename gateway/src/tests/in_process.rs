@@ -8,15 +8,11 @@ use starling_protocol::sampling::FinishReason;
 
 use super::harness::{TestGateway, chat_body};
 use crate::fixtures::cluster::{MockCluster, MockResponse};
-use crate::{ApiKey, Caller, GatewayConfig, InProcessClient, InProcessError, InProcessRequest};
+use crate::{ApiError, ApiKey, Caller, GatewayConfig, InProcessClient, InProcessRequest};
 
 const TRACE_PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
-async fn chat(
-    gateway: &TestGateway,
-    tenant: &str,
-    fields: Value,
-) -> Result<Vec<Value>, InProcessError> {
+async fn chat(gateway: &TestGateway, tenant: &str, fields: Value) -> Result<Vec<Value>, ApiError> {
     let client = InProcessClient {
         app: gateway.app.clone(),
         router: gateway.router.clone(),
@@ -65,7 +61,7 @@ async fn request_has_the_limits_of_its_tenant_and_the_context_of_its_caller() {
 
     let error = chat(&gateway, "searches", json!({})).await.unwrap_err();
     assert_eq!(
-        (error.status, error.param.as_deref()),
+        (error.status.as_u16(), error.param.as_deref()),
         (400, Some("tenant"))
     );
 }
@@ -74,5 +70,5 @@ async fn request_has_the_limits_of_its_tenant_and_the_context_of_its_caller() {
 async fn stream_that_fails_does_not_end_normally() {
     let cluster = MockCluster::new(|_| MockResponse::text("ab", FinishReason::Error));
     let streamed = chat(&TestGateway::new(&cluster), "", json!({"stream": true})).await;
-    assert_eq!(streamed.unwrap_err().status, 500);
+    assert_eq!(streamed.unwrap_err().status.as_u16(), 500);
 }
