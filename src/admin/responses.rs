@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use starling_actors::catalog::builder::worker_id;
 use starling_actors::kv_cache_stats::CacheTierStats;
 use starling_actors::planner::status::ModelScalingStatus;
 use starling_cluster::discovery::{
@@ -411,10 +412,7 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
     let routed: BTreeSet<&WorkerId> = catalog.workers().map(|(_, worker)| &worker.id).collect();
 
     let exclusion_reason = |view: &NodeView, instance: &Instance| {
-        let id = WorkerId {
-            node: view.record.node.clone(),
-            index: endpoints::worker_index(&instance.endpoint)?,
-        };
+        let id = worker_id(view, instance)?;
         if instance.kind != InstanceKind::Worker
             || view.routable(instance) == Routability::No
             || routed.contains(&id)

@@ -89,7 +89,8 @@ pub fn build_catalog(
     catalog
 }
 
-fn worker_id(view: &NodeView, instance: &Instance) -> Option<WorkerId> {
+/// Returns `None` unless `instance` is a worker's generation endpoint.
+pub fn worker_id(view: &NodeView, instance: &Instance) -> Option<WorkerId> {
     Some(WorkerId {
         node: view.record.node.clone(),
         index: endpoints::worker_index(&instance.endpoint)?,

@@ -19,6 +19,7 @@ use starling_sdk::Endpoint;
 
 use super::PlannerShared;
 use super::policy::{CounterSnapshot, DrainState, DrainingWorker, WorkerObservation};
+use crate::catalog::builder::worker_id;
 use crate::indexer::handle::WorkerStatus;
 use crate::worker::admin_endpoints;
 use crate::worker::admin_endpoints::SCALE_DOWN_LABEL;
@@ -137,10 +138,7 @@ pub(super) fn draining_workers(snapshot: &Snapshot) -> Vec<(ModelId, DrainingWor
         .instances(InstanceKind::Worker)
         .filter(|(_, instance)| instance.lifecycle >= Lifecycle::Draining)
         .filter_map(|(view, instance)| {
-            let id = WorkerId {
-                node: view.record.node.clone(),
-                index: endpoints::worker_index(&instance.endpoint)?,
-            };
+            let id = worker_id(view, instance)?;
             let state = if instance.labels.contains_key(SCALE_DOWN_LABEL) {
                 DrainState::InProgress
             } else {

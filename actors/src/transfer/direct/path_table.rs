@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::devices::EngineDevices;
 use super::path::{Connection, Path, SenderAddress};
 use super::receiver::{ReceiveError, TransferStats};
+use crate::catalog::builder::worker_id;
 use crate::transfer::lease::{LeaseOutcome, TransferPeer};
 
 /// Blocks from further peers are staged.
@@ -434,10 +435,7 @@ fn prefill_peers(snapshot: &Snapshot, local: &WorkerId, layout_digest: u64) -> V
                 && role(instance).is_some_and(is_partner)
         });
     let peers = workers.filter_map(|(node, instance)| {
-        let worker = WorkerId {
-            node: node.record.node.clone(),
-            index: endpoints::worker_index(&instance.endpoint)?,
-        };
+        let worker = worker_id(node, instance)?;
         let incarnation = node.record.incarnation;
         Some(TransferPeer {
             worker,

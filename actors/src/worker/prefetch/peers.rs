@@ -7,11 +7,10 @@ use rand::seq::IteratorRandom;
 use serde::de::DeserializeOwned;
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
-use starling_ids::WorkerId;
 use starling_protocol::disagg::WorkerRole;
-use starling_protocol::endpoints;
 use starling_router::catalog::MODEL_VERSION_LABEL;
 
+use crate::catalog::builder::worker_id;
 use crate::transfer::TransferPeer;
 use crate::worker::admin_endpoints::{WorkerCommand, send};
 use crate::worker::context::WorkerContext;
@@ -41,10 +40,7 @@ pub(super) fn sample_peers(worker: &WorkerContext, count: usize) -> Vec<Transfer
         .instances(InstanceKind::Worker)
         .filter(|(_, instance)| is_peer(instance))
         .filter_map(|(node, instance)| {
-            let worker = WorkerId {
-                node: node.record.node.clone(),
-                index: endpoints::worker_index(&instance.endpoint)?,
-            };
+            let worker = worker_id(node, instance)?;
             Some(TransferPeer {
                 worker,
                 incarnation: node.record.incarnation,
