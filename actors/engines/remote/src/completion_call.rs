@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::http::{HttpError, read_body};
 use crate::pass_through::document;
 use crate::pass_through::request::classify_response;
-use crate::protocol::json_fields::{classify_error, error_message};
+use crate::protocol::json_fields::{classify_error, error_message, parse_event_or_error};
 use crate::protocol::media::{self, ExpectedPrompt};
 use crate::protocol::pin_rank;
 use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseError, StreamEnd};
@@ -226,10 +226,8 @@ async fn stream_response(
             let Ok(data) = serde_json::from_slice::<Value>(&event) else {
                 return Ok(unavailable("the server sent an event that is not JSON"));
             };
-            let chunk = request
-                .parser
-                .parse_event(&data)
-                .unwrap_or_else(invalid_event);
+            let chunk =
+                parse_event_or_error(&mut *request.parser, &data).unwrap_or_else(invalid_event);
             if !matches!(chunk.end, Some(StreamEnd::Error(_)))
                 && let Some(Err(error)) = expected_prompt.take().map(|prompt| prompt.check(&data))
             {

@@ -7,6 +7,7 @@ use serde_json::Value;
 use starling_engine::{SequenceDelta, SequenceRequest};
 
 use crate::pass_through::stream_parser::StreamParser;
+use crate::protocol::json_fields::parse_event_or_error;
 use crate::protocol::{EngineProtocol, response_parser};
 use crate::sequence::RemoteSequence;
 use crate::tokenizer::TextCodec;
@@ -27,7 +28,7 @@ pub fn parse_response(
     let mut deltas: Vec<SequenceDelta> = Vec::new();
     for event in events.iter().map(Some).chain([None]) {
         let chunk = match event {
-            Some(event) => parser.parse_event(event),
+            Some(event) => parse_event_or_error(&mut *parser, event),
             None => Ok(parser.finish()),
         };
         let Ok(Ok(delta)) = chunk.map(|chunk| sequence.apply_chunk(chunk, codec)) else {

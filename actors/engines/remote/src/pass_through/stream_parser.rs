@@ -8,7 +8,7 @@ use starling_protocol::pass_through::{
 };
 
 use crate::protocol::json_fields::{
-    array_items, check_list_length, parse_count, parse_error_event, parse_optional_token_ids,
+    array_items, check_list_length, parse_count, parse_optional_token_ids,
 };
 use crate::protocol::types::{ResponseChunk, ResponseError, ResponseParser, StreamEnd};
 
@@ -33,10 +33,6 @@ pub(crate) struct StreamParser {
 
 impl ResponseParser for StreamParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
-        if let Some(error) = parse_error_event(data) {
-            return Ok(ResponseChunk::error(error));
-        }
-
         let choice = &data["choices"][0];
         let num_scored = array_items(&choice["logprobs"]["tokens"]).len();
         check_list_length(&choice["logprobs"], "token_logprobs", num_scored)?;

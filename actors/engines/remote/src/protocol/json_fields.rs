@@ -6,7 +6,7 @@ use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::sampling::SampledToken;
 
-use super::types::ResponseError;
+use super::types::{ResponseChunk, ResponseError, ResponseParser};
 
 /// Returns a cache salt if the request's block hash seed differs from the model's default `seed`,
 /// as it does for an isolated tenant or a LoRA adapter. The salt encodes the request's seed, so
@@ -173,12 +173,19 @@ pub(crate) fn error_message(value: &Value) -> Option<String> {
     Some(text.chars().take(300).collect())
 }
 
-/// Classifies an error event by status code. Returns `None` for other events.
-pub(crate) fn parse_error_event(value: &Value) -> Option<SequenceError> {
-    let error = value.get("error").filter(|error| !error.is_null())?;
+/// Classifies an error event by status code, and passes any other event to `parser`.
+pub(crate) fn parse_event_or_error(
+    parser: &mut dyn ResponseParser,
+    value: &Value,
+) -> Result<ResponseChunk, ResponseError> {
+    let error = &value["error"];
+    if error.is_null() {
+        return parser.parse_event(value);
+    }
+
     let reason = error_message(value).unwrap_or_else(|| "unknown server error".to_owned());
     let code = error["code"].as_u64().or_else(|| value["code"].as_u64());
-    Some(classify_error(code, reason))
+    Ok(ResponseChunk::error(classify_error(code, reason)))
 }
 
 pub(crate) fn classify_error(status: Option<u64>, reason: String) -> SequenceError {

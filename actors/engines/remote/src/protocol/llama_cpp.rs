@@ -11,8 +11,8 @@ use starling_engine::SequenceRequest;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_fields::{
-    add_standard_sampling, array_items, parse_count, parse_error_event, parse_token_id,
-    parse_token_ids, without_logprobs,
+    add_standard_sampling, array_items, parse_count, parse_token_id, parse_token_ids,
+    without_logprobs,
 };
 use super::types::{
     HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
@@ -139,10 +139,6 @@ fn parse_sampled_token(
 
 impl ResponseParser for LlamaCppParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
-        if let Some(error) = parse_error_event(data) {
-            return Ok(ResponseChunk::error(error));
-        }
-
         let cached_tokens = parse_count(&data["timings"]["cache_n"])
             .filter(|_| !std::mem::replace(&mut self.cached_reported, true));
         let mut tokens: Vec<SampledToken> = self.pending_eos.take().into_iter().collect();

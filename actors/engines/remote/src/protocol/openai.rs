@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
 
-use super::json_fields::{add_standard_sampling, parse_count, parse_error_event, without_logprobs};
+use super::json_fields::{add_standard_sampling, parse_count, without_logprobs};
 use super::types::{
     HttpRequest, RequestContext, RequestError, ResponseChunk, ResponseError, ResponseParser,
     StreamEnd,
@@ -48,10 +48,6 @@ impl OpenAiParser {
 
 impl ResponseParser for OpenAiParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
-        if let Some(error) = parse_error_event(data) {
-            return Ok(ResponseChunk::error(error));
-        }
-
         let cached_tokens = parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]);
         // A usage event has no choice, and therefore no text or finish reason.
         let choice = &data["choices"][0];

@@ -16,8 +16,7 @@ use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_fields::{
     add_extended_sampling, array_items, cache_salt, check_list_length, classify_error,
-    max_event_entries, num_top_logprobs, parse_count, parse_error_event, parse_token_id,
-    remaining_min_tokens,
+    max_event_entries, num_top_logprobs, parse_count, parse_token_id, remaining_min_tokens,
 };
 use super::types::{
     HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
@@ -208,10 +207,6 @@ impl ResponseParser for SglangParser {
     }
 
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
-        if let Some(error) = parse_error_event(data) {
-            return Ok(ResponseChunk::error(error));
-        }
-
         let meta = &data["meta_info"];
         let reason = &meta["finish_reason"];
         if reason["type"] == "abort" {

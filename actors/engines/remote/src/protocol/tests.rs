@@ -9,7 +9,7 @@ use starling_kv::hash::HashSeed;
 use starling_protocol::sampling::{SamplingParams, StopParams, TokenLogprob};
 use starling_protocol::structured_output::StructuredOutput;
 
-use super::json_fields::{cache_salt, error_message, seed_from_salt};
+use super::json_fields::{cache_salt, error_message, parse_event_or_error, seed_from_salt};
 use super::types::{ResponseChunk, StreamEnd};
 use super::*;
 use crate::tests::{request, simulated};
@@ -380,7 +380,9 @@ fn vllm_invalid_events_are_reported() {
 
     let error =
         json!({"error": {"message": "out of memory", "type": "InternalServerError", "code": 500}});
-    let end = parser.parse_event(&error).expect("event should parse").end;
+    let end = parse_event_or_error(&mut *parser, &error)
+        .expect("event should parse")
+        .end;
     assert_eq!(
         end,
         Some(StreamEnd::Error(SequenceError::Unavailable(

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
 
 use super::json_fields::{
-    add_extended_sampling, check_token_count, parse_count, parse_error_event, parse_token_ids,
-    remaining_min_tokens, without_logprobs,
+    add_extended_sampling, check_token_count, parse_count, parse_token_ids, remaining_min_tokens,
+    without_logprobs,
 };
 use super::types::{
     HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
@@ -60,10 +60,6 @@ impl TrtllmParser {
 
 impl ResponseParser for TrtllmParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
-        if let Some(error) = parse_error_event(data) {
-            return Ok(ResponseChunk::error(error));
-        }
-
         let Some(choice) = data["choices"].get(0) else {
             return Ok(ResponseChunk::default());
         };

@@ -109,7 +109,7 @@ impl ResponseChunk {
 
 /// Stateful parser for one response stream.
 pub(crate) trait ResponseParser: Send {
-    /// Parses the JSON payload of one server-sent event.
+    /// Parses the JSON payload of one server-sent event other than an error event.
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError>;
     /// Returns how many tokens and logprobs an event may hold, which raises its size limit.
     fn max_event_entries(&self) -> usize {

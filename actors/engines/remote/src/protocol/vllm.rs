@@ -12,8 +12,8 @@ use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 use super::json_fields::{
     add_extended_sampling, array_items, cache_salt, check_list_length, check_token_count,
-    max_event_entries, num_top_logprobs, parse_count, parse_error_event, parse_optional_token_ids,
-    parse_token_id, parse_token_ids, remaining_min_tokens,
+    max_event_entries, num_top_logprobs, parse_count, parse_optional_token_ids, parse_token_id,
+    parse_token_ids, remaining_min_tokens,
 };
 use super::types::{
     HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
@@ -101,10 +101,6 @@ impl VllmParser {
 
 impl ResponseParser for VllmParser {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
-        if let Some(error) = parse_error_event(data) {
-            return Ok(ResponseChunk::error(error));
-        }
-
         self.cached =
             parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]).or(self.cached);
         let Some(choice) = data["choices"].get(0) else {
