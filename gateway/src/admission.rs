@@ -132,17 +132,6 @@ impl AdmissionController {
         let mut in_flight = self.in_flight.subscribe();
         in_flight.wait_for(|count| *count == 0).await.ok();
     }
-
-    #[cfg(test)]
-    pub(crate) fn available_permits(&self) -> usize {
-        self.permits.available()
-    }
-
-    /// Unreserved bytes of the memory budget.
-    #[cfg(test)]
-    pub(crate) fn available_memory(&self) -> usize {
-        self.memory.available()
-    }
 }
 
 impl AdmissionPermit {
@@ -304,5 +293,21 @@ impl Drop for AdmissionPermit {
         metrics.record_request(self.route, outcome);
         metrics.in_flight.decrement(1.0);
         self.admission.in_flight.send_modify(|count| *count -= 1);
+    }
+}
+
+#[cfg(test)]
+mod inspection {
+    use super::*;
+
+    impl AdmissionController {
+        pub(crate) fn available_permits(&self) -> usize {
+            self.permits.available()
+        }
+
+        /// Unreserved bytes of the memory budget.
+        pub(crate) fn available_memory(&self) -> usize {
+            self.memory.available()
+        }
     }
 }

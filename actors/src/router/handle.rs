@@ -177,27 +177,6 @@ impl ShardHandle {
             .ok()
     }
 
-    /// Requests migration of every running request and returns their number.
-    #[cfg(test)]
-    pub(crate) fn migrate_all(&self) -> usize {
-        let running = self.num_running.load(Ordering::Relaxed);
-        self.handle
-            .cast(ShardMsg::MigrateAll)
-            .map_or(0, |()| running)
-    }
-
-    /// Returns the number of reservations last published by the actor.
-    #[cfg(test)]
-    pub(crate) fn num_reservations(&self) -> usize {
-        self.num_reservations.load(Ordering::Relaxed)
-    }
-
-    /// Returns the number of queued requests last published by the actor.
-    #[cfg(test)]
-    pub(crate) fn num_queued(&self) -> usize {
-        self.num_queued.load(Ordering::Relaxed)
-    }
-
     pub(super) fn set_gauges(
         &self,
         num_reservations: usize,
@@ -248,5 +227,30 @@ impl StreamHandler for RouteHandler {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
         let shared = self.0.clone();
         async move { shared.submit(incoming) }.boxed()
+    }
+}
+
+#[cfg(test)]
+mod inspection {
+    use super::*;
+
+    impl ShardHandle {
+        /// Requests migration of every running request and returns their number.
+        pub(crate) fn migrate_all(&self) -> usize {
+            let running = self.num_running.load(Ordering::Relaxed);
+            self.handle
+                .cast(ShardMsg::MigrateAll)
+                .map_or(0, |()| running)
+        }
+
+        /// Returns the number of reservations last published by the actor.
+        pub(crate) fn num_reservations(&self) -> usize {
+            self.num_reservations.load(Ordering::Relaxed)
+        }
+
+        /// Returns the number of queued requests last published by the actor.
+        pub(crate) fn num_queued(&self) -> usize {
+            self.num_queued.load(Ordering::Relaxed)
+        }
     }
 }
