@@ -1,5 +1,7 @@
 //! Worker load reports: queue depth, KV cache usage and measured throughput.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::groups::CacheGroups;
@@ -45,6 +47,18 @@ pub struct TierRates {
     /// The capacity of the largest tier in blocks; 0 if unknown.
     #[serde(default)]
     pub max_blocks: u32,
+}
+
+/// Size and duration of one engine step. For a remote server such as vLLM, they are estimated from
+/// token arrival times.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StepMeasurement {
+    /// Wall-clock time of the step.
+    pub duration: Duration,
+    /// Prompt tokens computed.
+    pub prefill_tokens: u64,
+    /// Output tokens generated.
+    pub sampled_tokens: u64,
 }
 
 /// Coefficients of a linear model of a worker's step time.

@@ -13,10 +13,10 @@ use starling_kv::index::Tier;
 use starling_kv::offload::{FetchId, TierInventory};
 use starling_kv::pool::BlockId;
 use starling_protocol::disagg::KvTransferRate;
-use starling_protocol::load::{EngineLoad, LoadReport};
+use starling_protocol::load::{EngineLoad, LoadReport, StepMeasurement};
 use starling_protocol::model::Capabilities;
 use starling_router::workers::pull_cost_model::PullCostModel;
-use starling_router::workers::step_time_model::{StepSample, StepTimeModel};
+use starling_router::workers::step_time_model::StepTimeModel;
 
 use crate::config::{BLOCK_SIZE, ReplayConfig, VOCAB_SIZE};
 use crate::offload::{FetchPlanner, WorkerTiers};
@@ -248,7 +248,7 @@ impl ReplayWorker {
         let prefilled_before = self.scheduler.load().tokens_prefilled;
         let updates = self.scheduler.update_from_output(scheduled, &outcomes);
         self.inflight_prefill_tokens = self.scheduler.load().tokens_prefilled - prefilled_before;
-        self.step_time_model.observe(StepSample {
+        self.step_time_model.observe(StepMeasurement {
             duration,
             prefill_tokens: self.inflight_prefill_tokens,
             sampled_tokens: tokens.len() as u64,

@@ -10,7 +10,7 @@ use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::TierInventory;
 use starling_kv_transport::HeldBlocks;
-use starling_protocol::load::EngineLoad;
+use starling_protocol::load::{EngineLoad, StepMeasurement};
 use starling_protocol::media::MediaItem;
 use starling_protocol::model::{Capabilities, LoraAdapters};
 use starling_protocol::pass_through::{PassThroughOutput, PassThroughRequest};
@@ -91,18 +91,6 @@ pub struct SequenceDelta {
     pub prompt_logprobs: Vec<SampledToken>,
     /// Replaces `tokens` for a pass-through request.
     pub pass_through: Option<Box<PassThroughOutput>>,
-}
-
-/// Size and duration of one step of a remote server such as vLLM, estimated from token arrival
-/// times.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StepMeasurement {
-    /// Wall-clock time of the step.
-    pub duration: Duration,
-    /// Prompt tokens computed.
-    pub prefill_tokens: u64,
-    /// Output tokens generated.
-    pub sampled_tokens: u64,
 }
 
 /// Result of [`Engine::step`].

@@ -27,8 +27,8 @@ pub use error::{EngineError, LoadError, SequenceError, SubmitError, UnavailableE
 pub use identity::{IdentityOptions, KvIdentity};
 pub use interface::{
     BlockSink, CacheInventory, ConnectorStatus, DisaggPhase, Engine, EngineIdentity,
-    RemoteCacheInfo, SequenceDelta, SequenceId, SequenceRequest, StepMeasurement, StepOutput,
-    Waker,
+    RemoteCacheInfo, SequenceDelta, SequenceId, SequenceRequest, StepOutput, Waker,
 };
 pub use kv_cache::{IncomingBlocks, KvCache, MigratedSequence};
 pub use model::{CacheIsolation, LoadedModel, ModelOptions, ProgressUpdate, TransferSupport};
+pub use starling_protocol::load::StepMeasurement;

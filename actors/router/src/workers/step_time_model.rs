@@ -21,21 +21,10 @@
 
 use std::time::Duration;
 
-use starling_protocol::load::StepRates;
+use starling_protocol::load::{StepMeasurement, StepRates};
 
 /// The effective number of samples in each regression.
 const WINDOW_STEPS: f64 = 256.0;
-
-/// Measurements of one engine step.
-#[derive(Debug, Clone, Copy)]
-pub struct StepSample {
-    /// The step's elapsed time.
-    pub duration: Duration,
-    /// Prompt tokens computed.
-    pub prefill_tokens: u64,
-    /// Output tokens sampled.
-    pub sampled_tokens: u64,
-}
 
 /// Minimum prefill length for estimating the per-token rate.
 const MIN_LONG_PREFILL_TOKENS: u64 = 32;
@@ -174,7 +163,7 @@ pub struct StepTimeModel {
 
 impl StepTimeModel {
     /// Creates a model that reports rates at once, from steps that were chosen to measure them.
-    pub fn calibrated(steps: impl IntoIterator<Item = StepSample>) -> Self {
+    pub fn calibrated(steps: impl IntoIterator<Item = StepMeasurement>) -> Self {
         let mut model = Self::default();
         steps.into_iter().for_each(|step| model.observe(step));
         model.steps = MIN_STEPS;
@@ -192,7 +181,7 @@ impl StepTimeModel {
     }
 
     /// Adds a sample. Empty steps are ignored.
-    pub fn observe(&mut self, step: StepSample) {
+    pub fn observe(&mut self, step: StepMeasurement) {
         if step.prefill_tokens == 0 && step.sampled_tokens == 0 {
             return;
         }
@@ -277,8 +266,8 @@ impl StepTimeModel {
 mod tests {
     use super::*;
 
-    fn step(ms: f64, prefill_tokens: u64, sampled_tokens: u64) -> StepSample {
-        StepSample {
+    fn step(ms: f64, prefill_tokens: u64, sampled_tokens: u64) -> StepMeasurement {
+        StepMeasurement {
             duration: Duration::from_secs_f64(ms / 1_000.0),
             prefill_tokens,
             sampled_tokens,

@@ -8,7 +8,7 @@ use starling_kv::groups::CacheGroups;
 use starling_kv::offload::{OffloadStats, TierUsage};
 use starling_metrics::Metric;
 use starling_protocol::load::{EngineLoad, LoadReport, TierRates};
-use starling_router::workers::step_time_model::{StepSample, StepTimeModel};
+use starling_router::workers::step_time_model::StepTimeModel;
 use tokio::sync::watch;
 
 /// Engines do not report the speed of their own offload tiers. Loading a block from host memory is
@@ -107,7 +107,7 @@ impl LoadMetrics {
 
     /// Updates the step time model with a step measured on a remote engine.
     pub(crate) fn observe_remote_step(&mut self, step: &StepMeasurement) {
-        self.rates.observe(to_sample(step));
+        self.rates.observe(*step);
     }
 
     /// Starts the step time model over from `steps`, and publishes its rates.
@@ -116,7 +116,7 @@ impl LoadMetrics {
         report: &watch::Sender<LoadReport>,
         steps: &[StepMeasurement],
     ) {
-        self.rates = StepTimeModel::calibrated(steps.iter().map(to_sample));
+        self.rates = StepTimeModel::calibrated(steps.iter().copied());
 
         let rates = self.rates.rates();
         tracing::info!(?rates, "measured the engine's speed");
@@ -139,7 +139,7 @@ impl LoadMetrics {
         let recomputed = delta(|load| load.tokens_recomputed);
 
         if let Some(elapsed) = elapsed {
-            self.rates.observe(StepSample {
+            self.rates.observe(StepMeasurement {
                 duration: elapsed,
                 prefill_tokens,
                 sampled_tokens,
@@ -210,14 +210,6 @@ impl LoadMetrics {
             serves_peers: false,
             max_blocks: u32::try_from(cache.offload_capacity.unwrap_or(0)).unwrap_or(u32::MAX),
         })
-    }
-}
-
-fn to_sample(step: &StepMeasurement) -> StepSample {
-    StepSample {
-        duration: step.duration,
-        prefill_tokens: step.prefill_tokens,
-        sampled_tokens: step.sampled_tokens,
     }
 }
 
