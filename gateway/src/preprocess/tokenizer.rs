@@ -129,11 +129,6 @@ impl ModelTokenizer {
         &self.decoder
     }
 
-    /// Returns the tool call format, or `None` if no parser supports it.
-    pub fn tool_format(&self) -> Option<ToolFormat> {
-        self.capabilities?.format
-    }
-
     /// Whether the template renders tools, which implies the model was trained to call them.
     pub fn supports_tools(&self) -> bool {
         self.capabilities
