@@ -1,17 +1,16 @@
 //! Endpoint names of the form `namespace/component/endpoint`.
 
-use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use derive_more::Debug;
+use derive_more::{Debug, Display};
 use serde::{Deserialize, Serialize};
 
 use crate::name::{NameError, is_label, label_rule};
 
 /// The name of an endpoint: three labels joined by `/`, each with the format of a
 /// [`NodeId`](crate::NodeId).
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Display)]
 #[debug("{_0}")]
 #[serde(try_from = "String", into = "String")]
 pub struct EndpointName(Arc<str>);
@@ -32,12 +31,6 @@ impl EndpointName {
     /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
-    }
-}
-
-impl fmt::Display for EndpointName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

@@ -1,17 +1,16 @@
 //! Served model names.
 
-use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use derive_more::Debug;
+use derive_more::{Debug, Display};
 use serde::{Deserialize, Serialize};
 
 use crate::name::NameError;
 
 /// The name a model is served under: 1 to [`ModelId::MAX_LEN`] bytes of UTF-8, without control
 /// characters or leading or trailing whitespace. Compared byte for byte.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Display)]
 #[debug("{_0}")]
 #[serde(try_from = "String", into = "String")]
 pub struct ModelId(Arc<str>);
@@ -40,12 +39,6 @@ impl ModelId {
     /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
-    }
-}
-
-impl fmt::Display for ModelId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::name::{MAX_LABEL_LEN, NameError, is_label, label_rule};
 /// digit.
 ///
 /// The name survives restarts. [`Incarnation`] distinguishes successive processes.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Display)]
 #[debug("{_0}")]
 #[serde(try_from = "String", into = "String")]
 pub struct NodeId(Arc<str>);
@@ -38,12 +38,6 @@ impl NodeId {
     /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
-    }
-}
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

@@ -3,13 +3,16 @@
 use std::fmt;
 use std::str::FromStr;
 
+use derive_more::{Debug, Display};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// Random 128-bit ID of a client request, displayed as 32 hex digits.
 ///
 /// JSON holds these digits as a string, because most parsers round large numbers. A 64-bit integer
 /// is also accepted as input. Binary formats hold the integer.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Display)]
+#[display("{_0:032x}")]
+#[debug("{self}")]
 pub struct RequestId(pub u128);
 
 impl Serialize for RequestId {
@@ -37,18 +40,6 @@ impl<'de> Deserialize<'de> for RequestId {
             Readable::Hex(digits) => digits.parse().map_err(de::Error::custom),
             Readable::Integer(id) => Ok(Self(id.into())),
         }
-    }
-}
-
-impl fmt::Display for RequestId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl fmt::Debug for RequestId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{self}")
     }
 }
 
