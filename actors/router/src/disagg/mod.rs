@@ -54,7 +54,7 @@ pub fn plan_kv_source(
         return None;
     }
     if ctx.workers.has_dedicated_roles() && native::group(ctx.workers, selected).is_some() {
-        return native::plan_prefill(ctx, selected);
+        return native::plan_prefill(ctx, selected, probed);
     }
 
     // Multi-choice requests never use a KV source, and a migrating request gets its blocks from the

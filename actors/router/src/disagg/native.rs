@@ -32,12 +32,17 @@ pub(crate) fn retain_decode_capable(workers: &WorkerTable, slots: &mut Vec<Worke
 }
 
 /// Returns the cheapest prefill worker in the group of `decode`, if one is needed or worthwhile.
-pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Option<KvSourcePlan> {
+pub(super) fn plan_prefill(
+    ctx: &ScoringContext<'_>,
+    decode: WorkerSlot,
+    probed: Option<WorkerSlot>,
+) -> Option<KvSourcePlan> {
     let workers = ctx.workers;
     let role = |slot: WorkerSlot| workers.limits[slot].role;
     let is_required = is_single_phase(workers, decode);
     let is_useful = ctx.request.num_choices <= 1
         && !ctx.request.is_isolated()
+        && probed != Some(decode)
         && role(decode).can_decode()
         && has_long_prefill(ctx, decode);
     if !is_required && !is_useful {
@@ -66,12 +71,14 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
     let mut scorer = LatencyScorer::default();
     scorer.prepare(ctx);
     let prefill_cost_ms = |slot| scorer.cost_terms(ctx, slot).prefill_cost_ms();
+    let is_probed = |slot| probed == Some(slot);
     let (cost_ms, slot) = (0..workers.num_slots())
         .filter(is_partner)
         .map(|slot| (prefill_cost_ms(slot), slot))
         .min_by(|a, b| {
             has_failed(a.1)
                 .cmp(&has_failed(b.1))
+                .then(is_probed(b.1).cmp(&is_probed(a.1)))
                 .then(ctx.request.prefers(b.1).cmp(&ctx.request.prefers(a.1)))
                 .then(a.0.total_cmp(&b.0))
         })?;
@@ -84,5 +91,6 @@ pub(super) fn plan_prefill(ctx: &ScoringContext<'_>, decode: WorkerSlot) -> Opti
         reads: TierReads::default(),
         path: None,
     };
-    (is_required || cost_ms <= prefill_cost_ms(decode) * DISAGG_COST_TOLERANCE).then_some(plan)
+    let is_cheap = cost_ms <= prefill_cost_ms(decode) * DISAGG_COST_TOLERANCE;
+    (is_required || is_probed(slot) || is_cheap).then_some(plan)
 }

@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
 use starling_protocol::disagg::KvTransferRate;
+use starling_protocol::load::StepRates;
 
 use super::*;
 use crate::catalog::{NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL};
@@ -442,6 +443,33 @@ fn native_workers_are_paired_only_within_their_group_and_never_pull() {
             "{groups:?}"
         );
     }
+}
+
+#[test]
+fn native_prefill_worker_that_looks_slow_is_measured_again() {
+    let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
+    for (index, prefill_ms_per_token) in [(0, 50.0), (1, 1.0)] {
+        set_native(&mut router, index, "a", false);
+        let report = ReportedLoad {
+            rates: Some(StepRates {
+                prefill_ms_per_token,
+                ..StepRates::default()
+            }),
+            ..ReportedLoad::default()
+        };
+        router.update_load(&worker(index), Incarnation(1), report);
+    }
+
+    let mut num_remote = 0;
+    for now in (0..20).map(|index| index * Duration::from_millis(100)) {
+        router.check_workers(now);
+        let decision = router.select_worker(&request(1_500), &[], now);
+        let decision = decision.expect("a worker is available");
+        num_remote += usize::from(decision.source.is_some());
+        router.release(decision.reservation);
+    }
+
+    assert_eq!(num_remote, 1);
 }
 
 #[test]
