@@ -200,11 +200,12 @@ def test_failure_after_unsent_output_restarts(gateway: Node, server: ScriptedSer
     assert len(server.requests) == 2
 
 
-def test_request_with_unsent_output_is_preempted(cluster: Cluster) -> None:
+@pytest.mark.parametrize("stream", [False, True])
+def test_request_whose_client_has_seen_nothing_is_preempted(cluster: Cluster, stream: bool) -> None:
     with ScriptedServer() as server, ThreadPoolExecutor(1) as pool:
         node = start_node(cluster, server, "--max-num-seqs", 1)
-        server.script.append(Reply([chunk(content="Lost")], hold=True))
-        preempted = pool.submit(node.chat, "Later", stream=False, priority=10)
+        server.script.append(Reply([] if stream else [chunk(content="Lost")], hold=True))
+        preempted = pool.submit(node.chat, "Later", stream=stream, priority=10)
         wait_until(lambda: not server.script, "the first attempt")
 
         assert node.chat("Now").text == "Hello"

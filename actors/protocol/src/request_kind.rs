@@ -26,6 +26,11 @@ impl RequestKind {
         !self.is_opaque() && !self.has_sampler_state
     }
 
+    /// Returns whether the request can resume or restart after its first token.
+    pub fn is_preemptible_after_output(self) -> bool {
+        self.is_resumable() || self.is_buffered
+    }
+
     /// Returns the capabilities that such a request lacks, each with the reason.
     pub fn missing_capabilities(self) -> Vec<(&'static str, &'static str)> {
         let (mut missing, reason) = if self.is_pass_through {
@@ -46,8 +51,8 @@ impl RequestKind {
         if self.has_sampler_state && !self.is_opaque() {
             missing.push("migration between remote engines");
         }
-        if !self.is_resumable() && !self.is_buffered {
-            missing.push("preemption");
+        if !self.is_preemptible_after_output() {
+            missing.push("preemption in mid-stream");
         }
         missing.into_iter().map(|name| (name, reason)).collect()
     }

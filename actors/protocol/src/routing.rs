@@ -58,6 +58,7 @@ pub struct RouteRequest {
     /// How long the client will wait.
     pub timeouts: ClientTimeouts,
     /// Whether the request can be stopped, and resumed or restarted with the same output distribution.
+    /// `kind` decides whether that ends at the first token.
     pub is_preemptible: bool,
     /// Whether the request is returning to the queue after preemption.
     pub is_preempted: bool,

@@ -420,6 +420,8 @@ impl RequestDispatcher {
 
     /// Records received tokens so that another worker can resume from them.
     pub(super) fn record_output(&mut self, frame: &GenerateFrame) {
+        self.route_request.is_preemptible &= self.route_request.kind.is_preemptible_after_output();
+
         let outputs = &mut self.spec.partial_outputs;
         if outputs.is_empty() {
             outputs.resize_with(self.spec.choices as usize, PartialOutput::default);

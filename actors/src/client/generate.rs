@@ -52,7 +52,6 @@ pub(super) async fn generate(
         && workers_resume_output(&client.catalog_cache.catalog(), &route_request)
     {
         route_request.kind.has_sampler_state = false;
-        route_request.is_preemptible = true;
     }
 
     let is_pass_through = call.spec.pass_through.is_some();

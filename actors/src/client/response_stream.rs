@@ -218,6 +218,8 @@ impl ResponseReader {
             ShardCommand::Migrate if self.attempt.has_first_token => {
                 self.migration.start(&mut self.dispatcher, &self.attempt);
             }
+            // The shard sent the command before it learned of the first token.
+            ShardCommand::Preempt if !self.dispatcher.route_request.is_preemptible => {}
             // A migration makes room too.
             ShardCommand::Preempt if matches!(self.migration, MigrationState::Idle) => {
                 self.attempt.rx = None;

@@ -70,7 +70,7 @@ impl RouteRequestBuilder {
             is_resumed: false,
             blamed: Vec::new(),
             timeouts: call.timeouts,
-            is_preemptible: kind.is_resumable() || kind.is_buffered,
+            is_preemptible: true,
             is_preempted: false,
             kind,
             weight: call.weight,
@@ -213,9 +213,10 @@ mod tests {
     }
 
     #[test]
-    fn request_is_preemptible_only_if_it_resumes_unchanged() {
+    fn stream_with_output_is_preemptible_only_if_it_resumes_unchanged() {
         let is_preemptible = |spec: &GenerateSpec, card: &ModelCard| {
-            build_request(spec, RouteRequestBuilder::new(spec, card)).is_preemptible
+            let request = build_request(spec, RouteRequestBuilder::new(spec, card));
+            request.kind.is_preemptible_after_output()
         };
         let card = TestModel::new().card;
         let plain = spec(vec![7], 1);

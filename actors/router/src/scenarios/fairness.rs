@@ -82,6 +82,16 @@ fn request_that_cannot_resume_is_never_preempted() {
 }
 
 #[test]
+fn stream_that_cannot_resume_is_not_preempted_after_its_first_token() {
+    let constrained = |_| {
+        let mut request = long("greedy");
+        request.kind.has_sampler_state = true;
+        request
+    };
+    assert!(latency_behind(30, constrained, short("light")) > secs(7));
+}
+
+#[test]
 fn equally_busy_tenants_rarely_preempt_each_other() {
     let mut fleet = Fleet::new(2, 10, 1);
 

@@ -13,6 +13,7 @@ use starling_protocol::disagg::WorkerRole;
 use starling_protocol::health::{Fingerprint, Symptom};
 use starling_protocol::load::{EngineLoad, LoadReport, StepRates, TierRates};
 use starling_protocol::model::{EngineLimits, ModelCard, ModelVersion, VersionedModel};
+use starling_protocol::request_kind::RequestKind;
 use starling_protocol::routing::{
     AttemptFailure, BlamedWorker, ClientTimeouts, FailureKind, RequestProgress, RouteRequest,
 };
@@ -77,6 +78,7 @@ pub(super) struct Request {
     pub(super) defect: Option<Defect>,
     /// Whether it can continue on another worker once it has output.
     pub(super) is_resumable: bool,
+    pub(super) kind: RequestKind,
     pub(super) session: Option<&'static str>,
     /// The hashes of the prompt's blocks.
     pub(super) hashes: Vec<BlockHash>,
@@ -103,6 +105,7 @@ impl Request {
             max_tokens: output_tokens,
             defect: None,
             is_resumable: true,
+            kind: RequestKind::default(),
             session: None,
             hashes: Vec::new(),
             is_cached: false,
@@ -559,7 +562,7 @@ impl Fleet {
                 },
                 is_preemptible: request.is_resumable,
                 is_preempted: client.is_preempted,
-                kind: Default::default(),
+                kind: request.kind,
             },
             tenant: request.tenant.into(),
             priority: request.priority,

@@ -358,6 +358,7 @@ impl Allocator {
             num_choices: request.choices.max(1),
             max_output_tokens: request.max_output_tokens,
             charged_output_tokens: is_charged.then_some(route.expected_output_tokens),
+            kind: request.kind,
             is_pass_through: request.constraints.pass_through,
             is_preemptible: request.is_preemptible && request.migrate_from.is_none(),
             preempted_at: None,
@@ -455,6 +456,7 @@ impl Allocator {
             RequestProgress::Admitted(position) => self.router.confirm(route.reservation, position),
             RequestProgress::Prefilled => {
                 route.attempt.first_token_at = Some(now);
+                route.is_preemptible &= route.kind.is_preemptible_after_output();
                 self.router.record_first_token(route.reservation, now);
             }
             RequestProgress::Failed(failure) => {

@@ -82,7 +82,8 @@ pub(super) fn exceeds_tenant_cap(
     };
     let held = ledger.running.of(&route.claim.tenant).sequences;
     let is_replacement = request.migrate_from.is_some() || !request.failed.is_empty();
-    if held == 0 || is_replacement || request.is_preemptible {
+    let stays_preemptible = request.is_preemptible && request.kind.is_preemptible_after_output();
+    if held == 0 || is_replacement || stays_preemptible {
         return false;
     }
 

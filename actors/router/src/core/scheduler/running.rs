@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use starling_protocol::request_kind::RequestKind;
+
 use crate::ledger::{Claim, Holdings, Resources};
 use crate::poison::Attempt;
 use crate::preemption::Occupant;
@@ -26,6 +28,7 @@ pub(super) struct RunningRoute {
     pub(super) max_output_tokens: u32,
     /// The output that the tenant was charged for; `None` if the request bypassed the queue.
     pub(super) charged_output_tokens: Option<f64>,
+    pub(super) kind: RequestKind,
     pub(super) is_pass_through: bool,
     pub(super) is_preemptible: bool,
     pub(super) preempted_at: Option<Duration>,
