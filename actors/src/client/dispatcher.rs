@@ -29,7 +29,7 @@ use starling_protocol::generate::{
     Admission, AdmissionAck, GenerateError, GenerateFrame, GenerateSpec, MigrationSource,
     PartialOutput,
 };
-use starling_protocol::model::ModelCard;
+use starling_protocol::model::{IN_PROCESS_ARCHITECTURES, ModelCard};
 use starling_protocol::origin::{ResponseOrigin, WeightsId};
 use starling_protocol::routing::{
     AttemptFailure, BlamedWorker, CONSTRAINTS_PARAM, ClientTimeouts, FailureKind, RequestProgress,
@@ -620,7 +620,8 @@ impl RequestDispatcher {
     /// Dispatches the request until a worker accepts it. [`FAILOVER_TIMEOUT`] limits the retries, but
     /// not a wait in the router's queue, nor a preempted request's wait for capacity.
     async fn resume(&mut self, failed: Option<&WorkerId>) -> Result<Attempt, GenerateError> {
-        if !self.route_request.kind.is_resumable() {
+        let is_in_process = IN_PROCESS_ARCHITECTURES.contains(&self.card.architecture.as_str());
+        if !self.route_request.kind.is_resumable() && !is_in_process {
             self.try_restart();
         }
 

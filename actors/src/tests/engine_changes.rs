@@ -523,6 +523,28 @@ async fn buffered_request_restarts_only_if_it_cannot_resume() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn buffered_request_with_penalties_keeps_its_output_on_an_in_process_engine() {
+    for (architecture, discarded_tokens) in [("simulated", None), ("sglang", Some(1))] {
+        let mut model = TestModel::new();
+        architecture.clone_into(&mut model.card.architecture);
+        let fixture = Fixture::with_model(model, 1).await;
+
+        let mut call = fixture.call();
+        call.part.is_buffered = true;
+        call.spec.sampling.presence_penalty = 0.5;
+        let stream = fixture.start_stream(call).await;
+
+        fixture.model.edit(0, |script| {
+            script.should_interrupt = true;
+            resume(script);
+        });
+
+        let frames = collect_frames(stream).await.unwrap();
+        assert_eq!(frames[0].discarded_tokens, discarded_tokens);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn request_rejected_by_a_draining_worker_waits_for_the_catalog_to_show_its_successor() {
     let fixture = Fixture::start(2).await;
     let workers = fixture.workers.node.workers();
