@@ -30,8 +30,9 @@ pub use layers::{MergedSettings, SettingSource, SettingValue};
 pub use settings::{Key, Settings};
 use starling_actors::worker::config::EngineOptions;
 use starling_backend_remote::{EngineProtocol, ServerOptions};
-use starling_engine::simulated::TimingModel;
+use starling_engine::LoadedModel;
 use starling_engine::simulated::faults::InjectedFault;
+use starling_engine::simulated::{SimulatedModel, TimingModel};
 use starling_gateway::TlsFiles;
 use starling_hub::HubOptions;
 use starling_router::policy::PolicyConfig;
@@ -71,6 +72,8 @@ pub struct Config {
     pub engine_options: EngineOptions,
     /// Step latency model of the simulated engine.
     pub timing: TimingModel,
+    /// Lets a cluster simulation extend the simulated model.
+    pub wrap_simulated_model: fn(SimulatedModel) -> Arc<dyn LoadedModel>,
     /// Workers in this process; 0 without the worker role.
     pub workers: u16,
     /// Routing policy.
@@ -147,6 +150,7 @@ impl Config {
             remote_engine,
             engine_options: settings.engine_options(),
             timing: simulated_timing::load_timing(&settings.timing)?,
+            wrap_simulated_model: |model| Arc::new(model),
             workers,
             policy,
             otlp_traces_endpoint: telemetry::select_endpoint(traces_url, env_var),

@@ -160,6 +160,7 @@ async fn load_files(
 
     let server = config.remote_engine.clone().zip(reported);
     let timing = config.timing;
+    let wrap = config.wrap_simulated_model;
     let is_simulated = config.engine == EngineKind::Simulated;
     let load = move || -> Result<Arc<dyn LoadedModel>, LoadError> {
         let mut on_progress = |update| progress.report(&update);
@@ -170,7 +171,7 @@ async fn load_files(
                 reported,
                 &mut on_progress,
             )?),
-            None if is_simulated => Arc::new(SimulatedModel::with_timing(&options, timing)?),
+            None if is_simulated => wrap(SimulatedModel::with_timing(&options, timing)?),
             None => Arc::new(EmbeddedModel::load(&options, cpu, &mut on_progress)?),
         })
     };

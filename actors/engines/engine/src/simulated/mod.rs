@@ -158,14 +158,19 @@ impl SimulatedModel {
         }
     }
 
-    /// Creates an engine with its concrete type, for tests and simulations.
-    pub fn core_engine(&self) -> CoreEngine<SimBackend> {
-        let backend = SimBackend::new(
+    /// Creates a backend with its own KV memory.
+    pub fn create_backend(&self) -> SimBackend {
+        SimBackend::new(
             Arc::clone(&self.generator),
             self.timing,
             self.limits.kv_blocks,
             BLOCK_SIZE as usize,
-        );
+        )
+    }
+
+    /// Creates an engine with its concrete type, for tests and simulations.
+    pub fn core_engine(&self) -> CoreEngine<SimBackend> {
+        let backend = self.create_backend();
         let capabilities = Capabilities {
             card: self.card.clone(),
             layout_digest: Some(self.layout().digest()),
