@@ -14,7 +14,12 @@ from starling.vllm.client import MAX_UNSENT_BYTES, Session
 from starling.vllm.errors import UnsupportedEngineError
 from starling.vllm.groups import CacheGroup
 from starling.vllm.releases import Release
-from starling.vllm.scheduler import RELEASE_DELAY_SECONDS, ConnectorScheduler, LoadResults
+from starling.vllm.scheduler import (
+    GRACE_SECONDS,
+    RELEASE_DELAY_SECONDS,
+    ConnectorScheduler,
+    LoadResults,
+)
 from starling.vllm.state import EngineState
 
 BLOCK_SIZE = 4
@@ -125,7 +130,8 @@ def fixture() -> Iterator[Fixture]:
 
 def test_timed_out_load_keeps_its_blocks_until_the_node_disconnects(fixture: Fixture) -> None:
     fixture.start_load()
-    assert fixture.step_after(TIMEOUT) == LoadResults({"a"}, {"a"})
+    fixture.step_after(TIMEOUT)
+    assert fixture.step_after(GRACE_SECONDS) == LoadResults({"a"}, {"a"})
     assert fixture.step_after(1000) == LoadResults()
     assert fixture.held == [11, 12]
     assert not fixture.scheduler.needs_step
@@ -181,8 +187,19 @@ def test_timed_out_save_is_revoked_and_releases_its_blocks(fixture: Fixture) -> 
     fixture.start_save(13)
     assert fixture.held == fixture.saved_blocks() == [10, 11, 12]
     fixture.step_after(TIMEOUT)
+    fixture.step_after(GRACE_SECONDS)
     assert not fixture.held
     assert fixture.node_socket.recv(1) == b""
+
+
+def test_stalled_engine_reads_the_reply_before_it_times_out_the_node(fixture: Fixture) -> None:
+    fixture.start_save(13)
+    fixture.step_after(10 * TIMEOUT)
+
+    fixture.session.replies.append({"type": "done", "job": 0, "num_tokens": 12})
+    fixture.step_after(GRACE_SECONDS)
+    assert fixture.session.is_active
+    assert not fixture.held
 
 
 def test_blocks_of_a_step_in_flight_are_not_saved(fixture: Fixture) -> None:

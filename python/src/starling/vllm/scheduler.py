@@ -46,6 +46,8 @@ MAX_JOBS = 1024
 MIN_LOAD_TOKENS = 64
 # Added to the timeout for every pending block, so that a busy node does not look frozen.
 SECONDS_PER_BLOCK = 0.01
+# Follows a timeout. If the engine itself was stalled, the node's reply may still be unread.
+GRACE_SECONDS = 0.5
 # A killed node's socket can close slightly before the GPU driver has stopped its copies.
 RELEASE_DELAY_SECONDS = 1.0
 
@@ -99,6 +101,7 @@ class _Job:
     # The request that waits for this load. None for a save.
     waiting_request: str | None
     deadline: float
+    is_overdue: bool = False
 
 
 class ConnectorScheduler:
@@ -419,6 +422,7 @@ class ConnectorScheduler:
         elif job := self._jobs.get(reply["job"]):
             # The job waits for another worker, and the node is alive.
             job.deadline = max(job.deadline, self._clock() + self._timeout_seconds)
+            job.is_overdue = False
 
     def _complete_job(self, reply: Message, results: LoadResults) -> None:
         job = self._jobs.pop(reply["job"], None)
@@ -442,6 +446,10 @@ class ConnectorScheduler:
         for job_id, job in list(self._jobs.items()):
             if job.session.is_active:
                 if now < job.deadline:
+                    continue
+                if not job.is_overdue:
+                    job.is_overdue = True
+                    job.deadline = now + min(GRACE_SECONDS, self._timeout_seconds)
                     continue
                 logger.warning("Starling: the node timed out; serving without it until it responds")
                 job.session.abort()
