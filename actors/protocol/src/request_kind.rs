@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+const KV_TRANSFER_CAPABILITIES: [&str; 3] = ["migration", "offloading", "disaggregation"];
+
 /// The default describes a stream of plain text. Field names are part of the public JSON output.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestKind {
@@ -13,6 +15,9 @@ pub struct RequestKind {
     pub has_sampler_state: bool,
     /// See [`crate::generate::BatchPart::is_buffered`].
     pub is_buffered: bool,
+    /// Whether the KV connector keeps the blocks of the request's LoRA adapter in the engine.
+    #[serde(default)]
+    pub has_unshared_adapter: bool,
 }
 
 impl RequestKind {
@@ -45,7 +50,7 @@ impl RequestKind {
         };
 
         if self.is_opaque() {
-            missing.extend(["migration", "offloading", "disaggregation"]);
+            missing.extend(KV_TRANSFER_CAPABILITIES);
             missing.extend((!self.is_buffered).then_some("failover in mid-stream"));
         }
         if self.has_sampler_state && !self.is_opaque() {
@@ -54,6 +59,12 @@ impl RequestKind {
         if !self.is_preemptible_after_output() {
             missing.push("preemption in mid-stream");
         }
-        missing.into_iter().map(|name| (name, reason)).collect()
+
+        let mut missing: Vec<_> = missing.into_iter().map(|name| (name, reason)).collect();
+        if self.has_unshared_adapter && !self.is_opaque() {
+            let reason = "a LoRA adapter needs --label revision=NAME on the workers";
+            missing.extend(KV_TRANSFER_CAPABILITIES.map(|name| (name, reason)));
+        }
+        missing
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::dispatcher::RequestDispatcher;
 use super::generate_call::GenerateCall;
 use super::response_stream::GenerateStream;
-use super::route_request::{RouteRequestBuilder, selection_key, workers_resume_output};
+use super::route_request::{RouteRequestBuilder, refine_kind, selection_key};
 use super::state::ClientState;
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 use crate::rate_limit::limiter::{ChargeRequest, RateLimiter};
@@ -48,11 +48,7 @@ pub(super) async fn generate(
 
     let route_builder = RouteRequestBuilder::new(&call.spec, &card);
     let mut route_request = route_builder.build(&call);
-    if route_request.kind.has_sampler_state
-        && workers_resume_output(&client.catalog_cache.catalog(), &route_request)
-    {
-        route_request.kind.has_sampler_state = false;
-    }
+    refine_kind(&mut route_request, &client.catalog_cache.catalog());
 
     let is_pass_through = call.spec.pass_through.is_some();
     let has_media = !call.spec.media.is_empty();

@@ -7,10 +7,10 @@ use std::borrow::Cow;
 
 use starling_ids::RequestId;
 use starling_kv::hash::{HashSeed, block_hash, block_hashes};
-use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::constraints::{REVISION_LABEL, RoutingConstraints};
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{ModelCard, ModelVersion, PYTHON_ARCHITECTURE, VersionedModel};
-use starling_protocol::phase::RESUMES_OUTPUT_LABEL;
+use starling_protocol::phase::{KV_CONNECTOR_LABEL, RESUMES_OUTPUT_LABEL};
 use starling_protocol::request_kind::RequestKind;
 use starling_protocol::routing::RouteRequest;
 use starling_router::catalog::Catalog;
@@ -48,6 +48,7 @@ impl RouteRequestBuilder {
             has_sampler_state: spec.pass_through.is_none()
                 && (spec.structured_output.is_some() || spec.sampling.depends_on_output()),
             is_buffered: call.part.is_buffered,
+            has_unshared_adapter: false,
         };
 
         RouteRequest {
@@ -121,13 +122,21 @@ impl RouteRequestBuilder {
     }
 }
 
-/// Returns whether all workers that could continue `request` restore its grammar and penalties.
-pub(super) fn workers_resume_output(catalog: &Catalog, request: &RouteRequest) -> bool {
-    let model = catalog.models.get(&request.model);
-    model.is_some_and(|model| {
+/// Sets the properties of the request's kind that depend on the model's workers.
+pub(super) fn refine_kind(request: &mut RouteRequest, catalog: &Catalog) {
+    let Some(model) = catalog.models.get(&request.model) else {
+        return;
+    };
+    let all_have = |label: &str| {
         let mut workers = model.workers.iter();
-        workers.all(|worker| worker.labels.contains_key(RESUMES_OUTPUT_LABEL))
-    })
+        workers.all(|worker| worker.labels.contains_key(label))
+    };
+
+    let kind = &mut request.kind;
+    kind.has_sampler_state = kind.has_sampler_state && !all_have(RESUMES_OUTPUT_LABEL);
+    kind.has_unshared_adapter = request.constraints.adapter.is_some()
+        && !all_have(REVISION_LABEL)
+        && all_have(KV_CONNECTOR_LABEL);
 }
 
 /// Returns the key that selects among model versions and adapter digests.
@@ -236,12 +245,11 @@ mod tests {
         ));
     }
 
-    #[test]
-    fn one_worker_without_a_connector_rules_out_preemption() {
+    /// Returns the capabilities that `spec` lacks on two workers with these labels.
+    fn missing_capabilities(spec: &GenerateSpec, labels: [&[&str]; 2]) -> Vec<&'static str> {
         let card = TestModel::new().card;
-        let spec = spec(vec![7], 1);
-        let request = build_request(&spec, RouteRequestBuilder::new(&spec, &card));
-        let worker = |label: &str| CatalogWorker {
+        let mut request = build_request(spec, RouteRequestBuilder::new(spec, &card));
+        let worker = |keys: &[&str]| CatalogWorker {
             id: WorkerId {
                 node: NodeId::new("n").expect("name"),
                 index: 0,
@@ -255,19 +263,50 @@ mod tests {
             },
             role: WorkerRole::Decode,
             suspect: false,
-            labels: std::sync::Arc::new([(label.to_owned(), "on".to_owned())].into()),
+            labels: std::sync::Arc::new(
+                keys.iter()
+                    .map(|&key| (key.to_owned(), "on".to_owned()))
+                    .collect(),
+            ),
         };
 
-        for (label, expected) in [(RESUMES_OUTPUT_LABEL, true), ("other", false)] {
-            let model = CatalogModel {
-                card: card.clone(),
-                bundle: None,
-                workers: vec![worker(RESUMES_OUTPUT_LABEL), worker(label)],
-            };
-            let mut catalog = Catalog::default();
-            catalog.models.insert(request.model.clone(), model);
-            assert_eq!(workers_resume_output(&catalog, &request), expected);
-        }
+        let model = CatalogModel {
+            card,
+            bundle: None,
+            workers: labels.into_iter().map(worker).collect(),
+        };
+        let mut catalog = Catalog::default();
+        catalog.models.insert(request.model.clone(), model);
+
+        refine_kind(&mut request, &catalog);
+        let missing = request.kind.missing_capabilities();
+        missing.into_iter().map(|(name, _)| name).collect()
+    }
+
+    #[test]
+    fn one_worker_without_a_connector_rules_out_preemption() {
+        let mut spec = spec(vec![7], 1);
+        spec.sampling.presence_penalty = 0.5;
+        let connector: &[&str] = &[RESUMES_OUTPUT_LABEL];
+
+        assert!(missing_capabilities(&spec, [connector; 2]).is_empty());
+        let missing = missing_capabilities(&spec, [connector, &[]]);
+        assert!(missing.contains(&"preemption in mid-stream"));
+    }
+
+    #[test]
+    fn adapter_without_a_revision_label_lacks_kv_transfer() {
+        let mut spec = spec(vec![7], 1);
+        let unlabeled: &[&str] = &[KV_CONNECTOR_LABEL];
+        let labeled: &[&str] = &[KV_CONNECTOR_LABEL, REVISION_LABEL];
+        assert!(missing_capabilities(&spec, [unlabeled; 2]).is_empty());
+
+        spec.adapter = Some("law".to_owned());
+        assert!(missing_capabilities(&spec, [labeled; 2]).is_empty());
+        assert_eq!(
+            missing_capabilities(&spec, [unlabeled; 2]),
+            ["migration", "offloading", "disaggregation"]
+        );
     }
 
     #[test]

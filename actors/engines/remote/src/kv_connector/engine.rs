@@ -115,7 +115,8 @@ impl ConnectorEngine {
     }
 
     /// Returns whether the blocks of a request may leave the engine. A LoRA adapter's digest may
-    /// cover only its path, so sharing its blocks requires a `revision` label.
+    /// cover only its path, and never covers the engine's LoRA flags, so sharing its blocks
+    /// requires a `revision` label.
     pub(crate) fn can_share_blocks(identity: &IdentityOptions, adapter: Option<&str>) -> bool {
         adapter.is_none() || identity.revision.is_some()
     }
