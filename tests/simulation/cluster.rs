@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::application::Application;
 use crate::history::{self, Invariant};
 use crate::http;
+use crate::multimodal::MultimodalModel;
 use crate::os::{self, HTTP_PORT, Machine, Network, Process};
 use crate::scenario::{NodeSpec, Scenario, pick};
 
@@ -328,6 +329,9 @@ impl Cluster {
 
         let mut config = Config::load(has_peers, None, &flags).unwrap();
         config.timing = self.scenario.timing;
+        if self.scenario.is_multimodal {
+            config.wrap_simulated_model = MultimodalModel::wrap;
+        }
         config
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use strum::VariantArray;
 
 use crate::scenario::{Change, Fault};
+use crate::workload::chat::ChatKind;
 
 /// Fewer seeds may miss an event by chance.
 pub(crate) const MIN_SEEDS: u64 = 500;
@@ -35,6 +36,19 @@ const RECOVERY_PATHS: &[&str] = &[
     "starling_worker_remote_kv_requests complete",
 ];
 
+/// Clients count the right answers, and engines the sequences on the token path.
+const REQUEST_PATHS: &[&str] = &[
+    "answered after a pass-through restart",
+    "answered with an adapter",
+    "answered with several choices",
+    "sequence with adapter resumed",
+    "sequence with grammar resumed",
+    "sequence with image prefilled remotely",
+    "sequence with image resumed from blocks",
+    "sequence with image resumed from tokens",
+    "sequence with penalty resumed",
+];
+
 pub(crate) fn check(counts: &BTreeMap<String, u64>) {
     let required = itertools::chain!(
         Change::VARIANTS
@@ -43,6 +57,10 @@ pub(crate) fn check(counts: &BTreeMap<String, u64>) {
         Fault::VARIANTS
             .iter()
             .map(|fault| format!("fault {fault:?}")),
+        ChatKind::VARIANTS
+            .iter()
+            .map(|kind| format!("answered {kind:?}")),
+        REQUEST_PATHS.iter().map(|path| (*path).to_owned()),
         RECOVERY_PATHS.iter().map(|path| (*path).to_owned()),
     );
     let missing: Vec<_> = required

@@ -32,6 +32,8 @@ pub(crate) enum HttpError {
     Status(u16, String),
     #[error("the stream ended with {0}")]
     Stream(String),
+    #[error("the pass-through stream ended after its first token with {0}")]
+    PassThroughInterrupted(String),
     #[error("no answer")]
     Hang,
     #[error(transparent)]

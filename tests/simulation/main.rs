@@ -13,6 +13,7 @@ mod disturbance;
 mod history;
 mod http;
 mod judge;
+mod multimodal;
 mod object_store;
 mod os;
 mod planted_bugs;

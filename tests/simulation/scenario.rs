@@ -94,6 +94,8 @@ pub(crate) struct Scenario {
     pub(crate) max_chat_gap_ms: u64,
     pub(crate) has_responses: bool,
     pub(crate) has_actors: bool,
+    /// Whether the engines take images and pass-through requests.
+    pub(crate) is_multimodal: bool,
     /// Whether the only disturbance is one fault, on a node that only has workers.
     pub(crate) harms_one_worker: bool,
     /// Whether the routers' queues are so short that they shed requests.
@@ -153,6 +155,7 @@ impl Scenario {
             max_chat_gap_ms,
             has_responses: random_bool(0.5),
             has_actors,
+            is_multimodal: random_bool(0.7),
             sheds,
             has_tenants: has_waiting_streams && random_bool(0.4),
             has_waiting_streams,

@@ -1,5 +1,5 @@
 //! Chat completions with shared prefixes, sessions, tenants, adapters, tools, schemas, penalties,
-//! deadlines and cancellations.
+//! images, pass-through, deadlines and cancellations.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -9,12 +9,14 @@ use futures::future::join_all;
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use rand::random_bool;
 use serde_json::{Value, json};
+use strum::VariantArray;
 use tokio::time::{Instant, timeout};
 
 use super::prompt::Prompt;
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::{self, Invariant};
 use crate::http::{self, HttpError};
+use crate::multimodal::engine::{force_pass_through, num_starts, pass_through_tag};
 use crate::scenario::{Scenario, pick, random_ms};
 
 /// How long after its deadline a request may end.
@@ -23,9 +25,37 @@ const DEADLINE_SLACK: Duration = Duration::from_millis(500);
 /// The only answer that the schema of a response or tool allows.
 const CONSTRAINED_ANSWER: &str = r#"{"city":"Oslo"}"#;
 
+/// Few texts get images, so that one text often meets the cached blocks of its other image.
+const NUM_IMAGE_TEXTS: usize = 2;
+
+/// A chat of any kind may also have an adapter and several choices.
+#[derive(Debug, Clone, Copy, VariantArray)]
+pub(crate) enum ChatKind {
+    Text,
+    JsonSchema,
+    Tools,
+    Penalty,
+    Image,
+    PassThrough,
+}
+
+impl ChatKind {
+    fn draw(scenario: &Scenario) -> Self {
+        match rand::random_range(0..10) {
+            0 => Self::JsonSchema,
+            1 => Self::Tools,
+            2 => Self::Penalty,
+            3 | 4 if scenario.is_multimodal => Self::Image,
+            5 | 6 if scenario.is_multimodal => Self::PassThrough,
+            _ => Self::Text,
+        }
+    }
+}
+
 pub(crate) struct Chats<'a> {
     cluster: &'a Cluster,
     prompts: &'a [Prompt],
+    image_prompts: Vec<Prompt>,
     /// The weights that have answered under each `x-starling-model-version`.
     versions: RefCell<HashMap<HeaderValue, Option<usize>>>,
 }
@@ -35,6 +65,7 @@ impl<'a> Chats<'a> {
         Self {
             cluster,
             prompts,
+            image_prompts: Prompt::draw_with_images(&prompts[..NUM_IMAGE_TEXTS]),
             versions: RefCell::default(),
         }
     }
@@ -84,6 +115,11 @@ impl<'a> Chats<'a> {
             Ok(Err(error)) if self.cluster.scenario.sheds && error.is_overload() => {
                 history::record("chat shed", error);
             }
+            // No worker can continue such a stream. Before its first token, it must start again.
+            Ok(Err(error @ HttpError::PassThroughInterrupted(_))) => {
+                self.cluster
+                    .record_failure("chat", format!("{name}: {error}"));
+            }
             Ok(Err(error)) if self.cluster.scenario.harms_one_worker => {
                 history::violate(
                     Invariant::OneWorkerFaultFailsNoChat,
@@ -103,8 +139,13 @@ impl<'a> Chats<'a> {
 
     /// Sends a random request, and checks its answer.
     async fn complete(&self, gateway: &Member, deadline: Duration) -> Result<(), HttpError> {
-        let prompt = pick(self.prompts);
-        let body = draw_body(&prompt, &self.cluster.scenario);
+        let kind = ChatKind::draw(&self.cluster.scenario);
+        let prompt = match kind {
+            ChatKind::Image | ChatKind::PassThrough => pick(&self.image_prompts),
+            _ => pick(self.prompts),
+        };
+
+        let body = draw_body(kind, &prompt, &self.cluster.scenario);
         let mut request = http::request("POST", "/v1/chat/completions", Some(body.clone()));
         let headers = request.headers_mut();
         headers.insert(http::TIMEOUT_HEADER, (deadline.as_millis() as u64).into());
@@ -122,7 +163,9 @@ impl<'a> Chats<'a> {
 
         let response = response?;
         let choices = parse_choices(&body, response.body())?;
-        if body["tools"].is_array() || body["response_format"].is_object() {
+        count_answer(kind, &body, choices.len());
+
+        if matches!(kind, ChatKind::Tools | ChatKind::JsonSchema) {
             if choices.iter().any(|choice| choice != CONSTRAINED_ANSWER) {
                 let detail = format!("expected {CONSTRAINED_ANSWER}, got {choices:?}");
                 history::violate(Invariant::AnswersMatch, detail);
@@ -149,10 +192,31 @@ impl<'a> Chats<'a> {
     }
 }
 
-fn draw_body(prompt: &Prompt, scenario: &Scenario) -> Value {
+fn count_answer(kind: ChatKind, body: &Value, num_choices: usize) {
+    history::count(&format!("answered {kind:?}"), 1);
+    if body["model"] == "adapter" {
+        history::count("answered with an adapter", 1);
+    }
+    if num_choices > 1 {
+        history::count("answered with several choices", 1);
+    }
+
+    let Some(tag) = pass_through_tag(body) else {
+        return;
+    };
+    let starts = num_starts(tag);
+    assert!(starts >= num_choices, "a chat did not pass through");
+    if starts > num_choices {
+        let stream = &body["stream"];
+        let event = format!("answered after a pass-through restart, stream={stream}");
+        history::count(&event, 1);
+    }
+}
+
+fn draw_body(kind: ChatKind, prompt: &Prompt, scenario: &Scenario) -> Value {
     let mut body = json!({
         "model": pick(&["simulated", "simulated", "simulated", "adapter"]),
-        "messages": [{"role": "user", "content": prompt.text}],
+        "messages": prompt.messages,
         "max_tokens": prompt.max_tokens,
         "temperature": 0,
         "stream": random_bool(0.7),
@@ -166,33 +230,37 @@ fn draw_body(prompt: &Prompt, scenario: &Scenario) -> Value {
     if random_bool(0.3) {
         body["cache_salt"] = json!(rand::random::<u32>().to_string());
     }
-    draw_kind(&mut body);
+    add_parameters(kind, &mut body);
     body
 }
 
-/// Adds a schema, a forced tool call or a penalty to some requests.
-fn draw_kind(body: &mut Value) {
+fn add_parameters(kind: ChatKind, body: &mut Value) {
     let schema = json!({
         "type": "object",
         "properties": {"city": {"enum": ["Oslo"]}},
         "required": ["city"],
         "additionalProperties": false,
     });
-    match rand::random_range(0..10) {
-        0 => {
+    match kind {
+        ChatKind::JsonSchema => {
             let format = json!({"name": "answer", "strict": true, "schema": schema});
             body["response_format"] = json!({"type": "json_schema", "json_schema": format});
             body["max_tokens"] = json!(64);
         }
-        1 => {
+        ChatKind::Tools => {
             let function = json!({"name": "f", "strict": true, "parameters": schema});
             body["tools"] = json!([{"type": "function", "function": function}]);
             body["tool_choice"] = json!({"type": "function", "function": {"name": "f"}});
             body["max_tokens"] = json!(64);
         }
         // Too small to change the simulated engine's greedy answer.
-        2 => body["presence_penalty"] = json!(0.1),
-        _ => {}
+        ChatKind::Penalty => body["presence_penalty"] = json!(0.1),
+        ChatKind::PassThrough => {
+            force_pass_through(body);
+            // A stream can restart only for a moment.
+            body["stream"] = json!(random_bool(0.5));
+        }
+        ChatKind::Text | ChatKind::Image => {}
     }
 }
 
@@ -210,6 +278,10 @@ fn parse_choices(request: &Value, response: &str) -> Result<Vec<String>, HttpErr
     for document in documents {
         let document: Value = serde_json::from_str(document).unwrap();
         let Some(choices) = document["choices"].as_array() else {
+            let has_output = answers.iter().any(|answer| !answer.is_empty());
+            if has_output && pass_through_tag(request).is_some() {
+                return Err(HttpError::PassThroughInterrupted(document.to_string()));
+            }
             return Err(HttpError::Stream(document.to_string()));
         };
         for choice in choices {

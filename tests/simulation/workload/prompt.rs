@@ -2,19 +2,22 @@
 
 use rand::distr::{Alphanumeric, SampleString};
 use rand::random_range;
+use serde_json::{Value, json};
 use starling_engine::simulated::SimulatedModel;
 use starling_engine::{LoadedModel, ModelOptions, SequenceId, SequenceRequest};
 use starling_protocol::sampling::{SamplingParams, StopParams};
-use tokenizers::Tokenizer;
 
 use crate::history::{self, Invariant};
+use crate::multimodal::MultimodalModel;
 use crate::scenario::{NUM_WEIGHTS, pick};
 
 const NUM_PROMPTS: usize = 6;
+const IMAGES: [&str; 2] = ["data:image/png;base64,AAAA", "data:image/png;base64,BBBB"];
 
 #[derive(Clone)]
 pub(crate) struct Prompt {
     pub(crate) text: String,
+    pub(crate) messages: Value,
     pub(crate) max_tokens: u32,
     /// The answer of each set of weights.
     answers: Vec<String>,
@@ -24,22 +27,44 @@ impl Prompt {
     /// Draws prompts that share prefixes.
     pub(crate) fn draw_all() -> Vec<Self> {
         let model = load_model();
-        let tokenizer = model.bundle().tokenizer_json.parse().unwrap();
         let random_text = |len| Alphanumeric.sample_string(&mut rand::rng(), len);
         let prefixes = [0, 300, pick(&[400, 900])].map(random_text);
 
         let draw = |_| {
             let text = pick(&prefixes) + random_text(random_range(1..60)).as_str();
-            let max_tokens = random_range(16..40);
-            let answers = (0..NUM_WEIGHTS)
-                .map(|weights| generate(&model, &tokenizer, weights, &text, max_tokens));
-            Self {
-                answers: answers.collect(),
-                text,
-                max_tokens,
-            }
+            Self::new(&model, &text, &json!(text), random_range(16..40))
         };
         (0..NUM_PROMPTS).map(draw).collect()
+    }
+
+    /// Inserts each image at one random place in each of `prompts`, so that only the image differs.
+    pub(crate) fn draw_with_images(prompts: &[Self]) -> Vec<Self> {
+        let model = load_model();
+        let draw = |prompt: &Self| {
+            let (before, after) = prompt.text.split_at(random_range(0..prompt.text.len()));
+            IMAGES.map(|url| {
+                let content = json!([
+                    {"type": "text", "text": before},
+                    {"type": "image_url", "image_url": {"url": url}},
+                    {"type": "text", "text": after},
+                ]);
+                Self::new(&model, &prompt.text, &content, prompt.max_tokens)
+            })
+        };
+        prompts.iter().flat_map(draw).collect()
+    }
+
+    fn new(model: &MultimodalModel, text: &str, content: &Value, max_tokens: u32) -> Self {
+        let messages = json!([{"role": "user", "content": content}]);
+        let answers = (0..NUM_WEIGHTS)
+            .map(|weights| generate(model, weights, &messages, max_tokens))
+            .collect();
+        Self {
+            text: text.to_owned(),
+            messages,
+            max_tokens,
+            answers,
+        }
     }
 
     /// Checks that one set of weights gives all `choices`, and returns it.
@@ -56,7 +81,7 @@ impl Prompt {
     }
 }
 
-fn load_model() -> SimulatedModel {
+fn load_model() -> MultimodalModel {
     let options = ModelOptions {
         path: None,
         overrides: Default::default(),
@@ -67,24 +92,13 @@ fn load_model() -> SimulatedModel {
         max_num_batched_tokens: 2_048,
         identity: Default::default(),
     };
-    SimulatedModel::load(&options).unwrap()
+    MultimodalModel::new(SimulatedModel::load(&options).unwrap())
 }
 
-fn generate(
-    model: &SimulatedModel,
-    tokenizer: &Tokenizer,
-    weights: u32,
-    text: &str,
-    max_tokens: u32,
-) -> String {
-    let prompt = format!("<|im_start|>user\n{text}<|im_end|>\n<|im_start|>assistant\n");
+fn generate(model: &MultimodalModel, weights: u32, messages: &Value, max_tokens: u32) -> String {
     let request = SequenceRequest {
         id: SequenceId(1),
-        prompt: tokenizer
-            .encode_fast(prompt, false)
-            .unwrap()
-            .get_ids()
-            .into(),
+        prompt: model.processor.render(messages).into_model_input().into(),
         resumed_tokens: 0,
         adapter: None,
         hash_seed: model.card().hash_seed,
@@ -114,5 +128,5 @@ fn generate(
         .flat_map(|delta| delta.tokens)
         .map(|token| token.id)
         .collect();
-    tokenizer.decode(&tokens, true).unwrap()
+    model.processor.decode(&tokens)
 }
