@@ -263,7 +263,7 @@ async fn stream_response(
 }
 
 /// Classifies a non-200 response to a request with media.
-async fn parse_media_error(response: &mut Response) -> SequenceError {
+pub(crate) async fn parse_media_error(response: &mut Response) -> SequenceError {
     let error = parse_error_response(response).await;
     let reason = error.to_string();
     match response.status().as_u16() {

@@ -151,7 +151,11 @@ impl NativeCall {
             .await
             .map_err(transport_error)?;
         if response.status() != 200 {
-            return Err(completion_call::parse_error_response(&mut response).await);
+            return Err(if self.sequence.media.is_empty() {
+                completion_call::parse_error_response(&mut response).await
+            } else {
+                completion_call::parse_media_error(&mut response).await
+            });
         }
 
         let body = read_body(response).await.map_err(transport_error)?;
