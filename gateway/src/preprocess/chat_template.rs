@@ -19,6 +19,7 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use self::message_format::MessageFormat;
 use super::{Conversation, PromptEnd, PromptError};
 use crate::Limits;
+use crate::limits::MAX_TEXT_BYTES;
 
 const DEFAULT_TEMPLATE: &str = "default";
 const TOOL_TEMPLATE: &str = "tool_use";
@@ -36,7 +37,8 @@ impl From<&Limits> for TemplateLimits {
     fn from(limits: &Limits) -> Self {
         Self {
             fuel: limits.template_fuel,
-            output_bytes: 2 * limits.max_body_size + (1 << 20),
+            // The rest of a larger body is media, which no template receives.
+            output_bytes: 2 * limits.max_body_size.min(MAX_TEXT_BYTES) + (1 << 20),
         }
     }
 }
@@ -230,7 +232,9 @@ impl ChatTemplate {
     fn to_prompt_error(&self, error: &Error) -> PromptError {
         let limit = match error.kind() {
             ErrorKind::OutOfFuel => "fuel limit (--template-fuel)",
-            ErrorKind::WriteFailure => "output limit (derived from --max-body-size)",
+            ErrorKind::WriteFailure => {
+                "output limit (derived from --max-body-size, at most 17 MiB)"
+            }
             _ => return PromptError::Rejected(error_message(error)),
         };
         self.has_hit_limit.store(true, Ordering::Relaxed);

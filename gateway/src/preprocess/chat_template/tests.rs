@@ -225,3 +225,12 @@ fn leading_developer_message_survives_a_template_that_skips_the_role() {
     template.adapt_roles(&mut conversation);
     assert_eq!(template.render(&conversation, NOW).unwrap(), "du");
 }
+
+#[test]
+fn room_for_media_does_not_raise_the_output_limit() {
+    let limits = crate::Limits {
+        max_body_size: 64 << 20,
+        ..crate::Limits::default()
+    };
+    assert_eq!(TemplateLimits::from(&limits).output_bytes, 17 << 20);
+}
