@@ -152,6 +152,10 @@ def test_tenants_share_neither_blocks_nor_processed_images(deployment: Deploymen
     assert count_processed_images() - before >= 2
 
 
+def test_engine_with_the_token_endpoint_is_recognized(deployment: Deployment) -> None:
+    assert deployment.gateway.chat("Hi", {"x-starling-select": "!no-token-media"}).finish_reason
+
+
 def test_images_pass_through_to_an_engine_without_the_token_endpoint(
     cluster: Cluster, release: str
 ) -> None:
@@ -169,3 +173,4 @@ def test_images_pass_through_to_an_engine_without_the_token_endpoint(
     )
     assert actual == expected
     assert node.metric(FALLBACKS, kind="media_pass_through") == 1
+    assert node.chat("Hi", {"x-starling-select": "no-token-media"}).finish_reason

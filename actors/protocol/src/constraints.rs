@@ -16,6 +16,8 @@ pub const REVISION_LABEL: &str = "revision";
 pub const ADAPTER_LABEL_PREFIX: &str = "adapter.";
 /// A label `taint.NAME` excludes requests that do not tolerate `NAME`.
 pub const TAINT_LABEL_PREFIX: &str = "taint.";
+/// Marks a worker whose engine lacks the endpoint that takes media with token IDs.
+pub const NO_TOKEN_MEDIA_LABEL: &str = "no-token-media";
 
 /// Iterates over the names and digests of the LoRA adapters that `labels` advertise.
 pub fn advertised_adapters(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
@@ -50,6 +52,9 @@ pub struct RoutingConstraints {
     /// Identifies a conversation whose turns may differ in `pass_through`, within its tenant.
     #[serde(default)]
     pub conversation: Option<u64>,
+    /// Excludes the workers with [`NO_TOKEN_MEDIA_LABEL`].
+    #[serde(default)]
+    pub token_media: bool,
 }
 
 impl RoutingConstraints {
@@ -85,6 +90,7 @@ impl RoutingConstraints {
             && self.tolerates(labels)
             && self.matches_revision(labels)
             && self.matches_adapter(labels)
+            && self.matches_media(labels)
             && (self.selector.is_empty()
                 || LabelSelector::parse(&self.selector)
                     .is_ok_and(|selector| selector.matches(labels)))
@@ -104,6 +110,11 @@ impl RoutingConstraints {
         advertised_adapters(labels).any(|(name, digest)| {
             name == adapter && required_digest.is_none_or(|required| required == digest)
         })
+    }
+
+    /// Returns whether a worker with `labels` takes the request's media, if any.
+    pub fn matches_media(&self, labels: &Labels) -> bool {
+        !self.token_media || !labels.contains_key(NO_TOKEN_MEDIA_LABEL)
     }
 
     /// Returns whether every taint in `labels` is tolerated.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::dispatcher::RequestDispatcher;
 use super::generate_call::GenerateCall;
 use super::response_stream::GenerateStream;
-use super::route_request::{RouteRequestBuilder, refine_kind, selection_key};
+use super::route_request::{RouteRequestBuilder, refine_kind, require_token_media, selection_key};
 use super::state::ClientState;
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 use crate::rate_limit::limiter::{ChargeRequest, RateLimiter};
@@ -50,8 +50,12 @@ pub(super) async fn generate(
     let mut route_request = route_builder.build(&call);
     refine_kind(&mut route_request, &client.catalog_cache.catalog());
 
-    let is_pass_through = call.spec.pass_through.is_some();
     let has_media = !call.spec.media.is_empty();
+    if has_media {
+        require_token_media(&client.catalog_cache.catalog(), &mut route_request)?;
+    }
+
+    let is_pass_through = call.spec.pass_through.is_some();
     if is_pass_through {
         // The routing key is not made of tokens, so it must never reach an engine.
         call.spec.prompt = Vec::new();

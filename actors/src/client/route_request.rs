@@ -7,8 +7,8 @@ use std::borrow::Cow;
 
 use starling_ids::RequestId;
 use starling_kv::hash::{HashSeed, block_hash, block_hashes};
-use starling_protocol::constraints::{REVISION_LABEL, RoutingConstraints};
-use starling_protocol::generate::GenerateSpec;
+use starling_protocol::constraints::{NO_TOKEN_MEDIA_LABEL, REVISION_LABEL, RoutingConstraints};
+use starling_protocol::generate::{GenerateError, GenerateSpec};
 use starling_protocol::model::{ModelCard, ModelVersion, PYTHON_ARCHITECTURE, VersionedModel};
 use starling_protocol::phase::{KV_CONNECTOR_LABEL, RESUMES_OUTPUT_LABEL};
 use starling_protocol::request_kind::RequestKind;
@@ -137,6 +137,35 @@ pub(super) fn refine_kind(request: &mut RouteRequest, catalog: &Catalog) {
     kind.has_unshared_adapter = request.constraints.adapter.is_some()
         && !all_have(REVISION_LABEL)
         && all_have(KV_CONNECTOR_LABEL);
+}
+
+/// Restricts `request` to the workers that take media with token IDs. If the model has none, an
+/// engine's refusal tells the gateway to stop trying.
+pub(super) fn require_token_media(
+    catalog: &Catalog,
+    request: &mut RouteRequest,
+) -> Result<(), GenerateError> {
+    let Some(model) = catalog.models.get(&request.model) else {
+        return Ok(());
+    };
+    let constraints = &mut request.constraints;
+    let was_routable = model.has_eligible_worker(constraints);
+
+    let mut decoders = model
+        .workers
+        .iter()
+        .filter(|worker| worker.role.can_decode());
+    constraints.token_media =
+        decoders.any(|worker| !worker.labels.contains_key(NO_TOKEN_MEDIA_LABEL));
+
+    if was_routable && !model.has_eligible_worker(constraints) {
+        // Without the media `param`, only this request falls back to pass-through.
+        return Err(GenerateError::Invalid {
+            message: "no eligible worker takes media with token IDs".to_owned(),
+            param: None,
+        });
+    }
+    Ok(())
 }
 
 /// Returns the key that selects among model versions and adapter digests.

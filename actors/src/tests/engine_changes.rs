@@ -14,10 +14,12 @@ use starling_cluster::discovery::Instance;
 use starling_cluster::transport::stream::Context;
 use starling_engine::{ConnectorStatus, SequenceError, SubmitError, UnavailableError};
 use starling_ids::{RequestId, TokenId};
+use starling_protocol::constraints::NO_TOKEN_MEDIA_LABEL;
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::health::WorkerStats;
+use starling_protocol::media::{Media, MediaDigest, MediaItem, Modality};
 use starling_protocol::phase::{KV_CONNECTOR_LABEL, PHASE_LABEL, WEIGHTS_EPOCH_LABEL};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -588,4 +590,36 @@ async fn stream_with_output_moves_on_from_an_engine_that_refuses_its_media() {
 
     assert_eq!(read_tokens(stream).await.unwrap(), OUTPUT[1..]);
     fixture.assert_no_errors_counted().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn media_avoids_a_worker_without_the_token_endpoint() {
+    let fixture = Fixture::start(2).await;
+    fixture.model.edit(0, |script| {
+        script.identity.lacks_token_media = true;
+        script.error = Some(SequenceError::Media("scripted".to_owned()));
+    });
+    fixture.wait_for_label(0, NO_TOKEN_MEDIA_LABEL, "on").await;
+
+    let send_image = |mut call: GenerateCall| {
+        call.spec.media = vec![MediaItem {
+            media: Media {
+                modality: Modality::Image,
+                url: "data:,a".into(),
+                digest: MediaDigest(0),
+            },
+            placeholder: 9,
+            span: 2..10,
+        }];
+        fixture.send(call)
+    };
+    for tokens in join_all((0..8).map(|_| send_image(fixture.call()))).await {
+        assert_eq!(tokens.unwrap().unwrap(), OUTPUT);
+    }
+
+    let pinned = send_image(fixture.pinned_call()).await.unwrap();
+    assert!(
+        matches!(pinned, Err(GenerateError::Invalid { param: None, .. })),
+        "{pinned:?}"
+    );
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use starling_cluster::discovery::{Lifecycle, MAX_LABEL_BYTES};
 use starling_engine::{ConnectorStatus, EngineIdentity, UnavailableError};
-use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels};
+use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels, NO_TOKEN_MEDIA_LABEL};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
@@ -321,6 +321,10 @@ impl WorkerState {
                 self.connector.as_ref().map(ToString::to_string),
             ),
             (RESUMES_OUTPUT_LABEL, has_connector.then(|| "on".to_owned())),
+            (
+                NO_TOKEN_MEDIA_LABEL,
+                self.identity.lacks_token_media.then(|| "on".to_owned()),
+            ),
         ];
         let known = values.into_iter().filter_map(|(key, value)| {
             let value = value.filter(|value| !value.is_empty())?;

@@ -127,6 +127,8 @@ pub struct EngineIdentity {
     pub configuration: String,
     /// All of the engine's LoRA adapters.
     pub adapters: LoraAdapters,
+    /// Whether the server is known to lack the endpoint that takes media with token IDs.
+    pub lacks_token_media: bool,
 }
 
 /// Whether an engine's KV connector is in use, and on what evidence.

@@ -49,9 +49,11 @@ pub(super) fn plan_prefill(
         return None;
     }
 
-    let has_adapter = |slot: WorkerSlot| {
+    let is_capable = |slot: WorkerSlot| {
         let constraints = ctx.request.constraints.zip(workers.labels(slot));
-        constraints.is_none_or(|(constraints, labels)| constraints.matches_adapter(labels))
+        constraints.is_none_or(|(constraints, labels)| {
+            constraints.matches_adapter(labels) && constraints.matches_media(labels)
+        })
     };
     // A worker that is ejected or has failed this request is the last resort.
     let has_failed = |slot: WorkerSlot| {
@@ -65,7 +67,7 @@ pub(super) fn plan_prefill(
             && group(workers, slot) == group(workers, decode)
             && (!ctx.is_excluded(slot) || (is_required && has_failed(slot)))
             && tolerates_taints(ctx, slot)
-            && has_adapter(slot)
+            && is_capable(slot)
     };
 
     let mut scorer = LatencyScorer::default();

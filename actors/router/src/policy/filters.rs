@@ -74,8 +74,8 @@ impl Filter for PinnedWorkerFilter {
     }
 }
 
-/// Excludes workers that do not match the request's label selector, revision or LoRA adapter, or
-/// that have a taint which the request does not tolerate.
+/// Excludes workers that do not match the request's label selector, revision, LoRA adapter or
+/// media, or that have a taint which the request does not tolerate.
 #[derive(Debug, Clone, Default)]
 pub struct ConstraintFilter {
     matches: LabelMatches,
@@ -90,7 +90,7 @@ impl Filter for ConstraintFilter {
         let unconstrained = RoutingConstraints::default();
         let constraints = ctx.request.constraints.unwrap_or(&unconstrained);
         let has_taints = ctx.workers.has_taints();
-        if !constraints.is_restricted() && !has_taints {
+        if !constraints.is_restricted() && !constraints.token_media && !has_taints {
             return false;
         }
         // An invalid selector matches no worker. The gateway validates selectors, but other clients
@@ -103,6 +103,7 @@ impl Filter for ConstraintFilter {
             matches!(&selector, Ok(selector) if selector.matches(labels))
                 && constraints.matches_revision(labels)
                 && constraints.matches_adapter(labels)
+                && constraints.matches_media(labels)
                 && (!has_taints || constraints.tolerates(labels))
         })
     }

@@ -13,6 +13,7 @@ use super::sglang_phase::SglangPhase;
 use crate::discovery::{DiscoveryError, get_sglang_info};
 use crate::http::HttpError;
 use crate::protocol::EngineProtocol;
+use crate::protocol::media::VLLM_MEDIA_PATH;
 use crate::server_metrics;
 use crate::server_state::provenance::{Provenance, WeightInfo};
 use crate::server_state::{ServerPhase, ServerState, configuration};
@@ -101,6 +102,10 @@ impl Observer {
                 let answer = self.context.poll_json("/is_paused").await;
                 self.has_dev_routes = answer.is_none_or(|answer| answer["is_paused"].is_boolean());
                 self.settings = self.fetch_vllm_settings().await?;
+
+                // A route that exists answers GET with status 405.
+                let answer = client.get(VLLM_MEDIA_PATH, POLL_TIMEOUT).await;
+                self.state.lacks_token_media = matches!(answer, Ok((404, _)));
             }
             _ => {}
         }

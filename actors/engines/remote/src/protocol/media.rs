@@ -14,6 +14,9 @@ use starling_protocol::media::{MediaItem, collapse, toggle_marks};
 use super::json_fields::{parse_count, parse_token_ids};
 use super::types::HttpRequest;
 
+/// vLLM serves this route only with `--enable-scale-out`.
+pub(crate) const VLLM_MEDIA_PATH: &str = "/inference/v1/generate";
+
 /// The expanded prompt that the request's block hashes stand for.
 #[derive(Debug)]
 pub(crate) struct ExpectedPrompt(Vec<TokenId>);
@@ -65,7 +68,7 @@ pub(crate) fn convert(
         params["num_prompt_tokens"] = prompt.len().into();
     }
 
-    let path = "/inference/v1/generate";
+    let path = VLLM_MEDIA_PATH;
     Ok(Some((HttpRequest { path, body }, ExpectedPrompt(prompt))))
 }
 

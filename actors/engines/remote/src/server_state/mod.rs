@@ -55,6 +55,7 @@ pub(crate) struct ServerState {
     /// See [`configuration::digest`].
     pub(crate) configuration: String,
     pub(crate) adapters: BTreeMap<String, Adapter>,
+    pub(crate) lacks_token_media: bool,
     /// The connector's report from which the weights and adapters were identified.
     pub(crate) report: Option<Arc<StateReport>>,
     /// Whether new weights show in the server's API, but only after the fact.
@@ -69,6 +70,7 @@ impl ServerState {
         EngineIdentity {
             weights_epoch: format!("{:012x}", hash_fields([&self.weights]) >> 80),
             configuration: self.configuration.clone(),
+            lacks_token_media: self.lacks_token_media,
             adapters: adapters
                 .map(|(name, adapter)| (name.clone(), adapter.digest.clone()))
                 .collect(),

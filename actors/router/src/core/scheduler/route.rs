@@ -114,6 +114,7 @@ impl PendingRoute {
                 &constraints.revision,
                 &constraints.adapter,
                 &constraints.adapter_digest,
+                constraints.token_media,
             ),
             (
                 &request.failed,
