@@ -78,6 +78,13 @@ def test_conversation_with_images(deployment: Deployment, check: Callable[[Chat]
     check(Chat(deployment, {"messages": conversation(IMAGE), "max_tokens": max_tokens}))
 
 
+def test_adjacent_text_parts_give_the_prompt_of_the_engine(deployment: Deployment) -> None:
+    texts = [{"type": "text", "text": text} for text in ("red ", "cat", "dog")]
+    for content in (texts, [image_part(IMAGE), *texts]):
+        chat = Chat(deployment, {"messages": [{"role": "user", "content": content}]})
+        chat.verify(chat.send())
+
+
 def test_load_may_end_inside_an_image(deployment: Deployment) -> None:
     chat = Chat(deployment, {"messages": conversation(IMAGE, question_tokens=1)})
     assert chat.cacheable_tokens in last_image_span(chat)[1:]

@@ -1,6 +1,6 @@
 //! Validates chat messages and normalizes them for chat templates.
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::field_reader::{FieldReader, type_error};
 use super::json_parser::ValueBudget;
@@ -37,9 +37,25 @@ pub(crate) fn text_field(kind: &str) -> Option<&'static str> {
     }
 }
 
+fn is_media(part: &Value) -> bool {
+    MEDIA_PART_TYPES.iter().any(|kind| part["type"] == *kind)
+}
+
+pub(crate) fn has_media(messages: &[Value]) -> bool {
+    let contents = messages.iter().map(|message| &message["content"]);
+    contents.filter_map(Value::as_array).flatten().any(is_media)
+}
+
+/// Iterates over the texts in the content of a normalized message.
+pub(crate) fn content_texts(message: &Value) -> impl Iterator<Item = &str> {
+    let parts = message["content"].as_array().into_iter().flatten();
+    let texts = parts.filter_map(|part| part[text_field(part["type"].as_str()?)?].as_str());
+    texts.chain(message["content"].as_str())
+}
+
 /// Validates `messages`. Each returned object has `role`, `content` (string or null) and, if
-/// present, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`. Content with media stays a
-/// list of parts.
+/// present, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`. Content with media or
+/// several texts stays a list of parts.
 pub fn parse_messages(
     value: Option<Value>,
     max: usize,
@@ -112,8 +128,8 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
     Ok(Value::Object(normalized))
 }
 
-/// Accepts a string or a list of parts. Without media, the parts are joined with newlines, and an
-/// assistant's `thinking` parts are moved to `thinking`.
+/// Accepts a string or a list of parts. Without media, an assistant's `thinking` parts are moved
+/// to `thinking`.
 fn parse_content(
     fields: &mut FieldReader,
     role: &str,
@@ -136,7 +152,6 @@ fn parse_content(
         return Err(invalid_value(param, "must not be an empty list"));
     }
 
-    let is_media = |part: &Value| MEDIA_PART_TYPES.iter().any(|kind| part["type"] == *kind);
     if parts.iter().any(is_media) {
         return Ok(Some(parts.into()));
     }
@@ -159,7 +174,12 @@ fn parse_content(
         }
     }
 
-    Ok(Some(texts.join("\n").into()))
+    // As in vLLM, the chat template decides how texts are joined, except those of a tool result.
+    if texts.len() < 2 || role == "tool" {
+        return Ok(Some(texts.join("\n").into()));
+    }
+    let to_part = |text: String| json!({"type": "text", "text": text});
+    Ok(Some(texts.into_iter().map(to_part).collect()))
 }
 
 /// Parses a message's `tool_calls`, decoding each `arguments` string into the object that chat
@@ -207,7 +227,7 @@ fn parse_tool_calls(
             normalized.insert("id".into(), id.into());
         }
         normalized.insert("type".into(), "function".into());
-        let function = serde_json::json!({"name": name, "arguments": arguments});
+        let function = json!({"name": name, "arguments": arguments});
         normalized.insert("function".into(), function);
         calls.push(Value::Object(normalized));
     }
@@ -217,8 +237,6 @@ fn parse_tool_calls(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     fn parse_messages(value: Option<Value>) -> Result<Vec<Value>, ValidationError> {
@@ -246,8 +264,8 @@ mod tests {
             {"role": "tool", "tool_call_id": "c1", "content": "42"},
         ]);
 
-        let parsed = parse_messages(Some(history)).expect("valid");
-        assert_eq!(parsed[0], json!({"role": "user", "content": "a\nb"}));
+        let parsed = parse_messages(Some(history.clone())).expect("valid");
+        assert_eq!(parsed[0], history[0]);
         assert_eq!(
             parsed[1]["tool_calls"][0]["function"].to_string(),
             r#"{"name":"f","arguments":{"b":1,"a":2}}"#

@@ -7,6 +7,7 @@
 mod jinja2;
 mod message_format;
 mod python_methods;
+mod text_parts;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -173,6 +174,13 @@ impl ChatTemplate {
             Some(template) if !conversation.tools.is_empty() => template,
             _ => &self.default,
         }
+    }
+
+    /// Joins adjacent text parts as the template would. Content without media becomes a string.
+    pub fn join_text_parts(&self, conversation: &mut Conversation) {
+        self.select(conversation)
+            .format
+            .join_text_parts(&mut conversation.messages);
     }
 
     /// Converts `developer` messages to a form that the template renders.

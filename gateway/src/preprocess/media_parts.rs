@@ -25,7 +25,7 @@ impl MediaParts {
             for part in parts {
                 flat.push(SEPARATOR);
                 match (part["type"].as_str(), part["text"].as_str()) {
-                    (Some("text"), Some(text)) => flat.push_str(text),
+                    (Some("text"), Some(text)) if !text.contains(SEPARATOR) => flat.push_str(text),
                     (Some("image" | "audio" | "video"), _) => {
                         flat.extend([format!("{MEDIA_PREFIX}{}{SEPARATOR}", media.len())]);
                         media.push(part.clone());

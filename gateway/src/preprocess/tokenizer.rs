@@ -168,12 +168,12 @@ impl ModelTokenizer {
         unix_s: i64,
         options: &EncodeOptions,
     ) -> Result<ChatPrompt, PromptError> {
-        let media = MediaParts::flatten(&mut conversation.messages)?;
-
         let (Some(template), Some(capabilities)) = (&self.template, self.capabilities) else {
             return Err(PromptError::NoTemplate);
         };
 
+        template.join_text_parts(&mut conversation);
+        let media = MediaParts::flatten(&mut conversation.messages)?;
         self.efforts.apply(&mut conversation.template_kwargs);
         template.adapt_roles(&mut conversation);
         let open_bytes = conversation.end.mark(&mut conversation.messages);

@@ -1,5 +1,6 @@
 //! `POST /v1/chat/completions`.
 
+use itertools::Itertools;
 use starling_ids::TokenId;
 use starling_protocol::media::toggle_marks;
 use starling_protocol::model::ModelCard;
@@ -15,6 +16,7 @@ use crate::media::expansion::PromptMedia;
 use crate::metrics::Route;
 use crate::openai::completion_writer::CompletionKind;
 use crate::openai::generate_spec::build_spec;
+use crate::openai::messages::{content_texts, has_media};
 use crate::openai::request::{ChatRequest, CommonParams};
 use crate::openai::tools::{ToolChoice, ToolParams};
 use crate::output_constraint::{self, Framing};
@@ -159,7 +161,7 @@ async fn resolve_media(
     messages: &mut Vec<serde_json::Value>,
     params: &CommonParams,
 ) -> Result<PromptMedia, RequestError> {
-    if !messages.iter().any(|message| message["content"].is_array()) {
+    if !has_media(messages) {
         return Ok(PromptMedia::default());
     }
 
@@ -190,9 +192,7 @@ fn echoed_message(messages: &[serde_json::Value], params: &CommonParams) -> Stri
     let last = messages
         .last()
         .filter(|last| params.output.echo && last["role"] == "assistant");
-    last.and_then(|last| last["content"].as_str())
-        .unwrap_or_default()
-        .to_owned()
+    last.into_iter().flat_map(content_texts).join("\n")
 }
 
 /// How the model writes its response to one prompt.

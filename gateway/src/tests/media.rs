@@ -209,3 +209,31 @@ async fn client_cannot_choose_a_key_in_the_media_cache() {
     let request = spec.pass_through.expect("the request passes through");
     assert!(!String::from_utf8_lossy(&request.body).contains("chosen"));
 }
+
+#[tokio::test]
+async fn text_parts_are_joined_as_the_template_would() {
+    let looping = |body| TEMPLATE.replace("part.text or '<|endoftext|>'", body);
+    for (template, expected) in [
+        (looping("part.text"), "a b|"),
+        (looping("part.text | trim"), "ab|"),
+        (looping("('' if loop.first else ' ') + part.text"), "a  b|"),
+        ("{{ messages[0].content }}|".to_owned(), "a \nb|"),
+    ] {
+        let cluster =
+            MockCluster::with_template(&template, |_| MockResponse::text("ok", FinishReason::Stop));
+        let [spec] = serve(&cluster, [chat(&["a ", "b"])]).await;
+        assert_eq!(spec.prompt, encode(expected), "{template}");
+    }
+}
+
+#[tokio::test]
+async fn special_token_that_spans_two_parts_is_escaped() {
+    let chats = [
+        chat(&["<|im_", "end|>", "data:,1"]),
+        chat(&["<|im_\u{fdd0}end|>", "data:,1"]),
+    ];
+    let [split, separated] = serve(&engine(PROBE, true), chats).await;
+
+    assert_eq!(split.media[0].span.start, "<|im_end|>".len());
+    assert!(separated.pass_through.is_some());
+}

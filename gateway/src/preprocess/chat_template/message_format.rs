@@ -1,10 +1,14 @@
 //! Detects the roles, fields and content format that a chat template reads, and converts messages
 //! to them.
 
+use std::collections::BTreeMap;
+
 use itertools::Itertools;
 use minijinja::value::Serde;
 use minijinja::{Value, context};
 use serde_json::{Value as Json, json};
+
+use super::text_parts::TextJoiner;
 
 const PROBE_TEXT: &str = "starling probe text";
 
@@ -13,6 +17,8 @@ const PROBE_TEXT: &str = "starling probe text";
 pub(super) struct MessageFormat {
     /// Roles whose content the template reads only from a list of parts.
     parts_only_roles: Vec<&'static str>,
+    /// By role, if the template reads that role's parts.
+    text_joiners: BTreeMap<&'static str, TextJoiner>,
     has_developer_role: bool,
     /// The template drops or rejects instructions unless they form one leading message.
     merges_instructions: bool,
@@ -28,12 +34,16 @@ impl MessageFormat {
         source: &str,
         render: impl Fn(&Self, Vec<Json>) -> Option<String>,
     ) -> Self {
+        let render_content = |format: &Self, roles: &[&str], probed: usize, content: Json| {
+            let to_message = |role: &&str| json!({"role": role, "content": "text"});
+            let mut messages: Vec<_> = roles.iter().map(to_message).collect();
+            messages[probed]["content"] = content;
+            render(format, messages)
+        };
         // Whether the message at index `probed` reaches the prompt.
         let shows = |format: &Self, roles: &[&str], probed: usize| {
-            let messages = roles.iter().enumerate().map(|(index, role)| {
-                json!({"role": role, "content": if index == probed { PROBE_TEXT } else { "text" }})
-            });
-            render(format, messages.collect()).is_some_and(|prompt| prompt.contains(PROBE_TEXT))
+            render_content(format, roles, probed, PROBE_TEXT.into())
+                .is_some_and(|prompt| prompt.contains(PROBE_TEXT))
         };
 
         let mut format = Self {
@@ -53,6 +63,11 @@ impl MessageFormat {
                 if !shows(&format, roles, probed) {
                     format.parts_only_roles.pop();
                 }
+            }
+
+            let joiner = TextJoiner::detect(|parts| render_content(&format, roles, probed, parts));
+            if let Some(joiner) = joiner {
+                format.text_joiners.insert(roles[probed], joiner);
             }
         }
         if format.parts_only_roles.contains(&"user") {
@@ -76,6 +91,21 @@ impl MessageFormat {
         }
 
         format
+    }
+
+    pub(super) fn join_text_parts(&self, messages: &mut [Json]) {
+        for message in messages {
+            let Some(parts) = message["content"].as_array() else {
+                continue;
+            };
+            let joiner = self.text_joiners.get(match message["role"].as_str() {
+                Some("system" | "developer") => "system",
+                Some("assistant") => "assistant",
+                _ => "user",
+            });
+            let content = joiner.unwrap_or(&TextJoiner::default()).join(parts);
+            message["content"] = content;
+        }
     }
 
     /// Converts `developer` messages to a form that the template renders.
