@@ -205,7 +205,8 @@ fn replace_all(
     out
 }
 
-fn any_string(value: &Json, predicate: &impl Fn(&str) -> bool) -> bool {
+/// Whether any string or key in `value` satisfies `predicate`.
+pub(crate) fn any_string(value: &Json, predicate: &impl Fn(&str) -> bool) -> bool {
     match value {
         Json::String(text) => predicate(text),
         Json::Array(items) => items.iter().any(|item| any_string(item, predicate)),

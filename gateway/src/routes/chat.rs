@@ -1,5 +1,7 @@
 //! `POST /v1/chat/completions`.
 
+use std::sync::Arc;
+
 use itertools::Itertools;
 use starling_ids::TokenId;
 use starling_protocol::media::toggle_marks;
@@ -7,7 +9,7 @@ use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::ProcessingMode;
 
 use super::dispatch::ApiRequest;
-use super::media::MediaResolver;
+use super::media::{MediaResolver, reject_placeholders};
 use super::prompt_output::{self, PromptTexts};
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
@@ -25,7 +27,9 @@ use crate::postprocess::MessageParserConfig;
 use crate::postprocess::reasoning_parser::ReasoningConfig;
 use crate::postprocess::tool_parsers::{ToolFormat, ToolParserConfig, next_call_number};
 use crate::preprocess::prompt_options::max_tokenize_len;
-use crate::preprocess::{ChatPrompt, Conversation, EncodeOptions, PromptEnd, PromptError};
+use crate::preprocess::{
+    ChatPrompt, Conversation, EncodeOptions, ModelTokenizer, PromptEnd, PromptError,
+};
 use crate::preprocessed::PreprocessedRequest;
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, unix_time_secs};
@@ -51,9 +55,13 @@ impl ApiRequest for ChatRequest {
         card: ModelCard,
         resolver: Option<&mut MediaResolver<'_>>,
     ) -> Result<PreprocessedRequest, RequestError> {
+        let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
+        if has_media(&self.messages) {
+            self = Box::pin(check_placeholders(app, permit, self, tokenizer.clone())).await?;
+        }
+
         let mut tools = self.tools;
         let mut params = self.params;
-        let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
 
         let job_tokenizer = tokenizer.clone();
@@ -153,6 +161,17 @@ impl ApiRequest for ChatRequest {
             prompt_outputs: Vec::from_iter(prompt_output),
         })
     }
+}
+
+async fn check_placeholders(
+    app: &AppState,
+    permit: &AdmissionPermit,
+    request: ChatRequest,
+    tokenizer: Arc<ModelTokenizer>,
+) -> Result<ChatRequest, RequestError> {
+    let job = move || reject_placeholders(&request, &tokenizer).map(|()| request);
+    let checking = app.pool.run(permit.tenant(), permit.body_bytes(), job);
+    Ok(checking.await??)
 }
 
 async fn resolve_media(

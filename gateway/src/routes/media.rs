@@ -10,7 +10,7 @@ use starling_ids::{RequestId, TokenId};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
-use starling_protocol::media::{MEDIA_PARAM, Media, MediaDigest};
+use starling_protocol::media::{MEDIA_PARAM, Media, MediaDigest, Modality};
 use starling_protocol::model::{ModelCard, ModelVersion};
 use starling_protocol::pass_through::ProcessingMode;
 use starling_protocol::routing::ClientTimeouts;
@@ -23,9 +23,12 @@ use crate::generation::output_stream::RequestMeta;
 use crate::media::cache::FallbackScope;
 use crate::media::expansion::{Expansion, ProbePrompt, PromptMedia, probe_messages};
 use crate::media::parts::take_media;
-use crate::openai::request::CommonParams;
+use crate::openai::messages::content_texts;
+use crate::openai::request::{ChatRequest, CommonParams};
+use crate::openai::validate::{ValidationError, invalid_value};
 use crate::pass_through::request::build_tokenize_spec;
-use crate::preprocess::PromptError;
+use crate::preprocess::special_tokens::any_string;
+use crate::preprocess::{ModelTokenizer, PromptError};
 use crate::state::{AppState, unix_time_secs};
 
 /// The items of one request that engines process at a time.
@@ -189,6 +192,37 @@ impl MediaResolver<'_> {
         Fallback::MediaPassThrough.record();
         true
     }
+}
+
+/// Rejects text that an engine would take for one more media item. Escaping is not enough, because
+/// SGLang decodes the token IDs and the request may pass through.
+pub(super) fn reject_placeholders(
+    request: &ChatRequest,
+    tokenizer: &ModelTokenizer,
+) -> Result<(), ValidationError> {
+    // A placeholder may span several parts.
+    let concatenate = |message| Value::String(content_texts(message).map(str::trim).collect());
+    let texts: Vec<_> = request.messages.iter().map(concatenate).collect();
+    let kwargs = std::slice::from_ref(&request.template_kwargs);
+    let fields: [(&str, &[Value]); 4] = [
+        ("messages", &texts),
+        ("messages", &request.messages),
+        ("tools", &request.tools.definitions),
+        ("chat_template_kwargs", kwargs),
+    ];
+
+    let modalities = [Modality::Image, Modality::Audio, Modality::Video].into_iter();
+    let prompts = modalities.filter_map(|modality| ProbePrompt::render(tokenizer, modality, 0));
+    for token in prompts.flat_map(|prompt| prompt.media_tokens(tokenizer)) {
+        let has_token = |text: &str| text.contains(token.as_str());
+        for (param, values) in fields {
+            if values.iter().any(|value| any_string(value, &has_token)) {
+                let rule = format!("contains the media placeholder `{token}` as text; remove it");
+                return Err(invalid_value(param, rule));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn mismatch(reason: &str) -> GenerateError {

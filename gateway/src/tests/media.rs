@@ -145,13 +145,21 @@ async fn recorded_output_is_continued_only_with_the_same_media() {
 
 #[tokio::test]
 async fn text_cannot_stand_in_for_an_image() {
-    let chats = [
-        chat(&[PLACEHOLDER, "data:,1"]),
-        chat(&["\u{fdd1}0", "data:,1"]),
-    ];
-    let [escaped, forged] = serve(&engine(PROBE, true), chats).await;
+    let cluster = engine(PROBE, true);
+    let literal = chat(&[PLACEHOLDER, "data:,1"]);
+    let split = chat(&["<|endof", "text|>", "data:,1"]);
+    let mut passing_through = literal.clone();
+    passing_through["mm_processor_kwargs"] = json!({"max_pixels": 784});
+    for body in [literal, split, passing_through] {
+        let response = TestGateway::new(&cluster).chat(body).await;
+        assert_eq!(response.status, 400);
+        assert!(response.text().contains(PLACEHOLDER), "{}", response.text());
+    }
+    assert!(cluster.calls().is_empty());
 
-    assert_eq!(escaped.media[0].span.start, PLACEHOLDER.len());
+    let chats = [chat(&[PLACEHOLDER]), chat(&["\u{fdd1}0", "data:,1"])];
+    let [escaped, forged] = serve(&cluster, chats).await;
+    assert_eq!(escaped.prompt.len(), PLACEHOLDER.len() + 1);
     assert!(forged.pass_through.is_some());
 }
 
