@@ -142,6 +142,18 @@ def shared(release: str) -> Iterator[SharedDeployment]:
 
 
 @pytest.mark.vllm
+@pytest.mark.parametrize("check", [capabilities.check_failover, capabilities.check_migration])
+def test_image_with_schema_penalties_and_lora(
+    shared: SharedDeployment, check: Callable[[Chat], None]
+) -> None:
+    kinds = {kind.name: kind for kind in KINDS}
+    chat = kinds["JSON schema"].chat(shared.configure("auto", ("both", "both")), LONG_ANSWER_TOKENS)
+    for name in ["Image", "Penalties", "LoRA"]:
+        chat = chat.with_params(**kinds[name].params)
+    check(chat)
+
+
+@pytest.mark.vllm
 @pytest.mark.parametrize(("kind", "capability"), CELLS, ids=slug)
 def test_cell(shared: SharedDeployment, kind: Kind, capability: Capability) -> None:
     chat = kind.chat(shared.configure(kind.processing, capability.roles), capability.max_tokens)
