@@ -101,6 +101,7 @@ fn plan_remote_prefill(
             && role(slot).can_prefill()
             && (role(slot) == WorkerRole::Prefill || role(decode) == WorkerRole::Decode)
             && can_transfer(ctx, slot)
+            && can_compute_prompt(ctx, slot)
     };
     let plan = |prefill: WorkerSlot| {
         let (rate, path) = transfer_rate(ctx, prefill, decode)?;
@@ -167,6 +168,14 @@ fn has_long_prefill(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
 /// Returns whether a worker may take part in a KV transfer for this request.
 fn can_transfer(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
     ctx.workers.can_transfer(slot) && !ctx.is_excluded(slot) && tolerates_taints(ctx, slot)
+}
+
+/// Returns whether a worker has the request's LoRA adapter and takes its media.
+fn can_compute_prompt(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
+    let constraints = ctx.request.constraints.zip(ctx.workers.labels(slot));
+    constraints.is_none_or(|(constraints, labels)| {
+        constraints.matches_adapter(labels) && constraints.matches_media(labels)
+    })
 }
 
 fn tolerates_taints(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {

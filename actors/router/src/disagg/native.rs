@@ -5,7 +5,9 @@
 
 use starling_protocol::disagg::WorkerRole;
 
-use super::{DISAGG_COST_TOLERANCE, KvSourcePlan, has_long_prefill, tolerates_taints};
+use super::{
+    DISAGG_COST_TOLERANCE, KvSourcePlan, can_compute_prompt, has_long_prefill, tolerates_taints,
+};
 use crate::catalog::{NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL};
 use crate::policy::{LatencyScorer, Scorer, ScoringContext};
 use crate::workers::offloaded_hits::TierReads;
@@ -49,12 +51,6 @@ pub(super) fn plan_prefill(
         return None;
     }
 
-    let is_capable = |slot: WorkerSlot| {
-        let constraints = ctx.request.constraints.zip(workers.labels(slot));
-        constraints.is_none_or(|(constraints, labels)| {
-            constraints.matches_adapter(labels) && constraints.matches_media(labels)
-        })
-    };
     // A worker that is ejected or has failed this request is the last resort.
     let has_failed = |slot: WorkerSlot| {
         let mut failed = ctx.request.failed.iter();
@@ -67,7 +63,7 @@ pub(super) fn plan_prefill(
             && group(workers, slot) == group(workers, decode)
             && (!ctx.is_excluded(slot) || (is_required && has_failed(slot)))
             && tolerates_taints(ctx, slot)
-            && is_capable(slot)
+            && can_compute_prompt(ctx, slot)
     };
 
     let mut scorer = LatencyScorer::default();

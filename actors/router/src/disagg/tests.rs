@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
+use starling_protocol::constraints::NO_TOKEN_MEDIA_LABEL;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::StepRates;
 
@@ -114,6 +115,27 @@ fn short_and_mostly_cached_prompts_prefill_locally() {
             .source,
         None
     );
+}
+
+#[test]
+fn media_avoids_a_prefill_worker_without_the_token_endpoint() {
+    for token_media in [false, true] {
+        let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
+        let labels = [(NO_TOKEN_MEDIA_LABEL.to_owned(), "on".to_owned())];
+        router.set_labels(&worker(0), &std::sync::Arc::new(labels.into()));
+
+        let constraints = RoutingConstraints {
+            token_media,
+            ..RoutingConstraints::default()
+        };
+        let request = SchedulingRequest {
+            constraints: Some(&constraints),
+            ..request(1_500)
+        };
+        let decision = router.select_worker(&request, &[], Duration::ZERO);
+        let source = decision.expect("a worker is available").source;
+        assert_eq!(source.is_none(), token_media);
+    }
 }
 
 #[test]

@@ -213,7 +213,9 @@ impl Allocator {
                 !workers.limits[*slot].role.can_decode()
                     && workers.is_healthy(*slot)
                     && workers.labels(*slot).is_some_and(|labels| {
-                        constraints.matches_adapter(labels) && constraints.tolerates(labels)
+                        constraints.matches_adapter(labels)
+                            && constraints.matches_media(labels)
+                            && constraints.tolerates(labels)
                     })
             };
             let holders: Vec<_> = workers.occupied_slots().filter(is_holder).collect();
