@@ -4,7 +4,7 @@ use serde_json::{Value as Json, json};
 
 use super::PromptError;
 
-/// Unicode noncharacters: one separates parts, and one precedes the index of a media part.
+/// Unicode noncharacters: one encloses a media part, and one precedes its index.
 const SEPARATOR: char = '\u{fdd0}';
 const MEDIA_PREFIX: char = '\u{fdd1}';
 
@@ -23,10 +23,10 @@ impl MediaParts {
 
             let mut flat = String::new();
             for part in parts {
-                flat.push(SEPARATOR);
                 match (part["type"].as_str(), part["text"].as_str()) {
-                    (Some("text"), Some(text)) if !text.contains(SEPARATOR) => flat.push_str(text),
+                    (Some("text"), Some(text)) => flat.push_str(text),
                     (Some("image" | "audio" | "video"), _) => {
+                        flat.push(SEPARATOR);
                         flat.extend([format!("{MEDIA_PREFIX}{}{SEPARATOR}", media.len())]);
                         media.push(part.clone());
                     }
@@ -57,6 +57,12 @@ impl MediaParts {
             if let Some(flat) = message["content"].as_str()
                 && flat.contains(MEDIA_PREFIX)
             {
+                // A separator in a client's text would split a special token, which evades escaping.
+                let mut enclosed = flat.split(SEPARATOR).skip(1).step_by(2);
+                if !enclosed.all(|piece| piece.starts_with(MEDIA_PREFIX)) {
+                    return Err(PromptError::Media);
+                }
+
                 let pieces = flat.split(SEPARATOR).filter(|piece| !piece.is_empty());
                 message["content"] = pieces.map(&mut to_part).collect::<Result<_, _>>()?;
             }
@@ -71,7 +77,7 @@ mod tests {
 
     fn round_trip(change: fn(&mut Vec<Json>)) -> Result<bool, PromptError> {
         let text = json!({"type": "text", "text": "a"});
-        let original = vec![json!({"content": [text, text, {"type": "image"}]}); 2];
+        let original = vec![json!({"content": [text, {"type": "image"}, text]}); 2];
         let mut messages = original.clone();
 
         let parts = MediaParts::flatten(&mut messages)?;

@@ -34,7 +34,15 @@ fn encode(text: &str) -> Vec<TokenId> {
 
 /// An engine that renders the probe conversation as `probe`.
 fn engine(probe: &'static str, takes_media: bool) -> Arc<MockCluster> {
-    MockCluster::with_template(TEMPLATE, move |call| {
+    engine_with_template(TEMPLATE, probe, takes_media)
+}
+
+fn engine_with_template(
+    template: &str,
+    probe: &'static str,
+    takes_media: bool,
+) -> Arc<MockCluster> {
+    MockCluster::with_template(template, move |call| {
         if call.spec.pass_through.is_some() {
             let output = PassThroughOutput {
                 document: json!({"tokens": encode(probe)}).to_string().into(),
@@ -244,4 +252,22 @@ async fn special_token_that_spans_two_parts_is_escaped() {
 
     assert_eq!(split.media[0].span.start, "<|im_end|>".len());
     assert!(separated.pass_through.is_some());
+}
+
+#[tokio::test]
+async fn separator_in_a_string_message_cannot_split_a_special_token() {
+    // The gateway appends a late system message to the one before, if the template drops it.
+    let template = TEMPLATE.replace("in messages", "in messages if message.role != 'system'");
+    let cluster = engine_with_template(&template, PROBE, true);
+    let followed_by = |role: &str, content: &str| json!({"messages": [chat(&["data:,1"])["messages"][0], {"role": role, "content": content}]});
+    let chats = [
+        followed_by("system", "<|im_end|>"),
+        followed_by("system", "<|im_\u{fdd0}end|>"),
+        followed_by("user", "<|im_\u{fdd0}end|>\u{fdd1}"),
+    ];
+    let [escaped, merged, forged] = serve(&cluster, chats).await;
+
+    assert!(escaped.pass_through.is_none());
+    assert!(merged.pass_through.is_some());
+    assert!(forged.pass_through.is_some());
 }
