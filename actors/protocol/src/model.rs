@@ -42,6 +42,8 @@ pub struct ModelCard {
 
 /// The [`ModelCard::architecture`] of a model that a Python generator serves.
 pub const PYTHON_ARCHITECTURE: &str = "python";
+/// The [`ModelCard::architecture`] of a model that SGLang serves.
+pub const SGLANG_ARCHITECTURE: &str = "sglang";
 /// The architectures of the embedded and simulated engines, which restore grammars and penalties.
 pub const IN_PROCESS_ARCHITECTURES: [&str; 2] = ["llama", "simulated"];
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use itertools::Itertools;
 use starling_ids::TokenId;
 use starling_protocol::media::toggle_marks;
-use starling_protocol::model::ModelCard;
+use starling_protocol::model::{ModelCard, SGLANG_ARCHITECTURE};
 use starling_protocol::pass_through::ProcessingMode;
 
 use super::dispatch::ApiRequest;
@@ -53,11 +53,19 @@ impl ApiRequest for ChatRequest {
         app: &AppState,
         permit: &mut AdmissionPermit,
         card: ModelCard,
-        resolver: Option<&mut MediaResolver<'_>>,
+        mut resolver: Option<&mut MediaResolver<'_>>,
     ) -> Result<PreprocessedRequest, RequestError> {
         let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
-        if has_media(&self.messages) {
-            self = Box::pin(check_placeholders(app, permit, self, tokenizer.clone())).await?;
+        if let Some(resolver) = resolver.as_deref_mut()
+            && has_media(&self.messages)
+        {
+            self = Box::pin(check_placeholders(
+                resolver,
+                permit,
+                self,
+                tokenizer.clone(),
+            ))
+            .await?;
         }
 
         let mut tools = self.tools;
@@ -163,15 +171,24 @@ impl ApiRequest for ChatRequest {
     }
 }
 
+/// Keeps a media placeholder in the text from reaching an engine unescaped.
 async fn check_placeholders(
-    app: &AppState,
+    resolver: &mut MediaResolver<'_>,
     permit: &AdmissionPermit,
     request: ChatRequest,
     tokenizer: Arc<ModelTokenizer>,
 ) -> Result<ChatRequest, RequestError> {
-    let job = move || reject_placeholders(&request, &tokenizer).map(|()| request);
-    let checking = app.pool.run(permit.tenant(), permit.body_bytes(), job);
-    Ok(checking.await??)
+    let job = move || (reject_placeholders(&request, &tokenizer), request);
+    let pool = &resolver.app.pool;
+    let (result, request) = pool.run(permit.tenant(), permit.body_bytes(), job).await?;
+
+    // SGLang decodes the token IDs, which undoes the escaping.
+    if resolver.card.architecture == SGLANG_ARCHITECTURE {
+        result?;
+    } else {
+        resolver.placeholder_error = result.err();
+    }
+    Ok(request)
 }
 
 async fn resolve_media(

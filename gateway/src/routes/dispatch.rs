@@ -336,6 +336,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 meta,
                 card: &served_model.card,
                 resolved: None,
+                placeholder_error: None,
             };
 
             let span = request_span!(context.trace_parent.as_deref(), "preprocess");
@@ -383,6 +384,10 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 _ => return Err(failure),
             };
             permit = failure.permit;
+
+            if let Some(error) = media.placeholder_error.map(RequestError::from) {
+                return Err(FailedRequest { error, permit });
+            }
         }
     }
 

@@ -41,6 +41,8 @@ pub(crate) struct MediaResolver<'a> {
     pub(super) card: &'a ModelCard,
     /// Set once the request is known to have media.
     pub(super) resolved: Option<(FallbackScope, Vec<MediaDigest>)>,
+    /// Set if the text has a media placeholder, which pass-through would not escape.
+    pub(super) placeholder_error: Option<ValidationError>,
 }
 
 impl MediaResolver<'_> {
@@ -194,8 +196,7 @@ impl MediaResolver<'_> {
     }
 }
 
-/// Rejects text that an engine would take for one more media item. Escaping is not enough, because
-/// SGLang decodes the token IDs and the request may pass through.
+/// Rejects text that an engine would take for one more media item, unless it is escaped.
 pub(super) fn reject_placeholders(
     request: &ChatRequest,
     tokenizer: &ModelTokenizer,

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use starling_ids::TokenId;
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
 use starling_protocol::media::{MEDIA_PARAM, toggle_marks};
+use starling_protocol::model::SGLANG_ARCHITECTURE;
 use starling_protocol::pass_through::{EngineApi, PassThroughOutput};
 use starling_protocol::sampling::FinishReason;
 
@@ -153,22 +154,41 @@ async fn recorded_output_is_continued_only_with_the_same_media() {
 
 #[tokio::test]
 async fn text_cannot_stand_in_for_an_image() {
-    let cluster = engine(PROBE, true);
+    let chats = [
+        chat(&[PLACEHOLDER, "data:,1"]),
+        chat(&["\u{fdd1}0", "data:,1"]),
+    ];
+    let [escaped, forged] = serve(&engine(PROBE, true), chats).await;
+
+    assert_eq!(escaped.media[0].span.start, PLACEHOLDER.len());
+    assert!(forged.pass_through.is_some());
+}
+
+#[tokio::test]
+async fn placeholder_in_the_text_is_rejected_where_an_engine_would_misread_it() {
+    let sglang = || engine(PROBE, true).with_architecture(SGLANG_ARCHITECTURE);
     let literal = chat(&[PLACEHOLDER, "data:,1"]);
-    let split = chat(&["<|endof", "text|>", "data:,1"]);
     let mut passing_through = literal.clone();
     passing_through["mm_processor_kwargs"] = json!({"max_pixels": 784});
-    for body in [literal, split, passing_through] {
+
+    for (cluster, body, expected) in [
+        (sglang(), literal.clone(), vec![]),
+        (sglang(), chat(&["<|endof", "text|>", "data:,1"]), vec![]),
+        (engine(PROBE, true), passing_through, vec![]),
+        (
+            engine(PROBE, false),
+            literal,
+            vec![Some(EngineApi::Tokenize), None],
+        ),
+    ] {
         let response = TestGateway::new(&cluster).chat(body).await;
         assert_eq!(response.status, 400);
         assert!(response.text().contains(PLACEHOLDER), "{}", response.text());
+        assert_eq!(endpoints(&cluster), expected);
     }
-    assert!(cluster.calls().is_empty());
 
-    let chats = [chat(&[PLACEHOLDER]), chat(&["\u{fdd1}0", "data:,1"])];
-    let [escaped, forged] = serve(&cluster, chats).await;
-    assert_eq!(escaped.prompt.len(), PLACEHOLDER.len() + 1);
-    assert!(forged.pass_through.is_some());
+    let [without_media] = serve(&sglang(), [chat(&[PLACEHOLDER])]).await;
+    assert_eq!(without_media.prompt.len(), PLACEHOLDER.len() + 1);
 }
 
 #[tokio::test]
