@@ -78,6 +78,16 @@ pub enum ValidationError {
         /// The model's context length.
         context: usize,
     },
+    /// The field has more text than an engine is asked to tokenize.
+    #[error(
+        "prompt is too long: a request may have {limit} bytes besides media; shorten `{param}`"
+    )]
+    TextTooLong {
+        /// The field that holds the text.
+        param: &'static str,
+        /// The maximum size in bytes.
+        limit: usize,
+    },
 }
 
 /// Builds a [`ValidationError::Value`]. `rule` follows the field name, as in `must be positive`.
@@ -98,7 +108,7 @@ impl ValidationError {
             Self::Type { .. } => "invalid_type",
             Self::Value { .. } => "invalid_value",
             Self::Unsupported { .. } => "unsupported_parameter",
-            Self::PromptTooLong { .. } => "context_length_exceeded",
+            Self::PromptTooLong { .. } | Self::TextTooLong { .. } => "context_length_exceeded",
         }
     }
 
@@ -110,7 +120,7 @@ impl ValidationError {
             Self::Type { param, .. }
             | Self::Value { param, .. }
             | Self::Unsupported { param, .. } => Some(param),
-            Self::PromptTooLong { param, .. } => Some(param),
+            Self::PromptTooLong { param, .. } | Self::TextTooLong { param, .. } => Some(param),
         }
     }
 }

@@ -167,8 +167,10 @@ impl ForwardedFields {
 
         let mut names = ["messages", "input", "documents", "text_2"].into_iter();
         let param = names.find(|name| self.members.contains_key(*name));
-        let rule = format!("is too long: a request may have {MAX_TEXT_BYTES} bytes besides media");
-        Err(invalid_value(param.unwrap_or("prompt"), rule))
+        Err(ValidationError::TextTooLong {
+            param: param.unwrap_or("prompt"),
+            limit: MAX_TEXT_BYTES,
+        })
     }
 
     /// Replaces a reasoning effort that the model's chat template rejects.

@@ -40,9 +40,23 @@ impl Conversation {
         [&self.messages, &self.tools, kwargs]
     }
 
+    fn text_bytes(&self) -> usize {
+        let values = self.client_values().into_iter().flatten();
+        values.map(string_bytes).sum()
+    }
+
     fn client_values_mut(&mut self) -> [&mut [Json]; 3] {
         let kwargs = std::slice::from_mut(&mut self.template_kwargs);
         [&mut self.messages, &mut self.tools, kwargs]
+    }
+}
+
+fn string_bytes(value: &Json) -> usize {
+    match value {
+        Json::String(text) => text.len(),
+        Json::Array(items) => items.iter().map(string_bytes).sum(),
+        Json::Object(members) => members.values().map(string_bytes).sum(),
+        _ => 0,
     }
 }
 

@@ -16,6 +16,7 @@ use super::special_tokens::{AddedTokenMatcher, Segment, TokenEscaper};
 use super::template_capabilities::TemplateCapabilities;
 use super::tokenization_cache::TokenizationCache;
 use super::{ChatPrompt, Conversation, PromptError};
+use crate::limits::MAX_TEXT_BYTES;
 use crate::postprocess::TokenDecoder;
 use crate::postprocess::tool_parsers::ToolFormat;
 
@@ -182,9 +183,18 @@ impl ModelTokenizer {
         media.restore(&mut conversation.messages)?;
 
         let context = options.context_length;
+        let render = |conversation: &Conversation| match template.render(conversation, unix_s) {
+            // Agents compact their history only after a context overflow.
+            Err(PromptError::TemplateLimit(_)) if conversation.text_bytes() > MAX_TEXT_BYTES => {
+                let param = "messages";
+                Err(PromptError::TooLong { param, context })
+            }
+            result => result,
+        };
+
         let needs_escaping = |texts: &[_]| self.special_tokens.occurs_in_json(texts);
         if !conversation.client_values().into_iter().any(needs_escaping) {
-            let rendered = template.render(&conversation, unix_s)?;
+            let rendered = render(&conversation)?;
             self.check_length("messages", &rendered, &TokenEscaper::default(), context)?;
             let ids = self.encode_with_special_tokens(&rendered, options)?;
             return build_chat_prompt(ids, &rendered, suffix_bytes);
@@ -195,7 +205,7 @@ impl ModelTokenizer {
         let escaper =
             TokenEscaper::escape(&self.special_tokens, &mut conversation.client_values_mut())
                 .ok_or_else(no_placeholder)?;
-        let rendered = template.render(&conversation, unix_s)?;
+        let rendered = render(&conversation)?;
         self.check_length("messages", &rendered, &escaper, context)?;
 
         let mut ids = Vec::new();
@@ -266,7 +276,7 @@ impl ModelTokenizer {
         if text.len() <= unchecked_bytes.clamp(CHUNK_BYTES, MAX_UNCHECKED_BYTES) {
             return Ok(());
         }
-        if text.len() > unchecked_bytes.max(crate::limits::MAX_TEXT_BYTES) {
+        if text.len() > unchecked_bytes.max(MAX_TEXT_BYTES) {
             return Err(PromptError::TooLong { param, context });
         }
 

@@ -196,13 +196,19 @@ async fn default_limits_admit_32_mib_of_media_on_every_api() {
 
 #[tokio::test]
 async fn text_of_the_size_of_media_reaches_no_engine() {
-    for mode in [ProcessingMode::Gateway, ProcessingMode::Engine] {
+    for (mode, bytes) in [
+        (ProcessingMode::Engine, 9 << 20),
+        (ProcessingMode::Gateway, 9 << 20),
+        // More than a chat template may write.
+        (ProcessingMode::Gateway, 18 << 20),
+    ] {
         let fixture = Fixture::start(mode, Limits::default()).await;
-        let text = json!({"type": "text", "text": "a".repeat(9 << 20)});
+        let text = json!({"type": "text", "text": "a".repeat(bytes)});
 
         let response = fixture.gateway.chat(with_part(text)).await;
 
         assert_eq!(response.status, 400);
+        assert_eq!(response.json()["error"]["code"], "context_length_exceeded");
         assert!(response.text().contains("too long"), "{}", response.text());
         assert!(fixture.cluster.calls().is_empty());
     }
