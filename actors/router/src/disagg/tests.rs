@@ -495,6 +495,23 @@ fn native_prefill_worker_that_looks_slow_is_measured_again() {
 }
 
 #[test]
+fn model_that_is_slower_than_the_default_rates_stays_disaggregated() {
+    let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
+    let mut now = Duration::ZERO;
+
+    for _ in 0..3 {
+        let decision = router.select_worker(&request(300), &[], now);
+        let decision = decision.expect("a worker is available");
+        assert!(decision.source.is_some(), "at {now:?}");
+
+        now += Duration::from_secs(5);
+        router.check_workers(now);
+        router.record_first_token(decision.reservation, now);
+        router.release(decision.reservation);
+    }
+}
+
+#[test]
 fn single_phase_workers_never_run_the_other_phase() {
     for is_single_phase in [false, true] {
         let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);

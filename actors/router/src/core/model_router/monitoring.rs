@@ -163,12 +163,20 @@ impl ModelRouter {
     }
 
     pub(super) fn observe_first_token(&mut self, id: ReservationId, now: Duration) {
+        let is_prediction_measured = self.workers.has_prefill_rate;
+        let median_ms = Some(self.medians.ttft_ms).filter(|ms| *ms > 0.0);
         let Some(observation) = self.observation_mut(id) else {
             return;
         };
         let slot = observation.slot;
         let dispatched_at = observation.dispatched_at;
         let ttft_ms = elapsed_ms(dispatched_at, now);
+        if !is_prediction_measured {
+            // The default rates are a guess, so only other requests can show that this one is late.
+            let usual_ms = median_ms.unwrap_or(ttft_ms);
+            observation.expected_ttft_ms = observation.expected_ttft_ms.max(usual_ms);
+        }
+
         let wait_ms = (ttft_ms - observation.prefill_ms).max(0.0);
         let lateness_ms = observation.lateness_ms(now);
         let slots = observation.slots();
