@@ -110,6 +110,16 @@ class TestConnector:
         assert generate(engine, [YES_ID], [])
 
 
+def test_sampled_schema_with_a_chunked_prefill_does_not_crash_runner_v1(cluster: Cluster) -> None:
+    engine = cluster.start(TinyLlama, *ENGINE_FLAGS)
+    node = cluster.up(*engine.node_flags)
+
+    params = {"response_format": response_format(SCHEMA), "max_tokens": 400, "temperature": 1}
+    completion = node.chat("word " * 1200, stream=True, **params)
+
+    assert list(json.loads(completion.text)) == SCHEMA["required"]
+
+
 class StallingProxy(ThreadingHTTPServer):
     """Stalls one stream after each number of tokens in `positions`, until it is closed."""
 
@@ -170,7 +180,9 @@ def answer(completion: Completion) -> str:
 
 
 @pytest.mark.parametrize("method", ["connector", full_only("regenerate")])
-def test_streams_survive_a_kill_at_random_positions(cluster: Cluster, method: str) -> None:
+def test_streams_survive_a_kill_at_random_positions(
+    cluster: Cluster, release: str, method: str
+) -> None:
     schema = {"response_format": response_format(SCHEMA), "max_tokens": 400}
     forced = {"type": "function", "function": {"name": "f"}}
     tool = {"tools": tools(SCHEMA), "tool_choice": forced, "max_tokens": 400}
@@ -182,7 +194,7 @@ def test_streams_survive_a_kill_at_random_positions(cluster: Cluster, method: st
 
     def start_engine(name: str) -> Engine:
         flags = connector_flags(cluster.dir / name) if method == "connector" else []
-        return cluster.start(TinyLlama, *ENGINE_FLAGS, *flags)
+        return cluster.start(TinyLlama.on_release(release), *ENGINE_FLAGS, *flags)
 
     def join(name: str, url: str) -> Node:
         flags = ["--role", "worker", "--engine", "vllm", "--engine-url", url, "--max-num-seqs", 64]

@@ -749,7 +749,8 @@ impl Engine for RemoteEngine {
 
     fn submit(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
         protocol::strip_model_defaults(self.protocol, &mut request, self.codec.sampling_defaults);
-        if resume::depends_on_output(self.protocol, &request) {
+        if resume::depends_on_output(self.protocol, &request) && !self.state.observed().has_seed_bug
+        {
             // Another server may have to regenerate the output, for which it needs the same seed.
             request.sampling.is_seed_generated = false;
         }

@@ -45,6 +45,16 @@ pub(crate) fn depends_on_output(protocol: EngineProtocol, request: &SequenceRequ
     request.pass_through.is_none() && (is_sampler_affected || request.structured_output.is_some())
 }
 
+/// Returns whether this vLLM release crashes on a CPU when it splits the prefill of a seeded request.
+/// Its API does not reveal the device.
+pub(crate) fn has_seed_bug(version: &str) -> bool {
+    let mut numbers = version.split('.').map(str::parse::<u32>);
+    matches!(
+        (numbers.next(), numbers.next()),
+        (Some(Ok(0)), Some(Ok(..34)))
+    )
+}
+
 /// Returns the request as it was before it had output.
 pub(crate) fn original_request(request: &SequenceRequest) -> SequenceRequest {
     let mut original = request.clone();

@@ -14,6 +14,7 @@ use crate::discovery::{DiscoveryError, get_sglang_info};
 use crate::http::HttpError;
 use crate::protocol::EngineProtocol;
 use crate::protocol::media::VLLM_MEDIA_PATH;
+use crate::resume::has_seed_bug;
 use crate::server_metrics;
 use crate::server_state::provenance::{Provenance, WeightInfo};
 use crate::server_state::{ServerPhase, ServerState, configuration};
@@ -106,6 +107,9 @@ impl Observer {
                 // A route that exists answers GET with status 405.
                 let answer = client.get(VLLM_MEDIA_PATH, POLL_TIMEOUT).await;
                 self.state.lacks_token_media = matches!(answer, Ok((404, _)));
+
+                let answer = self.context.poll_json("/version").await.unwrap_or_default();
+                self.state.has_seed_bug = answer["version"].as_str().is_some_and(has_seed_bug);
             }
             _ => {}
         }

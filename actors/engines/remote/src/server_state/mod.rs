@@ -56,6 +56,8 @@ pub(crate) struct ServerState {
     pub(crate) configuration: String,
     pub(crate) adapters: BTreeMap<String, Adapter>,
     pub(crate) lacks_token_media: bool,
+    /// Whether a request with a sampling seed can crash the server.
+    pub(crate) has_seed_bug: bool,
     /// The connector's report from which the weights and adapters were identified.
     pub(crate) report: Option<Arc<StateReport>>,
     /// Whether new weights show in the server's API, but only after the fact.
