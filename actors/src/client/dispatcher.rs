@@ -621,7 +621,8 @@ impl RequestDispatcher {
     /// not a wait in the router's queue, nor a preempted request's wait for capacity.
     async fn resume(&mut self, failed: Option<&WorkerId>) -> Result<Attempt, GenerateError> {
         let is_in_process = IN_PROCESS_ARCHITECTURES.contains(&self.card.architecture.as_str());
-        if !self.route_request.kind.is_resumable() && !is_in_process {
+        let kind = self.route_request.kind;
+        if kind.is_opaque() || (kind.has_sampler_state && !is_in_process) {
             self.try_restart();
         }
 
