@@ -411,6 +411,7 @@ impl IndexWriter {
         self.publish(worker, |status| status.next_expiry = next_expiry);
         if !blocks.is_empty() {
             self.apply_approximate(worker, incarnation, &KvEvent::Removed { blocks });
+            self.update_metrics();
         }
     }
 
