@@ -194,8 +194,9 @@ impl ModelRouter {
         );
         for slot in slots {
             self.measurements[slot].last_first_token_at = now;
-            if lateness_ms <= 0.0 {
+            if lateness_ms <= 0.0 && self.workers.lateness_ms[slot] > 0.0 {
                 self.workers.lateness_ms[slot] = 0.0;
+                self.workers.refresh(slot);
             }
         }
         if let Some(slot) = prefill_slot {
