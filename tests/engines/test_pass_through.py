@@ -1,6 +1,7 @@
 """Pass-through to a scripted server, across a link between a gateway and its workers."""
 
 import json
+import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -320,6 +321,34 @@ def test_queued_request_is_refused_when_its_adapter_is_unloaded(cluster: Cluster
         response = queued.getresponse()
         assert response.status == 503
         assert "tuned" in json.load(response)["error"]["message"]
+
+
+def test_new_image_is_expanded_while_its_worker_is_saturated(cluster: Cluster) -> None:
+    model = cluster.dir / "vision"
+    shutil.copytree(model_dir(), model, ignore=shutil.ignore_patterns("*.safetensors"))
+    (model / "chat_template.jinja").write_text(
+        "{% for message in messages %}{% if message.content is string %}{{ message.content }}"
+        "{% else %}{% for part in message.content %}{{ part.text or '<file_sep>' }}{% endfor %}"
+        "{% endif %}{% endfor %}"
+    )
+
+    with ScriptedServer() as server, ExitStack() as connections:
+        node = start_node(cluster, server, "--model", model, "--max-num-seqs", 1)
+        server.script += [Reply([], hold=True)] * 2
+
+        def send(messages: list[Any]) -> None:
+            body = {"model": "ours", "messages": messages}
+            connections.enter_context(closing(node.send("/v1/chat/completions", body)))
+
+        for _ in range(3):
+            send(HI)
+        wait_until(lambda: node.metric("starling_router_queue_depth") == 1, "a queued request")
+        wait_until(lambda: server.requests, "a running request")
+        send(with_image())
+
+        wait_until(lambda: len(server.requests) == 2, "the expansion")
+        assert server.requests[1]["path"] == "/tokenize"
+        assert node.metric("starling_router_queue_depth") == 1
 
 
 def test_aliases_of_the_flag_and_the_engine_select_one_model(cluster: Cluster) -> None:

@@ -92,6 +92,16 @@ pub const NAMED_TOOL_CHOICE: &str = "tool_choice.function";
 /// response may be a chat completion with `prompt_token_ids`.
 pub const EXPAND_MEDIA: &str = "expand_media";
 
+/// The media items of one chat that engines expand at a time.
+pub const MAX_CONCURRENT_EXPANSIONS: usize = 4;
+
+impl PassThroughRequest {
+    /// Returns whether the request only finds the tokens of a media item, and takes no batch slot.
+    pub fn expands_media(&self) -> bool {
+        self.extensions.iter().any(|name| name == EXPAND_MEDIA)
+    }
+}
+
 /// A request in the format of the engine's API, with one prompt.
 #[derive(derive_more::Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PassThroughRequest {

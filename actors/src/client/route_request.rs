@@ -49,6 +49,7 @@ impl RouteRequestBuilder {
                 && (spec.structured_output.is_some() || spec.sampling.depends_on_output()),
             is_buffered: call.part.is_buffered,
             has_unshared_adapter: false,
+            is_media_expansion: spec.pass_through.iter().any(|call| call.expands_media()),
         };
 
         RouteRequest {

@@ -12,7 +12,7 @@ use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
 use starling_protocol::media::{MEDIA_PARAM, Media, MediaDigest, Modality};
 use starling_protocol::model::{ModelCard, ModelVersion};
-use starling_protocol::pass_through::ProcessingMode;
+use starling_protocol::pass_through::{MAX_CONCURRENT_EXPANSIONS, ProcessingMode};
 use starling_protocol::routing::ClientTimeouts;
 
 use crate::BackendRequest;
@@ -30,9 +30,6 @@ use crate::pass_through::request::build_tokenize_spec;
 use crate::preprocess::special_tokens::any_string;
 use crate::preprocess::{ModelTokenizer, PromptError};
 use crate::state::{AppState, unix_time_secs};
-
-/// The items of one request that engines process at a time.
-const MAX_CONCURRENT_PROBES: usize = 4;
 
 /// Finds the expansions of one request's media on one model version.
 pub(crate) struct MediaResolver<'a> {
@@ -83,7 +80,7 @@ impl MediaResolver<'_> {
         let this = &*self;
         let mut expansions = stream::iter(media)
             .map(|item| this.expand(permit, item))
-            .buffered(MAX_CONCURRENT_PROBES);
+            .buffered(MAX_CONCURRENT_EXPANSIONS);
         let context = self.card.context_length as usize;
         let mut resolved = PromptMedia::default();
         let mut num_tokens = 0;

@@ -639,13 +639,22 @@ impl RemoteEngine {
         }
     }
 
+    fn num_used_slots(&self) -> usize {
+        let requests = self.running.values().map(|entry| &entry.sequence.request);
+        requests.filter(|request| needs_slot(request)).count()
+    }
+
     /// Sends waiting requests to the server, up to the concurrency limit.
     fn dispatch_waiting(&mut self, now: Instant, output: &mut StepOutput) {
         let max_num_seqs = self.capabilities.limits.max_num_seqs as usize;
-        while self.unavailable_reason.is_none() && self.running.len() < max_num_seqs {
-            let Some((queue_key, mut request)) = self.waiting.pop_first() else {
+        while self.unavailable_reason.is_none() && !self.waiting.is_empty() {
+            let has_slot =
+                self.running.len() < max_num_seqs || self.num_used_slots() < max_num_seqs;
+            let next = self.waiting.first_entry();
+            let Some(next) = next.filter(|next| has_slot || !needs_slot(next.get())) else {
                 return;
             };
+            let (queue_key, mut request) = next.remove_entry();
 
             let remaining_context = self.max_context().saturating_sub(request.prompt.len());
             let remaining_context = u32::try_from(remaining_context).unwrap_or(u32::MAX);
@@ -709,6 +718,10 @@ impl RemoteEngine {
         let hashes = block_hashes(request.hash_seed, &request.prompt, groups.block_size);
         self.inventory.hit(groups, &hashes, request.prompt.len())
     }
+}
+
+fn needs_slot(request: &SequenceRequest) -> bool {
+    !request.pass_through.iter().any(|call| call.expands_media())
 }
 
 fn count_changes(old: &ServerState, new: &ServerState) {
@@ -790,8 +803,13 @@ impl Engine for RemoteEngine {
         }
 
         self.arrival_counter += 1;
+        let priority = if needs_slot(&request) {
+            request.priority
+        } else {
+            i32::MIN
+        };
         self.waiting
-            .insert((request.priority, self.arrival_counter), request);
+            .insert((priority, self.arrival_counter), request);
         Ok(())
     }
 
@@ -856,7 +874,7 @@ impl Engine for RemoteEngine {
 
     fn load(&self) -> EngineLoad {
         let to_u32 = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-        let num_inflight = self.running.len() as u64;
+        let num_inflight = self.num_used_slots() as u64;
         let queued = u64::from(self.server_load.waiting.unwrap_or(0));
         // The server may have other clients, so its request count can exceed `num_inflight`.
         let server_requests = u64::from(self.server_load.running.unwrap_or(0)) + queued;

@@ -55,11 +55,10 @@ pub(crate) fn build_request(
         }
     }
 
-    let expands_media = request.extensions.iter().any(|name| name == EXPAND_MEDIA);
     let path = match (request.api, protocol) {
         (EngineApi::Classify, EngineProtocol::Sglang) => "/v1/classify",
         // SGLang's `/tokenize` does not expand placeholders.
-        (EngineApi::Tokenize, EngineProtocol::Sglang) if expands_media => {
+        (EngineApi::Tokenize, EngineProtocol::Sglang) if request.expands_media() => {
             body["max_tokens"] = json!(1);
             body["return_prompt_token_ids"] = json!(true);
             // Routers cannot identify this prompt's blocks, so no other prompt may build on them.

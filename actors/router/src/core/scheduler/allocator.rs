@@ -8,6 +8,7 @@ use std::time::Duration;
 use starling_ids::{BlockHash, ModelId, RequestId, WorkerId};
 use starling_kv::index::Overlap;
 use starling_protocol::decision::{AttemptStatus, RequestOutcome};
+use starling_protocol::pass_through::MAX_CONCURRENT_EXPANSIONS;
 use starling_protocol::routing::RequestProgress;
 
 use super::gates::{self, Blocked, Standing};
@@ -114,7 +115,8 @@ impl Allocator {
         route
     }
 
-    /// Applies the gates. Returns the worker of a suspect, which does not compete for capacity.
+    /// Applies the gates. Returns the worker of a suspect or a media expansion, which do not compete
+    /// for capacity.
     pub(super) fn pass_gates(
         &mut self,
         route: &mut PendingRoute,
@@ -126,6 +128,15 @@ impl Allocator {
         let interventions = &mut self.router.interventions;
         let verdict = verdict.filter(|_| route.propose(Mechanism::Quarantine, interventions));
         let isolation = verdict.transpose()?;
+
+        if isolation.is_none()
+            && self.is_exempt_expansion(route)
+            && let Some(decision) = self.select(route, Placement::AwayFrom(&[]), lookup, cx)
+        {
+            self.router.release(decision.reservation);
+            route.claim.resources = Resources::default();
+            return Ok(Some(decision));
+        }
 
         if gates::exceeds_tenant_cap(route, &self.ledger, self.router.workers())
             && route.propose(Mechanism::TenantCap, &mut self.router.interventions)
@@ -147,6 +158,20 @@ impl Allocator {
             return Err(Blocked::Hold(QueueReason::WorkingSetFull));
         }
         Ok(None)
+    }
+
+    /// A chat has yet to queue, and should do so only once. Per worker, the expansions of four chats
+    /// of each tenant therefore need no capacity.
+    fn is_exempt_expansion(&self, route: &PendingRoute) -> bool {
+        if !route.input.request.kind.is_media_expansion {
+            return false;
+        }
+
+        let expansions = self.running.values().filter(|other| {
+            other.kind.is_media_expansion && other.claim.tenant == route.claim.tenant
+        });
+        let num_workers = self.router.workers().occupied_slots().count();
+        expansions.count() < 4 * MAX_CONCURRENT_EXPANSIONS * num_workers
     }
 
     /// Returns whether the request is an evicted agent that must wait. If it need not, sets the workers
@@ -470,6 +495,10 @@ impl Allocator {
                         .record_loss(&route.attempt, failure.kind, model, now);
                 }
                 self.router.record_failure(route.reservation, failure, now);
+            }
+            // Its empty output would distort the estimates of the tenant's requests.
+            RequestProgress::Completed(_) if route.kind.is_media_expansion => {
+                shared.poison.record_completion(&route.attempt);
             }
             RequestProgress::Completed(outcome) => {
                 if outcome.is_stopped_early {
