@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use starling_engine::LoadError;
 use starling_platform::thread::spawn_blocking;
 use tokio::task::JoinError;
+use tokio::time::timeout;
 
 use super::adapters::{AdapterPaths, AdapterTracker, parse_listing};
 use super::sglang_phase::SglangPhase;
@@ -103,10 +104,7 @@ impl Observer {
                 let answer = self.context.poll_json("/is_paused").await;
                 self.has_dev_routes = answer.is_none_or(|answer| answer["is_paused"].is_boolean());
                 self.settings = self.fetch_vllm_settings().await?;
-
-                // A route that exists answers GET with status 405.
-                let answer = client.get(VLLM_MEDIA_PATH, POLL_TIMEOUT).await;
-                self.state.lacks_token_media = matches!(answer, Ok((404, _)));
+                self.state.lacks_token_media = self.lacks_token_media().await;
 
                 let answer = self.context.poll_json("/version").await.unwrap_or_default();
                 self.state.has_seed_bug = answer["version"].as_str().is_some_and(has_seed_bug);
@@ -114,6 +112,20 @@ impl Observer {
             _ => {}
         }
         Ok(())
+    }
+
+    async fn lacks_token_media(&self) -> bool {
+        let client = &self.context.client;
+        match client.get(VLLM_MEDIA_PATH, POLL_TIMEOUT).await {
+            Ok((404, _)) => true,
+            // The route exists, but a disabled one refuses a request before validating it.
+            Ok((405, _)) => {
+                let invalid = json!({"token_ids": null});
+                let answer = timeout(POLL_TIMEOUT, client.post(VLLM_MEDIA_PATH, &invalid)).await;
+                matches!(answer, Ok(Ok(response)) if response.status() == 403)
+            }
+            _ => false,
+        }
     }
 
     async fn fetch_vllm_settings(&self) -> Result<Value, HttpError> {
