@@ -198,8 +198,8 @@ class Replayer(_Server):
     def _take(self, path: str, body: bytes) -> Exchange | None:
         for exchange in self._exchanges:
             if exchange.path == path and self._matches(exchange, body):
-                # A node tokenizes its probe again whenever it reconnects.
-                if body and path != "/tokenize":
+                # A node repeats its probes whenever it reconnects.
+                if body and path not in ("/tokenize", "/inference/v1/generate"):
                     self._exchanges.remove(exchange)
                 return exchange
         return None
