@@ -106,8 +106,10 @@ impl Observer {
                 self.settings = self.fetch_vllm_settings().await?;
                 self.state.lacks_token_media = self.lacks_token_media().await;
 
-                let answer = self.context.poll_json("/version").await.unwrap_or_default();
-                self.state.has_seed_bug = answer["version"].as_str().is_some_and(has_seed_bug);
+                // A server that does not answer in time may be an affected release.
+                let answer = self.context.poll_json("/version").await;
+                self.state.has_seed_bug = answer
+                    .is_none_or(|answer| answer["version"].as_str().is_some_and(has_seed_bug));
             }
             _ => {}
         }
