@@ -152,7 +152,7 @@ pub struct WorkerTable {
     median_rates: StepRates,
     /// The workers that had reported rates, and a prefill rate, when the median was computed.
     num_with_rates: usize,
-    pub(crate) has_prefill_rate: bool,
+    has_prefill_rate: bool,
     /// Each worker's index into `label_sets`; 0 is the empty set.
     label_set_ids: Vec<u32>,
     label_sets: Vec<Arc<Labels>>,

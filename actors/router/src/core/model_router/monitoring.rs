@@ -163,7 +163,7 @@ impl ModelRouter {
     }
 
     pub(super) fn observe_first_token(&mut self, id: ReservationId, now: Duration) {
-        let is_prediction_measured = self.workers.has_prefill_rate;
+        let is_prediction_measured = self.workers.has_prefill_rate();
         let median_ms = Some(self.medians.ttft_ms).filter(|ms| *ms > 0.0);
         let Some(observation) = self.observation_mut(id) else {
             return;
