@@ -61,7 +61,7 @@ impl MediaCache {
         deadlines.get(scope).is_some_and(|deadline| now < *deadline)
     }
 
-    /// Returns `false` if the scope falls back already.
+    /// Starts or extends the fallback of `scope`, and returns whether it is new.
     pub(crate) fn start_fallback(&self, scope: FallbackScope, now: Instant) -> bool {
         let mut deadlines = self.fallback_deadlines.lock();
         deadlines.retain(|_, deadline| now < *deadline);

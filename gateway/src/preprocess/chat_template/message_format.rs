@@ -17,7 +17,7 @@ const PROBE_TEXT: &str = "starling probe text";
 pub(super) struct MessageFormat {
     /// Roles whose content the template reads only from a list of parts.
     parts_only_roles: Vec<&'static str>,
-    /// By role, if the template reads that role's parts.
+    /// The joiner of each role whose content parts the template renders itself.
     text_joiners: BTreeMap<&'static str, TextJoiner>,
     has_developer_role: bool,
     /// The template drops or rejects instructions unless they form one leading message.

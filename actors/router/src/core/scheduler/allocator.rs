@@ -160,8 +160,8 @@ impl Allocator {
         Ok(None)
     }
 
-    /// A chat has yet to queue, and should do so only once. Per worker, the expansions of four chats
-    /// of each tenant therefore need no capacity.
+    /// Returns whether a media expansion may skip the queue, so that its chat queues only once. The
+    /// limit covers four chats per tenant and worker.
     fn is_exempt_expansion(&self, route: &PendingRoute) -> bool {
         if !route.input.request.kind.is_media_expansion {
             return false;
