@@ -9,18 +9,14 @@ from typing import Any
 
 import pytest
 
+from starling.connector.client import MAX_UNSENT_BYTES, Session
+from starling.connector.errors import UnsupportedEngineError
+from starling.connector.jobs import GRACE_SECONDS, RELEASE_DELAY_SECONDS
+from starling.connector.state import EngineState
 from starling.vllm import compatibility
-from starling.vllm.client import MAX_UNSENT_BYTES, Session
-from starling.vllm.errors import UnsupportedEngineError
 from starling.vllm.groups import CacheGroup
 from starling.vllm.releases import Release
-from starling.vllm.scheduler import (
-    GRACE_SECONDS,
-    RELEASE_DELAY_SECONDS,
-    ConnectorScheduler,
-    LoadResults,
-)
-from starling.vllm.state import EngineState
+from starling.vllm.scheduler import ConnectorScheduler, LoadResults
 
 BLOCK_SIZE = 4
 TIMEOUT = 5.0

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from starling.vllm.errors import UnsupportedEngineError
+from starling.connector.errors import UnsupportedEngineError
+from starling.connector.state import EngineState
+from starling.connector.weights import describe_files
 from starling.vllm.fence import WeightFence, wrap_engine_core
-from starling.vllm.state import EngineState
-from starling.vllm.weights import WeightLoader, describe_files
+from starling.vllm.weights import create_loader
 
 
 def write_checkpoint(directory: Path, tensors: str = "ab", **config: object) -> str:
@@ -28,7 +29,7 @@ class Core:
         model: Any = SimpleNamespace(
             model=path, revision=None, model_weights="", enable_sleep_mode=True
         )
-        loader = WeightLoader(model, load_format)
+        loader = create_loader(model, load_format)
         self.vllm_config = SimpleNamespace(model_config=model)
         self.scheduler = SimpleNamespace(get_kv_connector=lambda: self)
         self.state = EngineState(loader.startup_source, {})

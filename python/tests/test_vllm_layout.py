@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from starling.vllm.errors import UnsupportedEngineError
+from starling.connector.errors import UnsupportedEngineError
 from starling.vllm.groups import CacheGroup, CheckpointSelector, GroupBlock, combine_groups
 from starling.vllm.layout import Layer, PageFormat, describe_groups
 

@@ -53,8 +53,8 @@ fn install_connector(cluster: &Cluster, vllm_version: &str) {
     };
     let module = include_str!("../../python/src/starling/vllm/releases.py");
     write("starling/vllm", "releases.py", module);
-    let module = include_str!("../../python/src/starling/vllm/errors.py");
-    write("starling/vllm", "errors.py", module);
+    let module = include_str!("../../python/src/starling/connector/errors.py");
+    write("starling/connector", "errors.py", module);
     let metadata = format!("Name: vllm\nVersion: {vllm_version}\n");
     write("vllm-0.dist-info", "METADATA", &metadata);
 }

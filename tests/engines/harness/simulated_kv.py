@@ -19,7 +19,7 @@ from typing import Any
 
 from cuda_driver import Driver
 
-from starling.vllm import cuda_ipc
+from starling.connector import cuda_ipc
 from starling.vllm.layout import Layer, PageFormat
 
 # Like a PyTorch tensor, a cache starts inside its allocation.
@@ -221,10 +221,13 @@ class CudaCache:
             context = driver.use_gpu(first_gpu + rank)
             pointer = driver.allocate(ALLOCATION_OFFSET + size) + ALLOCATION_OFFSET
             events = cuda_ipc.StepEvents(pointer, max_steps_in_flight=2)
-            allocation = cuda_ipc.export_allocation(pointer, size)
+            memory = {"cuda": cuda_ipc.export_allocation(pointer, size)}
+            if "EXPORT_EACH_LAYER" in os.environ:
+                step = size // layout.shape.num_layers
+                memory = cuda_ipc.export_rank((pointer + at, step) for at in range(0, size, step))
 
             self._gpus.append(_Gpu(pointer, context, driver.create_stream(), events))
-            self.handles.append({"cuda": allocation, "step_events": events.handles})
+            self.handles.append({**memory, "step_events": events.handles})
             self.ranks.append(Rank(layout, rank, driver.shadow(pointer, size)))
 
     def run_step(self, step: int, spans: Sequence[Span], seconds: float, samples: bool) -> None:

@@ -33,11 +33,11 @@ from typing import Any
 
 from simulated_kv import SHAPES, CudaCache, HostCache, Layout, ReleasedBlocks, Span, token_values
 
-from starling.vllm.client import NodeClient
+from starling.connector.client import NodeClient
+from starling.connector.state import EngineState
 from starling.vllm.groups import CacheGroup
 from starling.vllm.layout import describe_groups
 from starling.vllm.scheduler import ConnectorScheduler, LoadResults
-from starling.vllm.state import EngineState
 
 # A request decodes in every other step.
 STEP_SECONDS = 0.0025

@@ -11,7 +11,7 @@ from ctypes import CDLL, byref, c_int, c_size_t, c_uint64, c_void_p, create_stri
 from pathlib import Path
 
 # Loaded by path, so that the test needs none of the package's dependencies.
-CUDA_IPC = Path(__file__).parents[4] / "python/src/starling/vllm/cuda_ipc.py"
+CUDA_IPC = Path(__file__).parents[4] / "python/src/starling/connector/cuda_ipc.py"
 # Like a PyTorch tensor, the cache starts inside its allocation.
 OFFSET = 512
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
-from .errors import UnsupportedEngineError
+from starling.connector.errors import UnsupportedEngineError
+from starling.connector.weights import without_paths
+
 from .releases import Release
 
 if TYPE_CHECKING:
@@ -102,11 +104,3 @@ def describe_configuration(config: VllmConfig) -> dict[str, Any]:
         "kv_cache_dtype": config.cache_config.cache_dtype,
         "quantization": model.quantization,
     }
-
-
-def without_paths(value: Any) -> Any:
-    """Sorts a model configuration and removes the entries that depend on the installation."""
-    if not isinstance(value, dict):
-        return value
-    ignored = ("_name_or_path", "transformers_version")
-    return {key: without_paths(value[key]) for key in sorted(value, key=str) if key not in ignored}

@@ -19,23 +19,24 @@ from vllm.distributed.kv_transfer.kv_connector import utils as connector_utils
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.v1.request import RequestStatus
 
-from . import compatibility, cuda_ipc, layout, releases, resume, shared_memory
-from .client import Message, NodeClient, logger
-from .errors import UnsupportedEngineError
+from starling.connector import cuda_ipc, shared_memory
+from starling.connector.client import Message, NodeClient, logger
+from starling.connector.errors import UnsupportedEngineError
+from starling.connector.jobs import DEFAULT_TIMEOUT_SECONDS
+from starling.connector.state import EngineState
+
+from . import compatibility, layout, releases, resume
 from .fence import WeightFence, wrap_engine_core
 from .groups import combine_groups
 from .releases import Release
 from .scheduler import ConnectorScheduler, LoadResults
-from .state import EngineState
-from .weights import WeightLoader
+from .weights import create_loader
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
     from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.kv_cache_interface import KVCacheConfig
     from vllm.v1.request import Request
-
-DEFAULT_TIMEOUT_SECONDS = 5.0
 
 
 @dataclass
@@ -128,7 +129,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         wrap_engine_core(EngineCore)
 
         config = self._vllm_config
-        loader = WeightLoader(config.model_config, config.load_config.load_format)
+        loader = create_loader(config.model_config, config.load_config.load_format)
         self._state = EngineState(
             loader.startup_source, compatibility.describe_configuration(config)
         )

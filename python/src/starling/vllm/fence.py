@@ -11,9 +11,9 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from .errors import UnsupportedEngineError
-from .state import EngineState
-from .weights import WeightLoader, describe_files
+from starling.connector.errors import UnsupportedEngineError
+from starling.connector.state import EngineState
+from starling.connector.weights import WeightLoader, describe_files
 
 # Worker methods that leave the weights alone. Any other may change them, as trainers' own do.
 READ_ONLY_PREFIXES = ("get_", "has_", "is_", "list_")
@@ -93,7 +93,9 @@ class WeightFence:
         files = describe_files(adapter.lora_path)
         result = call()
 
-        self._state.record_adapter(adapter, files)
+        self._state.record_adapter(
+            adapter.lora_name, adapter.lora_int_id, files, is_forced=adapter.load_inplace
+        )
         self._announce()
         return result
 

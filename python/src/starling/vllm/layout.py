@@ -13,7 +13,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from .errors import UnsupportedEngineError
+from starling.connector.errors import UnsupportedEngineError
+
 from .groups import CacheGroup
 from .releases import Release
 

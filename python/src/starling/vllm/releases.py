@@ -11,7 +11,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from .errors import UnsupportedEngineError
+from starling.connector.errors import UnsupportedEngineError
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput

@@ -32,24 +32,19 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from .client import Message, NodeClient, Session, logger
+from starling.connector.client import Message, NodeClient, Session
+from starling.connector.jobs import MAX_JOBS, JobTimer
+from starling.connector.state import EngineState
+
 from .groups import CacheGroup, CheckpointSelector, GroupBlock, find_blocks
-from .state import EngineState
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
     from vllm.v1.core.kv_cache_utils import KVCacheBlock
     from vllm.v1.request import Request
 
-MAX_JOBS = 1024
 # A load of fewer tokens, or of less than a block if that is smaller, is not worth its extra steps.
 MIN_LOAD_TOKENS = 64
-# Added to the timeout for every pending block, so that a busy node does not look frozen.
-SECONDS_PER_BLOCK = 0.01
-# Follows a timeout. If the engine itself was stalled, the node's reply may still be unread.
-GRACE_SECONDS = 0.5
-# A killed node's socket can close slightly before the GPU driver has stopped its copies.
-RELEASE_DELAY_SECONDS = 1.0
 
 
 @dataclass
@@ -100,8 +95,7 @@ class _Job:
     num_tokens: int
     # The request that waits for this load. None for a save.
     waiting_request: str | None
-    deadline: float
-    is_overdue: bool = False
+    timer: JobTimer
 
 
 class ConnectorScheduler:
@@ -406,8 +400,8 @@ class ConnectorScheduler:
         job_id = next(self._job_ids)
         waiting_request = state.request.request_id if message["type"] == "load" else None
         backlog = len(pages) + sum(len(job.pages) for job in self._jobs.values())
-        deadline = self._clock() + self._timeout_seconds + backlog * SECONDS_PER_BLOCK
-        self._jobs[job_id] = _Job(state.session, pages, num_tokens, waiting_request, deadline)
+        timer = JobTimer(state.session, self._timeout_seconds, backlog, self._clock())
+        self._jobs[job_id] = _Job(state.session, pages, num_tokens, waiting_request, timer)
 
         message.update(job=job_id, sequence=state.sequence, num_tokens=num_tokens)
         message["step"] = self.step_number if waiting_request else self._completed_step
@@ -420,9 +414,7 @@ class ConnectorScheduler:
         if reply["type"] == "done":
             self._complete_job(reply, results)
         elif job := self._jobs.get(reply["job"]):
-            # The job waits for another worker, and the node is alive.
-            job.deadline = max(job.deadline, self._clock() + self._timeout_seconds)
-            job.is_overdue = False
+            job.timer.keep_alive(self._clock())
 
     def _complete_job(self, reply: Message, results: LoadResults) -> None:
         job = self._jobs.pop(reply["job"], None)
@@ -444,30 +436,20 @@ class ConnectorScheduler:
 
     def _abandon_failed_jobs(self, now: float, results: LoadResults) -> None:
         for job_id, job in list(self._jobs.items()):
-            if job.session.is_active:
-                if now < job.deadline:
-                    continue
-                if not job.is_overdue:
-                    job.is_overdue = True
-                    job.deadline = now + min(GRACE_SECONDS, self._timeout_seconds)
-                    continue
-                logger.warning("Starling: the node timed out; serving without it until it responds")
-                job.session.abort()
+            if not job.timer.check_abandoned(now):
+                continue
             del self._jobs[job_id]
             if job.waiting_request is None:
                 self._release(job.pages)
             else:
                 results.finished_requests.add(job.waiting_request)
                 results.failed_requests.add(job.waiting_request)
-                job.deadline = math.inf
                 self._abandoned_loads.append(job)
 
     def _release_abandoned_loads(self, now: float) -> None:
         remaining = []
         for job in self._abandoned_loads:
-            if job.session.closed:
-                job.deadline = min(job.deadline, now + RELEASE_DELAY_SECONDS)
-            if now < job.deadline:
+            if job.timer.may_still_write(now):
                 remaining.append(job)
             else:
                 self._release(job.pages)

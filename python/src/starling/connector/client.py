@@ -24,7 +24,7 @@ MAX_UNSENT_BYTES = 16 << 20
 # Lets the node tell a reconnect from a restart, after which it repeats its self-check.
 PROCESS_ID = secrets.token_hex(16)
 
-# vLLM configures a handler only for loggers under its own name.
+# vLLM configures a handler only for loggers under its own name. SGLang's is on the root.
 logger = logging.getLogger("vllm.starling")
 
 Message = dict[str, Any]

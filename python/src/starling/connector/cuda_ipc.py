@@ -1,7 +1,7 @@
 """Exports GPU memory and events to the local Starling node through CUDA IPC."""
 
 import ctypes
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 # Values of CUpointer_attribute.
@@ -111,7 +111,8 @@ def export_allocation(data_ptr: int, size: int) -> dict[str, object]:
         if not driver.pointer_attribute(_IS_LEGACY_CUDA_IPC_CAPABLE, pointer):
             raise RuntimeError(
                 "CUDA IPC cannot share the KV cache because it was not allocated with cudaMalloc; "
-                "start vLLM without --enable-sleep-mode and --enable-cumem-allocator, and remove "
+                "start vLLM without --enable-sleep-mode and --enable-cumem-allocator, or SGLang "
+                "without --enable-memory-saver, and remove "
                 "expandable_segments:True and backend:cudaMallocAsync from PYTORCH_ALLOC_CONF and "
                 "PYTORCH_CUDA_ALLOC_CONF"
             )
@@ -133,3 +134,9 @@ def export_allocation(data_ptr: int, size: int) -> dict[str, object]:
         "offset": offset,
         "size": size,
     }
+
+
+def export_rank(ranges: Iterable[tuple[int, int]]) -> dict[str, object]:
+    """Returns a `RankDescription` whose offsets run through `ranges` of address and size."""
+    first, *others = (export_allocation(*each) for each in ranges)
+    return {"cuda": first, "extra_allocations": others}

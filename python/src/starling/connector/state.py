@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import secrets
 import time
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from .client import Message
 from .weights import describe_files
-
-if TYPE_CHECKING:
-    from vllm.lora.request import LoRARequest
 
 # vLLM does not tell the engine when an adapter is unloaded, so the oldest loads are forgotten.
 MAX_ADAPTERS = 1024
 
 
+class Adapter(Protocol):
+    lora_name: str
+    lora_path: str
+
+
 class EngineState:
     """Changes on the engine's thread. `report` is replaced whole, so any thread may read it."""
 
-    def __init__(self, source: Message | None, configuration: Message) -> None:
+    def __init__(self, source: Message | None, configuration: Message | None) -> None:
         model = {
             "epoch": 0,
             "is_updating": False,
@@ -48,7 +50,7 @@ class EngineState:
         self._awaits_version = False
 
     def declare_version(self, version: str) -> None:
-        """Names the last update. Without one, the weights have changed outside vLLM's API."""
+        """Names the last update. Without one, the weights have changed outside the API."""
         if version == self._last_version:
             return
 
@@ -63,25 +65,26 @@ class EngineState:
             self._weights_serial = time.monotonic_ns()
             self._update_model(version=version)
 
-    def record_adapter(self, adapter: LoRARequest, files: Message) -> None:
+    def record_adapter(self, name: str, load_id: int, files: Message, is_forced: bool) -> None:
+        """Records a load, unless it repeats the last one under `name` and is not forced."""
         adapters = dict(self.report["adapters"])
-        previous = adapters.pop(adapter.lora_name, {})
-        load = {"id": adapter.lora_int_id, "files": files}
+        previous = adapters.pop(name, {})
+        load = {"id": load_id, "files": files}
         # Each of several API servers adds the same adapter, which vLLM loads once.
-        if load.items() <= previous.items() and not adapter.load_inplace:
+        if load.items() <= previous.items() and not is_forced:
             return
 
         serial = time.monotonic_ns()
-        adapters[adapter.lora_name] = {**load, "serial": serial, "is_replacement": bool(previous)}
+        adapters[name] = {**load, "serial": serial, "is_replacement": bool(previous)}
         newest = dict(list(adapters.items())[-MAX_ADAPTERS:])
         self.report = {**self.report, "serial": serial, "adapters": newest}
 
-    def is_current(self, serial: int, adapter: LoRARequest | None) -> bool:
+    def is_current(self, serial: int, adapter: Adapter | None) -> bool:
         """Returns whether a request runs on the weights that the report `serial` described."""
         load = adapter and self.report["adapters"].get(adapter.lora_name)
         return serial >= self._weights_serial and (not load or serial >= load["serial"])
 
-    def has_modified_files(self, adapter: LoRARequest | None) -> bool:
+    def has_modified_files(self, adapter: Adapter | None) -> bool:
         """Returns whether reading the adapter again gives other weights than were reported."""
         if adapter is None or not (load := self.report["adapters"].get(adapter.lora_name)):
             return False

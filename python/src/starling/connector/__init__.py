@@ -1,0 +1,1 @@
+"""The parts of the KV connector that vLLM and SGLang share."""
