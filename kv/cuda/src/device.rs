@@ -64,14 +64,20 @@ impl CudaDevice {
     }
 
     /// Maps one rank of an engine: its memory, and the hex-encoded handles of its step events.
-    pub fn open_rank(allocation: &CudaAllocation, events: &[String]) -> Result<Rank, CudaError> {
+    pub fn open_rank(
+        allocations: Vec<CudaAllocation>,
+        events: &[String],
+    ) -> Result<Rank, CudaError> {
+        let first = allocations.first();
+        let first = first.ok_or(DeviceError::InvalidHandle("it lists no allocation"))?;
+
         // Ordinals depend on each process's `CUDA_VISIBLE_DEVICES`.
-        let uuid = &allocation.device_uuid;
+        let uuid = &first.device_uuid;
         let is_match = |ordinal: &i32| read_uuid(*ordinal).is_ok_and(|other| other == *uuid);
         let ordinal = (0..device_count()?).find(is_match);
         let device = Self::open(ordinal.ok_or_else(|| CudaError::DeviceNotFound(uuid.clone()))?)?;
 
-        let memory = device.import(&MemoryHandle::Cuda(allocation.clone()), Access::ReadWrite)?;
+        let memory = device.import(&MemoryHandle::Cuda(allocations), Access::ReadWrite)?;
         let open_event = |handle: &String| -> Result<Box<dyn DeviceEvent>, DeviceError> {
             Ok(Box::new(IpcEvent::open(&device.context, handle)?))
         };
@@ -110,11 +116,14 @@ impl Device for CudaDevice {
     }
 
     fn import(&self, handle: &MemoryHandle, access: Access) -> Result<Memory, DeviceError> {
-        let MemoryHandle::Cuda(allocation) = handle else {
+        let MemoryHandle::Cuda(allocations) = handle else {
             return Err(DeviceError::InvalidHandle("it stands for host memory"));
         };
         self.bind_to_thread()?;
-        ipc::import_memory(&self.context, allocation, access)
+
+        let import = |allocation| ipc::import_memory(&self.context, allocation, access);
+        let parts = allocations.iter().map(import).collect::<Result<_, _>>()?;
+        Memory::concat(parts, handle.clone())
     }
 
     fn pin(&self, region: &Region, range: Range<u64>) -> Result<Resource, DeviceError> {

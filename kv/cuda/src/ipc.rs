@@ -43,12 +43,12 @@ pub(crate) fn allocate(
     unsafe { sys::cuIpcGetMemHandle(&raw mut handle, address) }
         .result()
         .operation("export the transfer buffer")?;
-    let handle = MemoryHandle::Cuda(CudaAllocation {
+    let handle = MemoryHandle::Cuda(vec![CudaAllocation {
         device_uuid: device_uuid.to_owned(),
         ipc_handle: encode_hex(handle.reserved),
         offset: 0,
         size,
-    });
+    }]);
 
     // SAFETY: the guard owns the allocation.
     Ok(unsafe { Memory::new(address, size, Access::ReadWrite, handle, Arc::new(guard)) })
@@ -86,7 +86,7 @@ pub(crate) fn import_memory(
         ));
     }
 
-    let handle = MemoryHandle::Cuda(allocation.clone());
+    let handle = MemoryHandle::Cuda(vec![allocation.clone()]);
     // SAFETY: the range lies within the mapping, which the guard owns.
     Ok(unsafe { Memory::new(address, allocation.size, access, handle, Arc::new(guard)) })
 }

@@ -96,7 +96,7 @@ impl Engine {
     }
 
     fn open(&self) -> Rank {
-        CudaDevice::open_rank(&self.allocation, &[]).unwrap()
+        CudaDevice::open_rank(vec![self.allocation.clone()], &[]).unwrap()
     }
 
     fn into_contents(mut self) -> Vec<u8> {
@@ -209,7 +209,7 @@ fn check_moved_pages(move_pages: impl FnOnce(&[Engine; 2], &[Page], &[Page])) {
 fn check_device_to_device_copy() {
     check_moved_pages(|[prefill, decode], gather, scatter| {
         let target = decode.open();
-        let handle = MemoryHandle::Cuda(prefill.allocation.clone());
+        let handle = MemoryHandle::Cuda(vec![prefill.allocation.clone()]);
         let source = target.device.import(&handle, Access::ReadOnly).unwrap();
 
         let extent = |page: &Page| Extent {
@@ -294,7 +294,7 @@ fn invalid_allocations_are_rejected() {
         let open_with = |edit: fn(&mut CudaAllocation)| {
             let mut allocation = engines[0].allocation.clone();
             edit(&mut allocation);
-            CudaDevice::open_rank(&allocation, &[]).unwrap_err()
+            CudaDevice::open_rank(vec![allocation], &[]).unwrap_err()
         };
 
         let error = open_with(|allocation| allocation.device_uuid = "0".repeat(32));

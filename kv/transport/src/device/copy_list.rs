@@ -28,6 +28,8 @@ pub struct RawCopy {
 #[derive(Debug, Default)]
 pub struct CopyList<'a> {
     copies: Vec<RawCopy>,
+    /// Copies before this index are never extended.
+    first_mergeable: usize,
     memory: PhantomData<&'a Memory>,
 }
 
@@ -39,8 +41,7 @@ impl<'a> CopyList<'a> {
         to: &'a Memory,
         copies: impl IntoIterator<Item = (Extent, u64)>,
     ) -> Result<(), DeviceError> {
-        // A copy must not span two allocations, even if they are adjacent.
-        let first = self.copies.len();
+        self.begin_allocation();
 
         for (extent, offset) in copies {
             let copy = RawCopy {
@@ -48,18 +49,26 @@ impl<'a> CopyList<'a> {
                 to: to.locate(Extent { offset, ..extent }, Access::ReadWrite)?,
                 len: extent.len as usize,
             };
-            self.push(copy, first);
+            if from.starts_allocation(extent.offset) || to.starts_allocation(offset) {
+                self.begin_allocation();
+            }
+            self.push(copy);
         }
         Ok(())
     }
 
-    /// Appends `copy`, or extends the last one if its index is at least `first_mergeable`.
-    fn push(&mut self, copy: RawCopy, first_mergeable: usize) {
+    /// Keeps the next copy separate. No copy may span two allocations, even if they are adjacent.
+    pub(crate) fn begin_allocation(&mut self) {
+        self.first_mergeable = self.copies.len();
+    }
+
+    /// Appends `copy`, or extends the last one.
+    fn push(&mut self, copy: RawCopy) {
         let is_continued = |last: &&mut RawCopy| {
             let len = last.len as u64;
             (last.from + len, last.to + len) == (copy.from, copy.to)
         };
-        match self.copies[first_mergeable..]
+        match self.copies[self.first_mergeable..]
             .last_mut()
             .filter(is_continued)
         {
@@ -73,7 +82,7 @@ impl<'a> CopyList<'a> {
     /// # Safety
     /// The copy must be valid for as long as the list exists.
     pub(crate) unsafe fn add_raw(&mut self, copy: RawCopy) {
-        self.push(copy, 0);
+        self.push(copy);
     }
 }
 
@@ -169,6 +178,34 @@ mod tests {
         assert_eq!(
             stream.read(&to, extent(0, 7)),
             Ok(vec![5, 6, 1, 2, 3, 4, 0])
+        );
+    }
+
+    #[test]
+    fn no_copy_spans_two_allocations_even_if_they_are_adjacent() {
+        let [backing, to] = [(); 2].map(|()| HostDevice.allocate(12).unwrap());
+        let mut stream = HostDevice.create_stream().unwrap();
+        stream.write(&backing, 0, b"ijklabcdefgh").unwrap();
+
+        let handle = backing.handle();
+        let parts = [4, 8, 0].map(|start| {
+            let address = backing.address() + start;
+            let mapping = std::sync::Arc::new(backing.clone());
+            // SAFETY: the range lies within `mapping`.
+            unsafe { Memory::new(address, 4, Access::ReadOnly, handle.clone(), mapping) }
+        });
+        let from = Memory::concat(parts.into(), handle.clone()).unwrap();
+
+        let mut list = CopyList::default();
+        let copies = (0..12).map(|offset| (extent(offset, 1), offset));
+        list.add(&from, &to, copies).unwrap();
+        stream.copy(&list).unwrap();
+
+        assert_eq!(list.copies.len(), 3);
+        assert_eq!(stream.read(&to, extent(0, 12)).unwrap(), b"abcdefghijkl");
+        assert_eq!(
+            stream.read(&from, extent(3, 2)),
+            Err(DeviceError::OutOfBounds)
         );
     }
 

@@ -89,8 +89,8 @@ pub enum MemoryHandle {
         /// Tells it from a later file with the same descriptor.
         inode: u64,
     },
-    /// GPU memory.
-    Cuda(CudaAllocation),
+    /// GPU memory: the concatenation of these ranges.
+    Cuda(Vec<CudaAllocation>),
 }
 
 /// A range of GPU memory exported through CUDA IPC. PyTorch places several tensors in one
@@ -109,13 +109,22 @@ pub struct CudaAllocation {
 }
 
 /// Memory that one [`Device`] can address. It is accessed only through a [`Stream`].
+///
+/// Its offsets run through one or more allocations in turn. No copy may span two of them.
 #[derive(derive_more::Debug, Clone)]
 #[debug("Memory({len} bytes)")]
 pub struct Memory {
-    address: u64,
+    /// Ordered by offset, and never empty.
+    allocations: Vec<Allocation>,
     len: u64,
     access: Access,
     handle: MemoryHandle,
+}
+
+#[derive(Clone)]
+struct Allocation {
+    offsets: Range<u64>,
+    address: u64,
     _mapping: Resource,
 }
 
@@ -130,18 +139,43 @@ impl Memory {
         handle: MemoryHandle,
         mapping: Resource,
     ) -> Self {
-        Self {
+        let allocation = Allocation {
+            offsets: 0..len,
             address,
+            _mapping: mapping,
+        };
+        Self {
+            allocations: vec![allocation],
             len,
             access,
             handle,
-            _mapping: mapping,
         }
     }
 
-    /// Returns the start address. The CPU cannot dereference that of GPU memory.
+    /// Joins `parts` of one device, for which `handle` stands. Fails if there are none.
+    pub fn concat(parts: Vec<Self>, handle: MemoryHandle) -> Result<Self, DeviceError> {
+        let joined = parts.into_iter().reduce(Self::append);
+        let joined = joined.ok_or(DeviceError::InvalidHandle("it lists no allocation"))?;
+        Ok(Self { handle, ..joined })
+    }
+
+    fn append(mut self, other: Self) -> Self {
+        for mut allocation in other.allocations {
+            allocation.offsets.start += self.len;
+            allocation.offsets.end += self.len;
+            self.allocations.push(allocation);
+        }
+
+        self.len += other.len;
+        if other.access == Access::ReadOnly {
+            self.access = Access::ReadOnly;
+        }
+        self
+    }
+
+    /// Returns the address of the first allocation. The CPU cannot dereference that of GPU memory.
     pub fn address(&self) -> u64 {
-        self.address
+        self.allocations[0].address
     }
 
     /// Returns the size in bytes.
@@ -159,14 +193,25 @@ impl Memory {
         matches!(self.handle, MemoryHandle::Cuda(_))
     }
 
-    /// Returns the address of `extent`, if it is in bounds and allows `access`.
+    /// Returns the address of `extent`, if it lies in one allocation and allows `access`.
     pub fn locate(&self, extent: Extent, access: Access) -> Result<u64, DeviceError> {
+        let allocation = self.allocation_at(extent.offset);
         let end = extent.offset.checked_add(extent.len.into());
         let is_allowed = access == Access::ReadOnly || self.access == Access::ReadWrite;
-        if !is_allowed || end.is_none_or(|end| end > self.len) {
+        if !is_allowed || end.is_none_or(|end| end > allocation.offsets.end) {
             return Err(DeviceError::OutOfBounds);
         }
-        Ok(self.address + extent.offset)
+        Ok(allocation.address + (extent.offset - allocation.offsets.start))
+    }
+
+    /// Returns whether a copy at `offset` must not be merged with one that ends at its address.
+    pub fn starts_allocation(&self, offset: u64) -> bool {
+        self.allocation_at(offset).offsets.start == offset
+    }
+
+    fn allocation_at(&self, offset: u64) -> &Allocation {
+        let index = self.allocations[1..].partition_point(|next| next.offsets.start <= offset);
+        &self.allocations[index]
     }
 }
 

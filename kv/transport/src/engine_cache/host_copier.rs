@@ -64,6 +64,9 @@ impl HostCopier {
             let mut list = CopyList::default();
             for page in pages {
                 let copy = self.resolve(direction, rank, page)?;
+                if rank.memory.starts_allocation(page.remote) {
+                    list.begin_allocation();
+                }
                 // SAFETY: both ranges are in bounds, and `_guard` and `self` outlive the list.
                 unsafe { list.add_raw(copy) };
             }

@@ -65,6 +65,9 @@ pub(super) struct GroupDescription {
 pub(super) struct RankDescription {
     /// `None` for a cache in host memory, which is the next of the attached file descriptors.
     pub(super) cuda: Option<CudaAllocation>,
+    /// Further allocations on the same GPU, through which the offsets of segments continue.
+    #[serde(default)]
+    pub(super) extra_allocations: Vec<CudaAllocation>,
     /// `CUipcEventHandle`s in hex; see [`starling_kv_transport::Rank::step_events`].
     #[serde(default)]
     pub(super) step_events: Vec<String>,
@@ -135,7 +138,7 @@ pub(super) enum NodeMessage<'a> {
     },
 }
 
-/// Sent to the connector in a request's `kv_transfer_params.starling`.
+/// Sent to the connector as `starling` in vLLM's `kv_transfer_params` or SGLang's `custom_params`.
 #[derive(Debug, Serialize)]
 pub(super) struct RequestParams<'a> {
     pub(super) session: &'a str,

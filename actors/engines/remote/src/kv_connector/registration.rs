@@ -235,7 +235,9 @@ fn map_rank(
     fds: &mut impl Iterator<Item = OwnedFd>,
 ) -> Result<Rank, Box<dyn std::error::Error>> {
     if let Some(allocation) = &rank.cuda {
-        return Ok(CudaDevice::open_rank(allocation, &rank.step_events)?);
+        let mut allocations = vec![allocation.clone()];
+        allocations.extend_from_slice(&rank.extra_allocations);
+        return Ok(CudaDevice::open_rank(allocations, &rank.step_events)?);
     }
 
     let fd = fds.next().ok_or("no file descriptor was received")?;
