@@ -72,7 +72,7 @@ pub(crate) struct RemoteEngine {
     capabilities: Capabilities,
     /// Caps the context length that the server reports.
     max_model_len: u32,
-    protocol: EngineProtocol,
+    pub(crate) protocol: EngineProtocol,
     codec: Arc<TextCodec>,
     io: std::io::Result<IoThread>,
     /// `None` while the server is healthy.
@@ -441,15 +441,20 @@ impl RemoteEngine {
         };
 
         let body = &mut call.http_request.body;
-        // SGLang flushes its cache with an update, and keeps the loads of an adapter apart.
-        if epoch != 0 && self.protocol == EngineProtocol::Vllm {
+        // SGLang flushes its cache with an update, and keeps the loads of an adapter apart. But the
+        // flush is optional, and a connector would spread the stale blocks.
+        if epoch != 0 && (self.protocol == EngineProtocol::Vllm || self.state.report().is_some()) {
             body["cache_salt"] = epoch_salt(request.hash_seed, epoch).into();
         }
         // The connector's parameters describe the prompt with the earlier output.
         if let Some(params) = self.connector_params.get(&request.id)
             && original.is_none()
         {
-            body["kv_transfer_params"] = params.kv_transfer_params.clone();
+            let field = match self.protocol {
+                EngineProtocol::Sglang => &mut body["sampling_params"]["custom_params"],
+                _ => &mut body["kv_transfer_params"],
+            };
+            *field = params.kv_transfer_params.clone();
         }
         if method == ResumeMethod::Connector {
             resume::mark_output(body, request);

@@ -4,7 +4,7 @@
 //! hashes exact and lets failed requests resume elsewhere. A dedicated I/O thread runs HTTP
 //! requests, health checks and the KV event subscription, so [`Engine`] steps never block.
 //!
-//! KV transfer and offloading need the vLLM connector; see [`kv_connector`]. If the
+//! KV transfer and offloading need the KV connector; see [`kv_connector`]. If the
 //! server goes down, its requests fail, and the worker reports itself unavailable and its prefix
 //! cache empty.
 
@@ -269,7 +269,10 @@ fn bind_connector(options: &ServerOptions) -> Result<Option<Arc<ConnectorSocket>
     let Some(path) = &options.connector_socket else {
         return Ok(None);
     };
-    if options.protocol != EngineProtocol::Vllm {
+    if !matches!(
+        options.protocol,
+        EngineProtocol::Vllm | EngineProtocol::Sglang
+    ) {
         return Err(OptionsError::ConnectorProtocol(options.protocol));
     }
     let socket = ConnectorSocket::bind(path)
@@ -349,8 +352,8 @@ impl LoadedModel for RemoteModel {
         }
     }
 
-    /// Only KV blocks move between servers. The KV connector rebuilds the state of the sampler and
-    /// the grammar from the output.
+    /// Only KV blocks move between servers. The state of the sampler and the grammar is rebuilt
+    /// from the output.
     fn transfer_support(&self, spec: &GenerateSpec) -> TransferSupport {
         let adapter = spec.adapter.as_deref();
         let blocks = spec.pass_through.is_none()

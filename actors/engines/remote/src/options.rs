@@ -38,7 +38,7 @@ pub(crate) enum OptionsError {
          --kv-events-endpoint and --kv-events-replay-endpoint"
     )]
     IpcWithRanks(EngineProtocol, ZmqEndpoint),
-    #[error("--kv-connector-socket requires vLLM, but the engine is {0}")]
+    #[error("--kv-connector-socket requires vLLM or SGLang, but the engine is {0}")]
     ConnectorProtocol(EngineProtocol),
     #[error(
         "cannot listen on --kv-connector-socket {0}: {1}; choose an unused path of at most 100 bytes in an existing directory"
@@ -142,7 +142,7 @@ pub struct ServerOptions {
     pub events: Option<ZmqEndpoint>,
     /// Replay socket for recovering missed KV events.
     pub replay: Option<ZmqEndpoint>,
-    /// Unix socket on which to accept the vLLM KV connector. `None` disables KV transfer.
+    /// Unix socket on which to accept the KV connector. `None` disables KV transfer.
     pub connector_socket: Option<PathBuf>,
     /// File with the API key, sent as `Authorization: Bearer KEY`. Read once and never logged.
     pub key_file: Option<PathBuf>,

@@ -13,7 +13,7 @@ use crate::protocol::EngineProtocol;
 pub(crate) enum ResumeMethod {
     /// The server takes the earlier output, if any, for prompt, which makes no difference.
     Prompt,
-    /// The KV connector turns it back into output. `resume.py` is the other side.
+    /// vLLM's KV connector turns it back into output. `resume.py` is the other side.
     Connector,
     /// The server runs the original request, and must generate the earlier output again.
     Regenerate,
@@ -27,7 +27,7 @@ impl ResumeMethod {
     ) -> Self {
         if request.resumed_tokens == 0 || !depends_on_output(protocol, request) {
             Self::Prompt
-        } else if has_connector {
+        } else if has_connector && protocol == EngineProtocol::Vllm {
             Self::Connector
         } else {
             Self::Regenerate

@@ -186,7 +186,10 @@ impl Observer {
             (None, None) => return self.publish(ServerPhase::Updating).await,
         }
 
-        let settings = model.map_or(&self.settings, |model| &model.configuration);
+        let settings = model
+            .map(|model| &model.configuration)
+            .filter(|reported| !reported.is_null())
+            .unwrap_or(&self.settings);
         self.state.configuration = configuration::digest(settings);
         self.state.are_weights_polled &= report.is_none();
         self.state.report = report;

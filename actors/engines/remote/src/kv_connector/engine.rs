@@ -1,4 +1,4 @@
-//! Adds KV transfer and offloading to a remote vLLM engine.
+//! Adds KV transfer and offloading to a remote vLLM or SGLang engine.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,6 +32,7 @@ use super::registration::Registrar;
 use super::self_check::SelfCheck;
 use super::startup_gate::{StartupGate, StartupStage};
 use crate::engine::RemoteEngine;
+use crate::protocol::EngineProtocol;
 use crate::sequence::is_self_check;
 
 /// How long a cutover waits for the engine to ask for a save of the sequence's latest blocks.
@@ -208,7 +209,7 @@ impl ConnectorEngine {
         match self.gate.expire(now) {
             None => {}
             Some(StartupStage::Connection) => {
-                let reason = "no KV connector has registered yet; serving without it. Check the engine's --kv-transfer-config";
+                let reason = "no KV connector has registered yet; serving without it. Check vLLM's --kv-transfer-config or SGLang's --unified-cache-external-linker-config";
                 tracing::warn!(socket = %self.socket.path.display(), "{reason}");
                 self.new_status = Some(ConnectorStatus::Off(reason.to_owned()));
             }
@@ -585,6 +586,9 @@ impl KvCache for ConnectorEngine {
 
         let timeout = if blocks.is_copying(id) {
             CUTOVER_SAVE_TIMEOUT
+        } else if self.inner.protocol == EngineProtocol::Sglang && !sequence.is_prefill_only {
+            // SGLang saves a request's output only when the request ends.
+            Duration::ZERO
         } else {
             CUTOVER_IDLE_TIMEOUT
         };

@@ -1,4 +1,4 @@
-//! The node's side of the vLLM KV connector (`python/src/starling/vllm`).
+//! The node's side of the KV connector for vLLM and SGLang (`python/src/starling/connector`).
 //!
 //! The engine registers its KV cache over a Unix socket. As it fills blocks, the node *saves* them:
 //! it gathers their segments from the ranks into a write-through cache in host memory. When a request

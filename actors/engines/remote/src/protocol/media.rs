@@ -43,6 +43,11 @@ pub(crate) fn convert(
         request.body["input_ids"] = token_ids.into();
         request.body["image_data"] = items.iter().map(|item| &*item.media.url).collect();
         request.body["mm_routing_labels"] = labels.collect();
+        declare_prompt(
+            &mut request.body,
+            "/sampling_params/custom_params/starling",
+            &prompt,
+        );
         return Ok(Some((request, ExpectedPrompt(prompt))));
     }
 
@@ -63,13 +68,18 @@ pub(crate) fn convert(
         }
     }
 
-    // The connector moves blocks before the first token can show that the prompts differ.
-    if let Some(params) = body.pointer_mut("/kv_transfer_params/starling") {
-        params["num_prompt_tokens"] = prompt.len().into();
-    }
+    declare_prompt(&mut body, "/kv_transfer_params/starling", &prompt);
 
     let path = VLLM_MEDIA_PATH;
     Ok(Some((HttpRequest { path, body }, ExpectedPrompt(prompt))))
+}
+
+/// Adds the prompt's length to the connector's parameters, if there are any at `pointer`. The
+/// connector moves blocks before the first token can show that the prompts differ.
+fn declare_prompt(body: &mut Value, pointer: &str, prompt: &[TokenId]) {
+    if let Some(params) = body.pointer_mut(pointer) {
+        params["num_prompt_tokens"] = prompt.len().into();
+    }
 }
 
 fn label(item: &MediaItem, prompt: &[TokenId]) -> MediaLabel {

@@ -1,7 +1,7 @@
 //! What can change in a running server, and which requests a change ends. I/O-free.
 //!
 //! There are two sources. Health checks observe a [`ServerState`] every second. The KV connector
-//! sends a [`StateReport`] before vLLM computes anything with new weights, and waits until the
+//! sends a [`StateReport`] before the engine computes anything with new weights, and waits until the
 //! affected requests have ended. No request may start on those weights until a health check has
 //! identified them.
 

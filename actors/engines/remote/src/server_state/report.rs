@@ -25,7 +25,7 @@ pub(crate) struct ModelReport {
     pub(crate) source: Option<WeightSource>,
     /// The `weight_version` that was declared after the last change.
     pub(crate) version: Option<String>,
-    /// Settings by name; see [`super::configuration`].
+    /// Settings by name; see [`super::configuration`]. Null if the server's API shows them.
     pub(crate) configuration: Value,
 }
 

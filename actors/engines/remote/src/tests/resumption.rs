@@ -65,6 +65,7 @@ fn output_is_sent_as_prompt_only_if_that_changes_nothing() {
         (Vllm, &constrained, true, Connector),
         (Vllm, &penalized, true, Connector),
         (Vllm, &penalized, false, Regenerate),
+        (crate::EngineProtocol::Sglang, &penalized, true, Regenerate),
         (LlamaCpp, &penalized, false, Prompt),
         (LlamaCpp, &constrained, false, Regenerate),
     ] {
