@@ -317,7 +317,7 @@ settings! {
         kv_events_replay_endpoint: Option<ZmqEndpoint> = "kv-events-replay-endpoint" "ENDPOINT" alias "engine-replay",
             optional("an address such as tcp://127.0.0.1:5657 or ipc:///run/kv-replay", from_str),
             Unset("none: an event gap clears the worker's index entries");
-        /// Unix socket on which to accept vLLM's Starling connector, which enables KV transfer and
+        /// Unix socket on which to accept the engine's KV connector, which enables KV transfer and
         /// offloading; data-parallel rank N > 0 uses PATH.N
         kv_connector_socket: Option<PathBuf> = "kv-connector-socket" "PATH",
             optional("a path of at most 100 bytes in a writable directory", path),
@@ -335,7 +335,7 @@ settings! {
         /// Lowest expected prefill throughput in tokens per second; pending prompts extend the
         /// stall timeout at this rate
         engine_min_prefill_rate: u64 = "engine-min-prefill-rate" "N", Integer(1..=10_000_000), Fixed("50");
-        /// Add Starling's KV connector to the vLLM command after `--`; auto adds it if the engine's
+        /// Add Starling's KV connector to the command after `--`; auto adds it if the engine's
         /// environment has the starling Python package
         kv_connector: ConnectorMode = "kv-connector" "auto|on|off", CONNECTOR_MODES, Fixed("auto");
         /// Run the vLLM or SGLang command after `--` as one engine across the nodes that have this
@@ -378,7 +378,7 @@ settings! {
         /// the last 2 minutes of routing decisions
         kv_events: bool = "kv-events" "on|off", Custom("on or off", on_or_off), Fixed("on");
         /// Host memory per worker for KV cache offloading; 0 disables the host tier, except with
-        /// the vLLM connector, where it selects twice the engine's cache, up to 1/16 of memory per
+        /// the KV connector, where it selects twice the engine's cache, up to 1/16 of memory per
         /// rank
         kv_host_size: u64 = "kv-host-size" "BYTES" alias "kv-host", Bytes(0..=1024 * TIB), Fixed("0");
         /// Local directory for KV cache offloading; blocks persist across restarts

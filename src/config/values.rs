@@ -75,7 +75,7 @@ impl ServedNames {
     }
 }
 
-/// Whether a vLLM server that the node starts loads Starling's KV connector.
+/// Whether a vLLM or SGLang server that the node starts loads Starling's KV connector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectorMode {
     /// Load the connector if the engine's interpreter can find it.

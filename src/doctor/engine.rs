@@ -148,7 +148,7 @@ fn check_connector(config: &Config) -> Option<Finding> {
     };
 
     let message = format!(
-        "{setting} needs vLLM with the KV connector; set it up as in docs/engines/vllm-connector.md, or remove the setting"
+        "{setting} needs the KV connector; set it up as in docs/engines/vllm-connector.md or sglang-connector.md, or remove the setting"
     );
     Some(Finding::error("kv-connector", message))
 }

@@ -59,7 +59,7 @@ def session_members(node: Node) -> list[str]:
 def test_one_command_serves_and_drains_on_ctrl_c(cluster: Cluster, engine: type[Engine]) -> None:
     node = start(cluster, engine)
     assert node.model == SERVED_NAME
-    if engine is Vllm:
+    if engine is not LlamaCpp:
         wait_until(lambda: node.metric("starling_kv_connector_up"), "the KV connector")
     if engine is Sglang:
         assert "--incremental-streaming-output" in node.log()

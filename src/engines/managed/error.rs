@@ -32,7 +32,7 @@ pub(crate) enum LaunchError {
     #[error("cannot read the engine's --config {0}: {1}")]
     ConfigFile(String, io::Error),
     #[error(
-        "--kv-connector on requires a vLLM command without --kv-transfer-config and --kv-offloading-size"
+        "--kv-connector on requires a vLLM command without --kv-transfer-config and --kv-offloading-size, or an SGLang command within the limits in docs/engines/sglang-connector.md"
     )]
     ConnectorUnsupported,
     #[error("--engine-group requires a vLLM or SGLang command after `--`")]

@@ -5,6 +5,7 @@
 mod command;
 mod flags;
 mod group;
+mod linker;
 #[cfg(test)]
 mod tests;
 
@@ -66,6 +67,10 @@ pub(super) fn explicit(settings: &MergedSettings, key: Key) -> Option<&str> {
 /// Whether the engine can load Starling's KV connector. vLLM accepts one connector, and
 /// `--kv-offloading-size` already selects one.
 pub(super) fn accepts_connector(command: &EngineCommand) -> bool {
+    if command.protocol == EngineProtocol::Sglang {
+        return !command.disables_prefix_cache() && linker::find_conflict(&command.flags).is_none();
+    }
+
     command.protocol == EngineProtocol::Vllm
         && !command.flags.contains("kv-transfer-config")
         && !command.flags.contains("kv-offloading-size")
@@ -101,7 +106,10 @@ impl LaunchPlan {
         plan.configure_reporting(command);
         plan.configure_group(command)?;
         plan.configure_events(command, resources.runtime_dir)?;
-        plan.configure_connector(command, resources);
+        match command.protocol {
+            EngineProtocol::Sglang => plan.configure_linker(command, resources),
+            _ => plan.configure_connector(command, resources),
+        }
         plan.configure_lease(command)?;
 
         if let Some(flag) = resources.optional_flag {
@@ -386,6 +394,24 @@ impl LaunchPlan {
             && explicit(&self.settings, Key::native_disaggregation).is_none()
         {
             self.warnings.push("vLLM runs the KV connector in its command and not Starling's, so peer pulls, live migration and Starling's offloading are unavailable; remove --kv-transfer-config and --kv-offloading-size to use them, or pass --kv-connector off");
+        }
+    }
+
+    fn configure_linker(&mut self, command: &EngineCommand, resources: &LaunchResources<'_>) {
+        const SOCKET: Key = Key::kv_connector_socket;
+        if let Some(socket) = linker::configured_socket(&command.flags) {
+            self.set_default(SOCKET, socket);
+        } else if resources.connector {
+            self.set_default(SOCKET, format!("{}/connector", resources.runtime_dir));
+            let socket = &self.settings[&SOCKET].text;
+            self.added_args.extend(linker::build_args(socket));
+        } else if explicit(&self.settings, Key::kv_connector) != Some("off")
+            && explicit(&self.settings, Key::native_disaggregation).is_none()
+        {
+            self.warnings.extend(match self.group {
+                Some(_) => Some(linker::MULTI_NODE),
+                None => linker::find_conflict(&command.flags),
+            });
         }
     }
 

@@ -105,6 +105,29 @@ fn engine_config_file_is_not_overridden() {
 }
 
 #[test]
+fn sglang_gets_the_linker_on_the_nodes_socket() {
+    let plan = plan("sglang serve --pp-size 1");
+    let added = flags::EngineFlags::parse(&plan.added_args);
+    let socket = linker::configured_socket(&added).unwrap();
+
+    assert_eq!(socket, plan.settings[&Key::kv_connector_socket].text);
+}
+
+#[test]
+fn sglang_runs_without_the_linker_if_a_flag_rules_it_out() {
+    for (flag, reason) in [
+        ("--enable-hierarchical-cache", "HiCache"),
+        ("--pp-size 2", "pipeline parallelism"),
+        ("--nnodes 2", "several machines"),
+        ("--disaggregation-mode decode", "--native-disaggregation"),
+    ] {
+        let plan = plan(&format!("sglang serve {flag}"));
+        assert!(!plan.added_args.concat().contains("linker"), "{flag}");
+        assert!(plan.warnings.concat().contains(reason), "{flag}");
+    }
+}
+
+#[test]
 fn sglang_labels_images_in_its_kv_events() {
     let added = flags::EngineFlags::parse(&plan("sglang serve").added_args);
     assert_eq!(added.object("kv-events-config")["format"], "dynamo");
