@@ -16,6 +16,7 @@ from harness import PEERS_TARGET, RELEASE, ROOT
 PEER_CRATES = {"dynamo-index"}
 # Lives with the engine tests because it uses their harness.
 CONNECTOR_BENCHMARK = ROOT / "tests/engines/benchmark_kv_connector.py"
+SGLANG_BENCHMARK = CONNECTOR_BENCHMARK.with_name("benchmark_sglang_connector.py")
 
 
 class Benchmark(NamedTuple):
@@ -85,6 +86,11 @@ GROUPS = {
         "vllm-connector": Benchmark(
             "vLLM KV connector against recomputation and NixlConnector",
             ["env", f"STARLING_TEST_BINARY={RELEASE / 'starling'}", sys.executable, str(CONNECTOR_BENCHMARK)],
+            ("starling",),
+        ),
+        "sglang-connector": Benchmark(
+            "SGLang KV connector against recomputation and HiCache",
+            ["env", f"STARLING_TEST_BINARY={RELEASE / 'starling'}", sys.executable, str(SGLANG_BENCHMARK)],
             ("starling",),
         ),
         "llama-cpp": script("llama.cpp throughput or greedy outputs", "peers.llama_cpp"),
