@@ -96,6 +96,7 @@ nav:
           - Structured outputs: structured-outputs.md
       - Move and offload the KV cache:
           - vLLM KV connector: engines/vllm-connector.md
+          - SGLang KV connector: engines/sglang-connector.md
           - Offloading: offloading.md
           - Engines' own cache tiers: engines/cache-tiers.md
           - Native disaggregation: native-disaggregation.md
