@@ -50,6 +50,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "platform",
             "kv",
             "kv-transport",
+            "kv-direct",
             "cuda",
             "protocol",
             "engine",

@@ -1,4 +1,4 @@
-//! `starling check-gpus`: tests the paths that KV blocks take from GPU to GPU.
+//! `starling check-gpus`: tests the paths that KV blocks take to and from a GPU.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -6,13 +6,14 @@ use std::path::PathBuf;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use itertools::Itertools;
+use starling_actors::path_check::HostReport;
 use starling_kv_transport::{TransportKind, TransportPreference, UcxConfig};
 
 use super::admin_args::print_json;
 use super::error::CliError;
 use super::table;
 use crate::config::env_var;
-use crate::gpu_check::{self, CheckOptions, CheckedPair, PARENT_ENV};
+use crate::gpu_check::{self, CheckOptions, CheckResults, CheckedPair, PARENT_ENV};
 use crate::node::shutdown_signals::ShutdownSignals;
 
 const EXAMPLES: &str = "\
@@ -26,9 +27,9 @@ Examples:
 The command needs no engine, model or running node, and about 1.2 GiB on each GPU.
 Each machine prints the reads into its own GPUs.
 
-Exit codes: 0 every pair has a correct direct path, 1 failure, 2 usage error.";
+Exit codes: 0 all copies are correct and every pair has a direct path, 1 failure, 2 usage error.";
 
-/// Test the path, bandwidth and correctness of KV transfers between all pairs of GPUs.
+/// Test the path, bandwidth and correctness of KV copies between GPUs, and to and from host memory.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct CheckGpusArgs {
@@ -80,24 +81,33 @@ impl CheckGpusArgs {
         let mut signals = ShutdownSignals::listen().map_err(CliError::failed)?;
         let style = ProgressStyle::with_template("{spinner} checked {pos} pairs");
         let progress = ProgressBar::no_length().with_style(style.map_err(CliError::failed)?);
-        let mut pairs = Vec::new();
-        let checking = Box::pin(gpu_check::check(&options, |pair| {
-            progress.inc(1);
-            pairs.push(pair);
-        }));
+        let mut results = CheckResults::default();
+        let checking = Box::pin(gpu_check::check(&options, &mut results, || progress.inc(1)));
         let checked = tokio::select! {
             checked = checking => checked.map_err(CliError::failed),
             _ = signals.recv() => Err(CliError::failed("interrupted by a signal")),
         };
         progress.finish_and_clear();
 
+        let CheckResults { host, pairs } = &results;
         if self.json {
-            print_json(&pairs)?;
-        } else if !pairs.is_empty() {
-            print_pairs(&pairs);
+            print_json(&results)?;
+        } else if !host.is_empty() {
+            print_host_copies(host);
+            print_pairs(pairs);
         }
 
         checked?;
+        if let Some(HostReport {
+            device,
+            error: Some(error),
+            ..
+        }) = host.iter().find(|report| report.error.is_some())
+        {
+            return Err(CliError::Failed(format!(
+                "copies between {device} and host memory failed: {error}"
+            )));
+        }
         match pairs.iter().filter(|pair| verdict(pair) != "ok").count() {
             0 => Ok(()),
             count => Err(CliError::Failed(format!(
@@ -139,16 +149,33 @@ fn verdict(pair: &CheckedPair) -> &'static str {
     }
 }
 
+fn format_rate(bytes_per_second: Option<f64>) -> String {
+    table::or_dash(bytes_per_second.map(|rate| format!("{:.2}", rate / 1e9)))
+}
+
+fn print_host_copies(reports: &[HostReport]) {
+    let mut out = table::with_columns(&["device", "load GB/s", "save GB/s", "verdict"]);
+    for report in reports {
+        out.add_row([
+            report.device.clone(),
+            format_rate(report.load_bytes_per_second),
+            format_rate(report.save_bytes_per_second),
+            report.error.as_ref().map_or("ok", |_| "FAILED").to_owned(),
+        ]);
+    }
+    table::print(out);
+    table::print_line("");
+}
+
 fn print_pairs(pairs: &[CheckedPair]) {
     let mut out = table::with_columns(&["from", "to", "path", "GB/s", "verdict"]);
     for pair in pairs {
         let report = &pair.report;
-        let gb_per_second = report.bytes_per_second.map(|rate| rate / 1e9);
         out.add_row([
             format!("{} {}", pair.source_node, report.source),
             format!("{} {}", pair.target_node, report.target),
             report.path.map_or("staged", |path| path.label()).to_owned(),
-            table::or_dash(gb_per_second.map(|rate| format!("{rate:.2}"))),
+            format_rate(report.bytes_per_second),
             verdict(pair).to_owned(),
         ]);
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_actors::path_check::{CheckError, PairReport, PathChecker};
+use starling_actors::path_check::{CheckError, HostReport, PairReport, PathChecker};
 use starling_cluster::config::ClusterConfig;
 use starling_cluster::discovery::{NodeRecord, NodeState, PublishError, Snapshot};
 use starling_cluster::membership::Seeds;
@@ -53,6 +53,13 @@ pub(crate) struct CheckedPair {
     pub(crate) target_node: NodeId,
     #[serde(flatten)]
     pub(crate) report: PairReport,
+}
+
+/// The results of one machine.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct CheckResults {
+    pub(crate) host: Vec<HostReport>,
+    pub(crate) pairs: Vec<CheckedPair>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -176,10 +183,11 @@ impl Checker {
     }
 }
 
-/// Reads from every GPU of every machine into each local GPU.
+/// Tests the loads and saves of each local GPU, and reads into it from every GPU of every machine.
 pub(crate) async fn check(
     options: &CheckOptions,
-    mut on_pair: impl FnMut(CheckedPair),
+    results: &mut CheckResults,
+    on_pair: impl Fn(),
 ) -> Result<(), GpuCheckError> {
     let checker = Checker::start(options, &random_node_name()).await?;
     let local = checker.mesh.node();
@@ -209,9 +217,11 @@ pub(crate) async fn check(
     };
     checker.wait_for_checkers(|node| node < local).await?;
 
+    results.host = checker.paths.check_host_copies().await;
     for (index, peer) in peers.iter().enumerate() {
         let on_report = |report| {
-            on_pair(CheckedPair {
+            on_pair();
+            results.pairs.push(CheckedPair {
                 source_node: if index == 0 { local } else { &peer.node }.clone(),
                 target_node: local.clone(),
                 report,

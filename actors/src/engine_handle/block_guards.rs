@@ -103,8 +103,7 @@ pub(crate) struct KvPoolInfo {
     /// Identifies how KV values are computed, regardless of dimension order; `None` if unknown.
     pub(crate) numerics_digest: Option<u64>,
     pub(crate) memory: KvMemory,
-    /// Whether `memory` is a copy of an external engine's cache. Its blocks contain a checksum,
-    /// which is verified when an engine loads them.
+    /// Whether `memory` is a copy of an external engine's cache.
     pub(crate) is_host_cache: bool,
     pub(crate) groups: CacheGroups,
     /// Reads offloaded blocks. `None` without offload tiers.

@@ -152,7 +152,7 @@ impl WorkerResources {
 
         // The previous cache's transfers end first.
         self.direct = None;
-        self.direct = cache.and_then(|cache| {
+        self.direct = cache.map(|cache| {
             DirectTransfers::start(&worker.mesh, &worker.id, actors, cache, &worker.direct)
         });
     }

@@ -53,6 +53,12 @@ pub enum DirectError {
     /// A message names a rank, slot, connection or block that does not exist.
     #[error("the peer sent an invalid slice")]
     InvalidSlice,
+    /// A background save would have held the engine's blocks for too long.
+    #[error("saves are too far behind")]
+    Late,
+    /// The driver has not returned from a call.
+    #[error("a copy is stuck; look for Xid errors in the kernel log")]
+    Stuck,
     /// The device's thread has exited.
     #[error("the transfer actor has stopped")]
     Stopped,

@@ -17,7 +17,9 @@
 
 mod buffer;
 mod error;
+mod host_copy;
 mod plan;
+mod sample;
 mod thread;
 mod topology;
 mod ucx;
@@ -25,6 +27,7 @@ mod worker;
 
 pub use buffer::NUM_SEND_SLOTS;
 pub use error::DirectError;
+pub use host_copy::{CopyKind, HostBlock, HostCopy, HostCopyThread, HostPath};
 pub use plan::{Plan, RankPair, Slice};
 pub use thread::DeviceThread;
 pub use topology::has_rdma_device;

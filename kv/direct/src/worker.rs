@@ -19,10 +19,9 @@ use crate::buffer::{
 };
 use crate::error::DirectError;
 use crate::plan::{Plan, Slice};
+use crate::sample::{POISON, select_bytes, select_page};
 use crate::topology::{SYSFS, move_thread_near, nearest_nic};
 use crate::ucx::{UcxAddress, UcxPort};
-
-const SAMPLE_BYTES: u32 = 4 << 10;
 
 /// Names the receiver's connections to the ranks of one sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -50,13 +49,10 @@ pub enum Sample {
 
 impl Sample {
     fn locate(self, extents: &[Extent], pattern: Extent) -> Extent {
-        let Self::Part(random) = self else {
-            return pattern;
-        };
-        let page = extents[(random % extents.len() as u64) as usize];
-        let len = page.len.min(SAMPLE_BYTES);
-        let offset = page.offset + (random >> 32) % u64::from(page.len - len + 1);
-        Extent { offset, len }
+        match self {
+            Self::Part(random) => select_bytes(select_page(extents, random), random),
+            Self::Pattern => pattern,
+        }
     }
 }
 
@@ -320,7 +316,7 @@ impl DeviceWorker {
             (start + u64::from(sample.len) <= page.len.into()).then_some(packed.offset + start)
         });
 
-        let blank = vec![0xa5; sample.len as usize];
+        let blank = vec![POISON; sample.len as usize];
         for offset in [sample.offset, packed.unwrap_or(RECEIVE_OFFSET)] {
             self.stream.write(&self.buffer, offset, &blank)?;
         }

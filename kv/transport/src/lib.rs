@@ -64,11 +64,11 @@ pub use checksum::page_checksum;
 pub use descriptor::{HostId, PROTOCOL_VERSION, RegionDescriptor, TransportOffer};
 pub use device::{
     Access, CopyList, CopyQueue, CudaAllocation, Device, DeviceError, DeviceEvent, Extent,
-    HostDevice, Memory, MemoryHandle, RawCopy, Resource, Stream,
+    HostDevice, MAX_BATCH_COPIES, Memory, MemoryHandle, RawCopy, Resource, Stream,
 };
 pub use engine_cache::{
-    BlockPosition, CacheLayout, CopyDirection, EngineBlock, EngineCache, HeldBlocks, HostCopier,
-    Rank, Segment,
+    BlockPosition, CacheLayout, EngineBlock, EngineCache, HeldBlocks, JobPriority, JobQueue, Rank,
+    Segment, SlicedJob,
 };
 pub use error::{ConnectError, PeerRejection, TransferError};
 pub use fabric::{Fabric, FabricConfig, read_boot_id};

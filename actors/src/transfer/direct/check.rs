@@ -19,14 +19,11 @@ use starling_protocol::disagg::DirectPath;
 use starling_protocol::endpoints;
 
 use super::device_actor::{DeviceActors, DeviceAssignment};
+pub use super::host_check::HostReport;
+use super::host_check::{CACHE_BYTES, NUM_BLOCKS, PAGE_BYTES, check_rank};
 use super::path::{Connection, SenderAddress};
 use super::sender::DirectSender;
 use super::wire::DirectRequest;
-
-/// One layer of one block of a 70B model at TP 4, in vLLM's default layout.
-const PAGE_BYTES: u32 = 16 << 10;
-/// The smallest allocation that has an IPC handle of its own.
-const CACHE_BYTES: u64 = 2 << 20;
 
 /// The result for one pair of devices.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -90,17 +87,12 @@ impl PathChecker {
                 step_events: Vec::new(),
             })
         };
-        let cache = EngineCache {
-            layout: CacheLayout {
-                num_blocks: 0,
-                groups: Vec::new(),
-            },
-            layout_digest: 0,
-            ranks: devices
-                .into_iter()
-                .map(rank)
-                .collect::<Result<_, DeviceError>>()?,
+        let ranks: Result<_, DeviceError> = devices.into_iter().map(rank).collect();
+        let layout = CacheLayout {
+            num_blocks: NUM_BLOCKS,
+            groups: Vec::new(),
         };
+        let cache = EngineCache::new(layout, 0, ranks?);
 
         let tasks = TaskOwner::isolated(1);
         let actors = DeviceActors::new(mesh.supervisor(), "transfer-".to_owned(), transports);
@@ -115,6 +107,16 @@ impl PathChecker {
             assignment,
             _tasks: tasks,
         })
+    }
+
+    /// Loads and saves a pattern on each local device in turn.
+    pub async fn check_host_copies(&self) -> Vec<HostReport> {
+        let cache = &self.assignment.devices.cache;
+        let mut reports = Vec::new();
+        for rank in 0..cache.ranks.len() {
+            reports.push(check_rank(cache, rank).await);
+        }
+        reports
     }
 
     /// Reads from each device of another process's checker into each local one.

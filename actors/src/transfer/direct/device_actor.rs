@@ -1,6 +1,7 @@
-//! The device transfer actor: owns the thread, buffer and UCX worker of one rank's GPU.
+//! The device transfer actor: owns the threads, buffer and UCX worker of one rank's GPU.
 //!
-//! Transfers submit their copies to the thread directly; the mailbox carries only lifecycle events.
+//! One thread serves transfers, and one saves and loads.
+//! Copies are submitted to the threads directly; the mailbox carries only lifecycle events.
 //! The actor outlives its engine, and starts a new thread for each connection to it. A restart ends
 //! the paths through this GPU, which are then tested and opened again.
 
@@ -10,7 +11,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::supervision::{
     Handle, Restart, SupervisorError, SupervisorHandle, TaskOwner, TaskSpawner, child,
 };
-use starling_kv_direct::DeviceThread;
+use starling_kv_direct::{DeviceThread, HostCopyThread};
 use starling_kv_transport::{EngineCache, TransportKind, TransportPreference, UcxConfig};
 use starling_protocol::disagg::DirectPath;
 use tokio::sync::{oneshot, watch};
@@ -80,6 +81,7 @@ impl DeviceActors {
         for rank in 0..num_ranks {
             let args = DeviceArgs {
                 rank,
+                has_paths: !self.allowed_paths.is_empty(),
                 ucx: self.ucx.clone(),
                 current: self.current.subscribe(),
             };
@@ -122,6 +124,8 @@ struct DeviceActor;
 #[derive(Clone)]
 struct DeviceArgs {
     rank: usize,
+    /// Whether the settings allow any transfer to or from this device.
+    has_paths: bool,
     ucx: Option<UcxConfig>,
     current: watch::Receiver<Option<Arc<EngineDevices>>>,
 }
@@ -129,15 +133,27 @@ struct DeviceArgs {
 enum DeviceMsg {
     /// An engine has connected or disconnected.
     EngineChanged,
-    ThreadExited(Arc<DeviceHandle>),
+    ThreadPanicked,
 }
 
 impl ractor::Message for DeviceMsg {}
 
+/// Fails the actor if it is dropped by a thread that panics.
+struct PanicGuard(ActorRef<DeviceMsg>);
+
+impl Drop for PanicGuard {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.send_message(DeviceMsg::ThreadPanicked).ok();
+        }
+    }
+}
+
 struct DeviceState {
     args: DeviceArgs,
     thread: Option<RunningThread>,
-    tasks: TaskOwner,
+    host_copies: Option<HostCopyThread>,
+    _tasks: TaskOwner,
 }
 
 /// Stops the thread on drop.
@@ -154,20 +170,47 @@ impl Drop for RunningThread {
 }
 
 impl DeviceState {
-    /// Starts the thread for the current engine, if that has this actor's rank.
-    async fn start_thread(&self) -> Result<Option<RunningThread>, ActorProcessingErr> {
-        let DeviceArgs { rank, ucx, current } = self.args.clone();
-        let devices = current.borrow().clone();
+    /// Replaces the threads by those for the current engine, if that has this actor's rank.
+    async fn restart_threads(
+        &mut self,
+        myself: ActorRef<DeviceMsg>,
+    ) -> Result<(), ActorProcessingErr> {
+        self.thread = None;
+        self.host_copies = None;
+
+        let rank = self.args.rank;
+        let devices = self.args.current.borrow().clone();
         let Some(devices) = devices.filter(|devices| rank < devices.statuses.len()) else {
-            return Ok(None);
+            return Ok(());
         };
+
+        if rank < devices.cache.host_jobs.len() {
+            let guard = PanicGuard(myself.clone());
+            self.host_copies = Some(HostCopyThread::spawn(devices.cache.clone(), rank, guard)?);
+        }
+        if self.args.has_paths {
+            self.thread = self
+                .start_transfer_thread(&devices, PanicGuard(myself))
+                .await?;
+        } else {
+            devices.statuses[rank].send_replace(DeviceStatus::Failed);
+        }
+        Ok(())
+    }
+
+    async fn start_transfer_thread(
+        &self,
+        devices: &EngineDevices,
+        panic_guard: PanicGuard,
+    ) -> Result<Option<RunningThread>, ActorProcessingErr> {
+        let DeviceArgs { rank, ucx, .. } = self.args.clone();
         let status = devices.statuses[rank].clone();
 
         let (started, offer) = oneshot::channel();
         let (exit_guard, alive) = watch::channel(());
         let thread = DeviceThread::spawn(devices.cache.clone(), rank, ucx, move |offer| {
             started.send(offer).ok();
-            exit_guard
+            (exit_guard, panic_guard)
         })?;
 
         match offer.await? {
@@ -197,8 +240,7 @@ impl Actor for DeviceActor {
         myself: ActorRef<DeviceMsg>,
         args: DeviceArgs,
     ) -> Result<DeviceState, ActorProcessingErr> {
-        // One task watches the engine, and one each thread until it has exited.
-        let tasks = TaskOwner::new(64, &myself);
+        let tasks = TaskOwner::new(1, &myself);
 
         let mut current = args.current.clone();
         current.mark_changed();
@@ -211,7 +253,8 @@ impl Actor for DeviceActor {
         Ok(DeviceState {
             args,
             thread: None,
-            tasks,
+            host_copies: None,
+            _tasks: tasks,
         })
     }
 
@@ -222,25 +265,8 @@ impl Actor for DeviceActor {
         state: &mut DeviceState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            DeviceMsg::EngineChanged => {
-                state.thread = None;
-                state.thread = state.start_thread().await?;
-
-                if let Some(thread) = &state.thread {
-                    let handle = thread.handle.clone();
-                    state.tasks.spawner().spawn(async move {
-                        handle.stopped().await;
-                        myself.send_message(DeviceMsg::ThreadExited(handle)).ok();
-                    });
-                }
-                Ok(())
-            }
-            DeviceMsg::ThreadExited(handle) => match &state.thread {
-                Some(thread) if Arc::ptr_eq(&thread.handle, &handle) => {
-                    Err("the device thread panicked".into())
-                }
-                _ => Ok(()),
-            },
+            DeviceMsg::EngineChanged => state.restart_threads(myself).await,
+            DeviceMsg::ThreadPanicked => Err("a device thread panicked".into()),
         }
     }
 }

@@ -12,6 +12,7 @@
 pub mod check;
 mod device_actor;
 mod devices;
+mod host_check;
 mod path;
 mod path_table;
 pub(crate) mod pool;
@@ -53,18 +54,15 @@ pub(crate) struct DirectTransfersGuard {
 }
 
 impl DirectTransfers {
-    /// Starts transfers for `cache` and installs them in `slot`. Returns `None` if the settings
-    /// rule out every direct path.
+    /// Starts transfers for `cache` and installs them in `slot`.
     pub(crate) fn start(
         mesh: &Mesh,
         worker: &WorkerId,
         actors: &Arc<DeviceActors>,
         cache: Arc<EngineCache>,
         slot: &Arc<HandleSlot<Self>>,
-    ) -> Option<DirectTransfersGuard> {
+    ) -> DirectTransfersGuard {
         let allowed = actors.usable_paths();
-        allowed.first()?;
-
         let tasks = TaskOwner::isolated(MAX_TASKS);
         let assignment = actors.assign(cache, &tasks.spawner());
         let devices = assignment.devices.clone();
@@ -79,10 +77,10 @@ impl DirectTransfers {
             paths,
             tasks: tasks.spawner(),
         };
-        Some(DirectTransfersGuard {
+        DirectTransfersGuard {
             _slot: slot.install(Arc::new(transfers)),
             _tasks: tasks,
             _devices: assignment,
-        })
+        }
     }
 }

@@ -214,7 +214,7 @@ impl PathTable {
         max_peers: usize,
     ) -> Option<watch::Receiver<PathStatus>> {
         // A process cannot open its own IPC handles.
-        if peer.worker.node == *self.mesh.node() {
+        if peer.worker.node == *self.mesh.node() || self.allowed.is_empty() {
             return None;
         }
 

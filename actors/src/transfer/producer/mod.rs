@@ -171,10 +171,9 @@ async fn checksum_and_grant(
         return Some(Vec::new());
     }
     let memory = task.kv.pool.memory.clone();
-    let needs_checksums = !task.kv.pool.is_host_cache;
     let (granted, pins) = spawn_blocking(move || {
         (
-            checksum_blocks(&memory, first_block, pins.block_ids(), needs_checksums),
+            checksum_blocks(&memory, first_block, pins.block_ids()),
             pins,
         )
     })
@@ -198,18 +197,13 @@ fn checksum_blocks(
     memory: &KvMemory,
     first_block: usize,
     block_ids: &[BlockId],
-    needs_checksums: bool,
 ) -> Option<Vec<GrantedBlock>> {
     let bytes = memory.block_bytes;
     let granted = |(index, block_id): (usize, &BlockId)| {
         Some(GrantedBlock {
             index: u32::try_from(index).ok()?,
             block_id: *block_id,
-            checksum: if needs_checksums {
-                Some(memory.region.checksum(memory.offset(*block_id), bytes)?)
-            } else {
-                None
-            },
+            checksum: Some(memory.region.checksum(memory.offset(*block_id), bytes)?),
         })
     };
     (first_block..).zip(block_ids).map(granted).collect()

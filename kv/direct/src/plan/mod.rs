@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use starling_kv_transport::{BlockPosition, CacheLayout, EngineBlock, Extent, Segment};
+use starling_kv_transport::{
+    BlockPosition, CacheLayout, EngineBlock, Extent, MAX_BATCH_COPIES, Segment,
+};
 
 use crate::buffer::{PROBE_BYTES, PROBE_DESTINATION, PROBE_PATTERN, SLOT_BYTES};
 use crate::error::DirectError;
@@ -38,6 +40,13 @@ impl Slice {
     pub fn parts(&self) -> impl Iterator<Item = (usize, BlockPosition)> {
         self.blocks.iter().map(|block| (self.lane, block.position))
     }
+}
+
+/// The same bytes in the sender's memory and in the receiver's.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PagePair {
+    pub(crate) source: Extent,
+    pub(crate) target: Extent,
 }
 
 /// The start of a byte range in every block of one cache.
@@ -228,7 +237,10 @@ impl Plan {
         for (index, lane) in self.lanes.iter().enumerate() {
             let in_group = |block: &&EngineBlock| block.position.group == lane.group;
             let blocks: Vec<_> = blocks.iter().filter(in_group).cloned().collect();
-            let chunks = blocks.chunks((max_bytes / lane.block_bytes) as usize);
+            // One batch per slice, so that each batch is sampled.
+            let batch_blocks = MAX_BATCH_COPIES / (lane.pieces.len() * lane.targets.len());
+            let chunks =
+                blocks.chunks(batch_blocks.clamp(1, (max_bytes / lane.block_bytes) as usize));
             slices.extend(chunks.zip(first_turn..).map(|(blocks, turn)| Slice {
                 lane: index,
                 turn,
@@ -281,6 +293,29 @@ impl Plan {
             self.num_target_blocks,
             |piece| piece.to,
         )
+    }
+
+    /// Appends the pages of one block of `group`, given its IDs in both caches. Only lanes whose
+    /// receiving ranks satisfy `is_selected` count.
+    pub(crate) fn list_pages(
+        &self,
+        group: usize,
+        source_ids: &[u32],
+        target_ids: &[u32],
+        is_selected: impl Fn(&[usize]) -> bool,
+        pages: &mut Vec<PagePair>,
+    ) -> Option<()> {
+        let lanes = self.lanes.iter();
+        for lane in lanes.filter(|lane| lane.group == group && is_selected(&lane.targets)) {
+            for &Piece { from, to, len } in &lane.pieces {
+                let extent = |offset| Extent { offset, len };
+                pages.push(PagePair {
+                    source: extent(from.locate(source_ids, self.num_source_blocks)?),
+                    target: extent(to.locate(target_ids, self.num_target_blocks)?),
+                });
+            }
+        }
+        Some(())
     }
 
     fn extents<'a>(

@@ -1,8 +1,12 @@
 //! Batches of bounds-checked copies, and the streams that run them.
 
 use std::marker::PhantomData;
+use std::ops::Range;
 
 use super::{Access, CopyQueue, DeviceError, Memory};
+
+/// The most copies in one driver call. Driver 580 crashed at 51,828 (vLLM issue 49276).
+pub const MAX_BATCH_COPIES: usize = 4_096;
 
 /// A byte range of a [`Memory`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,6 +15,13 @@ pub struct Extent {
     pub offset: u64,
     /// Length in bytes.
     pub len: u32,
+}
+
+impl Extent {
+    /// Returns the byte range. An end that overflows saturates, which is outside any memory.
+    pub fn range(self) -> Range<u64> {
+        self.offset..self.offset.saturating_add(self.len.into())
+    }
 }
 
 /// A copy between two addresses of a device.
@@ -58,7 +69,7 @@ impl<'a> CopyList<'a> {
     }
 
     /// Keeps the next copy separate. No copy may span two allocations, even if they are adjacent.
-    pub(crate) fn begin_allocation(&mut self) {
+    fn begin_allocation(&mut self) {
         self.first_mergeable = self.copies.len();
     }
 
@@ -81,7 +92,7 @@ impl<'a> CopyList<'a> {
     ///
     /// # Safety
     /// The copy must be valid for as long as the list exists.
-    pub(crate) unsafe fn add_raw(&mut self, copy: RawCopy) {
+    unsafe fn add_raw(&mut self, copy: RawCopy) {
         self.push(copy);
     }
 }
@@ -97,28 +108,13 @@ impl Stream {
         Self(Box::new(queue))
     }
 
-    /// Runs `copies` as one batch.
-    pub fn copy(&mut self, copies: &CopyList<'_>) -> Result<(), DeviceError> {
-        Self::copy_concurrently([(self, copies)])
-    }
-
-    /// Runs each list on its stream, all at the same time.
-    pub fn copy_concurrently<'a>(
-        batches: impl IntoIterator<Item = (&'a mut Self, &'a CopyList<'a>)>,
-    ) -> Result<(), DeviceError> {
-        let batches = batches.into_iter();
-        let mut batches: Vec<_> = batches
-            .filter(|(_, list)| !list.copies.is_empty())
-            .collect();
-
-        let mut result = batches.iter_mut().try_for_each(|(stream, list)| {
-            // SAFETY: the list has checked its ranges, and borrows their memory beyond the loop below.
-            unsafe { stream.0.enqueue(&list.copies) }
-        });
-        for (stream, _) in batches {
-            result = result.and(stream.0.synchronize());
-        }
-        result
+    /// Runs `list` in batches of at most [`MAX_BATCH_COPIES`].
+    pub fn copy(&mut self, list: &CopyList<'_>) -> Result<(), DeviceError> {
+        list.copies.chunks(MAX_BATCH_COPIES).try_for_each(|batch| {
+            // SAFETY: the list has checked its ranges, and borrows their memory beyond this call.
+            let enqueued = unsafe { self.0.enqueue(batch) };
+            enqueued.and(self.0.synchronize())
+        })
     }
 
     /// Copies an extent of `memory` to the CPU.

@@ -26,9 +26,9 @@ impl HostDevice {
         )?)
     }
 
-    /// Lets copies access the pool of an engine in this process. They do not take the region's
+    /// Lets copies access a region of this process. They do not take the region's
     /// lock, so whoever starts one must hold it for the destination.
-    pub(crate) fn share(region: &Region) -> Result<Memory, DeviceError> {
+    pub fn share(region: &Region) -> Result<Memory, DeviceError> {
         Ok(into_memory(region.clone(), Access::ReadWrite)?)
     }
 }

@@ -11,7 +11,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-pub use copy_list::{CopyList, Extent, RawCopy, Stream};
+pub use copy_list::{CopyList, Extent, MAX_BATCH_COPIES, RawCopy, Stream};
 pub use host::HostDevice;
 use serde::{Deserialize, Serialize};
 

@@ -2,14 +2,14 @@
 //!
 //! "KV blocks" in `ARCHITECTURE.md` defines groups and segments.
 
-mod host_copier;
+mod job_queue;
 
 use std::fmt;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub use host_copier::{CopyDirection, HostCopier};
+pub use job_queue::{JobPriority, JobQueue, SlicedJob};
 use serde::{Deserialize, Serialize};
 
 use crate::device::{Device, DeviceError, DeviceEvent, HostDevice, Memory};
@@ -32,9 +32,22 @@ pub struct EngineCache {
     pub layout_digest: u64,
     /// One per tensor-parallel and pipeline-parallel rank.
     pub ranks: Vec<Rank>,
+    /// Each rank's saves and loads. A job keeps the cache alive, so their submitter must
+    /// [close](JobQueue::close) the queues.
+    pub host_jobs: Vec<JobQueue>,
 }
 
 impl EngineCache {
+    /// Describes the cache of an engine in another process.
+    pub fn new(layout: CacheLayout, layout_digest: u64, ranks: Vec<Rank>) -> Self {
+        Self {
+            layout,
+            layout_digest,
+            host_jobs: ranks.iter().map(|_| JobQueue::default()).collect(),
+            ranks,
+        }
+    }
+
     /// Describes the pool of an engine in this process, whose blocks lie back to back in `region`.
     /// Blocks must be [locked](Region::lock) for writing while they are a copy's destination.
     ///
@@ -67,6 +80,7 @@ impl EngineCache {
             layout,
             layout_digest,
             ranks: vec![rank],
+            host_jobs: Vec::new(),
         })
     }
 }

@@ -1,17 +1,16 @@
 //! Copies blocks between the engine's paged KV cache and the host cache.
 //!
 //! A host block holds the segments of one block or part, zeros, and a trailer with the block's
-//! [`BlockLabel`] and the XXH3 checksum of the bytes before the trailer. Transports and the disk
-//! tier treat the trailer as data, so a load verifies the bytes end to end.
+//! [`BlockLabel`] and the XXH3 checksum of the bytes before the trailer. Blocks are verified when
+//! they arrive from disk or a peer, so that a load has nothing to hash.
 
 use std::sync::Arc;
 
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::BlockHash;
 use starling_kv::groups::CacheGroups;
-use starling_kv_transport::{
-    CopyDirection, DeviceError, EngineCache, HostCopier, Page, Segment, page_checksum,
-};
+use starling_kv_direct::{CopyKind, DirectError, HostBlock, HostCopy, HostPath};
+use starling_kv_transport::{EngineCache, Segment, page_checksum};
 
 /// The trailer is padded so that blocks stay aligned to cache lines.
 pub(super) const TRAILER_BYTES: u64 = 64;
@@ -42,24 +41,14 @@ pub(super) struct BlockMapping {
     pub(super) engine: EnginePart,
 }
 
-/// Copies of different purposes run concurrently.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CopyPurpose {
-    /// A save for a decode worker that is waiting.
-    HandOff,
-    /// Any other save.
-    Background,
-    Load,
-}
-
 pub(super) struct BlockCopier {
     pub(super) host: KvMemory,
     pub(super) cache: Arc<EngineCache>,
     pub(super) groups: CacheGroups,
     /// The segments of each part of each group. Group 0 is full attention.
     parts: Vec<Vec<Vec<Segment>>>,
-    /// Indexed by [`CopyPurpose`].
-    copiers: [HostCopier; 3],
+    /// Its shapes are `parts`, flattened.
+    pub(super) path: Arc<HostPath>,
 }
 
 impl BlockCopier {
@@ -67,16 +56,21 @@ impl BlockCopier {
         host: KvMemory,
         cache: Arc<EngineCache>,
         groups: CacheGroups,
-    ) -> Result<Self, DeviceError> {
+    ) -> Result<Self, DirectError> {
         let payload_bytes = (host.block_bytes - TRAILER_BYTES) as u32;
         let parts = cache.layout.groups.iter();
-        let copier = || HostCopier::new(&cache, &host.region);
+        let parts: Vec<_> = parts
+            .map(|segments| split_into_parts(segments, payload_bytes))
+            .collect();
 
         Ok(Self {
-            parts: parts
-                .map(|segments| split_into_parts(segments, payload_bytes))
-                .collect(),
-            copiers: [copier()?, copier()?, copier()?],
+            path: HostPath::new(
+                cache.clone(),
+                &host.region,
+                host.block_bytes,
+                parts.concat(),
+            )?,
+            parts,
             host,
             cache,
             groups,
@@ -99,58 +93,29 @@ impl BlockCopier {
         self.host.region.write(offset, &trailer)
     }
 
-    /// Returns the index of the first block whose bytes do not match its label and checksum.
-    pub(super) fn find_corrupt(&self, blocks: &[BlockMapping]) -> Option<usize> {
-        blocks.iter().position(|block| {
-            let expected = compute_trailer(&self.host, block.host_block, block.label);
-            expected.is_none() || read_trailer(&self.host, block.host_block) != expected
-        })
-    }
-
     fn segments(&self, block: &BlockMapping) -> &[Segment] {
         &self.parts[block.engine.group][block.engine.part]
     }
 
-    /// Copies the segments of `blocks` once the engine has finished `step`.
-    pub(super) fn copy(
+    /// Describes a copy of `blocks` that begins once the engine has finished `step`.
+    pub(super) fn describe(
         &self,
-        purpose: CopyPurpose,
+        kind: CopyKind,
         step: u64,
-        blocks: &[BlockMapping],
-    ) -> Result<(), DeviceError> {
-        let direction = match purpose {
-            CopyPurpose::Load => CopyDirection::ToEngine,
-            CopyPurpose::HandOff | CopyPurpose::Background => CopyDirection::ToHost,
-        };
-
-        let mut pages_by_rank = vec![Vec::new(); self.cache.ranks.len()];
-        for block in blocks {
-            let mut local = self.host.offset(block.host_block);
-            for segment in self.segments(block) {
-                let id = block.engine.ids.get(segment.table).copied();
-                let id = id.filter(|id| *id < self.cache.layout.num_blocks);
-                let id = id.ok_or(DeviceError::OutOfBounds)?;
-                let page = Page {
-                    local,
-                    remote: segment.offset + u64::from(id) * segment.stride,
-                    len: segment.size,
-                };
-                local += u64::from(segment.size);
-
-                let ranks = match direction {
-                    CopyDirection::ToEngine => &segment.ranks[..],
-                    // Replicas take turns, so that no GPU serves all saves.
-                    CopyDirection::ToHost => {
-                        &segment.ranks[id as usize % segment.ranks.len()..][..1]
-                    }
-                };
-                for rank in ranks {
-                    pages_by_rank[*rank].push(page);
-                }
+        blocks: impl IntoIterator<Item = BlockMapping>,
+    ) -> HostCopy {
+        let describe = |BlockMapping {
+                            host_block, engine, ..
+                        }| {
+            let first_shape: usize = self.parts[..engine.group].iter().map(Vec::len).sum();
+            HostBlock {
+                id: host_block.0,
+                shape: first_shape + engine.part,
+                engine_ids: engine.ids,
             }
-        }
-
-        self.copiers[purpose as usize].copy(direction, step, &pages_by_rank)
+        };
+        let blocks = blocks.into_iter().map(describe).collect();
+        HostCopy { kind, step, blocks }
     }
 }
 
@@ -203,9 +168,16 @@ pub(super) fn read_verified(
     block_id: BlockId,
     label: BlockLabel,
 ) -> Option<Vec<u8>> {
-    let bytes = host.read_block(block_id)?;
-    let (payload, trailer): (_, &Trailer) = bytes.split_last_chunk()?;
-    (*trailer == encode_trailer(label, page_checksum(payload))).then_some(bytes)
+    host.read_block(block_id)
+        .filter(|bytes| is_intact(bytes, label))
+}
+
+/// Returns whether `bytes` are a host block that matches `label` and its checksum.
+pub(super) fn is_intact(bytes: &[u8], label: BlockLabel) -> bool {
+    let parts = bytes.split_last_chunk();
+    parts.is_some_and(|(payload, trailer): (_, &Trailer)| {
+        *trailer == encode_trailer(label, page_checksum(payload))
+    })
 }
 
 fn trailer_offset(host: &KvMemory, block_id: BlockId) -> u64 {

@@ -1,26 +1,26 @@
 //! Tracks each sequence's blocks in the host cache and runs the engine's save and load jobs.
 //!
-//! A sequence runs one copy at a time, so its block table only changes between copies. Loads,
-//! disk reads and saves for a decode worker are on the path to the first token. They have a thread
-//! each, and do not wait behind background saves.
+//! A sequence runs one copy at a time, so its block table only changes between copies. The copies
+//! run in the transfer actors of the engine's devices. Disk reads and checksums have threads here.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use starling_engine::backend::BlockId;
 use starling_engine::{BlockSink, DisaggPhase, EngineError, SequenceId, SequenceRequest, Waker};
 use starling_kv::offload::OffloadStore;
-use starling_kv_transport::HeldBlocks;
+use starling_kv_direct::{CopyKind, DirectError};
+use starling_kv_transport::{EngineCache, HeldBlocks};
+use starling_metrics::Metric;
 
-use super::block_copier::{BlockMapping, CopyPurpose, EnginePart};
+use super::block_copier::{BlockCopier, BlockMapping, EnginePart, is_intact};
 use super::block_table::{BlockTable, SequenceBlock};
 use super::connection::{Job, JobKind};
 use super::copy_thread::CopyThread;
+use super::copy_watchdog::{CHECK_INTERVAL, CopyWatchdog};
 use super::host_cache::HostCache;
-use super::save_pacer::SavePacer;
 
 /// Time limit for reading a load's blocks: a base and an allowance per block. Both are less than the
 /// connector's, so that a slow disk does not end the session.
@@ -28,12 +28,17 @@ const DISK_READ_TIMEOUT: Duration = Duration::from_secs(3);
 const DISK_READ_TIME_PER_BLOCK: Duration = Duration::from_millis(5);
 /// How long the blocks of an ended sequence wait for the engine's final save.
 const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A background save holds the engine's blocks, so one that would start later than this is skipped.
+const MAX_SAVE_DELAY: Duration = Duration::from_secs(2);
 
 struct SequenceState {
     table: BlockTable,
     jobs: VecDeque<Arc<Job>>,
     is_copying: bool,
-    save_purpose: CopyPurpose,
+    /// The job that was started last.
+    current_job: Weak<Job>,
+    /// Whether a decode worker waits for the saves.
+    is_handed_off: bool,
     direct: Option<DirectTransfer>,
     /// Cleared when the engine finishes the sequence or disconnects, or a save is incomplete.
     expects_saves: bool,
@@ -76,36 +81,34 @@ enum CopyResult {
         num_full_attention_blocks: usize,
         elapsed: Duration,
     },
-    /// `block` failed verification, so nothing was loaded.
-    Corrupt {
-        block: SequenceBlock,
-        load: Arc<Job>,
-    },
     LoadFailed,
 }
 
 pub(super) struct BlockManager {
     pub(super) cache: HostCache,
     sequences: HashMap<SequenceId, SequenceState>,
-    hand_offs: CopyThread<(SequenceId, CopyResult)>,
-    background_saves: CopyThread<(SequenceId, CopyResult)>,
-    /// Used only by the thread of `background_saves`.
-    pacer: Arc<Mutex<SavePacer>>,
-    loads: CopyThread<(SequenceId, CopyResult)>,
+    watchdog: Option<CopyWatchdog>,
+    /// Completes the copies for which a request waits.
+    foreground: CopyThread<(SequenceId, CopyResult)>,
+    background: CopyThread<(SequenceId, CopyResult)>,
     disk_reads: CopyThread<(SequenceId, CopyResult)>,
 }
 
 impl BlockManager {
-    pub(super) fn start(cache: HostCache, num_ranks: usize, waker: &Waker) -> io::Result<Self> {
+    pub(super) fn start(cache: HostCache, waker: &Waker) -> io::Result<Self> {
         Ok(Self {
             cache,
             sequences: HashMap::new(),
-            hand_offs: CopyThread::start("kv-hand-off", waker.clone())?,
-            background_saves: CopyThread::start("kv-save", waker.clone())?,
-            pacer: Arc::new(Mutex::new(SavePacer::new(num_ranks, Instant::now()))),
-            loads: CopyThread::start("kv-load", waker.clone())?,
+            watchdog: None,
+            foreground: CopyThread::start("kv-hand-off", waker.clone())?,
+            background: CopyThread::start("kv-checksum", waker.clone())?,
             disk_reads: CopyThread::start("kv-onboard", waker.clone())?,
         })
+    }
+
+    /// Prepares for the jobs of a new connection to the engine.
+    pub(super) fn connect(&mut self, cache: &Arc<EngineCache>, now: Instant) {
+        self.watchdog = Some(CopyWatchdog::new(cache, now));
     }
 
     /// Pins the request's cached prefix. Returns how many leading tokens the engine can load.
@@ -139,14 +142,15 @@ impl BlockManager {
             table,
             jobs: VecDeque::new(),
             is_copying: false,
-            save_purpose: CopyPurpose::Background,
+            current_job: Weak::new(),
+            is_handed_off: false,
             direct: None,
             expects_saves: true,
             ended_at: None,
         };
         let mut num_loadable_tokens = hit;
         match phase {
-            Some(DisaggPhase::Prefill) => sequence.save_purpose = CopyPurpose::HandOff,
+            Some(DisaggPhase::Prefill) => sequence.is_handed_off = true,
             Some(DisaggPhase::DirectPrefill(sink)) => {
                 sequence.direct = Some(DirectTransfer::Export(sink))
             }
@@ -223,6 +227,7 @@ impl BlockManager {
     }
 
     pub(super) fn cancel_all_jobs(&mut self) {
+        self.watchdog.iter().for_each(CopyWatchdog::cancel_copies);
         for sequence in self.sequences.values_mut() {
             sequence.expects_saves = false;
             sequence.direct = None;
@@ -281,12 +286,7 @@ impl BlockManager {
 
     /// Applies finished copies and releases ended sequences. Returns whether a copy finished.
     pub(super) fn poll(&mut self, now: Instant) -> Result<bool, EngineError> {
-        let threads = [
-            &self.hand_offs,
-            &self.background_saves,
-            &self.loads,
-            &self.disk_reads,
-        ];
+        let threads = [&self.foreground, &self.background, &self.disk_reads];
         let disk = self.cache.disk.as_ref();
         if threads.into_iter().any(CopyThread::has_panicked)
             || disk.is_some_and(OffloadStore::has_failed)
@@ -314,7 +314,35 @@ impl BlockManager {
             sequence.table.release(&mut self.cache);
         }
 
+        self.check_progress(now)?;
         Ok(has_results)
+    }
+
+    /// Keeps the engine from timing out jobs that wait for their turn. Fails if a copy is stuck,
+    /// which restarts the worker, so that its requests fail over.
+    fn check_progress(&mut self, now: Instant) -> Result<(), EngineError> {
+        let checked = self.watchdog.as_mut().map(|watchdog| watchdog.check(now));
+        match checked {
+            None | Some(Ok(false)) => return Ok(()),
+            Some(Ok(true)) => {}
+            Some(Err(error)) => {
+                record_failure("stuck", &error);
+                return Err(EngineError::Step(error.to_string()));
+            }
+        }
+
+        for sequence in self
+            .sequences
+            .values()
+            .filter(|sequence| sequence.is_copying)
+        {
+            let current = sequence.current_job.upgrade();
+            let jobs = current.iter().chain(&sequence.jobs);
+            for job in jobs.filter(|job| now >= job.received_at + CHECK_INTERVAL) {
+                job.keep_alive();
+            }
+        }
+        Ok(())
     }
 
     fn start_next_job(&mut self, id: SequenceId, sequence: &mut SequenceState) {
@@ -327,6 +355,7 @@ impl BlockManager {
                 continue;
             };
 
+            sequence.current_job = Arc::downgrade(&job);
             match job.kind {
                 JobKind::Save => self.start_save(id, sequence, job, blocks),
                 JobKind::Load => self.start_disk_read(id, sequence, job, blocks),
@@ -354,21 +383,26 @@ impl BlockManager {
         sequence.expects_saves &= block_ids.len() == blocks.len();
         sequence.is_copying = true;
 
-        if sequence.save_purpose == CopyPurpose::HandOff {
-            let run = move || (id, save(job, CopyPurpose::HandOff, blocks, block_ids));
-            return self.hand_offs.submit(run);
-        }
+        let (kind, thread) = if sequence.is_handed_off {
+            (CopyKind::Save, &self.foreground)
+        } else {
+            let start_by = job.received_at + MAX_SAVE_DELAY;
+            (CopyKind::BackgroundSave { start_by }, &self.background)
+        };
+        let copier = job.connection.copier.clone();
+        let path = copier.path.clone();
+        let copy = copier.describe(kind, job.step(), map_blocks(blocks.clone(), &block_ids));
 
-        let pacer = self.pacer.clone();
-        let num_bytes = block_ids.len() as u64 * self.cache.memory.block_bytes;
-        self.background_saves.submit(move || {
-            let now = Instant::now();
-            let Some(start) = pacer.lock().schedule(num_bytes, job.received_at, now) else {
-                return (id, CopyResult::SaveSkipped(block_ids));
+        let seal = thread.defer(move |copied| (id, seal(&copier, copied, blocks, block_ids)));
+        path.submit(copy, move |copied| {
+            // An engine that has given up may have reused the blocks during the copy.
+            let copied = if job.is_held() {
+                copied
+            } else {
+                Err(DirectError::Stopped)
             };
-            #[allow(clippy::disallowed_methods, reason = "this is not a runtime thread")]
-            std::thread::sleep(start - now);
-            (id, save(job, CopyPurpose::Background, blocks, block_ids))
+            drop(job);
+            seal(copied);
         });
     }
 
@@ -399,11 +433,15 @@ impl BlockManager {
 
         self.disk_reads.submit(move || {
             let host = &load.connection.copier.host;
-            let read_block = |block_id: &BlockId| {
+            let read_block = |(block_id, expected): (&BlockId, &SequenceBlock)| {
                 let (_, block) = stream.next_block()?;
+                if !is_intact(&block.bytes, expected.label) {
+                    tracing::warn!("a KV block failed verification; the engine recomputes it");
+                    return None;
+                }
                 host.region.write(host.offset(*block_id), &block.bytes)
             };
-            let num_read = block_ids.iter().map_while(read_block).count();
+            let num_read = block_ids.iter().zip(&missing).map_while(read_block).count();
 
             let result = CopyResult::ReadFromDisk {
                 blocks: missing.into_iter().zip(block_ids).collect(),
@@ -420,7 +458,7 @@ impl BlockManager {
         id: SequenceId,
         sequence: &mut SequenceState,
         load: Arc<Job>,
-        mut blocks: Vec<JobBlock>,
+        blocks: Vec<JobBlock>,
     ) {
         let table = &mut sequence.table;
         let pinned = blocks
@@ -432,29 +470,32 @@ impl BlockManager {
         }
 
         sequence.is_copying = true;
-        self.loads.submit(move || {
-            let started_at = Instant::now();
-            let copier = &load.connection.copier;
-            let mappings = map_blocks(&blocks, &block_ids);
-            if let Some(index) = copier.find_corrupt(&mappings) {
-                let (block, _) = blocks.swap_remove(index);
-                return (id, CopyResult::Corrupt { block, load });
-            }
+        let num_blocks = blocks.len();
+        let num_full_attention_blocks = blocks
+            .iter()
+            .filter(|(_, engine)| engine.group == 0)
+            .count();
+        let copier = load.connection.copier.clone();
+        let copy = copier.describe(CopyKind::Load, load.step(), map_blocks(blocks, &block_ids));
 
-            if let Err(error) = copier.copy(CopyPurpose::Load, load.step(), &mappings) {
-                tracing::warn!(%error, "failed to copy KV blocks to the engine");
-                return (id, CopyResult::LoadFailed);
-            }
-            load.mark_loaded();
-            drop(load);
-
-            let full_attention = blocks.iter().filter(|(_, engine)| engine.group == 0);
-            let result = CopyResult::Loaded {
-                num_blocks: blocks.len(),
-                num_full_attention_blocks: full_attention.count(),
-                elapsed: started_at.elapsed(),
+        let report = self.foreground.defer(move |result| (id, result));
+        copier.path.submit(copy, move |copied| {
+            let result = match copied {
+                Ok(elapsed) => {
+                    load.mark_loaded();
+                    CopyResult::Loaded {
+                        num_blocks,
+                        num_full_attention_blocks,
+                        elapsed,
+                    }
+                }
+                Err(error) => {
+                    record_failure("load", &error);
+                    CopyResult::LoadFailed
+                }
             };
-            (id, result)
+            drop(load);
+            report(result);
         });
     }
 
@@ -497,12 +538,6 @@ impl BlockManager {
             } => self
                 .cache
                 .record_load(num_blocks, num_full_attention_blocks, elapsed),
-            CopyResult::Corrupt { block, load } => {
-                tracing::warn!("a KV block failed verification; the engine recomputes it");
-                table.truncate(&mut self.cache, block.index);
-                self.cache.evict_corrupt(block.label.hash);
-                self.fail_load(table, &load, &block);
-            }
             CopyResult::LoadFailed => {}
         }
     }
@@ -554,28 +589,33 @@ fn offer_to_transfer(direct: &mut Option<DirectTransfer>, job: Arc<Job>) -> Opti
     Some(job)
 }
 
-/// Copies the leading `blocks` to `block_ids`, and hashes them after the engine has its own back.
-fn save(
-    job: Arc<Job>,
-    purpose: CopyPurpose,
+/// Hashes the leading `blocks`, if they have been `copied` to `block_ids`.
+fn seal(
+    copier: &BlockCopier,
+    copied: Result<Duration, DirectError>,
     blocks: Vec<JobBlock>,
     block_ids: Vec<BlockId>,
 ) -> CopyResult {
-    let connection = job.connection.clone();
-    let copier = &connection.copier;
-    let mappings = map_blocks(&blocks, &block_ids);
+    let is_valid = match copied {
+        Ok(_) => map_blocks(blocks.clone(), &block_ids).all(|block| copier.seal(&block).is_some()),
+        Err(DirectError::Late) => return CopyResult::SaveSkipped(block_ids),
+        Err(error) => {
+            record_failure("save", &error);
+            false
+        }
+    };
 
-    let copied = copier.copy(purpose, job.step(), &mappings);
-    if let Err(error) = &copied {
-        tracing::warn!(%error, "failed to copy KV blocks from the engine");
-    }
-    let is_copied = copied.is_ok() && job.is_held();
-    drop(job);
-
-    let is_valid = is_copied && mappings.iter().all(|block| copier.seal(block).is_some());
     let blocks = blocks.into_iter().map(|(block, _)| block);
     let blocks = blocks.zip(block_ids).collect();
     CopyResult::Saved { blocks, is_valid }
+}
+
+fn record_failure(kind: &'static str, error: &DirectError) {
+    metrics::counter!(Metric::KvConnectorCopyFailures.name(), "kind" => kind).increment(1);
+    // The disconnect that stops all copies is logged once.
+    if *error != DirectError::Stopped {
+        tracing::warn!(kind, %error, "failed to copy KV blocks; the engine recomputes them");
+    }
 }
 
 /// Names the host blocks that correspond to a job's engine blocks. Returns `None` if one lies
@@ -611,11 +651,14 @@ fn resolve_blocks(table: &BlockTable, job: &Job) -> Option<Vec<JobBlock>> {
 }
 
 /// Pairs the leading `blocks` with `host_blocks`.
-fn map_blocks(blocks: &[JobBlock], host_blocks: &[BlockId]) -> Vec<BlockMapping> {
-    let map_block = |((block, engine), host_block): (&JobBlock, &BlockId)| BlockMapping {
+fn map_blocks(
+    blocks: Vec<JobBlock>,
+    host_blocks: &[BlockId],
+) -> impl Iterator<Item = BlockMapping> {
+    let map_block = |((block, engine), host_block): (JobBlock, &BlockId)| BlockMapping {
         label: block.label,
         host_block: *host_block,
-        engine: engine.clone(),
+        engine,
     };
-    blocks.iter().zip(host_blocks).map(map_block).collect()
+    blocks.into_iter().zip(host_blocks).map(map_block)
 }

@@ -236,16 +236,11 @@ impl BlockTable {
         }
     }
 
-    /// Unpins the partial and sparse blocks, and the full blocks from `index` on.
-    pub(super) fn truncate(&mut self, cache: &mut HostCache, index: usize) {
-        for (hash, (block_id, _)) in self.leaves.drain() {
+    pub(super) fn release(self, cache: &mut HostCache) {
+        for (hash, (block_id, _)) in self.leaves {
             release_leaf(cache, hash, block_id);
         }
-        cache.release(&self.prefix.split_off(index.min(self.prefix.len())));
-    }
-
-    pub(super) fn release(mut self, cache: &mut HostCache) {
-        self.truncate(cache, 0);
+        cache.release(&self.prefix);
     }
 }
 

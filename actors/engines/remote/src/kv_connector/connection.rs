@@ -39,7 +39,7 @@ pub(super) struct EngineProcess {
 pub(super) struct Connection {
     pub(super) process: EngineProcess,
     pub(super) session: String,
-    pub(super) copier: BlockCopier,
+    pub(super) copier: Arc<BlockCopier>,
     stream: Arc<UnixStream>,
     num_jobs: AtomicUsize,
 }
@@ -54,7 +54,7 @@ impl Connection {
         Self {
             process,
             session,
-            copier,
+            copier: Arc::new(copier),
             stream,
             num_jobs: AtomicUsize::new(0),
         }

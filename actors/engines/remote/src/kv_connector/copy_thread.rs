@@ -1,4 +1,4 @@
-//! A thread that runs blocking copies in order, so that they do not delay token streams.
+//! A thread that runs disk reads or checksums in order, so that they do not delay token streams.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
@@ -38,6 +38,15 @@ impl<T: Send + 'static> CopyThread<T> {
     pub(super) fn submit(&self, task: impl FnOnce() -> T + Send + 'static) {
         // Fails only after a panic, which `has_panicked` reports.
         self.tasks.send(Box::new(task)).ok();
+    }
+
+    /// Returns a callback that submits `task` with the callback's argument.
+    pub(super) fn defer<A: Send + 'static, F: FnOnce(A) -> T + Send + Sync + 'static>(
+        &self,
+        task: F,
+    ) -> impl FnOnce(A) + Send + Sync + use<A, F, T> {
+        let tasks = self.tasks.clone();
+        move |argument| drop(tasks.send(Box::new(move || task(argument))))
     }
 
     pub(super) fn take_results(&self) -> impl Iterator<Item = T> {

@@ -293,10 +293,11 @@ impl ConnectorEngine {
         if self.blocks.is_none() {
             self.inner.set_layout_digest(engine_cache.layout_digest);
             let cache = HostCache::new(host.clone(), groups.clone(), self.open_disk_tier(host));
-            let blocks = cache.and_then(|cache| {
-                BlockManager::start(cache, engine_cache.ranks.len(), &self.waker)
-            });
+            let blocks = cache.and_then(|cache| BlockManager::start(cache, &self.waker));
             self.blocks = Some(blocks.map_err(thread_error)?);
+        }
+        if let Some(blocks) = &mut self.blocks {
+            blocks.connect(engine_cache, Instant::now());
         }
         self.connection = Some(connection);
         Ok(())

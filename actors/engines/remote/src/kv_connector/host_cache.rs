@@ -1,6 +1,5 @@
 //! The prefix cache in host memory, backed by the disk tier.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use starling_engine::backend::{BlockId, KvMemory};
@@ -143,25 +142,6 @@ impl HostCache {
             Some(CommitOutcome::Private) | None => {
                 self.pool.release(block_id);
                 None
-            }
-        }
-    }
-
-    /// Evicts a corrupt block and its descendants, except for those that are pinned.
-    pub(super) fn evict_corrupt(&mut self, hash: BlockHash) {
-        self.usage.corrupt += 1;
-
-        let mut subtree = vec![hash];
-        let mut members = HashSet::from([subtree[0]]);
-        for (parent, hash) in self.pool.inventory() {
-            if parent.is_some_and(|parent| members.contains(&parent)) {
-                members.insert(hash);
-                subtree.push(hash);
-            }
-        }
-        for hash in subtree.into_iter().rev() {
-            if let Some(block_id) = self.pool.find_by_hash(hash) {
-                self.pool.try_evict(block_id);
             }
         }
     }

@@ -18,6 +18,7 @@ mod block_manager;
 mod block_table;
 mod connection;
 mod copy_thread;
+mod copy_watchdog;
 mod disk_writer;
 mod engine;
 mod host_cache;
@@ -25,7 +26,6 @@ mod listener;
 mod messages;
 mod registration;
 mod rejection;
-mod save_pacer;
 mod self_check;
 mod startup_gate;
 #[cfg(test)]

@@ -97,11 +97,7 @@ impl Registrar {
             num_blocks: cache.num_blocks,
             groups: segments.collect(),
         };
-        let cache = Arc::new(EngineCache {
-            layout,
-            layout_digest,
-            ranks,
-        });
+        let cache = Arc::new(EngineCache::new(layout, layout_digest, ranks));
         let copier = BlockCopier::new(host, cache, groups)?;
         Ok(Registration::Accepted(Box::new(copier)))
     }

@@ -1,6 +1,7 @@
 //! Why the node refuses a KV connector. The message is logged and sent to the engine.
 
-use starling_kv_transport::{DeviceError, MAX_PAGE_BYTES};
+use starling_kv_direct::DirectError;
+use starling_kv_transport::MAX_PAGE_BYTES;
 
 use super::messages::PROTOCOL_VERSION;
 
@@ -30,7 +31,7 @@ pub(super) enum Rejection {
     #[error("cannot map the KV cache of rank {0}: {1}")]
     Map(usize, Box<dyn std::error::Error>),
     #[error(transparent)]
-    Device(#[from] DeviceError),
+    Device(#[from] DirectError),
     #[error("invalid description of the KV cache: {0}")]
     InvalidCache(&'static str),
     #[error(

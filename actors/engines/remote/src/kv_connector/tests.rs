@@ -14,8 +14,10 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use serde_json::{Value, json};
 use starling_engine::backend::BlockId;
 use starling_engine::{IdentityOptions, SequenceId, Waker};
+use starling_kv_direct::HostCopyThread;
 
 use super::ConnectorSocket;
+use super::block_copier::{is_intact, read_label};
 use super::block_manager::BlockManager;
 use super::block_table::BlockTable;
 use super::connection::{Connection, EngineProcess, Job, JobKind};
@@ -116,6 +118,7 @@ struct Fixture {
     engine_socket: UnixStream,
     ranks: [File; 2],
     wakeups: Receiver<()>,
+    threads: Vec<HostCopyThread>,
 }
 
 impl Fixture {
@@ -139,8 +142,13 @@ impl Fixture {
         let waker: Waker = Arc::new(move || wake.send(()).unwrap());
         let cache = HostCache::new(copier.host.clone(), copier.groups.clone(), None).unwrap();
 
+        let mut manager = BlockManager::start(cache, &waker).unwrap();
+        manager.connect(&copier.cache, Instant::now());
+        let spawn = |rank| HostCopyThread::spawn(copier.cache.clone(), rank, ()).unwrap();
+
         Self {
-            manager: BlockManager::start(cache, 2, &waker).unwrap(),
+            manager,
+            threads: (0..2).map(spawn).collect(),
             connection: Arc::new(Connection::new(
                 EngineProcess::default(),
                 String::new(),
@@ -200,13 +208,6 @@ impl Fixture {
         let line = BufReader::new(&self.engine_socket).lines().nth(1);
         let reply: Value = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
         reply["num_tokens"].as_u64().unwrap()
-    }
-
-    /// Corrupts the `index`th block that was allocated in the host cache.
-    fn corrupt(&self, index: u32) {
-        let memory = &self.manager.cache.memory;
-        let offset = memory.offset(BlockId(index));
-        memory.region.write(offset, &[0xff]).unwrap();
     }
 
     fn engine_block(&self, block: usize) -> Vec<[u8; PAGE_BYTES]> {
@@ -330,27 +331,42 @@ fn partial_block_matches_only_the_same_prefix() {
 }
 
 #[test]
-fn corrupt_block_is_not_loaded_and_is_evicted_with_its_descendants() {
+fn block_with_a_changed_byte_or_another_label_is_not_intact() {
     let mut fixture = Fixture::new();
     fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
-    fixture.corrupt(1);
-    let untouched = fixture.engine_block(5);
-    fixture.run(JobKind::Load, 6, &prefix(&[4, 5, 6]));
+    let memory = &fixture.manager.cache.memory;
+    let label = |index| read_label(memory, BlockId(index)).unwrap();
+    let mut bytes = memory.read_block(BlockId(1)).unwrap();
 
-    assert_eq!(fixture.engine_block(5), untouched);
-    assert_eq!(fixture.second_reply(), 2);
-    assert_eq!(fixture.hit(&PROMPT), 2);
+    assert!(is_intact(&bytes, label(1)));
+    assert!(!is_intact(&bytes, label(2)));
+    bytes[0] ^= 1;
+    assert!(!is_intact(&bytes, label(1)));
 }
 
 #[test]
-fn corrupt_state_fails_the_whole_load() {
+fn load_fails_as_a_whole_if_one_rank_does_not_copy() {
     let mut fixture = Fixture::with_groups(hybrid_groups());
     fixture.run(JobKind::Save, 6, &hybrid_blocks([0, 1, 2, 3, 4, 5, 6]));
-    fixture.corrupt(6);
+    fixture.connection.copier.cache.host_jobs[1].close();
     fixture.run(JobKind::Load, 6, &hybrid_blocks([8, 9, 10, 11, 12, 13, 14]));
 
     assert_eq!(fixture.second_reply(), 0);
-    assert_eq!(fixture.hit(&PROMPT), 0);
+}
+
+#[test]
+fn stuck_device_fails_the_worker_but_a_pause_of_the_node_does_not() {
+    let mut fixture = Fixture::new();
+    fixture.threads.pop();
+    fixture.add_sequence(0, &PROMPT);
+    let job = fixture.job(JobKind::Save, 0, 6, &prefix(&[0, 1, 2]));
+    fixture.manager.add_job(job);
+
+    let start = Instant::now();
+    let mut poll = |seconds| fixture.manager.poll(start + Duration::from_secs(seconds));
+    assert!(poll(1).is_ok() && poll(100).is_ok());
+    let error = (101..110).find_map(|seconds| poll(seconds).err()).unwrap();
+    assert!(error.to_string().contains("stuck"), "{error}");
 }
 
 #[test]

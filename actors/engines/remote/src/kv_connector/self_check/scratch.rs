@@ -3,11 +3,12 @@
 
 use starling_engine::backend::BlockId;
 use starling_ids::BlockHash;
+use starling_kv_direct::{CopyKind, DirectError};
 use starling_kv_transport::{DeviceError, HeldBlocks};
 
 use super::plan::{PrefixPart, Run};
 use super::verdict::CheckError;
-use crate::kv_connector::block_copier::{BlockLabel, BlockMapping, CopyPurpose, EnginePart};
+use crate::kv_connector::block_copier::{BlockLabel, BlockMapping, EnginePart};
 use crate::kv_connector::connection::{Job, JobKind};
 
 const LABEL: BlockLabel = BlockLabel {
@@ -65,10 +66,9 @@ impl ScratchBlocks {
 
     /// Loads `blocks` and reads them back, which finds copy faults too small to show in logprobs.
     fn load(&self, job: &Job, blocks: &[BlockMapping]) -> Result<(), CheckError> {
-        let copier = &job.connection.copier;
-        copier.copy(CopyPurpose::Load, job.step(), blocks)?;
+        copy(job, CopyKind::Load, blocks)?;
 
-        let host = &copier.host;
+        let host = &job.connection.copier.host;
         let checksum = |id| host.region.checksum(host.offset(id), host.block_bytes);
         let host_block = self.block_ids[2 * self.parts.len()];
         for block in blocks {
@@ -87,10 +87,18 @@ impl ScratchBlocks {
     }
 }
 
-fn save(job: &Job, blocks: &[BlockMapping]) -> Result<(), DeviceError> {
+/// The transfer actors start only for an engine that has passed, so the copy runs on this thread.
+fn copy(job: &Job, kind: CopyKind, blocks: &[BlockMapping]) -> Result<(), DirectError> {
     let copier = &job.connection.copier;
-    copier.copy(CopyPurpose::Background, job.step(), blocks)?;
+    copier
+        .path
+        .run_blocking(copier.describe(kind, job.step(), blocks.to_vec()))
+}
 
+fn save(job: &Job, blocks: &[BlockMapping]) -> Result<(), DirectError> {
+    copy(job, CopyKind::Save, blocks)?;
+
+    let copier = &job.connection.copier;
     let sealed = blocks.iter().try_for_each(|block| copier.seal(block));
-    sealed.ok_or(DeviceError::OutOfBounds)
+    Ok(sealed.ok_or(DeviceError::OutOfBounds)?)
 }

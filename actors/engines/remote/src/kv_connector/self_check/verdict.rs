@@ -3,7 +3,7 @@
 //! No fixed tolerance suits both float32 and bfloat16, so a restore's error is compared with two
 //! other measurements: rounding noise, and the effect of blocks that are wrong on purpose.
 
-use starling_kv_transport::DeviceError;
+use starling_kv_direct::DirectError;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
 /// An error of up to this many times the noise is rounding.
@@ -31,7 +31,7 @@ pub(crate) enum CheckError {
     #[error("a KV block that was copied to the engine reads back differently; {REMEDY}")]
     ReadBack,
     #[error("failed to copy KV blocks: {0}; {REMEDY}")]
-    Copy(#[from] DeviceError),
+    Copy(#[from] DirectError),
     #[error("the engine did not save the blocks of a prompt; {REMEDY}")]
     NotSaved,
     #[error("the engine did not load the blocks of a prompt; {REMEDY}")]
