@@ -63,6 +63,8 @@ __attribute__((constructor)) static void configure(void) {
     config.logs_rejections = read_number("CUDA_EMULATOR_LOG", 0);
     config.stream_latency_us = read_number("CUDA_EMULATOR_STREAM_LATENCY_US", 100);
     config.d2d_bytes_per_second = read_number("CUDA_EMULATOR_D2D_BYTES_PER_SECOND", 0);
+    config.h2d_bytes_per_second = read_number("CUDA_EMULATOR_H2D_BYTES_PER_SECOND", 0);
+    config.batch_limit = read_number("CUDA_EMULATOR_BATCH_LIMIT", UINT64_MAX);
     config.host_register_limit = read_number("CUDA_EMULATOR_HOST_REGISTER_LIMIT", 512ULL << 30);
 
     open_state(getenv("CUDA_EMULATOR_STATE_DIR"), getenv("CUDA_EMULATOR_FAULTS"));

@@ -57,6 +57,8 @@ struct config {
     uint64_t stream_latency_us;
     // Zero means unlimited.
     uint64_t d2d_bytes_per_second;
+    uint64_t h2d_bytes_per_second;
+    uint64_t batch_limit;
     uint64_t host_register_limit;
 };
 
@@ -83,6 +85,8 @@ void open_state(const char *directory, const char *faults);
 // Adds to a counter and to the calling thread's share of it. `name` must be a static string.
 void count(const char *name, int64_t amount);
 void adjust_gauge(const char *name, int64_t amount);
+// Sets a gauge to `value` if that is higher.
+void raise_gauge(const char *name, int64_t value);
 // Returns the fault to apply to this occurrence of `target`, if any.
 struct fault *take_fault(const char *target);
 
@@ -98,7 +102,7 @@ struct context {
     bool can_access[MAX_GPUS];
     CUresult sticky_error;
     CUstream default_stream;
-    // When the rate limit allows the next device-to-device copy to start.
+    // When the rate limits allow the next copy to start.
     uint64_t link_idle_at_ns;
 };
 
@@ -179,7 +183,8 @@ struct stream {
 CUresult resolve_stream(CUstream *stream);
 void submit(CUstream stream, struct operation *operation);
 void fail_stream(CUstream stream, CUresult error);
-// These three release the lock while they wait.
+// These four release the lock while they wait.
+void wait_for_fault_removal(const struct fault *fault, int64_t id);
 void drain_stream(CUstream stream);
 CUresult synchronize_stream(CUstream stream);
 CUresult synchronize_context(CUcontext context);

@@ -2,6 +2,7 @@
 //
 // An asynchronous copy of pageable memory might be synchronous, so a caller can rely on neither
 // behavior. Here the call waits for the stream's earlier work, and returns before the copy runs.
+#include <stdio.h>
 #include <stdlib.h>
 
 #include "transfer.h"
@@ -124,6 +125,12 @@ static CUresult copy_batch(const struct batch *batch, size_t *failed_index, CUst
     REQUIRE(batch->destinations && batch->sources && batch->sizes, INVALID_VALUE);
     TRY(check_attributes(batch));
     TRY(resolve_stream(&stream));
+
+    raise_gauge("max_batch_entries", batch->num_copies);
+    if (batch->num_copies > config.batch_limit) {
+        fprintf(stderr, "CUDA emulator: crashing on a batch of %zu copies\n", batch->num_copies);
+        abort();
+    }
 
     struct transfer *transfer = new_transfer(batch->num_copies);
     CUresult error = resolve_batch(transfer, batch, failed_index);

@@ -118,6 +118,12 @@ void adjust_gauge(const char *name, int64_t amount) {
     find_counter(name)->value += amount;
 }
 
+void raise_gauge(const char *name, int64_t value) {
+    struct counter *gauge = find_counter(name);
+    if (gauge->value < value)
+        gauge->value = value;
+}
+
 struct fault *take_fault(const char *target) {
     for (struct fault *fault = faults; fault < faults + MAX_FAULTS; fault++) {
         if (fault->id == 0 || fault->times == 0 || strcmp(fault->target, target) != 0)

@@ -22,11 +22,15 @@ static void sleep_unlocked(useconds_t microseconds) {
     pthread_mutex_lock(&driver_lock);
 }
 
+void wait_for_fault_removal(const struct fault *fault, int64_t id) {
+    while (id != 0 && fault->id == id)
+        sleep_unlocked(1000);
+}
+
 static void wait_while_stalled(void) {
     struct fault *stall = take_fault("stall");
-    int64_t id = stall ? stall->id : 0;
-    while (id != 0 && stall->id == id)
-        sleep_unlocked(1000);
+    if (stall)
+        wait_for_fault_removal(stall, stall->id);
 }
 
 static void run_next_operation(CUstream stream) {

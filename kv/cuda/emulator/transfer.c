@@ -7,6 +7,8 @@
 #include <time.h>
 
 #define NS_PER_SECOND 1000000000
+// A call that copies more than this is "large".
+#define MAX_SAMPLE_BYTES 4096
 
 static const struct {
     const char *suffix;
@@ -74,20 +76,23 @@ static void sleep_until(uint64_t deadline_ns) {
 
 // Returns the earliest time at which the rate limit lets the transfer end, or 0.
 static uint64_t reserve_link(const struct transfer *transfer, CUcontext context) {
-    if (config.d2d_bytes_per_second == 0)
+    const uint64_t rates[NUM_DIRECTIONS] = {[HOST_TO_DEVICE] = config.h2d_bytes_per_second,
+                                            [DEVICE_TO_DEVICE] = config.d2d_bytes_per_second};
+    if (!rates[HOST_TO_DEVICE] && !rates[DEVICE_TO_DEVICE])
         return 0;
 
-    double size = 0;
-    for (size_t index = 0; index < transfer->num_copies; index++)
-        if (transfer->copies[index].direction == DEVICE_TO_DEVICE)
-            size += transfer->copies[index].size;
-    if (size == 0)
+    double seconds = 0;
+    for (size_t index = 0; index < transfer->num_copies; index++) {
+        const struct copy *copy = &transfer->copies[index];
+        if (rates[copy->direction])
+            seconds += (double)copy->size / rates[copy->direction];
+    }
+    if (seconds == 0)
         return 0;
 
     uint64_t now = now_ns();
     uint64_t start = context->link_idle_at_ns > now ? context->link_idle_at_ns : now;
-    context->link_idle_at_ns =
-        start + (uint64_t)(size * NS_PER_SECOND / config.d2d_bytes_per_second);
+    context->link_idle_at_ns = start + (uint64_t)(seconds * NS_PER_SECOND);
     return context->link_idle_at_ns;
 }
 
@@ -143,6 +148,7 @@ static void run_transfer(struct operation *operation, CUstream stream) {
     struct transfer *transfer = (struct transfer *)operation;
 
     pthread_mutex_lock(&driver_lock);
+    wait_for_fault_removal(transfer->hang, transfer->hang_id);
     uint64_t deadline_ns = reserve_link(transfer, stream->context);
     bool is_skipped = transfer->is_dropped || transfer->error || stream->context->sticky_error ||
                       uses_released_memory(transfer);
@@ -165,17 +171,27 @@ struct transfer *new_transfer(size_t num_copies) {
     return transfer;
 }
 
-// Matches the targets `name` and, for each direction in the transfer, `name_DIRECTION`.
+static bool is_large(const size_t bytes[NUM_DIRECTIONS]) {
+    size_t total = 0;
+    for (int direction = 0; direction < NUM_DIRECTIONS; direction++)
+        total += bytes[direction];
+    return total > MAX_SAMPLE_BYTES;
+}
+
+static struct fault *take_suffixed_fault(const char *name, const char *suffix) {
+    char target[32];
+    strcpy(stpcpy(stpcpy(target, name), "_"), suffix);
+    return take_fault(target);
+}
+
+// Matches the targets `name`, `name_large`, and `name_DIRECTION` for each direction in the transfer.
 static struct fault *take_copy_fault(const char *name, const size_t bytes[NUM_DIRECTIONS]) {
     struct fault *fault = take_fault(name);
-    for (int direction = 0; direction < NUM_DIRECTIONS && !fault; direction++) {
-        if (bytes[direction] == 0)
-            continue;
-
-        char target[32];
-        strcpy(stpcpy(stpcpy(target, name), "_"), NAMES[direction].suffix);
-        fault = take_fault(target);
-    }
+    if (!fault && is_large(bytes))
+        fault = take_suffixed_fault(name, "large");
+    for (int direction = 0; direction < NUM_DIRECTIONS && !fault; direction++)
+        if (bytes[direction] > 0)
+            fault = take_suffixed_fault(name, NAMES[direction].suffix);
     return fault;
 }
 
@@ -209,10 +225,16 @@ void submit_transfer(CUstream stream, struct transfer *transfer) {
             count(NAMES[direction].bytes, bytes[direction]);
         }
     }
+    if (is_large(bytes))
+        count("large_calls", 1);
+    if (take_copy_fault("mark", bytes))
+        raise_gauge("marked_at_ns", now_ns());
 
     struct fault *failure = take_copy_fault("fail", bytes);
     transfer->error = failure ? failure->error : CUDA_SUCCESS;
     transfer->is_dropped = take_copy_fault("drop", bytes) != NULL;
     transfer->is_corrupted = take_copy_fault("corrupt", bytes) != NULL;
+    transfer->hang = take_copy_fault("hang", bytes);
+    transfer->hang_id = transfer->hang ? transfer->hang->id : 0;
     submit(stream, &transfer->operation);
 }

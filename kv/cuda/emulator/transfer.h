@@ -27,6 +27,8 @@ struct transfer {
     CUresult error;
     bool is_dropped;
     bool is_corrupted;
+    const struct fault *hang;
+    int64_t hang_id;
 
     size_t num_copies;
     struct copy copies[];

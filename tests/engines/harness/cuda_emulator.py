@@ -48,8 +48,8 @@ def build() -> Path:
 class Fault:
     """Affects `times` occurrences of `target`, or all if it is -1, once `after` have passed.
 
-    `target` is a driver function, `stall`, or one of `fail`, `corrupt` and `drop` with an optional
-    suffix `_d2d`, `_d2h` or `_h2d`.
+    `target` is a driver function, `stall`, or one of `fail`, `corrupt`, `drop`, `hang` and `mark`
+    with an optional suffix `_d2d`, `_d2h`, `_h2d` or `_large`.
     """
 
     target: str
