@@ -54,6 +54,8 @@ class Layout:
     num_ranks: int
     num_blocks: int
     is_block_major: bool
+    # Layers take turns among the block tables. Only table 0 has full attention.
+    num_tables: int = 1
 
     def __post_init__(self) -> None:
         if self.num_ranks % self.num_shards or self.shape.num_kv_heads % self.num_shards:
@@ -79,9 +81,13 @@ class Layout:
         layer_stride = self.page_bytes * (1 if self.is_block_major else self.num_blocks)
         block_stride = self.page_bytes * (self.shape.num_layers if self.is_block_major else 1)
         return [
-            Layer(str(index), 0, index * layer_stride, block_stride, page)
+            Layer(str(index), index % self.num_tables, index * layer_stride, block_stride, page)
             for index in range(self.shape.num_layers)
         ]
+
+    def page_id(self, block_id: int, table: int) -> int:
+        """Differs between tables, so that a copy that uses the wrong table moves wrong bytes."""
+        return (block_id + table) % self.num_blocks
 
     def heads_of(self, rank: int) -> range:
         count = self.shape.num_kv_heads // self.num_shards
@@ -97,6 +103,8 @@ class Span:
     first_slot: int
     # The concatenated `token_values` of the tokens.
     values: bytes
+    # Whether sliding-window layers still read the block.
+    is_in_window: bool = True
 
 
 def token_values(previous: bytes, token: int, size: int) -> bytes:
@@ -121,16 +129,19 @@ class Rank:
 
     def count_wrong_bytes(self, span: Span) -> int:
         content = self._render(span)
+        layers = self._layout.layers
         return sum(
             _count_differences(run, content[start : start + len(run)])
             for start, run in self._runs(span)
             if not content.startswith(run, start)
+            and (span.is_in_window or layers[start * len(layers) // len(content)].table == 0)
         )
 
     def pages(self, block_id: int) -> Iterator[memoryview]:
         size = self._layout.page_bytes
+        ids = [self._layout.page_id(block_id, table) for table in range(self._layout.num_tables)]
         for layer in self._layout.layers:
-            start = layer.offset + block_id * layer.stride
+            start = layer.offset + ids[layer.table] * layer.stride
             yield self._memory[start : start + size]
 
     def _render(self, span: Span) -> bytearray:

@@ -67,6 +67,24 @@ class Block:
     is_null: bool = False
 
 
+@dataclass
+class WindowPage:
+    """A block's page in a sliding-window table. It shares the block's references."""
+
+    block: Block
+    block_id: int
+    is_null: bool = False
+    block_hash_num_tokens: None = None
+
+    @property
+    def ref_cnt(self) -> int:
+        return self.block.ref_cnt
+
+
+def block_of(page: Block | WindowPage) -> Block:
+    return page.block if isinstance(page, WindowPage) else page
+
+
 class Request:
     def __init__(self, body: Any, connection: socket.socket) -> None:
         self.request_id = uuid.uuid4().hex
@@ -124,12 +142,12 @@ class BlockPool:
         self.cached: dict[int | None, Block] = {}
 
     def touch(self, blocks: Iterable[Block]) -> None:
-        for block in blocks:
+        for block in map(block_of, blocks):
             block.ref_cnt += 1
             self.free.pop(block, None)
 
     def free_blocks(self, blocks: Iterable[Block]) -> None:
-        for block in blocks:
+        for block in map(block_of, blocks):
             assert block.ref_cnt > 0
             block.ref_cnt -= 1
             if block.ref_cnt == 0:
@@ -176,7 +194,8 @@ class BlockPool:
 class Model:
     """Writes and checks the KV bytes of requests."""
 
-    def __init__(self, layout: Layout, cache: HostCache | CudaCache) -> None:
+    def __init__(self, layout: Layout, cache: HostCache | CudaCache, window: CacheGroup) -> None:
+        self._window = window
         self._shape = layout.shape
         self._ranks = cache.ranks
         self._token_bytes = layout.num_ranks * layout.rank_bytes // layout.num_blocks
@@ -189,11 +208,12 @@ class Model:
                 token_values(values[-1] if values else b"", token, self._shape.head_bytes)
             )
 
+        window = self._window.needed_blocks(positions.stop)
         start = positions.start
         while start < positions.stop:
             index, slot = divmod(start, self._shape.block_size)
             stop = min(positions.stop, (index + 1) * self._shape.block_size)
-            yield Span(blocks[index].block_id, slot, b"".join(values[start:stop]))
+            yield Span(blocks[index].block_id, slot, b"".join(values[start:stop]), index in window)
             start = stop
 
     def count_wrong_bytes(self, request: Request, positions: range) -> int:
@@ -218,14 +238,18 @@ class Engine:
     """Also stands in for vLLM's `KVCacheManager`."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
-        layout = layout_from(arguments)
+        self.layout = layout = layout_from(arguments)
         self.block_size = layout.shape.block_size
+        groups = [CacheGroup("full", self.block_size, reach=1 << 40, tables=[0])]
+        if window := arguments.sliding_window:
+            groups.append(CacheGroup("sliding_window", self.block_size, window - 1, tables=[1, 2]))
+
         self.cache = (
             CudaCache(layout, arguments.first_gpu, arguments.late_write_seconds)
             if arguments.device == "cuda"
             else HostCache(layout)
         )
-        self.model = Model(layout, self.cache)
+        self.model = Model(layout, self.cache, groups[-1])
         self.released = ReleasedBlocks(self.cache, layout)
         self.block_pool = BlockPool(
             layout.num_blocks,
@@ -245,7 +269,6 @@ class Engine:
         self.stats: dict[str, float] = dict.fromkeys(STATS, 0)
 
         options = arguments.kv_transfer_config["kv_connector_extra_config"]
-        groups = [CacheGroup("full", self.block_size, reach=1 << 40, tables=[0])]
         cache = {
             "num_blocks": layout.num_blocks,
             "format": os.environ.get("NUMERICS"),
@@ -258,7 +281,12 @@ class Engine:
         self.connector = ConnectorScheduler(client, state, self, groups, options["timeout_seconds"])
 
     def get_blocks(self, request_id: str) -> SimpleNamespace:
-        return SimpleNamespace(blocks=[self.requests[request_id].blocks])
+        blocks = self.requests[request_id].blocks
+        windows = [
+            [WindowPage(block, self.layout.page_id(block.block_id, table)) for block in blocks]
+            for table in range(1, self.layout.num_tables)
+        ]
+        return SimpleNamespace(blocks=[blocks, *windows])
 
     def step(self) -> None:
         while not self.arrivals.empty():
@@ -309,7 +337,8 @@ class Engine:
 
         num_external = 0
         if not request.blocks:
-            hits = self.block_pool.find_prefix(request)
+            # The pool does not track which blocks have their sliding-window pages.
+            hits = self.block_pool.find_prefix(request) if self.layout.num_tables == 1 else []
             request.num_local_tokens = len(hits) * self.block_size
             num_external = self.connector.count_loadable_tokens(request, request.num_local_tokens)
             if num_external is None or not self.block_pool.allocate(request, hits):
@@ -474,6 +503,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--kv-shape", choices=SHAPES, default="tiny")
     for flag in ("--num-layers", "--num-kv-heads", "--head-bytes", "--block-size"):
         add(flag, type=int, help="overrides --kv-shape")
+    add("--sliding-window", type=int, help="for two layers in three; turns off the prefix cache")
 
     add("--device", choices=["cpu", "cuda"], default="cpu", help="cuda needs the driver emulator")
     add("--first-gpu", type=int, default=0, help="the ordinal of rank 0's GPU")
@@ -498,6 +528,7 @@ def layout_from(arguments: argparse.Namespace) -> Layout:
         num_ranks=arguments.tensor_parallel_size,
         num_blocks=arguments.num_gpu_blocks_override or default_blocks,
         is_block_major=arguments.kv_layout == "block-major",
+        num_tables=3 if arguments.sliding_window else 1,
     )
 
 
