@@ -260,7 +260,7 @@ def test_check_gpus_reports_every_pair(emulator: CudaEmulator) -> None:
     result = check_gpus(emulator.env(gpus=2), "--json")
 
     assert result.returncode == 0, result.stderr
-    pairs = json.loads(result.stdout)
+    pairs = json.loads(result.stdout)["pairs"]
     assert [(pair["source"][-1], pair["target"][-1]) for pair in pairs] == [
         (source, target) for source in "01" for target in "01"
     ]
@@ -273,6 +273,27 @@ def test_check_gpus_fails_on_wrong_bytes(emulator: CudaEmulator, fault: Fault) -
 
     assert result.returncode == 1
     assert "WRONG BYTES" in result.stdout
+
+
+def test_check_gpus_reports_a_host_round_trip_for_every_gpu(emulator: CudaEmulator) -> None:
+    result = check_gpus(emulator.env(gpus=2), "--json")
+
+    assert result.returncode == 0, result.stderr
+    rows = json.loads(result.stdout)["host"]
+    assert [row["device"][-1] for row in rows] == ["0", "1"]
+    for row in rows:
+        assert row["error"] is None
+        assert row["save_bytes_per_second"] > 0
+        assert row["load_bytes_per_second"] > 0
+
+
+@pytest.mark.parametrize("fault", ["drop_h2d", "drop_d2h"])
+def test_check_gpus_fails_on_dropped_host_copies(emulator: CudaEmulator, fault: str) -> None:
+    result = check_gpus(emulator.env(gpus=1, faults=[Fault(fault)]), "--json")
+
+    assert result.returncode == 1
+    [row] = json.loads(result.stdout)["host"]
+    assert row["error"]
 
 
 def test_check_gpus_without_a_gpu_names_the_alternative(emulator: CudaEmulator) -> None:

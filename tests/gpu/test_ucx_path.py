@@ -140,7 +140,7 @@ def test_check_gpus_covers_all_machines(cluster: Cluster, emulator: CudaEmulator
     ]
 
     for checker in checkers:
-        pairs = json.loads(checker.communicate(timeout=120)[0])
+        pairs = json.loads(checker.communicate(timeout=120)[0])["pairs"]
         assert checker.returncode == 0
         assert [pair["source_node"] == pair["target_node"] for pair in pairs] == [True, False]
         assert {pair["path"] for pair in pairs} == {"direct-ucx"}
