@@ -67,6 +67,7 @@ GROUPS = {
         "activations": native("memory and call rate of keyed actors", "microbench", "activations"),
         "index": native("prefix index throughput and memory", "prefix-index"),
         "transfer": native("KV transfer bandwidth and failure detection", "transfer"),
+        "gpu-restore": script("restores to emulated GPUs against the bare copies", "gpu.restore", "starling"),
     },
     "Simulations": {
         "replay": native("routing policies on a request trace", "starling", "bench", "replay"),
