@@ -30,6 +30,7 @@ RUN apt-get update \
 # The Helm chart copies these directories into engine containers.
 COPY --from=build /src/dist/starling /opt/starling/bin/
 COPY python/src/starling /opt/starling/python/starling
+# The binary finds UCX at ../ucx.
 COPY --from=ucx /opt/starling/ucx /opt/starling/ucx
 COPY LICENSE /opt/starling/
 ENV PATH=/opt/starling/bin:$PATH STARLING_DATA_DIR=/var/lib/starling

@@ -397,7 +397,7 @@ settings! {
         kv_port: u16 = "kv-port" "PORT", Integer(0..=65_535), Fixed("0");
         /// Path to libucp.so.0; the other UCX libraries must be in the same directory
         ucx_lib: Option<PathBuf> = "ucx-lib" "FILE", optional("a path to libucp.so.0", path),
-            Unset("the system library");
+            Unset("the bundled or system library");
         /// Transports that UCX may use; replaces UCX_TLS. UCX is unauthenticated, so enable tcp
         /// only on a trusted network
         ucx_tls: Option<String> = "ucx-tls" "LIST",

@@ -54,7 +54,9 @@ def test_rdma_example_may_lock_memory_and_uses_the_images_ucx(namespace: Namespa
     for pool in pools:
         [container] = pool["containers"]
         assert "/opt/starling/ucx" in pool["initContainers"][0]["command"]
-        assert any("/opt/starling/ucx/lib" in argument for argument in container["args"])
+        # The binary finds UCX at ../ucx.
+        assert container["command"][0] == "/opt/starling/bin/starling"
+        assert not any("ucx-lib" in argument for argument in container["args"])
         assert container["securityContext"]["capabilities"]["add"] == ["IPC_LOCK"]
         assert container["resources"]["limits"]["rdma/ib"] == "1"
 

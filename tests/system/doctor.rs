@@ -312,3 +312,30 @@ async fn engine_command_is_checked() {
         assert_finds(&cluster, &line, expected, remedy).await;
     }
 }
+
+#[tokio::test]
+async fn bundled_ucx_is_loaded_unless_a_flag_names_another() {
+    let cluster = Cluster::new().await;
+    // The library is invalid, so the error shows which directory was chosen.
+    write_file(&cluster, "prefix/ucx/lib/libucp.so.0", "", 0o644);
+    let installed = cluster.path().join("prefix/bin/starling");
+    let mut install = Command::new("install");
+    install.arg("-D").arg(binary()).arg(&installed);
+    assert!(install.status().await.unwrap().success());
+
+    for (line, directory) in [
+        ("--ucx-tls self", "/prefix/ucx/lib/"),
+        ("--ucx-lib /missing/libucp.so.0", "/missing/"),
+    ] {
+        let mut command = Command::new(&installed);
+        command
+            .args(["doctor", "--json"])
+            .args(["--bind", "127.0.0.1:0", "--http", "127.0.0.1:0"])
+            .args(line.split_whitespace())
+            .env_clear()
+            .env("HOME", cluster.path());
+
+        let report = String::from_utf8(command.output().await.unwrap().stdout).unwrap();
+        assert!(report.contains(directory), "{line}: {report}");
+    }
+}

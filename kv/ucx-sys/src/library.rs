@@ -4,6 +4,7 @@
 
 use std::ffi::{CStr, c_char, c_int, c_uint};
 use std::fmt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -77,9 +78,10 @@ pub struct Library {
 static LOADED: Mutex<Option<(Option<PathBuf>, Arc<Library>)>> = Mutex::new(None);
 
 impl Library {
-    /// Loads `libucp.so.0` from `path`, or from the system if `None`. Its dependencies must be in
-    /// the same directory, as in PyPI's `libucx` wheel. Later calls with the same path return the
-    /// same instance. `quiet` disables UCX's logging to stdout.
+    /// Loads `libucp.so.0` from `path`. `None` selects `../ucx/lib` from the executable's
+    /// directory, or else the system's library. Its dependencies must be in the same directory, as
+    /// in PyPI's `libucx` wheel. Later calls with the same path return the same instance.
+    /// `quiet` disables UCX's logging to stdout.
     pub fn load(path: Option<&Path>, quiet: bool) -> Result<Arc<Self>, LoadError> {
         let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((loaded_path, library)) = &*loaded {
@@ -88,7 +90,9 @@ impl Library {
                 false => Err(LoadError::AlreadyLoaded(library.path.clone())),
             };
         }
-        let library = Arc::new(open(path, quiet)?);
+
+        let file = path.map(Path::to_owned).or_else(find_bundled);
+        let library = Arc::new(open(file.as_deref(), quiet)?);
         *loaded = Some((path.map(Path::to_owned), Arc::clone(&library)));
         Ok(library)
     }
@@ -148,6 +152,18 @@ impl Library {
         self.check(call, status)?;
         Ok(status != UCS_INPROGRESS)
     }
+}
+
+/// Returns `PREFIX/ucx/lib/libucp.so.0` for an executable in `PREFIX/bin`, as in the image.
+fn find_bundled() -> Option<PathBuf> {
+    let executable = std::env::current_exe().ok()?;
+    let bundle = executable.parent()?.parent()?.join("ucx");
+    let library = bundle.join("lib").join(UCP_SONAME);
+
+    // Under a shared prefix such as /tmp, another user could plant a library.
+    let owner = bundle.symlink_metadata().ok()?.uid();
+    let is_trusted = owner == 0 || owner == executable.metadata().ok()?.uid();
+    (is_trusted && library.exists()).then_some(library)
 }
 
 /// Uses the dynamic loader's message, which includes the file name.

@@ -8,7 +8,6 @@ workerDefaults:
   settings:
     kv-host-size: 128GiB
     allow-unencrypted-kv: true
-    ucx-lib: /opt/starling/ucx/lib/libucp.so.0
   # With RoCE, attach the RDMA network as well:
   # podAnnotations: {k8s.v1.cni.cncf.io/networks: roce}
   resources:
