@@ -1,36 +1,74 @@
-//! Checks UCX, the locked memory that RDMA needs, and the CUDA driver.
+//! Checks the KV transport, UCX, the locked memory that RDMA needs, and the CUDA driver.
 
 use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
 use starling_cuda::CudaError;
 use starling_kv_transport::{TransportKind, UcxConfig};
+use ucx_sys::MemoryType;
 
 use super::finding::{Finding, Status, format_size};
 use super::limits::kv_memory_bytes;
 use crate::config::Config;
 
+const UCX_REMEDY: &str = "use Starling's image, or point --ucx-lib to a build with CUDA and verbs, such as conda-forge's";
+
+/// What this machine offers for KV transfer.
+#[derive(Clone, Copy)]
+struct Hardware {
+    has_rdma: bool,
+    has_gpu_cache: bool,
+}
+
 pub(super) fn check(config: &Config) -> Vec<Finding> {
+    // Only the connector accesses GPU memory from the node's process.
+    let server = config.remote_engine.as_ref();
+    let has_connector = server.is_some_and(|server| server.connector_socket.is_some());
+    let gpus = has_connector.then(starling_cuda::device_count);
+    let hardware = Hardware {
+        has_rdma: std::fs::read_dir("/sys/class/infiniband")
+            .is_ok_and(|mut devices| devices.next().is_some()),
+        has_gpu_cache: matches!(gpus, Some(Ok(1..))),
+    };
+
     let mut findings = Vec::new();
+    let mut can_use_ucx = false;
     if matches!(config.kv_transport, None | Some(TransportKind::Ucx)) {
-        let has_rdma = std::fs::read_dir("/sys/class/infiniband")
-            .is_ok_and(|mut devices| devices.next().is_some());
-        findings.push(check_ucx(config, has_rdma));
-        if has_rdma {
+        can_use_ucx = check_ucx(config, hardware, &mut findings);
+        if hardware.has_rdma {
             let limit = getrlimit(Resource::Memlock).current;
             findings.push(memlock_finding(limit, kv_memory_bytes(config)));
         }
     }
-    // Only the connector accesses GPU memory from the node's process.
-    let server = config.remote_engine.as_ref();
-    if server.is_some_and(|server| server.connector_socket.is_some()) {
-        let has_gpu = Path::new("/proc/driver/nvidia").exists();
-        findings.push(cuda_finding(starling_cuda::device_count(), has_gpu));
-    }
+
+    let transport = describe_transport(config.kv_transport, hardware.has_rdma, can_use_ucx);
+    findings.push(Finding::ok("kv-transport", transport));
+
+    let has_gpu = Path::new("/proc/driver/nvidia").exists();
+    findings.extend(gpus.map(|gpus| cuda_finding(gpus, has_gpu)));
     findings
 }
 
-fn check_ucx(config: &Config, has_rdma: bool) -> Finding {
+/// Names the transports to a peer that is set up like this node, and any faster alternative.
+fn describe_transport(forced: Option<TransportKind>, has_rdma: bool, can_use_ucx: bool) -> String {
+    if let Some(kind) = forced {
+        return format!(
+            "only {kind}, without a fallback or CUDA IPC between nodes; --kv-transport auto selects one for each peer"
+        );
+    }
+
+    let remote = match (has_rdma, can_use_ucx) {
+        (true, true) => "UCX between machines, with TLS as the fallback",
+        (true, false) => "TLS between machines; RDMA would be faster, see the ucx check",
+        (false, _) => {
+            "TLS between machines; RDMA would be faster, but /sys/class/infiniband lists no device"
+        }
+    };
+    format!("CUDA IPC or shared memory on this machine, and {remote}")
+}
+
+/// Returns whether UCX starts and is allowed.
+fn check_ucx(config: &Config, hardware: Hardware, findings: &mut Vec<Finding>) -> bool {
     let ucx = UcxConfig {
         library: config.ucx_lib.clone(),
         transports: config.ucx_tls.clone(),
@@ -44,22 +82,29 @@ fn check_ucx(config: &Config, has_rdma: bool) -> Finding {
         Status::Warning
     };
 
-    match ucx.probe() {
-        Ok(_) if has_rdma && !config.allow_unencrypted_kv => Finding::warning(
+    let is_needed = is_requested || hardware.has_rdma;
+    let needs_cuda = is_needed && hardware.has_gpu_cache;
+    let context = ucx.open_context(None);
+    findings.push(match &context {
+        Ok(_) if hardware.has_rdma && !config.allow_unencrypted_kv => Finding::warning(
             "ucx",
             "RDMA is unused because UCX is not encrypted; pass --allow-unencrypted-kv on a trusted network",
         ),
-        Ok(version) => Finding::ok("ucx", format!("UCX {version}")),
-        Err(error) if is_requested || has_rdma => {
-            let message =
-                format!("{error}; install UCX (libucx0), or correct --ucx-lib and --ucx-tls");
+        Ok(context) if needs_cuda && !context.supports(MemoryType::Cuda) => {
+            let message = format!("this UCX cannot access GPU memory; {UCX_REMEDY}");
+            Finding::warning("ucx", message)
+        }
+        Ok(context) => Finding::ok("ucx", format!("UCX {}", context.library().version())),
+        Err(error) if is_needed => {
+            let message = format!("{error}; check --ucx-tls, {UCX_REMEDY}");
             Finding::new(status, "ucx", message)
         }
         Err(_) => Finding::ok(
             "ucx",
             "not available, and not needed without an RDMA device",
         ),
-    }
+    });
+    context.is_ok() && config.allow_unencrypted_kv
 }
 
 /// `limit` is `None` if unlimited. `needed` is `None` if the node sizes its cache from the engine's.
@@ -88,6 +133,19 @@ fn cuda_finding(devices: Result<i32, CudaError>, has_gpu: bool) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn transport_is_named_with_its_faster_alternative() {
+        for (forced, has_rdma, can_use_ucx, expected) in [
+            (None, true, true, "UCX between machines"),
+            (None, true, false, "RDMA would be faster, see the ucx check"),
+            (None, false, true, "TLS between machines"),
+            (Some(TransportKind::Tcp), true, false, "only tcp"),
+        ] {
+            let text = describe_transport(forced, has_rdma, can_use_ucx);
+            assert!(text.contains(expected), "{text}");
+        }
+    }
 
     #[test]
     fn memlock_limit_must_cover_the_kv_cache() {

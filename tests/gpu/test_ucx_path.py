@@ -106,6 +106,22 @@ def test_ucx_without_cuda_is_reported_and_blocks_are_staged(
 
 
 @pytest.mark.ucx
+def test_doctor_warns_of_a_ucx_without_cuda(cluster: Cluster, emulator: CudaEmulator) -> None:
+    def check_ucx(library: str) -> dict[str, str]:
+        command = [starling_binary(), "doctor", "--json", "--data-dir", cluster.dir / "doctor"]
+        command += ["--ucx-lib", library, *FORCE_UCX, "--kv-connector", "on"]
+        command += ["--", "vllm", "serve", "a/b"]
+        done = subprocess.run(
+            command, env=emulator.env(gpus=1), capture_output=True, timeout=60, check=False
+        )
+        return next(each for each in json.loads(done.stdout) if each["check"] == "ucx")
+
+    assert check_ucx(ucx_env()["STARLING_UCX_LIB"])["status"] == "ok"
+    debian = check_ucx("/usr/lib/x86_64-linux-gnu/libucp.so.0")
+    assert "cannot access GPU memory" in debian["message"]
+
+
+@pytest.mark.ucx
 def test_failed_ipc_path_is_replaced_by_ucx_until_it_works_again(
     cluster: Cluster, emulator: CudaEmulator
 ) -> None:
