@@ -102,6 +102,8 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             self._release = Release.parse(vllm.__version__)
             if role == base.KVConnectorRole.SCHEDULER:
                 self._install_fence()
+                if cost := releases.describe_capacity_cost(vllm_config):
+                    logger.warning("Starling: %s", cost)
             self._install_resume_hook()
             compatibility.check_config(vllm_config)
             compatibility.check_cache(self._release, vllm_config, kv_cache_config)

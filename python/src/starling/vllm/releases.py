@@ -80,6 +80,26 @@ def v1_request_state(config: Any) -> Any:
     return CachedRequestState
 
 
+def describe_capacity_cost(config: Any) -> str | None:
+    """Returns a warning if legacy IPC has lowered vLLM's default memory budget, as from 0.34."""
+    cache = config.cache_config
+    if config.device_config.device_type != "cuda":
+        return None
+    if getattr(cache, "enable_extensible_kv_cache", None) is not False:
+        return None
+
+    sizes = ("gpu_memory_utilization", "kv_cache_memory_bytes", "num_gpu_blocks_override")
+    if any(getattr(cache, name, None) is not None for name in sizes):
+        return None
+
+    share = getattr(cache, "resolved_gpu_memory_utilization", 0.92)
+    return (
+        "the connector turns off vLLM's extensible KV cache, so --gpu-memory-utilization defaults "
+        f"to {share} instead of 1.0 and the KV cache loses up to {1 - share:.0%} of each GPU's "
+        "memory; set that flag, leaving room for the node's CUDA context and transfer buffer"
+    )
+
+
 def legacy_ipc_access() -> Any:
     """Keeps vLLM from allocating a CUDA cache that legacy IPC cannot export. Called from 0.34."""
     from vllm.config.kv_transfer import KVCacheAccess
