@@ -339,3 +339,20 @@ async fn bundled_ucx_is_loaded_unless_a_flag_names_another() {
         assert!(report.contains(directory), "{line}: {report}");
     }
 }
+
+#[tokio::test]
+async fn connector_is_skipped_with_the_reason_if_flags_rule_it_out() {
+    let cluster = Cluster::new().await;
+    write_file(&cluster, "vllm", "#!/bin/sh\n", 0o700);
+
+    for (flags, reason) in [
+        ("--nnodes 2", "several machines"),
+        ("-n 2", "several machines"),
+        ("--distributed-executor-backend=ray", "Ray may place"),
+        ("-dpb ray", "Ray may place"),
+        ("--enable-extensible-kv-cache", "CUDA IPC cannot share"),
+    ] {
+        let line = format!("--kv-events off -- ./vllm serve org/name {flags}");
+        assert_finds(&cluster, &line, "warning engine-flags", reason).await;
+    }
+}

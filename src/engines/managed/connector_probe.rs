@@ -36,10 +36,8 @@ if not (root / 'srt/mem_cache/unified_cache/linker_factory.py').exists():
 
 /// Returns a warning with the remedy unless the connector is installed and usable.
 pub(super) async fn find_obstacle(command: &EngineCommand) -> Option<&'static str> {
-    if !command.reports_block_size() {
-        return Some(
-            "KV transfer and offloading are unavailable: --disable-log-stats hides vLLM's block size; remove that flag, or pass --kv-connector off",
-        );
+    if let Some(conflict) = command.find_connector_conflict() {
+        return Some(conflict);
     }
 
     let probe = match command.protocol {

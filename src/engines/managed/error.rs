@@ -47,7 +47,9 @@ pub(crate) enum LaunchError {
         "--kv-offloading-size would replace the NixlConnector that a prefill or decode group needs; remove it, or combine both in a MultiConnector with --kv-transfer-config"
     )]
     GroupOffloading,
-    #[error("the engine must serve HTTP on a TCP port; remove --{0}")]
+    #[error(
+        "the engine must serve HTTP on a TCP port; remove --{0} (for an engine that spans machines, pass --engine-group)"
+    )]
     NoTcpPort(&'static str),
     #[error("the engine's --port must be from 1 to 65535; omit it to use a free port")]
     InvalidPort,

@@ -118,6 +118,31 @@ impl EngineCommand {
         !self.flags.contains(FLAG) || matches!(self.flags.value(&[FLAG]), Some("false" | "False"))
     }
 
+    /// Whether Ray places vLLM's data-parallel ranks, possibly on other machines.
+    pub(super) fn has_ray_data_parallelism(&self) -> bool {
+        self.flags.value(&["data-parallel-backend", "dpb"]) == Some("ray")
+    }
+
+    /// Returns a warning with the remedy if vLLM's flags rule out adding the KV connector.
+    pub(crate) fn find_connector_conflict(&self) -> Option<&'static str> {
+        let num_nodes = self.flags.value(&["nnodes", "n"]);
+        let executor = self.flags.value(&["distributed-executor-backend"]);
+
+        let warning = if num_nodes.is_some_and(|count| count != "1") {
+            "KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines (--nnodes); see docs/engines/multi-node.md, or pass --kv-connector off"
+        } else if executor == Some("ray") || self.has_ray_data_parallelism() {
+            // A Ray worker that cannot import the connector would stop the engine.
+            "KV transfer and offloading are unavailable: Ray may place ranks on other machines; pass --kv-connector on if all run on this one, or --kv-connector off"
+        } else if self.flags.switch("enable-extensible-kv-cache") == Some(true) {
+            "KV transfer and offloading are unavailable: CUDA IPC cannot share the cache of --enable-extensible-kv-cache; remove that flag, or pass --kv-connector off"
+        } else if self.reports_block_size() {
+            return None;
+        } else {
+            "KV transfer and offloading are unavailable: --disable-log-stats hides vLLM's block size; remove that flag, or pass --kv-connector off"
+        };
+        Some(warning)
+    }
+
     /// Whether the flags turn off vLLM's or SGLang's prefix cache.
     pub(super) fn disables_prefix_cache(&self) -> bool {
         let flags = &self.flags;

@@ -236,15 +236,19 @@ impl LaunchPlan {
     /// Replaces the features that need all ranks on one machine.
     fn configure_group(&mut self, command: &EngineCommand) -> Result<(), LaunchError> {
         self.group = GroupPlan::new(command, &self.settings)?;
-        let Some(group) = &self.group else {
-            return Ok(());
+        let has_remote_publishers = match &self.group {
+            Some(group) => group.is_data_parallel,
+            // Ranks on other machines could not bind sockets in this node's runtime directory.
+            None => {
+                command.has_ray_data_parallelism() && !command.flags.contains("kv-events-config")
+            }
         };
 
-        if group.is_data_parallel && explicit(&self.settings, Key::kv_events).is_none() {
+        if has_remote_publishers && explicit(&self.settings, Key::kv_events).is_none() {
             self.set_default(Key::kv_events, "off");
             self.warnings.push("data-parallel ranks on other machines cannot publish KV events to this node, so routers will approximate the engine's cache; pass --kv-events off to accept this");
         }
-        if command.protocol == EngineProtocol::Vllm {
+        if self.group.is_some() && command.protocol == EngineProtocol::Vllm {
             self.configure_group_transfer(command)?;
         }
         Ok(())

@@ -379,6 +379,19 @@ fn data_parallel_group_publishes_no_kv_events() {
 }
 
 #[test]
+fn ray_data_parallel_ranks_get_no_local_event_sockets() {
+    let plan = plan("vllm serve a/b -dp 2 --data-parallel-backend ray");
+    assert!(!plan.added_args.join(" ").contains("kv-events-config"));
+    assert!(plan.warnings[0].contains("cannot publish KV events"));
+}
+
+#[test]
+fn flags_for_one_machine_do_not_conflict_with_the_connector() {
+    let line = "nice -n 5 vllm serve a/b --nnodes 1 -dp 2 -dpb mp --no-enable-extensible-kv-cache";
+    assert_eq!(parse(line, None).unwrap().find_connector_conflict(), None);
+}
+
+#[test]
 fn unusable_groups_are_rejected_with_a_remedy() {
     for (line, rank, remedy) in [
         ("llama-server", "0", "vLLM or SGLang"),

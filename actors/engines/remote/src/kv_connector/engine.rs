@@ -209,7 +209,7 @@ impl ConnectorEngine {
         match self.gate.expire(now) {
             None => {}
             Some(StartupStage::Connection) => {
-                let reason = "no KV connector has registered yet; serving without it. Check vLLM's --kv-transfer-config or SGLang's --unified-cache-external-linker-config";
+                let reason = "no KV connector has registered yet; serving without it. Check vLLM's --kv-transfer-config or SGLang's --unified-cache-external-linker-config. A data-parallel rank on another machine cannot use the connector";
                 tracing::warn!(socket = %self.socket.path.display(), "{reason}");
                 self.new_status = Some(ConnectorStatus::Off(reason.to_owned()));
             }
