@@ -25,4 +25,4 @@ mod tests;
 mod transfer;
 pub mod worker;
 
-pub use transfer::direct::check as path_check;
+pub use transfer::check as path_check;

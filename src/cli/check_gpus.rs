@@ -131,7 +131,6 @@ impl CheckGpusArgs {
                 ucx: UcxConfig {
                     library: self.ucx_lib.clone(),
                     transports: self.ucx_tls.clone(),
-                    ..UcxConfig::default()
                 },
             },
         }

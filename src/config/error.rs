@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use starling_backend_remote::EngineProtocol;
 use starling_engine::simulated::TimingError;
 use starling_hub::HubModel;
-use starling_kv_transport::TransportKind;
+use starling_kv_transport::{TransportKind, UcxStartError};
 use starling_router::policy::PolicyError;
 use thiserror::Error;
 
@@ -60,6 +60,9 @@ pub enum ConfigError {
         "--kv-transport {0} sends KV blocks unencrypted; pass --allow-unencrypted-kv if the network is trusted, or use --kv-transport tcp"
     )]
     Unencrypted(TransportKind),
+    /// The options for UCX are unsafe.
+    #[error(transparent)]
+    Ucx(#[from] UcxStartError),
     /// A local model or tokenizer is missing.
     #[error(
         "{0}: {1} does not exist; expected a file, a directory or a Hugging Face model ID (ORG/NAME)"

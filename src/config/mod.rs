@@ -35,6 +35,7 @@ use starling_engine::simulated::faults::InjectedFault;
 use starling_engine::simulated::{SimulatedModel, TimingModel};
 use starling_gateway::TlsFiles;
 use starling_hub::HubOptions;
+use starling_kv_transport::UcxConfig;
 use starling_router::policy::PolicyConfig;
 pub use telemetry::TraceEndpoint;
 pub use values::{
@@ -179,6 +180,7 @@ impl Config {
                 "bind and advertise must use the same address family (IPv4 or IPv6)",
             )?;
         }
+        self.ucx().validate()?;
         if let Some(transport) = self.kv_transport
             && transport.is_unencrypted()
             && !self.allow_unencrypted_kv
@@ -226,6 +228,13 @@ impl Config {
             self.max_num_seqs.unwrap_or(sequences),
             self.max_num_batched_tokens.unwrap_or(tokens),
         )
+    }
+
+    pub(crate) fn ucx(&self) -> UcxConfig {
+        UcxConfig {
+            library: self.ucx_lib.clone(),
+            transports: self.ucx_tls.clone(),
+        }
     }
 
     fn check_source(&self, key: Key, source: Option<&ModelSource>) -> Result<(), ConfigError> {

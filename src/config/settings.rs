@@ -398,10 +398,9 @@ settings! {
         /// Path to libucp.so.0; the other UCX libraries must be in the same directory
         ucx_lib: Option<PathBuf> = "ucx-lib" "FILE", optional("a path to libucp.so.0", path),
             Unset("the bundled or system library");
-        /// Transports that UCX may use; replaces UCX_TLS. UCX is unauthenticated, so enable tcp
-        /// only on a trusted network
+        /// Transports that UCX may use; replaces UCX_TLS. Must exclude tcp
         ucx_tls: Option<String> = "ucx-tls" "LIST",
-            optional("a list in UCX_TLS syntax, for example rc,sm or tcp", from_str), Unset("all but tcp and cma");
+            optional("a list in UCX_TLS syntax, for example rc,sm", from_str), Unset("all but tcp and cma");
     }
 
     "Routing" {

@@ -69,11 +69,7 @@ fn describe_transport(forced: Option<TransportKind>, has_rdma: bool, can_use_ucx
 
 /// Returns whether UCX starts and is allowed.
 fn check_ucx(config: &Config, hardware: Hardware, findings: &mut Vec<Finding>) -> bool {
-    let ucx = UcxConfig {
-        library: config.ucx_lib.clone(),
-        transports: config.ucx_tls.clone(),
-        ..UcxConfig::default()
-    };
+    let ucx = config.ucx();
 
     let is_requested = config.kv_transport.is_some() || ucx != UcxConfig::default();
     let status = if is_requested {

@@ -62,7 +62,7 @@ use starling_engine::{LoadError, LoadedModel};
 use starling_gateway::{GatewayConfig, Limits};
 use starling_hub::HubError;
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
-use starling_kv_transport::{TransportPreference, UcxConfig};
+use starling_kv_transport::TransportPreference;
 use starling_sdk::{Mesh, ModelCall, SpawnError, StateStore, StoreError};
 use startup_server::StartupServer;
 use startup_summary::StartupSummary;
@@ -422,11 +422,6 @@ impl Node {
             role: config.worker_role,
         });
 
-        let ucx = UcxConfig {
-            library: config.ucx_lib.clone(),
-            transports: config.ucx_tls.clone(),
-            ..UcxConfig::default()
-        };
         let options = NodeOptions {
             worker,
             router: config.roles.router,
@@ -437,7 +432,7 @@ impl Node {
                 forced: config.kv_transport,
                 allow_unencrypted: config.allow_unencrypted_kv,
                 port: config.kv_port,
-                ucx,
+                ucx: config.ucx(),
             },
             queue: config.queue_config(),
             partitioning: config.partition_config(),

@@ -10,7 +10,6 @@ use starling_kv::groups::CacheGroups;
 use starling_kv::layout::KvLayout;
 use starling_kv::offload::TierReader;
 use starling_kv::pool::ReleaseQueue;
-use starling_kv_transport::EngineCache;
 
 use super::command::EngineCommand;
 
@@ -108,20 +107,4 @@ pub(crate) struct KvPoolInfo {
     pub(crate) groups: CacheGroups,
     /// Reads offloaded blocks. `None` without offload tiers.
     pub(crate) tier_reader: Option<TierReader>,
-}
-
-impl KvPoolInfo {
-    /// Returns the pool as the cache for direct transfers, unless it is only a copy of one.
-    pub(crate) fn engine_cache(&self) -> Option<Arc<EngineCache>> {
-        if self.is_host_cache {
-            return None;
-        }
-
-        let block_bytes = u32::try_from(self.memory.block_bytes)
-            .ok()?
-            .try_into()
-            .ok()?;
-        let cache = EngineCache::from_pool(&self.memory.region, block_bytes, self.layout_digest);
-        cache.ok().map(Arc::new)
-    }
 }

@@ -243,10 +243,15 @@ impl Node {
             .ok_or(NodeError::Bundle)?;
 
         let agent = TransferAgentHandle::new(&self.mesh, &supervisor, options.transport.clone());
-        let handle = agent.handle();
         let shared = agent.clone();
         let factory = move || (TransferAgent, shared.clone());
-        let spec = child("transfer", "transfer-agent", Permanent, handle, factory);
+        let spec = child(
+            "transfer",
+            "transfer-agent",
+            Permanent,
+            &Handle::new(),
+            factory,
+        );
         supervisor.add(spec).await?;
 
         for index in 0..worker_config.count {

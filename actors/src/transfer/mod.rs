@@ -1,28 +1,51 @@
 //! KV block transfer between workers.
 //!
-//! A [`consumer`] reserves destination blocks and opens a lease on a [`producer`], which keeps its
-//! blocks pinned and readable until the lease is closed or expires. Each side runs one task per
-//! lease, and the two exchange [`wire`] messages. The node's [`agent`] owns all lease state and
-//! drives the I/O-free state machines in [`lease`]. Engines are reached only through
-//! [`crate::engine_handle`].
+//! One protocol serves remote prefills, peer pulls, handover and migration. The [`receiver`]
+//! allocates blocks and asks the [`sender`] for their contents. The sender announces each slice
+//! when its blocks are ready, and holds them until the receiver has fetched it over a [`path`].
+//! [`wire`] has the messages, and [`path_table`] keeps the best path to each peer.
 //!
-//! The pool of an external engine is a copy of its cache in host memory. A remote prefill bypasses
-//! that where a [`direct`] path works.
+//! Each cache is an [`endpoint`], with one [`device_actor`] per rank. Every worker has a [`pool`] in
+//! host memory, and a worker with a KV connector also has the engine's own cache. Transfers connect
+//! two caches of the same kind:
+//!
+//! - Between pools, every block has a checksum, so a failed transfer keeps the prefix that arrived.
+//! - Between engines (a *direct* transfer), slices are only sampled. The blocks count only if the
+//!   sender confirms at the end that it held each until it had been fetched.
+//!
+//! Each side ends a transfer when the other falls silent. Guards release the blocks, and a
+//! destination only once nothing writes to it any more.
 
+mod admission;
 mod agent;
-mod consumer;
-pub(crate) mod direct;
-mod inflight_pulls;
-mod lease;
+pub mod check;
+mod device_actor;
+mod devices;
+mod endpoint;
+mod format;
+mod host_check;
+mod outcome;
+mod path;
+mod path_table;
+pub(crate) mod pool;
 pub(crate) mod prefill;
-mod producer;
+mod receiver;
+mod route;
+mod sender;
 #[cfg(test)]
 mod tests;
 mod wire;
 
-pub(crate) use agent::TransferAgent;
-pub(crate) use agent::pool_handle::{KvPoolHandle, TransferAgentHandle};
-pub(crate) use consumer::{PullEvent, PullRequest, pull_blocks};
-pub(crate) use lease::{LeaseOutcome, TransferPeer};
-pub(crate) use producer::{ProducerTask, onboard_blocks, serve_lease};
-pub(crate) use wire::KvTransferRequest;
+pub(crate) use agent::{TransferAgent, TransferAgentHandle};
+pub(crate) use device_actor::DeviceActors;
+pub(crate) use endpoint::{CacheEndpoint, EndpointGuard};
+pub(crate) use format::BlockFormat;
+pub(crate) use outcome::TransferOutcome;
+pub(crate) use pool::handle::KvPoolHandle;
+pub(crate) use pool::onboard::onboard_blocks;
+pub(crate) use pool::pull::{PullEvent, PullRequest, pull_blocks};
+pub(crate) use route::{Route, TransferSpan};
+pub(crate) use sender::{BlockSource, OutboundTransfer};
+pub(crate) use wire::{
+    BlockQuery, BlocksRequest, Purpose, SequenceEvent, TransferPeer, TransferRequest,
+};

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use futures::{Stream, StreamExt, stream};
 use starling_cluster::transport::stream::Context;
-use starling_engine::DisaggPhase;
+use starling_engine::{BlockSink, DisaggPhase};
 use starling_ids::WorkerId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
@@ -11,7 +12,9 @@ use starling_telemetry::request_span;
 use tokio::sync::mpsc;
 use tracing::Span;
 
-use super::lease::LeaseOutcome;
+use super::outcome::TransferOutcome;
+use super::sender::{BlockSource, SourceItem};
+use super::wire::SequenceEvent;
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::{CancelGuard, EngineHandle};
 use crate::engine_handle::request::{
@@ -70,17 +73,25 @@ impl Prefill {
         })
     }
 
-    pub(crate) fn key(&self) -> EngineRequestId {
+    pub(super) fn key(&self) -> EngineRequestId {
         self.cancel.key
     }
 
-    /// Returns the next output frame, or `None` at the end of the prefill. Cancel safe.
-    pub(super) async fn next_frame(&mut self) -> Result<Option<GenerateFrame>, LeaseOutcome> {
+    /// Yields the output frames.
+    pub(super) fn into_events(self) -> impl Stream<Item = Result<SourceItem, TransferOutcome>> {
+        stream::try_unfold(self, |mut prefill| async move {
+            let event = prefill.next_frame().await?.map(SequenceEvent::Frame);
+            Ok(event.map(|event| (SourceItem::Event(event), prefill)))
+        })
+    }
+
+    /// Returns the next output frame, or `None` at the end of the prefill.
+    async fn next_frame(&mut self) -> Result<Option<GenerateFrame>, TransferOutcome> {
         if let Some(admission) = &mut self.admission {
             let is_admitted = admission.await.is_ok_and(|admission| admission.is_ok());
             self.admission = None;
             if !is_admitted {
-                return Err(LeaseOutcome::Failed);
+                return Err(TransferOutcome::Failed);
             }
         }
 
@@ -94,8 +105,25 @@ impl Prefill {
                 Ok(None)
             }
             Some(RequestOutput::Fail(_) | RequestOutput::MigratedIn(_)) | None => {
-                Err(LeaseOutcome::Failed)
+                Err(TransferOutcome::Failed)
             }
         }
     }
+}
+
+/// Starts a prefill with `submit`, and yields its blocks in the engine's own cache.
+pub(crate) fn engine_blocks(
+    submit: impl FnOnce(DisaggPhase) -> Option<Prefill>,
+) -> Option<BlockSource> {
+    // Bounded by the blocks of one prompt.
+    let (sink, mut blocks) = mpsc::unbounded_channel();
+    let sink = BlockSink::new(move |blocks| drop(sink.send(blocks)));
+    let prefill = submit(DisaggPhase::DirectPrefill(sink))?;
+
+    let blocks = stream::poll_fn(move |context| blocks.poll_recv(context));
+    let blocks = blocks.map(|blocks| Ok(SourceItem::Blocks(blocks)));
+    Some(BlockSource::new(stream::select(
+        blocks,
+        prefill.into_events(),
+    )))
 }

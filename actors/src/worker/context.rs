@@ -33,8 +33,7 @@ use crate::engine_handle::handle::EngineHandle;
 use crate::handle_slot::HandleSlot;
 use crate::kv_cache_stats;
 use crate::kv_cache_stats::CacheTierStats;
-use crate::transfer::direct::{DeviceActors, DirectTransfers};
-use crate::transfer::{KvPoolHandle, TransferAgentHandle};
+use crate::transfer::{CacheEndpoint, DeviceActors, KvPoolHandle, TransferAgentHandle};
 
 /// Maximum engines per worker: the current one plus hung ones that restarts have abandoned. Each
 /// holds a KV pool until its thread exits.
@@ -73,8 +72,9 @@ pub struct WorkerContext {
     pub(crate) engine_handle: Arc<HandleSlot<EngineHandle>>,
     pub(crate) kv_pool: Arc<HandleSlot<KvPoolHandle>>,
     /// Set while an external engine is connected.
-    pub(crate) direct: Arc<HandleSlot<DirectTransfers>>,
+    pub(crate) direct: Arc<HandleSlot<CacheEndpoint>>,
     pub(super) device_actors: Arc<DeviceActors>,
+    pub(super) pool_actors: Arc<DeviceActors>,
     pub(crate) agent: Arc<TransferAgentHandle>,
     /// Number of requests admitted or being admitted.
     pub(crate) in_flight: watch::Sender<usize>,
@@ -141,11 +141,8 @@ impl WorkerContext {
             engine_handle: Arc::default(),
             kv_pool: Arc::default(),
             direct: Arc::default(),
-            device_actors: DeviceActors::new(
-                &agent.supervisor,
-                format!("transfer-{index}-"),
-                &agent.transports,
-            ),
+            device_actors: DeviceActors::new(agent, format!("transfer-{index}-")),
+            pool_actors: DeviceActors::new(agent, format!("transfer-{index}-pool-")),
             agent: agent.clone(),
             in_flight: watch::Sender::new(0),
             stall_timeout: options.stall.timeout,

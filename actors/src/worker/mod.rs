@@ -35,7 +35,6 @@ use std::time::Duration;
 use context::WorkerContext;
 use engine_loop::thread::EngineThread;
 use engine_loop::{EngineArgs, EngineLoopEvent};
-use handlers::direct_transfer::DirectTransferHandler;
 use handlers::generate::GenerateHandler;
 use handlers::kv_events::KvEventsHandler;
 use handlers::kv_transfer::KvTransferHandler;
@@ -43,19 +42,18 @@ use handlers::native_prefill::NativePrefillHandler;
 use prefetch::{handover, warmup};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::supervision::TaskOwner;
-use starling_kv_transport::EngineCache;
+use starling_kv_transport::{EngineCache, Pool};
 use starling_protocol::endpoints;
 use starling_protocol::load::{EngineLoad, LoadReport};
 use state::{DrainStage, EngineReport, StateEvent};
 use tokio::sync::watch;
 
-use crate::engine_handle::block_guards::BlockReleaser;
+use crate::engine_handle::block_guards::{BlockReleaser, KvPoolInfo};
 use crate::engine_handle::command::MAX_QUEUED_COMMANDS;
 use crate::engine_handle::handle::{CancelQueue, EngineHandle};
 use crate::engine_handle::response_streams::ResponseStreams;
 use crate::handle_slot::SlotGuard;
-use crate::transfer::direct::{DirectTransfers, DirectTransfersGuard};
-use crate::transfer::{KvPoolHandle, TransferPeer};
+use crate::transfer::{BlockFormat, CacheEndpoint, EndpointGuard, KvPoolHandle, TransferPeer};
 
 /// Limit on a worker's tasks, such as KV event subscriptions and KV transfers.
 const MAX_TASKS: usize = 16_384;
@@ -75,11 +73,11 @@ pub(crate) fn register_endpoints(worker: &Arc<WorkerContext>) {
     );
     registry.serve(
         endpoints::worker_kv(index),
-        Arc::new(KvTransferHandler(worker.clone())),
+        Arc::new(KvTransferHandler::Pool(worker.clone())),
     );
     registry.serve(
         endpoints::worker_direct_kv(index),
-        Arc::new(DirectTransferHandler(worker.clone())),
+        Arc::new(KvTransferHandler::Direct(worker.clone())),
     );
     registry.serve(
         endpoints::worker_native_prefill(index),
@@ -125,8 +123,8 @@ pub(crate) struct Worker;
 /// tasks and response streams are aborted.
 pub(crate) struct WorkerResources {
     _handle_guard: SlotGuard<EngineHandle>,
-    _kv_pool: Option<SlotGuard<KvPoolHandle>>,
-    direct: Option<DirectTransfersGuard>,
+    _kv_pool: Option<(SlotGuard<KvPoolHandle>, EndpointGuard)>,
+    direct: Option<(SlotGuard<CacheEndpoint>, EndpointGuard)>,
     calibration: Calibration,
     is_warming_cache: bool,
     engine: Arc<EngineHandle>,
@@ -146,6 +144,40 @@ enum Calibration {
 }
 
 impl WorkerResources {
+    fn peer_id(&self) -> TransferPeer {
+        let worker = &self.routing_guard.0;
+        TransferPeer {
+            worker: worker.id.clone(),
+            incarnation: worker.incarnation,
+        }
+    }
+
+    fn set_kv_pool(&mut self, info: KvPoolInfo) {
+        let block_bytes = info.memory.block_bytes;
+        let pool = Pool {
+            region: info.memory.region.clone(),
+            block_bytes,
+            has_trailers: info.is_host_cache,
+        };
+        let Ok(cache) = EngineCache::from_pool(pool, info.layout_digest) else {
+            return tracing::warn!(
+                block_bytes,
+                "KV transfers are off; lower the engine's block size"
+            );
+        };
+        let format = BlockFormat {
+            layout_digest: info.layout_digest,
+            kv_layout: info.kv_layout,
+            numerics_digest: info.numerics_digest,
+        };
+
+        let worker = &self.routing_guard.0;
+        let (endpoint, guard) =
+            CacheEndpoint::start(self.peer_id(), &worker.pool_actors, Arc::new(cache), format);
+        let handle = KvPoolHandle::new(info, self.engine.clone(), endpoint, worker.agent.clone());
+        self._kv_pool = Some((worker.kv_pool.install(Arc::new(handle)), guard));
+    }
+
     fn set_engine_cache(&mut self, cache: Option<Arc<EngineCache>>) {
         let worker = &self.routing_guard.0;
         let actors = &worker.device_actors;
@@ -153,7 +185,9 @@ impl WorkerResources {
         // The previous cache's transfers end first.
         self.direct = None;
         self.direct = cache.map(|cache| {
-            DirectTransfers::start(&worker.mesh, &worker.id, actors, cache, &worker.direct)
+            let format = BlockFormat::opaque(cache.layout_digest);
+            let (endpoint, guard) = CacheEndpoint::start(self.peer_id(), actors, cache, format);
+            (worker.direct.install(endpoint), guard)
         });
     }
 
@@ -295,18 +329,7 @@ impl Actor for Worker {
 
         match message {
             WorkerMsg::Engine(EngineLoopEvent::KvPool(pool)) => {
-                let peer_id = TransferPeer {
-                    worker: worker.id.clone(),
-                    incarnation: worker.incarnation,
-                };
-                let cache = pool.engine_cache();
-                let kv_pool =
-                    KvPoolHandle::new(peer_id, *pool, state.engine.clone(), worker.agent.clone());
-                state._kv_pool = Some(worker.kv_pool.install(Arc::new(kv_pool)));
-
-                if cache.is_some() {
-                    state.set_engine_cache(cache);
-                }
+                state.set_kv_pool(*pool);
                 Ok(())
             }
             WorkerMsg::Engine(EngineLoopEvent::EngineCache(cache)) => {

@@ -46,7 +46,6 @@ impl RemoteKvRequest {
         blocks: Range<usize>,
     ) -> PullRequest<'a> {
         PullRequest {
-            mesh: &self.worker.mesh,
             kv: &self.kv,
             source,
             spec: &self.spec,

@@ -1,9 +1,9 @@
-//! Why a direct transfer or its setup failed.
+//! Why a copy, a transfer or its setup failed.
 
-use starling_kv_transport::{DeviceError, TransferError};
+use starling_kv_transport::{DeviceError, UcxStartError};
 use ucx_sys::UcxError;
 
-/// A failure of the direct path. Where an operator can fix it, the message says how.
+/// A failure to move KV blocks. Where an operator can fix it, the message says how.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum DirectError {
     /// A local copy or allocation failed.
@@ -17,20 +17,17 @@ pub enum DirectError {
     /// The operator has not allowed UCX.
     #[error("UCX is not encrypted; on a trusted network, pass --allow-unencrypted-kv")]
     UcxNotAllowed,
-    /// UCX would emulate reads over TCP, and abort the process if the peer died during one.
-    #[error("direct transfers need RDMA; remove tcp from --ucx-tls")]
-    UcxOverTcp,
     /// The library is missing, or has no usable transport.
     #[error("UCX did not start: {0}; install UCX with verbs, or correct --ucx-lib and --ucx-tls")]
-    UcxStart(TransferError),
+    UcxStart(UcxStartError),
     /// The library lacks its CUDA module.
     #[error(
         "this UCX cannot access GPU memory; point --ucx-lib to a build with CUDA and verbs, such as conda-forge's"
     )]
     UcxWithoutCuda,
-    /// The NIC could not register the transfer buffer.
+    /// The NIC could not register the transfer buffer or the pool.
     #[error(
-        "UCX cannot register the transfer buffer: {0}; raise `ulimit -l` or grant IPC_LOCK, and load nvidia-peermem"
+        "UCX cannot register KV memory: {0}; raise `ulimit -l` or grant IPC_LOCK, and load nvidia-peermem"
     )]
     UcxRegistration(UcxError),
     /// The peer reports one of the errors above.
@@ -42,7 +39,13 @@ pub enum DirectError {
     /// A read did not complete.
     #[error("a UCX read timed out; check that the NICs of both GPUs reach each other")]
     UcxTimeout,
-    /// The sampled bytes differ between the two engines.
+    /// A data connection failed or timed out.
+    #[error("TCP: {0}; check that the peer's --kv-port is reachable")]
+    Tcp(std::io::ErrorKind),
+    /// The sender has given up on the slice.
+    #[error("the peer no longer offers the slice")]
+    Withdrawn,
+    /// A sample or a checksum differs.
     #[error(
         "the received bytes differ from those sent; look for Xid errors in the kernel log, and check the PCIe ACS and IOMMU settings"
     )]

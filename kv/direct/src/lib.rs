@@ -1,25 +1,30 @@
-//! Moves KV blocks from one engine's cache to another's, without staging them in host memory.
+//! Moves KV blocks between caches, slice by slice.
 //!
-//! A [`Plan`] pairs the bytes of the two caches and cuts a transfer into [`Slice`]s. Each rank has a
-//! [`DeviceWorker`] on a [`DeviceThread`]. The sender's worker announces a slice, and the receiver's
-//! fetches it in one of two ways:
+//! A [`Plan`] pairs the bytes of two caches and cuts a transfer into [`Slice`]s. Each rank has a
+//! [`DeviceWorker`] on a [`DeviceThread`]. The sender announces a [`ReadySlice`], and the receiver
+//! fetches it. No operation writes to a peer's memory.
 //!
 //! ```text
-//! IPC   sender's pages -------------------------------------------> receiver's pages
-//! UCX   sender's pages --> sender's buffer ==> receiver's buffer --> receiver's pages
+//! engines, IPC   sender's pages -------------------------------------------> receiver's pages
+//! engines, UCX   sender's pages --> sender's buffer ==> receiver's buffer --> receiver's pages
+//! pools          sender's blocks ========= mapping, UCX or TCP ============> receiver's blocks
 //! ```
 //!
-//! `-->` is one batch of device copies and `==>` one RDMA read. UCX reads a buffer of the node's
-//! own, because CUDA does not allow exporting memory that was imported by IPC. This also keeps
-//! peers from writing to an engine's pages.
+//! `-->` is one batch of device copies. UCX reads an engine's pages from a buffer of the node's own,
+//! because CUDA does not allow exporting memory that was imported by IPC.
 //!
-//! Both sides hash a sample of each slice in their engine's memory. No other byte reaches the CPU.
+//! Between engines, both sides hash a sample of each slice, and no other byte reaches the CPU.
+//! Between [pools](starling_kv_transport::Pool), the receiver hashes every byte. A [`HostPath`]
+//! connects an engine with its own pool.
 
 mod buffer;
 mod error;
 mod host_copy;
 mod plan;
+mod pool;
 mod sample;
+mod slice;
+mod tcp;
 mod thread;
 mod topology;
 mod ucx;
@@ -29,6 +34,8 @@ pub use buffer::NUM_SEND_SLOTS;
 pub use error::DirectError;
 pub use host_copy::{CopyKind, HostBlock, HostCopy, HostCopyThread, HostPath};
 pub use plan::{Plan, RankPair, Slice};
+pub use slice::{Destination, ReadySlice, Sample};
+pub use tcp::{PublishedSlice, SliceClient, SliceServer, SliceTable, TcpOffer};
 pub use thread::DeviceThread;
-pub use topology::has_rdma_device;
-pub use worker::{ConnectionId, Destination, DeviceWorker, RankOffer, ReadySlice, Sample};
+pub use topology::{has_rdma_device, read_boot_id};
+pub use worker::{ConnectionId, DeviceWorker, RankOffer};

@@ -3,11 +3,13 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::time::Duration;
 
 use rustix::event::{EventfdFlags, eventfd};
 use starling_kv_transport::{EngineCache, UcxConfig};
+use starling_platform::thread::Thread;
+use tokio::sync::mpsc::error::TryRecvError;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::error::DirectError;
 use crate::ucx::sleep_until_readable;
@@ -25,24 +27,29 @@ enum Command {
 #[derive(Debug, Clone)]
 pub struct DeviceThread {
     /// Bounded by the callers, who limit their transfers and the slices in flight in each.
-    commands: Sender<Command>,
+    commands: UnboundedSender<Command>,
     wake: Arc<OwnedFd>,
 }
 
 impl DeviceThread {
     /// Starts the thread for `rank` of `cache`. It calls `on_start`, and drops the result when it
     /// exits or panics.
-    pub fn spawn<Guard>(
+    pub fn spawn<Guard: 'static>(
         cache: Arc<EngineCache>,
         rank: usize,
         ucx: Option<UcxConfig>,
         on_start: impl FnOnce(Result<RankOffer, DirectError>) -> Guard + Send + 'static,
     ) -> io::Result<Self> {
-        let (commands, queue) = channel();
+        let (commands, queue) = unbounded_channel();
         let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
 
+        let name = match cache.pool {
+            Some(_) => "kv-pool".to_owned(),
+            None => format!("kv-direct-{rank}"),
+        };
+
         let thread_wake = wake.clone();
-        let run = move || {
+        let run = async move || {
             let worker = DeviceWorker::new(cache, rank, ucx.as_ref());
             let offer = worker
                 .as_ref()
@@ -52,16 +59,14 @@ impl DeviceThread {
             let Ok(mut worker) = worker else {
                 return;
             };
-            run_commands(&mut worker, queue, &thread_wake);
+            run_commands(&mut worker, queue, &thread_wake).await;
 
             let _buffer = worker.into_buffer();
             drop(guard);
-            #[allow(clippy::disallowed_methods, reason = "this is not a runtime thread")]
-            std::thread::sleep(UNMAP_GRACE_PERIOD);
+            tokio::time::sleep(UNMAP_GRACE_PERIOD).await;
         };
 
-        let builder = std::thread::Builder::new().name(format!("kv-direct-{rank}"));
-        builder.spawn(run)?;
+        Thread::spawn_with_runtime(name, run)?;
         Ok(Self { commands, wake })
     }
 
@@ -82,20 +87,32 @@ impl DeviceThread {
     }
 }
 
-fn run_commands(worker: &mut DeviceWorker, commands: Receiver<Command>, wake: &OwnedFd) {
+async fn run_commands(
+    worker: &mut DeviceWorker,
+    mut commands: UnboundedReceiver<Command>,
+    wake: &OwnedFd,
+) {
+    while let Some(Command::Run(task)) = next_command(worker, &mut commands, wake).await {
+        task(worker);
+    }
+}
+
+/// Progresses UCX, if the worker has it, until a command arrives.
+async fn next_command(
+    worker: &DeviceWorker,
+    commands: &mut UnboundedReceiver<Command>,
+    wake: &OwnedFd,
+) -> Option<Command> {
     loop {
-        match commands.try_recv() {
-            Ok(Command::Run(task)) => {
-                task(worker);
-                worker.progress();
-            }
-            Ok(Command::Stop) | Err(TryRecvError::Disconnected) => return,
-            Err(TryRecvError::Empty) => {
-                if let Some(mut fds) = worker.progress() {
-                    fds.push(wake.as_fd());
-                    sleep_until_readable(&fds, None);
-                    rustix::io::read(wake, &mut [0u8; 8]).ok();
-                }
+        match (worker.progress(), commands.try_recv()) {
+            (_, Ok(command)) => return Some(command),
+            (_, Err(TryRecvError::Disconnected)) => return None,
+            (None, _) => {}
+            (Some(fds), _) if fds.is_empty() => return commands.recv().await,
+            (Some(mut fds), _) => {
+                fds.push(wake.as_fd());
+                sleep_until_readable(&fds, None);
+                rustix::io::read(wake, &mut [0u8; 8]).ok();
             }
         }
     }

@@ -7,6 +7,12 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 pub(crate) const SYSFS: &str = "/sys";
 
+/// Returns the kernel's boot ID, which tells whether two processes are on one machine.
+pub fn read_boot_id() -> Option<String> {
+    let contents = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(contents.trim().to_owned()).filter(|id| !id.is_empty())
+}
+
 /// Returns whether this machine has an RDMA device.
 pub fn has_rdma_device() -> bool {
     list(&Path::new(SYSFS).join("class/infiniband"))

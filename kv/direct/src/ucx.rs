@@ -1,10 +1,10 @@
-//! One device's UCX state: lets peers read its buffer, and reads theirs.
+//! One device's UCX state: lets peers read its buffer or pool, and reads theirs.
 //!
 //! Reads use a worker of their own. Only destroying a worker stops its reads for certain, and that
 //! must not change the address at which peers reach this device.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use crate::error::DirectError;
 
 /// Includes connecting, which the first read does.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_READS_IN_FLIGHT: usize = 64;
 /// A read of a whole slot takes less on a fast NIC, so the thread sleeps only on slow ones.
 const SPIN_DURATION: Duration = Duration::from_micros(500);
 /// UCX has no event for the end of its own GPU copies.
@@ -56,9 +57,6 @@ impl UcxPort {
         nic: Option<&str>,
         buffer: &Memory,
     ) -> Result<Self, DirectError> {
-        if config.enables_tcp() {
-            return Err(DirectError::UcxOverTcp);
-        }
         let context = config.open_context(nic).map_err(DirectError::UcxStart)?;
 
         let memory_type = if buffer.is_on_gpu() {
@@ -90,16 +88,63 @@ impl UcxPort {
         })
     }
 
-    /// Copies from `offset` in the peer's buffer to `into` in this one. Nothing is written after the
-    /// call returns, even with an error.
+    /// Copies from each offset in the peer's buffer to its extent in this one, and calls `on_read`
+    /// with the index of each completed read. Nothing is written after the call returns, even with
+    /// an error.
     pub(crate) fn read(
         &mut self,
         peer: &UcxAddress,
-        offset: u64,
-        into: Extent,
+        reads: impl IntoIterator<Item = (u64, Extent)>,
+        mut on_read: impl FnMut(usize),
     ) -> Result<(), DirectError> {
-        let destination = self.buffer.locate(into, Access::ReadWrite)? as *mut u8;
-        // An error drops the reader, and with it the worker.
+        let reader = self.take_reader(peer)?;
+        let (key, _) = &reader.peers[peer];
+        let mut reads = reads.into_iter().enumerate();
+        let mut in_flight = VecDeque::new();
+
+        loop {
+            for (index, (offset, into)) in
+                reads.by_ref().take(MAX_READS_IN_FLIGHT - in_flight.len())
+            {
+                let destination = self.buffer.locate(into, Access::ReadWrite)? as *mut u8;
+                let source = peer.buffer.saturating_add(offset);
+                // SAFETY: the registration covers the destination, and the read either completes
+                // below or its worker is destroyed.
+                let request = unsafe {
+                    key.get(
+                        destination,
+                        into.len as usize,
+                        source,
+                        Some(&self.registration),
+                    )
+                }?;
+                in_flight.push_back((index, request));
+            }
+
+            let Some((index, request)) = in_flight.pop_front() else {
+                self.reader = Some(reader);
+                return Ok(());
+            };
+            wait(request, [&reader.worker, &self.server])?;
+            on_read(index);
+        }
+    }
+
+    /// Tests that the peer's buffer can be read.
+    pub(crate) fn read_first_byte(&mut self, peer: &UcxAddress) -> Result<(), DirectError> {
+        let mut byte = 0;
+        let reader = self.take_reader(peer)?;
+        let (key, _) = &reader.peers[peer];
+
+        // SAFETY: the read either completes below, or its worker is destroyed before `byte`.
+        let request = unsafe { key.get(&raw mut byte, 1, peer.buffer, None) }?;
+        wait(request, [&reader.worker, &self.server])?;
+        self.reader = Some(reader);
+        Ok(())
+    }
+
+    /// Returns the reader, connected to `peer`. An error drops it, which stops its reads.
+    fn take_reader(&mut self, peer: &UcxAddress) -> Result<Reader, DirectError> {
         let mut reader = match self.reader.take() {
             Some(reader) => reader,
             None => Reader {
@@ -107,23 +152,8 @@ impl UcxPort {
                 worker: Worker::new(&self.context)?,
             },
         };
-
-        let (key, _) = reader.connect(peer)?;
-        let source = peer.buffer.saturating_add(offset);
-        // SAFETY: the registration covers the destination, and the read either completes below or
-        // its worker is destroyed.
-        let request = unsafe {
-            key.get(
-                destination,
-                into.len as usize,
-                source,
-                Some(&self.registration),
-            )
-        }?;
-        wait(request, [&reader.worker, &self.server])?;
-
-        self.reader = Some(reader);
-        Ok(())
+        reader.connect(peer)?;
+        Ok(reader)
     }
 
     pub(crate) fn disconnect(&mut self, peer: &UcxAddress) {
@@ -141,20 +171,18 @@ impl UcxPort {
 }
 
 impl Reader {
-    fn connect(&mut self, peer: &UcxAddress) -> Result<&(RemoteKey, Endpoint), DirectError> {
-        Ok(match self.peers.entry(peer.clone()) {
-            Entry::Occupied(entry) => {
-                entry.get().1.check_connected()?;
-                entry.into_mut()
-            }
+    fn connect(&mut self, peer: &UcxAddress) -> Result<(), DirectError> {
+        match self.peers.entry(peer.clone()) {
+            Entry::Occupied(entry) => entry.get().1.check_connected()?,
             Entry::Vacant(entry) => {
                 // SAFETY: the address and the key came from a peer, over an authenticated link.
                 let endpoint = unsafe { self.worker.connect(&peer.worker) }?;
                 // SAFETY: as above.
                 let key = unsafe { endpoint.unpack_rkey(&peer.key) }?;
-                entry.insert((key, endpoint))
+                entry.insert((key, endpoint));
             }
-        })
+        }
+        Ok(())
     }
 }
 

@@ -4,14 +4,14 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use starling_kv_transport::{
-    Access, BlockPosition, CopyList, Device, DeviceError, EngineBlock, EngineCache, Extent, Memory,
-    MemoryHandle, Stream, UcxConfig, page_checksum,
+    Access, CopyList, Device, EngineCache, Extent, Memory, MemoryHandle, Pool, Stream, UcxConfig,
+    page_checksum,
 };
 
 use crate::buffer::{
@@ -19,7 +19,9 @@ use crate::buffer::{
 };
 use crate::error::DirectError;
 use crate::plan::{Plan, Slice};
-use crate::sample::{POISON, select_bytes, select_page};
+use crate::pool::LockedBlocks;
+use crate::sample::POISON;
+use crate::slice::{Checksums, Destination, Location, ReadySlice, Sample};
 use crate::topology::{SYSFS, move_thread_near, nearest_nic};
 use crate::ucx::{UcxAddress, UcxPort};
 
@@ -38,59 +40,21 @@ pub struct RankOffer {
     ucx: Result<UcxAddress, String>,
 }
 
-/// The bytes of a slice that both sides hash.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Sample {
-    /// Up to 4 KiB of one page of one replica, selected by this random number.
-    Part(u64),
-    /// All of a probe's pattern.
-    Pattern,
-}
-
-impl Sample {
-    fn locate(self, extents: &[Extent], pattern: Extent) -> Extent {
-        match self {
-            Self::Part(random) => select_bytes(select_page(extents, random), random),
-            Self::Pattern => pattern,
-        }
-    }
-}
-
-/// A slice that the receiver can fetch.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReadySlice {
-    /// What to fetch.
-    pub slice: Slice,
-    /// Where it is packed in the sender's buffer. `None` if the receiver reads the pages.
-    slot: Option<usize>,
-    sample: Sample,
-    checksum: u64,
-}
-
-/// The receiver's blocks.
-#[derive(Debug)]
-pub struct Destination {
-    ids: HashMap<BlockPosition, Vec<u32>>,
-    step: u64,
-    /// The engine reuses its events, so waiting again could mean waiting for a later step.
-    step_end: OnceLock<Result<(), DeviceError>>,
-}
-
-impl Destination {
-    /// `blocks` are written only once all ranks have finished the engine's `step`.
-    pub fn new(blocks: Vec<EngineBlock>, step: u64) -> Self {
-        let blocks = blocks.into_iter();
-        Self {
-            ids: blocks.map(|block| (block.position, block.ids)).collect(),
-            step,
-            step_end: OnceLock::new(),
-        }
+impl RankOffer {
+    /// Returns whether processes on the rank's machine may map its memory.
+    pub fn is_mappable(&self) -> bool {
+        self.cache != MemoryHandle::Private
     }
 
-    fn wait_until_writable(&self, cache: &EngineCache) -> Result<(), DeviceError> {
-        let mut ranks = cache.ranks.iter();
-        let wait = || ranks.try_for_each(|rank| rank.wait_for_step(self.step));
-        self.step_end.get_or_init(wait).clone()
+    /// Removes the handles by which the rank's memory is mapped.
+    pub fn forbid_mapping(&mut self) {
+        self.cache = MemoryHandle::Private;
+        self.buffer = MemoryHandle::Private;
+    }
+
+    /// Returns the reason why the rank has no UCX.
+    pub fn ucx_error(&self) -> Option<&str> {
+        self.ucx.as_ref().err().map(String::as_str)
     }
 }
 
@@ -105,7 +69,7 @@ enum Source {
     Failed(DirectError),
 }
 
-/// One rank's side of all direct transfers. It is bound to the thread that created it.
+/// One rank's side of all transfers. It is bound to the thread that created it.
 #[derive(derive_more::Debug)]
 #[debug("DeviceWorker({})", device.name())]
 pub struct DeviceWorker {
@@ -115,6 +79,7 @@ pub struct DeviceWorker {
     /// The ranks of the local engine that this device has mapped, starting with its own.
     replicas: HashMap<usize, Memory>,
     stream: Stream,
+    /// Empty for a pool, whose blocks peers read in place.
     buffer: Memory,
     has_pattern: bool,
     device: Arc<dyn Device>,
@@ -136,9 +101,16 @@ impl DeviceWorker {
         });
 
         device.bind_to_thread()?;
-        let buffer = device.allocate(BUFFER_BYTES)?;
+        let is_pool = cache.pool.is_some();
+        let buffer = device.allocate(if is_pool { 0 } else { BUFFER_BYTES })?;
+        let exposed = if is_pool {
+            &cache.ranks[rank].memory
+        } else {
+            &buffer
+        };
+
         let config = ucx.ok_or(DirectError::UcxNotAllowed);
-        let ucx = config.and_then(|config| UcxPort::open(config, nic.as_deref(), &buffer));
+        let ucx = config.and_then(|config| UcxPort::open(config, nic.as_deref(), exposed));
         tracing::debug!(
             device = device.name(),
             nic,
@@ -187,15 +159,20 @@ impl DeviceWorker {
         Ok(())
     }
 
-    /// Prepares to read from `rank` of a sender with UCX. The first read connects.
+    /// Prepares to read from `rank` of a sender with UCX.
     pub fn connect_ucx(
         &mut self,
         id: ConnectionId,
         rank: usize,
         offer: &RankOffer,
     ) -> Result<(), DirectError> {
-        self.ucx.as_ref().map_err(Clone::clone)?;
+        let ucx = self.ucx.as_mut().map_err(|error| error.clone())?;
         let address = offer.ucx.clone().map_err(DirectError::PeerWithoutUcx)?;
+        // A path between engines is tested with a pattern instead.
+        if self.cache.pool.is_some() {
+            ucx.read_first_byte(&address)?;
+        }
+
         self.sources.insert((id, rank), Source::Ucx(address));
         Ok(())
     }
@@ -253,9 +230,11 @@ impl DeviceWorker {
             .read(memory, sample.locate(&extents, PROBE_PATTERN))?;
         Ok(ReadySlice {
             slice,
-            slot,
-            sample,
-            checksum: page_checksum(&sampled),
+            location: slot.map_or(Location::Pages, Location::Slot),
+            checksums: Checksums::Sampled {
+                sample,
+                checksum: page_checksum(&sampled),
+            },
         })
     }
 
@@ -270,7 +249,7 @@ impl DeviceWorker {
         Ok(())
     }
 
-    /// Fetches a slice into every rank that holds its bytes, and verifies its sample. Nothing is
+    /// Fetches a slice into every rank that holds its bytes, and verifies it. Nothing is
     /// written after the call returns, even with an error.
     pub fn receive(
         &mut self,
@@ -279,10 +258,20 @@ impl DeviceWorker {
         ready: &ReadySlice,
         destination: &Destination,
     ) -> Result<(), DirectError> {
+        if let Some(pool) = self.cache.pool.clone() {
+            return self.receive_into_pool(&pool, id, plan, ready, destination);
+        }
+        let Checksums::Sampled {
+            sample: selection,
+            checksum,
+        } = ready.checksums
+        else {
+            return Err(DirectError::InvalidSlice);
+        };
+
         let slice = &ready.slice;
-        let ids = |position| destination.ids.get(&position).map(Vec::as_slice);
-        let extents = plan.target_extents(slice, ids)?;
-        let sample = ready.sample.locate(&extents, PROBE_DESTINATION);
+        let extents = destination.extents(plan, slice)?;
+        let sample = selection.locate(&extents, PROBE_DESTINATION);
         let targets = if plan.is_probe {
             self.erase_probe(&extents, sample)?;
             vec![self.buffer.clone()]
@@ -298,14 +287,44 @@ impl DeviceWorker {
         }
         self.stream.copy(&copies)?;
 
-        let replica = match ready.sample {
+        let replica = match selection {
             Sample::Part(random) => (random >> 48) as usize % targets.len(),
             Sample::Pattern => 0,
         };
-        if page_checksum(&self.stream.read(&targets[replica], sample)?) != ready.checksum {
+        if page_checksum(&self.stream.read(&targets[replica], sample)?) != checksum {
             return Err(DirectError::Corrupt);
         }
         Ok(())
+    }
+
+    fn receive_into_pool(
+        &mut self,
+        pool: &Pool,
+        id: ConnectionId,
+        plan: &Plan,
+        ready: &ReadySlice,
+        destination: &Destination,
+    ) -> Result<(), DirectError> {
+        let sources = plan.source_extents(&ready.slice)?;
+        let mut locked = LockedBlocks::lock(pool, plan, ready, destination)?;
+
+        match (self.sources.get(&(id, 0)), &mut self.ucx) {
+            (Some(Source::Ipc { cache, .. }), _) => locked.copy_from(cache, &sources),
+            (Some(Source::Ucx(address)), Ok(ucx)) => {
+                let offsets = sources.iter().map(|source| source.offset);
+                let reads = offsets.zip(locked.blocks.iter().copied());
+                let mut verified = Ok(());
+                let read = ucx.read(address, reads, |index| {
+                    if verified.is_ok() {
+                        verified = locked.verify(index);
+                    }
+                });
+                read.map_err(|error| self.fail_reads(id, error))
+                    .and(verified)
+            }
+            (Some(Source::Failed(error)), _) => Err(error.clone()),
+            _ => Err(DirectError::InvalidSlice),
+        }
     }
 
     /// Overwrites where `sample` will arrive, so that an earlier probe's bytes cannot pass for it.
@@ -353,17 +372,18 @@ impl DeviceWorker {
         let rank = plan.pair(&ready.slice)?.source;
         let source = self.sources.get(&(id, rank));
 
-        match (source, ready.slot.and_then(send_offset), &mut self.ucx) {
-            (Some(Source::Ipc { cache, buffer }), None, _) => {
+        match (source, ready.location, &mut self.ucx) {
+            (Some(Source::Ipc { cache, buffer }), Location::Pages, _) => {
                 let memory = if plan.is_probe { buffer } else { cache };
                 Ok((memory.clone(), plan.source_extents(&ready.slice)?))
             }
-            (Some(Source::Ucx(address)), Some(offset), Ok(ucx)) => {
+            (Some(Source::Ucx(address)), Location::Slot(slot), Ok(ucx)) => {
+                let offset = send_offset(slot).ok_or(DirectError::InvalidSlice)?;
                 let into = Extent {
                     offset: RECEIVE_OFFSET,
                     len: plan.num_bytes(&ready.slice)?,
                 };
-                if let Err(error) = ucx.read(address, offset, into) {
+                if let Err(error) = ucx.read(address, [(offset, into)], drop) {
                     return Err(self.fail_reads(id, error));
                 }
                 Ok((self.buffer.clone(), pack(extents, RECEIVE_OFFSET).collect()))

@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 pub enum TransportKind {
     /// In-process copy.
     Mem,
-    /// Shared memory between processes on one machine.
+    /// Shared memory or CUDA IPC between processes on one machine.
     Shm,
-    /// UCX one-sided operations or active messages.
+    /// One-sided reads through UCX.
     Ucx,
     /// TCP with mutual TLS.
     Tcp,
@@ -37,6 +37,11 @@ impl TransportKind {
             Self::TcpPlaintext => "tcp-plaintext",
             Self::Unknown => "unknown",
         }
+    }
+
+    /// Whether the transport is TCP, with or without TLS.
+    pub const fn is_tcp(self) -> bool {
+        matches!(self, Self::Tcp | Self::TcpPlaintext)
     }
 
     /// Whether KV blocks can cross a network in plaintext.

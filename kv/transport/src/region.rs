@@ -4,17 +4,14 @@
 //! depend on it: Rust code accesses the bytes only under the region's byte-range lock
 //! ([`RegionGuard`]).
 //!
-//! - A transfer write-locks its destination until it ends.
-//! - A transfer's source is never read-locked while waiting for the peer that pulls it, so a frozen
-//!   peer cannot stall the engine.
+//! - A transfer write-locks the destination of each slice while it fetches that.
 //! - Readers outside Rust or outside this process (UCX, a peer's `shm` mapping) use raw pointers
-//!   and do not take the lock. After their access permission expires they may copy stale bytes,
-//!   which the transfer's expiry check and checksums reject.
+//!   and do not take the lock. After the sender has given up they may copy stale bytes, which the
+//!   checksums reject.
 //!
 //! A device that was given write access to the mapping is trusted to write only locked ranges.
 
 use std::ffi::c_void;
-use std::io::IoSliceMut;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -25,7 +22,7 @@ use rustix::{fs, mm};
 
 use crate::checksum::page_checksum;
 use crate::copy;
-use crate::error::TransferError;
+use crate::error::RegionError;
 use crate::range_lock::{Claim, RangeLock, RangeSet};
 
 /// Longest wait for a conflicting guard. Reaching it indicates a bug: the same KV block was handed
@@ -67,11 +64,11 @@ impl Region {
     /// Allocates `len` zeroed bytes (at least 1) in a memfd that local peers can map for reading.
     /// The memfd is sealed against resizing and against writes other than through this mapping.
     /// Pages are faulted in lazily.
-    pub fn shared(name: &str, len: usize) -> Result<Self, TransferError> {
+    pub fn shared(name: &str, len: usize) -> Result<Self, RegionError> {
         let flags = fs::MemfdFlags::CLOEXEC | fs::MemfdFlags::ALLOW_SEALING;
         let fd = fs::memfd_create(name, flags)?;
         fs::ftruncate(&fd, len.max(1) as u64)?;
-        let region = Self::map(fd.try_clone()?, len.max(1), true)?;
+        let region = Self::map(rustix::io::fcntl_dupfd_cloexec(&fd, 0)?, len.max(1), true)?;
 
         // A read-only descriptor is not enough, because a peer can reopen it through `/proc`.
         if let Err(error) = fs::fcntl_add_seals(&fd, fs::SealFlags::FUTURE_WRITE) {
@@ -84,7 +81,7 @@ impl Region {
 
     /// Allocates `len` zeroed private bytes (at least 1), using huge pages if available. The `shm`
     /// transport cannot serve this region.
-    pub fn private(len: usize) -> Result<Self, TransferError> {
+    pub fn private(len: usize) -> Result<Self, RegionError> {
         let len = len.max(1);
         let protection = mm::ProtFlags::READ | mm::ProtFlags::WRITE;
         let flags = mm::MapFlags::PRIVATE;
@@ -95,16 +92,16 @@ impl Region {
     }
 
     /// Maps another process's memfd, which must be sealed against shrinking.
-    pub(crate) fn from_peer_fd(fd: OwnedFd, writable: bool) -> Result<Self, TransferError> {
+    pub(crate) fn from_peer_fd(fd: OwnedFd, writable: bool) -> Result<Self, RegionError> {
         let sealed =
             fs::fcntl_get_seals(&fd).is_ok_and(|seals| seals.contains(fs::SealFlags::SHRINK));
         match usize::try_from(fs::fstat(&fd)?.st_size) {
             Ok(len) if sealed && len > 0 => Self::map(fd, len, writable),
-            _ => Err(TransferError::Unsealed),
+            _ => Err(RegionError::Unsealed),
         }
     }
 
-    fn map(fd: OwnedFd, len: usize, writable: bool) -> Result<Self, TransferError> {
+    fn map(fd: OwnedFd, len: usize, writable: bool) -> Result<Self, RegionError> {
         let mut protection = mm::ProtFlags::READ;
         protection.set(mm::ProtFlags::WRITE, writable);
         let flags = mm::MapFlags::SHARED;
@@ -137,7 +134,7 @@ impl Region {
     }
 
     /// Prefaults the region so that transfers do not incur page faults.
-    pub fn populate(&self) -> Result<(), TransferError> {
+    pub fn populate(&self) -> Result<(), RegionError> {
         let advice = mm::Advice::LinuxPopulateWrite;
         // SAFETY: `self` owns the mapping, and the advice does not change its contents.
         unsafe { mm::madvise(self.map.base.cast::<c_void>(), self.map.len, advice)? };
@@ -167,11 +164,6 @@ impl Region {
         self.map.base
     }
 
-    /// Whether both handles refer to the same mapping.
-    pub fn ptr_eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.map, &other.map)
-    }
-
     /// Whether `offset..offset + len` is in bounds.
     pub fn contains(&self, offset: u64, len: u64) -> bool {
         offset
@@ -186,31 +178,19 @@ impl Region {
             .then(|| self.map.base.wrapping_add(offset as usize))
     }
 
-    /// Like [`Region::ptr_at`], but fails with an error that names `page`, the index of this byte
-    /// range in its transfer.
-    pub(crate) fn page_ptr(
-        &self,
-        page: usize,
-        offset: u64,
-        len: u32,
-    ) -> Result<*mut u8, TransferError> {
-        self.ptr_at(offset, u64::from(len))
-            .ok_or(TransferError::OutOfBounds { page })
-    }
-
     /// Locks `reads` for shared and `writes` for exclusive access, waiting up to 30 s for
     /// conflicting guards. Fails if two of `writes` overlap.
     pub fn lock(
         &self,
         reads: Vec<Range<u64>>,
         writes: Vec<Range<u64>>,
-    ) -> Result<RegionGuard, TransferError> {
+    ) -> Result<RegionGuard, RegionError> {
         let deadline = Instant::now() + LOCK_TIMEOUT;
         self.lock_while(reads, writes, || {
             if Instant::now() < deadline {
                 Ok(())
             } else {
-                Err(TransferError::Timeout)
+                Err(RegionError::Timeout)
             }
         })
     }
@@ -220,13 +200,13 @@ impl Region {
         &self,
         reads: Vec<Range<u64>>,
         writes: Vec<Range<u64>>,
-        keep_waiting: impl FnMut() -> Result<(), TransferError>,
-    ) -> Result<RegionGuard, TransferError> {
+        keep_waiting: impl FnMut() -> Result<(), RegionError>,
+    ) -> Result<RegionGuard, RegionError> {
         if !self.map.writable && !writes.is_empty() {
-            return Err(TransferError::ReadOnly);
+            return Err(RegionError::ReadOnly);
         }
 
-        let writes = RangeSet::disjoint(writes).ok_or(TransferError::Overlap)?;
+        let writes = RangeSet::disjoint(writes).ok_or(RegionError::Overlap)?;
         // Nothing in this process can write to a read-only mapping, so lock all of it and skip
         // sorting the ranges.
         let whole = 0..self.map.len as u64;
@@ -288,11 +268,6 @@ impl Region {
     }
 }
 
-/// The byte range of a page. An end that overflows saturates, which is outside every region.
-pub(crate) fn page_range(offset: u64, len: u32) -> Range<u64> {
-    offset..offset.saturating_add(u64::from(len))
-}
-
 /// Locked byte ranges of a [`Region`]. Keeps the mapping alive and unlocks on drop.
 #[derive(Debug)]
 #[must_use = "the ranges are unlocked when the guard is dropped"]
@@ -302,12 +277,8 @@ pub struct RegionGuard {
 }
 
 impl RegionGuard {
-    pub(crate) fn region(&self) -> &Region {
-        &self.region
-    }
-
     /// Borrows `range`, if it is locked and in bounds.
-    pub(crate) fn bytes(&self, range: &Range<u64>) -> Option<&[u8]> {
+    pub fn bytes(&self, range: &Range<u64>) -> Option<&[u8]> {
         // A read-only mapping is another process's memory, which the lock does not protect.
         let locked = self.region.map.writable
             && (self.claim.writes.covers(range) || self.claim.reads.covers(range));
@@ -318,20 +289,16 @@ impl RegionGuard {
         Some(unsafe { slice::from_raw_parts(start, len as usize) })
     }
 
-    /// Borrows `ranges` for a vectored read, if they are write-locked, in bounds and disjoint.
-    pub(crate) fn io_slices_mut(&mut self, ranges: &[Range<u64>]) -> Option<Vec<IoSliceMut<'_>>> {
-        RangeSet::disjoint(ranges.to_vec())?;
-        let borrow = |range: &Range<u64>| {
-            let locked = self.claim.writes.covers(range);
-            let len = locked.then(|| range.end - range.start)?;
-            let start = self.region.ptr_at(range.start, len)?;
-            // SAFETY: in bounds, locked exclusively and disjoint from the other slices, which all
-            // borrow `self` mutably.
-            Some(IoSliceMut::new(unsafe {
-                slice::from_raw_parts_mut(start, len as usize)
-            }))
-        };
-        ranges.iter().map(borrow).collect()
+    /// Borrows `range` for writing, if it is write-locked and in bounds.
+    pub fn bytes_mut(&mut self, range: &Range<u64>) -> Option<&mut [u8]> {
+        let len = self
+            .claim
+            .writes
+            .covers(range)
+            .then(|| range.end - range.start)?;
+        let start = self.region.ptr_at(range.start, len)?;
+        // SAFETY: in bounds and locked exclusively, and the slice borrows `self` mutably.
+        Some(unsafe { slice::from_raw_parts_mut(start, len as usize) })
     }
 }
 

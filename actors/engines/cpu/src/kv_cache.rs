@@ -8,7 +8,7 @@
 
 use starling_engine::backend::{BatchItem, BlockId};
 use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
-use starling_kv_transport::{Region, RegionGuard, TransferError};
+use starling_kv_transport::{Region, RegionError, RegionGuard};
 
 use crate::kernels::float_ops::KEYS_PER_BLOCK;
 use crate::llama_config::LlamaConfig;
@@ -117,10 +117,7 @@ impl KvCache {
 
     /// Write-locks the blocks that receive the tokens of `items` and read-locks their prefixes.
     /// Fails if two items write the same block. An empty cache has nothing to lock.
-    pub(crate) fn lock(
-        &self,
-        items: &[BatchItem<'_>],
-    ) -> Result<Option<RegionGuard>, TransferError> {
+    pub(crate) fn lock(&self, items: &[BatchItem<'_>]) -> Result<Option<RegionGuard>, RegionError> {
         let bytes = self.shape.block_bytes() as u64;
         let range =
             |block_id: &BlockId| u64::from(block_id.0) * bytes..(u64::from(block_id.0) + 1) * bytes;
@@ -244,7 +241,7 @@ mod tests {
         drop(cache.lock(&[item(&first), item(&second)]).unwrap());
         assert!(matches!(
             cache.lock(&[item(&first), item(&first)]),
-            Err(TransferError::Overlap)
+            Err(RegionError::Overlap)
         ));
     }
 }

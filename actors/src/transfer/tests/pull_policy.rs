@@ -22,7 +22,7 @@ use starling_protocol::generate::{GenerateSpec, WorkerRequest};
 use super::{lease_counts, long_spec, simulated_model, wait_until_released};
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::test_harness::{TestNode, eventually, with_timeout};
-use crate::transfer::lease::{LeaseLimits, LeaseOutcome, ProducerLeaseId};
+use crate::transfer::lease::{LeaseLimits, ProducerLeaseId, TransferOutcome};
 use crate::transfer::wire::{KvTransferAccepted, ProducerMsg};
 use crate::transfer::{PullRequest, pull_blocks};
 
@@ -321,7 +321,7 @@ async fn pull_deadline_covers_connection_setup() {
     let (_, outcome) = with_timeout("the pull ends", pull_blocks(&job, reserved, |_| ())).await;
     assert_eq!(
         (outcome, lease_counts(&harness)),
-        (LeaseOutcome::TimedOut, (0, 0)),
+        (TransferOutcome::TimedOut, (0, 0)),
         "the pull times out before the transport fails"
     );
 

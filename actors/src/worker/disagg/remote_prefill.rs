@@ -25,7 +25,7 @@ use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
-use crate::transfer::{LeaseOutcome, PullEvent, pull_blocks};
+use crate::transfer::{PullEvent, TransferOutcome, pull_blocks};
 use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
 
 /// What a request has obtained from the local cache and from its source so far.
@@ -143,18 +143,18 @@ async fn pull_prefix(
     let on_event = |event| pulled.record_event(request, event);
     let (received, mut outcome) = pull_blocks(&pull, plan.reserved, on_event).await;
 
-    // The lease completes when all granted blocks have arrived, however few they are.
+    // A transfer completes when all announced blocks have arrived, however few they are.
     let is_empty = received
         .as_ref()
         .is_none_or(|blocks| blocks.block_ids().is_empty());
     let cutover = pulled.cutover.as_ref();
     let is_short = cutover.is_some_and(|(_, num_computed)| num_computed + 1 < prompt.len());
-    if outcome == LeaseOutcome::Complete && (is_empty || is_short) {
-        outcome = LeaseOutcome::Incomplete;
+    if outcome == TransferOutcome::Complete && (is_empty || is_short) {
+        outcome = TransferOutcome::Incomplete;
     }
 
     record_outcome(source, outcome.label());
-    if outcome != LeaseOutcome::Complete {
+    if outcome != TransferOutcome::Complete {
         tracing::info!(request = %request.context.request, source = %source.worker, outcome = outcome.label(), "KV pull incomplete; recomputing missing blocks");
     }
     PulledPrefix { received, ..pulled }

@@ -1,84 +1,185 @@
-//! The KV transfer endpoint, where another worker (the consumer) requests a lease: temporary read
-//! access to pinned KV blocks.
+//! The endpoints at which other workers connect to this worker's caches and ask for blocks.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::transport::stream::{IncomingStream, RpcError, StreamHandler};
+use starling_cluster::transport::stream::{
+    Acceptor, Context, IncomingStream, RpcError, StreamHandler,
+};
+use starling_engine::DisaggPhase;
+use starling_engine::stall::CHECK_INTERVAL;
+use starling_kv::hash::HashSeed;
 use starling_metrics::Metric;
 
-use crate::transfer::{KvTransferRequest, ProducerTask, serve_lease};
+use crate::transfer::prefill::{self, Prefill};
+use crate::transfer::{
+    BlockQuery, BlockSource, BlocksRequest, CacheEndpoint, KvPoolHandle, OutboundTransfer, Purpose,
+    TransferRequest, pool,
+};
 use crate::worker::context::{InFlightGuard, WorkerContext};
-use crate::worker::errors::{check_admitting, restarting};
+use crate::worker::errors::{check_admitting, overloaded};
 use crate::worker::structured_output::compile_grammar;
 
-pub(crate) struct KvTransferHandler(pub(crate) Arc<WorkerContext>);
+pub(crate) enum KvTransferHandler {
+    /// Serves the worker's pool.
+    Pool(Arc<WorkerContext>),
+    /// Serves an external engine's own cache.
+    Direct(Arc<WorkerContext>),
+}
 
-impl StreamHandler for KvTransferHandler {
-    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        let worker = self.0.clone();
-        async move {
-            let IncomingStream { context, body, acceptor, .. } = incoming;
-            match admit(&worker, &body).await {
-                Err(error) => {
-                    let outcome = error.kind.label();
-                    metrics::counter!(Metric::TransferLeasesClosed.name(), "side" => "rejected", "outcome" => outcome).increment(1);
-                    acceptor.reject(error);
-                }
-                Ok((task, in_flight, reply)) => {
-                    // If the consumer has disconnected, dropping the task closes the lease.
-                    let Some((tx, rx)) = acceptor.accept(reply) else { return };
-                    let tasks = task.kv.engine.tasks.clone();
-                    // If the worker has stopped, the dropped guards close the lease.
-                    tasks.spawn(async move {
-                        serve_lease(task, tx, rx, context).await;
-                        drop(in_flight);
-                    });
-                }
-            }
-        }
-        .boxed()
+impl KvTransferHandler {
+    fn find_cache(&self) -> Option<ServedCache> {
+        let (Self::Pool(worker) | Self::Direct(worker)) = self;
+        let kv = worker.kv_pool.get()?;
+        let endpoint = match self {
+            Self::Pool(_) => kv.endpoint.clone(),
+            Self::Direct(_) => worker.direct.get()?,
+        };
+        Some(ServedCache {
+            worker: worker.clone(),
+            kv,
+            endpoint,
+        })
     }
 }
 
-async fn admit(
-    worker: &Arc<WorkerContext>,
-    body: &[u8],
-) -> Result<(ProducerTask, Option<InFlightGuard>, Bytes), RpcError> {
-    let request: KvTransferRequest = starling_codec::decode(body).map_err(|error| {
-        RpcError::invalid(format!("failed to decode KV transfer request: {error}"))
-    })?;
-    let engine = worker.engine_handle.get().ok_or_else(restarting)?;
-    let kv = worker
-        .kv_pool_of(&engine)
-        .ok_or_else(|| RpcError::unavailable("KV transfer is unavailable on this worker"))?;
+impl StreamHandler for KvTransferHandler {
+    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
+        match self.find_cache() {
+            // If the cache is gone, dropping the task rejects the stream.
+            Some(cache) => _ = cache.endpoint.tasks.clone().spawn(cache.serve(incoming)),
+            None => incoming.acceptor.reject(RpcError::unavailable(
+                "KV transfer is unavailable on this worker",
+            )),
+        }
+        std::future::ready(()).boxed()
+    }
+}
 
-    let is_resumed =
-        request.migrating_attempt.is_none() && !request.spec.partial_outputs.is_empty();
-    // Only remote prefill is limited to one choice.
-    let is_valid = !is_resumed && (!request.run_prefill || request.spec.choices == 1);
-    let Some(capabilities) = worker.capabilities_for(&request.spec).filter(|_| is_valid) else {
-        return Err(RpcError::invalid(
-            "KV transfer requires a matching model, a new or migrating request, and n=1 for prefill",
-        ));
-    };
+struct ServedCache {
+    worker: Arc<WorkerContext>,
+    kv: Arc<KvPoolHandle>,
+    endpoint: Arc<CacheEndpoint>,
+}
 
-    // Count prefills and migrations as in flight, so that a drain waits until the consumer has
-    // their blocks.
-    let mut in_flight = (request.run_prefill || request.migrating_attempt.is_some())
-        .then(|| InFlightGuard::new(worker));
-    if request.run_prefill {
-        check_admitting(worker)?;
-        compile_grammar(worker, request.spec.structured_output.as_ref()).await?;
+impl ServedCache {
+    async fn serve(self, incoming: IncomingStream) {
+        let IncomingStream {
+            peer,
+            context,
+            body,
+            acceptor,
+        } = incoming;
+        let sender = &self.endpoint.sender;
+
+        match starling_codec::decode(&body) {
+            Ok(TransferRequest::Connect(format)) => sender.serve_connection(&peer, format, acceptor).await,
+            Ok(TransferRequest::Probe(request)) => sender.serve_probe(request, acceptor).await,
+            // Dropping the transfer makes the receiver compute the blocks.
+            Ok(TransferRequest::Blocks(request)) => tokio::select! {
+                biased;
+                () = self.serve_blocks(&request, &context, acceptor) => {}
+                () = self.engine_stalled() => {}
+                () = tokio::time::sleep(context.time_left) => {}
+            },
+            // The error is dropped, because it may quote the prompt.
+            Err(_) => acceptor.reject(RpcError::invalid(
+                "failed to decode a KV transfer request; check that both nodes run the same release",
+            )),
+        }
     }
 
-    match &mut in_flight {
-        Some(in_flight) if request.run_prefill => in_flight.record_prompt(&request.spec, false),
-        _ => worker.recent_prompts.lock().forget(&request.spec),
+    async fn serve_blocks(&self, request: &BlocksRequest, context: &Context, acceptor: Acceptor) {
+        // A drain waits until the receiver has the blocks of a prefill or a migration.
+        let query = &request.query;
+        let mut in_flight =
+            (query.purpose != Purpose::Pull).then(|| InFlightGuard::new(&self.worker));
+
+        let (transfer, source) = match self.admit(request, context).await {
+            Ok(admitted) => admitted,
+            Err(error) => {
+                let outcome = error.kind.label();
+                metrics::counter!(Metric::TransferLeasesClosed.name(), "side" => "rejected", "outcome" => outcome).increment(1);
+                return acceptor.reject(error);
+            }
+        };
+
+        match &mut in_flight {
+            Some(in_flight) if query.purpose == Purpose::Prefill => {
+                in_flight.record_prompt(&query.spec, false)
+            }
+            _ => self.worker.recent_prompts.lock().forget(&query.spec),
+        }
+        transfer.serve(acceptor, source).await;
     }
 
-    let (task, reply) = ProducerTask::open(kv, request, &capabilities.card).await?;
-    Ok((task, in_flight, reply))
+    async fn admit(
+        &self,
+        request: &BlocksRequest,
+        context: &Context,
+    ) -> Result<(OutboundTransfer, BlockSource), RpcError> {
+        let BlockQuery { purpose, spec, .. } = &request.query;
+        let is_valid = match purpose {
+            Purpose::Pull => self.is_pool() && spec.partial_outputs.is_empty(),
+            Purpose::Prefill => spec.choices == 1 && spec.partial_outputs.is_empty(),
+            Purpose::Migration(_) => self.is_pool(),
+        };
+        let Some(capabilities) = self.worker.capabilities_for(spec).filter(|_| is_valid) else {
+            return Err(RpcError::invalid(
+                "KV transfer requires a matching model, a new or migrating request, and n=1 for prefill",
+            ));
+        };
+        let seed = spec.hash_seed(capabilities.card.hash_seed);
+
+        if *purpose == Purpose::Prefill {
+            check_admitting(&self.worker)?;
+            compile_grammar(&self.worker, spec.structured_output.as_ref()).await?;
+        }
+
+        let transfer = self.endpoint.sender.admit(request, context).await?;
+        Ok((transfer, self.start_source(&request.query, seed, context)?))
+    }
+
+    fn start_source(
+        &self,
+        query: &BlockQuery,
+        seed: HashSeed,
+        context: &Context,
+    ) -> Result<BlockSource, RpcError> {
+        let Self { worker, kv, .. } = self;
+        let submit = |phase| {
+            Prefill::submit(
+                &kv.engine,
+                &worker.id,
+                &query.spec,
+                seed,
+                context.clone(),
+                phase,
+            )
+        };
+
+        let source = match query.purpose {
+            Purpose::Pull => pool::cached_blocks(kv.clone(), query, seed),
+            Purpose::Prefill if self.is_pool() => submit(DisaggPhase::Prefill)
+                .and_then(|prefill| pool::prefilled_blocks(kv, query, prefill)),
+            Purpose::Prefill => prefill::engine_blocks(submit),
+            Purpose::Migration(attempt) => {
+                let key = kv.engine.active_requests.find(context.request, attempt);
+                let key = key.ok_or_else(|| RpcError::unavailable("the request has ended"))?;
+                pool::migrating_blocks(kv, query, key)
+            }
+        };
+        source.ok_or_else(|| overloaded("engine command queue is full"))
+    }
+
+    fn is_pool(&self) -> bool {
+        self.endpoint.cache.pool.is_some()
+    }
+
+    async fn engine_stalled(&self) {
+        while !self.kv.engine.watchdog.should_abandon_transfers() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
 }

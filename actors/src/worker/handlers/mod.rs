@@ -1,6 +1,5 @@
 //! Handlers for a worker's stream endpoints.
 
-pub(crate) mod direct_transfer;
 pub(crate) mod generate;
 pub(crate) mod kv_events;
 pub(crate) mod kv_transfer;

@@ -19,7 +19,7 @@ use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand
 use crate::engine_handle::handle::EngineHandle;
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks, PendingMigrationGuard};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
-use crate::transfer::{LeaseOutcome, PullEvent, PullRequest, pull_blocks};
+use crate::transfer::{PullEvent, PullRequest, TransferOutcome, pull_blocks};
 use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
 
 /// Headroom for blocks filled during pre-copy. A sequence that would exceed it cuts over early.
@@ -176,7 +176,7 @@ async fn pull_sequence(
         let message = format!("migration ended before cutover: {}", outcome.label());
         return Err(RpcError::unavailable(message));
     };
-    if outcome != LeaseOutcome::Complete {
+    if outcome != TransferOutcome::Complete {
         tracing::info!(request = %context.request, source = %migration.worker, outcome = outcome.label(), "KV migration incomplete; recomputing missing blocks");
     }
     if !tokens.starts_with(&known_tokens) {

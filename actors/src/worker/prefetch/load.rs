@@ -15,7 +15,7 @@ use super::commands::{LOAD_TIMEOUT, PoolUsage, PrefetchReason, PrefetchRequest};
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, EngineCommand};
 use crate::transfer::{
-    KvPoolHandle, LeaseOutcome, PullRequest, TransferPeer, onboard_blocks, pull_blocks,
+    KvPoolHandle, PullRequest, TransferOutcome, TransferPeer, onboard_blocks, pull_blocks,
 };
 use crate::worker::context::WorkerContext;
 use crate::worker::errors::{overloaded, restarting};
@@ -70,7 +70,7 @@ struct Loaded {
     /// The leading blocks that were in the pool already.
     cached: BlockGuard,
     received: Option<BlockGuard>,
-    outcome: LeaseOutcome,
+    outcome: TransferOutcome,
 }
 
 pub(super) fn pool_usage(kv: &KvPoolHandle) -> PoolUsage {
@@ -110,10 +110,9 @@ pub(super) async fn prefetch(
         .increment(num_blocks);
 
     match result? {
-        (0, outcome) if outcome != LeaseOutcome::Complete => Err(RpcError::unavailable(format!(
-            "KV transfer ended: {}",
-            outcome.label()
-        ))),
+        (0, outcome) if outcome != TransferOutcome::Complete => Err(RpcError::unavailable(
+            format!("KV transfer ended: {}", outcome.label()),
+        )),
         _ => Ok(num_blocks),
     }
 }
@@ -122,7 +121,7 @@ async fn load_and_import(
     worker: &WorkerContext,
     kv: &Arc<KvPoolHandle>,
     request: PrefetchRequest,
-) -> Result<(u64, LeaseOutcome), RpcError> {
+) -> Result<(u64, TransferOutcome), RpcError> {
     let PrefetchRequest {
         prefix,
         source,
@@ -141,7 +140,7 @@ async fn load_and_import(
     let loaded = if source.worker == worker.id {
         read_tiers(kv, &blocks, deadline).await?
     } else {
-        pull(worker, kv, &prefix, &blocks, source, deadline).await?
+        pull(kv, &prefix, &blocks, source, deadline).await?
     };
 
     if reason == PrefetchReason::Handover {
@@ -178,12 +177,11 @@ async fn read_tiers(
     Ok(Loaded {
         received: onboard_blocks(kv, &blocks.hashes, tokens, first, time_left).await,
         cached,
-        outcome: LeaseOutcome::Complete,
+        outcome: TransferOutcome::Complete,
     })
 }
 
 async fn pull(
-    worker: &WorkerContext,
     kv: &Arc<KvPoolHandle>,
     prefix: &GenerateSpec,
     blocks: &PrefixBlocks,
@@ -207,7 +205,6 @@ async fn pull(
         path: None,
     };
     let request = PullRequest {
-        mesh: &worker.mesh,
         kv,
         source: &source,
         spec: prefix,
@@ -220,7 +217,7 @@ async fn pull(
     };
 
     let (received, outcome) = match reservation.reserved.block_ids() {
-        [] => (None, LeaseOutcome::Complete),
+        [] => (None, TransferOutcome::Complete),
         _ => pull_blocks(&request, reservation.reserved, drop).await,
     };
     Ok(Loaded {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use starling_kv_transport::{
-    BlockPosition, CacheLayout, EngineBlock, Extent, MAX_BATCH_COPIES, Segment,
+    BlockPosition, CacheLayout, EngineBlock, Extent, MAX_BATCH_COPIES, MAX_BLOCK_BYTES, Segment,
 };
 
 use crate::buffer::{PROBE_BYTES, PROBE_DESTINATION, PROBE_PATTERN, SLOT_BYTES};
@@ -25,7 +25,7 @@ pub struct RankPair {
     pub target: usize,
 }
 
-/// The unit of transfer: one lane of some blocks, at most 16 MiB.
+/// The unit of transfer: one lane of some blocks. At most 16 MiB, or one block of a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     pub(crate) lane: usize,
@@ -136,6 +136,19 @@ pub struct Plan {
 impl Plan {
     /// Plans transfers between two caches, which may differ in their parallelism and page order.
     pub fn new(from: &CacheLayout, to: &CacheLayout) -> Result<Self, DirectError> {
+        Self::with_lanes(from, to, SLOT_BYTES)
+    }
+
+    /// Plans transfers between two pools. They need no slots, so a slice has whole blocks.
+    pub fn between_pools(from: &CacheLayout, to: &CacheLayout) -> Result<Self, DirectError> {
+        Self::with_lanes(from, to, MAX_BLOCK_BYTES)
+    }
+
+    fn with_lanes(
+        from: &CacheLayout,
+        to: &CacheLayout,
+        max_lane_bytes: u32,
+    ) -> Result<Self, DirectError> {
         let size = |segments: &Vec<Segment>| -> u64 {
             segments.iter().map(|segment| u64::from(segment.size)).sum()
         };
@@ -147,7 +160,8 @@ impl Plan {
         }
 
         let groups = from.groups.iter().zip(&to.groups).enumerate();
-        let lanes = groups.flat_map(|(group, (from, to))| intersect(group, from, to));
+        let lanes =
+            groups.flat_map(|(group, (from, to))| intersect(group, from, to, max_lane_bytes));
         Ok(Self {
             lanes: lanes.collect(),
             num_source_blocks: from.num_blocks,
@@ -239,8 +253,11 @@ impl Plan {
             let blocks: Vec<_> = blocks.iter().filter(in_group).cloned().collect();
             // One batch per slice, so that each batch is sampled.
             let batch_blocks = MAX_BATCH_COPIES / (lane.pieces.len() * lane.targets.len());
-            let chunks =
-                blocks.chunks(batch_blocks.clamp(1, (max_bytes / lane.block_bytes) as usize));
+            let chunks = blocks.chunks(
+                batch_blocks
+                    .min((max_bytes / lane.block_bytes) as usize)
+                    .max(1),
+            );
             slices.extend(chunks.zip(first_turn..).map(|(blocks, turn)| Slice {
                 lane: index,
                 turn,
@@ -262,7 +279,7 @@ impl Plan {
         let bytes = u64::from(self.lane(slice)?.block_bytes) * slice.blocks.len() as u64;
         let bytes = u32::try_from(bytes)
             .ok()
-            .filter(|bytes| *bytes <= SLOT_BYTES);
+            .filter(|bytes| *bytes <= SLOT_BYTES || slice.blocks.len() == 1);
         bytes.ok_or(DirectError::InvalidSlice)
     }
 
@@ -352,13 +369,16 @@ impl Plan {
 }
 
 /// Walks two segment lists of equal total size in step, and sorts the overlaps into lanes.
-fn intersect(group: usize, from: &[Segment], to: &[Segment]) -> Vec<Lane> {
+fn intersect(group: usize, from: &[Segment], to: &[Segment], max_lane_bytes: u32) -> Vec<Lane> {
     let mut lanes: Vec<Lane> = Vec::new();
     let mut sources = SegmentCursor::new(from);
     let mut targets = SegmentCursor::new(to);
 
     while let Some((source, target)) = sources.segments.first().zip(targets.segments.first()) {
-        let len = sources.remaining().min(targets.remaining()).min(SLOT_BYTES);
+        let len = sources
+            .remaining()
+            .min(targets.remaining())
+            .min(max_lane_bytes);
         let piece = Piece {
             from: sources.take(len),
             to: targets.take(len),
@@ -368,7 +388,7 @@ fn intersect(group: usize, from: &[Segment], to: &[Segment]) -> Vec<Lane> {
         let has_room = |lane: &Lane| {
             lane.sources == source.ranks
                 && lane.targets == target.ranks
-                && lane.block_bytes + len <= SLOT_BYTES
+                && lane.block_bytes + len <= max_lane_bytes
         };
         let index = lanes.iter().rposition(has_room).unwrap_or_else(|| {
             lanes.push(Lane {

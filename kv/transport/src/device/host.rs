@@ -7,11 +7,11 @@ use std::sync::Arc;
 use rustix::fs::{self, Mode, OFlags};
 
 use super::{
-    Access, CopyQueue, Device, DeviceError, Memory, MemoryHandle, RawCopy, Resource, Stream,
+    Access, CopyQueue, Device, DeviceError, Extent, Memory, MemoryHandle, RawCopy, Resource, Stream,
 };
 use crate::copy;
-use crate::error::TransferError;
-use crate::region::Region;
+use crate::error::RegionError;
+use crate::region::{Region, RegionGuard};
 
 /// Shares memory as memfds. Its copies run on the calling thread.
 #[derive(Debug, Clone, Copy)]
@@ -31,15 +31,35 @@ impl HostDevice {
     pub fn share(region: &Region) -> Result<Memory, DeviceError> {
         Ok(into_memory(region.clone(), Access::ReadWrite)?)
     }
+
+    /// Copies `extent` of host memory to `offset` in a locked region, and returns the bytes'
+    /// [`page_checksum`](crate::page_checksum). Reads them only once.
+    pub fn copy_and_hash(
+        from: &Memory,
+        extent: Extent,
+        to: &mut RegionGuard,
+        offset: u64,
+    ) -> Result<u64, DeviceError> {
+        let source = from.locate(extent, Access::ReadOnly)? as *const u8;
+        let target = to.bytes_mut(&Extent { offset, ..extent }.range());
+        let target = target
+            .filter(|_| !from.is_on_gpu())
+            .ok_or(DeviceError::OutOfBounds)?;
+
+        // SAFETY: both ranges are in bounds of host memory. The guard fences when it is dropped.
+        Ok(unsafe { copy::copy_page(source, target.as_mut_ptr(), target.len(), true) })
+    }
 }
 
 /// `region` must be mapped with `access`.
-fn into_memory(region: Region, access: Access) -> Result<Memory, TransferError> {
-    let fd = region.fd().ok_or(TransferError::Unsealed)?;
-    let handle = MemoryHandle::Memfd {
-        pid: std::process::id(),
-        fd: fd.as_raw_fd(),
-        inode: fs::fstat(fd)?.st_ino,
+fn into_memory(region: Region, access: Access) -> Result<Memory, RegionError> {
+    let handle = match region.fd() {
+        Some(fd) => MemoryHandle::Memfd {
+            pid: std::process::id(),
+            fd: fd.as_raw_fd(),
+            inode: fs::fstat(fd)?.st_ino,
+        },
+        None => MemoryHandle::Private,
     };
 
     let address = region.base() as u64;
@@ -73,7 +93,9 @@ impl Device for HostDevice {
 
     fn import(&self, handle: &MemoryHandle, access: Access) -> Result<Memory, DeviceError> {
         let &MemoryHandle::Memfd { pid, fd, inode } = handle else {
-            return Err(DeviceError::InvalidHandle("it stands for GPU memory"));
+            return Err(DeviceError::InvalidHandle(
+                "it does not stand for shared host memory",
+            ));
         };
 
         // The path may lead to any file by now, and opening some kinds would block.
@@ -81,8 +103,8 @@ impl Device for HostDevice {
         let mut flags = OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
         flags.set(OFlags::RDWR, is_writable);
         let file = fs::open(format!("/proc/{pid}/fd/{fd}"), flags, Mode::empty());
-        let file = file.map_err(TransferError::from)?;
-        if fs::fstat(&file).map_err(TransferError::from)?.st_ino != inode {
+        let file = file.map_err(RegionError::from)?;
+        if fs::fstat(&file).map_err(RegionError::from)?.st_ino != inode {
             return Err(DeviceError::InvalidHandle("its memfd has been closed"));
         }
 
@@ -126,7 +148,7 @@ mod tests {
         fs::ftruncate(&fd, 4096).unwrap();
         assert_eq!(
             HostDevice::map(fd).unwrap_err(),
-            TransferError::Unsealed.into()
+            RegionError::Unsealed.into()
         );
     }
 

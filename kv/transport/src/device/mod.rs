@@ -15,7 +15,7 @@ pub use copy_list::{CopyList, Extent, MAX_BATCH_COPIES, RawCopy, Stream};
 pub use host::HostDevice;
 use serde::{Deserialize, Serialize};
 
-use crate::error::TransferError;
+use crate::error::RegionError;
 use crate::region::Region;
 
 /// Keeps a resource alive until it is dropped.
@@ -80,6 +80,8 @@ pub enum Access {
 /// over encrypted, authenticated connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemoryHandle {
+    /// Memory that cannot be imported.
+    Private,
     /// A memfd, opened through `/proc`.
     Memfd {
         /// The process that has it open.
@@ -237,5 +239,5 @@ pub enum DeviceError {
     StepTimeout,
     /// Host memory could not be mapped or locked.
     #[error(transparent)]
-    Host(#[from] TransferError),
+    Host(#[from] RegionError),
 }

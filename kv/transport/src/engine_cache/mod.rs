@@ -3,17 +3,17 @@
 //! "KV blocks" in `ARCHITECTURE.md` defines groups and segments.
 
 mod job_queue;
+mod pool;
 
 use std::fmt;
-use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use job_queue::{JobPriority, JobQueue, SlicedJob};
+pub use pool::{MAX_BLOCK_BYTES, Pool, TRAILER_BYTES, TRAILER_CHECKSUM};
 use serde::{Deserialize, Serialize};
 
 use crate::device::{Device, DeviceError, DeviceEvent, HostDevice, Memory};
-use crate::region::Region;
 
 /// The scheduler has seen the output of a step before a copy waits for it, so little of it is left.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,6 +35,8 @@ pub struct EngineCache {
     /// Each rank's saves and loads. A job keeps the cache alive, so their submitter must
     /// [close](JobQueue::close) the queues.
     pub host_jobs: Vec<JobQueue>,
+    /// Set if the cache is the node's own memory.
+    pub pool: Option<Pool>,
 }
 
 impl EngineCache {
@@ -45,20 +47,21 @@ impl EngineCache {
             layout_digest,
             host_jobs: ranks.iter().map(|_| JobQueue::default()).collect(),
             ranks,
+            pool: None,
         }
     }
 
-    /// Describes the pool of an engine in this process, whose blocks lie back to back in `region`.
-    /// Blocks must be [locked](Region::lock) for writing while they are a copy's destination.
+    /// Describes `pool` as a cache with one rank.
     ///
     /// # Errors
-    /// Fails unless `region` is [shared](Region::shared).
-    pub fn from_pool(
-        region: &Region,
-        block_bytes: NonZeroU32,
-        layout_digest: u64,
-    ) -> Result<Self, DeviceError> {
-        let size = block_bytes.get();
+    /// Fails unless its blocks have 1 to [`MAX_BLOCK_BYTES`] bytes.
+    pub fn from_pool(pool: Pool, layout_digest: u64) -> Result<Self, DeviceError> {
+        if !(1..=MAX_BLOCK_BYTES.into()).contains(&pool.block_bytes) {
+            return Err(DeviceError::OutOfBounds);
+        }
+
+        let region = &pool.region;
+        let size = pool.block_bytes as u32;
         let segment = Segment {
             ranks: vec![0],
             table: 0,
@@ -81,6 +84,7 @@ impl EngineCache {
             layout_digest,
             ranks: vec![rank],
             host_jobs: Vec::new(),
+            pool: Some(pool),
         })
     }
 }
@@ -148,7 +152,8 @@ pub struct Segment {
 pub struct BlockPosition {
     /// Index into [`CacheLayout::groups`].
     pub group: usize,
-    /// The number of the sequence's tokens up to the end of the block's data.
+    /// The number of the sequence's tokens up to the end of the block's data. Between pools, the
+    /// number of blocks up to and including this one.
     pub end: usize,
 }
 

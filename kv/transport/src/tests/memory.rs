@@ -6,15 +6,15 @@ use std::thread;
 
 use proptest::prelude::*;
 
-use super::super::{Region, RegionGuard, TransferError};
+use super::super::{Region, RegionError, RegionGuard};
 
 fn try_lock(
     region: &Region,
     reads: &[Range<u64>],
     writes: &[Range<u64>],
-) -> Result<RegionGuard, TransferError> {
+) -> Result<RegionGuard, RegionError> {
     region.lock_while(reads.to_vec(), writes.to_vec(), || {
-        Err(TransferError::Timeout)
+        Err(RegionError::Timeout)
     })
 }
 

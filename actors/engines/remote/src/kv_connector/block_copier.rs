@@ -10,10 +10,7 @@ use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::BlockHash;
 use starling_kv::groups::CacheGroups;
 use starling_kv_direct::{CopyKind, DirectError, HostBlock, HostCopy, HostPath};
-use starling_kv_transport::{EngineCache, Segment, page_checksum};
-
-/// The trailer is padded so that blocks stay aligned to cache lines.
-pub(super) const TRAILER_BYTES: u64 = 64;
+use starling_kv_transport::{EngineCache, Segment, TRAILER_BYTES, TRAILER_CHECKSUM, page_checksum};
 
 /// Little-endian: hash (16 bytes), parent (16), checksum (8), whether there is a parent (1).
 type Trailer = [u8; TRAILER_BYTES as usize];
@@ -204,7 +201,7 @@ fn encode_trailer(label: BlockLabel, checksum: u64) -> Trailer {
     let mut trailer: Trailer = [0; _];
     trailer[..16].copy_from_slice(&label.hash.0.to_le_bytes());
     trailer[16..32].copy_from_slice(&parent.to_le_bytes());
-    trailer[32..40].copy_from_slice(&checksum.to_le_bytes());
+    trailer[TRAILER_CHECKSUM].copy_from_slice(&checksum.to_le_bytes());
     trailer[40] = label.parent.is_some().into();
     trailer
 }

@@ -8,7 +8,7 @@
 //! handed to the transfer instead, which moves them from engine to engine.
 //!
 //! The host cache is what [`starling_engine::KvCache::memory`] exposes. Peer pulls, migration and,
-//! without a direct path, disaggregation read it with the same leases and transports as an
+//! without a direct path, disaggregation read it in the same way as an
 //! in-process engine's pool. It outlives the engine.
 //!
 //! "KV blocks" in `ARCHITECTURE.md` defines segments, sparse blocks and checkpoints.

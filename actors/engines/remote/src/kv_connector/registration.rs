@@ -9,11 +9,12 @@ use starling_engine::IdentityOptions;
 use starling_engine::backend::KvMemory;
 use starling_kv::groups::{CacheGroups, SparseGroup};
 use starling_kv_transport::{
-    CacheLayout, Device, EngineCache, HostDevice, MAX_PAGE_BYTES, Rank, Region, Resource, Segment,
+    CacheLayout, Device, EngineCache, HostDevice, MAX_BLOCK_BYTES, Rank, Region, Resource, Segment,
+    TRAILER_BYTES,
 };
 use starling_protocol::model::hash_fields;
 
-use super::block_copier::{BlockCopier, TRAILER_BYTES};
+use super::block_copier::BlockCopier;
 use super::messages::{CacheDescription, GroupDescription, PROTOCOL_VERSION, RankDescription};
 use super::rejection::Rejection;
 use crate::server_state::report::{ModelReport, WeightSource};
@@ -112,7 +113,7 @@ impl Registrar {
         }
 
         let full_bytes = block_bytes(full);
-        if full_bytes == 0 || full_bytes + TRAILER_BYTES > u64::from(MAX_PAGE_BYTES) {
+        if full_bytes == 0 || full_bytes + TRAILER_BYTES > u64::from(MAX_BLOCK_BYTES) {
             return Err(Rejection::BlockBytes(full_bytes));
         }
 

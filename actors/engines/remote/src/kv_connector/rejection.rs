@@ -1,7 +1,7 @@
 //! Why the node refuses a KV connector. The message is logged and sent to the engine.
 
 use starling_kv_direct::DirectError;
-use starling_kv_transport::MAX_PAGE_BYTES;
+use starling_kv_transport::MAX_BLOCK_BYTES;
 
 use super::messages::PROTOCOL_VERSION;
 
@@ -35,7 +35,7 @@ pub(super) enum Rejection {
     #[error("invalid description of the KV cache: {0}")]
     InvalidCache(&'static str),
     #[error(
-        "a KV block has {0} bytes, but must have 1 to {MAX_PAGE_BYTES}; lower the engine's --block-size"
+        "a KV block has {0} bytes, but must have 1 to {MAX_BLOCK_BYTES}; lower the engine's --block-size"
     )]
     BlockBytes(u64),
     #[error("--kv-host-size must be at least {0} bytes")]

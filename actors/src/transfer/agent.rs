@@ -1,0 +1,186 @@
+//! The transfer agent: one actor per node that serves the slices of its pools over TCP.
+//!
+//! A restart closes the data connections and changes the keys, so peers connect anew. The
+//! [device actors](super::device_actor) do all other copies.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use itertools::Itertools;
+use parking_lot::Mutex;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_cluster::mesh::Mesh;
+use starling_cluster::supervision::{SupervisorHandle, TaskOwner};
+use starling_kv_direct::{SliceServer, SliceTable, TcpOffer, has_rdma_device};
+use starling_kv_transport::{TransportKind, TransportPreference};
+use starling_platform::net::TcpListener;
+use tokio::sync::watch;
+
+/// Assumed bandwidth before the first transfer, in bytes per second: about 10 Gbit/s.
+const DEFAULT_BANDWIDTH: f64 = 1e9;
+
+/// TTL of a bandwidth measurement below the default. A low estimate must expire, because it
+/// prevents the transfers that would correct it.
+const LOW_BANDWIDTH_TTL: Duration = Duration::from_secs(30);
+
+struct BandwidthSample {
+    bytes_per_second: f64,
+    measured_at: Instant,
+}
+
+impl BandwidthSample {
+    fn new(bytes_per_second: f64) -> Self {
+        Self {
+            bytes_per_second,
+            measured_at: Instant::now(),
+        }
+    }
+
+    fn estimate(&self, now: Instant) -> f64 {
+        if now < self.measured_at + LOW_BANDWIDTH_TTL {
+            self.bytes_per_second
+        } else {
+            self.bytes_per_second.max(DEFAULT_BANDWIDTH)
+        }
+    }
+}
+
+/// What the workers of a node share for their transfers. It stays valid across agent restarts.
+pub(crate) struct TransferAgentHandle {
+    pub(super) mesh: Mesh,
+    pub(super) transports: TransportPreference,
+    /// Supervises the agent and the device actors.
+    pub(super) supervisor: SupervisorHandle,
+    pub(super) slices: Arc<SliceTable>,
+    /// `None` unless the agent listens.
+    pub(super) tcp_offer: watch::Sender<Option<TcpOffer>>,
+    bandwidth: Mutex<BandwidthSample>,
+}
+
+impl TransferAgentHandle {
+    pub(crate) fn new(
+        mesh: &Mesh,
+        supervisor: &SupervisorHandle,
+        transports: TransportPreference,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            mesh: mesh.clone(),
+            transports,
+            supervisor: supervisor.clone(),
+            slices: Arc::default(),
+            tcp_offer: watch::Sender::new(None),
+            bandwidth: Mutex::new(BandwidthSample::new(DEFAULT_BANDWIDTH)),
+        })
+    }
+
+    /// Lists the transports between pools, in order of preference.
+    pub(super) fn pool_transports(&self) -> Vec<TransportKind> {
+        self.transports
+            .kinds(self.mesh.address().ip().is_loopback())
+    }
+
+    /// Lists the transports between engines, in order of preference.
+    pub(super) fn direct_transports(&self) -> Vec<TransportKind> {
+        // UCX is useful on one machine too, between nodes that cannot see each other's GPUs.
+        let mut kinds = self.transports.kinds(false);
+        kinds.retain(|kind| match kind {
+            TransportKind::Shm => self.transports.forced.is_none(),
+            kind => *kind == TransportKind::Ucx,
+        });
+        kinds
+    }
+
+    /// Records the bandwidth between pools in bytes per second.
+    pub(crate) fn record_bandwidth(&self, bandwidth: f64) {
+        *self.bandwidth.lock() = BandwidthSample::new(bandwidth);
+    }
+
+    pub(super) fn bandwidth(&self) -> f64 {
+        self.bandwidth.lock().estimate(Instant::now())
+    }
+
+    /// Listens on the mesh address, or on all interfaces if that address cannot be bound.
+    fn listen(&self) -> io::Result<Option<SliceServer>> {
+        let is_encrypted = match self.transports.forced {
+            None | Some(TransportKind::Tcp) => true,
+            Some(TransportKind::TcpPlaintext) => false,
+            Some(_) => return Ok(None),
+        };
+
+        let ip = self.mesh.address().ip();
+        let bind = |ip| TcpListener::bind(SocketAddr::new(ip, self.transports.port));
+        let listener = bind(ip).or_else(|_| bind(Ipv4Addr::UNSPECIFIED.into()))?;
+        SliceServer::new(listener, ip, is_encrypted).map(Some)
+    }
+
+    fn log_transports(&self) {
+        let kinds = self.pool_transports();
+        let address = self.tcp_offer.borrow().as_ref().map(|offer| offer.address);
+        tracing::info!(
+            transports = %kinds.iter().join(","),
+            address = address.map(tracing::field::display),
+            "started KV transports"
+        );
+
+        let has_remote_peers = !self.mesh.address().ip().is_loopback();
+        if let Some(transport) = kinds.iter().find(|kind| kind.is_unencrypted()) {
+            tracing::warn!(
+                %transport,
+                "--allow-unencrypted-kv is set: anyone on the network can read and modify KV blocks"
+            );
+        } else if self.transports.forced.is_none() && has_remote_peers && has_rdma_device() {
+            tracing::warn!(
+                "this machine's RDMA devices are unused because UCX is not encrypted; on a trusted network, pass --allow-unencrypted-kv"
+            );
+        }
+    }
+}
+
+pub(crate) struct TransferAgent;
+
+/// The agent only owns its server, and takes no messages.
+pub(crate) enum AgentMsg {}
+
+impl ractor::Message for AgentMsg {}
+
+impl Actor for TransferAgent {
+    type Msg = AgentMsg;
+    type State = TaskOwner;
+    type Arguments = Arc<TransferAgentHandle>;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<AgentMsg>,
+        shared: Arc<TransferAgentHandle>,
+    ) -> Result<TaskOwner, ActorProcessingErr> {
+        let server = shared.listen().map_err(|error| {
+            let port = shared.transports.port;
+            format!("failed to start KV transports (--kv-port {port}): {error}")
+        })?;
+
+        let tasks = TaskOwner::new(1, &myself);
+        if let Some(server) = server {
+            shared.tcp_offer.send_replace(Some(server.offer().clone()));
+            tasks.spawner().spawn(server.serve(shared.slices.clone()));
+        }
+        shared.log_transports();
+        Ok(tasks)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_slow_transfer_does_not_disable_transfers_for_good() {
+        let sample = BandwidthSample::new(1.0);
+        assert_eq!(sample.estimate(sample.measured_at), 1.0);
+        assert_eq!(
+            sample.estimate(sample.measured_at + LOW_BANDWIDTH_TTL),
+            DEFAULT_BANDWIDTH
+        );
+    }
+}

@@ -1,0 +1,128 @@
+//! The source side of a pre-copy live migration.
+//!
+//! While the request keeps running, each block is sent as it fills. Once the target has caught up,
+//! it requests cutover: the sequence stops here, and its tokens and remaining blocks are sent. A
+//! failure before cutover leaves the request running on this worker. A remote prefill takes the same
+//! steps, and cuts over by itself after the first token.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use futures::{Stream, StreamExt, stream};
+use tokio::sync::mpsc;
+
+use super::blocks::number_batches;
+use super::handle::KvPoolHandle;
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::migration::{MigrationUpdate, OutboundMigration};
+use crate::engine_handle::request::EngineRequestId;
+use crate::transfer::outcome::TransferOutcome;
+use crate::transfer::prefill::Prefill;
+use crate::transfer::sender::{BlockSource, SourceItem};
+use crate::transfer::wire::{BlockQuery, SequenceEvent};
+
+/// The target's request to stop the sequence.
+#[derive(Clone, Default)]
+struct CutoverRequest {
+    /// Read by the engine thread.
+    is_received: Arc<AtomicBool>,
+    received_at: Arc<OnceLock<Instant>>,
+}
+
+/// Yields the blocks of the running request `key`. Returns `None` if the engine's command queue is
+/// full or closed.
+pub(crate) fn migrating_blocks(
+    kv: &KvPoolHandle,
+    query: &BlockQuery,
+    key: EngineRequestId,
+) -> Option<BlockSource> {
+    let cutover = CutoverRequest::default();
+    let items = migrate_out(kv, query, key, Some(cutover.clone()))?;
+
+    let commands = kv.engine.commands.clone();
+    let on_cutover = move || {
+        cutover.received_at.get_or_init(Instant::now);
+        cutover.is_received.store(true, Ordering::Release);
+        // If the channel is full, the queued commands will wake the engine thread.
+        commands.try_send(EngineCommand::Wake).ok();
+    };
+    Some(BlockSource {
+        on_cutover: Some(Box::new(on_cutover)),
+        ..BlockSource::new(items)
+    })
+}
+
+/// Yields the blocks and the output of `prefill`. Fails like [`migrating_blocks`].
+pub(crate) fn prefilled_blocks(
+    kv: &KvPoolHandle,
+    query: &BlockQuery,
+    prefill: Prefill,
+) -> Option<BlockSource> {
+    let items = migrate_out(kv, query, prefill.key(), None)?;
+    Some(BlockSource::new(stream::select(
+        prefill.into_events(),
+        items,
+    )))
+}
+
+/// The stream ends without an event if the request does before cutover.
+fn migrate_out(
+    kv: &KvPoolHandle,
+    query: &BlockQuery,
+    key: EngineRequestId,
+    cutover: Option<CutoverRequest>,
+) -> Option<impl Stream<Item = Result<SourceItem, TransferOutcome>> + use<>> {
+    let next_block = query.first_block as usize;
+    let max_blocks = query.max_blocks as usize;
+    let (sender, mut updates) = mpsc::channel(max_blocks.saturating_sub(next_block) + 2);
+    let migration = OutboundMigration {
+        key,
+        choice: query.choice.unwrap_or(0),
+        next_block,
+        max_blocks,
+        cutover: cutover.as_ref().map(|cutover| cutover.is_received.clone()),
+        updates: sender,
+        started: false,
+    };
+    kv.engine
+        .commands
+        .try_send(EngineCommand::MigrateOut(Box::new(migration)))
+        .ok()?;
+
+    let mut blocks = number_batches(kv.endpoint.cache.clone(), next_block);
+    let to_items = move |update| match update {
+        MigrationUpdate::FullBlocks { pins, initial } if initial && cutover.is_some() => {
+            vec![blocks(pins), SourceItem::EndOfInitialBlocks]
+        }
+        MigrationUpdate::FullBlocks { pins, .. } => vec![blocks(pins)],
+        MigrationUpdate::Cutover {
+            pins,
+            tokens,
+            num_computed_tokens,
+            paused_at,
+        } => {
+            let requested_at = cutover
+                .as_ref()
+                .and_then(|cutover| cutover.received_at.get());
+            let event = SequenceEvent::Cutover {
+                tokens,
+                num_computed_tokens: u32::try_from(num_computed_tokens).unwrap_or(u32::MAX),
+                cutover_delay_us: requested_at.map(|at| signed_diff_us(paused_at, *at)),
+                paused_for_us: u64::try_from(paused_at.elapsed().as_micros()).unwrap_or(u64::MAX),
+            };
+            // The tokens go first, so that the target can resume even if the blocks fail.
+            vec![SourceItem::Event(event), blocks(pins)]
+        }
+        MigrationUpdate::Finished => vec![SourceItem::Event(SequenceEvent::Finished)],
+    };
+
+    let updates = stream::poll_fn(move |context| updates.poll_recv(context));
+    Some(updates.map(to_items).flat_map(stream::iter).map(Ok))
+}
+
+/// Returns `to - from` in microseconds.
+fn signed_diff_us(to: Instant, from: Instant) -> i64 {
+    let us = |time: std::time::Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
+    us(to.saturating_duration_since(from)) - us(from.saturating_duration_since(to))
+}

@@ -1,0 +1,55 @@
+//! Yields a cached prefix in order: first the blocks in the pool, then those in the offload tiers.
+//! For a hybrid model, the checkpoint at the end of the prefix follows its blocks.
+
+use std::sync::Arc;
+
+use futures::{StreamExt, TryFutureExt, stream};
+use starling_ids::TokenId;
+use starling_kv::hash::{HashSeed, block_hashes};
+use tokio::sync::oneshot;
+
+use super::blocks::{PoolBlocks, number_batches};
+use super::handle::KvPoolHandle;
+use super::onboard::{PEER_READ_TIMEOUT, start_onboarding};
+use crate::engine_handle::command::{EngineCommand, PinRequest};
+use crate::transfer::outcome::TransferOutcome;
+use crate::transfer::sender::{BlockSource, SourceItem};
+use crate::transfer::wire::BlockQuery;
+
+/// Returns `None` if the engine's command queue is full or closed.
+pub(crate) fn cached_blocks(
+    kv: Arc<KvPoolHandle>,
+    query: &BlockQuery,
+    seed: HashSeed,
+) -> Option<BlockSource> {
+    let tokens: Arc<[TokenId]> = query.spec.prompt.as_slice().into();
+    let mut hashes = block_hashes(seed, &tokens, kv.pool.groups.block_size);
+    hashes.truncate(query.max_blocks as usize);
+    kv.pool.groups.append_checkpoint(&mut hashes);
+
+    let (reply, pinned) = oneshot::channel();
+    let request = PinRequest {
+        hashes: hashes.clone(),
+        tokens: tokens.clone(),
+        reply,
+    };
+    kv.engine
+        .commands
+        .try_send(EngineCommand::PinPrefix(Box::new(request)))
+        .ok()?;
+
+    let num_at_receiver = query.first_block as usize;
+    let items = pinned
+        .map_err(|_| TransferOutcome::Failed)
+        .map_ok(move |pins| {
+            let cache = &kv.endpoint.cache;
+            let first_offloaded = pins.block_ids().len().max(num_at_receiver);
+            let in_pool = SourceItem::Blocks(PoolBlocks::new(cache, 0, pins));
+
+            let offloaded =
+                start_onboarding(&kv, hashes, tokens, first_offloaded, PEER_READ_TIMEOUT);
+            let offloaded = offloaded.map(number_batches(cache.clone(), first_offloaded));
+            stream::iter([in_pool]).chain(offloaded).map(Ok)
+        });
+    Some(BlockSource::new(items.try_flatten_stream()))
+}

@@ -1,0 +1,39 @@
+//! Fetches the slices of a pool over TCP, with [mutual TLS](tls) unless the operator turns it off.
+//!
+//! The client sends tokens of 16 bytes, and the server answers each with a status byte. The first
+//! token is that of the [`TcpOffer`]. Each later one names a published slice, whose blocks follow
+//! the status. A peer can therefore read only what it has been announced, and only until the sender
+//! withdraws it.
+
+mod client;
+mod server;
+mod socket;
+mod tls;
+
+use std::net::SocketAddr;
+
+pub use client::SliceClient;
+use serde::{Deserialize, Serialize};
+pub use server::{PublishedSlice, SliceServer, SliceTable};
+use tls::TlsCredentials;
+
+use crate::slice::Token;
+
+const ACCEPTED: u8 = 1;
+const UNKNOWN_TOKEN: u8 = 0;
+
+/// How to reach a [`SliceServer`]. It has keys, so it must be sent only over links.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TcpOffer {
+    /// Where peers connect.
+    pub address: SocketAddr,
+    token: Token,
+    tls: Option<TlsCredentials>,
+}
+
+impl TcpOffer {
+    /// Returns whether the server requires TLS. Otherwise it accepts only plaintext.
+    pub fn is_encrypted(&self) -> bool {
+        self.tls.is_some()
+    }
+}
