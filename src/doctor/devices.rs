@@ -64,7 +64,7 @@ fn describe_transport(forced: Option<TransportKind>, has_rdma: bool, can_use_ucx
             "TLS between machines; RDMA would be faster, but /sys/class/infiniband lists no device"
         }
     };
-    format!("CUDA IPC or shared memory on this machine, and {remote}")
+    format!("CUDA IPC or shared memory within this PID namespace, and {remote}")
 }
 
 /// Returns whether UCX starts and is allowed.

@@ -9,6 +9,7 @@ use futures::future::join_all;
 use starling_cluster::membership::{Seeds, advertise, bind_pair};
 use starling_cluster::security::{KeyRing, TlsError};
 use starling_cluster::transport::link::{ClientError, ControlClient};
+use starling_kv_transport::TransportKind;
 
 use super::finding::{Finding, Status};
 use crate::admin::{NodeRow, op};
@@ -82,7 +83,8 @@ pub(super) async fn check(config: &Config, keys: Option<&KeyRing>) -> Vec<Findin
 
 /// Holds every port until the last one is bound, which detects two flags with the same port.
 fn check_ports(config: &Config, bind: SocketAddr) -> Vec<Finding> {
-    let has_kv_port = config.roles.worker && config.kv_port != 0;
+    let uses_tcp = config.kv_transport.is_none_or(TransportKind::is_tcp);
+    let has_kv_port = config.roles.worker && uses_tcp && config.kv_port != 0;
     let kv_address = has_kv_port.then(|| SocketAddr::new(bind.ip(), config.kv_port));
     let tcp_ports = [("--http", config.http), ("--kv-port", kv_address)];
     let cluster_sockets = bind_pair(bind);

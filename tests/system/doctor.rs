@@ -216,6 +216,20 @@ async fn ports_and_seeds_are_checked() {
 }
 
 #[tokio::test]
+async fn kv_port_is_checked_only_if_tcp_is_allowed() {
+    let cluster = Cluster::new().await;
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port();
+
+    let tcp = format!("--kv-port {port} --kv-transport tcp");
+    assert_finds(&cluster, &tcp, "error ports", "--kv-port").await;
+
+    let shm = format!("--kv-port {port} --kv-transport shm");
+    let found = problems(&cluster, &shm).await;
+    assert!(found.is_empty(), "{found:?}");
+}
+
+#[tokio::test]
 async fn running_engine_is_checked() {
     let cluster = Cluster::new().await;
     let engine = FakeEngine::start();
