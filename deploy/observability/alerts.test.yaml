@@ -116,6 +116,20 @@ tests:
     alert_rule_test: [{alertname: StarlingKvConnectorDown, eval_time: 30m, exp_alerts: []}]
   - interval: 1m
     input_series:
+      - {series: 'starling_kv_connector_copy_failures_total{job="s", instance="a", kind="load"}', values: 0+1x40}
+    alert_rule_test:
+      - alertname: StarlingKvCopiesFailing
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: s, instance: a}
+            exp_annotations:
+              summary: "Copies between the engine and the host cache of a keep failing. Look for Xid errors in the kernel log."
+  - interval: 1m
+    input_series:
+      - {series: 'starling_kv_connector_copy_failures_total{job="s", instance="a", kind="load"}', values: 0x27 3x12}
+    alert_rule_test: [{alertname: StarlingKvCopiesFailing, eval_time: 30m, exp_alerts: []}]
+  - interval: 1m
+    input_series:
       - {series: 'starling_router_workers_ejected{job="s", instance="a"}', values: 1x40}
     alert_rule_test:
       - alertname: StarlingWorkerEjected

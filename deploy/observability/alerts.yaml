@@ -47,6 +47,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The KV connector of {{ $labels.instance }} is not registered, so KV transfer and offloading are off."
+      - alert: StarlingKvCopiesFailing
+        expr: sum by (job, instance) (rate(starling_kv_connector_copy_failures_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Copies between the engine and the host cache of {{ $labels.instance }} keep failing. Look for Xid errors in the kernel log."
       - alert: StarlingWorkerEjected
         expr: max by (job) (starling_router_workers_ejected) > 0
         for: 10m
