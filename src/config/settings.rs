@@ -386,14 +386,14 @@ settings! {
             Unset("none");
         /// Disk space per worker for KV cache offloading
         kv_disk_size: u64 = "kv-disk-size" "BYTES", Bytes(MIB..=1024 * TIB), Fixed("16GiB");
-        /// Transport for KV transfer between processes; auto measures the available transports and
-        /// picks the fastest. mem reaches only this process; tcp uses mutual TLS; ucx and
-        /// tcp-plaintext need --allow-unencrypted-kv
+        /// Transport for KV transfer between nodes; auto takes the first of shm, ucx and tcp that
+        /// works. mem reaches only this node; tcp uses mutual TLS; ucx and tcp-plaintext need
+        /// --allow-unencrypted-kv
         kv_transport: Option<TransportKind> = "kv-transport" "TRANSPORT", TRANSPORTS, Fixed("auto");
         /// Allow the KV transports that have no encryption: UCX (including RDMA), which auto then
         /// considers, and tcp-plaintext
         allow_unencrypted_kv: bool = "allow-unencrypted-kv", SWITCH, Fixed("off");
-        /// TCP port on which a node with workers accepts KV transfers; 0 picks a free port
+        /// Port on which a node with workers serves KV transfers over TCP; 0 picks a free port
         kv_port: u16 = "kv-port" "PORT", Integer(0..=65_535), Fixed("0");
         /// Path to libucp.so.0; the other UCX libraries must be in the same directory
         ucx_lib: Option<PathBuf> = "ucx-lib" "FILE", optional("a path to libucp.so.0", path),

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! workers                 supervisor, on worker nodes
-//! ├─ workers/transfer     KV transfers between workers
-//! ├─ workers/transfer-0-R direct transfers on rank R of an external engine
+//! ├─ workers/transfer     the TCP server for KV transfers
+//! ├─ workers/transfer-0-R KV copies on rank R of an external engine, or in the pool (R = pool-0)
 //! ├─ workers/0            one engine per worker
 //! └─ workers/N
 //! router                  supervisor, on router nodes

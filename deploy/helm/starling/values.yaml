@@ -24,7 +24,7 @@ apiKeys:
 ports:
   # Gossip (UDP) and links (TCP).
   cluster: 7400
-  # KV transfer between workers.
+  # KV transfer over TCP.
   kv: 7401
   # The API on gateways; probes and metrics on every node.
   http: 8000

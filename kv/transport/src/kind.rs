@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "lowercase")]
 #[display("{}", self.name())]
 pub enum TransportKind {
-    /// In-process copy.
+    /// A copy within one node.
     Mem,
     /// Shared memory or CUDA IPC between processes on one machine.
     Shm,
