@@ -33,8 +33,10 @@ use serde::{Deserialize, Serialize};
 #[debug("TlsCredentials")]
 pub(crate) struct TlsCredentials {
     /// DER-encoded `SubjectPublicKeyInfo`.
+    #[serde(with = "serde_bytes")]
     pub(crate) server_public_key: Vec<u8>,
     /// DER-encoded PKCS #8.
+    #[serde(with = "serde_bytes")]
     pub(crate) client_private_key: Vec<u8>,
 }
 
