@@ -18,7 +18,7 @@ use crate::application::Application;
 use crate::history::{self, Invariant};
 use crate::http;
 use crate::multimodal::MultimodalModel;
-use crate::os::{self, HTTP_PORT, Machine, Network, Process};
+use crate::os::{self, HTTP_PORT, KV_PORT, Machine, Network, Process};
 use crate::scenario::{NodeSpec, Scenario, pick};
 
 const CLUSTER_PORT: u16 = 7400;
@@ -301,6 +301,7 @@ impl Cluster {
             (Key::bind, format!("0.0.0.0:{CLUSTER_PORT}")),
             (Key::advertise, member.address()),
             (Key::http, format!("0.0.0.0:{HTTP_PORT}")),
+            (Key::kv_port, KV_PORT.to_string()),
             (Key::fault, format!("weights={}", self.weights.get())),
             (Key::workers, member.spec.num_workers.to_string()),
             (Key::worker_role, member.spec.worker_role.to_string()),
@@ -314,12 +315,19 @@ impl Cluster {
             flags.push((Key::api_keys_file, path.display().to_string()));
         }
 
+        // All machines are one process, so `auto` would bypass the network with shared memory.
+        if self.scenario.encrypts_kv {
+            flags.push((Key::kv_transport, "tcp".to_owned()));
+        } else {
+            flags.push((Key::kv_transport, "tcp-plaintext".to_owned()));
+            flags.push((Key::allow_unencrypted_kv, "on".to_owned()));
+        }
+
         let fixed = [
             (Key::roles, member.spec.roles),
             (Key::engine, "simulated"),
             (Key::adapters, "adapter"),
             (Key::kv_cache_memory_mib, "16"),
-            (Key::kv_transport, "mem"),
             (Key::tokenizer_threads, "2"),
             (Key::drain_timeout, "100"),
             (Key::enable_debug_commands, "on"),

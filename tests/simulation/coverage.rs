@@ -30,6 +30,7 @@ const RECOVERY_PATHS: &[&str] = &[
     "starling_sdk_deactivations moved",
     "starling_sdk_deactivations stale",
     "starling_transfer_leases_closed aborted",
+    "starling_transfer_leases_closed corrupt",
     "starling_transfer_leases_closed expired",
     "starling_transfer_leases_closed peer_lost",
     "starling_worker_rejected",
@@ -49,6 +50,18 @@ const REQUEST_PATHS: &[&str] = &[
     "sequence with penalty resumed",
 ];
 
+/// Compared as a whole, because the name of one transport starts with that of another.
+const TRANSFER_EVENTS: &[&str] = &[
+    "FlipBytes hit KV blocks",
+    "Reset hit KV blocks",
+    "Stall hit KV blocks",
+    "mid-transfer panic of device-transfer",
+    "mid-transfer panic of transfer-agent",
+    "starling_transfer_bytes mem",
+    "starling_transfer_bytes tcp",
+    "starling_transfer_bytes tcp-plaintext",
+];
+
 pub(crate) fn check(counts: &BTreeMap<String, u64>) {
     let required = itertools::chain!(
         Change::VARIANTS
@@ -63,8 +76,10 @@ pub(crate) fn check(counts: &BTreeMap<String, u64>) {
         REQUEST_PATHS.iter().map(|path| (*path).to_owned()),
         RECOVERY_PATHS.iter().map(|path| (*path).to_owned()),
     );
+    let transfer_events = TRANSFER_EVENTS.iter().map(|event| (*event).to_owned());
     let missing: Vec<_> = required
         .filter(|event| !counts.keys().any(|counted| counted.starts_with(event)))
+        .chain(transfer_events.filter(|event| !counts.contains_key(event)))
         .collect();
     assert!(missing.is_empty(), "no seed reached {missing:?}");
 

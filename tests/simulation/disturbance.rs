@@ -3,16 +3,17 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, join3};
 use serde::Serialize;
 use starling::admin::{ActorRow, op};
 use starling_engine::simulated::faults::InjectedFault;
 use starling_protocol::disagg::WorkerRole;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::{self, Invariant};
-use crate::scenario::{Change, Fault, NUM_WEIGHTS, pick, random_ms};
+use crate::os::SegmentFault;
+use crate::scenario::{Change, Fault, NUM_WEIGHTS, TransferFault, pick, random_ms};
 
 /// Applies all disturbances of the scenario.
 pub(crate) async fn run(cluster: &Cluster) {
@@ -26,7 +27,14 @@ pub(crate) async fn run(cluster: &Cluster) {
         sleep(random_ms(2_000..20_000)).await;
         inject(cluster, *fault).await;
     });
-    join(changes, join_all(faults)).await;
+    let transfer_fault = async {
+        if let Some(fault) = cluster.scenario.transfer_fault {
+            // Most transfers happen early, while the caches are cold.
+            sleep(random_ms(0..4_000)).await;
+            disturb_transfers(cluster, fault).await;
+        }
+    };
+    join3(changes, join_all(faults), transfer_fault).await;
 }
 
 async fn apply(cluster: &Cluster, change: Change) {
@@ -191,7 +199,9 @@ async fn inject(cluster: &Cluster, fault: Fault) {
         Fault::ConnectionReset => member.machine.reset_connections(),
         Fault::Congestion => member.machine.congest(duration).await,
         Fault::StoreOutage => cluster.application.objects.fail_for(duration).await,
-        Fault::ActorPanic => panic_an_actor(cluster, member).await,
+        Fault::ActorPanic => {
+            panic_an_actor(cluster, member, "panic", |kind| kind != "supervisor").await
+        }
         Fault::EngineHang => process.hang_engines(duration).await,
         Fault::SickEngine => {
             use InjectedFault::{Crash, Fail, Reject, Slow, WrongEvents};
@@ -199,6 +209,39 @@ async fn inject(cluster: &Cluster, fault: Fault) {
             set_engine_fault(cluster, member, sickness, duration).await;
         }
     }
+}
+
+async fn disturb_transfers(cluster: &Cluster, fault: TransferFault) {
+    let duration = random_ms(10_000..30_000);
+    history::record(
+        &format!("transfer fault {fault:?}"),
+        format!("for {duration:?}"),
+    );
+    cluster.is_faulty.set(true);
+
+    let faults = &cluster.network.kv_faults;
+    match fault {
+        TransferFault::Reset => faults.inject(SegmentFault::Reset, duration).await,
+        TransferFault::Stall => faults.inject(SegmentFault::Stall, duration).await,
+        TransferFault::FlipBytes => faults.inject(SegmentFault::FlipBytes, duration).await,
+        // The stall keeps a transfer open until the command has arrived.
+        TransferFault::ActorPanic => {
+            let stall = faults.inject(SegmentFault::Stall, duration);
+            join(stall, panic_during_transfer(cluster, duration)).await;
+        }
+    }
+}
+
+async fn panic_during_transfer(cluster: &Cluster, max_wait: Duration) {
+    let Ok(ends) = timeout(max_wait, cluster.network.kv_faults.next_hit()).await else {
+        return;
+    };
+    let ip = pick(&ends);
+    let mut members = cluster.members.iter();
+    let member = members.find(|member| member.machine.ip == ip).unwrap();
+
+    let is_target = |kind: &str| matches!(kind, "transfer-agent" | "device-transfer");
+    panic_an_actor(cluster, member, "mid-transfer panic", is_target).await;
 }
 
 fn one_way(from: &[IpAddr], to: &[IpAddr]) -> Vec<(IpAddr, IpAddr)> {
@@ -243,15 +286,24 @@ pub(crate) async fn command_to(
     .await;
 }
 
-async fn panic_an_actor(cluster: &Cluster, member: &Member) {
+/// Picks among the actors whose kind satisfies `is_target`, and records the panic as `event`.
+async fn panic_an_actor(
+    cluster: &Cluster,
+    member: &Member,
+    event: &str,
+    is_target: fn(&str) -> bool,
+) {
     let Ok(actors) = cluster.admin(member, op::ACTORS_LOCAL, ()).await else {
         return;
     };
     let mut actors: Vec<ActorRow> = starling_codec::decode(&actors).unwrap();
-    actors.retain(|actor| actor.kind != "supervisor");
+    actors.retain(|actor| is_target(&actor.kind));
+    if actors.is_empty() {
+        return;
+    }
 
     let actor = pick(&actors);
-    history::record(&format!("panic of {}", actor.kind), &actor.path);
+    history::record(&format!("{event} of {}", actor.kind), &actor.path);
     // The panic may close the connection that asked for it.
     cluster.admin(member, op::PANIC, &actor.path).await.ok();
 }

@@ -21,6 +21,7 @@ const BUGS: &[(&str, Invariant)] = &[
     ("WORKER_REPEATS_TOKEN", Invariant::AnswersMatch),
     ("WORKER_LEAKS_BLOCKS", Invariant::ResourcesAreReleased),
     ("WORKER_LEAKS_LEASE", Invariant::ResourcesAreReleased),
+    ("WORKER_SKIPS_CHECKSUMS", Invariant::AnswersMatch),
     ("STORE_DELETES_WITHOUT_QUORUM", Invariant::DeletionsHold),
     ("SDK_IGNORES_FAILED_SAVE", Invariant::SavesHold),
     ("SDK_FORGETS_REMINDERS", Invariant::RemindersFire),

@@ -136,6 +136,7 @@ fn count_series(series: &str, value: f64) {
                 .strip_prefix("reason=")
                 .or(label.strip_prefix("outcome="))
                 .or(label.strip_prefix("mechanism="))
+                .or(label.strip_prefix("transport="))
         });
         history::count(
             format!("{name} {}", label.unwrap_or_default().trim_matches('"')).trim_end(),

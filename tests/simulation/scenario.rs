@@ -73,6 +73,15 @@ pub(crate) enum Fault {
     SickEngine,
 }
 
+/// Transfers are so short that a [`Fault`] rarely hits one. These wait for a transfer instead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
+pub(crate) enum TransferFault {
+    Reset,
+    Stall,
+    FlipBytes,
+    ActorPanic,
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct NodeSpec {
     pub(crate) roles: &'static str,
@@ -91,12 +100,14 @@ pub(crate) struct Scenario {
     pub(crate) changes: Vec<Change>,
     /// These overlap each other and the changes.
     pub(crate) faults: Vec<Fault>,
+    pub(crate) transfer_fault: Option<TransferFault>,
+    pub(crate) encrypts_kv: bool,
     pub(crate) max_chat_gap_ms: u64,
     pub(crate) has_responses: bool,
     pub(crate) has_actors: bool,
     /// Whether the engines take images and pass-through requests.
     pub(crate) is_multimodal: bool,
-    /// Whether the only disturbance is one fault, on a node that only has workers.
+    /// Whether the only disturbance is one fault, on transfers or a node that only has workers.
     pub(crate) harms_one_worker: bool,
     /// Whether the routers' queues are so short that they shed requests.
     pub(crate) sheds: bool,
@@ -108,10 +119,19 @@ pub(crate) struct Scenario {
 impl Scenario {
     pub(crate) fn draw() -> Self {
         let (changes, faults) = match random_range(0..10) {
+            0 if random_bool(0.25) => (Vec::new(), Vec::new()),
             0 => (Vec::new(), draw_swarm(1..2)),
             1..=3 => (draw_swarm(1..4), Vec::new()),
             _ => (draw_swarm(1..4), draw_swarm(1..7)),
         };
+
+        let has_transfer_fault = if changes.is_empty() {
+            faults.is_empty()
+        } else {
+            !faults.is_empty() && random_bool(0.5)
+        };
+        let transfer_fault = has_transfer_fault.then(|| pick(TransferFault::VARIANTS));
+        let is_disaggregated = random_bool(if has_transfer_fault { 0.6 } else { 0.3 });
 
         // Bursts fill the workers, but the average load fits on one.
         let (max_num_seqs, max_chat_gap_ms) = pick(&[("5", 5_000), ("5", 5_000), ("16", 2_000)]);
@@ -143,7 +163,7 @@ impl Scenario {
         let has_actors = faults.contains(&Fault::StoreOutage) || random_bool(0.35);
         let has_waiting_streams = random_bool(0.7);
         Self {
-            nodes: draw_nodes(),
+            nodes: draw_nodes(is_disaggregated),
             features: features.collect(),
             timing: TimingModel {
                 speedup: ENGINE_SPEEDUP,
@@ -152,6 +172,9 @@ impl Scenario {
             harms_one_worker: changes.is_empty(),
             changes,
             faults,
+            transfer_fault,
+            // TLS would reject flipped bytes before the checksums could.
+            encrypts_kv: transfer_fault != Some(TransferFault::FlipBytes) && random_bool(0.7),
             max_chat_gap_ms,
             has_responses: random_bool(0.5),
             has_actors,
@@ -168,7 +191,7 @@ fn draw_modes() -> String {
     OPTIONAL_MECHANISMS.map(draw).join(",")
 }
 
-fn draw_nodes() -> Vec<NodeSpec> {
+fn draw_nodes(is_disaggregated: bool) -> Vec<NodeSpec> {
     let frontend = |roles| NodeSpec {
         roles,
         num_workers: 1,
@@ -190,7 +213,6 @@ fn draw_nodes() -> Vec<NodeSpec> {
         ])));
     }
 
-    let is_disaggregated = random_bool(0.3);
     if is_disaggregated {
         nodes.push(worker("worker", WorkerRole::Prefill));
     }

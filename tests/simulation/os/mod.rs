@@ -4,6 +4,7 @@
 //! it. As on a real machine, a frozen process therefore keeps its connections open, and a killed
 //! one says nothing more while its kernel closes them.
 
+mod kv_faults;
 mod libc_overrides;
 mod network;
 mod process;
@@ -12,6 +13,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+pub(crate) use kv_faults::{KV_PORT, SegmentFault};
 pub(crate) use libc_overrides::{elapsed, enable as simulate_clock_and_entropy};
 pub(crate) use network::{HTTP_PORT, Machine, Network};
 pub(crate) use process::Process;

@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use turmoil::net::{TcpListener, TcpStream, UdpSocket};
 
+use super::kv_faults::KvFaults;
 use crate::history;
 
 /// No fault affects connections to this port, so clients see both sides of a partition.
@@ -34,6 +35,7 @@ type Datagram = (Vec<u8>, SocketAddr);
 pub(crate) struct Network {
     /// The source and destination of each cut. Overlapping partitions repeat an entry.
     cuts: watch::Sender<Vec<(IpAddr, IpAddr)>>,
+    pub(crate) kv_faults: Rc<KvFaults>,
 }
 
 impl Network {
@@ -127,7 +129,9 @@ impl Sockets {
         let is_dropped = backlog.clone();
         self.spawn(async move |sockets| {
             let accept = async {
-                let listener = bind(async || TcpListener::bind(address).await).await;
+                // turmoil cannot bind a machine's own address.
+                let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
+                let listener = bind(async || TcpListener::bind(wildcard).await).await;
                 while let Ok((stream, peer)) = listener.accept().await {
                     backlog.try_send((sockets.attach(stream), peer)).ok();
                 }
@@ -225,6 +229,11 @@ impl Sockets {
             let mut next_delay = Instant::now();
             loop {
                 let received = from_peer.read(&mut buffer).await;
+                if let Ok(len @ 1..) = received {
+                    let faults = &self.machine.network.kv_faults;
+                    faults.apply(&mut buffer[..len], peer, local).await?;
+                }
+
                 self.machine.network.wait_until_open(peer, local).await;
                 // The segments that queued up behind a delay follow at once.
                 if self.machine.is_congested.get()
