@@ -47,7 +47,6 @@ DEPENDENT_TESTS = {
         "::system mesh_(?!.*node_behind_port_forward)",
         "::system key_rotation::key_rotation_leaks_no_names",
         "::system kv_transfer_faults::partition_kill_or_freeze",
-        "::system kv_transfer_faults::ucx_",
     ],
     "IPv6": ["dual_stack_socket_supports_ipv4"],
     "hub": ["::system model_download::fetch_for_remote_engine"],

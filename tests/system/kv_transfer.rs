@@ -83,7 +83,7 @@ fn story_request(node: &Node, index: usize, salt: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn direct_prefill_of_shared_prefixes_matches_local_prefill() {
+async fn remote_prefill_of_shared_prefixes_matches_local_prefill() {
     let cluster = Cluster::new().await;
     let [frontend, one, two] = start_nodes(&cluster, &["--max-num-batched-tokens", "64"]).await;
 
@@ -112,15 +112,19 @@ async fn direct_prefill_of_shared_prefixes_matches_local_prefill() {
     )
     .await;
     wait_until(
-        "a prompt takes the direct path",
+        "a prompt is prefilled remotely",
         4 * WAIT_TIMEOUT,
         async || {
             assert_eq!(generate(rand::random()).await, expected);
-            let path = "transport=\"direct-ipc\"";
-            one.metric("starling_transfer_bytes_total", path).await > 0.0
+            let labels = "kind=\"remote_prefill\",outcome=\"complete\"";
+            one.metric("starling_worker_remote_kv_requests_total", labels)
+                .await
+                > 0.0
         },
     )
     .await;
+    let path = "transport=\"shm\"";
+    assert!(one.metric("starling_transfer_bytes_total", path).await > 0.0);
 
     for node in [&one, &two] {
         let is_released = async || node.metric("starling_worker_kv_blocks_pinned", "").await == 0.0;

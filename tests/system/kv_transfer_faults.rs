@@ -23,8 +23,8 @@ const ZERO_WHEN_IDLE: [&str; 6] = [
     "starling_router_reservations",
     "starling_gateway_requests_in_flight",
 ];
-/// Time within which a node should release an abandoned transfer's blocks: the lease that pins
-/// them, plus the expiry check interval and slack for a busy machine.
+/// Time within which a node should release an abandoned transfer's blocks: the timeout for a
+/// silent peer, plus a heartbeat interval and slack for a busy machine.
 const LEASE_RELEASE_TARGET: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const WORKERS: [(&str, &str); 2] = [("producer", "prefill"), ("consumer", "decode")];
@@ -208,7 +208,7 @@ impl Fixture {
         }
     }
 
-    /// Sends requests until one uses `transport`. Blocks are staged while a direct path is tested.
+    /// Sends requests until one uses `transport`.
     async fn wait_for_transport(&mut self, transport: &str) {
         let label = format!("transport=\"{transport}\"");
         let name = "starling_transfer_bytes_total";
@@ -373,42 +373,33 @@ async fn run_fault_schedule(mut fixture: Fixture, kinds: &[Fault], default_runs:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kill_or_freeze_during_direct_transfer_leaks_nothing() {
+async fn kill_or_freeze_during_shm_transfer_leaks_nothing() {
     let topology = Topology::Loopback(Cluster::new().await);
     let mut fixture = Fixture::new(topology, &[]).await;
-    fixture.wait_for_transport("direct-ipc").await;
-    run_fault_schedule(fixture, &[Fault::Kill, Fault::Freeze], 4).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn kill_or_freeze_during_transfer_leaks_nothing() {
-    let topology = Topology::Loopback(Cluster::new().await);
-    let mut fixture = Fixture::new(topology, &["--kv-transport", "shm"]).await;
     fixture.wait_for_transport("shm").await;
     run_fault_schedule(fixture, &[Fault::Kill, Fault::Freeze], 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn partition_kill_or_freeze_during_transfer_leaks_nothing() {
-    let namespaces = NetworkCluster::new(3).await;
-    run_fault_schedule(
-        Fixture::new(Topology::Namespaces(namespaces), &[]).await,
-        &[Fault::Partition, Fault::Freeze, Fault::Kill],
-        6,
-    )
-    .await;
+async fn kill_or_freeze_during_tcp_transfer_leaks_nothing() {
+    let topology = Topology::Loopback(Cluster::new().await);
+    let mut fixture = Fixture::new(topology, &["--kv-transport", "tcp"]).await;
+    fixture.wait_for_transport("tcp").await;
+    run_fault_schedule(fixture, &[Fault::Kill, Fault::Freeze], 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ucx_between_hosts_survives_killed_peers() {
+async fn partition_kill_or_freeze_during_transfer_leaks_nothing() {
     let topology = Topology::Namespaces(NetworkCluster::new(3).await);
-    let args = &[
-        "--allow-unencrypted-kv",
-        "--kv-transport",
-        "ucx",
-        "--ucx-tls",
-        "tcp",
-    ];
+    let mut fixture = Fixture::new(topology, &[]).await;
+    fixture.wait_for_transport("tcp").await;
+    run_fault_schedule(fixture, &[Fault::Partition, Fault::Freeze, Fault::Kill], 6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ucx_on_one_machine_survives_killed_peers() {
+    let topology = Topology::Loopback(Cluster::new().await);
+    let args = &["--allow-unencrypted-kv", "--kv-transport", "ucx"];
     let mut fixture = Fixture::new(topology, args).await;
     fixture.wait_for_transport("ucx").await;
     run_fault_schedule(fixture, &[Fault::Kill], 2).await;

@@ -1,4 +1,4 @@
-//! Shared-memory sessions between processes: opened once per worker, and closed when its node dies.
+//! Shared-memory paths: opened once per pair of workers, and closed when the sender's node dies.
 
 use std::collections::BTreeSet;
 
@@ -42,12 +42,12 @@ fn mapped_peer_pools(node: &Node) -> Vec<String> {
         .collect()
 }
 
-/// Counts the threads of shared-memory sessions.
-fn num_sessions(node: &Node) -> usize {
+/// Counts the threads that copy between pools.
+fn num_pool_threads(node: &Node) -> usize {
     let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid)).unwrap();
     threads
         .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("comm")).ok())
-        .filter(|name| name.trim() == "kv-shm")
+        .filter(|name| name.trim() == "kv-pool")
         .count()
 }
 
@@ -80,13 +80,13 @@ async fn wait_until_released(decode: &Node) {
     wait_until(
         "the dead node's pools are released",
         WAIT_TIMEOUT,
-        async || mapped_peer_pools(decode).is_empty() && num_sessions(decode) == 0,
+        async || mapped_peer_pools(decode).is_empty(),
     )
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn burst_opens_one_session_per_worker_until_its_node_restarts_or_dies() {
+async fn burst_opens_one_path_per_peer_until_its_node_restarts_or_dies() {
     let cluster = Cluster::new().await;
     let args = [
         "--worker-role",
@@ -94,7 +94,7 @@ async fn burst_opens_one_session_per_worker_until_its_node_restarts_or_dies() {
         "--kv-transport",
         "shm",
         "--workers",
-        "2",
+        "1",
     ];
     let decode = cluster.up("decode", &args).await;
     let mut prefill = join_prefill(&cluster, &decode).await;
@@ -102,11 +102,11 @@ async fn burst_opens_one_session_per_worker_until_its_node_restarts_or_dies() {
     pull_from_all_workers(&decode).await;
     let log = std::fs::read_to_string(cluster.path().join("decode.log")).unwrap();
     assert_eq!(
-        log.matches("opened KV transport session").count(),
+        log.matches("opened KV path").count(),
         PREFILL_WORKERS,
         "{log}"
     );
-    assert_eq!(num_sessions(&decode), PREFILL_WORKERS);
+    assert_eq!(mapped_peer_pools(&decode).len(), PREFILL_WORKERS);
     assert!(
         decode
             .metric("starling_transfer_bytes_total", "transport=\"shm\"")
@@ -114,7 +114,7 @@ async fn burst_opens_one_session_per_worker_until_its_node_restarts_or_dies() {
             > 0.0
     );
 
-    // No request follows either fault, so only membership can reveal it.
+    // No request follows either fault, so no failed transfer can reveal it.
     prefill.child.kill().await.unwrap();
     let mut prefill = join_prefill(&cluster, &decode).await;
     wait_until_released(&decode).await;
@@ -122,4 +122,5 @@ async fn burst_opens_one_session_per_worker_until_its_node_restarts_or_dies() {
     pull_from_all_workers(&decode).await;
     prefill.child.kill().await.unwrap();
     wait_until_released(&decode).await;
+    assert_eq!(num_pool_threads(&decode), 1);
 }

@@ -115,6 +115,22 @@ async fn unencrypted_kv_transport_needs_the_flag_and_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn ucx_over_tcp_is_refused_at_startup() {
+    let cluster = Cluster::new().await;
+    let up = ["up", "--engine", "simulated", "--allow-unencrypted-kv"];
+
+    for transports in ["tcp", "rc,tcp", "all", "^cma"] {
+        let args = [&up[..], &["--ucx-tls", transports]].concat();
+        let output = cluster.run(&args).await;
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && error.contains("--ucx-tls must exclude tcp"),
+            "{transports}: {error}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn disk_tier_is_private_even_if_it_was_world_readable() {
     let cluster = Cluster::new().await;
     let root = cluster.path().join("kv");

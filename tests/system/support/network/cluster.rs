@@ -174,6 +174,10 @@ impl NetworkCluster {
         if !args.contains(&"--http") {
             subcommand.extend(["--http", &http]);
         }
+        // Shared memory works across network namespaces, and would bypass the virtual network.
+        if !args.contains(&"--kv-transport") {
+            subcommand.extend(["--kv-transport", "tcp"]);
+        }
 
         self.cluster
             .launch_in(Some(host.namespace.name()), name, &subcommand, args)
