@@ -202,17 +202,51 @@ def test_blocks_are_not_shared_between_salts(deployment: Deployment, salt: str) 
             check_output(deployment, 0, salt + worker.node.name, worker)
 
 
-def test_corrupt_blocks_are_recomputed_and_replaced(deployment: Deployment, salt: str) -> None:
-    deployment.restart_nodes()
+def keep_only_disk(deployment: Deployment, worker: Worker) -> None:
+    """Leaves the disk of `worker` as the only place that has any blocks."""
+    worker.clear_engine_cache()
+    for each in deployment.workers:
+        assert each.node.terminate() == 0
+    worker.node.restart()
+    deployment.wait_ready(worker)
+
+
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+def test_corrupt_host_blocks_reach_neither_a_peer_nor_its_disk(
+    deployment: Deployment, salt: str, transport: str
+) -> None:
+    deployment.restart_nodes(kv_transport=transport)
     source, target = deployment.workers
     fill_cache(deployment, 0, salt, source)
     source.corrupt_host_cache(random.Random(0))
     source.clear_engine_cache()
-    for worker in [target, source]:
-        for _ in range(2):
-            check_output(deployment, 0, salt, worker)
-            worker.clear_engine_cache()
-        assert worker.node.metric("starling_kv_tier_errors_total", tier="host") == 1
+
+    assert check_output(deployment, 0, salt, target).cached_tokens < PREFIX_TOKENS
+    target.clear_engine_cache()
+    with expect_loads(target, PREFIX_TOKENS):
+        check_output(deployment, 0, salt, target)
+    assert target.node.metric("starling_transfer_leases_closed_total", outcome="corrupt") == 1
+
+    keep_only_disk(deployment, target)
+    with expect_loads(target, PREFIX_TOKENS):
+        check_output(deployment, 0, salt, target)
+
+
+def test_corrupt_disk_blocks_are_recomputed(deployment: Deployment, salt: str) -> None:
+    deployment.restart_nodes()
+    worker = deployment.workers[0]
+    fill_cache(deployment, 0, salt, worker)
+    keep_only_disk(deployment, worker)
+    worker.corrupt_disk(random.Random(0))
+
+    check_output(deployment, 0, salt, worker)
+    wait_until(lambda: worker.node.metric("starling_kv_tier_errors_total", tier="disk"), "an error")
+
+    # The host cache now has the recomputed blocks.
+    worker.clear_engine_cache()
+    with expect_loads(worker, PREFIX_TOKENS):
+        check_output(deployment, 0, salt, worker)
+    assert worker.node.metric("starling_kv_tier_fetched_blocks_total", tier="disk") == 0
 
 
 def test_drain_migrates_streams_and_recomputes_at_most_one_block_each(
@@ -272,13 +306,15 @@ def inject_fault(fault: str, worker: Worker, rng: random.Random) -> None:
     action, target = fault.split()
     process = worker.engine if target == "engine" else worker.node
     if action == "corrupt":
-        worker.corrupt_host_cache(rng)
+        worker.corrupt_disk(rng)
+        # The disk is read only for blocks that the host cache has lost.
+        process.restart(wait=False)
     elif action == "kill":
         process.restart(wait=False)
     else:
         process.freeze()
-        # The longer freeze exceeds the timeouts of both the connector and a lease.
-        time.sleep(rng.choice([0.3, 2.5]))
+        # The longer freeze exceeds the timeouts of both the connector and a transfer.
+        time.sleep(rng.choice([0.3, 3.5]))
         process.resume()
 
 
@@ -288,7 +324,7 @@ def test_faults_cause_no_wrong_token_crash_or_leak(deployment: Deployment) -> No
 
     # Starting a real engine is slow, so it is killed less often.
     rounds = {"kill engine": 2, "kill node": 6, "freeze engine": 4, "freeze node": 7}
-    rounds["corrupt cache"] = 6
+    rounds["corrupt disk"] = 6
     is_full = has_real_model(deployment)
     faults = [name for name, n in rounds.items() for _ in range(n if is_full else 1)]
     schedule = list(itertools.product(faults, deployment.workers))
@@ -312,6 +348,9 @@ def test_faults_cause_no_wrong_token_crash_or_leak(deployment: Deployment) -> No
             response.result()
 
         deployment.wait_ready()
+        if fault == "corrupt disk":
+            victim.clear_engine_cache()
+
         # A bad block would now be in a cache.
         for worker in deployment.workers:
             check_output(deployment, seed, salt, worker)

@@ -5,6 +5,7 @@ The oracle is the simulated engine, which compares every loaded byte with its tr
 
 import contextlib
 import json
+import re
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -193,8 +194,7 @@ def test_path_that_fails_its_test_is_reported_once_and_blocks_are_staged(
     decode = deployment.decode[0]
 
     def warnings() -> list[str]:
-        lines = decode.node.log().splitlines()
-        return [line for line in lines if "WARN" in line and "direct KV" in line]
+        return re.findall("WARN.*(?:direct KV|transfers no KV blocks).*", decode.node.log())
 
     wait_until(warnings, "a warning")
     deployment.wait_for_router("staged")

@@ -27,6 +27,7 @@ NODE_COUNTERS = {
     "peer pulls": r'starling_worker_remote_kv_requests_total\{.*"pull".*"complete"',
     "migrations": r'starling_gateway_migrations_total\{outcome="migrated"',
     "corrupt blocks": r"starling_kv_tier_errors_total",
+    "corrupt transfers": r'starling_transfer_leases_closed_total\{.*outcome="corrupt"',
 }
 HELD_RESOURCES = r"^starling_(?:kv_connector_blocks_pinned|transfer_leases_open)\S* (?!0$).*"
 
@@ -156,6 +157,7 @@ class Deployment:
         for name, sample in NODE_COUNTERS.items():
             self.counts[name] += sum(map(int, re.findall(rf"^{sample}\S* (\d+)", text, re.M)))
         assert not self.counts["corrupt blocks"], "a block failed verification"
+        assert not self.counts["corrupt transfers"], "a peer's block failed verification"
 
 
 def _metrics(node: Node) -> str:

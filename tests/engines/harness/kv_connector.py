@@ -1,8 +1,10 @@
 """A frontend and two workers whose engines run Starling's KV connector."""
 
 import contextlib
+import errno
 import heapq
 import json
+import os
 import random
 import re
 import sys
@@ -72,6 +74,7 @@ def prompt_tokens(engine: Client, source: str) -> float:
 class Worker:
     engine: Engine
     node: Node
+    disk_dir: Path | None = None
 
     def wait_idle(self) -> None:
         """Waits until neither process holds a block."""
@@ -104,6 +107,22 @@ class Worker:
                     if rng.random() < 0.5:
                         memory.seek(start + rng.randrange(block_bytes - 8))
                         memory.write(rng.randbytes(8))
+
+    def corrupt_disk(self, rng: random.Random) -> None:
+        """Overwrites some bytes of every block on disk."""
+        assert self.disk_dir, "the node has no disk tier"
+        [path] = self.disk_dir.rglob("blocks")
+        stride = self.block_bytes // 2
+
+        with path.open("r+b", buffering=0) as file:
+            offset = 0
+            try:
+                while True:
+                    offset = file.seek(offset, os.SEEK_DATA) + stride
+                    file.write(rng.randbytes(8))
+            except OSError as error:
+                if error.errno != errno.ENXIO:
+                    raise
 
 
 @contextlib.contextmanager
@@ -155,7 +174,7 @@ class Deployment:
             if disk:
                 flags += ["--kv-disk-dir", cluster.dir / name, "--kv-disk-size", "2GiB"]
             node = cluster.join(self.gateway, *flags, env=node_env, wait=False)
-            self.workers.append(Worker(engine, node))
+            self.workers.append(Worker(engine, node, cluster.dir / name if disk else None))
         self.wait_ready()
 
     def wait_ready(self, *workers: Worker) -> None:

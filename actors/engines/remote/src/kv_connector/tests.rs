@@ -14,6 +14,8 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use serde_json::{Value, json};
 use starling_engine::backend::BlockId;
 use starling_engine::{IdentityOptions, SequenceId, Waker};
+use starling_kv::hash::HashSeed;
+use starling_kv::offload::{OffloadBlockSpec, OffloadOptions, OffloadStore};
 use starling_kv_direct::HostCopyThread;
 
 use super::ConnectorSocket;
@@ -21,6 +23,7 @@ use super::block_copier::{is_intact, read_label};
 use super::block_manager::BlockManager;
 use super::block_table::BlockTable;
 use super::connection::{Connection, EngineProcess, Job, JobKind};
+use super::disk_writer::{DiskWriter, PendingWrite};
 use super::host_cache::HostCache;
 use super::listener::Listener;
 use super::messages::PROTOCOL_VERSION;
@@ -342,6 +345,46 @@ fn block_with_a_changed_byte_or_another_label_is_not_intact() {
     assert!(!is_intact(&bytes, label(2)));
     bytes[0] ^= 1;
     assert!(!is_intact(&bytes, label(1)));
+}
+
+#[test]
+fn disk_writer_skips_a_corrupt_host_block() {
+    let mut fixture = Fixture::new();
+    fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
+    let memory = &fixture.manager.cache.memory;
+    let label = |index| read_label(memory, BlockId(index)).unwrap();
+    let flipped = [!memory.read_block(BlockId(1)).unwrap()[0]];
+    memory
+        .region
+        .write(memory.offset(BlockId(1)), &flipped)
+        .unwrap();
+
+    // A tier in memory lists its blocks as soon as it has accepted them.
+    let options = OffloadOptions {
+        host_bytes: 1 << 20,
+        disk: None,
+    };
+    let spec = OffloadBlockSpec {
+        block_bytes: memory.block_bytes as usize,
+        block_size: BLOCK_SIZE as usize,
+        layout_digest: 0,
+        seed: HashSeed(0),
+    };
+    let store = OffloadStore::open(&options, spec).unwrap().unwrap();
+
+    let writer = DiskWriter::start(memory.clone(), store.writer(), 2).unwrap();
+    for index in [1, 0] {
+        writer.queue(PendingWrite {
+            block_id: BlockId(index),
+            label: label(index),
+            tokens: Box::default(),
+        });
+    }
+    writer.finish(Duration::from_secs(30));
+
+    let tiers = store.inventory().into_iter();
+    let written: Vec<_> = tiers.flat_map(|(_, blocks)| blocks).collect();
+    assert_eq!(written, [(label(0).parent, label(0).hash)]);
 }
 
 #[test]
