@@ -1,22 +1,41 @@
-//! Golden fixtures of the KV transfer lease messages.
+//! Golden fixtures of the control messages of KV transfers.
 
-use starling_golden::{Fixtures, json};
+use starling_golden::{Fixtures, Json, json};
 
-use crate::transfer::wire::{ConsumerMsg, KvTransferAccepted, KvTransferRequest, ProducerMsg};
+use crate::transfer::wire::{Offer, ReceiverMsg, SenderMsg, TransferRequest};
 
-#[test]
-fn lease_messages() {
+const TOKEN: [u8; 16] = [7; 16];
+
+fn cache_layout() -> Json {
+    let segment = json!({"ranks": [1], "table": 2, "offset": 3, "stride": 4, "size": 5});
+    json!({"num_blocks": 6, "groups": [[segment]]})
+}
+
+fn block_format() -> Json {
     let layout = json!({
         "layers": 1, "kv_heads": 2, "head_dim": 3, "dtype": "bf16", "block_size": 4,
         "order": "layer_kv_token_head_dim", "tp_rank": 5, "tp_size": 6,
     });
-    let peer = |node: &str| json!({"worker": {"node": node, "index": 1}, "incarnation": 2});
-    let lease_request = json!({
-        "consumer": peer("a"), "lease_id": 3, "producer": peer("b"), "request": 4, "attempt": 5,
-        "layout_digest": 6, "block_bytes": 7, "choice": 8, "kv_layout": layout,
-        "numerics_digest": 9,
-    });
+    json!({"layout_digest": 7, "kv_layout": layout, "numerics_digest": 8})
+}
 
+fn offer() -> Json {
+    let cuda = json!({"Cuda": {"device_uuid": "a", "ipc_handle": "b", "offset": 1, "size": 2}});
+    let shared = json!({
+        "device": "c", "cache": cuda, "buffer": {"Memfd": {"pid": 3, "fd": 4, "inode": 5}},
+        "ucx": {"Ok": {"worker": [6], "key": [7], "buffer": 8}},
+    });
+    let private =
+        json!({"device": "d", "cache": "Private", "buffer": "Private", "ucx": {"Err": "e"}});
+
+    let tls = json!({"server_public_key": [1], "client_private_key": [2]});
+    json!({
+        "id": 9, "boot_id": "f", "layout": cache_layout(), "format": block_format(),
+        "ranks": [shared, private], "tcp": {"address": "10.0.0.1:2", "token": TOKEN, "tls": tls},
+    })
+}
+
+fn requests() -> Json {
     let sampling = json!({
         "temperature": 0.5, "top_p": 1.0, "top_k": 0, "min_p": 0.0, "seed": 1,
         "repetition_penalty": 1.0, "presence_penalty": 0.0, "frequency_penalty": 0.0,
@@ -27,34 +46,65 @@ fn lease_messages() {
         "stop": {"max_tokens": 1, "min_tokens": 0, "token_ids": [], "ignore_eos": false},
     });
 
-    let request = json!({
-        "lease_request": lease_request, "spec": spec, "run_prefill": true, "max_blocks": 1,
-        "priority": -2, "migrating_attempt": 3, "first_block": 4,
-    });
+    let choice = |transport: &str| json!({"offer_id": 1, "transport": transport, "path_id": 2});
+    let probe = |transport: &str, purpose: Json| {
+        json!({"Probe": {
+            "choice": choice(transport), "pairs": [{"source": 5, "target": 6}], "page_bytes": 7,
+            "purpose": purpose,
+        }})
+    };
+    let blocks = |transport: &str, purpose: Json| {
+        let receiver = json!({"worker": {"node": "a", "index": 1}, "incarnation": 2});
+        let query = json!({
+            "purpose": purpose, "spec": spec, "choice": 3, "first_block": 4, "max_blocks": 5,
+        });
+        json!({"Blocks": {
+            "choice": choice(transport), "receiver": receiver, "query": query,
+            "layout": cache_layout(), "wanted": [{"group": 6, "end": 7}],
+        }})
+    };
 
-    let token = [7; 16];
-    let memory = json!({
-        "version": 1, "host": 2, "boot_id": "boot", "region": 4, "len": 5,
-        "layout_digest": 6, "connect_token": token,
-        "offers": (["mem", "shm", "ucx", "tcp"].map(|kind| json!({"kind": kind, "address": "a"}))),
-    });
+    json!([
+        {"Connect": block_format()},
+        probe("shm", json!("Verify")),
+        probe("ucx", json!({"Measure": {"num_rounds": 9}})),
+        blocks("mem", json!("Pull")),
+        blocks("tcp", json!("Prefill")),
+        blocks("tcp-plaintext", json!({"Migration": 8})),
+    ])
+}
 
-    let producer_messages = json!([
-        {"Blocks": [token, [{"index": 1, "block_id": 2, "checksum": 3}]]},
-        {"Frame": {"choice": 1, "tokens": [], "prompt_logprobs": []}},
-        {"Cutover": {
+fn sender_messages() -> Json {
+    let ready = |location: Json, checksums: Json| {
+        let block = json!({"position": {"group": 3, "end": 4}, "ids": [5]});
+        let slice = json!({"lane": 1, "turn": 2, "blocks": [block]});
+        let slice = json!({"slice": slice, "location": location, "checksums": checksums});
+        json!({"Ready": {"id": 8, "slice": slice}})
+    };
+    let sampled = |sample: Json| json!({"Sampled": {"sample": sample, "checksum": 7}});
+
+    json!([
+        ready(json!("Pages"), sampled(json!("Pattern"))),
+        ready(json!({"Slot": 6}), sampled(json!({"Part": 9}))),
+        ready(json!({"Server": TOKEN}), json!({"Full": [6]})),
+        {"Event": {"Frame": {"choice": 1, "tokens": [], "prompt_logprobs": []}}},
+        {"Event": "CaughtUp"},
+        {"Event": {"Cutover": {
             "tokens": [1], "num_computed_tokens": 2, "cutover_delay_us": -3, "paused_for_us": 4,
-        }},
-        "EndOfBlocks", "Heartbeat", "Finished",
-    ]);
-    let consumer_messages = ["Renew", "Complete", "Abort", "Cutover"]
-        .map(|op| json!({"lease_id": 1, "attempt": 2, "op": op}));
+        }}},
+        {"Event": "Finished"},
+        "Heartbeat", "Done", {"Failed": "a"},
+    ])
+}
+
+#[test]
+fn control_messages() {
+    let receiver_messages = json!([{"Fetched": 1}, "Heartbeat", "Cutover"]);
 
     Fixtures::check("transfer", |fixtures| {
-        fixtures.positional::<KvTransferRequest>("request", request);
-        let accepted = json!({"lease_id": 1, "memory": memory, "kv_layout": layout});
-        fixtures.positional::<KvTransferAccepted>("accepted", accepted);
-        fixtures.positional::<Vec<ProducerMsg>>("producer_messages", producer_messages);
-        fixtures.positional::<Vec<ConsumerMsg>>("consumer_messages", json!(consumer_messages));
+        fixtures.positional::<Offer>("offer", offer());
+        fixtures.positional::<Vec<TransferRequest>>("requests", requests());
+        fixtures.positional::<Vec<SenderMsg>>("sender_messages", sender_messages());
+        fixtures.positional::<Vec<ReceiverMsg>>("receiver_messages", receiver_messages);
     });
 }
