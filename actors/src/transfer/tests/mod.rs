@@ -1,6 +1,4 @@
-//! Tests of the KV transfer agent.
-
-mod lease_failures;
+//! Tests of KV transfers.
 
 use std::sync::Arc;
 
@@ -13,16 +11,22 @@ use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::StopParams;
 
-use super::agent::message::AgentMsg;
+use super::{BlockFormat, KvPoolHandle};
 use crate::test_harness::{TestNode, collect_frames, eventually, spec, with_timeout};
 
+mod admission;
+mod caches;
+mod connections;
 mod golden;
 mod layout_conversion;
+mod lossy_network;
 mod migration;
 mod offloaded_blocks;
 mod prefetch;
 mod pull_policy;
-mod sessions;
+mod relay;
+mod sender_failures;
+mod slices;
 mod structured_output;
 
 fn simulated_model() -> Arc<dyn LoadedModel> {
@@ -111,23 +115,29 @@ async fn assign_roles(harness: &TestNode, others: &[&TestNode], new_roles: &[Wor
     panic!("no request was disaggregated");
 }
 
-fn lease_counts(harness: &TestNode) -> (usize, usize) {
-    let Some(worker) = harness.node.workers().first() else {
-        return (0, 0);
-    };
-    let (reply, counts) = std::sync::mpsc::sync_channel(1);
-    worker
-        .agent
-        .handle()
-        .cast(AgentMsg::CountLeases(reply))
-        .expect("the agent is running");
-    counts.recv().expect("the agent replies")
+fn kv_pool(harness: &TestNode, index: usize) -> Arc<KvPoolHandle> {
+    let worker = &harness.node.workers()[index];
+    worker.kv_pool.get().expect("KV pool")
 }
 
-/// Waits until no lease is open and no block is pinned or reserved.
+fn pool_format(kv: &KvPoolHandle) -> BlockFormat {
+    BlockFormat {
+        layout_digest: kv.pool.layout_digest,
+        kv_layout: kv.pool.kv_layout,
+        numerics_digest: kv.pool.numerics_digest,
+    }
+}
+
+fn num_outbound_transfers(harness: &TestNode) -> usize {
+    let workers = harness.node.workers().iter();
+    let pools = workers.filter_map(|worker| worker.kv_pool.get());
+    pools.map(|kv| kv.endpoint.sender.open.len()).sum()
+}
+
+/// Waits until no transfer is open and no block is pinned or reserved.
 async fn wait_until_released(harness: &TestNode) {
     harness.wait_until_idle().await;
-    eventually("all leases close", || lease_counts(harness) == (0, 0)).await;
+    eventually("all transfers end", || num_outbound_transfers(harness) == 0).await;
     let pinned = || {
         let engines = harness
             .node
@@ -222,14 +232,19 @@ async fn concurrent_disaggregated_requests_survive_client_disconnects() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transfers_recover_after_worker_and_agent_restarts() {
+async fn transfers_recover_after_worker_and_transfer_actor_restarts() {
     let harness = TestNode::with_model("disagg-restart", simulated_model(), 2).await;
     let expected = generate_with_record(&harness, long_spec(1, 800, "whole"))
         .await
         .0;
     assign_roles(&harness, &[], &[WorkerRole::Prefill, WorkerRole::Decode]).await;
 
-    for path in ["workers/0", "workers/1", "workers/transfer"] {
+    for path in [
+        "workers/0",
+        "workers/1",
+        "workers/transfer",
+        "workers/transfer-1-pool-0",
+    ] {
         let salt = path.replace('/', "-");
         // A request that overlaps the crash must complete on either worker.
         let (during, panicked) = futures::join!(

@@ -356,10 +356,11 @@ async fn hung_peer_disk_times_out_and_request_succeeds() {
     let (tokens, computed) = nodes.pull(&spec).await;
     assert_eq!(tokens, expected);
     assert!(computed >= u64::from(TOKENS - 9 * 16), "{computed}");
-    eventually("all leases close", || {
-        (lease_counts(&nodes.consumer), lease_counts(&nodes.producer)) == ((0, 0), (0, 0))
+    eventually("all transfers end", || {
+        num_outbound_transfers(&nodes.producer) == 0
     })
     .await;
+    wait_until_released(&nodes.consumer).await;
     // The hung read does not block other requests.
     let (other, computed) =
         generate_on_worker(&nodes.producer, &long_spec(75, TOKENS, "hangs"), None).await;
@@ -396,10 +397,11 @@ async fn consumer_disconnect_during_onboarding_leaks_no_blocks() {
         }
     }
 
-    eventually("all leases close", || {
-        (lease_counts(&nodes.consumer), lease_counts(&nodes.producer)) == ((0, 0), (0, 0))
+    eventually("all transfers end", || {
+        num_outbound_transfers(&nodes.producer) == 0
     })
     .await;
+    wait_until_released(&nodes.consumer).await;
     wait_until_released(&nodes.producer).await;
     assert_eq!(nodes.pull(&spec).await.0, expected);
 

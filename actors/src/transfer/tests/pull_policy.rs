@@ -5,26 +5,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::{Context, IncomingStream, StreamHandler};
+use serde_json::json;
+use starling_cluster::transport::stream::Context;
 use starling_engine::simulated::faults::InjectedFault;
-use starling_ids::{RequestId, WorkerId};
-use starling_kv_transport::{
-    Fabric, FabricConfig, GrantToken, HostId, Region, RegionDescriptor, TransportKind,
-    TransportOffer,
-};
+use starling_ids::RequestId;
+use starling_kv_direct::ReadySlice;
+use starling_kv_transport::TransportKind;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateSpec, WorkerRequest};
 
-use super::{lease_counts, long_spec, simulated_model, wait_until_released};
+use super::caches::{
+    CacheOptions, TestCache, TransferNodes, block_contents, new_context, read_block,
+};
+use super::relay::{Fault, Message, Relay};
+use super::{
+    kv_pool, long_spec, num_outbound_transfers, pool_format, simulated_model, wait_until_released,
+};
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::test_harness::{TestNode, eventually, with_timeout};
-use crate::transfer::lease::{LeaseLimits, ProducerLeaseId, TransferOutcome};
-use crate::transfer::wire::{KvTransferAccepted, ProducerMsg};
-use crate::transfer::{PullRequest, pull_blocks};
+use crate::transfer::wire::{ReceiverMsg, SenderMsg};
+use crate::transfer::{KvPoolHandle, PullRequest, TransferOutcome, TransferPeer, pull_blocks};
 
 /// Full blocks in a 700-token prompt.
 const BLOCKS: u32 = 43;
@@ -132,7 +133,7 @@ async fn pulls_only_when_faster_than_recomputing() {
         700,
         "recomputing is faster"
     );
-    assert_eq!(lease_counts(&harness), (0, 0));
+    assert_eq!(num_outbound_transfers(&harness), 0);
 
     wait_until_released(&harness).await;
     harness.shutdown().await;
@@ -149,67 +150,22 @@ async fn pull_from_hung_peer_times_out() {
     let prefilled = count_prefilled(&harness, 1, long_spec(6, 700, "late"), true).await;
     assert_eq!(prefilled, 700);
     assert!(
-        start.elapsed() < LeaseLimits::default().ttl + Duration::from_secs(10),
+        start.elapsed() < Duration::from_secs(12),
         "{:?}",
         start.elapsed()
     );
     harness.node.workers()[0]
         .set_fault(InjectedFault::None)
         .expect("simulated");
-    eventually("all leases close", || lease_counts(&harness) == (0, 0)).await;
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }
 
-/// Relays the messages of the producer at [`Self::UPSTREAM`] with checksums that match no block.
-#[derive(Clone)]
-struct CorruptingProxy {
-    mesh: Mesh,
-    num_corrupted: Arc<AtomicUsize>,
-}
-
-impl CorruptingProxy {
-    const UPSTREAM: u16 = 7;
-
-    async fn relay(self, incoming: IncomingStream) {
-        let IncomingStream {
-            context,
-            body,
-            acceptor,
-            ..
-        } = incoming;
-        let mesh = &self.mesh;
-        let endpoint = endpoints::worker_kv(Self::UPSTREAM);
-        let opening = mesh.open(mesh.node(), mesh.incarnation(), &endpoint, context, body);
-        let mut producer = opening.await.expect("accepted");
-        let (tx, mut rx) = acceptor.accept(producer.reply).expect("connected");
-
-        let downstream = async {
-            while let Some(Ok(frame)) = producer.rx.recv().await {
-                let mut message: ProducerMsg = starling_codec::decode(&frame).expect("decodes");
-                if let ProducerMsg::Blocks(_, blocks) = &mut message {
-                    for block in blocks {
-                        block.checksum = block.checksum.map(|checksum| !checksum);
-                        self.num_corrupted.fetch_add(1, Ordering::Relaxed);
-                    }
-                }
-                let frame = rmp_serde::to_vec(&message).expect("encodes");
-                tx.try_send(frame.into()).ok();
-            }
-        };
-        let upstream = async {
-            while let Some(Ok(frame)) = rx.recv().await {
-                producer.tx.try_send(frame).ok();
-            }
-        };
-        futures::join!(downstream, upstream);
-    }
-}
-
-impl StreamHandler for CorruptingProxy {
-    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        self.clone().relay(incoming).boxed()
-    }
+/// Replaces the first checksum of `slice`, whose fields are private.
+fn corrupt_checksum(slice: &mut ReadySlice) {
+    let mut fields = serde_json::to_value(&*slice).expect("encodes");
+    fields["checksums"]["Full"][0] = json!(0);
+    *slice = serde_json::from_value(fields).expect("decodes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -218,114 +174,144 @@ async fn blocks_that_fail_their_checksum_are_recomputed() {
     let spec = long_spec(7, 700, "corrupt");
     count_prefilled(&harness, 0, spec.clone(), false).await;
 
-    let proxy = CorruptingProxy {
-        mesh: harness.mesh.clone(),
-        num_corrupted: Arc::default(),
-    };
-    let registry = harness.mesh.endpoints();
-    let producer = registry.get(&endpoints::worker_kv(0)).expect("served");
-    registry.serve(endpoints::worker_kv(CorruptingProxy::UPSTREAM), producer);
-    registry.serve(endpoints::worker_kv(0), Arc::new(proxy.clone()));
+    let num_corrupted = Arc::new(AtomicUsize::new(0));
+    let counter = num_corrupted.clone();
+    let _relay = Relay::install(
+        &harness.mesh,
+        &endpoints::worker_kv(0),
+        move |_, message| {
+            if let Message::Sender(message) = message
+                && let SenderMsg::Ready { slice, .. } = &mut **message
+            {
+                corrupt_checksum(slice);
+                counter.fetch_add(1, Ordering::Relaxed);
+            }
+            Fault::None
+        },
+    );
 
     assert_eq!(count_prefilled(&harness, 1, spec, true).await, 700);
-    assert_ne!(proxy.num_corrupted.load(Ordering::Relaxed), 0);
+    assert_ne!(num_corrupted.load(Ordering::Relaxed), 0);
 
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }
 
-/// Accepts every KV transfer request and advertises the given KV pool.
-struct StubProducer(RegionDescriptor);
+/// Pulls eight blocks of request 1 into `kv`.
+async fn pull(
+    kv: &Arc<KvPoolHandle>,
+    sender: &TransferPeer,
+    timeout: Option<Duration>,
+) -> (Option<BlockGuard>, TransferOutcome) {
+    let reservation = kv.engine.reserve_blocks(Vec::new(), Arc::default(), 8);
+    let reserved = reservation.await.unwrap().unwrap().reserved;
 
-impl StreamHandler for StubProducer {
-    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        let opened = KvTransferAccepted {
-            lease_id: ProducerLeaseId(1),
-            memory: self.0.clone(),
-            kv_layout: None,
-        };
-        async move {
-            let reply = rmp_serde::to_vec(&opened).expect("encodes");
-            let Some((_tx, mut rx)) = incoming.acceptor.accept(reply.into()) else {
-                return;
-            };
-            while rx.recv().await.is_some_and(|message| message.is_ok()) {}
-        }
-        .boxed()
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pull_deadline_covers_connection_setup() {
-    let harness = TestNode::with_model("policy-way", simulated_model(), 1).await;
-    let kv = harness.node.workers()[0].kv_pool.get().expect("KV pool");
-
-    // The kernel accepts the connection, but the listener never responds.
-    let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
-    let address = listener.local_addr().expect("bound").to_string();
-    let fabric = Fabric::start(FabricConfig::new(
-        HostId(rand::random()),
-        GrantToken(rand::random()),
-    ))
-    .expect("started");
-    let region = fabric
-        .register(&Region::private(4_096).expect("memory"))
-        .expect("registered");
-    let offers = vec![TransportOffer {
-        kind: TransportKind::Tcp,
-        address,
-    }];
-    let memory = RegionDescriptor {
-        offers,
-        ..fabric
-            .describe(region, kv.pool.layout_digest)
-            .expect("described")
-    };
-
-    harness
-        .mesh
-        .endpoints()
-        .serve(endpoints::worker_kv(7), Arc::new(StubProducer(memory)));
-
-    let worker = WorkerId {
-        node: harness.mesh.node().clone(),
-        index: 7,
-    };
-    let incarnation = harness.mesh.incarnation();
     let source = KvSource {
-        worker,
-        incarnation,
+        worker: sender.worker.clone(),
+        incarnation: sender.incarnation,
         compute: false,
-        blocks: BLOCKS,
+        blocks: 8,
         host: 0,
         disk: 0,
         read_ms: 0,
         path: None,
     };
-    let spec = long_spec(8, 700, "way");
-    let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
-    let job = PullRequest {
-        mesh: &harness.mesh,
-        kv: &kv,
+    let request = PullRequest {
+        kv,
         source: &source,
-        spec: &spec,
-        context: &context,
+        spec: &long_spec(8, 700, "pull"),
+        context: &new_context(1),
         first_block: 0,
-        max_blocks: BLOCKS as usize,
+        max_blocks: 8,
         migrating_attempt: None,
         choice: Some(0),
-        deadline: Some(Instant::now() + Duration::from_millis(250)),
+        deadline: timeout.map(|timeout| Instant::now() + timeout),
     };
-    let reserved = BlockGuard::new(Vec::new(), &kv.engine.release_queue);
+    let pulling = Box::pin(pull_blocks(&request, reserved, drop));
+    with_timeout("the pull ends", pulling).await
+}
 
-    let (_, outcome) = with_timeout("the pull ends", pull_blocks(&job, reserved, |_| ())).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_pull_keeps_the_blocks_before_the_first_gap() {
+    let harness = TestNode::with_model("policy-gap", simulated_model(), 1).await;
+    let kv = kv_pool(&harness, 0);
+    let pool = kv.endpoint.cache.pool.as_ref().expect("a pool");
+    let options = CacheOptions {
+        block_bytes: pool.block_bytes,
+        format: pool_format(&kv),
+        is_pool: true,
+    };
+    let sender = TestCache::start(&harness, 10, options);
+
+    // The third of four slices is lost, and the stream breaks when the others have arrived.
+    let num_fetched = AtomicUsize::new(0);
+    let _relay = sender.install_relay(move |_, message| {
+        if let Message::Sender(message) = &*message
+            && let SenderMsg::Ready { slice, .. } = &**message
+            && slice.slice.parts().any(|(_, block)| block.end == 5)
+        {
+            return Fault::Drop;
+        }
+        if matches!(message, Message::Receiver(ReceiverMsg::Fetched(_)))
+            && num_fetched.fetch_add(1, Ordering::SeqCst) == 2
+        {
+            return Fault::Cut;
+        }
+        Fault::None
+    });
+
+    let (blocks, outcome) = pull(&kv, &sender.peer, None).await;
+    let blocks = blocks.expect("a prefix");
     assert_eq!(
-        (outcome, lease_counts(&harness)),
-        (TransferOutcome::TimedOut, (0, 0)),
+        (outcome, blocks.block_ids().len()),
+        (TransferOutcome::PeerLost, 4)
+    );
+    for (index, id) in blocks.block_ids().iter().enumerate() {
+        let expected = block_contents(RequestId(1), index, pool.block_bytes);
+        assert!(read_block(pool, id.0) == expected, "block {index} is wrong");
+    }
+
+    drop(blocks);
+    sender.wait_until_released().await;
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pull_deadline_covers_connection_setup() {
+    let nodes = Box::pin(TransferNodes::start("policy-connect", TransportKind::Tcp)).await;
+    let sender = kv_pool(&nodes.sender, 0);
+
+    // The kernel accepts the connection, but the listener never responds.
+    let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
+    sender.agent.tcp_offer.send_modify(|offer| {
+        offer.as_mut().expect("the agent listens").address = listener.local_addr().expect("bound");
+    });
+
+    let timeout = Some(Duration::from_millis(250));
+    let (_, outcome) = pull(&kv_pool(&nodes.receiver, 0), &sender.peer_id, timeout).await;
+    assert_eq!(
+        (outcome, num_outbound_transfers(&nodes.sender)),
+        (TransferOutcome::TimedOut, 0),
         "the pull times out before the transport fails"
     );
 
-    harness.mesh.endpoints().remove(&endpoints::worker_kv(7));
+    wait_until_released(&nodes.receiver).await;
+    nodes.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pull_deadline_covers_an_unanswered_request() {
+    let harness = TestNode::with_model("policy-open", simulated_model(), 2).await;
+    let _relay = Relay::install(&harness.mesh, &endpoints::worker_kv(0), |_, _| {
+        Fault::freeze()
+    });
+
+    let sender = kv_pool(&harness, 0);
+    let timeout = Some(Duration::from_millis(250));
+    let (_, outcome) = pull(&kv_pool(&harness, 1), &sender.peer_id, timeout).await;
+    assert_eq!(outcome, TransferOutcome::TimedOut);
+
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }
