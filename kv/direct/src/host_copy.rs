@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use starling_kv_transport::{
     CacheLayout, CopyList, DeviceError, EngineCache, HostDevice, JobPriority, MAX_BATCH_COPIES,
-    Memory, Region, Segment, SlicedJob, Stream,
+    Memory, Region, Segment, SlicedJob, Stream, TurnOutcome,
 };
 
 use crate::buffer::SLOT_BYTES;
@@ -128,7 +128,8 @@ impl HostPath {
         for (index, rank) in self.cache.ranks.iter().enumerate() {
             let mut stream = rank.device.create_stream()?;
             let mut job = RankJob::new(&shared, index);
-            while job.copy_slice(&mut stream) {}
+            rank.wait_for_step(shared.copy.step)?;
+            while job.copy_slice(&mut stream) != TurnOutcome::Ended {}
         }
         shared.result()
     }
@@ -248,6 +249,7 @@ impl Drop for SharedCopy {
 struct RankJob {
     shared: Arc<SharedCopy>,
     rank: usize,
+    first_turn_at: Option<Instant>,
     /// Leading blocks that have been copied and verified.
     num_copied: usize,
     busy_time: Duration,
@@ -258,6 +260,7 @@ impl RankJob {
         Self {
             shared: shared.clone(),
             rank,
+            first_turn_at: None,
             num_copied: 0,
             busy_time: Duration::ZERO,
         }
@@ -267,17 +270,17 @@ impl RankJob {
         self.num_copied == self.shared.copy.blocks.len()
     }
 
-    fn try_copy_slice(&mut self, stream: &mut Stream) -> Result<(), DirectError> {
+    fn try_copy_slice(&mut self, stream: &mut Stream) -> Result<TurnOutcome, DirectError> {
         self.shared.result()?;
         let SharedCopy { path, copy, .. } = &*self.shared;
         let rank = &path.cache.ranks[self.rank];
 
-        if self.num_copied == 0 {
-            if matches!(copy.kind, CopyKind::BackgroundSave { start_by } if Instant::now() > start_by)
-            {
-                return Err(DirectError::Late);
-            }
-            rank.wait_for_step(copy.step)?;
+        let first_turn_at = *self.first_turn_at.get_or_insert_with(Instant::now);
+        if matches!(copy.kind, CopyKind::BackgroundSave { start_by } if first_turn_at > start_by) {
+            return Err(DirectError::Late);
+        }
+        if self.num_copied == 0 && !rank.has_finished_step(copy.step, first_turn_at)? {
+            return Ok(TurnOutcome::NotReady);
         }
 
         let started_at = Instant::now();
@@ -293,7 +296,11 @@ impl RankJob {
 
         self.num_copied += num_blocks;
         self.busy_time += started_at.elapsed();
-        Ok(())
+        Ok(if self.is_complete() {
+            TurnOutcome::Ended
+        } else {
+            TurnOutcome::Copied
+        })
     }
 
     /// Returns the number of blocks in the next slice, and this rank's pages of them.
@@ -332,12 +339,11 @@ impl RankJob {
 }
 
 impl SlicedJob for RankJob {
-    fn copy_slice(&mut self, stream: &mut Stream) -> bool {
-        if let Err(error) = self.try_copy_slice(stream) {
+    fn copy_slice(&mut self, stream: &mut Stream) -> TurnOutcome {
+        self.try_copy_slice(stream).unwrap_or_else(|error| {
             self.shared.error.get_or_init(|| error);
-            return false;
-        }
-        !self.is_complete()
+            TurnOutcome::Ended
+        })
     }
 }
 

@@ -24,7 +24,7 @@ pub use device::{
 };
 pub use engine_cache::{
     BlockPosition, CacheLayout, EngineBlock, EngineCache, HeldBlocks, JobPriority, JobQueue,
-    MAX_BLOCK_BYTES, Pool, Rank, Segment, SlicedJob, TRAILER_BYTES, TRAILER_CHECKSUM,
+    MAX_BLOCK_BYTES, Pool, Rank, Segment, SlicedJob, TRAILER_BYTES, TRAILER_CHECKSUM, TurnOutcome,
 };
 pub use error::RegionError;
 pub use kind::TransportKind;

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
@@ -9,11 +10,24 @@ use crate::device::Stream;
 
 /// Background jobs get every so many turns at least, because they hold the engine's blocks.
 const BACKGROUND_TURN_INTERVAL: u64 = 8;
+/// The pause when no job is ready.
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
+
+/// What a job has done with its turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TurnOutcome {
+    /// It has copied a slice, and has more.
+    Copied,
+    /// It waits for the engine. The job must limit that wait itself.
+    NotReady,
+    /// It has finished or failed.
+    Ended,
+}
 
 /// Copies that run one slice at a time. Dropping an unfinished job fails it.
 pub trait SlicedJob: Send {
-    /// Copies the next slice, and returns whether another follows.
-    fn copy_slice(&mut self, stream: &mut Stream) -> bool;
+    /// Copies the next slice if that is possible now.
+    fn copy_slice(&mut self, stream: &mut Stream) -> TurnOutcome;
 }
 
 /// Decides which job copies the next slice.
@@ -74,7 +88,7 @@ impl JobQueue {
         drop(state);
     }
 
-    /// Returns the number of slices copied so far, or `None` if there is no job.
+    /// Returns the number of turns so far, or `None` if there is no job.
     pub fn progress(&self) -> Option<u64> {
         let state = self.state.lock();
         let num_jobs = state.num_running + state.foreground.len() + state.background.len();
@@ -83,15 +97,26 @@ impl JobQueue {
 
     /// Runs jobs on the calling thread until [`JobQueue::interrupt`] is called with `is_stopped`.
     pub fn serve(&self, stream: &mut Stream, is_stopped: &AtomicBool) {
+        let mut num_idle_turns = 0;
         while let Some((mut job, priority)) = self.wait_for_job(is_stopped) {
             let _turn = Turn(self);
-            let has_more = job.copy_slice(stream);
+            let outcome = job.copy_slice(stream);
 
             let mut state = self.state.lock();
             match priority {
-                _ if !has_more || state.is_closed => {}
+                _ if outcome == TurnOutcome::Ended || state.is_closed => {}
                 JobPriority::Foreground => state.foreground.push_back(job),
                 JobPriority::Background => state.background.push_front(job),
+            }
+
+            num_idle_turns = if outcome == TurnOutcome::NotReady {
+                num_idle_turns + 1
+            } else {
+                0
+            };
+            if num_idle_turns > state.foreground.len() as u64 + BACKGROUND_TURN_INTERVAL {
+                num_idle_turns = 0;
+                self.changed.wait_for(&mut state, POLL_INTERVAL);
             }
         }
     }
@@ -144,10 +169,14 @@ mod tests {
     }
 
     impl SlicedJob for NamedJob {
-        fn copy_slice(&mut self, _: &mut Stream) -> bool {
+        fn copy_slice(&mut self, _: &mut Stream) -> TurnOutcome {
             self.turns.send(self.name).unwrap();
             self.num_slices -= 1;
-            self.num_slices > 0
+            match (self.num_slices, self.name) {
+                (0, _) => TurnOutcome::Ended,
+                (_, '?') => TurnOutcome::NotReady,
+                _ => TurnOutcome::Copied,
+            }
         }
     }
 
@@ -189,6 +218,15 @@ mod tests {
             ('F', 9, Foreground),
         ];
         assert_eq!(order_of_turns(&JobQueue::default(), &jobs), "aFFFFFFFaFFab");
+    }
+
+    #[test]
+    fn job_that_waits_for_the_engine_lets_the_others_run() {
+        let jobs = [('?', 14, Foreground), ('F', 2, Foreground)];
+        assert_eq!(
+            order_of_turns(&JobQueue::default(), &jobs),
+            "?F?F????????????"
+        );
     }
 
     #[test]

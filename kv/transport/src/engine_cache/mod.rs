@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub use job_queue::{JobPriority, JobQueue, SlicedJob};
+pub use job_queue::{JobPriority, JobQueue, SlicedJob, TurnOutcome};
 pub use pool::{MAX_BLOCK_BYTES, Pool, TRAILER_BYTES, TRAILER_CHECKSUM};
 use serde::{Deserialize, Serialize};
 
@@ -101,20 +101,30 @@ pub struct Rank {
 }
 
 impl Rank {
+    /// Returns whether the device has finished the engine's `step`. Fails if it has not, and
+    /// `waiting_since` is too long ago.
+    pub fn has_finished_step(
+        &self,
+        step: u64,
+        waiting_since: Instant,
+    ) -> Result<bool, DeviceError> {
+        let Some(index) = step.checked_rem(self.step_events.len() as u64) else {
+            return Ok(true);
+        };
+
+        match self.step_events[index as usize].is_complete()? {
+            false if waiting_since.elapsed() >= STEP_TIMEOUT => Err(DeviceError::StepTimeout),
+            is_complete => Ok(is_complete),
+        }
+    }
+
     /// Blocks until the device has finished the engine's `step`.
     ///
     /// Polls, because a stream that waits for the event of a dead process could wait forever.
     pub fn wait_for_step(&self, step: u64) -> Result<(), DeviceError> {
-        let Some(index) = step.checked_rem(self.step_events.len() as u64) else {
-            return Ok(());
-        };
-
-        let deadline = Instant::now() + STEP_TIMEOUT;
+        let since = Instant::now();
         let mut interval = MIN_STEP_POLL_INTERVAL;
-        while !self.step_events[index as usize].is_complete()? {
-            if Instant::now() >= deadline {
-                return Err(DeviceError::StepTimeout);
-            }
+        while !self.has_finished_step(step, since)? {
             #[allow(clippy::disallowed_methods, reason = "this is not a runtime thread")]
             std::thread::sleep(interval);
             interval = MAX_STEP_POLL_INTERVAL.min(2 * interval);

@@ -7,7 +7,7 @@ use starling_kv_direct::DirectError;
 use starling_kv_transport::{EngineCache, JobQueue};
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Exceeds a slice's wait for the engine's step.
+/// A slice normally takes about a millisecond.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// A longer gap between two checks is a pause of this process, which is no fault of the device.
 const MAX_CHECK_GAP: Duration = Duration::from_secs(2);
@@ -15,7 +15,7 @@ const MAX_CHECK_GAP: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Default)]
 struct RankProgress {
     /// See [`JobQueue::progress`].
-    num_slices: Option<u64>,
+    num_turns: Option<u64>,
     stalled_for: Duration,
 }
 
@@ -45,8 +45,8 @@ impl CopyWatchdog {
         self.checked_at = now;
 
         for (rank, queue) in self.ranks.iter_mut().zip(&cache.host_jobs) {
-            let previous = std::mem::replace(&mut rank.num_slices, queue.progress());
-            if previous.is_some() && previous == rank.num_slices {
+            let previous = std::mem::replace(&mut rank.num_turns, queue.progress());
+            if previous.is_some() && previous == rank.num_turns {
                 rank.stalled_for += elapsed.min(MAX_CHECK_GAP);
             } else {
                 rank.stalled_for = Duration::ZERO;
