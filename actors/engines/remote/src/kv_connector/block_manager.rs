@@ -19,7 +19,7 @@ use super::block_copier::{BlockCopier, BlockMapping, EnginePart, is_intact};
 use super::block_table::{BlockTable, SequenceBlock};
 use super::connection::{Job, JobKind};
 use super::copy_thread::CopyThread;
-use super::copy_watchdog::{CHECK_INTERVAL, CopyWatchdog};
+use super::copy_watchdog::CopyWatchdog;
 use super::host_cache::HostCache;
 
 /// Time limit for reading a load's blocks: a base and an allowance per block. Both are less than the
@@ -337,9 +337,8 @@ impl BlockManager {
             .filter(|sequence| sequence.is_copying)
         {
             let current = sequence.current_job.upgrade();
-            let jobs = current.iter().chain(&sequence.jobs);
-            for job in jobs.filter(|job| now >= job.received_at + CHECK_INTERVAL) {
-                job.keep_alive();
+            for job in current.iter().chain(&sequence.jobs) {
+                job.keep_alive_if_due();
             }
         }
         Ok(())

@@ -27,6 +27,7 @@ use crate::engine::{ConnectorParams, RemoteEngine};
 /// Limit on unfinished jobs, which bounds all queues of the connector. The Python side's
 /// `MAX_JOBS` is lower.
 const MAX_JOBS: usize = 4_096;
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The engine at the other end of a connection.
@@ -167,6 +168,16 @@ impl Job {
     /// Returns false once only a stuck copy holds the job.
     pub(super) fn is_kept_alive(&self) -> bool {
         self.kept_alive_at.lock().elapsed() < KEEP_ALIVE_TIMEOUT
+    }
+
+    /// Restarts the engine's timeout for a job that waits for its turn. Skips that if the socket is
+    /// filling up, as it could with hundreds of jobs.
+    pub(super) fn keep_alive_if_due(&self) {
+        let is_due = self.kept_alive_at.lock().elapsed() >= KEEP_ALIVE_INTERVAL;
+        let mut fds = [PollFd::new(&self.connection.stream, PollFlags::OUT)];
+        if is_due && poll(&mut fds, Some(&Timespec::default())) == Ok(1) {
+            self.keep_alive();
+        }
     }
 
     /// Offers the engine a shorter prefix, for the case that this load fails.

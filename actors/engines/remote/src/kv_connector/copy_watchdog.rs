@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use starling_kv_direct::DirectError;
 use starling_kv_transport::{EngineCache, JobQueue};
 
-pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A slice normally takes about a millisecond.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// A longer gap between two checks is a pause of this process, which is no fault of the device.
