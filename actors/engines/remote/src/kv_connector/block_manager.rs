@@ -15,7 +15,7 @@ use starling_kv_direct::{CopyKind, DirectError};
 use starling_kv_transport::{EngineCache, HeldBlocks};
 use starling_metrics::Metric;
 
-use super::block_copier::{BlockCopier, BlockMapping, EnginePart, is_intact};
+use super::block_copier::{BlockCopier, BlockMapping, EnginePart};
 use super::block_table::{BlockTable, SequenceBlock};
 use super::connection::{Job, JobKind};
 use super::copy_thread::CopyThread;
@@ -432,15 +432,11 @@ impl BlockManager {
 
         self.disk_reads.submit(move || {
             let host = &load.connection.copier.host;
-            let read_block = |(block_id, expected): (&BlockId, &SequenceBlock)| {
+            let read_block = |block_id: &BlockId| {
                 let (_, block) = stream.next_block()?;
-                if !is_intact(&block.bytes, expected.label) {
-                    tracing::warn!("a KV block failed verification; the engine recomputes it");
-                    return None;
-                }
                 host.region.write(host.offset(*block_id), &block.bytes)
             };
-            let num_read = block_ids.iter().zip(&missing).map_while(read_block).count();
+            let num_read = block_ids.iter().map_while(read_block).count();
 
             let result = CopyResult::ReadFromDisk {
                 blocks: missing.into_iter().zip(block_ids).collect(),
