@@ -161,7 +161,7 @@ impl Connection {
                     .to_owned()
             }
             Some(reason) => format!("ucx over RDMA, but {reason}"),
-            None => "ucx, if RDMA connects the two machines".to_owned(),
+            None => "ucx, which takes over if RDMA connects the two machines".to_owned(),
         })
     }
 

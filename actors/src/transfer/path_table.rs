@@ -40,6 +40,8 @@ const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause before a peer is connected again, and the first before a failed path is.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// TCP is the last resort, and cheap to test.
+const MAX_TCP_RETRY_DELAY: Duration = Duration::from_secs(4);
 /// An unused direct path is measured this often. A low estimate would otherwise prevent the transfers that
 /// could correct it.
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(30);
@@ -225,6 +227,14 @@ impl PathTable {
             tracing::info!(%peer, "staging KV blocks in host memory; direct transfers between machines need RDMA and --allow-unencrypted-kv");
         }
 
+        // A failing test of UCX takes longer than a request waits, so TCP serves meanwhile.
+        if let [.., ucx, tcp] = &mut candidates[..]
+            && ucx.kind == TransportKind::Ucx
+            && tcp.kind.is_tcp()
+        {
+            ucx.retry_at += MIN_RETRY_DELAY;
+        }
+
         let mut current: Option<(usize, Arc<Route>)> = None;
         loop {
             let now = Instant::now();
@@ -370,7 +380,12 @@ impl Candidate {
             *self = Self::new(self.kind);
         }
         self.retry_at = Instant::now() + self.retry_delay;
-        self.retry_delay = MAX_RETRY_DELAY.min(2 * self.retry_delay);
+        let max_delay = if self.kind.is_tcp() {
+            MAX_TCP_RETRY_DELAY
+        } else {
+            MAX_RETRY_DELAY
+        };
+        self.retry_delay = max_delay.min(2 * self.retry_delay);
 
         let path = path_label(&connection.devices, self.kind);
         let is_pool = connection.devices.is_pool();

@@ -1,5 +1,6 @@
 //! Runs transfers over the path that is in use for one peer, and tracks its bandwidth.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use futures::future::OptionFuture;
@@ -141,9 +142,14 @@ impl Route {
             let stream = requested.await?;
             transfer.receive(stream, on_event).await
         };
+        let mut failure = self.failure.subscribe();
         let result = tokio::select! {
             biased;
             result = receive => result,
+            // Otherwise each queued slice would wait for a timeout of its own.
+            _ = failure.wait_for(Option::is_some), if self.path.kind().is_tcp() => {
+                Err(ReceiveError::Peer(TransferOutcome::PeerLost))
+            }
             Some(()) = OptionFuture::from(deadline.map(sleep_until)) => {
                 Err(ReceiveError::Peer(TransferOutcome::TimedOut))
             }
@@ -167,12 +173,20 @@ impl Route {
     }
 
     fn record_failure(&self, error: ReceiveError) -> TransferOutcome {
-        tracing::debug!(transport = self.path.label(), %error, "KV transfer failed");
+        tracing::info!(transport = self.path.label(), %error, "KV transfer failed");
         let outcome = error.outcome();
 
-        // A pool's block may have been wrong at the sender, and a TCP client reconnects by itself.
-        let is_bad_block = self.path.devices.is_pool() && error == DirectError::Corrupt.into();
-        if error.is_path_failure() && !is_bad_block && !self.path.kind().is_tcp() {
+        let is_path_failure = match &error {
+            // A pool's block may have been wrong at the sender.
+            ReceiveError::Path(DirectError::Corrupt) => !self.path.devices.is_pool(),
+            // A sender closes the connection when it withdraws a slice, and the client reconnects.
+            ReceiveError::Path(
+                DirectError::Withdrawn
+                | DirectError::Tcp(ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset),
+            ) => false,
+            error => error.is_path_failure(),
+        };
+        if is_path_failure {
             self.failure.send_replace(Some(error));
         }
         outcome

@@ -12,7 +12,7 @@ use tokio_rustls::TlsConnector;
 use twox_hash::XxHash3_64;
 
 use super::socket::{CHUNK_BYTES, Socket, configure, with_timeout};
-use super::{ACCEPTED, TcpOffer};
+use super::{ACCEPTED, TcpOffer, UNKNOWN_TOKEN};
 use crate::error::DirectError;
 use crate::plan::Plan;
 use crate::pool::LockedBlocks;
@@ -116,7 +116,11 @@ async fn connect(offer: &TcpOffer) -> io::Result<Box<dyn Socket>> {
 async fn present(socket: &mut impl Socket, token: Token) -> io::Result<bool> {
     socket.write_all(&token.0).await?;
     socket.flush().await?;
-    Ok(socket.read_u8().await? == ACCEPTED)
+    match socket.read_u8().await? {
+        ACCEPTED => Ok(true),
+        UNKNOWN_TOKEN => Ok(false),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
 }
 
 /// Hashes each chunk while it is in the CPU's cache.

@@ -19,8 +19,8 @@ use tls::TlsCredentials;
 
 use crate::slice::Token;
 
-const ACCEPTED: u8 = 1;
-const UNKNOWN_TOKEN: u8 = 0;
+const ACCEPTED: u8 = b'Y';
+const UNKNOWN_TOKEN: u8 = b'N';
 
 /// How to reach a [`SliceServer`]. It has keys, so it must be sent only over links.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
