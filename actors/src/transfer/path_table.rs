@@ -85,6 +85,12 @@ impl PathTable {
         })
     }
 
+    /// Waits until the local devices have started or failed. Registering a large pool for RDMA takes
+    /// seconds.
+    pub(crate) async fn wait_for_devices(&self) {
+        self.devices.running().await.ok();
+    }
+
     /// Returns the path from `peer`, if one works.
     pub(crate) async fn route_from(self: &Arc<Self>, peer: TransferPeer) -> Option<Arc<Route>> {
         let mut status = self.connect(peer, MAX_PEERS)?;

@@ -16,7 +16,7 @@ use crate::worker::context::WorkerContext;
 
 const MAX_PEERS: usize = 8;
 
-/// The longest that the worker's start is delayed.
+/// The longest that the worker's start is delayed, once its pool can transfer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How much of [`TIMEOUT`] a node that has just started may take to discover its peers.
@@ -39,6 +39,8 @@ fn knows_peers(worker: &WorkerContext, snapshot: &Snapshot) -> bool {
 }
 
 async fn load_shared(worker: Arc<WorkerContext>, kv: Arc<KvPoolHandle>) {
+    kv.endpoint.paths.wait_for_devices().await;
+
     let deadline = Instant::now() + TIMEOUT;
     let mut directory = worker.mesh.watch();
     let discovery = directory.wait_for(|snapshot| knows_peers(&worker, snapshot));
