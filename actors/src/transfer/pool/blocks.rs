@@ -6,7 +6,6 @@ use parking_lot::Mutex;
 use starling_kv_transport::{BlockPosition, EngineBlock, EngineCache, HeldBlocks};
 
 use crate::engine_handle::block_guards::BlockGuard;
-use crate::transfer::sender::SourceItem;
 
 /// Consecutive blocks of a sequence, pinned or reserved.
 #[derive(Debug)]
@@ -39,11 +38,11 @@ impl PoolBlocks {
 pub(super) fn number_batches(
     cache: Arc<EngineCache>,
     mut next_block: usize,
-) -> impl FnMut(BlockGuard) -> SourceItem {
+) -> impl FnMut(BlockGuard) -> Arc<dyn HeldBlocks> {
     move |pins| {
         let first_block = next_block;
         next_block += pins.block_ids().len();
-        SourceItem::Blocks(PoolBlocks::new(&cache, first_block, pins))
+        PoolBlocks::new(&cache, first_block, pins)
     }
 }
 

@@ -90,7 +90,15 @@ fn migrate_out(
         .try_send(EngineCommand::MigrateOut(Box::new(migration)))
         .ok()?;
 
-    let mut blocks = number_batches(kv.endpoint.cache.clone(), next_block);
+    // All batches stay pinned until the end, because a pool cannot evict the parent of a pinned block.
+    let mut pinned = Vec::new();
+    let mut number = number_batches(kv.endpoint.cache.clone(), next_block);
+    let mut blocks = move |pins| {
+        let batch = number(pins);
+        pinned.push(batch.clone());
+        SourceItem::Blocks(batch)
+    };
+
     let to_items = move |update| match update {
         MigrationUpdate::FullBlocks { pins, initial } if initial && cutover.is_some() => {
             vec![blocks(pins), SourceItem::EndOfInitialBlocks]

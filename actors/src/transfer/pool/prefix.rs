@@ -44,12 +44,15 @@ pub(crate) fn cached_blocks(
         .map_ok(move |pins| {
             let cache = &kv.endpoint.cache;
             let first_offloaded = pins.block_ids().len().max(num_at_receiver);
-            let in_pool = SourceItem::Blocks(PoolBlocks::new(cache, 0, pins));
+            let in_pool = PoolBlocks::new(cache, 0, pins) as _;
 
             let offloaded =
                 start_onboarding(&kv, hashes, tokens, first_offloaded, PEER_READ_TIMEOUT);
             let offloaded = offloaded.map(number_batches(cache.clone(), first_offloaded));
-            stream::iter([in_pool]).chain(offloaded).map(Ok)
+            stream::iter([in_pool])
+                .chain(offloaded)
+                .map(SourceItem::Blocks)
+                .map(Ok)
         });
     Some(BlockSource::new(items.try_flatten_stream()))
 }
