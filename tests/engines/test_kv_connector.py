@@ -227,6 +227,12 @@ def test_corrupt_host_blocks_reach_neither_a_peer_nor_its_disk(
         check_output(deployment, 0, salt, target)
     assert target.node.metric("starling_transfer_leases_closed_total", outcome="corrupt") == 1
 
+    wait_until(lambda: "the host cache is corrupt" in source.node.log(), "the source notices")
+    wait_until(lambda: source.node.log().rpartition("is corrupt")[2].count("connector registered"))
+    deployment.wait_ready(source)
+    source.clear_engine_cache()
+    check_output(deployment, 0, salt, source)
+
     keep_only_disk(deployment, target)
     with expect_loads(target, PREFIX_TOKENS):
         check_output(deployment, 0, salt, target)

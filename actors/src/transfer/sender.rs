@@ -4,7 +4,7 @@
 //! A transfer has few slices in flight, and devices and connections serve slices in the order of
 //! their arrival, so concurrent transfers share the bandwidth.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use starling_kv_direct::{
 };
 use starling_kv_transport::{BlockPosition, HeldBlocks, Pool, TransportKind};
 use starling_platform::thread::spawn_blocking;
+use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use super::admission::{Admission, OpenTransfers, TransferKey};
@@ -72,6 +73,8 @@ pub(crate) struct Sender {
     agent: Arc<TransferAgentHandle>,
     devices: Arc<EngineDevices>,
     pub(super) open: Arc<OpenTransfers>,
+    /// Notified when a block of the host cache turns out to have changed since it was saved.
+    pub(crate) corruption: Arc<Notify>,
 }
 
 impl Sender {
@@ -80,6 +83,7 @@ impl Sender {
             agent: agent.clone(),
             devices: devices.clone(),
             open: Arc::default(),
+            corruption: Arc::default(),
         }
     }
 
@@ -199,12 +203,13 @@ impl Sender {
         };
         OutboundTransfer {
             preparer: Arc::new(preparer),
+            corruption: self.corruption.clone(),
             admission: None,
             wanted: HashSet::new(),
             held: Vec::new(),
             queue: VecDeque::new(),
             preparing: FuturesUnordered::new(),
-            announced: HashMap::new(),
+            announced: BTreeMap::new(),
             num_announced: 0,
         }
     }
@@ -229,6 +234,7 @@ type PreparedSlice = Result<(ReadySlice, SliceGuard), DirectError>;
 /// An admitted transfer. Dropping it releases its blocks.
 pub(crate) struct OutboundTransfer {
     preparer: Arc<SlicePreparer>,
+    corruption: Arc<Notify>,
     /// `None` for a probe.
     admission: Option<Admission>,
     /// The blocks that have not been queued yet.
@@ -236,7 +242,7 @@ pub(crate) struct OutboundTransfer {
     held: Vec<Weak<dyn HeldBlocks>>,
     queue: VecDeque<QueuedSlice>,
     preparing: FuturesUnordered<BoxFuture<'static, PreparedSlice>>,
-    announced: HashMap<u64, SliceGuard>,
+    announced: BTreeMap<u64, (Slice, SliceGuard)>,
     num_announced: u64,
 }
 
@@ -267,6 +273,7 @@ impl OutboundTransfer {
                 "KV transfer ended: {}",
                 outcome.label()
             )));
+            self.check_unfetched_slices();
             return outcome;
         }
         tx.end();
@@ -277,6 +284,35 @@ impl OutboundTransfer {
         } else {
             TransferOutcome::Incomplete
         }
+    }
+
+    /// The receiver may have left because of a wrong checksum. Loads do not hash the host cache, so
+    /// this is how the worker learns that its memory is at fault.
+    fn check_unfetched_slices(self) {
+        let Self {
+            preparer,
+            announced,
+            corruption,
+            ..
+        } = self;
+        let Some(pool) = preparer
+            .devices
+            .cache
+            .pool
+            .clone()
+            .filter(|pool| pool.has_trailers)
+        else {
+            return;
+        };
+
+        spawn_blocking(move || {
+            let slices = announced
+                .values()
+                .filter_map(|(slice, _)| preparer.plan.source_extents(slice).ok());
+            if slices.flatten().any(|block| pool.is_corrupt(block)) {
+                corruption.notify_one();
+            }
+        });
     }
 
     async fn run(
@@ -384,13 +420,13 @@ impl OutboundTransfer {
 
         let id = self.num_announced;
         self.num_announced += 1;
-        self.announced.insert(id, guard);
+        self.announced.insert(id, (slice.slice.clone(), guard));
         send(tx, &SenderMsg::Ready { id, slice }).await
     }
 
     /// Releases a fetched slice. Fails if the engine may have reused its blocks.
     fn release(&mut self, id: u64) -> Result<(), TransferOutcome> {
-        let guard = self.announced.remove(&id).ok_or(TransferOutcome::Failed)?;
+        let (_, guard) = self.announced.remove(&id).ok_or(TransferOutcome::Failed)?;
         if guard.blocks.is_some_and(|blocks| !blocks.is_held()) {
             return Err(TransferOutcome::Expired);
         }

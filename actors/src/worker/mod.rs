@@ -108,6 +108,8 @@ pub(crate) enum WorkerMsg {
     Engine(EngineLoopEvent),
     /// The engine thread has stopped making progress.
     Stalled,
+    /// A block of the host cache does not match its checksum.
+    HostCacheCorrupt,
     /// The first measurement of the engine's speed has ended.
     Calibrated,
     /// The peers' shared prefixes have been loaded.
@@ -152,7 +154,7 @@ impl WorkerResources {
         }
     }
 
-    fn set_kv_pool(&mut self, info: KvPoolInfo) {
+    fn set_kv_pool(&mut self, info: KvPoolInfo, myself: ActorRef<WorkerMsg>) {
         let block_bytes = info.memory.block_bytes;
         let pool = Pool {
             region: info.memory.region.clone(),
@@ -174,6 +176,12 @@ impl WorkerResources {
         let worker = &self.routing_guard.0;
         let (endpoint, guard) =
             CacheEndpoint::start(self.peer_id(), &worker.pool_actors, Arc::new(cache), format);
+        let corruption = endpoint.sender.corruption.clone();
+        self.engine.tasks.spawn(async move {
+            corruption.notified().await;
+            myself.send_message(WorkerMsg::HostCacheCorrupt).ok();
+        });
+
         let handle = KvPoolHandle::new(info, self.engine.clone(), endpoint, worker.agent.clone());
         self._kv_pool = Some((worker.kv_pool.install(Arc::new(handle)), guard));
     }
@@ -329,7 +337,7 @@ impl Actor for Worker {
 
         match message {
             WorkerMsg::Engine(EngineLoopEvent::KvPool(pool)) => {
-                state.set_kv_pool(*pool);
+                state.set_kv_pool(*pool, myself);
                 Ok(())
             }
             WorkerMsg::Engine(EngineLoopEvent::EngineCache(cache)) => {
@@ -353,6 +361,10 @@ impl Actor for Worker {
                 state.is_warming_cache = false;
                 state.finish_warmup_if_idle();
                 Ok(())
+            }
+            // The restart replaces the host cache.
+            WorkerMsg::HostCacheCorrupt => {
+                Err("the host cache is corrupt; check this machine's memory".into())
             }
             WorkerMsg::Stalled => {
                 worker.model.recover_from_stall();

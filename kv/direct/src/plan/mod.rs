@@ -289,7 +289,7 @@ impl Plan {
     }
 
     /// Lists the pages of `slice` in the sender's memory.
-    pub(crate) fn source_extents(&self, slice: &Slice) -> Result<Vec<Extent>, DirectError> {
+    pub fn source_extents(&self, slice: &Slice) -> Result<Vec<Extent>, DirectError> {
         self.extents(
             slice,
             |block| Some(&block.ids),

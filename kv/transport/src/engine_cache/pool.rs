@@ -40,6 +40,13 @@ impl Pool {
         (Extent { len, ..block }, Some(trailer))
     }
 
+    /// Hashes `block`, and returns whether it has changed since its trailer was written.
+    pub fn is_corrupt(&self, block: Extent) -> bool {
+        let (payload, trailer) = self.split_block(block);
+        trailer.is_some()
+            && self.region.checksum(payload.offset, payload.len.into()) != self.checksum(block)
+    }
+
     /// Returns the checksum that a copy of `block` must have, or `None` if it is out of bounds.
     pub fn checksum(&self, block: Extent) -> Option<u64> {
         let (_, Some(trailer)) = self.split_block(block) else {
