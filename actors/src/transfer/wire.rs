@@ -1,6 +1,7 @@
 //! Control messages of transfers, on authenticated streams that the receiver opens.
 //!
 //! The encoding is MessagePack. New fields must be appended and have a default.
+//! An unknown variant ends its transfer, so a new one needs a field in [`Offer`] that announces it.
 
 use std::time::Duration;
 
