@@ -9,7 +9,7 @@ use crate::bindings::*;
 use crate::exit_barrier::ExitGuard;
 use crate::library::{Library, UcxError};
 
-pub(crate) const UCS_ERR_INVALID_PARAM: ucs_status_t = -5;
+const UCS_ERR_INVALID_PARAM: ucs_status_t = -5;
 
 /// Where registered memory is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,6 +77,7 @@ impl Context {
         // SAFETY: all-zero is a valid value for this C struct.
         let mut params: ucp_params_t = unsafe { zeroed() };
         params.field_mask = UCP_PARAM_FIELD_FEATURES | UCP_PARAM_FIELD_MT_WORKERS_SHARED;
+        // Without RDMA, UCX emulates reads over the lane for active messages.
         params.features = UCP_FEATURE_RMA | UCP_FEATURE_AM | UCP_FEATURE_WAKEUP;
         params.mt_workers_shared = 1;
 

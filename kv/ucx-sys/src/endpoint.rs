@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use crate::bindings::*;
 use crate::context::MemoryRegistration;
 use crate::library::UcxError;
-use crate::worker::{ACTIVE_MESSAGE_ID, Inner as Worker};
+use crate::worker::Inner as Worker;
 
 /// Maximum wait for a forced endpoint close, which normally completes immediately.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -108,57 +108,9 @@ impl Endpoint {
             raw,
         })
     }
-
-    /// Sends an active message to the peer's [`crate::Worker::on_message`] handler. The header is
-    /// `'static` because UCX may read it after the request is dropped.
-    ///
-    /// # Safety
-    /// `src` must be readable for `len` bytes until the request completes or the worker is
-    /// destroyed.
-    pub unsafe fn send(
-        &self,
-        header: &'static [u8],
-        src: *const u8,
-        len: usize,
-    ) -> Result<Request, UcxError> {
-        let mut params = default_params();
-        params.op_attr_mask = UCP_OP_ATTR_FIELD_FLAGS;
-        // Force an eager send. With the rendezvous protocol the peer fetches the payload later, and
-        // the request hangs if the peer dies first.
-        params.flags = UCP_AM_SEND_FLAG_EAGER;
-
-        let api = &self.inner.worker.library().api;
-        // SAFETY: the endpoint and parameters are valid, the header is static, and the caller
-        // guarantees the buffer.
-        let status_ptr = unsafe {
-            (api.ucp_am_send_nbx)(
-                self.inner.raw,
-                ACTIVE_MESSAGE_ID,
-                header.as_ptr().cast(),
-                header.len(),
-                src.cast(),
-                len,
-                &raw const params,
-            )
-        };
-        self.inner.wrap_request("send", status_ptr)
-    }
 }
 
 impl Inner {
-    fn wrap_request(
-        self: &Rc<Self>,
-        call: &'static str,
-        status_ptr: ucs_status_ptr_t,
-    ) -> Result<Request, UcxError> {
-        let pending = self.worker.library().decode_status_ptr(call, status_ptr)?;
-        Ok(Request {
-            endpoint: Rc::clone(self),
-            call,
-            pending: Cell::new(pending),
-        })
-    }
-
     fn close(&self) {
         let library = self.worker.library();
         let mut params = default_params();
@@ -213,7 +165,7 @@ impl RemoteKey {
         src: u64,
         registration: Option<&MemoryRegistration>,
     ) -> Result<Request, UcxError> {
-        let api = &self.endpoint.worker.library().api;
+        let library = self.endpoint.worker.library();
         let mut params = default_params();
         if let Some(memory) = registration {
             params.op_attr_mask = UCP_OP_ATTR_FIELD_MEMH | UCP_OP_ATTR_FIELD_MEMORY_TYPE;
@@ -223,7 +175,7 @@ impl RemoteKey {
 
         // SAFETY: the key belongs to this live endpoint, and the caller guarantees the buffer.
         let status_ptr = unsafe {
-            (api.ucp_get_nbx)(
+            (library.api.ucp_get_nbx)(
                 self.endpoint.raw,
                 dst.cast(),
                 len,
@@ -232,17 +184,19 @@ impl RemoteKey {
                 &raw const params,
             )
         };
-        self.endpoint.wrap_request("get", status_ptr)
+        Ok(Request {
+            endpoint: Rc::clone(&self.endpoint),
+            pending: Cell::new(library.decode_status_ptr("get", status_ptr)?),
+        })
     }
 }
 
-/// A non-blocking operation. Dropping does not cancel it: UCX uses the buffer until completion or
+/// A non-blocking read. Dropping does not cancel it: UCX uses the buffer until completion or
 /// until the worker is destroyed.
 #[derive(Debug)]
 #[must_use = "the operation may still be in flight"]
 pub struct Request {
     endpoint: Rc<Inner>,
-    call: &'static str,
     pending: Cell<Option<ucs_status_ptr_t>>,
 }
 
@@ -254,7 +208,7 @@ impl Request {
         };
         let library = self.endpoint.worker.library();
         // SAFETY: a pending request has not been freed.
-        match unsafe { library.is_complete(self.call, request) } {
+        match unsafe { library.is_complete("get", request) } {
             Ok(false) => Ok(false),
             result => {
                 self.free();

@@ -2,64 +2,16 @@
 //!
 //! Workers are not `Send`, which allows UCX's fastest thread mode.
 
-use std::cell::OnceCell;
-use std::ffi::{c_uint, c_void};
 use std::mem::zeroed;
 use std::os::fd::{BorrowedFd, RawFd};
+use std::ptr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::{fmt, ptr, slice};
 
 use crate::bindings::*;
-use crate::context::{Context, UCS_ERR_INVALID_PARAM};
+use crate::context::Context;
 use crate::endpoint::Endpoint;
 use crate::library::{Library, UcxError};
-
-/// The only active message ID that this crate uses.
-pub(crate) const ACTIVE_MESSAGE_ID: c_uint = 1;
-
-type MessageCallback = dyn Fn(&[u8], &[u8]);
-
-/// Receives each message's header and payload.
-struct MessageHandler(Box<MessageCallback>);
-
-impl fmt::Debug for MessageHandler {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("MessageHandler")
-    }
-}
-
-/// Active message callback. Runs on the worker's thread, inside `ucp_worker_progress`.
-unsafe extern "C" fn on_message(
-    handler: *mut c_void,
-    header: *const c_void,
-    header_length: usize,
-    data: *mut c_void,
-    length: usize,
-    param: *const ucp_am_recv_param_t,
-) -> ucs_status_t {
-    // SAFETY: UCX passes a valid `param`.
-    let is_rendezvous = unsafe { (*param).recv_attr } & UCP_AM_RECV_ATTR_FLAG_RNDV != 0;
-
-    let bytes = |start: *const c_void, len: usize| match len {
-        0 => [].as_slice(),
-        // SAFETY: UCX provides `len` bytes that are valid during this callback.
-        _ => unsafe { slice::from_raw_parts(start.cast::<u8>(), len) },
-    };
-
-    // For rendezvous messages, `data` is not the payload. This crate sends only eager messages.
-    let data = if is_rendezvous {
-        [].as_slice()
-    } else {
-        bytes(data, length)
-    };
-
-    // SAFETY: the argument points to the worker's handler, which is immutable and outlives the
-    // worker.
-    let MessageHandler(callback) = unsafe { &*handler.cast::<MessageHandler>() };
-    callback(bytes(header, header_length), data);
-    UCS_OK
-}
 
 /// A UCP progress engine, bound to the thread that created it.
 #[derive(Debug)]
@@ -73,8 +25,6 @@ pub(crate) struct Inner {
     pub(crate) context: Arc<Context>,
     pub(crate) raw: ucp_worker_h,
     event_fd: RawFd,
-    /// Boxed because UCX holds a pointer to it. Dropped after the worker is destroyed.
-    handler: OnceCell<Box<MessageHandler>>,
 }
 
 impl Inner {
@@ -117,7 +67,6 @@ impl Worker {
             context: Arc::clone(context),
             raw,
             event_fd: -1,
-            handler: OnceCell::new(),
         };
         // SAFETY: the worker and out-pointer are valid.
         let status = unsafe { (library.api.ucp_worker_get_efd)(raw, &raw mut inner.event_fd) };
@@ -125,31 +74,6 @@ impl Worker {
 
         Ok(Self {
             inner: Rc::new(inner),
-        })
-    }
-
-    /// Sets the active message handler, at most once per worker. Earlier messages are lost.
-    /// `callback` receives the header and payload inside [`Worker::progress`] and must not re-enter
-    /// it.
-    pub fn on_message(&self, callback: impl Fn(&[u8], &[u8]) + 'static) -> Result<(), UcxError> {
-        let library = self.inner.library();
-        let call = "ucp_worker_set_am_recv_handler";
-        let slot = &self.inner.handler;
-        if slot.get().is_some() {
-            return Err(library.status_error(call, UCS_ERR_INVALID_PARAM));
-        }
-        let handler = slot.get_or_init(|| Box::new(MessageHandler(Box::new(callback))));
-        // SAFETY: all-zero is a valid value for this C struct.
-        let mut params: ucp_am_handler_param_t = unsafe { zeroed() };
-        params.field_mask = UCP_AM_HANDLER_PARAM_FIELD_ID
-            | UCP_AM_HANDLER_PARAM_FIELD_CB
-            | UCP_AM_HANDLER_PARAM_FIELD_ARG;
-        params.id = ACTIVE_MESSAGE_ID;
-        params.cb = Some(on_message);
-        params.arg = ptr::from_ref::<MessageHandler>(handler).cast_mut().cast();
-        // SAFETY: the worker and parameters are valid.
-        library.check(call, unsafe {
-            (library.api.ucp_worker_set_am_recv_handler)(self.inner.raw, &raw const params)
         })
     }
 
