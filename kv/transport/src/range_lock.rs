@@ -8,9 +8,6 @@ use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How often a blocked thread checks for cancellation.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
 /// A set of bytes, stored as sorted, non-empty, non-adjacent ranges.
 #[derive(Debug)]
 pub(crate) struct RangeSet(Vec<Range<u64>>);
@@ -96,33 +93,24 @@ impl RangeLock {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Blocks until no held claim conflicts with `claim`, or until `keep_waiting` fails.
-    pub(crate) fn acquire<E>(
-        &self,
-        claim: &Arc<Claim>,
-        mut keep_waiting: impl FnMut() -> Result<(), E>,
-    ) -> Result<(), E> {
-        loop {
-            let mut state = self.state();
-            if !state.held.iter().any(|held| held.conflicts_with(claim)) {
-                state.held.push(Arc::clone(claim));
-                return Ok(());
-            }
-            state.waiters += 1;
-            state = self
-                .released
-                .wait_timeout(state, CANCEL_POLL_INTERVAL)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
-            state.waiters -= 1;
-            drop(state);
-            keep_waiting()?;
-        }
-    }
+    /// Blocks until no held claim conflicts with `claim`. Returns `false` after `timeout`.
+    pub(crate) fn acquire(&self, claim: &Arc<Claim>, timeout: Duration) -> bool {
+        let has_conflict =
+            |state: &mut LockState| state.held.iter().any(|held| held.conflicts_with(claim));
 
-    #[cfg(test)]
-    pub(crate) fn waiters(&self) -> usize {
-        self.state().waiters
+        let mut state = self.state();
+        state.waiters += 1;
+        let waited = self
+            .released
+            .wait_timeout_while(state, timeout, has_conflict);
+        let (mut state, wait) = waited.unwrap_or_else(PoisonError::into_inner);
+        state.waiters -= 1;
+
+        if wait.timed_out() {
+            return false;
+        }
+        state.held.push(Arc::clone(claim));
+        true
     }
 
     pub(crate) fn release(&self, claim: &Arc<Claim>) {

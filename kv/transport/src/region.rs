@@ -15,7 +15,7 @@ use std::ffi::c_void;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{ptr, slice};
 
 use rustix::{fs, mm};
@@ -152,12 +152,6 @@ impl Region {
         self.map.fd.as_ref().map(AsFd::as_fd)
     }
 
-    /// Number of threads blocked on the range lock.
-    #[cfg(test)]
-    pub(crate) fn lock_waiters(&self) -> usize {
-        self.map.lock.waiters()
-    }
-
     /// The base address, stable while any handle lives. Dereferencing it requires a [`RegionGuard`]
     /// for the range.
     pub fn base(&self) -> *mut u8 {
@@ -185,43 +179,28 @@ impl Region {
         reads: Vec<Range<u64>>,
         writes: Vec<Range<u64>>,
     ) -> Result<RegionGuard, RegionError> {
-        let deadline = Instant::now() + LOCK_TIMEOUT;
-        self.lock_while(reads, writes, || {
-            if Instant::now() < deadline {
-                Ok(())
-            } else {
-                Err(RegionError::Timeout)
-            }
-        })
+        self.lock_within(reads, writes, LOCK_TIMEOUT)
     }
 
-    /// Like [`Region::lock`], but waits until `keep_waiting` fails.
-    pub(crate) fn lock_while(
+    pub(crate) fn lock_within(
         &self,
         reads: Vec<Range<u64>>,
         writes: Vec<Range<u64>>,
-        keep_waiting: impl FnMut() -> Result<(), RegionError>,
+        timeout: Duration,
     ) -> Result<RegionGuard, RegionError> {
         if !self.map.writable && !writes.is_empty() {
             return Err(RegionError::ReadOnly);
         }
 
         let writes = RangeSet::disjoint(writes).ok_or(RegionError::Overlap)?;
-        // Nothing in this process can write to a read-only mapping, so lock all of it and skip
-        // sorting the ranges.
-        let whole = 0..self.map.len as u64;
-        let reads = if self.map.writable {
-            reads
-        } else {
-            vec![whole]
-        };
-
         let claim = Arc::new(Claim {
             reads: RangeSet::union(reads),
             writes,
         });
 
-        self.map.lock.acquire(&claim, keep_waiting)?;
+        if !self.map.lock.acquire(&claim, timeout) {
+            return Err(RegionError::Timeout);
+        }
         Ok(RegionGuard {
             region: self.clone(),
             claim,

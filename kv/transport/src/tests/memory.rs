@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::thread;
+use std::time::Duration;
 
 use proptest::prelude::*;
 
@@ -13,9 +14,7 @@ fn try_lock(
     reads: &[Range<u64>],
     writes: &[Range<u64>],
 ) -> Result<RegionGuard, RegionError> {
-    region.lock_while(reads.to_vec(), writes.to_vec(), || {
-        Err(RegionError::Timeout)
-    })
+    region.lock_within(reads.to_vec(), writes.to_vec(), Duration::ZERO)
 }
 
 #[test]
@@ -42,24 +41,17 @@ fn concurrent_reads_and_writes_never_tear() {
 }
 
 #[test]
-fn guard_lends_only_locked_and_disjoint_ranges() {
+fn guard_lends_only_locked_ranges() {
     let region = Region::private(64).unwrap();
     let mut guard = try_lock(&region, &[0..4, 4..8], &[16..32, 60..70]).unwrap();
-    for mut slice in guard.io_slices_mut(&[24..32, 16..24]).unwrap() {
-        slice.fill(7);
-    }
+    guard.bytes_mut(&(16..32)).unwrap().fill(7);
+
     assert_eq!(guard.bytes(&(16..32)), Some(&[7; 16][..]));
     assert_eq!(guard.bytes(&(0..8)), Some(&[0; 8][..]));
     assert_eq!(guard.bytes(&(0..9)), None, "not locked");
     assert_eq!(guard.bytes(&(60..70)), None, "out of bounds");
-    assert!(
-        guard.io_slices_mut(&[16..25, 24..32]).is_none(),
-        "overlapping"
-    );
-    assert!(
-        guard.io_slices_mut(&[0..8, 16..24]).is_none(),
-        "locked for reading"
-    );
+    assert_eq!(guard.bytes_mut(&(16..33)), None, "not locked");
+    assert_eq!(guard.bytes_mut(&(0..8)), None, "locked for reading");
 }
 
 fn ranges() -> impl Strategy<Value = Vec<Range<u64>>> {
