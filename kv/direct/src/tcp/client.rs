@@ -148,7 +148,7 @@ async fn read_blocks(
             bytes_since_yield += with_timeout(socket.read_exact(chunk))
                 .await
                 .map_err(tcp_error)?;
-            hasher.write(chunk);
+            hash_chunk(&mut hasher, chunk);
         }
 
         with_timeout(socket.read_exact(trailer))
@@ -157,4 +157,10 @@ async fn read_blocks(
         locked.compare(index, hasher.finish())?;
     }
     Ok(())
+}
+
+/// An async function is compiled in the crate that awaits it, which a debug build may not optimize.
+#[inline(never)]
+fn hash_chunk(hasher: &mut XxHash3_64, chunk: &[u8]) {
+    hasher.write(chunk);
 }
