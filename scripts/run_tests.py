@@ -36,8 +36,7 @@ CONCURRENT_PYTEST_SESSIONS = 3
 # The Rust tests that need each prerequisite, as regular expressions for "BINARY_ID TEST". Each must match a test.
 DEPENDENT_TESTS = {
     "UCX": [
-        "^starling-kv-transport tests::ucx",
-        "^starling-kv-transport .*capture_of_ucx",
+        "^starling-kv-direct tests::.*ucx::",
         "^starling-cuda.*over_ucx",
         "::loopback (?!.*missing_library)",
         "::system kv_transfer_faults::ucx_",
@@ -83,7 +82,6 @@ OPTIONAL_IN_CI = {"IPv6"}
 # The only tests that may be marked #[ignore].
 IGNORED = {
     "peer_process": "child process of another test",
-    "consumer_process": "child process of the transport tests",
     "every_planted_bug_is_detected": "needs the patch that `make simulate-bugs` applies",
     "mechanisms_do_no_harm_and_win_their_scenarios": "takes minutes; `make simulate-mechanisms` runs it",
     "join_with_500_workers_of_20_models": "manual benchmark",

@@ -25,6 +25,8 @@ mod pool;
 mod sample;
 mod slice;
 mod tcp;
+#[cfg(test)]
+mod tests;
 mod thread;
 mod topology;
 mod ucx;

@@ -84,3 +84,24 @@ fn enables_tcp(transports: &str) -> bool {
         None => lists_tcp(transports),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tcp_is_refused_in_allow_and_deny_lists() {
+        let config = |transports: &str| UcxConfig {
+            library: None,
+            transports: Some(transports.to_owned()),
+        };
+
+        for transports in ["tcp", "rc,tcp", "\\tcp", "all", "^cma"] {
+            let error = config(transports).open_context(None).err();
+            assert_eq!(error, Some(UcxStartError::OverTcp), "{transports}");
+        }
+        for transports in [DEFAULT_TRANSPORTS, "rc,sm", "^cma,tcp"] {
+            assert_eq!(config(transports).validate(), Ok(()), "{transports}");
+        }
+    }
+}

@@ -8,6 +8,8 @@
 mod client;
 mod server;
 mod socket;
+#[cfg(test)]
+mod tests;
 mod tls;
 
 use std::net::SocketAddr;

@@ -140,6 +140,8 @@ impl CopyQueue for HostDevice {
 
 #[cfg(test)]
 mod tests {
+    use rustix::io::Errno;
+
     use super::*;
 
     #[test]
@@ -149,6 +151,22 @@ mod tests {
         assert_eq!(
             HostDevice::map(fd).unwrap_err(),
             RegionError::Unsealed.into()
+        );
+    }
+
+    #[test]
+    fn peer_can_neither_write_nor_resize_a_reopened_memfd() {
+        let region = Region::shared("pool", 4096).unwrap();
+        let path = format!("/proc/self/fd/{}", region.fd().unwrap().as_raw_fd());
+        let file = fs::open(path, OFlags::RDWR, Mode::empty()).unwrap();
+
+        assert_eq!(rustix::io::write(&file, &[1]), Err(Errno::PERM));
+        for len in [0, 8192] {
+            assert_eq!(fs::ftruncate(&file, len), Err(Errno::PERM));
+        }
+        assert_eq!(
+            HostDevice::map(file).unwrap_err(),
+            RegionError::Os(Errno::PERM).into()
         );
     }
 
