@@ -7,14 +7,16 @@
 use std::env;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, mpsc};
 
 use starling_cuda::{CudaDevice, CudaError};
+use starling_kv_direct::{
+    ConnectionId, CopyKind, Destination, DeviceThread, DirectError, HostBlock, HostCopy,
+    HostCopyThread, HostPath, Plan, ReadySlice,
+};
 use starling_kv_transport::{
-    Access, Batch, CacheLayout, CopyDirection, CopyList, CudaAllocation, DeviceError, EngineCache,
-    Extent, Fabric, FabricConfig, Grant, GrantToken, HostCopier, HostId, MemoryHandle, Page, Rank,
-    Region, TransportKind, page_checksum,
+    Access, CacheLayout, CopyList, CudaAllocation, DeviceError, EngineCache, Extent, MemoryHandle,
+    Pool, Rank, Region, Segment, UcxConfig, page_checksum,
 };
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
@@ -122,16 +124,81 @@ fn host_pool() -> Region {
     Region::shared("host-pool", SIZE).unwrap()
 }
 
+/// The threads that save and load for one engine.
+struct HostCopier {
+    cache: Arc<EngineCache>,
+    host: Region,
+    threads: Vec<HostCopyThread>,
+}
+
+impl HostCopier {
+    /// Copies each page as a block with a shape of its own.
+    fn copy(
+        &self,
+        kind: CopyKind,
+        step: u64,
+        pages_by_rank: &[Vec<Page>],
+    ) -> Result<(), DirectError> {
+        let mut blocks = Vec::new();
+        let mut shapes = Vec::new();
+        for (rank, pages) in pages_by_rank.iter().enumerate() {
+            for page in pages {
+                blocks.push(HostBlock {
+                    id: page.local as u32,
+                    shape: shapes.len(),
+                    engine_ids: vec![0],
+                });
+                shapes.push(vec![Segment {
+                    ranks: vec![rank],
+                    table: 0,
+                    offset: page.remote,
+                    stride: 0,
+                    size: page.len,
+                }]);
+            }
+        }
+
+        let (reply, result) = mpsc::channel();
+        let path = HostPath::new(self.cache.clone(), &self.host, 1, shapes)?;
+        path.submit(HostCopy { kind, step, blocks }, move |ended| {
+            reply.send(ended).unwrap()
+        });
+        result.recv().unwrap().map(drop)
+    }
+}
+
+impl Drop for HostCopier {
+    fn drop(&mut self) {
+        // The memory must be unmapped before its engine exits.
+        self.threads.clear();
+        while Arc::strong_count(&self.cache) > 1 {
+            std::thread::yield_now();
+        }
+    }
+}
+
 fn host_copier(engines: &[Engine], host: &Region) -> HostCopier {
-    let cache = EngineCache {
-        layout: CacheLayout {
-            num_blocks: 0,
-            groups: Vec::new(),
-        },
-        layout_digest: 0,
-        ranks: engines.iter().map(Engine::open).collect(),
+    let layout = CacheLayout {
+        num_blocks: 1,
+        groups: Vec::new(),
     };
-    HostCopier::new(&Arc::new(cache), host).unwrap()
+    let ranks = engines.iter().map(Engine::open).collect();
+    let cache = Arc::new(EngineCache::new(layout, 0, ranks));
+
+    let spawn = |rank| HostCopyThread::spawn(cache.clone(), rank, ()).unwrap();
+    HostCopier {
+        threads: (0..engines.len()).map(spawn).collect(),
+        host: host.clone(),
+        cache,
+    }
+}
+
+/// `len` bytes at `local` in the host cache and at `remote` in the engine.
+#[derive(Debug, Clone, Copy)]
+struct Page {
+    local: u64,
+    remote: u64,
+    len: u32,
 }
 
 fn page(local: usize, remote: usize, len: u32) -> Page {
@@ -151,36 +218,41 @@ fn strided_pages(stride: usize) -> Vec<Page> {
 }
 
 fn pull_over_ucx(source: &Region, destination: &Region) {
-    let [producer, consumer] = [1, 2].map(|id| {
-        let mut config = FabricConfig::new(HostId(id), GrantToken([0; 16]));
-        config.transports = vec![TransportKind::Ucx];
-        config.ucx.library = env::var_os("STARLING_UCX_LIB").map(Into::into);
-        Fabric::start(config).unwrap()
+    let [(cache, sender, offer), (_, receiver, _)] = [source, destination].map(|region| {
+        let pool = Pool {
+            region: region.clone(),
+            block_bytes: SIZE as u64,
+            has_trailers: false,
+        };
+        let cache = Arc::new(EngineCache::from_pool(pool, 0).unwrap());
+        let ucx = UcxConfig {
+            library: env::var_os("STARLING_UCX_LIB").map(Into::into),
+            transports: None,
+        };
+
+        let (started, offer) = mpsc::channel();
+        let thread = DeviceThread::spawn(cache.clone(), 0, Some(ucx), move |offer| {
+            started.send(offer).unwrap()
+        });
+        (cache, thread.unwrap(), offer.recv().unwrap().unwrap())
     });
-    producer
-        .ucx_version()
-        .expect("this test needs UCX; see docs/testing.md");
+    assert_eq!(offer.ucx_error(), None, "see docs/testing.md");
 
-    let region = producer.register(source).unwrap();
-    let token = GrantToken([1; 16]);
-    let timeout = Duration::from_secs(60);
-    let grant = Grant {
-        token,
-        region,
-        ranges: std::iter::once(0..SIZE as u64).collect(),
-        expires: Instant::now() + timeout,
-    };
-    producer.grants().issue(grant).unwrap();
+    let plan = Plan::between_pools(&cache.layout, &cache.layout).unwrap();
+    let blocks = Plan::probe_blocks(1);
+    let slice = plan.slices(&blocks, 0).remove(0);
+    let ready = ReadySlice::from_pool(cache.pool.as_ref().unwrap(), &plan, slice).unwrap();
 
-    let descriptor = producer.describe(region, 0).unwrap();
-    let session = consumer.connect(&descriptor, TransportKind::Ucx).unwrap();
-    let checksum = source.checksum(0, SIZE as u64).unwrap();
-    let pages = vec![page(0, 0, SIZE as u32)];
-    let batch = Batch::new(destination, region, pages, token)
-        .with_checksums(vec![checksum])
-        .with_timeout(timeout);
+    let (reply, result) = mpsc::channel();
+    receiver.submit(move |worker| {
+        worker.connect_ucx(ConnectionId(0), 0, &offer).unwrap();
+        let received = worker.receive(ConnectionId(0), &plan, &ready, &Destination::new(blocks, 0));
+        reply.send(received).unwrap();
+    });
+    result.recv().unwrap().unwrap();
 
-    session.submit(batch).wait().unwrap();
+    receiver.stop();
+    sender.stop();
 }
 
 /// Checks that `move_pages` takes the engine's pages of the first list to those of the second.
@@ -251,11 +323,11 @@ fn staged_pages_move_between_gpus_over_ucx() {
             let [prefill_pool, decode_pool] = [host_pool(), host_pool()];
 
             host_copier(&engines[..1], &prefill_pool)
-                .copy(CopyDirection::ToHost, 0, &[gather.to_vec()])
+                .copy(CopyKind::Save, 0, &[gather.to_vec()])
                 .unwrap();
             pull_over_ucx(&prefill_pool, &decode_pool);
             host_copier(&engines[1..], &decode_pool)
-                .copy(CopyDirection::ToEngine, 0, &[scatter.to_vec()])
+                .copy(CopyKind::Load, 0, &[scatter.to_vec()])
                 .unwrap();
         });
     });
@@ -278,7 +350,7 @@ fn ranks_share_the_host_pool_and_handles() {
             // Unaligned, adjacent pages, copied on a thread without a current context.
             let start = 1 + round;
             let pages = [vec![page(3, start, 7)], vec![page(10, start + 7, 1000)]];
-            let copy = std::thread::spawn(move || copier.copy(CopyDirection::ToHost, 0, &pages));
+            let copy = std::thread::spawn(move || copier.copy(CopyKind::Save, 0, &pages));
             copy.join().unwrap().unwrap();
 
             let expected = page_checksum(&contents[start..][..1007]);
@@ -309,8 +381,8 @@ fn invalid_allocations_are_rejected() {
         }
 
         let pages = [vec![page(0, SIZE - 1, 2)]];
-        let copied = host_copier(&engines, &host_pool()).copy(CopyDirection::ToEngine, 0, &pages);
-        assert_eq!(copied, Err(DeviceError::OutOfBounds));
+        let copied = host_copier(&engines, &host_pool()).copy(CopyKind::Load, 0, &pages);
+        assert_eq!(copied, Err(DirectError::Device(DeviceError::OutOfBounds)));
     });
 }
 
@@ -328,7 +400,7 @@ fn unshareable_memory_names_the_remedy() {
 
 #[test]
 fn emulated_failure_leaves_no_copy_pending() {
-    // Both faults strike while the first rank's batch has not started.
+    // Both faults strike while a rank's batch has not started.
     check_failure_leaves_no_copy_pending("cuMemcpyBatchAsync_v2:999:1:1", 2);
     check_failure_leaves_no_copy_pending("cuStreamSynchronize:999:0:1", 1);
 }
@@ -344,16 +416,16 @@ fn check_failure_leaves_no_copy_pending(fault: &str, num_ranks: usize) {
         let copier = host_copier(&engines, &host);
 
         let pages = [vec![page(0, 0, 64)], vec![page(128, 128, 64)]];
-        let copied = copier.copy(CopyDirection::ToHost, 0, &pages[..num_ranks]);
+        let copied = copier.copy(CopyKind::Save, 0, &pages[..num_ranks]);
         assert!(
-            matches!(copied, Err(DeviceError::Driver { .. })),
+            matches!(copied, Err(DirectError::Device(DeviceError::Driver { .. }))),
             "{copied:?}"
         );
-        host.write(0, &[0; 64]).unwrap();
+        host.write(0, &[0; 192]).unwrap();
 
-        // Runs after any copy that was left on the stream.
-        let pages = [vec![page(256, 0, 1)]];
-        copier.copy(CopyDirection::ToHost, 0, &pages).unwrap();
-        assert_eq!(host.checksum(0, 64), Some(page_checksum(&[0; 64])));
+        // Runs after any copy that was left on either stream.
+        let pages = [vec![page(256, 0, 1)], vec![page(257, 0, 1)]];
+        copier.copy(CopyKind::Save, 0, &pages).unwrap();
+        assert_eq!(host.checksum(0, 192), Some(page_checksum(&[0; 192])));
     });
 }
