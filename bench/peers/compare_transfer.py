@@ -7,6 +7,7 @@
 The workloads are 2,000 pages of 16 KiB scattered over 256 MiB, and single blocks of 64 KiB, 1 MiB and 64 MiB. Each cell
 is the median of the per-round medians. Only Starling verifies a checksum (xxh3) of each page, and only its
 `tcp` transport is encrypted (TLS 1.3); `tcp-plaintext` is the same transport without TLS.
+bench/transfer/src/main.rs says which parts of a transfer are timed.
 """
 
 import collections

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use starling_kv_transport::Region;
 
 use crate::BoxError;
-use crate::peer::spawn;
+use crate::peer::{read_reply, spawn};
 use crate::workloads::{PageSampler, REGION_BYTES, WORKLOADS, Workload, format_result};
 
 const MAX_IOVECS: usize = 512;
@@ -51,7 +51,8 @@ pub(crate) fn measure() -> Result<(), BoxError> {
     }
     drop(private);
 
-    let (mut child, address) = spawn("serve-bare")?;
+    let mut child = spawn("serve-bare")?;
+    let address = read_reply(&mut child)?;
     let outcome = WORKLOADS.into_iter().try_for_each(|workload| {
         println!(
             "{}",

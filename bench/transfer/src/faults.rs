@@ -1,39 +1,44 @@
 //! Measures how quickly transfers detect a killed or stopped peer, and the CPU usage of idle
 //! sessions.
+//!
+//! `shm` has no faults to measure: a mapping outlives its peer, whose loss only the link detects.
 
+use std::fs;
+use std::pin::pin;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
+use futures::TryStreamExt;
 use rustix::process::Signal;
 use serde_json::json;
-use starling_kv_transport::{Batch, Fabric, Page, Region, Session, TransferError, TransportKind};
+use starling_kv_transport::TransportKind::{self, Shm, Tcp, TcpPlaintext, Ucx};
+use tokio::time::sleep;
 
 use crate::BoxError;
-use crate::peer::{Peer, TOKEN, register_region, start_fabric};
+use crate::pool::{ServedPool, Transfer, reference_pool};
+use crate::session::Session;
+use crate::workloads::REGION_BYTES;
 
-/// Transfer timeout when the peer is stopped with `SIGSTOP`.
-const DEADLINE: Duration = Duration::from_millis(500);
+/// How long TCP and UCX wait for a silent peer. Must match `starling-kv-direct`.
+const DEADLINE: Duration = Duration::from_secs(3);
 const PAGE_BYTES: usize = 4 << 20;
-/// Pages of an interrupted batch. Only the destinations that are reached use memory.
-const FAULT_PAGES: u64 = 2_000;
+/// Too many to finish before the fault.
+const FAULT_PAGES: usize = 2_000;
 
 /// Prints a line for each transport and fault.
 #[allow(clippy::print_stdout, reason = "benchmarks print their results")]
-pub(crate) fn measure(runs: usize) -> Result<(), BoxError> {
-    let local_fabric = start_fabric()?;
-    for kind in local_fabric
-        .kinds()
-        .into_iter()
-        .filter(|kind| *kind != TransportKind::Mem)
-    {
+pub(crate) async fn measure(runs: usize) -> Result<(), BoxError> {
+    let local = ServedPool::start().await?;
+    let pages = (0..FAULT_PAGES).map(|index| (index * PAGE_BYTES % REGION_BYTES, 0));
+    let transfer = Transfer::new(&reference_pool()?, PAGE_BYTES, pages)?;
+
+    for kind in local.supported([Ucx, Tcp, TcpPlaintext]) {
         for (fault, name) in [(Signal::KILL, "killed"), (Signal::STOP, "stopped")] {
             let mut ms = Vec::new();
             let mut outcomes = Vec::new();
             for _ in 0..runs {
-                let Some((elapsed, outcome)) = inject_fault(&local_fabric, kind, fault)? else {
-                    break;
-                };
-                ms.push(elapsed.as_secs_f64() * 1e3);
+                let (latency_ms, outcome) =
+                    inject_fault(&local, kind, transfer.clone(), fault).await?;
+                ms.push(latency_ms);
                 outcomes.push(outcome);
             }
             outcomes.sort();
@@ -51,108 +56,51 @@ pub(crate) fn measure(runs: usize) -> Result<(), BoxError> {
     Ok(())
 }
 
-#[allow(
-    clippy::disallowed_methods,
-    reason = "measurement windows have no event to wait on"
-)]
-fn sleep(duration: Duration) {
-    thread::sleep(duration);
-}
-
-/// Builds a batch that is too large to finish before the fault.
-fn large_batch(local: &Region, peer: &Peer) -> Batch {
-    let page = |index: u64| Page {
-        local: index * PAGE_BYTES as u64,
-        remote: 0,
-        len: PAGE_BYTES as u32,
-    };
-    Batch::new(
-        local,
-        peer.descriptor.region,
-        (0..FAULT_PAGES).map(page).collect(),
-        TOKEN,
-    )
-}
-
-/// Posts a batch and waits until data is flowing.
-fn start_transfer(session: &Session, batch: Batch) -> starling_kv_transport::Transfer {
-    let transfer = session.submit(batch);
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while transfer.pages_done() == 0 && transfer.outcome().is_none() && Instant::now() < deadline {
-        thread::yield_now();
-    }
-    transfer
-}
-
-/// Signals the peer mid-transfer. Returns the detection latency and the outcome, or `None` if the
-/// peer lacks the transport.
+/// Signals the peer after the first slice. Returns the detection latency in milliseconds, and the
+/// outcome.
 ///
-/// Latency is measured from the signal for `SIGKILL`, and from the transfer deadline for `SIGSTOP`.
-fn inject_fault(
-    local_fabric: &Fabric,
+/// Latency is measured from the signal for `SIGKILL`, and from [`DEADLINE`] after it for `SIGSTOP`.
+async fn inject_fault(
+    local: &ServedPool,
     kind: TransportKind,
+    transfer: Transfer,
     fault: Signal,
-) -> Result<Option<(Duration, String)>, BoxError> {
-    let peer = Peer::start()?;
-    if peer.descriptor.address(kind).is_none() {
-        return Ok(None);
+) -> Result<(f64, String), BoxError> {
+    let mut session = Session::open(local, kind).await?;
+    let transfer = session.announce(transfer)?;
+    let mut fetches = pin!(session.fetch_slices(&transfer));
+    fetches.try_next().await?;
+
+    session.peer()?.signal(fault)?;
+    let mut start = Instant::now();
+    if fault == Signal::STOP {
+        start += DEADLINE;
     }
 
-    let session = local_fabric.connect(&peer.descriptor, kind)?;
-    let local = Region::shared("faults", FAULT_PAGES as usize * PAGE_BYTES)?;
-    let stopped = fault == Signal::STOP;
-    let batch = large_batch(&local, &peer).with_timeout(if stopped {
-        DEADLINE
-    } else {
-        Duration::from_secs(60)
-    });
-
-    let posted = Instant::now();
-    let transfer = start_transfer(&session, batch);
-    peer.signal(fault)?;
-    let start = if stopped {
-        posted + DEADLINE
-    } else {
-        Instant::now()
-    };
-
-    let outcome = match transfer.wait() {
-        Ok(_) => "done before the fault".to_owned(),
-        Err(TransferError::PeerDisconnected) => "peer disconnected".to_owned(),
+    let outcome = match fetches.try_collect().await {
+        Ok(()) => "done despite the fault".to_owned(),
         Err(error) => error.to_string(),
     };
-    Ok(Some((start.elapsed(), outcome)))
+    let latency_ms = start.elapsed().as_secs_f64() * 1e3;
+    let without_remedy = outcome.split(';').next().unwrap_or_default();
+    Ok((latency_ms, without_remedy.to_owned()))
 }
 
 /// Prints the CPU usage of both ends of an idle session, as fractions of a core.
 #[allow(clippy::print_stdout, reason = "benchmarks print their results")]
-pub(crate) fn measure_idle(seconds: u64) -> Result<(), BoxError> {
-    let local_fabric = start_fabric()?;
-    let (local, _) = register_region(&local_fabric)?;
-    for kind in local_fabric
-        .kinds()
-        .into_iter()
-        .filter(|kind| *kind != TransportKind::Mem)
-    {
-        let peer = Peer::start()?;
-        if peer.descriptor.address(kind).is_none() {
-            continue;
-        }
+pub(crate) async fn measure_idle(seconds: u64) -> Result<(), BoxError> {
+    let local = ServedPool::start().await?;
+    let transfer = Transfer::new(&reference_pool()?, PAGE_BYTES, [(0, 0)])?;
 
-        let session = local_fabric.connect(&peer.descriptor, kind)?;
-        let page = vec![Page {
-            local: 0,
-            remote: 0,
-            len: PAGE_BYTES as u32,
-        }];
-        session
-            .submit(Batch::new(&local, peer.descriptor.region, page, TOKEN))
-            .wait()?;
+    for kind in local.supported([Shm, Ucx, Tcp, TcpPlaintext]) {
+        let mut session = Session::open(&local, kind).await?;
+        session.time_transfer(transfer.clone()).await?;
 
+        let peer = session.peer()?;
         let pid = std::process::id();
-        sleep(Duration::from_millis(500));
+        sleep(Duration::from_millis(500)).await;
         let before = (cpu_time_ns(pid)?, cpu_time_ns(peer.pid())?);
-        sleep(Duration::from_secs(seconds));
+        sleep(Duration::from_secs(seconds)).await;
         let after = (cpu_time_ns(pid)?, cpu_time_ns(peer.pid())?);
 
         let utilization =

@@ -1,73 +1,64 @@
 //! The remote side of the transfer benchmarks: a child process that serves a memory region. It
 //! exits when its stdin closes, so it cannot outlive its parent.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::net::Ipv4Addr;
+use std::os::fd::AsFd;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
 
 use rustix::process::{Pid, Signal, kill_process};
-use starling_kv_transport::{
-    Fabric, FabricConfig, Grant, GrantToken, HostId, Region, RegionDescriptor, RegionId,
-    TransportKind,
-};
+use serde::{Deserialize, Serialize};
+use starling_kv_direct::{RankOffer, ReadySlice, SliceServer, SliceTable, TcpOffer};
+use starling_platform::net::TcpListener;
+use tokio::io::AsyncBufReadExt;
+use tokio::net::unix::pipe;
+use tokio::task::JoinSet;
 
 use crate::BoxError;
-use crate::workloads::REGION_BYTES;
+use crate::pool::{ServedPool, Transfer, plan};
 
-/// The hard-coded token that authorizes every pull.
-pub(crate) const TOKEN: GrantToken = GrantToken([1; 16]);
-
-/// Starts a `Fabric`, the KV transfer engine, with a unique host ID.
-pub(crate) fn start_fabric() -> Result<Fabric, BoxError> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos();
-    let id = HostId((u128::from(std::process::id()) << 96) | now);
-    let mut config = FabricConfig::new(id, GrantToken([3; 16]));
-    config.transports.push(TransportKind::TcpPlaintext);
-    Ok(Fabric::start(config)?)
+/// How each transport reaches the peer's pool.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Offers {
+    pub(crate) rank: RankOffer,
+    pub(crate) tcp: TcpOffer,
+    pub(crate) tcp_plaintext: TcpOffer,
 }
 
-/// Returns the initial contents of every region.
-pub(crate) fn pattern() -> Vec<u8> {
-    let chunk = |index: usize| {
-        (index as u64)
-            .wrapping_mul(0x9E37_79B9_7F4A_7C15)
-            .to_le_bytes()
+/// Entry point of the peer process. Prints its offers, and then answers [`Peer::publish`].
+#[allow(clippy::print_stdout, reason = "replies to the parent process")]
+pub(crate) async fn serve() -> Result<(), BoxError> {
+    let served = ServedPool::start().await?;
+    let table = Arc::<SliceTable>::default();
+    let mut servers = JoinSet::new();
+    let mut listen = |is_encrypted| -> Result<_, BoxError> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0).into())?;
+        let server = SliceServer::new(listener, Ipv4Addr::LOCALHOST.into(), is_encrypted)?;
+        let offer = server.offer().clone();
+        servers.spawn(server.serve(table.clone()));
+        Ok(offer)
     };
-    (0..REGION_BYTES / 8).flat_map(chunk).collect()
-}
 
-/// Allocates, fills and registers a shared region.
-pub(crate) fn register_region(fabric: &Fabric) -> Result<(Region, RegionId), BoxError> {
-    let region = Region::shared("transfer", REGION_BYTES)?;
-    region.populate()?;
-    region.write(0, &pattern()).ok_or("region is too small")?;
-    let id = fabric.register(&region)?;
-    Ok((region, id))
-}
+    let offers = Offers {
+        rank: served.offer.clone(),
+        tcp: listen(true)?,
+        tcp_plaintext: listen(false)?,
+    };
+    println!("{}", serde_json::to_string(&offers)?);
 
-/// Grants read access to a whole region for one hour.
-pub(crate) fn grant_region(fabric: &Fabric, region: RegionId) -> Result<(), BoxError> {
-    fabric.grants().issue(Grant {
-        token: TOKEN,
-        region,
-        ranges: std::iter::once(0..REGION_BYTES as u64).collect(),
-        expires: Instant::now() + Duration::from_secs(3_600),
-    })?;
-    Ok(())
-}
+    let stdin = pipe::Receiver::from_owned_fd(std::io::stdin().as_fd().try_clone_to_owned()?)?;
+    let mut lines = tokio::io::BufReader::new(stdin).lines();
+    let mut published = Vec::new();
+    while let Some(line) = lines.next_line().await? {
+        let (page_bytes, mut slices): (usize, Vec<ReadySlice>) = serde_json::from_str(&line)?;
+        let plan = plan(&served.pool, page_bytes)?;
 
-/// Entry point of the peer process.
-#[allow(
-    clippy::print_stdout,
-    reason = "reports the descriptor to the parent process"
-)]
-pub(crate) fn serve() -> Result<(), BoxError> {
-    let fabric = start_fabric()?;
-    let (_region, id) = register_region(&fabric)?;
-    grant_region(&fabric, id)?;
-    println!("{}", serde_json::to_string(&fabric.describe(id, 0)?)?);
-    for line in std::io::stdin().lines() {
-        line?;
+        published.clear();
+        for ready in &mut slices {
+            published.push(table.publish(&served.pool, &plan, ready, Arc::new(()))?);
+        }
+        println!("{}", serde_json::to_string(&slices)?);
     }
     Ok(())
 }
@@ -76,17 +67,27 @@ pub(crate) fn serve() -> Result<(), BoxError> {
 #[derive(Debug)]
 pub(crate) struct Peer {
     child: Child,
-    pub(crate) descriptor: RegionDescriptor,
+    pub(crate) offers: Offers,
 }
 
 impl Peer {
     /// Spawns the peer and waits until it is ready.
     pub(crate) fn start() -> Result<Self, BoxError> {
-        let (child, line) = spawn("serve")?;
+        let mut child = spawn("serve")?;
         Ok(Self {
-            descriptor: serde_json::from_str(&line)?,
+            offers: serde_json::from_str(&read_reply(&mut child)?)?,
             child,
         })
+    }
+
+    /// Has the TCP servers offer the slices of `transfer` instead of the previous ones.
+    pub(crate) fn publish(&mut self, transfer: &mut Transfer) -> Result<(), BoxError> {
+        let request = serde_json::to_string(&(transfer.page_bytes, &transfer.slices))?;
+        let stdin = self.child.stdin.as_mut().ok_or("stdin is not piped")?;
+        writeln!(stdin, "{request}")?;
+
+        transfer.slices = serde_json::from_str(&read_reply(&mut self.child)?)?;
+        Ok(())
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -106,19 +107,22 @@ impl Drop for Peer {
     }
 }
 
-/// Runs this executable with `subcommand` and reads its first line of output.
-pub(crate) fn spawn(subcommand: &str) -> Result<(Child, String), BoxError> {
-    let mut command = Command::new(std::env::current_exe()?);
-    let mut child = command
+/// Runs this executable with `subcommand`.
+pub(crate) fn spawn(subcommand: &str) -> std::io::Result<Child> {
+    Command::new(std::env::current_exe()?)
         .arg(subcommand)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .spawn()?;
+        .spawn()
+}
+
+/// Reads a line from a child that then waits for a request.
+pub(crate) fn read_reply(child: &mut Child) -> Result<String, BoxError> {
     let mut line = String::new();
-    BufReader::new(child.stdout.take().ok_or("child stdout is not piped")?).read_line(&mut line)?;
+    BufReader::new(child.stdout.as_mut().ok_or("stdout is not piped")?).read_line(&mut line)?;
     if line.is_empty() {
         child.wait()?;
         return Err("peer process exited".into());
     }
-    Ok((child, line))
+    Ok(line)
 }
