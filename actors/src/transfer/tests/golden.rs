@@ -20,7 +20,7 @@ fn block_format() -> Json {
 }
 
 fn offer() -> Json {
-    let cuda = json!({"Cuda": {"device_uuid": "a", "ipc_handle": "b", "offset": 1, "size": 2}});
+    let cuda = json!({"Cuda": [{"device_uuid": "a", "ipc_handle": "b", "offset": 1, "size": 2}]});
     let shared = json!({
         "device": "c", "cache": cuda, "buffer": {"Memfd": {"pid": 3, "fd": 4, "inode": 5}},
         "ucx": {"Ok": {"worker": [6], "key": [7], "buffer": 8}},
