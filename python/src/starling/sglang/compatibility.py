@@ -43,6 +43,7 @@ def check_config(params: Any, model: Any) -> None:
     parallel = context.get_parallel()
     allocator = type(params.token_to_kv_pool_allocator).__name__
     obstacles = {
+        "a disabled radix cache": params.disable,
         "sliding-window or recurrent layers": len(params.tree_slots) != 1,
         "ranks on several machines (--nnodes)": parallel.nnodes > 1,
         "pipeline parallelism (--pp-size)": params.pp_size > 1,
