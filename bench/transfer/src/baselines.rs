@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use starling_kv_transport::Region;
 
-use crate::BoxError;
+use crate::error::BoxError;
 use crate::peer::{read_reply, spawn};
 use crate::workloads::{PageSampler, REGION_BYTES, WORKLOADS, Workload, format_result};
 

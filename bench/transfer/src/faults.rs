@@ -13,7 +13,7 @@ use serde_json::json;
 use starling_kv_transport::TransportKind::{self, Shm, Tcp, TcpPlaintext, Ucx};
 use tokio::time::sleep;
 
-use crate::BoxError;
+use crate::error::BoxError;
 use crate::pool::{ServedPool, Transfer, reference_pool};
 use crate::session::Session;
 use crate::workloads::REGION_BYTES;

@@ -20,6 +20,7 @@
 //!   acknowledgement. In a node, a small transfer takes about two round trips longer.
 
 mod baselines;
+mod error;
 mod faults;
 mod peer;
 mod pool;
@@ -27,7 +28,7 @@ mod session;
 mod transports;
 mod workloads;
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
+use error::BoxError;
 
 fn main() -> Result<(), BoxError> {
     let args: Vec<String> = std::env::args().skip(1).collect();

@@ -15,7 +15,7 @@ use tokio::io::AsyncBufReadExt;
 use tokio::net::unix::pipe;
 use tokio::task::JoinSet;
 
-use crate::BoxError;
+use crate::error::BoxError;
 use crate::pool::{ServedPool, Transfer, plan};
 
 /// How each transport reaches the peer's pool.

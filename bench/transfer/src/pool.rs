@@ -10,7 +10,7 @@ use starling_kv_transport::{
 };
 use tokio::sync::oneshot;
 
-use crate::BoxError;
+use crate::error::BoxError;
 use crate::workloads::REGION_BYTES;
 
 /// Gives `region` the initial contents of every pool. [`plan`] sets the block size of a transfer.

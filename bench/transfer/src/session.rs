@@ -7,7 +7,7 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use starling_kv_direct::{ConnectionId, DirectError, SliceClient};
 use starling_kv_transport::TransportKind;
 
-use crate::BoxError;
+use crate::error::BoxError;
 use crate::peer::Peer;
 use crate::pool::{ServedPool, Transfer};
 

@@ -2,7 +2,7 @@
 
 use starling_kv_transport::TransportKind::{Mem, Shm, Tcp, TcpPlaintext, Ucx};
 
-use crate::BoxError;
+use crate::error::BoxError;
 use crate::pool::{ServedPool, Transfer, reference_pool};
 use crate::session::Session;
 use crate::workloads::{PageSampler, REGION_BYTES, WORKLOADS, format_result};
