@@ -45,9 +45,9 @@ async fn assert_fetch_succeeds(server: &TestServer, client: &SliceClient) {
 async fn request_slice(server: &TestServer, ready: &ReadySlice) -> TcpStream {
     let mut stream = TcpStream::connect(server.offer.address).await.unwrap();
     for (token, status) in [
-        (server.offer.token.0, 1),
-        ([0; 16], 0),
-        (slice_token(ready), 1),
+        (server.offer.token.0, b'Y'),
+        ([0; 16], b'N'),
+        (slice_token(ready), b'Y'),
     ] {
         stream.write_all(&token).await.unwrap();
         assert_eq!(stream.read_u8().await.unwrap(), status);
