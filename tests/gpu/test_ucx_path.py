@@ -29,6 +29,8 @@ def ucx_env() -> dict[str, str]:
 
 def read_protocols(log: str) -> list[str]:
     """Returns UCX_PROTO_INFO's rows for the largest reads from one GPU into another."""
+    # UCX flushes its output in mid-row, and the node's own lines can land there.
+    log = re.sub(r"\d{4}-\d\d-\d\dT[\d:.]+Z .*\n", "", log)
     return re.findall(r"remote memory read.* into cuda.* from cuda(?s:.*?)(\.\.inf .*)", log)
 
 
