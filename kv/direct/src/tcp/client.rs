@@ -116,7 +116,10 @@ async fn connect(offer: &TcpOffer) -> io::Result<Box<dyn Socket>> {
 async fn present(socket: &mut impl Socket, token: Token) -> io::Result<bool> {
     socket.write_all(&token.0).await?;
     socket.flush().await?;
-    match socket.read_u8().await? {
+
+    let mut status = [0; _];
+    socket.read_exact(&mut status).await?;
+    match status {
         ACCEPTED => Ok(true),
         UNKNOWN_TOKEN => Ok(false),
         _ => Err(io::ErrorKind::InvalidData.into()),
@@ -151,9 +154,11 @@ async fn read_blocks(
             hash_chunk(&mut hasher, chunk);
         }
 
-        with_timeout(socket.read_exact(trailer))
-            .await
-            .map_err(tcp_error)?;
+        if !trailer.is_empty() {
+            with_timeout(socket.read_exact(trailer))
+                .await
+                .map_err(tcp_error)?;
+        }
         locked.compare(index, hasher.finish())?;
     }
     Ok(())

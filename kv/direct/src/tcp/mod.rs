@@ -1,6 +1,6 @@
 //! Fetches the slices of a pool over TCP, with [mutual TLS](tls) unless the operator turns it off.
 //!
-//! The client sends tokens of 16 bytes, and the server answers each with a status byte. The first
+//! The client sends tokens of 16 bytes, and the server answers each with a [`Status`]. The first
 //! token is that of the [`TcpOffer`]. Each later one names a published slice, whose blocks follow
 //! the status. A peer can therefore read only what it has been announced, and only until the sender
 //! withdraws it.
@@ -21,8 +21,11 @@ use tls::TlsCredentials;
 
 use crate::slice::Token;
 
-const ACCEPTED: u8 = b'Y';
-const UNKNOWN_TOKEN: u8 = b'N';
+/// A whole cache line, because the kernel copies the blocks after it faster if they stay aligned.
+type Status = [u8; 64];
+
+const ACCEPTED: Status = [b'Y'; _];
+const UNKNOWN_TOKEN: Status = [b'N'; _];
 
 /// How to reach a [`SliceServer`]. It has keys, so it must be sent only over links.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -191,12 +191,12 @@ async fn serve_connection(
     mut socket: Box<dyn Socket>,
     slices: Arc<SliceTable>,
 ) -> io::Result<Infallible> {
-    send(&mut socket, &mut [IoSlice::new(&[ACCEPTED])]).await?;
+    send(&mut socket, &mut [IoSlice::new(&ACCEPTED)]).await?;
 
     loop {
         // TCP keepalive ends the wait for a peer that has vanished.
         let Some(mut entry) = slices.take(read_token(&mut socket).await?) else {
-            send(&mut socket, &mut [IoSlice::new(&[UNKNOWN_TOKEN])]).await?;
+            send(&mut socket, &mut [IoSlice::new(&UNKNOWN_TOKEN)]).await?;
             continue;
         };
 
@@ -216,7 +216,7 @@ async fn send_blocks(
     let guard = region
         .lock(blocks.to_vec(), Vec::new())
         .map_err(io::Error::other)?;
-    let mut pending = vec![IoSlice::new(&[ACCEPTED])];
+    let mut pending = vec![IoSlice::new(&ACCEPTED)];
     let mut pending_bytes = 0;
 
     for block in blocks {

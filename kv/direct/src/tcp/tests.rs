@@ -50,7 +50,9 @@ async fn request_slice(server: &TestServer, ready: &ReadySlice) -> TcpStream {
         (slice_token(ready), b'Y'),
     ] {
         stream.write_all(&token).await.unwrap();
-        assert_eq!(stream.read_u8().await.unwrap(), status);
+        let mut answer = [0; 64];
+        stream.read_exact(&mut answer).await.unwrap();
+        assert_eq!(answer, [status; 64]);
     }
     stream
 }
