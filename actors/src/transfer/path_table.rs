@@ -228,7 +228,7 @@ impl PathTable {
         let candidates = connection.candidates(&self.devices.transports).into_iter();
         let mut candidates: Vec<_> = candidates.map(Candidate::new).collect();
         if candidates.is_empty() && connection.devices.is_pool() {
-            tracing::warn!(%peer, "no KV transport in common; give both nodes the same --kv-transport");
+            tracing::warn!(%peer, "no KV transport in common; give both nodes the same --kv-transport, other than mem");
         } else if candidates.is_empty() {
             tracing::info!(%peer, "staging KV blocks in host memory; direct transfers between machines need RDMA and --allow-unencrypted-kv");
         }

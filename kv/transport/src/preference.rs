@@ -22,6 +22,7 @@ impl TransportPreference {
     /// TCP is used only if forced.
     pub fn kinds(&self, local_only: bool) -> Vec<TransportKind> {
         let inter_process = match self.forced {
+            Some(TransportKind::Mem) => Vec::new(),
             Some(forced) => vec![forced],
             None if local_only || !self.allow_unencrypted => {
                 vec![TransportKind::Shm, TransportKind::Tcp]
