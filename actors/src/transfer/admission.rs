@@ -33,7 +33,8 @@ struct OpenTransfer {
 pub(super) struct OpenTransfers(Mutex<HashMap<TransferKey, OpenTransfer>>);
 
 impl OpenTransfers {
-    /// Fails at a limit, or if the same or a later attempt is open. A failure changes nothing.
+    /// Opens a transfer, and ends that of an earlier attempt. Fails without effect if too many
+    /// transfers are open, or if the same or a later attempt has one.
     pub(super) fn admit(
         self: &Arc<Self>,
         key: TransferKey,

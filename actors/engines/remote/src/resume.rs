@@ -13,7 +13,7 @@ use crate::protocol::EngineProtocol;
 pub(crate) enum ResumeMethod {
     /// The server takes the earlier output, if any, for prompt, which makes no difference.
     Prompt,
-    /// vLLM's KV connector turns it back into output. `resume.py` is the other side.
+    /// vLLM's KV connector restores the earlier output from the prompt; see `resume.py`.
     Connector,
     /// The server runs the original request, and must generate the earlier output again.
     Regenerate,

@@ -2,8 +2,8 @@
 //!
 //! The client sends tokens of 16 bytes, and the server answers each with a [`Status`]. The first
 //! token is that of the [`TcpOffer`]. Each later one names a published slice, whose blocks follow
-//! the status. A peer can therefore read only what it has been announced, and only until the sender
-//! withdraws it.
+//! the status. A peer can therefore read only the slices announced to it, and only until the
+//! sender withdraws them.
 
 mod client;
 mod server;

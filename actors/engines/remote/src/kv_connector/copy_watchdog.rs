@@ -59,7 +59,7 @@ impl CopyWatchdog {
         Ok(self.ranks.iter().all(|rank| rank.stalled_for.is_zero()))
     }
 
-    /// Fails the copies, each after its current slice.
+    /// Cancels all saves and loads. A slice that is being copied still finishes.
     pub(super) fn cancel_copies(&self) {
         if let Some(cache) = self.cache.upgrade() {
             cache.host_jobs.iter().for_each(JobQueue::close);
