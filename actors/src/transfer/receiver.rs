@@ -24,7 +24,7 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub(super) enum ReceiveError {
     /// The sender stopped or gave up. The path itself may be fine.
-    #[error("the peer ended the transfer ({}); check that it is running, and that its GPUs are not stuck", .0.label())]
+    #[error("the transfer did not finish ({}); check that the peer is running, and that its GPUs are not stuck", .0.label())]
     Peer(TransferOutcome),
     #[error(transparent)]
     Path(#[from] DirectError),
