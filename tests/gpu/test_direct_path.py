@@ -204,6 +204,7 @@ def test_path_that_fails_its_test_is_reported_once_and_blocks_are_staged(
     deployment.assert_no_wrong_bytes()
     assert deployment.loaded_tokens() == 3 * 512
     assert deployment.transferred_bytes("direct-ipc") == 0
+    assert decode.node.metric("starling_transfer_bytes_per_second", transport="shm") > 1e6
     assert all(remedy in line for line in warnings())
     # A failed allocation is reported for each GPU.
     assert len(warnings()) == (2 if fault.target == "cuMemAlloc_v2" else 1)
